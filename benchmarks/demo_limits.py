@@ -4,11 +4,13 @@
 
 Each control takes the steps of the demo's model in plain torch, and sends a method's bytes as early as that
 method allows. It quantizes and averages nothing, so no implementation of the method can be faster.
+This package's streamed gossip takes its turns between them, so that it meets the same speed of the cores.
 """
 
 from __future__ import annotations
 
 import argparse
+import logging
 import os
 import statistics
 import sys
@@ -19,9 +21,11 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
+from accelerate import Accelerator
 from torch import Tensor
 from transformers import GPT2Config, GPT2LMHeadModel
 
+from hf_decentral import DecentralizedPlugin
 from hf_decentral.job.planner.stream import count_model_payload_bytes
 from hf_decentral.sync.codecs.gradients.formats import build_format
 from hf_decentral.sync.codecs.gradients.tiles import compute_bits_per_element
@@ -32,30 +36,36 @@ from hf_decentral.tools.experiments.launchers import emulate_hosts
 from hf_decentral.utils.files import read_config_dict
 
 RECIPE = read_config_dict(Path(__file__).resolve().parents[1] / "scripts" / "recipes" / "gpt2_tiny.yaml")
+VOCABULARY = int(RECIPE["tokenizer"].removeprefix("bpe:"))
 GLOBAL_BATCH = 32
-PERIOD = 10  # of the stream, about what the demo chooses
+PERIOD = 8  # of the stream, as the demo chose it on our cores
 STEPS = 10  # of one control, before the next takes its turn
+
+
+def build_model() -> GPT2LMHeadModel:
+    """Return a GPT-2 of the demo's size."""
+    sizes = {name: RECIPE[name] for name in ("n_layer", "n_head", "n_embd")}
+    dropouts = dict.fromkeys(("resid_pdrop", "embd_pdrop", "attn_pdrop"), 0.0)
+    config = GPT2Config(
+        vocab_size=VOCABULARY,
+        n_positions=RECIPE["block_size"],
+        bos_token_id=0,
+        eos_token_id=0,
+        **sizes,
+        **dropouts,
+    )
+    model = GPT2LMHeadModel(config)
+    model.loss_type = "ForCausalLM"  # what transformers falls back to, with a warning
+    return model
 
 
 class Controls:
     """Two steps of each control, on one of two workers."""
 
     def __init__(self) -> None:
-        sizes = {name: RECIPE[name] for name in ("n_layer", "n_head", "n_embd")}
-        dropouts = dict.fromkeys(("resid_pdrop", "embd_pdrop", "attn_pdrop"), 0.0)
-        vocabulary = int(RECIPE["tokenizer"].removeprefix("bpe:"))
-        config = GPT2Config(
-            vocab_size=vocabulary,
-            n_positions=RECIPE["block_size"],
-            bos_token_id=0,
-            eos_token_id=0,
-            **sizes,
-            **dropouts,
-        )
-        self._model = GPT2LMHeadModel(config)
-        self._model.loss_type = "ForCausalLM"  # what transformers falls back to, with a warning
+        self._model = build_model()
         self._optimizer = torch.optim.AdamW(self._model.parameters(), fused=True)
-        self._tokens = torch.randint(vocabulary, (GLOBAL_BATCH, RECIPE["block_size"]))
+        self._tokens = torch.randint(VOCABULARY, (GLOBAL_BATCH, RECIPE["block_size"]))
         self._peer = 1 - dist.get_rank()
         self._weights = torch.zeros(self._model.num_parameters())
         shapes = {name: parameter.shape for name, parameter in self._model.named_parameters()}
@@ -125,6 +135,31 @@ class Controls:
             self._take_step(waits=step == 1)
 
 
+def prepare_package_gossip() -> Callable[[], None]:
+    """Return a function that takes two steps of streamed gossip with AccumAdam, through the plugin."""
+    # Its report would count the controls' turns as its steps.
+    logging.getLogger("hf_decentral").setLevel(logging.INFO)
+    warnings_only = logging.StreamHandler()
+    warnings_only.setLevel(logging.WARNING)
+    logging.basicConfig(handlers=[warnings_only])
+    accelerator = Accelerator(cpu=True)
+    plugin = DecentralizedPlugin("complete", averaging=f"stream({PERIOD}, 2)", hosts="1,1").attach(
+        accelerator
+    )
+    model = build_model()
+    model, optimizer = accelerator.prepare(model, plugin.optimizer(model, "accumadamw", lr=1e-3))
+    tokens = torch.randint(VOCABULARY, (GLOBAL_BATCH // 2, RECIPE["block_size"]))
+
+    def take_steps() -> None:
+        for _ in range(2):
+            accelerator.backward(model(input_ids=tokens, labels=tokens).loss)
+            accelerator.clip_grad_norm_(model.parameters(), RECIPE["clip"])
+            optimizer.step()
+            optimizer.zero_grad()
+
+    return take_steps
+
+
 def time_step(control: Callable[[], None]) -> float:
     """Return the mean seconds of a control's step, until both workers have ended."""
     dist.barrier()
@@ -148,6 +183,7 @@ def run_worker(turns: int) -> None:
         "4 bits": controls.send_four_bits,
         "plain gossip": controls.send_weights,
         "streamed gossip": controls.send_fragments,
+        "this package": prepare_package_gossip(),
     }
     for control in named.values():  # warms up
         control()
@@ -159,7 +195,6 @@ def run_worker(turns: int) -> None:
             f"{name:16} {seconds:.3f} s a step, {statistics.median(gains):.2f} times one machine's steps "
             f"({gains[0]:.2f} to {gains[-1]:.2f})"
         )
-    dist.destroy_process_group()
 
 
 def main() -> None:

@@ -19,6 +19,7 @@ _FIXED_COLOURS = {
     "ddp_bf16": "darkgoldenrod", "allreduce+bf16": "darkgoldenrod", "untouched": "C8",
     "allreduce+int2": "indigo", "allreduce+int1": "C6",
     "one_peer_exponential": "C1", "aer": "C2", "complete": "C3", "ring": "C4", "hierarchical": "C5",
+    "stream": "green",
     "dpsgd": "C1", "gradient_tracking": "C2", "slowmo": "C3", "powergossip": "C4", "dadam": "C5",
     "accumadam": "C0",
 }  # fmt: skip

@@ -80,6 +80,8 @@ def _choose_line_styles(methods: Sequence[MethodRuns]) -> list[Style]:
         name = method.runs[0].topology_and_averaging if method.runs[0].was_trained else "untouched"
         if method is one_machine:
             name = "alone"
+        elif "+stream(" in name:  # its period differs from run to run
+            name = "stream"
         names.append(f"{name}+{number}" if name in names else name)
     colours = pictures.assign_colours(names)
     return [{"color": colours[name]} for name in names]
