@@ -149,6 +149,8 @@ def _check_variant_name(name: str, workers: int) -> None:
     any run trains.
     """
     variant = catalog.get_variant(name)
+    if variant.averaging is None:  # the run chooses both
+        return
     if variant.topology.isidentifier():
         check_known_name("variant", variant.topology, {*catalog.VARIANTS, *topology.names(), "auto"})
     if variant.topology == "allreduce":
