@@ -304,10 +304,8 @@ def build_run(s: Settings) -> Run:
         tune_ddp(accelerator)
     if s.fused and not plugin.gossips and s.optim in ("adam", "adamw"):
         rates["fused"] = True
-    if s.step_scale is not None:
-        rates["step_scale"] = s.step_scale
     betas = (s.beta1, s.beta2) if "ada" in s.optim else None  # of the Adam family only
-    optimizer = plugin.optimizer(model, s.optim, **rates, betas=betas)  # (*)
+    optimizer = plugin.optimizer(model, s.optim, **rates, betas=betas, step_scale=s.step_scale)  # (*)
     length.declare_steps(optimizer)
     warmup, min_lr = min(s.warmup_steps, s.max_steps // 2), s.lr / 10 if s.min_lr is None else s.min_lr
     scheduler = get_cosine_with_min_lr_schedule_with_warmup(optimizer, warmup, s.max_steps, min_lr=min_lr)
@@ -488,8 +486,12 @@ def save_results(run: Run, line: dict[str, Any]) -> None:
             run.folder.write_json("summary.json", about)
             print(complete_summary(run.folder, run.settings.baseline))
     if run.plugin.elastic and run.plugin.publishes:
-        own = run.folder.output
-        shutil.copytree(own, own.parent, ignore=shutil.ignore_patterns("checkpoints"), dirs_exist_ok=True)
+        shutil.copytree(
+            run.folder.output,
+            run.folder.output.parent,
+            ignore=shutil.ignore_patterns("checkpoints"),
+            dirs_exist_ok=True,
+        )
     accelerator.end_training()
 
 
