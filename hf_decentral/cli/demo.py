@@ -18,7 +18,7 @@ from hf_decentral.utils.files import make_console
 DEFAULT_SECONDS = 30
 _VARIANTS = ("allreduce", "allreduce+bf16", "allreduce+int4", GOSSIP, ALONE)
 _GLOBAL_BATCH = 32  # contexts; with more than four workers, eight for each
-_LR = 1.5e-3  # tuned for this model and batch in gpt2_medium.yaml
+_LR = 1.5e-3  # tuned for one machine; benchmarks/RESULTS.md has the runs
 
 
 @dataclass(frozen=True)

@@ -345,6 +345,7 @@ def test_a_picture_that_cannot_be_written(tmp_path: Path):
         plot_comparison(runs, tmp_path / "a.nosuchkind")
 
 
+@pytest.mark.processes
 def test_the_released_command_and_train_still_work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(sys, "executable", PYTHON)
     progress = []

@@ -13,6 +13,7 @@ from hf_decentral.job.checkpoint.directory import (
     RUN_FOLDER_PREFIX,
     TRAINER_PREFIX,
 )
+from hf_decentral.job.config.strategy import AUTO
 from hf_decentral.sync.codecs.gradients.formats import QUANTIZED, get_gradient_format_title
 from hf_decentral.tools.experiments import paper_steps
 
@@ -57,7 +58,7 @@ VARIANTS = {
         f"allreduce+{name}": TrainingVariant(get_gradient_format_title(name), "allreduce", name)
         for name in QUANTIZED
     },
-    GOSSIP: TrainingVariant("{optim}, automatic gossip", "auto", None),
+    GOSSIP: TrainingVariant("{optim}, automatic gossip", AUTO, None),
     "gossip+int4": TrainingVariant("gossip in 4 bits", "one_peer_exponential", "int4", {"optim": "adamw"}),
     "dadam": TrainingVariant("{optim} on aer", "aer", flags={"optim": "adamw"}),
     "dadam_complete": TrainingVariant("{optim} on complete", "complete", flags={"optim": "adamw"}),

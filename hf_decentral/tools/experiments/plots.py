@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.tools.experiments.compare import (
     describe_methods_vs_baseline,
     format_duration,
@@ -80,7 +81,7 @@ def _choose_line_styles(methods: Sequence[MethodRuns]) -> list[Style]:
         name = method.runs[0].topology_and_averaging if method.runs[0].was_trained else "untouched"
         if method is one_machine:
             name = "alone"
-        elif "+stream(" in name:  # its period differs from run to run
+        elif is_stream(name.partition("+")[2]):  # its period differs from run to run
             name = "stream"
         names.append(f"{name}+{number}" if name in names else name)
     colours = pictures.assign_colours(names)
