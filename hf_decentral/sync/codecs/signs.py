@@ -8,9 +8,11 @@ precision of bfloat16.
 from __future__ import annotations
 
 from functools import cache
+from math import prod
 
 import torch
 from torch import Tensor
+from torch.nn.functional import pad
 
 from hf_decentral.sync.codecs.gradients.low_bit import (
     SMALLEST_COLUMN,
@@ -35,15 +37,13 @@ def encode(matrices: Tensor) -> Tensor:
 
     An element that is not finite spreads to the scales, so that it reaches every receiver.
     """
-    count, size = len(matrices), matrices[0].numel()
-    with without_autocast(matrices):
-        rows, columns = fit_row_column_scales(matrices, torch.empty_like(matrices))
-    # No sign is zero, so rows and columns of zeros get a scale of zero.
-    rows = torch.threshold(rows.mT, SMALLEST_ROW, 0.0)
-    columns = torch.threshold(columns, SMALLEST_COLUMN, 0.0)
-    scales = torch.cat([rows, columns], 2).bfloat16().view(count, -1)
-    is_positive = matrices.new_zeros((count, _count_padded_bits(size)), dtype=torch.bool)
-    is_positive[:, :size] = matrices.flatten(1) >= 0
+    size = prod(matrices.shape[1:])
+    scratch = matrices.new_empty(matrices.shape)
+    scales = _fit_scales(matrices, scratch).bfloat16()
+    # A CPU vectorizes a comparison only if its result has the operands' dtype.
+    is_positive = torch.ge(matrices, 0, out=scratch).flatten(1).bool()
+    if padding := _count_padded_bits(size) - size:
+        is_positive = pad(is_positive, (0, padding))
     signs = is_positive.view(torch.int64).mul_(_GATHER_BITS).bitwise_right_shift_(56).to(torch.uint8)
     return torch.cat([scales.view(torch.uint8), signs], 1)
 
@@ -53,8 +53,19 @@ def decode(payload: Tensor, rows: int, columns: int, dtype: torch.dtype) -> Tens
     boundary = _SCALE_BYTES * (rows + columns)
     scales = payload[:boundary].view(torch.bfloat16).to(dtype)
     signs = _list_signs_of_bytes(payload.device, dtype).index_select(0, payload[boundary:].int())
-    matrix = signs.view(-1)[: rows * columns].view(rows, columns)
+    matrix = signs.as_strided((rows, columns), (columns, 1))  # without the padding
     return matrix.mul_(scales[:rows, None]).mul_(scales[rows:])
+
+
+def _fit_scales(matrices: Tensor, scratch: Tensor) -> Tensor:
+    """Return the scales of each matrix's rows and then of its columns, ``[N, rows + columns]``."""
+    # No sign is zero, so rows and columns of zeros get a scale of zero.
+    if matrices.shape[2] == 1:  # most parameters are vectors, which need no fit
+        return pad(torch.threshold(matrices.flatten(1).abs(), SMALLEST_ROW, 0.0), (0, 1), value=1.0)
+    with without_autocast(matrices):
+        rows, columns = fit_row_column_scales(matrices, scratch)
+    rows = torch.threshold(rows.flatten(1), SMALLEST_ROW, 0.0)
+    return torch.cat([rows, torch.threshold(columns.flatten(1), SMALLEST_COLUMN, 0.0)], 1)
 
 
 def _count_padded_bits(elements: int) -> int:

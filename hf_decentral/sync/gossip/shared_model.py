@@ -17,7 +17,7 @@ from hf_decentral.sync.codecs.base import add_scaled_without_fma_
 from hf_decentral.sync.gossip.averaging.base import StreamSchedule
 from hf_decentral.sync.gossip.averaging.stream import Chunk, Fragment, Turns, list_chunks
 from hf_decentral.sync.gossip.averaging.vectors import get_state_dtype
-from hf_decentral.sync.replicas.parameters import all_finite, view_with_worker_axis
+from hf_decentral.sync.replicas.parameters import all_finite, to_local, view_with_worker_axis
 from hf_decentral.sync.transport import Transport
 from hf_decentral.sync.transport.link.staging import allocate_on_host
 
@@ -41,11 +41,12 @@ class SharedModel:
     ) -> None:
         self.params = list(params)
         self._transport = transport
-        weights = self._list_weights()
+        weights = [view_with_worker_axis(p, transport) for p in self.params]
         self.device = next((x.device for x in weights if x.is_cuda), weights[0].device)
         self.values = [_copy_to_host((values or {}).get(k, x[0]), x) for k, x in enumerate(weights)]
         self.progress = torch.zeros((), dtype=torch.float64, device=self.device)
         self._has_infinities = [not all_finite([x]) for x in weights]
+        self._widest_dtype = max((z.dtype for z in self.values), key=lambda kind: kind.itemsize)
         self._norms: Tensor | None = None
         self._is_edited = torch.zeros(len(weights), dtype=torch.bool, device=self.device)
 
@@ -114,9 +115,6 @@ class SharedModel:
         z = values.narrow(0, chunk.first_row, chunk.rows) if values.dim() else values[None]
         return view_chunk_of_weights(self.params[chunk.parameter], chunk, self._transport), z
 
-    def _list_weights(self) -> list[Tensor]:
-        return [view_with_worker_axis(p, self._transport) for p in self.params]
-
     # ---- weights that the script writes between steps ----
 
     def record_weights(self) -> None:
@@ -135,11 +133,10 @@ class SharedModel:
         """Return the places of the parameters that anything but a step has ever changed on this process."""
         return [k for k, is_edited in enumerate(self._is_edited.tolist()) if is_edited]
 
+    @torch.no_grad()
     def _compute_norms(self) -> Tensor:
         # Not version counters: a write through `.data` leaves those as they are.
-        weights = self._list_weights()
-        dtype = max((z.dtype for z in self.values), key=lambda kind: kind.itemsize)
-        norms = torch._foreach_norm(weights, 2, dtype=dtype)
+        norms = torch._foreach_norm([to_local(p) for p in self.params], 2, dtype=self._widest_dtype)
         return torch.stack([norm.to(self.device) for norm in norms])
 
     # ---- checkpoints ----

@@ -10,7 +10,7 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from pathlib import Path
+from io import FileIO
 from statistics import median
 from typing import NamedTuple
 
@@ -190,6 +190,6 @@ def estimate_pass_seconds(laps: Sequence[Lap], sizes: Sequence[float] = ()) -> t
 
 def _read_preempted_seconds() -> float:
     """Return how long this thread has waited for a processor so far; 0 outside Linux."""
-    with suppress(OSError, ValueError, IndexError):
-        return int(Path("/proc/thread-self/schedstat").read_bytes().split()[1]) / 1e9
+    with suppress(OSError, ValueError, IndexError), FileIO("/proc/thread-self/schedstat") as file:
+        return int(file.readall().split()[1]) / 1e9
     return 0.0

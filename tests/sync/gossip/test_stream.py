@@ -212,6 +212,18 @@ def test_unused_rows_stay_zero_and_nan_is_not_hidden():
     assert signs.decode(signs.encode(d)[0], 4, 8, torch.float32)[2, 3].isnan()
 
 
+def test_a_vector_keeps_its_zeros_and_what_is_not_finite():
+    d = torch.tensor([0.0, -1.5, math.nan, -math.inf, 3.0]).view(1, 5, 1)
+    found = signs.decode(signs.encode(d)[0], 5, 1, torch.float32)
+    torch.testing.assert_close(found, d[0], rtol=0, atol=0, equal_nan=True)
+
+
+@pytest.mark.parametrize("shape", [(16, 8), (13, 7), (16, 1)])
+def test_the_order_of_a_matrix_in_memory_changes_no_bit(shape):
+    d = torch.randn(2, *shape, generator=torch.Generator().manual_seed(0))
+    assert torch.equal(signs.encode(d.mT.contiguous().mT), signs.encode(d))
+
+
 def test_an_evaluation_sends_nothing_and_does_not_change_training():
     evaluated, undisturbed = Training((0, 1)).train(7), Training((0, 1)).train(12)
     sent = evaluated.handle.sent_bytes
