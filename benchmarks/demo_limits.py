@@ -188,13 +188,24 @@ def run_worker(turns: int) -> None:
     for control in named.values():  # warms up
         control()
     rounds = [{name: time_step(control) for name, control in named.items()} for _ in range(turns)]
-    for name in named if dist.get_rank() == 0 else ():
+    if dist.get_rank() == 0:
+        print_medians(rounds)
+
+
+def print_medians(rounds: list[dict[str, float]]) -> None:
+    """Print each control's step, and how close the package comes to the control that it follows."""
+    for name in rounds[0]:
         seconds = statistics.median(times[name] for times in rounds)
         gains = sorted(times["one machine"] / times[name] for times in rounds)
         print(
             f"{name:16} {seconds:.3f} s a step, {statistics.median(gains):.2f} times one machine's steps "
             f"({gains[0]:.2f} to {gains[-1]:.2f})"
         )
+    shares = sorted(times["streamed gossip"] / times["this package"] for times in rounds)
+    print(
+        f"This package takes {statistics.median(shares):.1%} of its control's steps "
+        f"({shares[0]:.0%} to {shares[-1]:.0%})."
+    )
 
 
 def main() -> None:
