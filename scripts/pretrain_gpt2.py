@@ -157,10 +157,9 @@ def check_settings(s: Settings) -> None:
             raise out_of_range_error(
                 f"--{name}", getattr(s, name), "0 to below 1", "correct the flag or the recipe"
             )
-    if s.max_seconds is not None and not 0 < s.max_seconds < math.inf:
-        raise out_of_range_error(
-            "--max_seconds", s.max_seconds, "a number above 0", "correct it or leave it out"
-        )
+    for name in ("max_seconds", "embedding_scale", "step_scale"):
+        if (value := getattr(s, name)) is not None and not 0 < value < math.inf:
+            raise out_of_range_error(f"--{name}", value, "a number above 0", "correct it or leave it out")
     if s.n_embd % s.n_head:
         raise out_of_range_error(
             "--n_embd", s.n_embd, f"a multiple of --n_head {s.n_head}", "change one of them"
@@ -424,13 +423,12 @@ def collect_metrics(run: Run, loss: torch.Tensor, evaluated: bool) -> dict[str, 
     """Return a line of metrics.jsonl. Every worker must call it, since it averages over workers."""
     s, plugin = run.settings, run.plugin
     step_tokens = run.mean_batch * s.gradient_accumulation_steps * plugin.processes * s.block_size
-    local_loss = loss.item()
-    losses = run.meter.gather(local_loss)  # also adds up the bytes between machines
+    losses = run.meter.gather(loss.item())  # also adds up the bytes between machines
     line = {
         "step": run.step,
         "tokens": int((run.step + run.other_steps) * step_tokens),
         **run.meter.get_time_and_byte_totals(),
-        "train_loss_worker": local_loss,
+        "train_loss_worker": loss.item(),
         "train_loss": statistics.fmean(losses),
         "learning_rate": run.scheduler.get_last_lr()[0],
         "tokens_per_second": float(step_tokens * count_live_hosts(run)) * run.meter.steps_per_second,

@@ -69,6 +69,8 @@ def test_documented_commands_are_accepted():
         ("gpt2 -- --learning_rate 1e-3", "allreduce", "mean '--lr'?"),
         ("gpt2 --set aer:lr=fast", "aer", "invalid float value: 'fast'"),
         ("gpt2 --hosts 2 -- --dropout 2", "allreduce", "--dropout=2.0"),
+        ("gpt2 --set aer:step_scale=0", "aer", "--step_scale=0.0"),
+        ("gpt2 -- --embedding_scale -1", "allreduce", "--embedding_scale=-1.0"),
         ("translation --size paper --submit -- --lr 1", "allreduce", "mean '--learning_rate'?"),
         ("translation -- --max_tokens 0", "allreduce", "--max_tokens=0"),
     ],
