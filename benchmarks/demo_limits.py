@@ -38,7 +38,7 @@ from hf_decentral.utils.files import read_config_dict
 RECIPE = read_config_dict(Path(__file__).resolve().parents[1] / "scripts" / "recipes" / "gpt2_tiny.yaml")
 VOCABULARY = int(RECIPE["tokenizer"].removeprefix("bpe:"))
 GLOBAL_BATCH = 32
-PERIOD = 8  # of the stream, as the demo chose it on our cores
+PERIOD = 8  # of the stream, where the demo chooses 5 to 8 on our cores
 STEPS = 10  # of one control, before the next takes its turn
 
 
