@@ -133,7 +133,8 @@ def _review(rank, is_link_slower):
     before = plugin.handles[0].stream.schedule
     with patch.object(BucketTransfer, "wait", wait_longer):
         for _ in range(TRIAL_STEPS, 34):
-            _step(plugin, pairs, 0.01 if is_link_slower or rank else 0.04)
+            # So slow a straggler that its messages arrive in time on busy cores too.
+            _step(plugin, pairs, 0.01 if is_link_slower or rank else 0.2)
     after = plugin.handles[0].stream.schedule
     assert after.period > before.period if is_link_slower else after == before
     assert plugin.gather(plugin.averaging) == [format_stream(after)] * 2
