@@ -22,6 +22,8 @@ RUNS = (
     ("allreduce", "int4"),
     ("allreduce", "int1"),
     ("then(ring, 4, allreduce)", "int4"),
+    ("complete", "stream(3, 2)"),
+    ("complete", "stream(6, 2, 2)"),
 )
 
 
@@ -54,7 +56,7 @@ def main() -> None:
         weights = torch.nn.utils.parameters_to_vector(trainer.model.parameters()).detach()
         digest = hashlib.sha256(repr(losses).encode() + weights.numpy().tobytes()).hexdigest()[:16]
         if trainer.is_world_process_zero():
-            print(f"{topology:26} {averaging:6} last loss {losses[-1]:.6f}  digest {digest}")
+            print(f"{topology:26} {averaging:15} last loss {losses[-1]:.6f}  digest {digest}")
 
 
 if __name__ == "__main__":

@@ -11,7 +11,7 @@ import torch
 from hf_decentral.job.checkpoint.position import read_position
 from hf_decentral.job.checkpoint.user_files import list_received_files
 from tests.fixtures.write_moved_stream import train_on_stream
-from tests.fixtures.write_runs import run_script
+from tests.fixtures.write_runs import count_workers, run_script
 from tests.processes import run
 
 pytestmark = pytest.mark.processes
@@ -24,6 +24,9 @@ STEPS_AFTER_RESUME = {
     "auto_topology_undecided": [[6, 7]],
     "stream": [[8, 9, 10]],
     "stream_factors_adapter": [[8, 9, 10]],
+    "stream_2x2": [[8, 9, 10]],
+    "stream_bf16": [[8, 9, 10]],
+    "auto_stream": [[14, 15, 16, 17]],
 }
 ARCHIVES = sorted(
     path
@@ -36,10 +39,11 @@ ARCHIVES = sorted(
 def test_auto_resumes_at_the_saved_call_and_step_and_ends_at_the_released_weights(archive, tmp_path):
     name = archive.stem
     shutil.unpack_archive(archive, tmp_path)
-    for taken, weights in run(2, run_script, name, str(tmp_path), True):
+    for taken, weights in run(count_workers(name), run_script, name, str(tmp_path), True):
         assert taken == STEPS_AFTER_RESUME[name]
         # Processors round differently. Another horizon or kind of decay moves weights by more than 1e-3.
-        torch.testing.assert_close(weights, torch.load(tmp_path / "expected.pt"), rtol=0, atol=1e-5)
+        tolerance = 2e-3 if weights.dtype == torch.bfloat16 else 1e-5  # the last bit of the largest weights
+        torch.testing.assert_close(weights, torch.load(tmp_path / "expected.pt"), rtol=0, atol=tolerance)
 
 
 def test_a_stream_that_has_changed_its_machines_and_batch_resumes_at_its_sample(tmp_path):
