@@ -37,11 +37,12 @@ RENAMED: dict[str, dict[str, str]] = {
     "sync.gossip.consensus": {"unite_moments": "average_optimizer_state"},
     "sync.gossip.handle:Gossip": {
         "average": "average_with_neighbours",
+        "average_with_received_params": "apply_pending_exchange",
         "away": "suspend",
         "begin": "begin_exchange",
         "bind": "bind_model",
         "buckets": "wait_and_get_buckets",
-        "combine": "average_with_received_params",
+        "combine": "apply_pending_exchange",
         "discard": "discard_exchange",
         "exchanged": "exchanged_params",
         "finish": "wait_for_exchange",

@@ -45,6 +45,7 @@ from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.gossip.plan import make_gossip_plan
 from hf_decentral.sync.gossip.registry import list_gossip_handles
 from hf_decentral.sync.gossip.shared_model import SharedModel
+from hf_decentral.sync.gossip.stream import Stream
 from hf_decentral.sync.handlers.state import RunState
 from hf_decentral.sync.replicas.handshake import build_and_check_ranks_agree
 from hf_decentral.utils.launched import read_launch_info
@@ -243,10 +244,10 @@ class TopologyChooser:
         """Choose or review the topology after an optimizer's step. Collective at some steps."""
         if trial.is_active:
             self._switch_topology_when_ready(trial)
-        elif trial.handle.stream is not None and trial.handle in list_gossip_handles():
-            self._review_stream(trial)
+        elif isinstance(exchange := trial.handle.exchange, Stream) and trial.handle in list_gossip_handles():
+            self._review_stream(trial, exchange)
 
-    def _review_stream(self, trial: StepTimingTrial) -> None:
+    def _review_stream(self, trial: StepTimingTrial, exchange: Stream) -> None:
         if self._settings.is_explicitly_set("averaging") or self.chosen is None:
             return
         if trial.handle.plan.averaging == self.chosen.averaging:  # else another optimizer has changed it
@@ -255,7 +256,7 @@ class TopologyChooser:
             if (choice := self._reviews[trial].record_step(trial.handle)) is not None:
                 self._set_chosen_topology(_describe_stream(choice))
         if trial.handle.plan.averaging != self.chosen.averaging:
-            self._switch_to_choice(trial, self.chosen, trial.handle.release_shared_model())
+            self._switch_to_choice(trial, self.chosen, exchange.release_model())
 
     def _switch_to_choice(
         self, trial: StepTimingTrial, choice: AutoTopologyChoice, shared: SharedModel | None
@@ -264,8 +265,8 @@ class TopologyChooser:
         continues = shared is not None and is_stream(choice.averaging)
         hosts = self._get_host_of_each_worker(trial)
         switch_topology(trial.handle, choice.topology, choice.averaging, hosts=hosts, average=not continues)
-        if shared is not None and continues:
-            trial.handle.continue_from(shared)
+        if shared is not None and isinstance(trial.handle.exchange, Stream):
+            trial.handle.exchange.continue_from(shared)
 
     def _switch_topology_when_ready(self, trial: StepTimingTrial) -> None:
         """Choose the topology once enough steps are timed (collective), and switch this optimizer to it.

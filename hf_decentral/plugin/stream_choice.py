@@ -162,7 +162,7 @@ class StreamReview:
 
     def record_step(self, handle: Gossip) -> StreamChoice | None:
         """Note the end of a step, and return a new choice if one is due. Collective at some steps."""
-        if (stream := handle.stream) is None:
+        if not isinstance(stream := handle.exchange, Stream):
             return None
         now = time.perf_counter()
         self._durations.append(now - self._step_ended)
@@ -173,7 +173,7 @@ class StreamReview:
         is_due = handle.step in _EARLY_REVIEWS or handle.step % _REVIEW_EVERY == 0
         if not is_due or len(self._durations) < _MIN_REVIEWED_STEPS:
             return None
-        waited = (stream.stopwatch.seconds - self._waited_before) / len(self._durations)
+        waited = (stream.late_seconds - self._waited_before) / len(self._durations)
         # The slowest machine waits only for the link, and only a machine's first worker receives from it.
         receives = stream.machines.is_first_worker(handle.worker)
         gathered = gather_from_all_processes(handle.transport, (receives, waited, median(self._durations)))
@@ -182,7 +182,7 @@ class StreamReview:
 
     def _restart_timing(self, stream: Stream) -> None:
         self._durations = []
-        self._waited_before = stream.stopwatch.seconds
+        self._waited_before = stream.late_seconds
 
     def _judge_schedule(self, schedule: StreamSchedule, waited: float, step: float) -> StreamChoice | None:
         share, before, self._share_at_change = waited / step, self._share_at_change, math.inf

@@ -26,12 +26,12 @@ class StreamedSteps:
         install_wrappers(trainer, self._send_postponed, self._catch_up_after_last_step)
 
     def _list_streaming_handles(self) -> list[Gossip]:
-        return [handle for handle in self._trainer.plugin.handles if handle.stream is not None]
+        return [handle for handle in self._trainer.plugin.handles if handle.exchange.waits_before_step]
 
     def prepare_update(self) -> None:
         """Wait for the fragments that the optimizer's step applies, and hold back the one that it makes."""
         for handle in self._list_streaming_handles():
-            handle.wait_for_due_fragments()
+            handle.exchange.wait_until_step_can_run()
             self._postponed.enter_context(handle.postpone_exchange())
 
     @wraps_method(TrainerLayer.STREAM_START, "training_step", "_finalize_training")

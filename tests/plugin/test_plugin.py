@@ -365,7 +365,7 @@ def _odd_graph(rank: int) -> dict[str, Any]:
         accelerate.backward(net(x, all_of_it=k % 2 == rank, again=k % 3 == 0).sum())
         optimizer.step()
         optimizer.zero_grad()
-    gossip(optimizer).average_with_received_params()
+    gossip(optimizer).apply_pending_exchange()
     seen = net.seen.clone()
     with plugin.averaged(net):
         averaged = net.seen.clone()

@@ -94,7 +94,9 @@ def _train_two_models_of_an_unmodified_loop(rank):
         pairs = _prepare(plugin := UnmodifiedScriptPlugin("auto", hosts="1,1"), models=2)
         for _ in range(TRIAL_STEPS + 3):
             _step(plugin, pairs)
-    assert all(handle.stream is not None for handle in plugin.handles) and not _are_equal(plugin, pairs)
+    assert all(handle.exchange.holds_common_model for handle in plugin.handles) and not _are_equal(
+        plugin, pairs
+    )
     plugin.accelerator.wait_for_everyone()
     assert _are_equal(plugin, pairs)
     _step(plugin, pairs)
@@ -130,12 +132,12 @@ def _review(rank, is_link_slower):
         pairs = _prepare(plugin := DecentralizedPlugin("auto", hosts="1,1"))
         for _ in range(TRIAL_STEPS):
             _step(plugin, pairs, 0.02)
-    before = plugin.handles[0].stream.schedule
+    before = plugin.handles[0].exchange.schedule
     with patch.object(BucketTransfer, "wait", wait_longer):
         for _ in range(TRIAL_STEPS, 34):
             # So slow a straggler that its messages arrive in time on busy cores too.
             _step(plugin, pairs, 0.01 if is_link_slower or rank else 0.2)
-    after = plugin.handles[0].stream.schedule
+    after = plugin.handles[0].exchange.schedule
     assert after.period > before.period if is_link_slower else after == before
     assert plugin.gather(plugin.averaging) == [format_stream(after)] * 2
     plugin.average_parameters()

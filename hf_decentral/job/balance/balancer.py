@@ -126,7 +126,8 @@ class BatchBalancer:
             with self._handler.translate_errors(), self._handler.time_communication_wait():
                 broadcast_buffers(models)
             for gossip in self._handler.handles:
-                if gossip.stream is not None:  # inside a pass it would count as the script's communication
+                # Inside a pass it would count as the script's communication.
+                if gossip.exchange.waits_before_step:
                     gossip.start_postponed_exchange()
             self._begin_passes(sizes)
             with self._agreement.measure_passes(step, models):

@@ -83,7 +83,10 @@ def find_stream_offer(handler: SyncHandler, settings: Settings) -> StreamOffer |
     is_fault_tolerant = handler.tally.faults is not None
     if is_fault_tolerant or settings.algorithm or link is None or link.is_lower_bound:
         return None
-    if any(handle.stream for handle in handler.handles) or (conditions := read_conditions(handler)) is None:
+    if (
+        any(handle.exchange.holds_common_model for handle in handler.handles)
+        or (conditions := read_conditions(handler)) is None
+    ):
         return None
     can_convert, chosen = are_known_optimizers(state.optimizer_types), list_gossip_choices(settings)
     flags = ["--optim accumadam"] * can_convert

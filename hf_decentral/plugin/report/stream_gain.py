@@ -76,15 +76,15 @@ def read_conditions(handler: SyncHandler) -> StreamConditions | None:
 
 def read_stream_costs(handler: SyncHandler, conditions: StreamConditions | None) -> StreamCosts | None:
     """Return the costs of the run's stream so far, or None if it has none."""
-    streams = [handle.stream for handle in handler.handles if handle.stream is not None]
+    streams = [handle.exchange for handle in handler.handles if handle.exchange.lag_steps]
     if not streams:
         return None
     planned_steps = handler.state.planned_steps
     return StreamCosts(
         handler.state.machines.num_hosts,
-        streams[0].schedule.period,
+        streams[0].lag_steps,
         uses_accumadam(handler),
         planned_steps,
         estimate_catch_up_seconds(conditions, planned_steps) if conditions else 0.0,
-        sum(stream.stopwatch.seconds for stream in streams) / max(1, handler.tally.get_totals().steps),
+        sum(stream.late_seconds for stream in streams) / max(1, handler.tally.get_totals().steps),
     )

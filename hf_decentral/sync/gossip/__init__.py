@@ -1,11 +1,11 @@
-"""Average the workers' weights with their neighbours in each optimizer step (read step.py first).
+"""Average the workers' weights with their neighbours in each optimizer step.
 
 The main modules::
 
     attach.py      ``decentralize``, which gives an optimizer gossip
     hooks.py       calls the step's phases from the optimizer's hooks
-    step.py        the four phases of a step (bucket.py)
-    stream.py      the step of streamed gossip (shared_model.py)
+    step.py        the step's number, parameters and failures
+    exchange.py    the interface of the two exchanges: bucket_exchange.py and stream.py
     handle.py      ``Gossip``, through which a script controls the exchange
     consensus.py   the mean of all workers, as for an evaluation
     averaging/     the methods: what is sent, and how it is combined

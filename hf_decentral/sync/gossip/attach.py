@@ -150,7 +150,7 @@ def switch_topology(
         _check_param_patterns_unchanged(plan, old)
         plan.check_optimizer(handle.optimizer)
         if average:
-            handle.average_with_received_params()
+            handle.apply_pending_exchange()
         return plan
 
     # Workers that are about to load a checkpoint may be at different steps.

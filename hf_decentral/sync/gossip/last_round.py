@@ -21,8 +21,8 @@ def abort_slow_exchanges(seconds: float) -> None:
     can save its checkpoint after a stop signal. Call it from another thread.
     """
     for handle in registry.list_gossip_handles():
-        since = handle.waiting_since
-        if since is not None and time.monotonic() - since >= seconds and handle.can_abandon_exchanges:
+        since = handle.exchange.waiting_since
+        if since is not None and time.monotonic() - since >= seconds and handle.exchange.can_abandon:
             _interrupt_transport(handle)
 
 
@@ -39,9 +39,7 @@ def agree_on_pending_exchanges(gather: Callable[[Any], list[Any]]) -> None:
     it could not finish otherwise. If any worker has abandoned one, all abandon it.
     """
     handles = registry.get_gossip_handles_by_id()
-    transfers = {
-        (n, k): own for n, handle in handles.items() for k, own in handle.in_flight_transfers.items()
-    }
+    transfers = {(n, k): own for n, handle in handles.items() for k, own in handle.exchange.transfers.items()}
     own_started = {key for key, transfer in transfers.items() if not transfer.held}
     started, given_up = zip(*gather((own_started, {n: h.gave_up for n, h in handles.items()})), strict=True)
     for number, handle in handles.items():
@@ -58,6 +56,6 @@ def agree_on_pending_exchanges(gather: Callable[[Any], list[Any]]) -> None:
             )
     anywhere = set().union(*started)
     for number, handle in handles.items():
-        for index, transfer in handle.in_flight_transfers.items():
+        for index, transfer in handle.exchange.transfers.items():
             if (number, index) in anywhere:
                 transfer.start_if_postponed()

@@ -81,7 +81,7 @@ def _close_at_exit() -> None:
     for handle in handles:
         try:
             # Transfers are held after a signal.
-            if not any(transfer.held for transfer in handle.in_flight_transfers.values()):
+            if not any(transfer.held for transfer in handle.exchange.transfers.values()):
                 handle.wait_for_exchange()
             handle.transport.close(handle.step)
         except DecentralizedError as error:

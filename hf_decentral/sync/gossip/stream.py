@@ -17,17 +17,20 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from hf_decentral.errors import checkpoint_mismatch_error
+from hf_decentral.rounds import Round
 from hf_decentral.sync.gossip import consensus
-from hf_decentral.sync.gossip.averaging.base import StreamSchedule
+from hf_decentral.sync.gossip.averaging.base import StreamSchedule, make_complex_parameters_error
 from hf_decentral.sync.gossip.averaging.stream import Fragment, Turns, group_chunks
-from hf_decentral.sync.gossip.bucket import BucketTransfer, defer_interrupt
+from hf_decentral.sync.gossip.bucket import BucketTransfer, ParameterBuckets, defer_interrupt
+from hf_decentral.sync.gossip.exchange import WeightExchange
 from hf_decentral.sync.gossip.machines import MachineGroups
 from hf_decentral.sync.gossip.shared_model import SharedModel
+from hf_decentral.sync.gossip.step import GossipStep
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
 from hf_decentral.sync.replicas.parameters import to_local, view_with_worker_axis
 from hf_decentral.sync.transport import Transport
 from hf_decentral.sync.transport.stopwatch import Stopwatch
-from hf_decentral.topology.base import Hosts
 from hf_decentral.utils.log import warn_once
 
 # The shared model has caught up once no worker's squared distance from it exceeds this part of its progress,
@@ -46,76 +49,107 @@ class _Message(NamedTuple):
     transfer: BucketTransfer
 
 
-class Stream:
-    """The streamed gossip of one optimizer. Its methods that take ``params`` are collective.
+class Stream(WeightExchange):
+    """Sends a fragment of one optimizer's weights in each step, and keeps the shared model.
 
     Attributes:
         schedule: the period, the delay and the interval.
         machines: the workers by machine.
-        stopwatch: the time that steps have waited for other machines' fragments.
-        model: the shared model; None before the first step, after :meth:`settle`, and on one machine.
+        model: the shared model; None before the first step, after a training, and on one machine.
     """
 
-    def __init__(self, schedule: StreamSchedule, hosts: Hosts, transport: Transport) -> None:
+    holds_common_model = True
+    waits_before_step = True
+
+    def __init__(self, gossip: GossipStep, schedule: StreamSchedule) -> None:
         self.schedule = schedule
-        self.machines = MachineGroups(transport.workers, hosts)
+        self.machines = MachineGroups(gossip.workers, gossip.plan.hosts)
         self.model: SharedModel | None = None
-        self.stopwatch = Stopwatch()
-        self._transport = transport
+        self._stopwatch = Stopwatch()
+        self._gossip = gossip
+        self._transport = gossip.transport
         self._turns = Turns([], schedule)
         self._in_flight: dict[int, _Message] = {}  # by the step after which each was encoded
         self._loaded: dict[str, Any] = {}  # from a checkpoint, until the parameters are known
         self._has_caught_up = False
+        self._shown = ExitStack()  # gives the parameters their local weights back
+
+    @contextmanager
+    def _use_params(self) -> Iterator[list[Tensor]]:
+        """Return the context of a collective call, which gives the exchanged parameters."""
+        self._gossip.reshard()
+        with torch.inference_mode(False), torch.no_grad(), self._gossip.handle_peer_lost():
+            params = self.get_buckets().list_untied_params()
+            self._restore(params)
+            yield params
+
+    # ---- a step ----
+
+    def before_step(self) -> None:
+        """Make sure that there is a shared model of the current parameters."""
+        self._gossip.start_postponed_exchange()
+        with self._use_params() as params:
+            if self.model is not None:
+                self.model.detect_edits()
+            elif len(self.machines) > 1:
+                self._rebuild(params)
+
+    def after_step(self) -> None:
+        """Average inside the machine, apply what is due, and begin to send this step's fragment."""
+        gossip = self._gossip
+        gossip.step += 1
+        params = [] if gossip.buckets is None else gossip.buckets.list_untied_params()
+        with gossip.handle_peer_lost():
+            self.machines.average_inside(params, self._transport, gossip.step)
+            if self.model is not None:
+                self._take_turn(self.model, gossip.step, gossip.postponed)
+
+    def _take_turn(self, model: SharedModel, step: int, postponed: list[BucketTransfer] | None) -> None:
+        self._has_caught_up = False
+        for sent in self._wait_for_due_messages(step):
+            self._apply(self._in_flight.pop(sent))
+        model.record_weights()
+        if fragment := self._turns.get_fragment(step):
+            self._in_flight[step] = self._send(fragment, model.encode(fragment), step, postponed is not None)
+            if postponed is not None:
+                postponed.append(self._in_flight[step].transfer)
+
+    def peek_round(self) -> Round:
+        """Return the round of all workers, which every step of a stream has."""
+        return self._gossip.plan.topology(self._gossip.step)
+
+    # ---- messages in flight ----
 
     @property
     def transfers(self) -> dict[int, BucketTransfer]:
         """The transfers in flight, by the step after which each began."""
         return {step: message.transfer for step, message in self._in_flight.items()}
 
-    def wait_for_due_messages(self, step: int) -> list[int]:
+    def wait(self) -> None:
+        """Wait for all fragments in flight, without applying them."""
+        self._gossip.start_postponed_exchange()
+        with self._gossip.handle_peer_lost():
+            for transfer in self.transfers.values():
+                transfer.wait()
+
+    def wait_until_step_can_run(self) -> None:
+        """Wait for the fragments that the next step applies."""
+        self._gossip.start_postponed_exchange()
+        with self._gossip.handle_peer_lost():
+            self._wait_for_due_messages(self._gossip.step + 1)
+
+    @property
+    def late_seconds(self) -> float:
+        """How long steps have waited for other machines' fragments."""
+        return self._stopwatch.seconds
+
+    def _wait_for_due_messages(self, step: int) -> list[int]:
         """Wait for the messages that are applied once so many steps are taken, and return their steps."""
         due = [sent for sent in self._in_flight if sent + self.schedule.delay <= step]
         for sent in due:
-            with self.stopwatch.time_block():
+            with self._stopwatch.time_block():
                 self._in_flight[sent].transfer.wait()
         return due
-
-    def adopt(self, model: SharedModel) -> None:
-        """Continue from a shared model that all workers hold."""
-        self.model = model
-        self.stopwatch.on_gpu = model.device.type == "cuda"
-        self._turns = model.plan_turns(self.schedule)
-
-    # ---- a step ----
-
-    def before_step(self, params: Sequence[Tensor]) -> None:
-        """Make sure that there is a shared model of these parameters."""
-        if len(self.machines) == 1:
-            return
-        self._restore(params)
-        if self.model is not None:
-            self.model.detect_edits()
-        else:
-            self.rebuild(params)
-
-    def after_step(self, params: Sequence[Tensor], step: int, is_held: bool) -> list[BucketTransfer]:
-        """Average inside the machine, apply what is due, and begin to send this step's fragment.
-
-        Args:
-            step: the number of steps taken.
-            is_held: whether to leave it to the caller to start the returned transfers.
-        """
-        self.machines.average_inside(params, self._transport, step)
-        if self.model is None:
-            return []
-        self._has_caught_up = False
-        for sent in self.wait_for_due_messages(step):
-            self._apply(self._in_flight.pop(sent))
-        self.model.record_weights()
-        if not (fragment := self._turns.get_fragment(step)):
-            return []
-        self._in_flight[step] = self._send(fragment, self.model.encode(fragment), step, is_held)
-        return [self._in_flight[step].transfer]
 
     def _send(self, fragment: Fragment, payload: Tensor, step: int, is_held: bool = False) -> _Message:
         received = payload.new_empty((len(payload), len(self.machines), payload.shape[1]))
@@ -130,11 +164,39 @@ class Stream:
             if self.model is not None:
                 self.model.apply(message.fragment, received, self.machines.shares, local)
 
-    def discard_messages(self) -> None:
+    def discard(self) -> None:
         """Forget the fragments in flight. If all workers do, their content is sent at its next turn."""
         self._in_flight.clear()
 
-    def rebuild(self, params: Sequence[Tensor]) -> None:
+    # ---- changed parameters ----
+
+    def get_buckets(self) -> ParameterBuckets:
+        """Return the buckets of the current parameters, of which a stream uses only the order and ties."""
+        return self._gossip.rebuild_buckets_if_stale()
+
+    def adopt_buckets(self, buckets: ParameterBuckets, replaces_others: bool) -> None:
+        """Fit the shared model to other parameters.
+
+        Raises:
+            SettingsError: they are complex.
+        """
+        if any(bucket.dtype.is_complex for bucket in buckets):
+            raise make_complex_parameters_error()
+        if self.model is not None:
+            self._rebuild(buckets.list_untied_params())
+
+    def continue_from(self, model: SharedModel) -> None:
+        """Continue from a model that all workers hold, instead of from their exact mean. Collective."""
+        with self._use_params() as params:
+            self.model = model
+            self._rebuild(params)
+
+    def _adopt(self, model: SharedModel) -> None:
+        self.model = model
+        self._stopwatch.on_gpu = model.device.type == "cuda"
+        self._turns = model.plan_turns(self.schedule)
+
+    def _rebuild(self, params: Sequence[Tensor]) -> None:
         """Make a shared model of these parameters. Those that it lacks start from their exact mean."""
         known: dict[int, Tensor] = {}
         if (old := self.model) is not None:
@@ -153,13 +215,22 @@ class Stream:
             model = SharedModel(params, self._transport, values)
             if old is not None:
                 model.progress.copy_(old.progress)
-            self.adopt(model)
+            self._adopt(model)
 
     # ---- the model of all workers ----
 
-    def apply_all_messages(self, params: Sequence[Tensor]) -> None:
-        """Wait for the fragments in flight, and apply them now."""
-        self._restore(params)
+    @property
+    def lag_steps(self) -> int:
+        """The period; 0 on one machine, whose workers hold their exact mean."""
+        return self.schedule.period if len(self.machines) > 1 else 0
+
+    def release_model(self) -> SharedModel | None:
+        """Apply what is in flight, and return the shared model for :meth:`continue_from`. Collective."""
+        with self._use_params():
+            self._apply_all_messages()
+        return self.model
+
+    def _apply_all_messages(self) -> None:
         if self.model is None:
             return
         self.model.detect_edits()
@@ -169,19 +240,21 @@ class Stream:
             self._apply(self._in_flight.pop(step))
         self.model.record_weights()
 
-    def catch_up(self, params: Sequence[Tensor], step: int) -> None:
+    def catch_up(self) -> None:
         """Bring the shared model close to the workers' mean, by rounds that send every parameter."""
-        self.apply_all_messages(params)
-        if self.model is None or self._has_caught_up:
-            return
-        parts = group_chunks(self.model.list_chunks(), _CATCH_UP_BYTES // len(self.machines))
-        for _ in range(_MAX_CATCH_UP_ROUNDS):
-            if self._is_close_enough(self.model):
-                break
-            for part in parts:
-                self._apply(self._send(part, self.model.encode(part), step))
-        self.model.record_weights()
-        self._has_caught_up = True
+        self.rewrites += 1
+        with self._use_params():
+            self._apply_all_messages()
+            if (model := self.model) is None or self._has_caught_up:
+                return
+            parts = group_chunks(model.list_chunks(), _CATCH_UP_BYTES // len(self.machines))
+            for _ in range(_MAX_CATCH_UP_ROUNDS):
+                if self._is_close_enough(model):
+                    break
+                for part in parts:
+                    self._apply(self._send(part, model.encode(part), self._gossip.step))
+            model.record_weights()
+            self._has_caught_up = True
 
     def _is_close_enough(self, model: SharedModel) -> bool:
         shards = self._transport.gather_in_shard_group(
@@ -191,24 +264,32 @@ class Stream:
         return not any(self._transport.gather(distance > _CLOSE_ENOUGH * len(self.machines) * progress))
 
     @contextmanager
-    def show_shared_model(self, params: Sequence[Tensor]) -> Iterator[None]:
+    def show_common_model(self) -> Iterator[None]:
         """Return a context in which the parameters hold the shared model, and get their values back after."""
-        with ExitStack() as stack:
-            for weights, shared in self._iterate_shared_values(params):
-                stack.callback(weights.copy_, weights.to("cpu", copy=True))
-                weights.copy_(shared)
+        if self._gossip.is_suspended:  # they hold it already
+            yield
+            return
+        with self._shown:
+            with self._use_params() as params:
+                for weights, shared in self._iterate_shared_values(params):
+                    self._shown.callback(weights.copy_, weights.to("cpu", copy=True))
+                    weights.copy_(shared)
             yield
 
-    def settle(self, params: Sequence[Tensor], step: int) -> None:
+    def restore_local_weights(self) -> None:
+        """Give the parameters this worker's weights back, if they hold the shared model."""
+        self._shown.close()
+
+    def end_training(self) -> None:
         """Catch up, and give every worker the shared model for good."""
-        self.catch_up(params, step)
-        for weights, shared in self._iterate_shared_values(params):
-            weights.copy_(shared)
+        self.catch_up()
+        with self._use_params() as params:
+            for weights, shared in self._iterate_shared_values(params):
+                weights.copy_(shared)
         self.model = None  # the script may write the weights next, as when it loads its best checkpoint
 
     def _iterate_shared_values(self, params: Sequence[Tensor]) -> Iterator[tuple[Tensor, Tensor]]:
         """Yield the weights that differ between the workers, each with the values that all are to have."""
-        self._restore(params)
         shared: dict[int, Tensor] = {}
         edited: set[int] = set()
         if (model := self.model) is not None:
@@ -232,8 +313,15 @@ class Stream:
 
     # ---- checkpoints ----
 
-    def state_dict(self) -> dict[str, Any]:
-        """Return the shared model and this worker's fragments in flight. It does not communicate."""
+    def state_dict(self, is_for_all_workers: bool) -> dict[str, Any]:
+        """Return the shared model and this worker's fragments in flight.
+
+        A state for all workers has neither, since the stream starts again from its one model.
+        """
+        state = {} if is_for_all_workers else self._collect_state()
+        return {"combined": False, "schedule": {}, "states": [state], "under_way": {}}
+
+    def _collect_state(self) -> dict[str, Any]:
         if self.model is None:
             return dict(self._loaded)
         sent = {step: message.payload for step, message in self._in_flight.items()}
@@ -241,9 +329,13 @@ class Stream:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore a :meth:`state_dict`. With an empty one, the workers start from their exact mean."""
+        now = self._gossip.plan.averaging
+        before = state.get("averaging", now)
+        if before.replace(" ", "") != now.replace(" ", ""):
+            raise checkpoint_mismatch_error(f"averaging {before!r}", f"averaging {now!r}")
+        self._gossip.discard_exchange()
         self.model = None
-        self._in_flight = {}
-        self._loaded = deepcopy(dict(state))
+        self._loaded = deepcopy(dict((state.get("states") or [{}])[0]))
 
     def _restore(self, params: Sequence[Tensor]) -> None:
         """Take up a loaded state, and send again what was in flight when it was saved."""
@@ -255,7 +347,7 @@ class Stream:
         if any(other != view for other in self._transport.gather(view)):
             warn_once("The workers have loaded different shared models, so they start from their exact mean.")
             return
-        self.adopt(model)
+        self._adopt(model)
         self._has_caught_up = state["has_caught_up"]
         for step, payload in state["sent"].items():
             fragment = self._turns.get_fragment(step)

@@ -210,7 +210,7 @@ class LockstepSimulation:
         """
         for worker in self._members.get_joining_workers(self.done):
             # Finish the exchange in flight, which carries older parameters.
-            self.handle.average_with_received_params()
+            self.handle.apply_pending_exchange()
             near = list(find_workers_to_copy_from(worker, self._neighbours, self.absent_workers))
             for p in self.params.values():
                 x = p.detach()

@@ -195,7 +195,7 @@ class LastStepRescuer:
                 self._updated = torch.cuda.current_stream(self._device).record_event()
 
     def _count_catch_ups(self) -> int:
-        return sum(handle.catch_ups for handle in self._trainer.plugin.handles)
+        return sum(handle.exchange.rewrites for handle in self._trainer.plugin.handles)
 
     def _follow_catch_up(self) -> None:
         """Sample the weights again if streamed gossip has changed them, since each round leaves a replica."""

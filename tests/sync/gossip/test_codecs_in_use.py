@@ -180,7 +180,7 @@ def test_a_state_that_tells_nothing_of_the_neighbours_lets_the_workers_meet_firs
         p.grad = torch.zeros_like(p)
     for _ in range(5):
         other.step()
-    gossip(other).average_with_received_params()
+    gossip(other).apply_pending_exchange()
     for p, expected in zip(params, mean, strict=True):
         torch.testing.assert_close(p.detach(), expected.expand_as(p), rtol=0, atol=2e-2)
 
@@ -193,7 +193,7 @@ def test_empty_parameters_are_exchanged(averaging: str) -> None:
     for _ in range(3):
         p.grad = torch.zeros_like(p)
         optimizer.step()
-    gossip(optimizer).average_with_received_params()
+    gossip(optimizer).apply_pending_exchange()
 
 
 @pytest.mark.parametrize("size", [None, "4", 0, -1, float("nan"), float("inf")])

@@ -161,7 +161,7 @@ def test_nan_on_one_worker(case: str) -> None:
     for p in params:
         p.grad = torch.zeros_like(p)
     optimizer.step()
-    gossip(optimizer).average_with_received_params()
+    gossip(optimizer).apply_pending_exchange()
     bad = torch.isnan(params[0].detach())
     spreads = case in ("deepsqueeze", "moniqua")
     assert bad[1, 3, 2] or case.startswith("scalecom")
@@ -178,7 +178,7 @@ def test_an_empty_bucket_is_exchanged(case: str) -> None:
     for _ in range(4):
         p.grad = torch.zeros_like(p)
         optimizer.step()
-    gossip(optimizer).average_with_received_params()
+    gossip(optimizer).apply_pending_exchange()
 
 
 @pytest.mark.parametrize("case", sorted(CASES))
@@ -248,7 +248,7 @@ def test_after_a_round_that_the_method_refused_comes_another() -> None:
     x.grad = torch.zeros_like(x)
     with pytest.raises(ParameterError, match="bound"):
         optimizer.step()
-    gossip(optimizer).average_with_received_params()
+    gossip(optimizer).apply_pending_exchange()
     assert torch.equal(x.flatten(), 0.45 * torch.arange(5.0))  # nothing of it has arrived
     with torch.no_grad():
         x.mul_(0.1)

@@ -119,7 +119,7 @@ def conserved(worker: int, kind: str) -> tuple[torch.Tensor, torch.Tensor]:
     for step in range(3):
         _step(model, optimizer, 10 * step + worker)
     before = _everything(model)
-    gossip(optimizer).average_with_received_params()
+    gossip(optimizer).apply_pending_exchange()
     return before, _everything(model)
 
 
@@ -152,13 +152,13 @@ def odd_parameters(worker: int) -> dict[str, Any]:
         tied.grad = torch.ones(3, 3)
         image.grad = torch.ones_like(image)
     optimizer.step()
-    gossip(optimizer).average_with_received_params()
+    gossip(optimizer).apply_pending_exchange()
     same = tied.data_ptr() == other.data_ptr()
     late = nn.Parameter(torch.full((4,), float(worker)))
     optimizer.add_param_group({"params": [late]})
     late.grad = torch.full((4,), float(worker))
     optimizer.step()
-    gossip(optimizer).average_with_received_params()
+    gossip(optimizer).apply_pending_exchange()
     return {
         "tied": tied.detach(), "half": half.detach(), "frozen": frozen.detach(), "image": image.detach(),
         "late": late.detach(), "same": same, "bytes": gossip(optimizer).sent_bytes,
@@ -260,7 +260,7 @@ def resumed(worker: int, stop: bool, flush: bool) -> torch.Tensor:
     optimizer = decentralize(torch.optim.Adam(model.parameters(), lr=0.05), ring(4), model=model)
     for step in range(6):
         if step == 3 and flush:
-            gossip(optimizer).average_with_received_params()
+            gossip(optimizer).apply_pending_exchange()
         if step == 3 and stop:
             file = io.BytesIO()
             torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict()}, file)
@@ -314,7 +314,7 @@ def with_a_scaler(worker: int) -> tuple[int, float, torch.Tensor]:
         scaler.step(optimizer)
         scaler.update()
         scheduler.step()
-    gossip(optimizer).average_with_received_params()
+    gossip(optimizer).apply_pending_exchange()
     return gossip(optimizer).step, optimizer.param_groups[0]["lr"], _everything(model)
 
 
@@ -375,7 +375,7 @@ def alone_in_a_talk(worker: int, topology: str) -> str:
             gossip(optimizer).distance()
         for step in range(10):
             _step(model, optimizer, 10 * step + worker)
-        gossip(optimizer).average_with_received_params()
+        gossip(optimizer).apply_pending_exchange()
     except PeerLost as lost:
         return str(lost)
     return ""
@@ -401,7 +401,7 @@ def joins(worker: int, order: str, when: int, alone: bool) -> float:
         if step == when and (worker == 1 or not alone):
             optimizer.add_param_group({"params": [late]})
         _step(model, optimizer, worker)
-    gossip(optimizer).average_with_received_params()
+    gossip(optimizer).apply_pending_exchange()
     return float(late[0])
 
 
@@ -497,7 +497,7 @@ def tied_later(worker: int) -> bool:
     one, other = nn.Parameter(torch.ones(3)), nn.Parameter(torch.zeros(3))
     optimizer = decentralize(torch.optim.SGD([one, other], lr=0.1), "ring")
     optimizer.step()
-    gossip(optimizer).average_with_received_params()
+    gossip(optimizer).apply_pending_exchange()
     other.data = one.data
     for _ in range(2):
         one.grad = torch.full((3,), float(worker))

@@ -37,7 +37,7 @@ def one_worker(worker: int, hosts: list[int]) -> list[tuple[list[Tensor], float]
             how = {"order": order, "hosts": hosts, "transport": transport}
             optimizer = decentralize(OPTIMIZERS[name](params), topology, **how)
             train_one(params, optimizer, STEPS, worker)
-            gossip(optimizer).average_with_received_params()
+            gossip(optimizer).apply_pending_exchange()
             results.append(([p.detach().clone() for p in params], gossip(optimizer).sent_bytes - before))
             gossip(optimizer).stop_gossip()
     return results
@@ -54,7 +54,7 @@ def test_processes_equal_the_simulator(layout: str) -> None:
             OPTIMIZERS[name](params), topology, order=order, hosts=hosts, transport=InMemoryTransport(workers)
         )
         train_stacked(params, optimizer, STEPS, workers)
-        gossip(optimizer).average_with_received_params()
+        gossip(optimizer).apply_pending_exchange()
         for w in range(workers):
             for result, expected in zip(there[w][k][0], params, strict=True):
                 torch.testing.assert_close(result, expected.detach()[w], rtol=1e-5, atol=1e-5)

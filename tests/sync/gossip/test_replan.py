@@ -67,7 +67,7 @@ def test_diverged_workers_continue_from_their_mean(order: str) -> None:
         assert all(torch.equal(p[0], other) for other in p[1:])
     run.train(1)
     assert handle.step == 4
-    handle.average_with_received_params()
+    handle.apply_pending_exchange()
     for p in run.params if order != "atc" else ():
         torch.testing.assert_close(p[0], p[1])
     assert handle.sent_bytes > 0 and handle.distance() == pytest.approx(0, abs=1e-5)
@@ -117,7 +117,7 @@ def resumed(stop: int | None, topology: str, averaging: str) -> list[Tensor]:
         for k, p in enumerate(run.params):
             p.grad = torch.stack([gradient(p.detach()[w], w, step, k) for w in range(WORKERS)])
         run.optimizer.step()
-    gossip(run.optimizer).average_with_received_params()
+    gossip(run.optimizer).apply_pending_exchange()
     return run.state()
 
 

@@ -79,7 +79,7 @@ def trained(rank: int) -> tuple[dict[str, Tensor], float]:
     )
     train_one(list(model.parameters()), optimizer, STEPS, rank)
     handle = gossip(optimizer)
-    handle.average_with_received_params()
+    handle.apply_pending_exchange()
     return values(model), handle.sent_bytes
 
 
@@ -87,7 +87,7 @@ def trained(rank: int) -> tuple[dict[str, Tensor], float]:
 def test_processes_do_what_the_simulator_does() -> None:
     model, optimizer = stacked(RULES)
     train_stacked(list(model.parameters()), optimizer, STEPS, WORKERS)
-    gossip(optimizer).average_with_received_params()
+    gossip(optimizer).apply_pending_exchange()
     for worker, (own, _) in enumerate(run(WORKERS, trained)):
         for name, value in values(model).items():
             torch.testing.assert_close(own[name], value[worker], rtol=1e-5, atol=1e-6)

@@ -89,7 +89,7 @@ def noisy(least: float, steps: int, order: str = "awc") -> tuple[float, float, T
         if step >= steps // 2:
             largest = max(largest, gossip(optimizer).distance())
     sent = gossip(optimizer).sent_bytes
-    gossip(optimizer).average_with_received_params()
+    gossip(optimizer).apply_pending_exchange()
     return largest, sent, x.detach().mean(0)
 
 
@@ -148,7 +148,7 @@ def interrupted(stop: int | None, combined: bool, order: str) -> list[Tensor]:
     for step in range(20):
         if step == stop:
             if combined:
-                gossip(optimizer).average_with_received_params()
+                gossip(optimizer).apply_pending_exchange()
             file = io.BytesIO()
             torch.save({"params": [p.detach() for p in params], "optimizer": optimizer.state_dict()}, file)
             file.seek(0)
@@ -159,7 +159,7 @@ def interrupted(stop: int | None, combined: bool, order: str) -> list[Tensor]:
         for p in params:
             p.grad = torch.randn(p.shape, generator=generator)
         optimizer.step()
-    gossip(optimizer).average_with_received_params()
+    gossip(optimizer).apply_pending_exchange()
     return [p.detach().clone() for p in params]
 
 

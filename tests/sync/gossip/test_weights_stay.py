@@ -108,7 +108,7 @@ def written(worker: int, name: str, averaging: str) -> tuple[Tensor, Tensor]:
     optimizer.step()
     before = torch.cat([p.detach().flatten() for p in model.parameters()])
     WRITES[name](model)
-    gossip(optimizer).average_with_received_params()
+    gossip(optimizer).apply_pending_exchange()
     return before, torch.cat([p.detach().flatten() for p in model.parameters()])
 
 
@@ -156,7 +156,7 @@ def two_points(worker: int) -> tuple[Tensor, float]:
         for p in model.parameters():
             p.grad = torch.full_like(p, float(worker))
         optimizer.step()
-    gossip(optimizer).average_with_received_params()
+    gossip(optimizer).apply_pending_exchange()
     return model[0].weight.detach(), gossip(optimizer).distance()
 
 
@@ -221,7 +221,7 @@ def test_infinite_weights_stay_infinite() -> None:
     for _ in range(3):
         p.grad = torch.tensor([[1.0, 0.0, 0.0], [3.0, 0.0, 0.0]])
         optimizer.step()
-    gossip(optimizer).average_with_received_params()
+    gossip(optimizer).apply_pending_exchange()
     torch.testing.assert_close(p.detach(), torch.tensor([[0.4, -torch.inf, 2.0]] * 2))
 
 

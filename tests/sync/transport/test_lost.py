@@ -98,7 +98,7 @@ def many_rounds(worker: int, topology: str, transport: ProcessTransport) -> floa
     for _ in range(47 if topology == "ring" else 19):  # a ring mixes slowest
         x.grad = torch.zeros(64)
         optimizer.step()
-    gossip(optimizer).average_with_received_params()
+    gossip(optimizer).apply_pending_exchange()
     gossip(optimizer).stop_gossip()
     return float(x.detach().sub(3.0).abs().max())
 
@@ -120,7 +120,7 @@ def half(worker: int, dtype: torch.dtype) -> torch.Tensor:
     for _ in range(10):  # a round that changes no bit is followed by the same
         x.grad = torch.zeros_like(x)
         optimizer.step()
-    gossip(optimizer).average_with_received_params()
+    gossip(optimizer).apply_pending_exchange()
     return x.detach()
 
 

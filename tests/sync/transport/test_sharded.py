@@ -133,7 +133,7 @@ def equal_half(worker: int, dtype: torch.dtype) -> Tensor:
     for _ in range(10):  # a round that changes no bit is followed by the same
         x.grad = torch.zeros_like(x)
         optimizer.step()
-    gossip(optimizer).average_with_received_params()
+    gossip(optimizer).apply_pending_exchange()
     return x.detach()
 
 

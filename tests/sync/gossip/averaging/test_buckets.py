@@ -55,7 +55,7 @@ def trained(method: str, megabytes: float) -> tuple[list[Tensor], int]:
             p.grad = 10.0**-k * (p.detach() - target)  # layers differ in the size of their gradients
         gossip(optimizer).loss = torch.arange(WORKERS)
         optimizer.step()
-    gossip(optimizer).average_with_received_params()
+    gossip(optimizer).apply_pending_exchange()
     return [p.detach() for p in params], len(gossip(optimizer).wait_and_get_buckets())
 
 

@@ -392,7 +392,7 @@ def test_a_gradient_taken_at_the_average_is_not_corrected() -> None:
     for t in range(STEPS):
         flushed = t % 3 == 2
         if flushed:
-            gossip(training.optimizer).average_with_received_params()
+            gossip(training.optimizer).apply_pending_exchange()
             x = m @ x
             same(training.x, x)
         training.step(RATE)

@@ -207,6 +207,6 @@ def test_parameters_without_an_element_and_without_a_gradient(method: str) -> No
         params[0].grad, params[1].grad = torch.tensor([[1.0], [-1.0]]).expand(2, 3).clone(), torch.zeros(2, 0)
         gossip(optimizer).loss = torch.tensor([1.0, 1.0])
         optimizer.step()
-    gossip(optimizer).average_with_received_params()
+    gossip(optimizer).apply_pending_exchange()
     torch.testing.assert_close(params[0].detach().mean(0), torch.ones(3))
     torch.testing.assert_close(params[2].detach(), torch.ones(2, 2))

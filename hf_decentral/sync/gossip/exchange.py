@@ -1,0 +1,142 @@
+"""The interface between a gossiping optimizer and the way in which its weights reach the other workers.
+
+There are two exchanges: ``bucket_exchange.py`` sends all weights in a round, and ``stream.py`` a fragment in
+each step. Both have a *common model*, which is equal on all workers. For buckets that is the workers' mean.
+For the stream it is the shared model, which every worker holds already, but which lags behind the training.
+"""
+
+# ruff: noqa: B027
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+from contextlib import AbstractContextManager
+from typing import Any
+
+from hf_decentral.rounds import Round
+from hf_decentral.sync.gossip.bucket import BucketTransfer, ParameterBuckets
+
+
+class WeightExchange(ABC):
+    """Sends one optimizer's weights, and combines them with the other workers'.
+
+    A method without a body is an event that an exchange may ignore.
+
+    Attributes:
+        holds_common_model: whether each worker has the common model, so that showing it sends no weights.
+        waits_before_step: whether :meth:`wait_until_step_can_run` leaves a step nothing to wait for.
+        waiting_since: when the current interruptible wait began, or None. Other threads read it.
+        rewrites: how often a lagging common model has made the exchange write weights between two steps.
+    """
+
+    holds_common_model = False
+    waits_before_step = False
+    waiting_since: float | None = None
+    rewrites = 0
+
+    # ---- a step ----
+
+    @abstractmethod
+    def before_step(self) -> None:
+        """Prepare the parameters and gradients for the optimizer's update."""
+
+    @abstractmethod
+    def after_step(self) -> None:
+        """Count the step, and start sending the updated parameters."""
+
+    @abstractmethod
+    def peek_round(self) -> Round:
+        """Return who averages with whom in the current step."""
+
+    def begin_round(self, step: int) -> None:
+        """Start sending the parameters to this worker's neighbours of ``step``, without waiting."""
+
+    def apply_round(self) -> None:
+        """Average the parameters with the round in flight now, instead of in the next step."""
+
+    def run_round(self) -> None:
+        """Begin and apply the current step's round, as far as that is not done yet."""
+
+    # ---- messages in flight ----
+
+    @property
+    @abstractmethod
+    def transfers(self) -> dict[int, BucketTransfer]:
+        """The transfers in flight, under keys that are equal on all workers."""
+
+    @abstractmethod
+    def wait(self) -> None:
+        """Wait until all messages in flight are sent and received, without changing the parameters."""
+
+    def wait_until_step_can_run(self) -> None:
+        """Wait for the messages that the next step applies, so that it cannot stall when it is half done."""
+
+    @property
+    def late_seconds(self) -> float:
+        """How long steps have waited for the messages that update a lagging common model."""
+        return 0.0
+
+    @abstractmethod
+    def discard(self) -> None:
+        """Forget the messages that have not been applied."""
+
+    @property
+    def can_abandon(self) -> bool:
+        """Whether one worker may give up its transfers after a stop signal, without corrupting weights."""
+        return False
+
+    # ---- the common model (all collective) ----
+
+    @property
+    def lag_steps(self) -> int:
+        """About how many steps the common model is behind the workers during training."""
+        return 0
+
+    @abstractmethod
+    def show_common_model(self) -> AbstractContextManager[None]:
+        """Return a context in which the parameters hold the common model. Training is not affected."""
+
+    def catch_up(self) -> None:
+        """Bring a lagging common model close to the workers' mean."""
+
+    @abstractmethod
+    def end_training(self) -> None:
+        """Catch up, and give every worker the common model for good."""
+
+    def restore_local_weights(self) -> None:
+        """Stop showing a common model that this worker holds. It does not communicate."""
+
+    # ---- changed parameters ----
+
+    @abstractmethod
+    def get_buckets(self) -> ParameterBuckets:
+        """Return the buckets that group the exchanged parameters. Collective if those have changed."""
+
+    @abstractmethod
+    def adopt_buckets(self, buckets: ParameterBuckets, replaces_others: bool) -> None:
+        """Fit this exchange's state to new buckets. Collective."""
+
+    def before_weights_load(self) -> None:
+        """Note that ``model.load_state_dict`` is about to run."""
+
+    def after_weights_load(self) -> None:
+        """Note that ``model.load_state_dict`` has run."""
+
+    # ---- checkpoints ----
+
+    @abstractmethod
+    def state_dict(self, is_for_all_workers: bool) -> dict[str, Any]:
+        """Return this exchange's entries of the gossip state, without communicating.
+
+        Args:
+            is_for_all_workers: whether every worker will resume from the weights that this one has now.
+        """
+
+    @abstractmethod
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Discard what is in flight, and restore this exchange's entries of a gossip state.
+
+        Raises:
+            MismatchError: it was saved with other settings. Nothing has changed then.
+        """
