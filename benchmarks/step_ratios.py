@@ -6,7 +6,12 @@
 
 The tasks are those of small_tasks.py, with a cut vocabulary. `pretrain` trains a new GPT-2 on 20 tokens for
 each parameter. All runs have the Trainer's betas, clipping and linear schedule, no dropout, and the same
-global batch. All take the rate that is best for one machine with AdamW, on the first seed.
+global batch. The best of --rates is that of one machine with AdamW, on the first seed.
+
+--conditions (one machine and the methods are compared under each):
+    best               the best learning rate
+    tenth              a tenth of it, as scripts usually have
+    bf16               a tenth, with weights, gradients and moments in bfloat16, and passes in float32.
 
 --methods (all but the first two get the period at which a machine sends --bits per parameter and step):
     half_batch         one machine with half of each batch
@@ -16,7 +21,7 @@ global batch. All take the rate that is best for one machine with AdamW, on the 
     streaming_diloco   with its defaults, in 4 bits
     sparseloco         with its defaults
 
-AccumAdam has the defaults of `--optim accumadam` in a short run, unless --accum is given.
+AccumAdam has the defaults of `--optim accumadam` in a short run, unless --accum or --step_scale is given.
 The step ratio is estimated as in gossip_loss.py, from the loss of one machine with half the steps.
 """
 
@@ -24,6 +29,7 @@ from __future__ import annotations
 
 import argparse
 import math
+from collections.abc import Callable
 from copy import deepcopy
 from functools import cache
 from itertools import product
@@ -54,6 +60,8 @@ from hf_decentral.sync.gossip import averaged, decentralize, gossip
 from hf_decentral.sync.transport import InMemoryTransport
 
 METHODS = ("half_batch", "gossip", "stream", "stream_adamw", "streaming_diloco", "sparseloco")
+# The factor on the best learning rate, and the weights' dtype.
+CONDITIONS = {"best": (1.0, torch.float32), "tenth": (0.1, torch.float32), "bf16": (0.1, torch.bfloat16)}
 ROUND_BITS = {"streaming_diloco": 4.25 / 4, "sparseloco": 0.29}  # per parameter, to each other machine
 DELAY = 3  # what `auto` chooses where a round trip takes a quarter of a step
 HELD_OUT = 256  # blocks
@@ -69,6 +77,8 @@ class Run(NamedTuple):
     machines: int = 1
     bits: float = 0.0
     window: int | None = None  # AccumAdam's, if it is given
+    step_scale: float = 1.0
+    dtype: torch.dtype = torch.float32
 
 
 def choose_gossip(run: Run, replicas: nn.ParameterList) -> dict[str, Any]:
@@ -88,8 +98,8 @@ def choose_gossip(run: Run, replicas: nn.ParameterList) -> dict[str, Any]:
 
 def build_optimizer(run: Run, replicas: nn.ParameterList) -> torch.optim.Optimizer:
     if run.method in ("gossip", "stream"):
-        window = resolve_settings({"accum": run.window}, {}).choose_window("steps", run.machines)
-        optimizer = AccumAdamW(replicas, run.rate, weight_decay=0.0, **window)
+        window = resolve_settings({"accum": run.window}, {}).choose_window("steps")
+        optimizer = AccumAdamW(replicas, run.rate, weight_decay=0.0, step_scale=run.step_scale, **window)
     else:
         optimizer = torch.optim.AdamW(replicas, run.rate, weight_decay=0.0, fused=True)
     if run.machines == 1:
@@ -99,23 +109,24 @@ def build_optimizer(run: Run, replicas: nn.ParameterList) -> torch.optim.Optimiz
 
 
 def select_replica(params: list[nn.Parameter], replicas: nn.ParameterList, machine: int) -> None:
-    """Make the model's weights and gradients views of one machine's."""
+    """Give the model one machine's weights."""
     for p, stacked in zip(params, replicas, strict=True):
-        if stacked.grad is None:
-            stacked.grad = torch.zeros_like(stacked)
-        p.data = stacked.data[machine]
-        p.grad = stacked.grad[machine]
+        p.data = stacked.data[machine].float()
 
 
 def compute_gradients(
     model: Any, params: list[nn.Parameter], replicas: nn.ParameterList, parts: list[Rows]
 ) -> None:
     """Give each machine the clipped gradient at its weights, on its part of the batch."""
-    replicas.zero_grad(set_to_none=False)
+    gradients = []
     for machine, part in enumerate(parts):
         select_replica(params, replicas, machine)
+        model.zero_grad()
         model(**part, use_cache=False).loss.backward()
         nn.utils.clip_grad_norm_(params, 1.0)
+        gradients.append([p.grad for p in params])
+    for stacked, *by_machine in zip(replicas, *gradients, strict=True):
+        stacked.grad = torch.stack(by_machine).to(stacked.dtype)
 
 
 def train(task: Task, run: Run, seed: int, batch_size: int) -> dict[str, float]:
@@ -124,7 +135,7 @@ def train(task: Task, run: Run, seed: int, batch_size: int) -> dict[str, float]:
     order = torch.randperm(len(task.rows["labels"]))[: run.steps * batch_size]
     model = deepcopy(task.model).eval()
     params = [p for p in model.parameters() if p.requires_grad]
-    replicas = nn.ParameterList(torch.stack([p.detach()] * run.machines) for p in params)
+    replicas = nn.ParameterList(torch.stack([p.detach().to(run.dtype)] * run.machines) for p in params)
     optimizer = build_optimizer(run, replicas)
     schedule = transformers.get_linear_schedule_with_warmup(optimizer, max(10, run.steps // 20), run.steps)
     share = batch_size // (2 if run.method == "half_batch" else run.machines)
@@ -155,11 +166,19 @@ def compare(task: Task, args: argparse.Namespace) -> None:
         return {name: mean(scores[name] for scores in every) for name in every[0]}
 
     rate = min(args.rates, key=lambda rate: measure(Run(rate, args.steps), args.seeds[0])["loss"])
-    target = measure_means(Run(rate, args.steps))
-    gap = measure_means(Run(rate, args.steps // 2))["loss"] - target["loss"]
-    print(f"One machine at rate {rate:g}: {format_scores(target)}; half the steps add {gap:.4f}", flush=True)
+    for factor, dtype in (CONDITIONS[name] for name in args.conditions):
+        compare_methods(Run(factor * rate, args.steps, dtype=dtype), measure_means, args)
+
+
+def compare_methods(
+    alone: Run, measure_means: Callable[[Run], dict[str, float]], args: argparse.Namespace
+) -> None:
+    """Print each method's mean scores and step ratio, at the learning rate and dtype of one machine's run."""
+    target = measure_means(alone)
+    gap = measure_means(alone._replace(steps=args.steps // 2))["loss"] - target["loss"]
+    print(f"{alone}: {format_scores(target)}; half the steps add {gap:.4f}", flush=True)
     for machines, bits, method in product(args.machines, args.bits, args.methods):
-        run = Run(rate, args.steps, method, machines, bits, args.accum)
+        run = Run(alone.rate, args.steps, method, machines, bits, args.accum, args.step_scale, alone.dtype)
         if method in ("half_batch", "gossip"):
             run = run._replace(bits=0.0, machines=machines if method == "gossip" else 1)
         scores = measure_means(run)
@@ -195,7 +214,9 @@ def main() -> None:
     parser.add_argument("--methods", nargs="+", choices=METHODS, default=["stream"])
     parser.add_argument("--machines", nargs="+", type=int, default=[2])
     parser.add_argument("--bits", nargs="+", type=float, default=[0.05], help="per parameter and step")
-    parser.add_argument("--accum", type=int, help="AccumAdam's window; its steps are then not scaled")
+    parser.add_argument("--accum", type=int, help="AccumAdam's window")
+    parser.add_argument("--step_scale", type=float, default=1.0, help="multiplies AccumAdam's steps")
+    parser.add_argument("--conditions", nargs="+", choices=CONDITIONS, default=list(CONDITIONS))
     parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1, 2], help="of the samples' order")
     parser.add_argument("--steps", type=int, default=300)
     parser.add_argument("--batch", type=int, default=8, help="samples on all machines")

@@ -7,7 +7,6 @@ from pathlib import Path
 
 from hf_decentral.job.config.options import option
 from hf_decentral.job.config.settings import Settings
-from hf_decentral.job.config.strategy import AUTO
 from hf_decentral.optimizers import choose_horizon
 from hf_decentral.tools.bench.cores import list_cores
 from hf_decentral.tools.experiments.catalog import ALONE, GOSSIP
@@ -51,7 +50,7 @@ class DemoCommand:
         console.out(f"# {_describe_cores(self.workers)} A step has {batch} samples in all.", highlight=False)
         if GOSSIP in experiment.variants:
             # The script builds its optimizer itself, so it is given what `--optim accumadam` would set.
-            window = Settings(topology=AUTO).choose_window(choose_horizon(self.steps or 0), self.workers)
+            window = Settings().choose_window(choose_horizon(self.steps or 0))
             experiment = replace(experiment, variant_flags={GOSSIP: window})
         if (runs := len(experiment.variants)) > 1:
             console.out(f"# {runs} runs follow, one for each method, and then a table.", highlight=False)

@@ -8,7 +8,6 @@ The main modules::
     algorithms.py   the published algorithms, each as an optimizer with its settings for gossip
 """
 
-import math
 from collections.abc import Mapping
 from typing import Any
 
@@ -22,15 +21,6 @@ STEP_SCALE = "step_scale"
 """The key of a param group that shortens AccumAdam's steps. A group without it takes whole steps."""
 DECOUPLED = "decoupled_weight_decay"
 """The key of a param group that gives Adam or AccumAdam the weight decay of AdamW."""
-
-
-def choose_step_scale(workers: int, window: int) -> float:
-    """Return the scale of AccumAdam's steps at a learning rate that was tuned for All-Reduce.
-
-    A window of more steps than there are workers has less noise than All-Reduce's gradient, and so lengthens
-    the steps. The scale undoes that. docs/algorithms/accumadam.md has the runs.
-    """
-    return math.sqrt(workers / window) if 1 < workers < window else 1.0
 
 
 def describe_window(group: Mapping[str, Any]) -> str:

@@ -8,9 +8,8 @@ from typing import TYPE_CHECKING
 
 import torch
 from accelerate import Accelerator
-from accelerate.parallelism_config import ParallelismConfig
-from accelerate.state import AcceleratorState, is_initialized
-from accelerate.utils import DDPCommunicationHookType, DistributedType, parse_flag_from_env
+from accelerate.state import AcceleratorState
+from accelerate.utils import DDPCommunicationHookType, DistributedType
 
 from hf_decentral.errors import LaunchError
 from hf_decentral.utils.combinations import NOT_STOCK, make_refusal
@@ -89,17 +88,10 @@ def get_sharding_backend_name(accelerator: Accelerator) -> str:
     return ""
 
 
-def count_workers(processes: int, declared: ParallelismConfig | None = None) -> int:
-    """Return how many replicas of the model the processes train: one each, unless FSDP2 shards them.
-
-    Args:
-        declared: the layout that the script will give to Accelerate. It counts until there is an Accelerator.
-    """
-    if is_initialized():
-        state = AcceleratorState()
-        declared = state.parallelism_config if state.is_fsdp2 else None
-    elif declared is None and parse_flag_from_env("ACCELERATE_USE_PARALLELISM_CONFIG"):
-        declared = ParallelismConfig()  # from the launcher's variables
+def count_workers(processes: int) -> int:
+    """Return how many replicas of the model the processes train: one each, unless FSDP2 shards them."""
+    state = AcceleratorState()
+    declared = state.parallelism_config if state.is_fsdp2 else None
     return int(declared.dp_replicate_size) if declared and declared.dp_replicate_enabled else processes
 
 

@@ -44,7 +44,7 @@ def convert_to_accumadam(optimizer: Optimizer, settings: Settings, workers: int 
     optimizer.__class__ = AccumAdamW if decoupled else AccumAdam
     optimizer._patch_step_function()  # torch adds the step hooks to a class when it is first constructed
     vars(optimizer).pop("_step_supports_amp_scaling", None)  # of fused=True
-    window = settings.choose_window(choose_horizon(0), workers)  # a loop declares no length
+    window = settings.choose_window(choose_horizon(0))  # a loop declares no length
     optimizer.defaults.update(window, fused=None)
     for group in groups:
         group.update(window, fused=None)

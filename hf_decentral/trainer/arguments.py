@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, ClassVar
 
-import torch.distributed as dist
 from transformers import Seq2SeqTrainingArguments, TrainingArguments
 from transformers.training_args import OptimizerNames
 
@@ -21,7 +20,6 @@ from hf_decentral.job.config.settings import SettingFlags, Settings, get_setting
 from hf_decentral.job.config.sources import default_to_all_reduce, default_to_auto_topology, resolve_settings
 from hf_decentral.optimizers import ACCUMADAM_NAMES, DECOUPLED, choose_horizon, table
 from hf_decentral.plugin.devices import should_use_cpu
-from hf_decentral.plugin.launch import count_workers
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.utils.log import warn_once
 
@@ -180,12 +178,7 @@ def get_optimizer_cls_and_kwargs(args: TrainingArguments) -> tuple[Any, dict[str
     given = _parse_optim_args(args.optim_args)
     if not row.factory_taking_whole_model:
         values |= {**adam, DECOUPLED: True}  # the Trainer's weight_decay is AdamW's
-        if horizon := getattr(args, "default_horizon", None):  # its rate was chosen for AccumAdam, too
-            values |= run.choose_window(horizon)
-        else:
-            processes = dist.get_world_size() if dist.is_initialized() else 1
-            workers = 1 if "accum" in given else count_workers(processes, args.parallelism_config)
-            values |= run.choose_window(choose_horizon(steps), workers)
+        values |= run.choose_window(getattr(args, "default_horizon", None) or choose_horizon(steps))
     values = {setting: value for setting, value in values.items() if setting in known}
     values |= given
     kind = row.make

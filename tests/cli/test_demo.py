@@ -103,8 +103,8 @@ def test_all_runs_are_reported_with_the_same_keys(finished: Path):
         assert run["steps"] == 13
         assert run["val_loss"] > 0
         assert run["tokens"] == 13 * 32 * 64
-    assert [run["settings"]["step_scale"] for run in runs] == [None, None, None, 0.5**0.5, None]
-    own = {"topology", "averaging", "optim", "horizon", "step_scale", "output_dir"}
+    assert [run["settings"]["step_scale"] for run in runs] == [None] * 5
+    own = {"topology", "averaging", "optim", "horizon", "output_dir"}
     settings = [{k: v for k, v in run["settings"].items() if k not in own} for run in runs]
     assert settings[0] == settings[1] == settings[2] == settings[3]
     assert 0 < runs[0]["seconds_to_baseline_loss"] <= runs[0]["seconds"]
@@ -273,14 +273,12 @@ def list_demo_flags(monkeypatch, estimated_times=False, **given):
 
 
 @pytest.mark.parametrize(
-    ("given", "horizon", "step_scale"),
-    [({}, "steps", 0.5**0.5), ({"workers": 4}, "steps", 1), ({"steps": 10_000}, "windows", 0.5**0.5)],
+    ("given", "horizon"), [({}, "steps"), ({"workers": 4}, "steps"), ({"steps": 10_000}, "windows")]
 )
-def test_gossip_has_the_defaults_of_optim_accumadam(given, horizon, step_scale, monkeypatch):
+def test_gossip_has_the_defaults_of_optim_accumadam(given, horizon, monkeypatch):
     alone, gossip = list_demo_flags(monkeypatch, variants="alone,gossip", **given)
     assert (gossip["topology"], gossip["accum"], gossip["horizon"]) == ("auto", 4, horizon)
-    assert gossip.get("step_scale", 1) == pytest.approx(step_scale)
-    assert not gossip.keys() & {"averaging", "delay", "order"}
+    assert not gossip.keys() & {"averaging", "delay", "order", "step_scale"}
     assert gossip["lr"] == alone["lr"]
 
 
@@ -296,7 +294,7 @@ def test_gossip_is_streamed_on_a_slow_link(tmp_path: Path):
     assert output.returncode == 0, output.stdout + output.stderr
     gossip = read_run(tmp_path / "gossip")
     assert gossip.get("averaging").startswith("stream(")
-    assert "accum=4, step_scale=0.71 and horizon=steps" in (tmp_path / "gossip" / "log.txt").read_text()
+    assert "accum=4 and horizon=steps" in (tmp_path / "gossip" / "log.txt").read_text()
     assert 0 < gossip.get("sent_bytes") < 4 * gossip.get("parameters")
 
 

@@ -48,22 +48,12 @@ def test_a_converted_optimizer_trains_like_one_that_was_built(stock, options, ou
 
 
 @pytest.mark.parametrize(
-    ("workers", "given", "accum", "scale"),
-    [
-        (1, {}, 4, 1),
-        (2, {}, 4, 0.5**0.5),
-        (3, {}, 4, 0.75**0.5),
-        (4, {}, 4, 1),
-        (16, {}, 4, 1),
-        (2, {"accum": 4}, 4, 1),
-        (2, {"accum": 8}, 8, 1),
-        (2, {"topology": "allreduce"}, 4, 1),
-    ],
+    ("workers", "given", "accum"), [(1, {}, 4), (2, {}, 4), (3, {}, 4), (16, {}, 4), (2, {"accum": 8}, 8)]
 )
-def test_the_steps_follow_the_workers_unless_the_window_is_given(workers, given, accum, scale):
+def test_any_number_of_workers_takes_whole_steps(workers, given, accum):
     converted = start(torch.optim.AdamW)
     convert_to_accumadam(converted[1], resolve_settings(given, {}), workers)
-    built = start(AccumAdamW, accum=accum, horizon="steps", step_scale=scale)
+    built = start(AccumAdamW, accum=accum, horizon="steps")
     assert torch.equal(train(*converted), train(*built))
 
 
@@ -74,7 +64,7 @@ def test_the_scale_shortens_the_step_and_leaves_the_weight_decay(kind, decay):
     torch.testing.assert_close(train(*start(kind, step_scale=0.25)), train(*slower), rtol=0, atol=1e-14)
 
 
-@pytest.mark.parametrize(("saved_scale", "workers"), [(1.0, 2), (0.5, 2), (0.5, 8)])
+@pytest.mark.parametrize(("saved_scale", "workers"), [(0.5**0.5, 2), (0.5, 8)])
 def test_a_resumed_loop_keeps_its_window_and_scale(caplog, saved_scale, workers):
     saved, resumed = start(AccumAdamW, horizon="steps", step_scale=saved_scale), start(torch.optim.AdamW)
     resumed[0].data.copy_(train(*saved))

@@ -238,17 +238,18 @@ def test_a_resumed_run_keeps_its_kind_of_decay(tmp_path, caplog, choice, decoupl
 
 @pytest.mark.filterwarnings("ignore:torch.distributed is")
 @pytest.mark.parametrize("decoupled", [False, True])
-def test_a_sharded_state_keeps_its_kind_of_decay_and_its_horizon(tmp_path, decoupled):
+@pytest.mark.parametrize(("saved_scale", "new_scale"), [(1.0, 0.5), (0.5, 1.0)])
+def test_a_sharded_state_keeps_its_decay_horizon_and_scale(tmp_path, decoupled, saved_scale, new_scale):
     model, folder = torch.nn.Linear(2, 2), tmp_path / "optimizer_0"
-    saved = (TrainerAccumAdam if decoupled else AccumAdam)(model.parameters())
-    new = TrainerAccumAdam(model.parameters(), horizon="steps", step_scale=0.5)
+    saved = (TrainerAccumAdam if decoupled else AccumAdam)(model.parameters(), step_scale=saved_scale)
+    new = TrainerAccumAdam(model.parameters(), horizon="steps", step_scale=new_scale)
     dcp.save(get_optimizer_state_dict(model, saved), checkpoint_id=folder, no_dist=True)
     with load_sharded_adam_states([SimpleNamespace(optimizer=new)], tmp_path):
         state = get_optimizer_state_dict(model, new)
         dcp.load(state, checkpoint_id=folder, no_dist=True)
         set_optimizer_state_dict(model, new, state)
     assert new.param_groups[0].get("decoupled_weight_decay", False) == decoupled
-    assert list_horizons(new) == {"windows"} and new.param_groups[0]["step_scale"] == 1
+    assert list_horizons(new) == {"windows"} and new.param_groups[0]["step_scale"] == saved_scale
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,6 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor
 
 from hf_decentral.job.checkpoint.export import export_checkpoint
-from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
 from tests.job.balance.fallbacks import record_fallback_warnings
 from tests.processes import run, run_cases
 from tests.streamed import forbid_exact_means, launched
@@ -62,7 +61,6 @@ def sharded(folder: Path, whole_workers: tuple[Tensor, float]) -> dict[str, list
     cases["balanced"] = _train_with_unequal_shares, f"{folder}/balanced"
     cases["look-ahead"] = _resume_with_look_ahead, f"{folder}/look-ahead"
     cases["switch"] = _switch_methods, f"{folder}/switch"
-    cases["early optimizer"] = _read_early_step_scales, f"{folder}/early"
     cases["two disks"] = _on_two_disks, str(folder), int4  # last, since it changes the working folder
     return run_cases(4, _call, cases, timeout=400)
 
@@ -178,10 +176,11 @@ def _switch_methods(rank: int, folder: str) -> dict[str, tuple[Tensor, int | Non
     for files in ("FULL", "SHARDED"):
         results[files] = train(files, None, files, **plain, averaging="plain")
         results[f"{files} to gossip"] = train("unused", files, files, **gossip)
-    # The default window of two workers has a step_scale, which these files lack.
-    results["SHARDED to default"] = train("unused", "SHARDED", "SHARDED", optim="accumadam")
+    # These files lack a step_scale.
+    scaled = {"optim": "accumadam", "optim_args": "step_scale=0.7"}
+    results["SHARDED to scaled"] = train("unused", "SHARDED", "SHARDED", **scaled)
     results["window"] = train("window", None, "SHARDED", **gossip, **plain, averaging="plain")
-    results["window to gossip"] = train("unused", "window", "SHARDED", optim="accumadam")
+    results["window to gossip"] = train("unused", "window", "SHARDED", **scaled)
     results["gossip"] = train("gossip", None, **gossip)
     results["gossip to plain"] = train("unused", "gossip", **plain, averaging="plain")
     results["gossip to int8"] = train("unused", "gossip", **plain, averaging="int8", hosts="2,2")
@@ -189,7 +188,7 @@ def _switch_methods(rank: int, folder: str) -> dict[str, tuple[Tensor, int | Non
 
 
 def test_sharded_workers_switch_methods_with_their_moments(sharded, folder: Path):
-    windows = {"gossip": 2, "window": 2, "default": 4}
+    windows = {"gossip": 2, "window": 2, "scaled": 4}
     for results in sharded["switch"]:
         for name, (moment, window) in results.items():
             source, _, target = name.partition(" to ")
@@ -199,23 +198,6 @@ def test_sharded_workers_switch_methods_with_their_moments(sharded, folder: Path
     state = torch.load(folder / "switch/stock/optimizer.pt")["state"]
     exported = torch.cat([entry["exp_avg"].flatten() for entry in state.values()]) / (1 - 0.9**2)
     torch.testing.assert_close(exported, results["gossip"][0], rtol=1e-4, atol=1e-8)
-
-
-def _read_early_step_scales(rank: int, folder: str) -> list[float | None]:
-    """Return AccumAdam's scale if it is chosen before ``train()``, and before there is a Trainer."""
-    run = trainer(folder, optim="accumadam")
-    scales = [run.create_optimizer().param_groups[0].get("step_scale")]
-    os.environ.update(ACCELERATE_USE_PARALLELISM_CONFIG="true", PARALLELISM_CONFIG_DP_REPLICATE_SIZE="3")
-    for config in (run.args.parallelism_config, None):
-        args = DecentralizedTrainingArguments(
-            **runs.settings(folder, optim="accumadam", parallelism_config=config)
-        )
-        scales.append(DecentralizedTrainer.get_optimizer_cls_and_kwargs(args)[1].get("step_scale"))
-    return scales
-
-
-def test_an_optimizer_that_is_built_early_counts_workers_and_not_processes(sharded):
-    assert sharded["early optimizer"] == [[0.5**0.5, 0.5**0.5, 0.75**0.5]] * 4
 
 
 def _on_two_disks(rank: int, root: str, how: dict[str, Any]) -> list[Tensor]:

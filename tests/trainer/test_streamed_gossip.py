@@ -182,12 +182,12 @@ def check_fast_link(folder):
             assert make(folder, **said).plugin.auto is None
 
 
-def check_the_steps_follow_the_workers(folder):
+def check_the_steps_are_scaled_only_on_request(folder):
     for given, said in (
-        ({}, "accum=4, step_scale=0.71;"),
+        ({}, "accum=4;"),
         ({"accum": 4}, "accum=4;"),
         ({"optim_args": "accum=2"}, "accum=2;"),
-        ({"optim_args": "step_scale=1"}, "accum=4;"),
+        ({"optim_args": "step_scale=0.7"}, "accum=4, step_scale=0.7;"),
     ):
         train(trainer := make(folder, max_steps=1, **given))
         assert trainer.plugin.report.optimizer.startswith(f"accumadam; {said}")

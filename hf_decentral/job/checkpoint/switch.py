@@ -158,6 +158,8 @@ def load_sharded_adam_states(optimizers: Sequence[Any], folder: Path) -> Iterato
                 continue
             is_fsdp2 = any(map(is_dtensor, get_params(optimizer)))
             saved = _read_group_keys(folder, index, is_fsdp2)
+            for group in optimizer.param_groups if STEP_SCALE in saved else ():
+                group.setdefault(STEP_SCALE, 1.0)
             if "accum" in saved:
                 stack.enter_context(_hide_unsaved_keys(optimizer, saved))
             elif "amsgrad" in saved and is_fsdp2:

@@ -27,7 +27,7 @@ from hf_decentral.job.config.values import (
     parse_switch,
     parse_topology,
 )
-from hf_decentral.optimizers import HORIZONS, LONG_RUN_STEPS, STEP_SCALE, choose_step_scale
+from hf_decentral.optimizers import HORIZONS, LONG_RUN_STEPS
 from hf_decentral.sync.codecs.gradients.formats import FORMATS, PLAIN
 from hf_decentral.sync.gossip import Order
 from hf_decentral.utils.network import COMM_TIMEOUT, JOIN_TIMEOUT, LIGHTHOUSE_COMM_TIMEOUT
@@ -190,15 +190,10 @@ class Settings:
         """Return the algorithm that the ``algorithm`` setting names, or None if it is not set."""
         return None if self.algorithm is None else import_algorithms_module().build(self.algorithm)
 
-    def choose_window(self, default_horizon: str, workers: int = 1) -> dict[str, Any]:
+    def choose_window(self, default_horizon: str) -> dict[str, Any]:
         """Return the window's settings for an AccumAdam that takes over a script's settings of Adam."""
         horizon = self.horizon if self.is_explicitly_set("horizon") else default_horizon
-        window = {"accum": self.accum, "horizon": horizon}
-        # Under a lighthouse, hosts come and go, and each knows only its local workers.
-        knows_workers = self.strategy.gossip_topology is not None and not self.slots
-        is_scaled = knows_workers and not self.is_explicitly_set("accum")
-        scale = choose_step_scale(workers, self.accum) if is_scaled else 1.0
-        return window if scale == 1 else window | {STEP_SCALE: scale}
+        return {"accum": self.accum, "horizon": horizon}
 
     def has_one_worker(self, processes: int) -> bool:
         """Return whether a launch of this many processes trains alone, also counting a lighthouse's hosts."""
