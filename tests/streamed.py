@@ -1,11 +1,13 @@
 """Helpers for the tests of streamed gossip."""
 
+import logging
 import os
 from contextlib import contextmanager
 from unittest.mock import patch
 
 from hf_decentral.sync.transport import ProcessTransport
 from hf_decentral.utils.launched import LaunchInfo
+from hf_decentral.utils.log import warn_once
 
 FAST = 1e12  # bits per second
 
@@ -26,3 +28,17 @@ def forbid_exact_means():
 
     with patch.object(ProcessTransport, "average_", check):
         yield
+
+
+@contextmanager
+def record_warnings():
+    """Return a context with the list of the package's warnings inside it."""
+    messages = []
+    handler = logging.Handler(logging.WARNING)
+    handler.emit = lambda record: messages.append(record.getMessage())
+    warn_once.cache_clear()
+    (logger := logging.getLogger("hf_decentral")).addHandler(handler)
+    try:
+        yield messages
+    finally:
+        logger.removeHandler(handler)

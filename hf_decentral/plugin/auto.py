@@ -43,11 +43,12 @@ from hf_decentral.sync.codecs.gradients.formats import PLAIN
 from hf_decentral.sync.gossip.attach import restore_plan, switch_topology
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.gossip.plan import make_gossip_plan
-from hf_decentral.sync.gossip.registry import list_gossip_handles
+from hf_decentral.sync.gossip.registry import STATE_KEY, find_gossip_handle, list_gossip_handles
 from hf_decentral.sync.gossip.shared_model import SharedModel
 from hf_decentral.sync.gossip.stream import Stream
 from hf_decentral.sync.handlers.state import RunState
 from hf_decentral.sync.replicas.handshake import build_and_check_ranks_agree
+from hf_decentral.topology.base import group_by_host
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.log import print_status
 
@@ -122,6 +123,7 @@ class TopologyChooser:
         self._trials = [trial for trial in self._trials if trial.handle in list_gossip_handles()]
         trial = StepTimingTrial(optimizer, model, self._follow_step, self._keep_initial_weights)
         self._trials.append(trial)
+        optimizer.register_load_state_dict_pre_hook(self._follow_loaded_state, prepend=True)
         if not trial.is_active:
             return
         if self._settings.cluster is not None:
@@ -191,6 +193,15 @@ class TopologyChooser:
                     trials[id(optimizer)], *plan, MIN_RESUMED_STEPS if same else TRIAL_STEPS
                 )
 
+    def _follow_loaded_state(self, optimizer: Optimizer, state: State) -> None:
+        """Restore the choice from an optimizer's state that the script loads by itself. Collective then."""
+        saved, handle = state.get(STATE_KEY, {}), find_gossip_handle(optimizer)
+        if handle is None or saved.get("averaging", handle.plan.averaging) == handle.plan.averaging:
+            return
+        has_one_machine = len(group_by_host(self._workers, handle.plan.hosts)) == 1
+        if not (has_one_machine and is_stream(saved["averaging"])):
+            self.restore_auto_topology([optimizer], [dict(saved)], same=True)
+
     def _restore_optimizer_topology(
         self, trial: StepTimingTrial, topology: str, averaging: str, steps: int
     ) -> None:
@@ -238,7 +249,9 @@ class TopologyChooser:
     def _keep_initial_weights(self, trial: StepTimingTrial) -> None:
         """Copy the weights while they are equal: on a slow link their mean could take minutes. Collective."""
         if stream_choice.allows_stream(self._settings, trial, self._state.spans_machines):
-            trial.initial_weights = stream_choice.copy_initial_weights(trial.handle)
+            trial.initial_weights = stream_choice.copy_initial_weights(
+                trial.handle, self._state.get_link_rate()
+            )
 
     def _follow_step(self, trial: StepTimingTrial) -> None:
         """Choose or review the topology after an optimizer's step. Collective at some steps."""
@@ -253,7 +266,8 @@ class TopologyChooser:
         if trial.handle.plan.averaging == self.chosen.averaging:  # else another optimizer has changed it
             if trial not in self._reviews:
                 self._reviews[trial] = StreamReview()
-            if (choice := self._reviews[trial].record_step(trial.handle)) is not None:
+            trials = list(dict.fromkeys((trial, *self._trials)))
+            if (choice := self._reviews[trial].record_step(trial.handle, exchange, trials)) is not None:
                 self._set_chosen_topology(_describe_stream(choice))
         if trial.handle.plan.averaging != self.chosen.averaging:
             self._switch_to_choice(trial, self.chosen, exchange.release_model())
@@ -283,7 +297,7 @@ class TopologyChooser:
     def _end_trial(self, trial: StepTimingTrial, choice: AutoTopologyChoice) -> None:
         shared, trial.initial_weights = trial.initial_weights, None
         if shared is None and is_stream(choice.averaging) and self._first:
-            print_status("topology auto: the workers began with different weights, so all are sent once")
+            print_status("topology auto: the stream starts from the exact mean, so all weights are sent once")
         self._switch_to_choice(trial, choice, shared)
 
     def _measure_and_choose_topology(self) -> None:

@@ -16,11 +16,13 @@ from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, wraps_m
 if TYPE_CHECKING:
     from hf_decentral.job.checkpoint.workers import CheckpointablePlugin
     from hf_decentral.plugin.balance import Plugin as BalancingPlugin
+    from hf_decentral.plugin.common_model import CommonModel
 
     class Plugin(BalancingPlugin, CheckpointablePlugin, Protocol):
         """What these methods use of the DecentralizedPlugin, which imports this module."""
 
         _shard_was_called: bool
+        _common_model: CommonModel | None
 
         def steps(self, total: int, start: int | None, same: Mapping[str, object] | None) -> Iterator[int]:
             """Yield the number of each optimizer step."""
@@ -125,6 +127,8 @@ class TrainingLoopHelpersMixin:
 
         warn_if_custom_method_is_skipped(self.accelerator, "save_state")
         with self.handler.tally.time_part("checkpoints"):
+            if self._common_model is not None:
+                self._common_model.prepare_save("checkpoint")
             return save_state(self, *args, **kwargs)
 
     @wraps_method(AcceleratorLayer.PLUGIN, "load_state")

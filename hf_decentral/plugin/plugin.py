@@ -160,9 +160,10 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
             cast("GossipHandler", self._handler).around_mean = self.auto.avoid_slow_mean
         GradientSyncPatches(accelerator, self._handler, self.settings)
         model_saver.attach(accelerator)
-        AcceleratorPatches(
+        patches = AcceleratorPatches(
             accelerator, self.lifecycle, self.average_parameters, self.check_agreement, self.auto
         )
+        self._common_model = patches.common_model
         if self.axis is not None or not launch.get_sharding_backend_name(accelerator):
             install_wrappers(
                 accelerator, self._save_loop_state, self._load_loop_state, self._clip_and_record_norm

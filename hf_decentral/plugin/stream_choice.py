@@ -2,22 +2,24 @@
 
 from __future__ import annotations
 
-import math
 import time
+from collections import deque
 from collections.abc import Sequence
-from statistics import harmonic_mean, median
+from dataclasses import replace
+from functools import partial
+from statistics import harmonic_mean
 from typing import NamedTuple
 
 import torch
 
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.strategy import AUTO
+from hf_decentral.job.planner import stream_review
 from hf_decentral.job.planner.stream import (
     StreamConditions,
     count_model_payload_bytes,
     estimate_step_ratio,
     fit_stream,
-    lengthen_stream,
 )
 from hf_decentral.optimizers.accum_adam import AccumAdam
 from hf_decentral.plugin.trial import StepTimingTrial
@@ -28,6 +30,8 @@ from hf_decentral.sync.gossip.shared_model import SharedModel
 from hf_decentral.sync.gossip.stream import Stream, find_differing
 from hf_decentral.sync.handlers.state import RunState
 from hf_decentral.sync.replicas.parameters import to_local
+from hf_decentral.sync.transport import Transport
+from hf_decentral.sync.transport.pinned import has_free_host_memory
 from hf_decentral.sync.transport.processes import gather_from_all_processes
 from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
 from hf_decentral.utils.launched import read_launch_info
@@ -38,10 +42,8 @@ _TIMED_SCHEDULES = StreamSchedule(16, 2), StreamSchedule(48, 2, 16)
 # The time to apply a machine's message, over that to encode one.
 _DECODING_SIGNS = 0.5
 _DECODING_FACTORS = 0.15
-_EARLY_REVIEWS, _REVIEW_EVERY = (32, 64, 128), 256
 _MIN_REVIEWED_STEPS = 16
-_TOO_MUCH_WAITING = 0.1  # of a step
-_CLEARLY_LESS = 2 / 3
+_FAST_LINK = 5e9  # bits per second, at which an exact mean takes hardly longer than a copy to the host
 
 
 class StreamChoice(NamedTuple):
@@ -59,9 +61,15 @@ def allows_stream(settings: Settings, trial: StepTimingTrial, spans_machines: bo
     return is_free and not settings.is_explicitly_set("averaging") and can_quantize and spans_machines
 
 
-def copy_initial_weights(handle: Gossip) -> SharedModel | None:
-    """Return the present weights as a shared model, or None if the workers' differ. Collective."""
+def copy_initial_weights(handle: Gossip, link: float | None) -> SharedModel | None:
+    """Return the present weights as a shared model, from which a stream can start. Collective.
+
+    Returns None if the workers' weights differ, a host lacks the memory, or the ``link`` is fast.
+    """
     params = handle.wait_and_get_buckets().list_untied_params()
+    fits = has_free_host_memory(torch.float32.itemsize * sum(to_local(p).numel() for p in params))
+    if any(gather_from_all_processes(handle.transport, not fits or (link or 0) >= _FAST_LINK)):
+        return None
     differs = gather_from_all_processes(handle.transport, bool(find_differing(params, handle.transport)))
     return None if any(differs) else SharedModel(params, handle.transport)
 
@@ -72,8 +80,6 @@ class _Measurement(NamedTuple):
     step_seconds: float
     model_bytes: int
     payload_bytes: int
-    quantizing_seconds: float
-    factorizing_seconds: float
 
 
 def measure_conditions(
@@ -88,7 +94,7 @@ def measure_conditions(
     transport = trial.handle.transport
     local = [to_local(p) for each in trials for p in each.handle.exchanged_params]
     sizes = sum(p.nbytes for p in local), count_model_payload_bytes([p.shape for p in local])
-    measurement = (trial.step_seconds, *sizes, *_time_quantizing(trial, machines))
+    measurement = (trial.step_seconds, *sizes)
     # A lower bound on the bandwidth already includes the latency.
     round_trip = 0.0 if state.link is None or state.link.is_lower_bound else state.round_trip
     gathered = gather_from_all_processes(transport, (measurement, state.get_link_rate(), round_trip))
@@ -98,25 +104,29 @@ def measure_conditions(
     if not link:
         return None
     first_worker = every[: len(transport.shard_group)]
-    return StreamConditions(
+    conditions = StreamConditions(
         machines,
         sum(each.model_bytes for each in first_worker),
         sum(each.payload_bytes for each in first_worker),
         link,
         round_trip,
         harmonic_mean(steps) if state.shares.is_balanced else max(steps),
-        max(each.quantizing_seconds for each in every),
-        max(each.factorizing_seconds for each in every),
         is_relayed=bool(read_launch_info().tunnel_port),
     )
+    if conditions.hides_plain_gossip:
+        return conditions
+    model = trial.initial_weights or SharedModel(trial.handle.exchanged_params, transport)
+    return _add_quantizing_times(conditions, model, transport)
 
 
 @torch.no_grad()
-def _time_quantizing(trial: StepTimingTrial, machines: int) -> list[float]:
-    """Estimate the time for one turn of all parameters, as signs and as factors."""
-    handle = trial.handle
-    model = trial.initial_weights or SharedModel(handle.exchanged_params, handle.transport)
-    return [_time_turn(model, schedule, machines) for schedule in _TIMED_SCHEDULES]
+def _add_quantizing_times(
+    conditions: StreamConditions, model: SharedModel, transport: Transport
+) -> StreamConditions:
+    """Add the slowest process's time for one turn of all parameters, as signs and as factors. Collective."""
+    local = [_time_turn(model, schedule, conditions.machines) for schedule in _TIMED_SCHEDULES]
+    signs, factors = map(max, zip(*gather_from_all_processes(transport, local), strict=True))
+    return replace(conditions, quantizing_seconds=signs, factorizing_seconds=factors)
 
 
 def _time_turn(model: SharedModel, schedule: StreamSchedule, machines: int) -> float:
@@ -150,46 +160,66 @@ def choose_stream(conditions: StreamConditions, trial: StepTimingTrial, planned_
 
 
 class StreamReview:
-    """Lengthens the period of one optimizer's stream if all machines wait for it, at a few fixed steps."""
+    """Times one optimizer's streamed steps, and at a few fixed steps fits its schedule to the link again."""
 
     def __init__(self) -> None:
         self._schedule: StreamSchedule | None = None
-        self._durations: list[float] = []
-        self._step_ended = time.perf_counter()
-        self._waited_before = 0.0
-        self._tolerated_share = _TOO_MUCH_WAITING
-        self._share_at_change = math.inf
+        self._steps: deque[tuple[float, float]] = deque(maxlen=stream_review.REVIEWED_STEPS)  # time and wait
+        self._step_ended = self._waited_before = 0.0
+        self._changed_at: int | None = None
 
-    def record_step(self, handle: Gossip) -> StreamChoice | None:
-        """Note the end of a step, and return a new choice if one is due. Collective at some steps."""
-        if not isinstance(stream := handle.exchange, Stream):
-            return None
-        now = time.perf_counter()
-        self._durations.append(now - self._step_ended)
-        self._step_ended = now
+    def record_step(
+        self, handle: Gossip, stream: Stream, trials: Sequence[StepTimingTrial]
+    ) -> StreamChoice | None:
+        """Note the end of a step, and return a new choice if one is due. Collective at some steps.
+
+        Args:
+            trials: all optimizers, which share the link.
+        """
+        now, waited = time.perf_counter(), stream.late_seconds
+        self._steps.append((now - self._step_ended, waited - self._waited_before))
+        self._step_ended, self._waited_before = now, waited
         if stream.schedule != self._schedule:
             self._schedule = stream.schedule
-            self._restart_timing(stream)
-        is_due = handle.step in _EARLY_REVIEWS or handle.step % _REVIEW_EVERY == 0
-        if not is_due or len(self._durations) < _MIN_REVIEWED_STEPS:
+            self._steps.clear()
+        is_due = stream_review.is_review_due(handle.step, self._changed_at)
+        if not is_due or len(self._steps) < _MIN_REVIEWED_STEPS or stream.model is None:
             return None
-        waited = (stream.late_seconds - self._waited_before) / len(self._durations)
-        # The slowest machine waits only for the link, and only a machine's first worker receives from it.
+        pace = self._gather_pace(handle, stream)
+        local = [to_local(p) for each in trials for p in each.handle.exchanged_params]
+        payload = count_model_payload_bytes([p.shape for p in local])
+        # Sizes are in units of each process's payload, so that all reach the same schedule.
+        conditions = StreamConditions(len(stream.machines), 0.0, 1.0, 1.0, 0.0, pace.busy_seconds)
+        conditions = _add_quantizing_times(conditions, stream.model, handle.transport)
+        time_exchange = partial(_time_exchange, handle, stream, stream.model.device, payload)
+        schedule = stream_review.review_schedule(
+            stream.schedule, conditions, pace.waiting_share, time_exchange
+        )
+        if schedule == stream.schedule:
+            return None
+        self._changed_at = handle.step
+        if schedule.period < stream.schedule.period:
+            return StreamChoice(schedule, "the link has room for more")
+        return StreamChoice(
+            schedule, f"all machines waited for the link for {pace.waiting_share:.0%} of a step"
+        )
+
+    def _gather_pace(self, handle: Gossip, stream: Stream) -> stream_review.Pace:
+        """Return the pace of the slowest machine, which waits only for the link. Collective."""
+        pace = stream_review.summarize_steps(*zip(*self._steps, strict=True))
         receives = stream.machines.is_first_worker(handle.worker)
-        gathered = gather_from_all_processes(handle.transport, (receives, waited, median(self._durations)))
-        self._restart_timing(stream)
-        return self._judge_schedule(stream.schedule, *min(times for receives, *times in gathered if receives))
+        gathered = gather_from_all_processes(handle.transport, tuple(pace) if receives else None)
+        shares, seconds = zip(*filter(None, gathered), strict=True)
+        return stream_review.Pace(min(shares), max(seconds))
 
-    def _restart_timing(self, stream: Stream) -> None:
-        self._durations = []
-        self._waited_before = stream.late_seconds
 
-    def _judge_schedule(self, schedule: StreamSchedule, waited: float, step: float) -> StreamChoice | None:
-        share, before, self._share_at_change = waited / step, self._share_at_change, math.inf
-        if share > _CLEARLY_LESS * before:  # sending less did not help, so the link is not the cause
-            self._tolerated_share = share / _CLEARLY_LESS
-        if share <= self._tolerated_share:
-            return None
-        self._share_at_change = share
-        why = f"all machines waited for the link for {share:.0%} of a step"
-        return StreamChoice(lengthen_stream(schedule, step, waited), why)
+def _time_exchange(handle: Gossip, stream: Stream, device: torch.device, payload: int, share: float) -> float:
+    """Return the seconds in which the machines exchange a share of each process's payload. Collective."""
+    transport = handle.transport
+    if not share:  # a measurement begins with this empty message, and needs an idle link
+        for transfer in stream.transfers.values():
+            if not transfer.held:
+                transfer.wait()
+        gather_from_all_processes(transport, None)
+    seconds = stream.machines.time_exchange(max(1, round(share * payload)), device, transport, handle.step)
+    return float(max(gather_from_all_processes(transport, seconds)))

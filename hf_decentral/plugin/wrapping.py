@@ -42,6 +42,7 @@ from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install
 
 if TYPE_CHECKING:
     from hf_decentral.plugin.auto import TopologyChooser
+    from hf_decentral.plugin.common_model import CommonModel
 
 
 class HandlerPatches:
@@ -86,6 +87,9 @@ class AcceleratorPatches:
         average_parameters: a function that replaces each worker's parameters by the mean of all workers.
         check_agreement: a function that raises unless all workers have the same settings.
         auto: the chooser for ``topology="auto"``; None for other topologies.
+
+    Attributes:
+        common_model: gives the models equal weights; None where they always have them.
     """
 
     def __init__(
@@ -108,8 +112,12 @@ class AcceleratorPatches:
         install_wrappers(accelerator, self._free_memory, self._end_training)
         if handler.config.mesh is not None or not get_sharding_backend_name(accelerator):
             install_wrappers(accelerator, self._get_state_dict, self._save_model)
+        self.common_model: CommonModel | None = None
         if handler.replicas_differ:
-            install_wrappers(accelerator, self._join_uneven_inputs, self._wait_for_everyone)
+            from hf_decentral.plugin import common_model
+
+            self.common_model = common_model.CommonModel(accelerator, handler, average_parameters)
+            install_wrappers(accelerator, self._join_uneven_inputs)
             add_step_listener(self)
 
     @wraps_method(AcceleratorLayer.PLUGIN, "prepare")
@@ -310,16 +318,11 @@ class AcceleratorPatches:
         finally:
             self._average = True
 
-    @wraps_method(AcceleratorLayer.PLUGIN, "wait_for_everyone")
-    def _wait_for_everyone(self, original: Method) -> None:
-        """Wait for all workers and average their parameters, since scripts usually save the model next."""
-        original()
-        self._average_parameters()
-
     @wraps_method(AcceleratorLayer.PLUGIN, "end_training")
     def _end_training(self, original: Method) -> None:
         """Average the parameters; after an error, wait for no other worker."""
         if sys.exc_info()[0] is None and dist.is_initialized() and self._handler.replicas_differ:
+            self._handler.warn_if_result_lags()
             self._average_parameters()
         original()
 

@@ -19,7 +19,7 @@ from torch.nn.parameter import is_lazy
 
 from hf_decentral.sync.gossip import consensus
 from hf_decentral.sync.transport import Transport
-from hf_decentral.utils.log import warn_once
+from hf_decentral.utils.log import format_with_unit, print_status, warn_once
 from hf_decentral.utils.wrappers import unwrap_compiled
 
 Copy = list[tuple[Tensor, Tensor]]  # each tensor of a copy, with that of the model
@@ -58,13 +58,14 @@ class WeightCopyTracker:
         """
         self._known.clear()
 
-    def average_copies(self, model: nn.Module, prepared: Sequence[nn.Module], transport: Transport) -> bool:
-        """Average the script's updated copy of a model's weights, such as an EMA, over the workers.
-        Collective.
+    def has_changed_copies(self, model: nn.Module, prepared: Sequence[nn.Module]) -> bool:
+        """Return whether this worker has updated a copy of a model's weights since it was last averaged."""
+        return bool(self._find_changed_copies(model, prepared)[0])
 
-        Returns False, and averages nothing, if several copies have changed or the workers' copies do not
-        match.
-        """
+    def _find_changed_copies(
+        self, model: nn.Module, prepared: Sequence[nn.Module]
+    ) -> tuple[dict[int, tuple[int, Copy]], set[int]]:
+        """Return the updated copies with their containers' ids, and the ids of containers that are gone."""
         known, changed = self._known.get(model, {}), {}
         copies = dict(_find_weight_copies(model, prepared)) if known else {}
         gone = known.keys() - copies.keys()  # the script may build a new list or dictionary in every update
@@ -75,6 +76,22 @@ class WeightCopyTracker:
                 else gone and _is_close_to_model_weights(copy)
             ):
                 changed[copy[0][0].data_ptr()] = key, copy  # two containers may hold the same tensors
+        return changed, gone
+
+    def average_copies(
+        self, model: nn.Module, prepared: Sequence[nn.Module], transport: Transport, announces: bool = False
+    ) -> bool:
+        """Average the script's updated copy of a model's weights, such as an EMA, over the workers.
+        Collective.
+
+        Returns False, and averages nothing, if several copies have changed or the workers' copies do not
+        match.
+
+        Args:
+            announces: whether to print what is sent, which on a slow link takes long.
+        """
+        known = self._known.get(model, {})
+        changed, gone = self._find_changed_copies(model, prepared)
         lengths = transport.gather([len(copy) for _, copy in changed.values()])
         # A copy that only some workers update must not be mixed with stale ones, and several copies have no
         # order on which the workers agree.
@@ -83,6 +100,9 @@ class WeightCopyTracker:
         for key in gone:
             del known[key]
         for key, copy in changed.values():
+            if announces and not transport.local[0]:
+                size = format_with_unit(sum(tensor.nbytes for tensor, _ in copy), "B")
+                print_status(f"averaging the script's copy of the weights, such as an EMA, sends {size}")
             for tensor, weight in copy:
                 mean = tensor.detach().to(weight.device, copy=True)
                 consensus.average_over_workers_(mean, transport)

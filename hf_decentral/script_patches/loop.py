@@ -1,8 +1,8 @@
 """The plugin that ``hf_decentral.run`` attaches to an Accelerate loop written for DDP.
 
 Such a loop assumes equal replicas: it never calls ``plugin.averaged``, and may save from one process only.
-So the replicas are averaged where loops evaluate and save, and a warning reports what this misses. No hooks
-are put on the model, which the script may copy, pickle or compile.
+So the replicas get equal weights where loops evaluate and save, and a warning reports what this misses. No
+hooks are put on the model, which the script may copy, pickle or compile.
 
 A worker that evaluates or saves waits for the others to do so from the same lines: until they are past that
 call, or once for 30 s (at most a quarter of ``comm_timeout``).
@@ -10,12 +10,14 @@ call, or once for 30 s (at most a quarter of ``comm_timeout``).
 
 from __future__ import annotations
 
+import sys
+import threading
 import weakref
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import torch
 import torch.distributed as dist
@@ -23,10 +25,12 @@ from accelerate import Accelerator
 from torch import nn
 
 from hf_decentral.job.checkpoint.folder import MANIFEST
+from hf_decentral.plugin.common_model import CommonModel
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.script_patches.followers import WeightCopyTracker
 from hf_decentral.script_patches.passes import LoaderIteration
 from hf_decentral.script_patches.rendezvous import AllRanksCallDetector
+from hf_decentral.sync.gossip.consensus import COPY_STAYS_LOCAL
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.method_wrappers import (
     AcceleratorLayer,
@@ -39,6 +43,7 @@ from hf_decentral.utils.patching import temporarily_set_attributes
 
 GRACE_SECONDS = 30.0
 _ADVICE = "Call accelerator.wait_for_everyone() on all workers first: it averages the replicas."
+_Reason = Literal["save", "evaluation", "wait", "end"]
 _Ref = weakref.ref["UnmodifiedScriptPlugin"]
 
 
@@ -48,6 +53,7 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
     _attached = 0
     _rendezvous: AllRanksCallDetector | None = None
     _quiet_reads = False
+    _copies_checked_at = 0
     # Optimizer steps at which the replicas were last equal, last saved as their mean, and put in eval mode.
     _equal_at: int | None = 0
     _saved_at: int | None = None
@@ -73,6 +79,7 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
             install_wrappers(accelerator, self._save_state, self._get_state_dict)
         install_wrappers(accelerator, self._read_weights_quietly)
         if self.handler.replicas_differ:
+            install_wrappers(accelerator, self._wait_for_everyone, self._end_training)
             self.report.remark = (
                 "Besides gossip, all replicas are averaged after each epoch, before "
                 "evaluation on a prepared DataLoader, and in accelerator.wait_for_everyone()."
@@ -89,7 +96,77 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
             bool(self.handles)
             and self.handles[0].workers > 1
             and self._total_optimizer_steps != self._equal_at
+            and not self._shows_lagging_model
         )
+
+    @property
+    def _shows_lagging_model(self) -> bool:
+        return any(handle.exchange.is_showing for handle in self.handles)
+
+    def _show_common_model(self, show: Callable[[CommonModel], None]) -> None:
+        """Give the replicas equal weights, for an evaluation or a save that may follow. Collective."""
+        if self._rendezvous is not None:
+            self._rendezvous.record_collective()
+        if self._common_model is not None:
+            show(self._common_model)
+        self._note_equal_weights()
+
+    def _show_for_evaluation(self) -> None:
+        is_inside_epoch = any(iteration.loop is not None for iteration in self._passes)
+        self._show_common_model(lambda common: common.show_for_evaluation(is_inside_epoch))
+
+    def _meet_over_lagging_model(self, reason: _Reason) -> None:
+        """Give a worker that saves or evaluates the shown model the progress of all, if the others join.
+
+        Often the main process saves alone. That is the script's result if the other workers end meanwhile.
+        If they begin another step instead, the lagging model will do.
+        """
+        common, rendezvous = self._common_model, self._rendezvous
+        if common is None or rendezvous is None or not self._shows_lagging_model:
+            return
+        can_communicate = dist.is_initialized() and threading.current_thread() is threading.main_thread()
+        if not (can_communicate and rendezvous.do_all_ranks_meet(self._total_optimizer_steps)):
+            return
+        reasons = set(self.handler.gather(reason))
+        if reasons == {"save"}:
+            common.prepare_save("model")
+        elif reasons == {"evaluation"}:
+            self._show_for_evaluation()
+        elif len(reasons) > 1 and "end" in reasons:
+            self.average_parameters()
+        elif len(reasons) > 1:
+            self.handler.catch_up_if_ended(may_be_last=True)
+            rendezvous.end_meetings(self._total_optimizer_steps)  # the workers' next calls do not match
+
+    @wraps_method(AcceleratorLayer.UNMODIFIED_SCRIPT, "wait_for_everyone")
+    def _wait_for_everyone(self, original: Method) -> None:
+        if self._common_model is not None and not self._common_model.expects_wait:
+            self._meet_over_lagging_model("wait")
+        original()
+        self._note_equal_weights()
+
+    @wraps_method(AcceleratorLayer.UNMODIFIED_SCRIPT, "end_training")
+    def _end_training(self, original: Method) -> None:
+        if sys.exc_info()[0] is None:
+            self._meet_over_lagging_model("end")
+        original()
+
+    def _note_equal_weights(self) -> None:
+        """Note that the weights are equal for the evaluation after this step's ``model.eval()``."""
+        self._warn_if_evaluated_unaveraged()
+        self._eval_at = None
+        if self._shows_lagging_model:
+            self._warn_of_local_copies()
+
+    def _warn_of_local_copies(self) -> None:
+        steps = self._total_optimizer_steps
+        if steps <= 2 * self._copies_checked_at:  # the search is slow, and a loop may wait in every step
+            return
+        self._copies_checked_at = steps
+        for model in self._list_gossiping_models():
+            with self._suppress_state_dict_warning():
+                if self._weight_copies.has_changed_copies(model, self.accelerator._models):
+                    warn_once(COPY_STAYS_LOCAL)
 
     def _is_called_on_all_ranks(self, call_name: str) -> bool:
         if self._rendezvous is None:
@@ -125,10 +202,11 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
                     self._weight_copies.find_and_record_copies(model, self.accelerator._models)
 
     def _average_weight_copies(self) -> None:
+        is_link_slow = any(handle.exchange.lag_steps for handle in self.handles)
         for model in self._list_gossiping_models():
             with self._suppress_state_dict_warning():
                 averaged = self._weight_copies.average_copies(
-                    model, self.accelerator._models, self.handles[0].transport
+                    model, self.accelerator._models, self.handles[0].transport, announces=is_link_slow
                 )
             if not averaged:
                 warn_once(
@@ -177,9 +255,12 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
                 continue
             # Some workers may have collected a plugin that is no longer in use, and others not.
             in_use = plugin is self or plugin._total_optimizer_steps != plugin._superseded_at
-            if in_use and plugin._needs_averaging and plugin._is_evaluating():
+            if in_use and plugin._shows_lagging_model:
+                if plugin._is_surely_evaluating():
+                    plugin._meet_over_lagging_model("evaluation")
+            elif in_use and plugin._needs_averaging and plugin._is_evaluating():
                 if plugin._is_called_on_all_ranks("evaluation"):
-                    plugin.average_parameters()
+                    plugin._show_for_evaluation()
                 else:
                     plugin._warn_of_unaveraged_weights("An evaluation that not all workers joined used")
             plugin._passes.append(iteration)
@@ -188,14 +269,19 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
     def _average_if_epoch_ended(self, iteration: LoaderIteration, first_step: int) -> None:
         if (
             self._total_optimizer_steps != first_step
-            and self._needs_averaging
+            and (self._needs_averaging or self._shows_lagging_model)
             and iteration.ends_epoch(self._passes)
         ):
-            self.average_parameters()
+            self._show_common_model(CommonModel.show_after_epoch)
 
     def _is_evaluating(self) -> bool:
         trained = filter(self.exchanges_parameters, self.accelerator._models)
         return not torch.is_grad_enabled() or any(not model.training for model in trained)
+
+    def _is_surely_evaluating(self) -> bool:
+        if self._common_model is not None and self._common_model.trains_in_eval_mode:
+            return not torch.is_grad_enabled()
+        return self._is_evaluating()
 
     def record_eval_call(self, model: nn.Module) -> None:
         """Record a call of ``model.eval()``, to warn later if the script evaluated without averaging the
@@ -209,6 +295,8 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
 
     def warn_if_state_dict_unaveraged(self, module: nn.Module) -> None:
         """Warn if the script calls ``state_dict()`` on a trained module while the workers' weights differ."""
+        if not self._quiet_reads:
+            self._meet_over_lagging_model("save")
         if (
             self._quiet_reads
             or not self._needs_averaging
@@ -216,7 +304,6 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
         ):
             return
         if self.exchanges_parameters(module):
-            self._quiet_reads = True  # once is enough
             self._warn_of_unaveraged_weights(
                 "A state_dict(), save_pretrained(), torch.save() or copy of the model took"
             )
@@ -245,6 +332,8 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
 
     def warn_if_never_averaged(self) -> None:
         """Warn at the script's end if its final weights were never averaged over the workers."""
+        self._meet_over_lagging_model("end")
+        self.handler.warn_if_result_lags()
         self._warn_if_evaluated_unaveraged()
         if self._needs_averaging and (
             self._saved_at != self._total_optimizer_steps or self._eval_at == self._total_optimizer_steps
@@ -258,12 +347,14 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
 
     @wraps_method(AcceleratorLayer.UNMODIFIED_SCRIPT, "free_memory")
     def _free_memory(self, original: Method, *objects: Any) -> Any:
+        self._meet_over_lagging_model("end")
         released = original(*objects)
         self._equal_at, self._saved_at = 0, None  # the next optimizer counts its steps from zero
         return released
 
     @wraps_method(AcceleratorLayer.UNMODIFIED_SCRIPT, "get_state_dict")
     def _get_state_dict(self, original: Method, model: nn.Module, unwrap: bool = True) -> Any:
+        self._meet_over_lagging_model("save")
         if self._needs_averaging and self.exchanges_parameters(model):
             if self._is_called_on_all_ranks("weights"):
                 self._saved_at = self._total_optimizer_steps
@@ -275,9 +366,13 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
 
     @wraps_method(AcceleratorLayer.UNMODIFIED_SCRIPT, "save_state")
     def _save_state(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        self._meet_over_lagging_model("save")
         if self._is_called_on_all_ranks("state"):
             self._saved_at = self._total_optimizer_steps
-            self._average_weight_copies()
+            if self.handler.catch_up_if_ended():
+                self._warn_of_local_copies()
+            else:
+                self._average_weight_copies()
             return original(*args, **kwargs)
         if not all(map(self.handler.keeps_replicas_equal, self.handler.optimizers)):
             warn_once(

@@ -38,6 +38,8 @@ class AllRanksCallDetector:
         self._seconds = seconds
         self._calls: Counter[str] = Counter()
         self._previous: dict[str, str] = {}
+        self._missed_meeting_at: int | None = None
+        self._has_meeting_timed_out = False
         self._processes, self._is_last = dist.get_world_size(), dist.get_rank() == dist.get_world_size() - 1
         # The collectives so far; then twice the steps since the last, plus one if a training pass has begun.
         self._position = [0, 0]
@@ -119,6 +121,22 @@ class AllRanksCallDetector:
                 "same script and library versions on all hosts."
             )
         return together
+
+    def do_all_ranks_meet(self, step: int) -> bool:
+        """Return whether every process calls this at a step, from whichever line, before it trains on."""
+        if self._missed_meeting_at == step or self._has_meeting_timed_out:
+            return False
+        began = time.monotonic()
+        if self._wait_at_call_site(f"meeting/{step}", step):
+            return True
+        self.end_meetings(step)
+        # The others wait where we cannot see them, as in torch's barrier, and would do so again.
+        self._has_meeting_timed_out = time.monotonic() - began >= self._seconds
+        return False
+
+    def end_meetings(self, step: int) -> None:
+        """Make :meth:`do_all_ranks_meet` return False at once for the rest of a step."""
+        self._missed_meeting_at = step
 
     def _wait_at_call_site(self, call_site_id: str, step: int) -> bool:
         call = f"{self._name}/{call_site_id}/{step}"

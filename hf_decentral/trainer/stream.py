@@ -7,14 +7,21 @@ failed machine leaves the others with a complete step to save.
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from math import ceil
 from typing import TYPE_CHECKING, Any
 
+from transformers import EarlyStoppingCallback
+
 from hf_decentral.trainer.interface import PluginTrainer
+from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.method_wrappers import Method, TrainerLayer, install_wrappers, wraps_method
 
 if TYPE_CHECKING:
     from hf_decentral.sync.gossip.handle import Gossip
+
+_PATIENT_PERIODS = 2  # until the shared model shows most of a step's effect
 
 
 class StreamedSteps:
@@ -42,8 +49,52 @@ class StreamedSteps:
     @wraps_method(TrainerLayer.STREAM_END, "_maybe_log_save_evaluate")
     def _catch_up_after_last_step(self, original: Method, /, *args: Any, **kwargs: Any) -> Any:
         """Give the last evaluation and checkpoint the model with which training ends."""
-        state = self._trainer.state
-        if state.global_step >= state.max_steps:
-            for handle in self._list_streaming_handles():
-                handle.catch_up()
+        self._warn_of_short_patience()
+        if self._lag_steps and self._has_training_ended():
+            self._trainer.plugin.handler.catch_up_if_ended()
         return original(*args, **kwargs)
+
+    @contextmanager
+    def watch_training(self) -> Iterator[None]:
+        """Return the context of one ``train()``, in which the Trainer's state says when training ends."""
+        handler = self._trainer.plugin.handler
+        handler.has_training_ended = self._has_training_ended
+        try:
+            yield
+        finally:
+            handler.has_training_ended = lambda: True  # also for a script that saves after an exception
+        self._warn_of_lagging_best_model()
+
+    def _has_training_ended(self) -> bool:
+        state = self._trainer.state
+        return bool(self._trainer.control.should_training_stop or state.global_step >= state.max_steps)
+
+    @property
+    def _lag_steps(self) -> int:
+        return max((handle.exchange.lag_steps for handle in self._trainer.plugin.handles), default=0)
+
+    def _warn_of_short_patience(self) -> None:
+        """Warn if early stopping may take the shared model's lag for a lack of progress."""
+        trainer, state, lag = self._trainer, self._trainer.state, self._lag_steps
+        if not lag or not trainer.is_world_process_zero():
+            return
+        by_steps = trainer.args.eval_strategy == "steps"
+        interval = state.eval_steps if by_steps else state.max_steps // max(1, state.num_train_epochs)
+        needed = ceil(_PATIENT_PERIODS * lag / max(1, interval))
+        for callback in trainer.callback_handler.callbacks:
+            if isinstance(callback, EarlyStoppingCallback) and callback.early_stopping_patience < needed:
+                warn_once(
+                    f"Early stopping waits {callback.early_stopping_patience * interval} steps for progress, "
+                    f"but evaluations use the shared model of streamed gossip, which lags by about {lag} "
+                    f"steps. It may stop too early: set early_stopping_patience to {needed} or more."
+                )
+
+    def _warn_of_lagging_best_model(self) -> None:
+        """Warn if training has ended with so early a checkpoint that the lag is most of its steps."""
+        trainer, state, lag = self._trainer, self._trainer.state, self._lag_steps
+        best = state.best_global_step if trainer.args.load_best_model_at_end else None
+        if best and best < min(state.global_step, _PATIENT_PERIODS * lag) and trainer.is_world_process_zero():
+            warn_once(
+                f"The best checkpoint, of step {best}, holds the shared model of streamed gossip, which lags "
+                f"by about {lag} steps. hf-decentral export gives it the workers' progress."
+            )

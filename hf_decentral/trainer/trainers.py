@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial, wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, cast
@@ -73,6 +73,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self._worker_metrics = WorkerMetrics()
         self._agreed = False
+        self._streamed_steps: StreamedSteps | None = None
         self._decentral_checkpoints = TrainerCheckpoints(cast(PluginTrainer, self))
         self._residuals = QuantizationResidualCache()
         if is_trl := any(kind.__module__.startswith("trl.") for kind in type(self).__mro__):
@@ -102,12 +103,13 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
 
     def _keep_workers_in_lockstep(self) -> None:
         has_mean = self.plugin.handler.replicas_differ
+        self._streamed_steps = StreamedSteps(cast(PluginTrainer, self)) if has_mean else None
         self.callback_handler = lockstep.SyncedCallbackHandler(
             self.callback_handler,
             self._make_desync_detecting_gather("a decision of a callback"),
             partial(self._use_averaged_weights, "a checkpoint") if has_mean else None,
             lambda event: self._consensus.warn_if_read(self.model, event),
-            StreamedSteps(cast(PluginTrainer, self)).prepare_update if has_mean else lambda: None,
+            self._streamed_steps.prepare_update if self._streamed_steps else lambda: None,
         )
         install_wrappers(self, self._evaluate_consensus, self._save_consensus, self._set_optimizer_eval_mode)
         if has_mean:  # an override must see it, wherever it is called
@@ -398,6 +400,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
     ) -> Iterator[None]:
         """Return the context of one ``train()``, whose further arguments these are."""
         with (
+            self._streamed_steps.watch_training() if self._streamed_steps else nullcontext(),
             self._resumed_step.watch(call.checkpoint, ignore_keys_for_eval),
             self._decentral_stops.watch(call, trial),
         ):

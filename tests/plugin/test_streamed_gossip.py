@@ -9,7 +9,7 @@ from torch import nn
 
 from hf_decentral.errors import SettingsError
 from hf_decentral.job.config.sources import default_to_all_reduce, default_to_auto_topology, resolve_settings
-from hf_decentral.job.planner.stream import format_stream
+from hf_decentral.job.planner.stream import count_model_payload_bytes, format_stream
 from hf_decentral.plugin.elastic import make_elastic_handler
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.plugin.sync_config import build_sync_config
@@ -119,26 +119,33 @@ def _evaluate_slowly_after_each_step(rank):
 
 
 @forbid_exact_means()
-def _review(rank, is_link_slower):
-    wait = BucketTransfer.wait
-    # Busy cores lengthen the period, and so small a model then sends in few steps. One wait must be enough.
-    delays = iter([0.7, 0.7, 0.7] if is_link_slower else [])
+def _review(rank, change):
+    """Steps of 150 ms on a link that needs 1.2 s for a period's messages, and then changes."""
+    wait, arrived = BucketTransfer.wait, set()
+    payload = count_model_payload_bytes([(40, 40), (40,)])
+    period_seconds = {"slower": 4.8, "faster": 0.0}.get(change, 1.2)
+    outages = iter([2.0] * (change == "outage"))
 
-    def wait_longer(transfer):
-        time.sleep(next(delays, 0))
+    def wait_for_link(transfer):
+        is_probe = transfer._index > 0
+        if transfer not in arrived:
+            arrived.add(transfer)
+            seconds = period_seconds * transfer._x.shape[-1] / payload
+            time.sleep(next(outages, 0) + (seconds if is_probe else max(0, seconds - 0.15)))
         wait(transfer)
 
-    with launched(SLOW):
+    # So small a model takes as long to encode as a large one, and on busy cores longer.
+    with launched(8 * payload / 1.2), patch("hf_decentral.plugin.stream_choice._time_turn", return_value=0):
         pairs = _prepare(plugin := DecentralizedPlugin("auto", hosts="1,1"))
         for _ in range(TRIAL_STEPS):
-            _step(plugin, pairs, 0.02)
-    before = plugin.handles[0].exchange.schedule
-    with patch.object(BucketTransfer, "wait", wait_longer):
-        for _ in range(TRIAL_STEPS, 34):
-            # So slow a straggler that its messages arrive in time on busy cores too.
-            _step(plugin, pairs, 0.01 if is_link_slower or rank else 0.2)
+            _step(plugin, pairs, 0.15)
+        before = plugin.handles[0].exchange.schedule
+        with patch.object(BucketTransfer, "wait", wait_for_link):
+            for _ in range(TRIAL_STEPS, 34):
+                _step(plugin, pairs, 0.001 if change == "straggler" and rank else 0.15)
     after = plugin.handles[0].exchange.schedule
-    assert after.period > before.period if is_link_slower else after == before
+    growth = after.period / before.period
+    assert {"slower": growth > 2, "faster": growth < 1}.get(change, after == before), (before, after)
     assert plugin.gather(plugin.averaging) == [format_stream(after)] * 2
     plugin.average_parameters()
     assert _are_equal(plugin, pairs)
@@ -167,8 +174,10 @@ def test_loops_on_two_machines(tmp_path):
         "resume": (_resume_a_loop, str(tmp_path)),
         "two optimizers": (_train_two_models_of_an_unmodified_loop,),
         "evaluations": (_evaluate_slowly_after_each_step,),
-        "a slower link": (_review, True),
-        "a straggler": (_review, False),
+        "a slower link": (_review, "slower"),
+        "a faster link": (_review, "faster"),
+        "an outage": (_review, "outage"),
+        "a straggler": (_review, "straggler"),
         "an overflow": (_overflow_on_one_worker,),
     }
     assert run_cases(2, _call, cases).keys() == cases.keys()

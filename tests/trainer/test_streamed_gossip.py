@@ -8,13 +8,14 @@ import pytest
 import torch
 from peft import LoraConfig, get_peft_model
 from safetensors.torch import load_file
-from transformers import TrainerCallback
+from transformers import EarlyStoppingCallback, TrainerCallback
 
+from hf_decentral.job.checkpoint.export import export_checkpoint
 from hf_decentral.job.checkpoint.preemption import Preempted
 from hf_decentral.plugin.trial import TRIAL_STEPS
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
 from tests.processes import run
-from tests.streamed import FAST, forbid_exact_means, launched
+from tests.streamed import FAST, forbid_exact_means, launched, record_warnings
 from tests.trainer import runs
 from tests.trainer.runs import Rows, shallow_model, weights
 from tests.trainer.signals import Signal
@@ -101,6 +102,66 @@ def check_best_model_and_second_train(folder):
     trainer.args.load_best_model_at_end = False
     trainer.optimizer = trainer.lr_scheduler = None
     assert not torch.equal(train(trainer), first)
+
+
+class Stop(TrainerCallback):
+    """Stops the training in an event of step 8."""
+
+    def __init__(self, event):
+        self.event = event
+
+    def on_step_end(self, args, state, control, **kwargs):
+        control.should_training_stop |= (self.event, state.global_step) == ("step", 8)
+
+    def on_evaluate(self, args, state, control, **kwargs):
+        control.should_training_stop |= (self.event, state.global_step) == ("evaluation", 8)
+
+
+@forbid_exact_means()
+def check_a_callbacks_stop_has_the_workers_progress(folder):
+    options = EVERY_FOURTH | {"averaging": "stream(10, 2)", "lr_scheduler_type": "constant"}
+    expected = train(make(f"{folder}/whole", max_steps=8, **options))
+    for event in ("step", "evaluation"):
+        stopped = make(f"{folder}/{event}", callbacks=[Stop(event)], load_best_model_at_end=True, **options)
+        assert torch.equal(train(stopped), expected), event
+
+
+def check_a_short_patience_and_an_early_best_checkpoint_are_warned_of(folder):
+    best = {"load_best_model_at_end": True, "metric_for_best_model": "loss", "greater_is_better": True}
+    for period, is_warned in ((7, True), (2, False)):
+        options = EVERY_FOURTH | best | {"averaging": f"stream({period}, 2)", "max_steps": 8}
+        with record_warnings() as warnings:
+            train(trainer := make(f"{folder}/{period}", callbacks=[EarlyStoppingCallback(3)], **options))
+        for text in ("set early_stopping_patience to 4 or more", "The best checkpoint, of step 4"):
+            assert (text in "".join(warnings)) == (is_warned and trainer.is_world_process_zero())
+
+
+@forbid_exact_means()
+def check_a_callback_that_waits_changes_nothing(folder):
+    class Wait(TrainerCallback):
+        def on_log(self, args, state, control, **kwargs):
+            trainer.accelerator.wait_for_everyone()
+
+    expected = train(make(f"{folder}/plain", **STREAM, **EVERY_FOURTH))
+    trainer = make(folder, callbacks=[Wait()], **STREAM, **EVERY_FOURTH)
+    assert torch.equal(train(trainer), expected)
+    again = make(f"{folder}/again", **STREAM, **EVERY_FOURTH)
+    assert torch.equal(train(again, f"{folder}/checkpoint-4"), expected)
+    train(make(f"{folder}/longer", averaging="stream(7, 3)"), f"{folder}/checkpoint-4")
+
+
+def check_an_export_after_a_signal_is_the_workers_mean(folder):
+    lora = LoraConfig(r=2, target_modules=["c_attn"], fan_in_fan_out=True)
+    for kind, model in (("model", shallow_model()), ("adapter_model", get_peft_model(runs.model(), lora))):
+        trainer = make(f"{folder}/{kind}", model, callbacks=[Signal(4)], averaging="stream(70, 2)")
+        with pytest.raises(Preempted):
+            trainer.train()
+        trained = {n.replace(".default", ""): p for n, p in model.named_parameters() if p.requires_grad}
+        first, second = trainer.plugin.gather(trained)
+        output = Path(folder, f"{kind}-{trainer.args.process_index}")
+        export_checkpoint(Path(folder, kind, "checkpoint-4"), output)
+        mean = {name: (first[name] + second[name]) / 2 for name in first}
+        torch.testing.assert_close(load_file(output / f"{kind}.safetensors"), mean)
 
 
 @forbid_exact_means()

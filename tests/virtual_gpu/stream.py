@@ -43,6 +43,13 @@ def check(hosts, dtype, averaging="stream(8, 2)"):
     waits = [key for key in events.steps[-2] if key.startswith("sync")]
     with handle.averaged(model):
         record_peak("evaluation")
+    handle.exchange.show_until_next_step()
+    handle.exchange.restore_local_weights()
+    record_peak("a loop's evaluation")
+    if (shared := handle.exchange.release_model()) is not None:  # as when auto changes the schedule
+        handle.exchange.continue_from(shared)
+        pairs = zip(shared.values, handle.exchange.model.values, strict=True)
+        assert all(old is new and new.is_pinned() for old, new in pairs)
     handle.average_parameters(model)
     record_peak("end")
     assert max(copies.values()) <= 0.5 and not waits, (hosts, dtype, copies, waits)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pickle
 import re
 import shutil
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -18,11 +19,13 @@ from hf_decentral.job.checkpoint import edits, mean_state, replicas, workers
 from hf_decentral.job.checkpoint import folder as layout
 from hf_decentral.job.checkpoint.clipping import read_headroom
 from hf_decentral.job.checkpoint.folder import TRAINER_STATE, WORKER, UnusableCheckpointError, read_manifest
+from hf_decentral.job.checkpoint.lagging_model import catch_up_model_files
 from hf_decentral.job.checkpoint.shards import place_shards, read_state
 from hf_decentral.job.checkpoint.snapshot import State
 from hf_decentral.job.checkpoint.state import drop_tied_duplicates, get_weights_filename
 from hf_decentral.job.checkpoint.switch import Method, Switch
 from hf_decentral.optimizers import conversion
+from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.gossip.registry import STATE_KEY
 
 _INTERNAL = (layout.OWN_PREFIX, layout.NO_MODEL_NOTE, layout.FROZEN_WEIGHTS)
@@ -97,6 +100,8 @@ def _write_model(folder: Path, staged: Path) -> list[str]:
             raise UnusableCheckpointError(
                 "it has no model file; accelerate merge-weights joins FSDP's shards"
             )
+        if is_stream(str(manifest.get("averaging"))) and layout.SURVIVOR not in manifest:
+            return [catch_up_model_files(folder, staged, partial(_ADAPTER_NAME.sub, ""))]
         return ["Its model is the checkpoint's."]
     if missing := [name for name in manifest[layout.REPLICAS] if not (folder / name).is_file()]:
         raise UnusableCheckpointError(f"the mean of all workers needs {', '.join(missing)}")

@@ -69,14 +69,19 @@ def count_model_payload_bytes(shapes: Sequence[Sequence[int]]) -> int:
     return count_message_bytes(list_chunks(shapes))
 
 
+def compute_least_period(conditions: StreamConditions) -> float:
+    """Return the steps that the link, and the encoding, need for one turn of all parameters."""
+    return max(
+        _MIN_DELAY,
+        conditions.period_transfer_seconds / (_LINK_SHARE * conditions.step_seconds),
+        conditions.quantizing_seconds / (_QUANTIZING_SHARE * conditions.step_seconds),
+    )
+
+
 def fit_stream(conditions: StreamConditions) -> StreamSchedule:
     """Return the shortest period, delay and interval at which streamed gossip overlaps with compute."""
     step, transfer = conditions.step_seconds, conditions.period_transfer_seconds
-    period = max(
-        _MIN_DELAY,
-        ceil(transfer / (_LINK_SHARE * step)),
-        ceil(conditions.quantizing_seconds / (_QUANTIZING_SHARE * step)),
-    )
+    period = ceil(compute_least_period(conditions))
     delay = 1 + ceil((transfer / period + conditions.round_trip) / step)
     return add_interval(
         max(period, delay), delay, conditions.factorizing_seconds / (_QUANTIZING_SHARE * step)
@@ -88,17 +93,6 @@ def add_interval(period: int, delay: int, shortest: float = 0.0) -> StreamSchedu
     # Still more turns gained nothing in our runs, since their ranks are then very low.
     interval = ceil(max(2 * sqrt(period), delay, shortest))
     return StreamSchedule(period, delay, interval if _MIN_TURNS * interval <= period else 0)
-
-
-def lengthen_stream(schedule: StreamSchedule, step_seconds: float, waited_seconds: float) -> StreamSchedule:
-    """Return a schedule that fits a link on which steps of ``schedule`` have waited so long.
-
-    A link for which all machines wait is busy throughout the step, which tells its present bandwidth.
-    """
-    busy = max(step_seconds - waited_seconds, step_seconds / 100)
-    period = ceil(schedule.period * step_seconds / (_LINK_SHARE * busy))
-    # The present schedule shows how much encoding a step has time for.
-    return add_interval(period, schedule.delay + 1, schedule.interval or FACTORIZING_COST * schedule.period)
 
 
 def format_stream(schedule: StreamSchedule) -> str:

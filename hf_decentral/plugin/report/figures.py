@@ -304,7 +304,7 @@ def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
     shares, slowest = _describe_batch_shares(summary), _describe_slowest_host(summary, known)
     rows |= _describe_comparison(summary, known)
     rows |= {
-        "of which": _describe_model_averaging_traffic(known),
+        "of which": _describe_model_averaging_traffic(summary, known),
         "start": _describe_transfers(known),
         "link": _describe_link_bandwidth(summary.link),
         "shares" if shares else "slowest": "; ".join(
@@ -353,11 +353,14 @@ def _describe_sent_bytes(summary: RunSummary, metrics: Mapping[str, float]) -> s
     return f"{text}; DDP sends {ratio}"
 
 
-def _describe_model_averaging_traffic(metrics: Mapping[str, float]) -> str:
+def _describe_model_averaging_traffic(summary: RunSummary, metrics: Mapping[str, float]) -> str:
     averaged = metrics.get("averaged_bytes_per_step", 0.0)
     if averaged <= _WORTH_A_LINE * metrics.get("bytes_per_step", 0.0):
         return ""
-    return f"{format_with_unit(averaged, 'B')} to average all replicas, as for evaluations and checkpoints"
+    what = "all replicas, as for evaluations and checkpoints"
+    if summary.stream is not None:
+        what = "what the stream does not cover: buffers, an EMA, or weights that the script writes"
+    return f"{format_with_unit(averaged, 'B')} to average {what}"
 
 
 def _describe_transfers(metrics: Mapping[str, float]) -> str:

@@ -28,6 +28,10 @@ from hf_decentral.sync.transport.combine import HALF_DTYPES
 if TYPE_CHECKING:
     from hf_decentral.sync.gossip.bucket import Bucket
 
+COPY_STAYS_LOCAL = (
+    "Under streamed gossip, a copy of the weights such as an EMA follows its worker's local weights during "
+    "training. It is averaged once at the end, at the latest in accelerator.end_training(). Save it then."
+)
 _INT_BY_SIZE = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 

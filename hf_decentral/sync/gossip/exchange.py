@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from hf_decentral.rounds import Round
@@ -100,12 +100,33 @@ class WeightExchange(ABC):
     def catch_up(self) -> None:
         """Bring a lagging common model close to the workers' mean."""
 
+    def preview_catch_up(self) -> None:
+        """Catch up a copy of a lagging common model, which is shown in its place until the next step."""
+
     @abstractmethod
     def end_training(self) -> None:
         """Catch up, and give every worker the common model for good."""
 
+    def show_until_next_step(self) -> None:
+        """Give the parameters the common model, for a script that does not say how long it needs it."""
+        self.end_training()
+
+    # ---- while that model is shown (none communicates) ----
+
+    @property
+    def is_showing(self) -> bool:
+        """Whether :meth:`show_until_next_step` has set local weights aside, with which training continues."""
+        return False
+
     def restore_local_weights(self) -> None:
-        """Stop showing a common model that this worker holds. It does not communicate."""
+        """Stop showing a common model that this worker holds."""
+
+    def use_local_weights(self) -> AbstractContextManager[None]:
+        """Return a context that interrupts :meth:`show_until_next_step`."""
+        return nullcontext()
+
+    def warn_if_lagging(self) -> None:
+        """Warn that the script's result lacks progress, if the common model is far behind this worker."""
 
     # ---- changed parameters ----
 

@@ -196,6 +196,7 @@ class Gossip(GossipStep):
         Workers keep their different parameters; to make them equal, first call :meth:`average_parameters` on
         every worker.
         """
+        self.exchange.restore_local_weights()
         if self.lost is None:
             self.exchange.apply_round()
             self.discard_exchange()

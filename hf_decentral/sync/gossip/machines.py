@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 
 import torch
@@ -10,12 +11,15 @@ from torch import Tensor
 from hf_decentral.rounds import Round
 from hf_decentral.sync.gossip.averaging.base import Exchange
 from hf_decentral.sync.gossip.averaging.stream import Chunk, list_chunks
+from hf_decentral.sync.gossip.bucket import BucketTransfer
 from hf_decentral.sync.gossip.shared_model import view_chunk_of_weights
 from hf_decentral.sync.replicas.parameters import view_with_worker_axis
 from hf_decentral.sync.transport import Send, Transport
+from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
 from hf_decentral.topology.base import Hosts, Topology, group_by_host
 
 _AVERAGE_BUCKET = 1  # keeps these messages apart from those between machines, which take bucket 0
+_PROBE_BUCKET = 2
 _AVERAGE_ELEMENTS = 1 << 22  # at once, so that a GPU needs no flat copy of the model
 
 
@@ -61,6 +65,16 @@ class MachineGroups:
         yield Send(self._across, message, into=arrived, gathers=True)
         yield Send(self._from_first, arrived.flatten(1), into=received.flatten(1)[:, None], gathers=True)
         return received
+
+    def time_exchange(self, nbytes: int, device: torch.device, transport: Transport, step: int) -> float:
+        """Return the seconds in which the machines exchange messages of a size. Collective."""
+        # Noise, since ssh may compress. Not from torch's generator, whose draws belong to the script.
+        message = torch.frombuffer(bytearray(os.urandom(nbytes)), dtype=torch.uint8).to(device)[None]
+        received = message.new_empty((1, len(self), nbytes))
+        began = read_clock_after_device_sync(device)
+        exchange = self.gather_messages(message, received)
+        BucketTransfer(exchange, received, transport, step, _PROBE_BUCKET, background=False).result()
+        return read_clock_after_device_sync(device) - began
 
     def average_inside(self, params: Sequence[Tensor], transport: Transport, step: int) -> None:
         """Give the workers of each machine their exact mean. Collective among them."""

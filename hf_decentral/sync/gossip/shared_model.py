@@ -5,7 +5,7 @@ It stays in the host's memory. A GPU holds only the chunk that it is working on.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -17,23 +17,30 @@ from hf_decentral.sync.codecs.base import add_scaled_without_fma_
 from hf_decentral.sync.gossip.averaging.base import StreamSchedule
 from hf_decentral.sync.gossip.averaging.stream import Chunk, Fragment, Turns, list_chunks
 from hf_decentral.sync.gossip.averaging.vectors import get_state_dtype
-from hf_decentral.sync.replicas.parameters import all_finite, to_local, view_with_worker_axis
+from hf_decentral.sync.gossip.edits import EditDetector
+from hf_decentral.sync.replicas.parameters import all_finite, view_with_worker_axis
 from hf_decentral.sync.transport import Transport
-from hf_decentral.sync.transport.link.staging import allocate_on_host
+from hf_decentral.sync.transport.pinned import PinnedPool, has_free_host_memory
+from hf_decentral.utils.log import format_with_unit, warn_once
+
+# A round of catching up takes as long as a period's steps. Below this, it gains less loss than they would.
+_CLOSE_ENOUGH = 0.05
 
 
 class SharedModel:
     """The shared values of some parameters, in at least float32.
 
     Args:
-        values: those of an earlier or a saved model, by the place of their parameter. Each other parameter
-            must be equal on all workers, and gives its present values.
+        values: those of an earlier or a saved model, by the place of their parameter; they are not copied.
+            Each other parameter must be equal on all workers, and gives its present values.
 
     Attributes:
         params: the optimizer's parameters, with tied ones listed once.
         values: the shared values of each one's local shard.
         device: where messages are put together.
         progress: the sum of the squared norms of all updates, a measure of how far training has moved.
+        preview: the values of a copy that has caught up with the workers' present weights, or None.
+        edits: finds the parameters that the script writes.
     """
 
     def __init__(
@@ -43,12 +50,45 @@ class SharedModel:
         self._transport = transport
         weights = [view_with_worker_axis(p, transport) for p in self.params]
         self.device = next((x.device for x in weights if x.is_cuda), weights[0].device)
-        self.values = [_copy_to_host((values or {}).get(k, x[0]), x) for k, x in enumerate(weights)]
+        self.values = [_move_to_host((values or {}).get(k), x) for k, x in enumerate(weights)]
         self.progress = torch.zeros((), dtype=torch.float64, device=self.device)
         self._has_infinities = [not all_finite([x]) for x in weights]
-        self._widest_dtype = max((z.dtype for z in self.values), key=lambda kind: kind.itemsize)
-        self._norms: Tensor | None = None
-        self._is_edited = torch.zeros(len(weights), dtype=torch.bool, device=self.device)
+        self.preview: list[Tensor] | None = None
+        widest = max((z.dtype for z in self.values), key=lambda kind: kind.itemsize)
+        self.edits = EditDetector(self.params, self.device, widest)
+
+    @property
+    def shown_values(self) -> list[Tensor]:
+        """The values for an evaluation or a save."""
+        return self.preview or self.values
+
+    def clone(self) -> SharedModel:
+        """Return a model of the same parameters with a copy of these values."""
+        progress = float(self.progress)  # this also waits for a GPU's writes to the values
+        model = SharedModel(self.params, self._transport, {k: z.clone() for k, z in enumerate(self.values)})
+        model.progress.fill_(progress)
+        return model
+
+    def accept_preview(self) -> None:
+        """Replace the values by those of the preview."""
+        torch._foreach_copy_(self.values, self.shown_values)
+        self.preview = None
+
+    def pin_values(self) -> None:
+        """Pin the values of a GPU's parameters, so that their copies overlap with compute."""
+        if self.device.type != "cuda":
+            return
+        places = [k for k, z in enumerate(self.values) if not z.is_pinned()]
+        nbytes = sum(self.values[k].nbytes for k in places)
+        if not has_free_host_memory(nbytes):
+            warn_once(
+                f"This machine has little free memory beside the {format_with_unit(nbytes, 'B')} that the "
+                "shared model of streamed gossip takes in each process. Unpinned, it slows the steps."
+            )
+            return
+        pool = PinnedPool(nbytes)
+        for k in sorted(places, key=lambda k: -self.values[k].nbytes):
+            self.values[k] = pool.copy(self.values[k])
 
     def list_chunks(self) -> list[Chunk]:
         """Return all rows of these parameters."""
@@ -99,6 +139,16 @@ class SharedModel:
             total += torch.linalg.vector_norm(difference, dim=(1, 2)).square().to(self.device)
         return float(total.max())
 
+    def find_unequal(self, places: Collection[int]) -> set[int]:
+        """Return the places, among those given, of the parameters that do not hold the shown values."""
+        unequal = set()
+        for chunk in self.list_chunks():
+            if chunk.parameter in places:
+                x, stored = self._view_chunk(chunk, self.shown_values)
+                if not torch.equal(x, stored.to(x).expand_as(x)):
+                    unequal.add(chunk.parameter)
+        return unequal
+
     def _iterate_differences(self, fragment: Fragment) -> Iterator[Tensor]:
         """Yield the weights minus this model for each chunk, ``[local workers, rows, columns]``."""
         for chunk in fragment:
@@ -109,41 +159,17 @@ class SharedModel:
                 difference.masked_fill_(x == z, 0.0)
             yield difference.reshape(len(x), chunk.rows, chunk.columns)
 
-    def _view_chunk(self, chunk: Chunk) -> tuple[Tensor, Tensor]:
-        """Return a chunk's weights, ``[local workers, rows, ...]``, and its shared values."""
-        values = self.values[chunk.parameter]
+    def _view_chunk(self, chunk: Chunk, source: Sequence[Tensor] = ()) -> tuple[Tensor, Tensor]:
+        """Return a chunk's weights, ``[local workers, rows, ...]``, and its shared or ``source`` values."""
+        values = (source or self.values)[chunk.parameter]
         z = values.narrow(0, chunk.first_row, chunk.rows) if values.dim() else values[None]
         return view_chunk_of_weights(self.params[chunk.parameter], chunk, self._transport), z
-
-    # ---- weights that the script writes between steps ----
-
-    def record_weights(self) -> None:
-        """Note the weights as a step has left them."""
-        self._norms = self._compute_norms()
-
-    def detect_edits(self) -> None:
-        """Mark the parameters that have changed since :meth:`record_weights`, without waiting for a GPU.
-
-        This model follows such a change only over several periods, so it must not stand in for them.
-        """
-        if self._norms is not None:
-            self._is_edited |= self._compute_norms() != self._norms
-
-    def list_edited(self) -> list[int]:
-        """Return the places of the parameters that anything but a step has ever changed on this process."""
-        return [k for k, is_edited in enumerate(self._is_edited.tolist()) if is_edited]
-
-    @torch.no_grad()
-    def _compute_norms(self) -> Tensor:
-        # Not version counters: a write through `.data` leaves those as they are.
-        norms = torch._foreach_norm([to_local(p) for p in self.params], 2, dtype=self._widest_dtype)
-        return torch.stack([norm.to(self.device) for norm in norms])
 
     # ---- checkpoints ----
 
     def state_dict(self) -> dict[str, Any]:
         """Return the values, and what decides how they are evaluated."""
-        edited = self.list_edited()  # this call also waits for a GPU's writes to the values
+        edited = self.edits.list_edited()  # this call also waits for a GPU's writes to the values
         return {"values": list(self.values), "progress": float(self.progress), "edited": edited}
 
     @classmethod
@@ -163,8 +189,16 @@ class SharedModel:
             )
         model = cls(params, transport, dict(enumerate(state["values"])))
         model.progress.fill_(state["progress"])
-        model._is_edited[state["edited"]] = True
+        model.edits.mark(state["edited"])
         return model
+
+
+def is_close_enough(squared_distance: float, progress: float, machines: float) -> bool:
+    """Return whether a shared model lacks little of one machine's training, given its own progress.
+
+    More machines may each be further away: their differences are mostly noise, which cancels in their mean.
+    """
+    return not squared_distance > _CLOSE_ENOUGH * machines * progress  # no round would fix a NaN
 
 
 def view_chunk_of_weights(param: Tensor, chunk: Chunk, transport: Transport) -> Tensor:
@@ -183,6 +217,8 @@ def _decode_chunk(chunk: Chunk, payload: Tensor, dtype: torch.dtype) -> Tensor:
     return signs.decode(payload, chunk.rows, chunk.columns, dtype)
 
 
-def _copy_to_host(values: Tensor, weights: Tensor) -> Tensor:
+def _move_to_host(values: Tensor | None, weights: Tensor) -> Tensor:
+    """Return ``values``, or else a copy of the first worker's ``weights``, in the host's memory."""
     with torch.inference_mode(False):
-        return allocate_on_host(values.shape, get_state_dtype(weights), weights.is_cuda).copy_(values)
+        source = weights[0] if values is None else values
+        return source.to("cpu", get_state_dtype(weights), copy=values is None).contiguous()

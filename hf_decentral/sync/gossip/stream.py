@@ -20,23 +20,22 @@ from torch import Tensor
 from hf_decentral.errors import checkpoint_mismatch_error
 from hf_decentral.rounds import Round
 from hf_decentral.sync.gossip import consensus
+from hf_decentral.sync.gossip.averaging import build, is_stream
 from hf_decentral.sync.gossip.averaging.base import StreamSchedule, make_complex_parameters_error
 from hf_decentral.sync.gossip.averaging.stream import Fragment, Turns, group_chunks
 from hf_decentral.sync.gossip.bucket import BucketTransfer, ParameterBuckets, defer_interrupt
 from hf_decentral.sync.gossip.exchange import WeightExchange
+from hf_decentral.sync.gossip.local_weights import LocalWeights
 from hf_decentral.sync.gossip.machines import MachineGroups
-from hf_decentral.sync.gossip.shared_model import SharedModel
+from hf_decentral.sync.gossip.shared_model import SharedModel, is_close_enough
 from hf_decentral.sync.gossip.step import GossipStep
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
 from hf_decentral.sync.replicas.parameters import to_local, view_with_worker_axis
 from hf_decentral.sync.transport import Transport
+from hf_decentral.sync.transport.processes import gather_from_all_processes
 from hf_decentral.sync.transport.stopwatch import Stopwatch
 from hf_decentral.utils.log import warn_once
 
-# The shared model has caught up once no worker's squared distance from it exceeds this part of its progress,
-# times the number of machines: their differences are mostly noise, which cancels in their mean.
-# A round takes as long as a period's steps, and beyond this point it gains less loss than those steps would.
-_CLOSE_ENOUGH = 0.05
 _MAX_CATCH_UP_ROUNDS = 4
 _CATCH_UP_BYTES = 1 << 23  # of all machines' messages at once, which a GPU must hold
 
@@ -72,13 +71,16 @@ class Stream(WeightExchange):
         self._in_flight: dict[int, _Message] = {}  # by the step after which each was encoded
         self._loaded: dict[str, Any] = {}  # from a checkpoint, until the parameters are known
         self._has_caught_up = False
-        self._shown = ExitStack()  # gives the parameters their local weights back
+        self._shown = ExitStack()  # ends the context of show_common_model()
+        self._local: LocalWeights | None = None  # from show_until_next_step() to that step
 
     @contextmanager
     def _use_params(self) -> Iterator[list[Tensor]]:
         """Return the context of a collective call, which gives the exchanged parameters."""
         self._gossip.reshard()
         with torch.inference_mode(False), torch.no_grad(), self._gossip.handle_peer_lost():
+            if self._local is not None:
+                self._take_up_local_weights(self._local)
             params = self.get_buckets().list_untied_params()
             self._restore(params)
             yield params
@@ -89,8 +91,15 @@ class Stream(WeightExchange):
         """Make sure that there is a shared model of the current parameters."""
         self._gossip.start_postponed_exchange()
         with self._use_params() as params:
+            if self._local is not None and self._local.was_written:
+                warn_once(
+                    "The script has written or loaded weights while the model held the shared model of "
+                    f"streamed gossip, which lags by about {self.lag_steps} steps. Training continues from "
+                    "those weights."
+                )
+            self._local = None
             if self.model is not None:
-                self.model.detect_edits()
+                self.model.edits.detect()
             elif len(self.machines) > 1:
                 self._rebuild(params)
 
@@ -106,9 +115,10 @@ class Stream(WeightExchange):
 
     def _take_turn(self, model: SharedModel, step: int, postponed: list[BucketTransfer] | None) -> None:
         self._has_caught_up = False
+        model.preview = None
         for sent in self._wait_for_due_messages(step):
-            self._apply(self._in_flight.pop(sent))
-        model.record_weights()
+            self._apply(model, self._in_flight.pop(sent))
+        model.edits.record_weights()
         if fragment := self._turns.get_fragment(step):
             self._in_flight[step] = self._send(fragment, model.encode(fragment), step, postponed is not None)
             if postponed is not None:
@@ -157,12 +167,11 @@ class Stream(WeightExchange):
         transfer = BucketTransfer(exchange, received, self._transport, step, 0, False, is_held)
         return _Message(fragment, payload, transfer)
 
-    def _apply(self, message: _Message) -> None:
+    def _apply(self, model: SharedModel, message: _Message) -> None:
         received = message.transfer.result()[0]
         local = self.machines.list_local_machines(self._transport)
         with defer_interrupt():
-            if self.model is not None:
-                self.model.apply(message.fragment, received, self.machines.shares, local)
+            model.apply(message.fragment, received, self.machines.shares, local)
 
     def discard(self) -> None:
         """Forget the fragments in flight. If all workers do, their content is sent at its next turn."""
@@ -185,6 +194,11 @@ class Stream(WeightExchange):
         if self.model is not None:
             self._rebuild(buckets.list_untied_params())
 
+    def after_weights_load(self) -> None:
+        """Note that the script has loaded a model, which local weights must not overwrite."""
+        if self._local is not None and self._local.is_set_aside:
+            self._local.has_loaded = True
+
     def continue_from(self, model: SharedModel) -> None:
         """Continue from a model that all workers hold, instead of from their exact mean. Collective."""
         with self._use_params() as params:
@@ -193,6 +207,7 @@ class Stream(WeightExchange):
 
     def _adopt(self, model: SharedModel) -> None:
         self.model = model
+        model.pin_values()
         self._stopwatch.on_gpu = model.device.type == "cuda"
         self._turns = model.plan_turns(self.schedule)
 
@@ -233,35 +248,55 @@ class Stream(WeightExchange):
     def _apply_all_messages(self) -> None:
         if self.model is None:
             return
-        self.model.detect_edits()
+        self.model.edits.detect()
         for transfer in self.transfers.values():
             transfer.start_if_postponed()
         for step in list(self._in_flight):
-            self._apply(self._in_flight.pop(step))
-        self.model.record_weights()
+            self._apply(self.model, self._in_flight.pop(step))
+        self.model.edits.record_weights()
 
     def catch_up(self) -> None:
         """Bring the shared model close to the workers' mean, by rounds that send every parameter."""
         self.rewrites += 1
-        with self._use_params():
-            self._apply_all_messages()
+        with self.use_local_weights(), self._use_params():
             if (model := self.model) is None or self._has_caught_up:
                 return
-            parts = group_chunks(model.list_chunks(), _CATCH_UP_BYTES // len(self.machines))
-            for _ in range(_MAX_CATCH_UP_ROUNDS):
-                if self._is_close_enough(model):
-                    break
-                for part in parts:
-                    self._apply(self._send(part, model.encode(part), self._gossip.step))
-            model.record_weights()
+            if model.preview is not None:
+                self._gossip.discard_exchange()  # the preview has their content
+                model.accept_preview()
+            else:
+                self._apply_all_messages()
+                self._run_rounds(model)
+                model.edits.record_weights()
             self._has_caught_up = True
+
+    def preview_catch_up(self) -> None:
+        """Catch up a copy of the shared model, and leave the weights and the fragments as they are."""
+        with self.use_local_weights(), self._use_params(), ExitStack() as stack:
+            if (model := self.model) is None or self._has_caught_up or model.preview is not None:
+                return
+            if self._is_close_enough(model):
+                return
+            self.wait()
+            for weights in map(to_local, model.params):
+                stack.callback(weights.copy_, weights.to("cpu", copy=True))
+            self._run_rounds(copy := model.clone())
+            model.preview = copy.values
+
+    def _run_rounds(self, model: SharedModel) -> None:
+        parts = group_chunks(model.list_chunks(), _CATCH_UP_BYTES // len(self.machines))
+        for _ in range(_MAX_CATCH_UP_ROUNDS):
+            if self._is_close_enough(model):
+                break
+            for part in parts:
+                self._apply(model, self._send(part, model.encode(part), self._gossip.step))
 
     def _is_close_enough(self, model: SharedModel) -> bool:
         shards = self._transport.gather_in_shard_group(
             (model.measure_squared_distance(), float(model.progress))
         )
         distance, progress = map(sum, zip(*shards, strict=True))
-        return not any(self._transport.gather(distance > _CLOSE_ENOUGH * len(self.machines) * progress))
+        return all(self._transport.gather(is_close_enough(distance, progress, len(self.machines))))
 
     @contextmanager
     def show_common_model(self) -> Iterator[None]:
@@ -269,33 +304,94 @@ class Stream(WeightExchange):
         if self._gossip.is_suspended:  # they hold it already
             yield
             return
-        with self._shown:
+        with self.use_local_weights(), self._shown:
             with self._use_params() as params:
                 for weights, shared in self._iterate_shared_values(params):
                     self._shown.callback(weights.copy_, weights.to("cpu", copy=True))
                     weights.copy_(shared)
             yield
 
+    def show_until_next_step(self) -> None:
+        """Give the parameters the shared model. Those that the script writes get their mean, for good."""
+        if self._local is not None and all(gather_from_all_processes(self._transport, self.is_showing)):
+            return
+        self.rewrites += 1
+        with self._use_params() as params:
+            self._local = None
+            edited = set(range(len(params)))
+            if self.model is not None:
+                self.model.edits.detect()
+                edited = self._gather_edited(self.model)
+            if edited:
+                for weights, mean in self._iterate_shared_values([params[k] for k in sorted(edited)]):
+                    weights.copy_(mean)
+            if self.model is not None:
+                self._local = LocalWeights(self.model, skipped=edited)
+                self._local.set_aside()
+
+    @property
+    def is_showing(self) -> bool:
+        """Whether the parameters still hold what :meth:`show_until_next_step` gave them."""
+        return self._local is not None and self._local.is_set_aside
+
+    @contextmanager
+    def use_local_weights(self) -> Iterator[None]:
+        """Return a context that interrupts :meth:`show_until_next_step`."""
+        model, local = self.model, self._local if self.is_showing else None
+        if local is not None:
+            self.restore_local_weights()
+        yield
+        if local is not None and self.model is model:
+            self._gossip.reshard()
+            local.set_aside()
+
     def restore_local_weights(self) -> None:
         """Give the parameters this worker's weights back, if they hold the shared model."""
         self._shown.close()
+        if self._local is not None and self._local.is_set_aside:
+            self._gossip.reshard()
+            self.rewrites += 1
+            self._local.restore()
+
+    def _take_up_local_weights(self, local: LocalWeights) -> None:
+        """Restore the local weights, or start again from a model that the script has loaded. Collective."""
+        self.restore_local_weights()
+        if any(gather_from_all_processes(self._transport, local.is_replaced)):
+            self._gossip.discard_exchange()
+            self.model = None
+
+    def warn_if_lagging(self) -> None:
+        """Warn if the shared model lacks much of this worker's progress."""
+        if self.model is None or self._has_caught_up or self.model.preview is not None:
+            return
+        with self.use_local_weights():
+            distance = self.model.measure_squared_distance()
+        if not is_close_enough(distance, float(self.model.progress), len(self.machines)):
+            warn_once(
+                "What the script has evaluated or saved since its last step was the shared model of streamed "
+                f"gossip, which lags by about {self.lag_steps} steps. For the final model, call "
+                "accelerator.wait_for_everyone() once more after the training loop, and save after that. "
+                "hf-decentral export recovers that model from a checkpoint."
+            )
 
     def end_training(self) -> None:
         """Catch up, and give every worker the shared model for good."""
+        self.restore_local_weights()
         self.catch_up()
         with self._use_params() as params:
             for weights, shared in self._iterate_shared_values(params):
                 weights.copy_(shared)
-        self.model = None  # the script may write the weights next, as when it loads its best checkpoint
+        # The script may write the weights next, as when it loads its best checkpoint.
+        self.model = self._local = None
 
     def _iterate_shared_values(self, params: Sequence[Tensor]) -> Iterator[tuple[Tensor, Tensor]]:
         """Yield the weights that differ between the workers, each with the values that all are to have."""
         shared: dict[int, Tensor] = {}
         edited: set[int] = set()
         if (model := self.model) is not None:
-            model.detect_edits()
+            model.edits.detect()
             edited = {id(model.params[k]) for k in self._gather_edited(model)}
-            shared = {id(p): z for p, z in zip(model.params, model.values, strict=True)}
+            shared = {id(p): z for p, z in zip(model.params, model.shown_values, strict=True)}
         for p in find_differing(params, self._transport):
             weights = view_with_worker_axis(p, self._transport)
             if id(p) in shared and id(p) not in edited:
@@ -309,7 +405,7 @@ class Stream(WeightExchange):
             yield weights, self._transport.average_(weights.clone(memory_format=torch.contiguous_format))
 
     def _gather_edited(self, model: SharedModel) -> set[int]:
-        return set().union(*self._transport.gather(model.list_edited()))
+        return set().union(*self._transport.gather(model.edits.list_edited()))
 
     # ---- checkpoints ----
 
@@ -318,7 +414,7 @@ class Stream(WeightExchange):
 
         A state for all workers has neither, since the stream starts again from its one model.
         """
-        state = {} if is_for_all_workers else self._collect_state()
+        state = {} if is_for_all_workers or self.is_showing else self._collect_state()
         return {"combined": False, "schedule": {}, "states": [state], "under_way": {}}
 
     def _collect_state(self) -> dict[str, Any]:
@@ -331,11 +427,13 @@ class Stream(WeightExchange):
         """Restore a :meth:`state_dict`. With an empty one, the workers start from their exact mean."""
         now = self._gossip.plan.averaging
         before = state.get("averaging", now)
-        if before.replace(" ", "") != now.replace(" ", ""):
+        if not is_stream(before):
             raise checkpoint_mismatch_error(f"averaging {before!r}", f"averaging {now!r}")
         self._gossip.discard_exchange()
-        self.model = None
+        self.model = self._local = None
         self._loaded = deepcopy(dict((state.get("states") or [{}])[0]))
+        if self._loaded and build(before).stream != self.schedule:
+            self._loaded["sent"] = {}  # fragments of another schedule; their content is sent at its next turn
 
     def _restore(self, params: Sequence[Tensor]) -> None:
         """Take up a loaded state, and send again what was in flight when it was saved."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import weakref
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from statistics import fmean
 from typing import TYPE_CHECKING, Any
@@ -106,6 +106,7 @@ class SyncHandler:
         measures_distance: whether the distance between the workers' parameters can be computed.
         save_on_signal: a callback that saves the last complete step if a stop signal arrives during a long
             wait for other hosts.
+        has_training_ended: returns whether this worker has taken its last step; None if that is unknown.
         stopwatch: the time waited in torch's and the Trainer's own collectives, for the final report.
     """
 
@@ -120,6 +121,7 @@ class SyncHandler:
         self.state = RunState()
         self.tally, self.stopwatch = StepStatistics(), Stopwatch()
         self.save_on_signal: Callable[[], object] | None = None
+        self.has_training_ended: Callable[[], bool | None] = lambda: None
         self._clear_offsets: Callable[[list[Optimizer], list[Tensor]], bool] = lambda *_: False
         self._step_hooks: list[RemovableHandle] = []
         self._reducers: weakref.WeakKeyDictionary[nn.Module, QuantizedAllReduce] = weakref.WeakKeyDictionary()
@@ -246,8 +248,40 @@ class SyncHandler:
         """Return a context in which the model holds the mean of all workers. Collective."""
         return nullcontext(model)
 
+    def try_showing_common_model(self, may_be_last: bool) -> bool:
+        """Give the trained models equal weights until the next step, without sending them. Collective.
+
+        Returns False if that needs :meth:`average_parameters`, as it always does at the end of a training.
+        """
+        return False
+
+    def catch_up_if_ended(self, may_be_last: bool = False) -> bool:
+        """Bring a lagging common model close to the workers' mean, if no step is left. Collective.
+
+        Args:
+            may_be_last: whether to catch up a copy of it, if the end of training is unknown.
+
+        Returns:
+            Whether training may continue with a lagging common model, so that no whole model should be sent.
+        """
+        return False
+
+    def warn_if_result_lags(self) -> None:
+        """Warn at the end of a script that has used a lagging common model after its last step."""
+
+    @contextmanager
+    def use_local_weights(self) -> Iterator[None]:
+        """Return a context that interrupts :meth:`try_showing_common_model`, to save this worker's state."""
+        with ExitStack() as stack:
+            for handle in self.handles:
+                stack.enter_context(handle.exchange.use_local_weights())
+            yield
+
     def average_parameters(self, model: nn.Module) -> None:
         """Give every worker the mean of all workers' values of a model, permanently. Collective."""
+        for handle in self.handles:
+            if handle.exchange.is_showing:
+                handle.exchange.restore_local_weights()
         if self.find_diverged_tensors(model, whole=True):
             for handle in self.handles:
                 handle.average_parameters(model)

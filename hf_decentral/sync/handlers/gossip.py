@@ -7,11 +7,12 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
-from hf_decentral.sync.gossip import consensus, registry
+from hf_decentral.sync.gossip import consensus, registry, stopping
 from hf_decentral.sync.gossip.attach import decentralize
 from hf_decentral.sync.gossip.averaging import rules
 from hf_decentral.sync.gossip.handle import Gossip
@@ -19,6 +20,7 @@ from hf_decentral.sync.handlers.base import SyncConfig, SyncHandler
 from hf_decentral.sync.replicas.initial_weights import get_named_tensors, synchronize_over_transport
 from hf_decentral.sync.replicas.local_tensors import is_worker_local
 from hf_decentral.sync.replicas.parameters import find_trained_models
+from hf_decentral.utils.log import warn_once
 
 # These may be prepared again; an optimizer that the script has decentralized itself is refused.
 _decentralized: weakref.WeakSet[Optimizer] = weakref.WeakSet()
@@ -41,6 +43,7 @@ class GossipHandler(SyncHandler):
         super().__init__(config)
         self._options = options
         self.around_mean: Callable[[], AbstractContextManager[None]] = nullcontext
+        self._shown_at: list[int] = []  # each optimizer's step when a lagging common model was last used
 
     def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
         """Make an optimizer gossip with its neighbours; do nothing if it trains none of the prepared
@@ -106,8 +109,62 @@ class GossipHandler(SyncHandler):
     @contextmanager
     def averaged(self, model: nn.Module) -> Iterator[nn.Module]:
         """Return a context in which the model holds the mean of all workers. Collective."""
-        with self.around_mean(), consensus.averaged(model) if self.config.workers > 1 else nullcontext():
-            yield model
+        with self.around_mean():
+            self._catch_up_if_ended()
+            with consensus.averaged(model) if self.config.workers > 1 else nullcontext():
+                yield model
+
+    def try_showing_common_model(self, may_be_last: bool) -> bool:
+        """Show a lagging common model until the next step; False if there is none, or no step. Collective."""
+        if not self.catch_up_if_ended(may_be_last):
+            return False
+        with torch.inference_mode(False), torch.no_grad():
+            for handle in self.handles:
+                handle.exchange.show_until_next_step()
+            self._average_untrained_tensors()
+        return True
+
+    def _average_untrained_tensors(self) -> None:
+        """Average the buffers of the trained models. Other models would take too long to send."""
+        trained = nn.ModuleList(filter(self.exchanges_parameters, self.models))
+        included = {id(tensor) for tensor in (*trained.parameters(), *trained.buffers())}
+        for tensor in self.find_diverged_tensors(nn.ModuleList(self.models)):
+            if id(tensor) in included:
+                consensus.average_over_workers_(tensor, self.handles[0].transport)
+            else:
+                warn_once(consensus.COPY_STAYS_LOCAL)
+
+    def catch_up_if_ended(self, may_be_last: bool = False) -> bool:
+        """Catch up a lagging common model if no step is left, or a copy of it if none may be. Collective."""
+        with self.around_mean():
+            return self._catch_up_if_ended(may_be_last)
+
+    def _catch_up_if_ended(self, may_be_last: bool = False) -> bool:
+        if not (handles := self._list_lagging_handles()):
+            return False
+        has_ended = self.has_training_ended()
+        is_signalled = stopping.is_stop_requested() or stopping.is_saving_after_signal()
+        views = self.gather((has_ended, may_be_last and has_ended is None, is_signalled))
+        has_ended, may_be_last, is_signalled = map(any, zip(*views, strict=True))
+        if is_signalled:  # no time is left, and a resume follows
+            self._shown_at = []
+            return True
+        self._shown_at = [handle.step for handle in self.handles]
+        for handle in handles:
+            if has_ended:
+                handle.catch_up()
+            elif may_be_last:
+                handle.exchange.preview_catch_up()
+        return not has_ended
+
+    def _list_lagging_handles(self) -> list[Gossip]:
+        return [handle for handle in self.handles if handle.exchange.lag_steps and not handle.is_suspended]
+
+    def warn_if_result_lags(self) -> None:
+        """Warn at the end of a script that has used a lagging common model after its last step."""
+        if self._shown_at == [handle.step for handle in self.handles]:
+            for handle in self._list_lagging_handles():
+                handle.exchange.warn_if_lagging()
 
     def average_parameters(self, model: nn.Module) -> None:
         """Give every worker the mean of all workers' values of a model, permanently. Collective."""

@@ -254,7 +254,12 @@ def _gather_bytes(
         own = torch.frombuffer(bytearray(data.ljust(size, b"\0")), dtype=torch.uint8).to(device)
         if mailbox is not None:
             received = own.repeat(dist.get_world_size(group), 1)
-            mailbox.start_all_to_all(received, received.clone(), recurs=True).wait()
+            if own.is_cpu:  # without the padding, which a step of streamed gossip would notice
+                peers = mailbox.link.peers
+                sends = [(peer, own[: len(data)]) for peer in peers]
+                mailbox.start([(peer, received[peer]) for peer in peers], sends, True, size).wait()
+            else:
+                mailbox.start_all_to_all(received, received.clone(), recurs=True).wait()
         elif size <= _SMALL_BYTES:
             received = _all_gather_small_tensor(own, group)
         else:

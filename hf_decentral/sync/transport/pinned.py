@@ -46,6 +46,30 @@ class PinnedTensor:
         return torch.cat(self._parts).view(self._shape)
 
 
+class PinnedPool:
+    """Packs tensors of ``nbytes`` in all into pinned blocks. Give it the largest first.
+
+    torch rounds each pinned allocation up to a power of two, which for single tensors wastes up to half.
+    """
+
+    def __init__(self, nbytes: int) -> None:
+        self._remaining = nbytes
+        self._free: list[Tensor] = []  # the unused end of each block
+
+    def copy(self, tensor: Tensor) -> Tensor:
+        """Return a pinned copy of a tensor."""
+        size = tensor.numel()
+        fitting = (k for k, free in enumerate(self._free) if free.dtype == tensor.dtype and len(free) >= size)
+        if (place := next(fitting, len(self._free))) == len(self._free):
+            unplaced = max(0, self._remaining - sum(free.nbytes for free in self._free)) // tensor.itemsize
+            length = 1 << max((size - 1).bit_length(), unplaced.bit_length() - 1)
+            # Zeros, since torch.save writes the whole block.
+            self._free.append(allocate_on_host([length], tensor.dtype, for_gpu=True).zero_())
+        taken, self._free[place] = self._free[place][:size], self._free[place][size:]
+        self._remaining -= tensor.nbytes
+        return taken.view(tensor.shape).copy_(tensor)
+
+
 def has_free_host_memory(nbytes: float) -> bool:
     """Return whether this machine, and its container, have so many bytes free for each of its processes."""
     free: int = psutil.virtual_memory().available

@@ -240,7 +240,7 @@ class TrainerCheckpoints:
             if outcome.is_moved:
                 writer.leave_as_stock()
             elif outcome.has_files and not self.is_stock:
-                with self.defer_errors():
+                with self.defer_errors(), trainer.plugin.handler.use_local_weights():
                     self._write_worker_state(writer, diverged, has_mean)
         self._raise_on_all_ranks(writer, errors)
         return outcome

@@ -8,7 +8,6 @@ from hf_decentral.job.planner import stream
 from hf_decentral.job.planner.planning import format_launch_flags, pick_best_prediction, plan
 from hf_decentral.job.planner.stream import estimate_step_ratio, fit_stream, format_stream
 from hf_decentral.job.planner.stream_costs import derive_conditions
-from hf_decentral.sync.gossip.averaging.base import StreamSchedule
 from tests.job.planner.clusters import cluster
 
 SLOW = cluster(hosts=2, link="2mbit")
@@ -39,12 +38,6 @@ def test_a_long_period_gets_factors_if_steps_have_time_for_them(period, factoriz
     payload = (period - 0.5) * 1e5  # a step has room for 100 kB
     conditions = stream.StreamConditions(2, 32 * payload, payload, 1e6, 0.05, 1.0, 0.0, factorizing_seconds)
     assert format_stream(fit_stream(conditions)) == expected
-
-
-def test_a_lengthened_stream_encodes_no_more_than_before():
-    assert stream.lengthen_stream(StreamSchedule(100, 2, 30), 1.0, 0.2).interval == 30
-    assert stream.lengthen_stream(StreamSchedule(20, 2), 1.0, 0.7).interval == 0
-    assert stream.lengthen_stream(StreamSchedule(20, 2), 1.0, 0.9).interval == 40
 
 
 @pytest.mark.parametrize(("hosts", "each"), [(2, 1), (4, 1), (2, 4)])

@@ -22,7 +22,8 @@ from hf_decentral.sync.gossip.averaging.stream import (
     list_chunks,
     split_into_fragments,
 )
-from hf_decentral.sync.transport import InMemoryTransport
+from hf_decentral.sync.gossip.edits import EditDetector
+from hf_decentral.sync.transport import InMemoryTransport, pinned
 from tests.processes import run
 from tests.sync.cases import OPTIMIZERS, SHAPES, gradient, parameters
 from tests.sync.codecs.oracles import approximate_by_factors, approximate_by_signs
@@ -390,3 +391,44 @@ def test_catching_up_in_several_messages_changes_no_bit(monkeypatch):
     lagging = in_parts.evaluated()
     in_parts.handle.average_parameters()
     assert are_equal(in_parts.weights(), whole.weights()) and not are_equal(lagging, whole.weights())
+
+
+@pytest.mark.parametrize("written", [np.s_[333], np.s_[:, 333], np.s_[::3, ::5]], ids=str)
+def test_any_edited_row_or_column_of_a_large_matrix_is_found_from_a_small_part(written, monkeypatch):
+    params = [torch.randn(shape, generator=torch.Generator().manual_seed(0)) for shape in [(768, 768), (9,)]]
+    norm, read = torch.linalg.vector_norm, []
+    monkeypatch.setattr(
+        torch.linalg, "vector_norm", lambda x, **how: read.append(x.numel()) or norm(x, **how)
+    )
+    edits = EditDetector(params, params[0].device, torch.float32)
+    edits.record_weights()
+    edits.detect()
+    assert not edits.list_edited() and 0 < sum(read) < params[0].numel() / 8
+    params[0].data[written] = 0
+    edits.detect()
+    assert edits.list_edited() == [0]
+
+
+def test_a_weight_that_is_written_over_the_shown_model_stays_and_the_others_return():
+    training = Training((0, 1)).train(4)
+    local, shared = training.weights(), training.evaluated()
+    training.handle.exchange.show_until_next_step()
+    assert are_equal(training.weights(), shared)
+    training.model[0].data[:, 0] = shared[0][:, 0] = 0
+    training.handle.exchange.restore_local_weights()
+    assert are_equal(training.weights(), [shared[0], *local[1:]])
+
+
+def test_the_pinned_blocks_of_gpt2_waste_little(monkeypatch):
+    sizes = []
+
+    def allocate(shape, dtype, for_gpu):
+        sizes.append(shape[0])
+        return torch.empty(shape, dtype=dtype, device="meta")
+
+    monkeypatch.setattr(pinned, "allocate_on_host", allocate)
+    tensors = [torch.empty(shape, device="meta") for shape in sorted(GPT2_SHAPES, key=math.prod)[::-1]]
+    pool = pinned.PinnedPool(sum(x.nbytes for x in tensors))
+    assert all(pool.copy(x).shape == x.shape for x in tensors)
+    assert all(size.bit_count() == 1 for size in sizes)  # which torch does not round up
+    assert sum(sizes) < 1.05 * sum(x.numel() for x in tensors)

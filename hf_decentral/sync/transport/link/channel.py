@@ -44,14 +44,17 @@ class Channel:
         self._stager = Stager()  # its own, so that no result waits behind another channel's
         self.sent_bytes = 0
 
-    def start(self, receives: Messages = (), sends: Messages = (), recurs: bool = False) -> Transfer:
+    def start(
+        self, receives: Messages = (), sends: Messages = (), recurs: bool = False, capacity: int | None = None
+    ) -> Transfer:
         """Start to receive and to send CPU tensors.
 
         Args:
             recurs: also post the receives of the next such exchange.
+            capacity: the size of the peers' receives, if the sent tensors are shorter.
         """
         incoming = [(target, *self.receive(peer, target, recurs)) for peer, target in receives]
-        outgoing = [self.send(peer, tensor) for peer, tensor in sends]
+        outgoing = [self.send(peer, tensor, capacity) for peer, tensor in sends]
 
         def copy_early_messages() -> None:
             for target, buffer, _ in incoming:

@@ -1,0 +1,105 @@
+"""Give an exported checkpoint of streamed gossip the progress that its shared model lacks.
+
+A checkpoint from the middle of a run holds the shared model, which lags about one period behind the workers'
+weights. Those are in the workers' files, of which a disk may have only its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+import torch
+from safetensors.torch import load_file, save_file
+from torch import Tensor
+
+from hf_decentral.job.checkpoint import edits, mean_state
+from hf_decentral.job.checkpoint.folder import TRAINER_STATE, read_manifest
+from hf_decentral.job.checkpoint.shards import place_shards, read_state
+from hf_decentral.job.checkpoint.snapshot import State
+from hf_decentral.job.checkpoint.state import get_weights_filename
+from hf_decentral.sync.gossip.registry import STATE_KEY
+from hf_decentral.sync.gossip.shared_model import is_close_enough
+
+_UNCHANGED = "Its model is the checkpoint's."
+_LAGS = (
+    "Its model is the checkpoint's, which lags about one period of streamed gossip behind the workers. To "
+    "get their progress, resume the run."
+)
+
+
+def catch_up_model_files(folder: Path, staged: Path, rename: Callable[[str], str]) -> str:
+    """Replace a lagging model in ``staged`` by the mean of the workers on this disk; return what to tell.
+
+    Args:
+        staged: a copy of the model files in ``folder``.
+        rename: gives the name under which an adapter's file holds a tensor of the model.
+    """
+    files = mean_state.list_replica_files(folder)
+    workers = [[read_state(path, mmap=True) for path in paths] for paths in files.values()]
+    if not workers:
+        return _LAGS
+    streams = [stream for process in workers[0] for stream in _list_stream_states(process)]
+    is_edited = any(map(edits.holds_weights, edits.find_edited_files(folder)))
+    if is_edited or all(stream["has_caught_up"] for stream in streams):
+        return _UNCHANGED
+    replicas = [place_shards([], *(process["models"] for process in worker)) for worker in workers]
+    saved = {path: _read_weights(path) for path in staged.iterdir() if _is_weights_file(path)}
+    means = {
+        path: _average_matching(weights, [_select_model(models, path, folder) for models in replicas], rename)
+        for path, weights in saved.items()
+    }
+    pairs = [(mean, saved[path][name]) for path in saved for name, mean in means[path].items()]
+    if sum(mean.numel() for mean, _ in pairs) < sum(z.numel() for each in streams for z in each["values"]):
+        return _LAGS  # the files name some trained tensors otherwise than the model does
+    distance = sum(float(torch.dist(mean.float(), old.float())) ** 2 for mean, old in pairs)
+    total = read_manifest(folder)["workers"]
+    progress = sum(stream["progress"] for stream in streams)
+    if len(workers) < total and is_close_enough(distance, progress, total / len(workers)):
+        return _UNCHANGED  # it has averaged out noise that a part of the workers still has
+    for path, weights in saved.items():
+        _write_weights(weights | means[path], path)
+    return f"Its model is the mean of {len(workers)} of the {total} workers, since the checkpoint's lags."
+
+
+def _list_stream_states(process: State) -> list[State]:
+    states = (optimizer.get(STATE_KEY, {}).get("states") or () for optimizer in process.get("optimizers", ()))
+    return [state for of_optimizer in states for state in of_optimizer if "values" in state]
+
+
+def _select_model(models: list[State], path: Path, folder: Path) -> State:
+    """Return those of a worker's weights that a model file may hold."""
+    if (folder / TRAINER_STATE).is_file():
+        return models[-1]  # a reference model is prepared first
+    for number, weights in enumerate(models):
+        if path.name in (get_weights_filename(number, True), get_weights_filename(number, False)):
+            return weights
+    return {}
+
+
+def _average_matching(saved: State, replicas: list[State], rename: Callable[[str], str]) -> dict[str, Tensor]:
+    """Return the replicas' mean of each floating-point tensor that is also in ``saved``."""
+    means = {}
+    for name, first in replicas[0].items():
+        stored_name = name if name in saved else rename(name)
+        old = saved.get(stored_name)
+        if isinstance(old, Tensor) and old.is_floating_point() and old.shape == first.shape:
+            total = sum((replica[name].double() for replica in replicas[1:]), first.double())
+            means[stored_name] = (total / len(replicas)).to(old.dtype).contiguous()
+    return means
+
+
+def _is_weights_file(path: Path) -> bool:
+    return path.suffix in (".safetensors", ".bin") and edits.holds_weights(path.name)
+
+
+def _read_weights(path: Path) -> State:
+    return load_file(path) if path.suffix == ".safetensors" else read_state(path, mmap=True)
+
+
+def _write_weights(weights: State, path: Path) -> None:
+    path.unlink()  # some of these tensors are mapped from it
+    if path.suffix == ".safetensors":
+        save_file(weights, path, metadata={"format": "pt"})
+    else:
+        torch.save(weights, path)

@@ -1,0 +1,85 @@
+"""Fit a running stream to its link again, after a lasting change of the bandwidth or of the step time.
+
+Waiting alone is no measure of the link: an outage or a paused machine also makes steps wait, and a link that
+has become faster does not show at all. So a review times messages on the link as it is now.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from statistics import median, median_low
+from typing import NamedTuple
+
+from hf_decentral.job.planner.stream import StreamConditions, compute_least_period, fit_stream
+from hf_decentral.sync.gossip.averaging.base import StreamSchedule
+
+REVIEWED_STEPS = 32
+"""How many of the latest steps a review looks at, and how soon it checks a schedule that it has changed."""
+_EARLY_REVIEWS, _REVIEW_EVERY = (32, 64, 128), 256
+_BLOCK_STEPS = 4  # waits are summed over these, since they come in bursts
+_TOO_MUCH_WAITING = 0.1  # of a step
+_CLEARLY_LONGER = 1.4  # a period within this factor of the least one stays
+_PROBE_GROWTH = 4
+
+TimeExchange = Callable[[float], float]
+"""Returns the seconds in which all machines exchange a share of a period's messages."""
+
+
+class Pace(NamedTuple):
+    """A machine's usual step: the share of it that waits for fragments, and the seconds of the rest."""
+
+    waiting_share: float
+    busy_seconds: float
+
+
+def is_review_due(step: int, changed_at: int | None) -> bool:
+    """Return whether a stream is reviewed after a step, given the step of a review's last change."""
+    return step in _EARLY_REVIEWS or step % _REVIEW_EVERY == 0 or step - REVIEWED_STEPS == changed_at
+
+
+def summarize_steps(durations: Sequence[float], waits: Sequence[float]) -> Pace:
+    """Return the pace of some steps. It takes medians, so that a few long steps do not count."""
+    blocks = [slice(first, first + _BLOCK_STEPS) for first in range(0, len(durations), _BLOCK_STEPS)]
+    busy = median(duration - waited for duration, waited in zip(durations, waits, strict=True))
+    share = median_low(sum(waits[block]) / sum(durations[block]) for block in blocks)
+    return Pace(share, max(busy, median(durations) / 100))
+
+
+def review_schedule(
+    schedule: StreamSchedule, conditions: StreamConditions, waiting_share: float, time_exchange: TimeExchange
+) -> StreamSchedule:
+    """Return the schedule for the link as it is now; the given one unless that clearly does not fit.
+
+    Args:
+        conditions: the model and the present step time. Their link is measured here.
+    """
+    is_waiting = waiting_share > _TOO_MUCH_WAITING
+    shortest = compute_least_period(replace(conditions, bandwidth=float("inf")))
+    if not is_waiting and schedule.period <= _CLEARLY_LONGER * shortest:
+        return schedule  # encoding leaves no time for more, whatever the link
+    proposals = []
+    for _ in range(2):  # an outage, or a link's burst, can falsify one measurement
+        measured = _measure_link(conditions, schedule.period, shortest, time_exchange)
+        fitted = fit_stream(measured)
+        needs_more_time = fitted.period > schedule.period or fitted.delay > schedule.delay
+        has_room = schedule.period > _CLEARLY_LONGER * max(compute_least_period(measured), fitted.delay)
+        if not (needs_more_time if is_waiting else has_room):
+            return schedule
+        proposals.append(fitted)
+    return min(proposals) if is_waiting else max(proposals)
+
+
+def _measure_link(
+    conditions: StreamConditions, period: float, shortest: float, time_exchange: TimeExchange
+) -> StreamConditions:
+    """Time a fragment of this period, and larger ones for as long as they arrive too soon to tell."""
+    latency = time_exchange(0.0)
+    if latency > conditions.step_seconds / 2:  # an outage here would make the link seem fast
+        latency = min(latency, time_exchange(0.0))
+    seconds = time_exchange(1 / period) - latency
+    while seconds < conditions.step_seconds / _PROBE_GROWTH and period > shortest:
+        period = max(shortest, period / _PROBE_GROWTH)
+        seconds = time_exchange(1 / period) - latency
+    bits = replace(conditions, bandwidth=1.0).period_transfer_seconds / period
+    return replace(conditions, bandwidth=bits / seconds if seconds > 0 else float("inf"), round_trip=latency)

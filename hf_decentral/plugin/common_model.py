@@ -1,0 +1,162 @@
+"""Give a loop's model equal weights on all workers, at the places where a script for DDP expects them.
+
+Plain gossip takes the workers' mean there. Streamed gossip shows its shared model, which sends no weights,
+and the local weights return with the next training pass. The end of a training catches up.
+
+Many loops do not declare their end. So a call that may follow the last step gets a preview: a copy of the
+shared model that has caught up. That costs traffic, but does not change the training if it continues.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from accelerate import Accelerator
+from torch import nn
+from torch._compile import _disable_dynamo
+from torch.nn.modules.module import register_module_forward_pre_hook
+from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
+
+from hf_decentral.plugin.call_intervals import CallIntervals
+from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.sync.replicas.step_listeners import add_step_listener
+from hf_decentral.utils.log import warn_once
+from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
+
+
+class CommonModel:
+    """Shows the common model in one Accelerator's models, and tells its handler when their training ends.
+
+    Args:
+        average_parameters: gives every worker the common model for good.
+
+    Attributes:
+        trains_in_eval_mode: whether the last step did, as in a loop that never calls ``model.train()``.
+    """
+
+    def __init__(
+        self, accelerator: Accelerator, handler: SyncHandler, average_parameters: Callable[[], None]
+    ) -> None:
+        self._calls = CallIntervals()
+        self._epochs = 0
+        self._first_validated_at: int | None = None
+        self._accelerator = accelerator
+        self._handler = handler
+        self._average_parameters = average_parameters
+        self.trains_in_eval_mode = False
+        self._hook: RemovableHandle | None = None
+        self._missed_passes = 0  # in a row
+        handler.has_training_ended = self._has_loop_ended
+        install_wrappers(accelerator, self._wait_for_everyone, self._check_backward_pass)
+        add_step_listener(self)
+
+    def show_after_epoch(self) -> None:
+        """Give the models equal weights after a training loader's last batch. Collective."""
+        self._epochs += 1
+        self._show(may_be_last=False)
+
+    def show_for_evaluation(self, is_inside_epoch: bool) -> None:
+        """Give the models equal weights for an evaluation. Collective."""
+        if self._epochs <= 1 and not self._first_validated_at and not is_inside_epoch:
+            self._first_validated_at = self._step
+        is_periodic = is_inside_epoch or self._calls.record_call("evaluation", self._step)
+        self._show(may_be_last=not (is_periodic or self._step == self._first_validated_at))
+
+    def prepare_save(self, kind: str) -> None:
+        """Give a save the workers' progress, unless it is a periodic one inside an epoch. Collective."""
+        is_periodic = self._calls.record_call(kind, self._step)
+        loading = self._accelerator.gradient_state
+        is_between_epochs = bool(self._accelerator._dataloaders) and not loading.in_dataloader
+        self._handler.catch_up_if_ended(not is_periodic or is_between_epochs or loading.end_of_dataloader)
+
+    @property
+    def expects_wait(self) -> bool:
+        """Whether a call of ``wait_for_everyone()`` would be a periodic one now."""
+        return self._calls.is_periodic("wait", self._step)
+
+    @property
+    def _step(self) -> int:
+        return max((handle.step for handle in self._handler.handles), default=0)
+
+    def _show(self, may_be_last: bool) -> None:
+        """Give the prepared models equal weights, at least until their training continues."""
+        if self._is_inside_averaged:
+            self._average_parameters()  # of any other model
+            return
+        is_shown = self._handler.try_showing_common_model(may_be_last)
+        self._remove_hook()
+        if is_shown:
+            self._watch_forward_passes()
+        else:
+            self._average_parameters()
+
+    @wraps_method(AcceleratorLayer.PLUGIN, "wait_for_everyone")
+    def _wait_for_everyone(self, original: Method) -> None:
+        """Wait for all workers and give them equal weights, since scripts usually save the model next."""
+        original()
+        is_periodic = self._calls.record_call("wait", self._step)
+        self._show(may_be_last=not is_periodic)
+
+    def before_optimizer_step(self, optimizer: Optimizer) -> None:
+        """Note that training continues, and in which mode of the model."""
+        if optimizer in self._handler.optimizers:
+            self._calls.record_step(self._step)
+            self.trains_in_eval_mode = not any(model.training for model in self._handler.models)
+            self._remove_hook()
+
+    @wraps_method(AcceleratorLayer.PLUGIN, "backward")
+    @_disable_dynamo
+    def _check_backward_pass(self, original: Method, *args: Any, **kwargs: Any) -> None:
+        """Warn if forward passes keep running on the shared model, since training would hardly advance."""
+        self._missed_passes = self._missed_passes + 1 if self._hook is not None else 0
+        if self._missed_passes > 1:
+            warn_once(
+                "The gradients are those of streamed gossip's shared model, which lags behind, since a "
+                "compiled forward pass follows each accelerator.wait_for_everyone(). Call that less often."
+            )
+        self._remove_hook()
+        original(*args, **kwargs)
+
+    @property
+    def _is_inside_averaged(self) -> bool:
+        return any(handle.is_suspended for handle in self._handler.handles)
+
+    def _has_loop_ended(self) -> bool | None:
+        """Return whether the learning rate is zero, or the planned steps are done; None if unknown."""
+        groups = [group for handle in self._handler.handles for group in handle.optimizer.param_groups]
+        planned = self._handler.state.planned_steps
+        if all(group.get("lr") == 0 for group in groups) or 0 < planned == self._step:
+            return True
+        return False if self._step < planned else None
+
+    def _watch_forward_passes(self) -> None:
+        """Restore the local weights before the next pass that trains."""
+        trained = filter(self._handler.exchanges_parameters, self._handler.models)
+        modules = {id(module) for model in trained for module in model.modules()}
+        restore = weakref.WeakMethod(self._restore_if_training)
+
+        def before_forward(module: nn.Module, _: Any) -> None:
+            if not torch.compiler.is_compiling() and id(module) in modules and (method := restore()):
+                method(module)
+
+        # A hook on the model would be copied, pickled and scripted with it.
+        self._hook = register_module_forward_pre_hook(before_forward)
+
+    def _restore_if_training(self, module: nn.Module) -> None:
+        trains = torch.is_grad_enabled() and (module.training or self.trains_in_eval_mode)
+        if trains and not self._is_inside_averaged:
+            self._remove_hook()
+            for handle in self._handler.handles:
+                handle.exchange.restore_local_weights()
+
+    def _remove_hook(self) -> None:
+        if self._hook is not None:
+            self._hook.remove()
+            self._hook = None
+
+    def __del__(self) -> None:
+        self._remove_hook()

@@ -1,0 +1,70 @@
+"""Detect weights that a script writes between two steps, as by pruning or by swapping in a moving average.
+
+The shared model of streamed gossip follows such a change only over several periods, so it must not stand in
+for those weights.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from hf_decentral.sync.replicas.parameters import to_local
+
+# Of a larger matrix, a few whole rows and the start of every row are read. So a change to any row or column
+# is found, while one to a few scattered elements may not be.
+_MAX_WHOLE_ELEMENTS = 1 << 17
+_ROW_STRIDE = 32
+_FIRST_COLUMNS = 16  # a cache line
+
+
+class EditDetector:
+    """Compares norms of the parameters. A write through ``.data`` would not change their version counters.
+
+    Args:
+        dtype: that of the norms, at least as wide as every parameter's.
+    """
+
+    def __init__(self, params: Sequence[Tensor], device: torch.device, dtype: torch.dtype) -> None:
+        self._params = params
+        self._dtype = dtype
+        self._norms: Tensor | None = None
+        self._is_edited = torch.zeros(len(params), dtype=torch.bool, device=device)
+
+    def record_weights(self) -> None:
+        """Note the weights as a step has left them."""
+        self._norms = self._compute_norms()
+
+    def detect(self) -> None:
+        """Mark the parameters that have changed since :meth:`record_weights`, without waiting for a GPU."""
+        if self._norms is not None:
+            self._is_edited |= (self._compute_norms() != self._norms).any(1)
+
+    def mark(self, places: list[int]) -> None:
+        """Mark parameters as edited, by their places."""
+        self._is_edited[places] = True
+
+    def list_edited(self) -> list[int]:
+        """Return the places of the parameters that anything but a step has ever changed on this process."""
+        return [k for k, is_edited in enumerate(self._is_edited.tolist()) if is_edited]
+
+    @torch.no_grad()
+    def _compute_norms(self) -> Tensor:
+        """Return two norms of each parameter, ``[parameters, 2]``."""
+        weights = [to_local(p) for p in self._params]
+        small = [x for x in weights if not _is_sampled(x)]
+        small_norms = iter(torch._foreach_norm(small, 2, dtype=self._dtype) if small else ())
+        norms: list[Tensor] = []
+        for x in weights:
+            if _is_sampled(x):
+                samples = x[::_ROW_STRIDE], x[:, :_FIRST_COLUMNS]
+                norms += [torch.linalg.vector_norm(sample, dtype=self._dtype) for sample in samples]
+            else:
+                norms += [next(small_norms)] * 2
+        return torch.stack([norm.to(self._is_edited.device) for norm in norms]).view(-1, 2)
+
+
+def _is_sampled(weights: Tensor) -> bool:
+    return weights.dim() > 1 and weights.numel() > _MAX_WHOLE_ELEMENTS
