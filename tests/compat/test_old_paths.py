@@ -6,6 +6,7 @@ import ast
 import logging
 import pickle
 import re
+import runpy
 import subprocess
 import sys
 import zipfile
@@ -72,6 +73,14 @@ def test_a_pickle_with_an_old_path_loads():
 @pytest.mark.parametrize("module", ["bench.verify", "run"])
 def test_a_released_module_runs_as_a_program(module):
     assert "usage:" in run_python("-m", f"hf_decentral.{module}", "--help").lower()
+
+
+def test_the_entry_runs_after_an_import_under_its_name(monkeypatch, capsys):
+    import_module("hf_decentral.run.flags")
+    monkeypatch.setattr("sys.argv", ["run", "--help"])
+    with pytest.raises(SystemExit, match="0"):
+        runpy.run_module("hf_decentral.run", run_name="__main__")
+    assert "usage: python -m hf_decentral.run" in capsys.readouterr().out
 
 
 def test_the_imports_of_the_released_scripts_do_not_warn():
