@@ -1,4 +1,4 @@
-"""Restart a launcher's worker through ``hf_decentral.run`` if it was launched with decentralized settings.
+"""Restart a script through ``hf_decentral.run`` if it has ``--optim accumadam``, or a launcher's settings.
 
 Python runs ``hf_decentral_startup`` from site-packages before the script. In what may be a worker, that
 executes this file by its path, and other packages may not be on the path yet: use only the standard library.
@@ -15,6 +15,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import cache
+from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
@@ -30,6 +31,7 @@ _SETTING = re.compile(
 )
 _ANY_SETTING = re.compile(r"^[^#\n]*\bdecentral_\w+[\"']?\s*:", re.M)
 _OWN_SETUP = re.compile(r"Decentralized(?:Plugin|\w*Trainer)|decentralize|(?:Coded|Quantized)AllReduce")
+_OWN_OPTIMIZER = re.compile(r"hf_decentral|AccumAdam")
 _NOT_TRAINING = re.compile(r"(?:hf.decentral|accelerate|torchrun|torch\.distributed|pip3?)(?:$|\.(?!py$))")
 # The flags of `accelerate launch` that take no value. Its own parser would import torch.
 ACCELERATE_SWITCHES = frozenset(
@@ -250,23 +252,47 @@ def _find_settings() -> dict[str, bool]:
     return found
 
 
+def _list_script_names(command: PythonCommand) -> tuple[list[str], list[str]]:
+    """Return the names that a script imports, and those that it uses; none if it mentions nothing of ours."""
+    if command.is_module or not _OWN_OPTIMIZER.search(_read_ascii_characters(command.program) or ""):
+        return [], []
+    try:
+        nodes = list(ast.walk(ast.parse(Path(command.program).read_bytes())))
+    except (SyntaxError, ValueError):
+        return [], []
+    imported = [node.name for node in nodes if isinstance(node, ast.alias)]
+    imported += [node.module or "" for node in nodes if isinstance(node, ast.ImportFrom)]
+    used = [node.attr for node in nodes if isinstance(node, ast.Attribute)]
+    return imported, used + [node.id for node in nodes if isinstance(node, ast.Name)]
+
+
 def _script_already_uses_decentral(command: PythonCommand) -> bool:
     """Return whether the script imports hf_decentral and names something with which it sets up training.
 
     Such a script may need the stock classes beside ours, so this must be known before its first import.
     """
-    if command.is_module or "hf_decentral" not in (_read_ascii_characters(command.program) or ""):
-        return False
-    try:
-        nodes = list(ast.walk(ast.parse(Path(command.program).read_bytes())))
-    except (SyntaxError, ValueError):
-        return False
-    imported = [node.name for node in nodes if isinstance(node, ast.alias)]
-    imported += [node.module or "" for node in nodes if isinstance(node, ast.ImportFrom)]
-    used = [node.attr for node in nodes if isinstance(node, ast.Attribute)]
-    used += [node.id for node in nodes if isinstance(node, ast.Name)]
+    imported, used = _list_script_names(command)
     is_imported = any(name.partition(".")[0] == "hf_decentral" for name in imported)
     return is_imported and any(map(_OWN_SETUP.fullmatch, imported + used))
+
+
+def find_optim_flag(arguments: Sequence[str]) -> str:
+    """Return the value of the last ``--optim`` among a script's arguments, or an empty string."""
+    words = [part for word in arguments for part in word.split("=", word.startswith("--optim="))]
+    return dict(pairwise(words)).get("--optim", "")
+
+
+def _needs_accumadam(command: PythonCommand) -> bool:
+    """Return whether a training script has ``--optim accumadam``, and no such optimizer of its own."""
+    # Our other optimizers' names, such as dsgd, also occur in programs that have nothing to do with us.
+    if find_optim_flag(command.arguments).lower() not in ("accumadam", "accumadamw"):
+        return False
+    # A command such as deepspeed only passes the flag on to the script or module that it starts.
+    names_program = any(word.endswith(".py") or word in ("-m", "--module") for word in command.arguments)
+    if names_program and not command.program.endswith(".py") and "LOCAL_RANK" not in os.environ:
+        return False
+    imported, used = _list_script_names(command)
+    return _is_source_or_module(command) and not any(map(_OWN_OPTIMIZER.search, imported + used))
 
 
 def _is_spawned_by_training_script(command: PythonCommand) -> bool:
@@ -293,6 +319,8 @@ def build_reexec_arguments(argv: Sequence[str]) -> list[str] | None:
         return None
     inherited = marker.options if marker else None
     settings = _find_settings() if inherited is None else {}
+    if inherited is None and _needs_accumadam(command):
+        settings["--optim"] = True
     if not (settings if inherited is None else _is_source_or_module(command)):
         return None
     # The workers of `hf-decentral launch` need the patches for its network, whatever their script does.

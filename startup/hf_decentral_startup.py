@@ -4,12 +4,15 @@ Every Python process of the environment imports this module, so it must stay sma
 """
 
 import os
+import sys
 
 
 def main() -> None:
-    """Execute hf_decentral/startup.py, without importing its package, if a launcher's variables are set."""
+    """Execute hf_decentral/startup.py, without importing its package, in a worker or for our --optim."""
     has_settings = "LOCAL_RANK" in os.environ and any(name.startswith("DECENTRAL_") for name in os.environ)
-    if has_settings or "ACCELERATE_MIXED_PRECISION" in os.environ or "HF_DECENTRAL_RUNNING" in os.environ:
+    has_flag = " --optim accumadam" in " ".join(sys.orig_argv).replace("=", " ").lower()
+    is_launched = "ACCELERATE_MIXED_PRECISION" in os.environ or "HF_DECENTRAL_RUNNING" in os.environ
+    if has_settings or has_flag or is_launched:
         from importlib.util import find_spec
         from runpy import run_path
 

@@ -2,8 +2,9 @@
 
 torchrun --nproc-per-node 4 -m hf_decentral.run train.py --optim accumadam --topology ring
 
-A worker of torchrun or accelerate launch gets here by itself if its launch file or a DECENTRAL_* variable
-names a topology, averaging or algorithm. If nothing names a topology, a stock optimizer keeps All-Reduce.
+A script with --optim accumadam gets here by itself. So does a worker of torchrun or accelerate launch, if its
+launch file or a DECENTRAL_* variable names a topology, averaging or algorithm. If nothing names a topology, a
+stock optimizer keeps All-Reduce.
 
 --optim and the settings (--topology, --averaging, --hosts, ...) may also come before SCRIPT. Put them there
 if the script has flags of the same names, or rejects them.

@@ -41,14 +41,13 @@ p._PATIENCE_SECONDS = 1; p._GRACE_SECONDS = 0.5; p._WATCH_SECONDS = 0.2
 """
 
 
-def start_node(machines, node, script, lines, words, *launcher_flags):
+def start_node(machines, node, script, lines, words, *launcher_flags, has_hook=True):
     """Start a command of the guide, with its config file and these further lines."""
     folder = machines.folders[node]
     (folder / "train.py").write_text(script)
     (folder / "cluster.yaml").write_text(DDP_FILE.replace("192.0.2.1", machines.address(0)) + lines)
-    return machines.start(
-        node, [warm.PYTHON, "-m", "accelerate.commands.launch", *launcher_flags, *words[2:]]
-    )
+    python = [warm.PYTHON] if has_hook else ["env", "HF_DECENTRAL_AUTORUN=0", warm.PYTHON]
+    return machines.start(node, [*python, "-m", "accelerate.commands.launch", *launcher_flags, *words[2:]])
 
 
 @needs_namespaces
@@ -100,7 +99,7 @@ def test_a_node_without_the_lines_is_named_and_both_end(tmp_path, stock, script)
 def test_a_first_node_that_refuses_the_flag_leaves_nobody_waiting(tmp_path):
     gated = "import os, time\nwhile not os.path.exists('gate'): time.sleep(0.1)\n" + SHORT_WAITS + EXAMPLE
     with Machines(tmp_path) as machines:
-        first = start_node(machines, 0, EXAMPLE, "", LAUNCHES[0], "--num_processes=2")
+        first = start_node(machines, 0, EXAMPLE, "", LAUNCHES[0], "--num_processes=2", has_hook=False)
         second = start_node(machines, 1, gated, TWO_LINES, LAUNCHES[1], "--num_processes=2")
         assert first.end() and "accumadam" in first.output
         (machines.folders[1] / "gate").touch()
@@ -115,7 +114,8 @@ def test_another_node_that_refuses_the_flag_leaves_nobody_waiting(tmp_path):
         for node in range(3):
             given = (EXAMPLE, "") if node == 1 else (SHORT_WAITS + EXAMPLE, TWO_LINES)
             words = [str(node) if word == "0" else word for word in LAUNCHES[0]]
-            nodes.append(start_node(machines, node, *given, words, "--num_machines=3", "--num_processes=3"))
+            flags = "--num_machines=3", "--num_processes=3"
+            nodes.append(start_node(machines, node, *given, words, *flags, has_hook=node != 1))
         assert all(node.end() for node in nodes)
     assert "accumadam" in nodes[1].output
     assert re.search(r"has ended while the job waited for nodes? 1\b", nodes[0].output), nodes[0].output

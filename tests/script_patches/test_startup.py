@@ -9,12 +9,13 @@ import venv
 from pathlib import Path
 
 import pytest
+import torch
 from accelerate.commands.launch import launch_command_parser
 
 from hf_decentral import startup
 from hf_decentral.errors import SettingsError
 from hf_decentral.job.config.sources import read_raw_settings_with_sources
-from tests.scripts.launches import CONFIGS, ROOT, accelerate, environment
+from tests.scripts.launches import CONFIGS, ROOT, accelerate, environment, torchrun
 
 RUN = ["-m", "hf_decentral.run"]
 WORKER = {"LOCAL_RANK": "1", "TORCHELASTIC_RUN_ID": "none", "DECENTRAL_AVERAGING": "int4"}
@@ -64,6 +65,44 @@ def test_it_leaves_other_processes_alone(worker, change):
     if worker["LOCAL_RANK"] is None:
         del worker["LOCAL_RANK"]
     assert startup.build_reexec_arguments(["train.py"]) is None
+
+
+@pytest.mark.parametrize(
+    ("words", "source", "redirected"),
+    [
+        ("train.py --optim accumadam", "", True),
+        ("train.py config.py --optim=AccumAdamW --seed 1", "", True),
+        ("-m pkg.train --optim accumadam", "", True),
+        ("train.py --optim accumadam", "choices = ['accumadam']  # AccumAdam of hf_decentral", True),
+        ("train.py --optim accumadam", "from optimizers import AccumAdamW", False),
+        ("train.py --optim accumadam", "from hf_decentral.optimizers import table", False),
+        ("train.py --optim accumadam --optim adamw_torch", "", False),
+        ("train.py --optim dsgd --output_dir accumadam", "", False),
+        ("missing.py --optim accumadam", "", False),
+        ("deepspeed train.py --optim accumadam", "", False),
+        ("deepspeed --module pkg.train --optim accumadam", "", False),
+        ("-m torch.distributed.run train.py --optim accumadam", "", False),
+    ],
+)
+def test_the_optimizers_flag_needs_no_launcher_and_no_setting(worker, words, source, redirected):
+    worker.clear()
+    Path("train.py").write_text(source)
+    Path("deepspeed").touch()
+    assert startup.build_reexec_arguments(words.split()) == ([*RUN, *words.split()] if redirected else None)
+    assert not worker
+    worker["HF_DECENTRAL_AUTORUN"] = "0"
+    assert startup.build_reexec_arguments(words.split()) is None
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("workers", [1, 2], ids=["python", "torchrun"])
+def test_the_optimizers_flag_alone_trains_a_stock_script(tmp_path, workers):
+    launcher = torchrun(workers) if workers > 1 else [sys.executable]  # which runs the installed hook
+    words = [*launcher, ROOT / "scripts/examples/train.py", "--optim", "accumadam", "--max_steps=2"]
+    ended = subprocess.run(words, cwd=tmp_path, env=environment(), capture_output=True, text=True)
+    assert ended.returncode == 0, ended.stderr
+    assert ("2 workers on 1 machine gossip" in ended.stderr) == (workers == 2)
+    assert "accum_grad" in torch.load(tmp_path / "runs/first/checkpoint-2/optimizer.pt")["state"][0]
 
 
 @pytest.mark.parametrize("name", ["TOPLOGY", "AVERAGE", "ALGO", "OPTIM"])
