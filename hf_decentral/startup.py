@@ -29,6 +29,7 @@ _SETTING = re.compile(
     r"[\w-]*[\"']?\s*:",
     re.I | re.M,
 )
+_OPTIM_SETTING = re.compile(r"^[^#\n]*?(?<![\w-])(?:decentral_optim\w*|optim)[\"']?\s*:", re.M)
 _ANY_SETTING = re.compile(r"^[^#\n]*\bdecentral_\w+[\"']?\s*:", re.M)
 _OWN_SETUP = re.compile(r"Decentralized(?:Plugin|\w*Trainer)|decentralize|(?:Coded|Quantized)AllReduce")
 _OWN_OPTIMIZER = re.compile(r"hf_decentral|AccumAdam")
@@ -212,6 +213,12 @@ def mark_worker(options: Mapping[str, str] | None) -> WorkerMarker:
     return marker
 
 
+def is_script_patched() -> bool:
+    """Return whether this worker's script runs through ``hf_decentral.run``."""
+    marker = _read_marker()
+    return marker is not None and marker.options is not None
+
+
 def mark_as_training_process(holds_rank: bool) -> None:
     """Record whether this process is the one of its worker that trains."""
     if marker := _read_marker():
@@ -228,7 +235,8 @@ def _read_ascii_characters(path: str) -> str | None:
     """Return the ASCII characters of a UTF-8 or UTF-16 file, for searching; None if it is unreadable."""
     with suppress(OSError):
         if Path(path).is_file():  # reading a pipe would take its content from the worker
-            return Path(path).read_bytes().replace(b"\0", b"").decode("ascii", errors="ignore")
+            text = Path(path).read_bytes().replace(b"\0", b"").decode("ascii", errors="ignore")
+            return text.replace("\r", "\n")  # YAML takes either as the end of a line
     return None
 
 
@@ -245,11 +253,16 @@ def _find_settings() -> dict[str, bool]:
     files = [os.environ.get("DECENTRAL_CONFIG"), find_launcher_config() if by_accelerate else None]
     for path in map(str, filter(None, files)):
         text = _read_ascii_characters(path)
-        if text is None or _SETTING.search(text):
+        if text is None or _SETTING.search(text) or _OPTIM_SETTING.search(text):
             found[path] = True
         elif _ANY_SETTING.search(text):
             found[path] = False
     return found
+
+
+def _names_optimizer(place: str) -> bool:
+    """Return whether a variable or file of :func:`_find_settings` chooses the optimizer."""
+    return place == "DECENTRAL_OPTIM" or bool(_OPTIM_SETTING.search(_read_ascii_characters(place) or ""))
 
 
 def _list_script_names(command: PythonCommand) -> tuple[list[str], list[str]]:
@@ -323,8 +336,9 @@ def build_reexec_arguments(argv: Sequence[str]) -> list[str] | None:
         settings["--optim"] = True
     if not (settings if inherited is None else _is_source_or_module(command)):
         return None
-    # The workers of `hf-decentral launch` need the patches for its network, whatever their script does.
-    if "HF_DECENTRAL_LAUNCH" not in os.environ and _script_already_uses_decentral(command):
+    # Whatever the script does, only the patches replace its optimizer, or use our launcher's network.
+    needs_patches = "HF_DECENTRAL_LAUNCH" in os.environ or any(map(_names_optimizer, settings))
+    if not needs_patches and _script_already_uses_decentral(command):
         mark_worker(None)
         mark_as_training_process(True)
         return None

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from hf_decentral.errors import SettingsError
 from hf_decentral.launch.messages import ScriptDescription
+from hf_decentral.startup import find_optim_flag
 
 FILES = ("cluster", "write_cluster")
 """Settings that are paths. No machine takes these from another."""
@@ -34,10 +35,12 @@ def parse_name_value_settings(assignments: Sequence[str]) -> dict[str, str]:
     return settings
 
 
-def merge_settings_sources(flags: Mapping[str, str], config_file: str = "") -> dict[str, str]:
+def merge_settings_sources(
+    flags: Mapping[str, str], config_file: str = "", command: Sequence[str] = ()
+) -> dict[str, str]:
     """Return the checked settings of the flags, the environment, ``DECENTRAL_CONFIG`` and ``config_file``.
 
-    The earlier of these wins.
+    The earlier of these wins. An ``--optim`` in the script's ``command`` overrides all but the flags.
     """
     found = {}
     if config_file or any(name.startswith(_PREFIX) for name in os.environ):
@@ -48,12 +51,21 @@ def merge_settings_sources(flags: Mapping[str, str], config_file: str = "") -> d
         if config_file:
             found = read_settings_from_file(Path(config_file), "--config_file", NAMES, prefix_optional=False)
         found |= {name: value for name, (value, _) in read_raw_settings_with_sources().items()}
-    named = {name: ",".join(map(str, v)) if isinstance(v, list) else str(v) for name, v in found.items()}
+    if find_optim_flag(command):
+        found.pop("optim", None)
+    named = {name: _format_setting(value) for name, value in found.items()}
     named |= flags
     check_settings(named)
     if "optim" in named:
         _check_optimizer_name(named["optim"])
     return named
+
+
+def _format_setting(value: object) -> str:
+    """Return a file's value as a flag would give it, since the machines compare their settings as text."""
+    if isinstance(value, list):
+        return ",".join(map(str, value))
+    return str(value).lower() if isinstance(value, bool) else str(value)
 
 
 def _check_optimizer_name(name: str) -> None:

@@ -9,7 +9,11 @@ from collections.abc import Mapping, Sequence
 
 from hf_decentral.errors import DecentralizedError, unknown_name_error
 from hf_decentral.job.config import settings
-from hf_decentral.job.config.sources import check_setting_values, read_raw_settings_with_sources
+from hf_decentral.job.config.sources import (
+    check_setting_values,
+    read_optim_setting,
+    read_raw_settings_with_sources,
+)
 from hf_decentral.job.config.variables import get_setting_variable
 from hf_decentral.utils.log import warn_for_all_machines
 
@@ -37,7 +41,7 @@ class DecentralFlagExtractor:
         for name in options:
             if name not in NAMES:
                 raise unknown_name_error("option", f"--{name}", [f"--{known}" for known in NAMES])
-        self.applied = dict(options)
+        self.applied = read_optim_setting(script_args) | dict(options)
         self._unclaimed = _find_flags(script_args)
         self._export_to_environment()
 

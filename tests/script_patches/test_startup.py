@@ -105,7 +105,7 @@ def test_the_optimizers_flag_alone_trains_a_stock_script(tmp_path, workers):
     assert "accum_grad" in torch.load(tmp_path / "runs/first/checkpoint-2/optimizer.pt")["state"][0]
 
 
-@pytest.mark.parametrize("name", ["TOPLOGY", "AVERAGE", "ALGO", "OPTIM"])
+@pytest.mark.parametrize("name", ["TOPLOGY", "AVERAGE", "ALGO", "OPTIMIZER"])
 def test_a_misspelt_variable_reaches_the_reader_of_settings(worker, name):
     worker.update({"DECENTRAL_AVERAGING": "", f"DECENTRAL_{name}": "x"})
     assert startup.build_reexec_arguments(["train.py"]) == [*RUN, "train.py"]
@@ -149,6 +149,8 @@ def test_workers_of_a_script_that_ran_without_the_hook_stay_like_it(worker, monk
 def test_a_script_that_sets_itself_up_is_not_patched(worker, source, redirected):
     Path("train.py").write_text(source)
     assert (startup.build_reexec_arguments(["train.py"]) is not None) == redirected
+    worker["DECENTRAL_OPTIM"] = "accumadam"  # only the patches apply it
+    assert startup.build_reexec_arguments(["train.py"]) is not None
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
@@ -157,6 +159,10 @@ def test_a_script_that_sets_itself_up_is_not_patched(worker, source, redirected)
     [
         ("mpirun_config:\r\n  decentral_topology: aer\r\n", True),
         ('{"mpirun_config": {"decentral_averaging": "int4"}}', True),
+        ("# a comment\rmpirun_config:\r  decentral_topology: aer\r", True),
+        ("mpirun_config:\n  decentral_optim: accumadam", True),
+        ("optim: accumadam", True),
+        ("megatron_lm_config:\n  use_distributed_optim: true", False),
         ("look_ahead: 0.5", True),
         ("mpirun_config:\n  decentral_same_batch: true", True),
         ("algorithm: diloco", True),

@@ -9,10 +9,13 @@ from pathlib import Path
 from typing import Any
 
 from hf_decentral.errors import SettingsError, unknown_name_error
+from hf_decentral.job.config.settings import Settings
 from hf_decentral.utils.files import read_config_dict
 from hf_decentral.utils.log import warn_once
 
 PREFIX = "decentral_"
+OPTIM = "optim"
+"""Stands for the flag ``--optim`` in a file or variable. ``Settings`` lacks it, since scripts have theirs."""
 _SECTION = "mpirun_config"
 _ACCELERATE_KEYS = {"compute_environment", "distributed_type", "num_processes", _SECTION}
 
@@ -57,7 +60,7 @@ def read_settings_from_file(
         prefix, entries = "", content
     else:
         _check_for_misspelt_keys(path, content, known_settings)
-    known = [prefix + name for name in known_settings]
+    known = [prefix + name for name in (*known_settings, OPTIM)]
     for key in entries:
         if key not in known:
             raise unknown_name_error(f"setting in {path}:", key, known)
@@ -73,7 +76,7 @@ def _has_usable_value(path: Path, key: str, value: Any) -> bool:
     if value is None or value == "":
         warn_once(f"{key} in {path} has no value and is ignored.")
         return False
-    if isinstance(value, bool):
+    if isinstance(value, bool) and not isinstance(getattr(Settings, name, None), bool):
         raise SettingsError(
             f"{key} in {path} is {value} (YAML reads yes, no, on and off as booleans)",
             "expected a name or a number",
@@ -108,7 +111,7 @@ def _check_for_misspelt_keys(path: Path, content: dict[str, Any], known_settings
         words = re.split(r"[\W_]+", key.strip().lower().removeprefix("hf").lstrip("_-"))
         prefixed = bool(difflib.get_close_matches(words[0], ["decentral"], cutoff=0.7))
         stem = "_".join(words[1:] if prefixed else words)
-        nearest = difflib.get_close_matches(stem, known_settings, n=1, cutoff=0.8)
+        nearest = difflib.get_close_matches(stem, [*known_settings, *[OPTIM] * prefixed], n=1, cutoff=0.8)
         if prefixed or (nearest and (is_read or section.endswith("_config"))):
             raise SettingsError(
                 f"{key!r} {f'under {section} ' if section else ''}in {path} would be ignored",

@@ -13,13 +13,14 @@ from pathlib import Path
 from typing import Any
 
 from hf_decentral.errors import unknown_name_error
-from hf_decentral.job.config.launch_file import PREFIX, read_settings_from_file
+from hf_decentral.job.config.launch_file import OPTIM, PREFIX, read_settings_from_file
 from hf_decentral.job.config.reconcile import drop_gossip_settings, resolve_interdependent_settings
 from hf_decentral.job.config.settings import NAMES, Settings, parse_setting
 from hf_decentral.job.config.strategy import ALLREDUCE, AUTO
-from hf_decentral.startup import find_launcher_config
+from hf_decentral.startup import find_launcher_config, find_optim_flag, is_script_patched
 from hf_decentral.sync.codecs.gradients.formats import check_all_reduce_averaging
 from hf_decentral.utils.launched import read_launch_info
+from hf_decentral.utils.log import warn_once
 
 LAUNCHER = "hf-decentral launch"
 """The source of a topology that :func:`default_to_auto_topology` has set."""
@@ -48,6 +49,12 @@ def resolve_settings(explicit: Mapping[str, Any], environment: Mapping[str, str]
         *_read_environment_and_files(os.environ if environment is None else environment),
         ("default", {name: getattr(Settings, name) for name in NAMES}),
     ]
+    for source, place in places if environment is None else ():
+        if OPTIM in place and not is_script_patched():
+            warn_once(
+                f"optim={place[OPTIM]} ({source}) has no effect, since the script runs as written. "
+                "To apply it, put `-m hf_decentral.run` before the script's name."
+            )
     ranks = {name: next(k for k, (_, place) in enumerate(places) if name in place) for name in NAMES}
     sources = {name: places[rank][0] for name, rank in ranks.items()}
     values = {name: parse_setting(name, places[rank][1][name]) for name, rank in ranks.items()}
@@ -62,6 +69,12 @@ def read_raw_settings_with_sources() -> dict[str, tuple[Any, str]]:
     found = {name: (value, source) for source, place in places for name, value in place.items()}
     default = os.environ.get(_DEFAULT_AVERAGING)
     return {"averaging": (default, _DEFAULT_AVERAGING)} | found if default else found
+
+
+def read_optim_setting(script_args: Sequence[str]) -> dict[str, str]:
+    """Return the ``optim`` of the environment or a file as a flag, unless the script's arguments have one."""
+    named = read_raw_settings_with_sources().get(OPTIM)
+    return {OPTIM: str(named[0])} if named and not find_optim_flag(script_args) else {}
 
 
 def check_setting_values(values: Mapping[str, Any]) -> None:
@@ -108,7 +121,7 @@ def _read_environment_and_files(environment: Mapping[str, str]) -> list[tuple[st
     variables = {key.lower(): value for key, value in environment.items() if key.startswith(PREFIX.upper())}
     config = variables.pop(f"{PREFIX}config", "")
     variables.pop(_DEFAULT_AVERAGING.lower(), None)
-    _check_setting_names("setting in the environment:", variables, PREFIX, ("config",))
+    _check_setting_names("setting in the environment:", variables, PREFIX, ("config", OPTIM))
     places = [("environment", {key.removeprefix(PREFIX): value for key, value in variables.items() if value})]
     if config:
         places.append(

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 PUBLIC = {
     "DECENTRAL_CONFIG": "The path of a YAML file of settings, with lines such as `averaging: int4`.",
+    "DECENTRAL_OPTIM": "Under a launcher, the optimizer of a script that is given no `--optim`.",
     "HF_DECENTRAL_AUTORUN": (
-        "`0` turns off the startup hook, which applies settings to unmodified scripts under torchrun and "
-        "`accelerate launch`."
+        "`0` turns off the startup hook, which applies settings and `--optim accumadam` to unmodified "
+        "scripts."
     ),
     "HF_DECENTRAL_MNIST": (
         "The path of the simulator's MNIST data: an `.npz` file with the arrays `x_train`, `y_train`, "

@@ -39,7 +39,7 @@ class DetachedTraining:
         if options.config_file:  # its errors come before the installation
             settings.merge_settings_sources(options.settings, options.config_file)
             config_file.read_accelerate_variables(options.config_file)
-        named = settings.add_hash_seed(settings.merge_settings_sources(options.settings))
+        named = settings.add_hash_seed(settings.merge_settings_sources(options.settings, "", options.command))
         self._words = commands.make_detached_args(options, named)
         _resume_from_checkpoint_kept_aside(options)
         self._random_seed = choose_random_seed(options, named)

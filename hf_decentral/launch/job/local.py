@@ -54,7 +54,7 @@ class LocalTraining:
         import_torch_quietly()
         # A machine that joins takes the file's settings from the first one, whose flags override them.
         self._settings = settings.merge_settings_sources(
-            options.settings, "" if options.join else options.config_file
+            options.settings, "" if options.join else options.config_file, options.command
         )
         self._variables = _apply_config_file(options, self._program) if options.config_file else {}
 

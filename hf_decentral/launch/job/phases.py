@@ -122,7 +122,9 @@ class Job:
             command=[
                 *idle_flags,
                 *(f"--with={package}" for package in options.with_packages),
-                *commands.make_detached_args(options, merge_settings_sources(options.settings)),
+                *commands.make_detached_args(
+                    options, merge_settings_sources(options.settings, "", options.command)
+                ),
             ],
             variables={name: os.environ[name] for name in options.env_names},
             checksums={program.script: program.digest, **program.files},

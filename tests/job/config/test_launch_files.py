@@ -10,8 +10,10 @@ from accelerate.utils import prepare_multi_gpu_env
 from hf_decentral.errors import SettingsError
 from hf_decentral.job.config import sources
 from hf_decentral.job.config.sources import resolve_settings
+from hf_decentral.launch.settings import merge_settings_sources
 from hf_decentral.plugin import devices
 from hf_decentral.plugin.devices import should_use_cpu
+from hf_decentral.script_patches.flags import DecentralFlagExtractor
 from hf_decentral.utils.log import warn_once
 from tests.scripts.launches import CONFIGS
 
@@ -41,6 +43,7 @@ def path(tmp_path, monkeypatch):
         ("decentral:\n    topology: ring", "directly under mpirun_config"),
         ("decentral_topology:ring", "space after the colon"),
         ("- decentral_topology: ring", "no leading dash"),
+        ("decentral_optimizer: accumadam", "Did you mean 'decentral_optim'"),
         ("decentral_topology: no", "booleans"),
         ("decentral_write_cluster: off", "booleans"),
         ("decentral_topology: [ring]", "single value"),
@@ -60,12 +63,30 @@ def test_mistakes_are_errors(path, text, message):
         ("decentral_topology:", "has no value"),
         ("decentral_topology: ''", "has no value"),
         ("optim: accumadam", "not a setting"),
+        ("decentral_optim: accumadam", "the script runs as written"),
         ("decentral_topology: ring\nmpirun_config: {}", "appears 2 times"),
     ],
 )
 def test_lines_without_effect_are_reported(path, caplog, text, message):
     path.write_text(HEAD + text)
     assert not resolve_settings({}).is_explicitly_set("topology") and message in caplog.text
+
+
+@pytest.mark.parametrize(("text", "value"), [("true", True), ("yes", True), ("'true'", True), ("off", False)])
+def test_a_switch_takes_yamls_booleans(path, text, value):
+    path.write_text(f"{HEAD}decentral_same_batch: {text}")
+    assert resolve_settings({}).same_batch is value
+    assert merge_settings_sources({}, str(path)) == {"same_batch": str(value).lower()}
+
+
+@pytest.mark.parametrize(
+    ("flags", "arguments", "expected"),
+    [({}, [], "accumadam"), ({"optim": "dsgd"}, [], "dsgd"), ({}, ["--optim=adamw_torch"], None)],
+)
+def test_the_files_optimizer_applies_unless_a_flag_names_one(path, flags, arguments, expected):
+    path.write_text(HEAD + "decentral_optim: accumadam")
+    assert DecentralFlagExtractor(flags, arguments).applied.get("optim") == expected
+    assert merge_settings_sources(flags, str(path), ["train.py", *arguments]).get("optim") == expected
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
