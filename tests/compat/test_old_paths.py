@@ -77,6 +77,7 @@ def test_a_released_module_runs_as_a_program(module):
 
 def test_the_entry_runs_after_an_import_under_its_name(monkeypatch, capsys):
     import_module("hf_decentral.run.flags")
+    monkeypatch.delitem(sys.modules, "hf_decentral.run.__main__", raising=False)  # another test imports it
     monkeypatch.setattr("sys.argv", ["run", "--help"])
     with pytest.raises(SystemExit, match="0"):
         runpy.run_module("hf_decentral.run", run_name="__main__")
