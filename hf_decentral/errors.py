@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import difflib
 import os
+import platform
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -151,8 +152,8 @@ def out_of_range_error(name: str, given: object, expected: str, advice: str) -> 
 def exit_without_traceback() -> Iterator[None]:
     """Turn a `DecentralizedError` into an exit with its message and the worker's rank, without a traceback.
 
-    If several workers raise the same message, one prints it and the others refer to that worker. Other
-    exceptions keep their traceback. The exit code is 1, or 130 after Ctrl-C, as shells expect.
+    If several workers raise the same message, one on each node prints it and the others refer to that one.
+    Other exceptions keep their traceback. The exit code is 1, or 130 after Ctrl-C, as shells expect.
     """
     try:
         yield
@@ -167,8 +168,15 @@ def exit_without_traceback() -> Iterator[None]:
         sys.exit(130)
 
 
+def get_output_id() -> str:
+    """Return a name that the workers whose errors are read together have in common: that of their node."""
+    if os.environ.get("HF_DECENTRAL_LAUNCH"):  # our launcher shows a failure's cause on every machine
+        return ""
+    return f"{platform.node()}/{os.environ.get('GROUP_RANK', os.environ.get('SLURM_NODEID'))}"
+
+
 def _choose_error_printing_rank(message: str, rank: str) -> str:
-    """Choose which one of the workers that raise the same error prints it, and return its rank.
+    """Choose which of a node's workers that raise the same error prints it, and return its rank.
 
     The first to register ``message`` in the process group's store wins. Without a process group, return
     ``rank``, the caller's own.
@@ -178,7 +186,8 @@ def _choose_error_printing_rank(message: str, rank: str) -> str:
         return rank
     with suppress(RuntimeError):  # the process that hosts the store may have exited
         store = distributed.distributed_c10d._get_default_store()
-        return str(store.compare_set(f"hf_decentral/last words/{message}", "", rank).decode())
+        key = f"hf_decentral/last words/{get_output_id()}/{message}"
+        return str(store.compare_set(key, "", rank).decode())
     return rank
 
 

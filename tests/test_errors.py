@@ -5,13 +5,16 @@ from __future__ import annotations
 import ast
 import copy
 import inspect
+import os
 import pickle
 from collections.abc import Iterator
 
 import pytest
 
 from hf_decentral import errors
-from hf_decentral.errors import DecentralizedError, PeerLost, SettingsError, exit_without_traceback
+from hf_decentral.errors import DataError, DecentralizedError, PeerLost, SettingsError, exit_without_traceback
+from hf_decentral.sync.replicas.handshake import check_worker_settings_match
+from hf_decentral.sync.transport.processes import ProcessTransport
 from tests.processes import run
 from tests.style.sources import PATHS, places
 
@@ -101,9 +104,32 @@ def get_exit_message(worker: int) -> str:
     return str(ended.value.code)
 
 
+def fail_on_one_node_and_on_two(worker: int) -> list[str]:
+    texts = [get_exit_message(worker)]
+    os.environ["GROUP_RANK"] = str(worker // 2)
+    refusal, transport = SettingsError("two nodes", "one", "take one"), ProcessTransport()
+
+    def refuse() -> None:
+        raise refusal
+
+    for fail in (
+        refuse,
+        lambda: check_worker_settings_match(transport, (("the topology", "ring" if worker else "aer"),)),
+        lambda: check_worker_settings_match(
+            transport, (), DataError("a", "b", "add data") if worker == 3 else None
+        ),
+    ):
+        with pytest.raises(SystemExit) as ended, exit_without_traceback():
+            fail()
+        texts.append(str(ended.value.code))
+    return texts
+
+
 @pytest.mark.processes
-def test_a_shared_message_is_printed_by_one_worker() -> None:
-    own, *same = run(4, get_exit_message)
+def test_a_shared_message_is_printed_by_one_worker_of_each_node() -> None:
+    (own, *same), *on_two = zip(*run(4, fail_on_one_node_and_on_two), strict=True)
+    for advice, texts in zip(("Take one", "Start every worker", "Add data"), on_two, strict=True):
+        assert ["".join(node).count(advice) for node in (texts[:2], texts[2:])] == [1, 1], texts
     assert own.startswith("SettingsError (worker 0): A word of its own.")
     assert len([text for text in same if "Choose one." in text]) == 1
     assert len([text for text in same if "the same as worker" in text and "\n" not in text]) == 2

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from hf_decentral.errors import (
     MismatchError,
+    get_output_id,
     join_worker_messages,
     shorten_duplicate_error,
     worker_mismatch_error,
@@ -68,6 +69,7 @@ def check_worker_settings_match(
     reports: list[tuple[SettingRows, str | None]] = transport.gather(
         _merge_shard_settings_and_errors(transport.gather_in_shard_group((settings, problem)))
     )
+    same_node = [k for k, name in enumerate(transport.gather(get_output_id())) if name == get_output_id()]
     if error is not None:
         raise error
     problems = {k: text for k, (_, text) in enumerate(reports) if text is not None}
@@ -77,12 +79,15 @@ def check_worker_settings_match(
             "all workers begin together",
             "fix that worker's error and start again",
         )
-        shorten_duplicate_error(min(problems), failed)
+        failed.is_consequence = True
+        reporter = min(problems.keys() & same_node or same_node)
+        if reporter in problems or reporter != transport.local[0]:
+            shorten_duplicate_error(reporter, failed)
         raise failed
     disagreement = _find_settings_mismatch([rows for rows, _ in reports])
     if disagreement is not None:
-        if transport.local[0]:
-            shorten_duplicate_error(0, disagreement)
+        if transport.local[0] != same_node[0]:
+            shorten_duplicate_error(same_node[0], disagreement)
         raise disagreement
 
 

@@ -20,7 +20,7 @@ from itertools import count
 import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore
 
-from hf_decentral.errors import PeerLost, shorten_duplicate_error
+from hf_decentral.errors import PeerLost, get_output_id, shorten_duplicate_error
 from hf_decentral.sync.transport.link.errors import LINK_FAILED, LinkError
 
 NOTE_SECONDS = 0.5  # a worker posts its note once it has waited so long, and renews it as often
@@ -108,8 +108,9 @@ class WorkerStatusStore:
             error = _make_deadlock_error(rounds, round)
         else:
             error = _make_worker_lost_error(lost or sorted(suspects), self._me, round, cause)
-        with suppress(RuntimeError):  # the first worker that has an error shows it in full
-            if (reporter := int(self._store.compare_set("reporter", "", str(self._me)))) != self._me:
+        with suppress(RuntimeError):  # each node's first worker that has an error shows it in full
+            key = f"reporter/{get_output_id()}"
+            if (reporter := int(self._store.compare_set(key, "", str(self._me)))) != self._me:
                 shorten_duplicate_error(reporter, error)
         return error
 
