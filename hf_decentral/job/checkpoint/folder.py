@@ -332,11 +332,17 @@ def install_checkpoint(staged: Path, target: Path, is_addition: bool = False) ->
         if not is_addition and token and token == earlier.get("token"):
             files = []  # another machine on this disk was first
         elif not is_addition:
+            # On all machines but the first, the stock Trainer saves only their workers' random states.
+            is_stock_part = not (
+                token or was_written_by_hf_decentral(target) or is_checkpoint_complete(target)
+            )
             (target / JIT_MARKER).touch()
             (target / MANIFEST).unlink(missing_ok=True)
             for path in list(target.iterdir()):
                 is_listed = path.name in earlier.get("files", ()) or path.match(_TOKEN_GLOB)
-                if is_listed or parse_file_rank(path.name) is not None or WEIGHTS.fullmatch(path.name):
+                is_kept = is_stock_part and path.match("rng_state_*.pth")
+                is_rank_file = parse_file_rank(path.name) is not None
+                if is_listed or (is_rank_file and not is_kept) or WEIGHTS.fullmatch(path.name):
                     path.unlink(missing_ok=True)
         for path in files:
             there = target / path.relative_to(staged)

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import logging
+import pickletools
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
+from zipfile import BadZipFile, ZipFile
 
-from transformers.trainer import TRAINER_STATE_NAME
+from transformers.trainer import TRAINER_STATE_NAME, TRAINING_ARGS_NAME
 
 from hf_decentral.errors import CheckpointError, SettingsError
 from hf_decentral.job.checkpoint import copies
@@ -164,7 +167,19 @@ def _count_saved_processes(folder: Path) -> int:
     try:
         return int((folder / WORLD_SIZE_FILE).read_bytes())
     except (OSError, ValueError):
-        return max(((parse_file_rank(p.name) or 0) + 1 for p in folder.glob("rng_state*.pth")), default=0)
+        ranks = [parse_file_rank(path.name) or 0 for path in folder.glob("rng_state*.pth")]
+        # The other machines' random states may be on none of the present disks.
+        return max(max(ranks) + 1, _read_pickled_process_count(folder)) if ranks else 0
+
+
+def _read_pickled_process_count(folder: Path) -> int:
+    """Return the number of processes in a checkpoint's training arguments, or 0. Nothing is unpickled."""
+    with suppress(OSError, ValueError, KeyError, BadZipFile), ZipFile(folder / TRAINING_ARGS_NAME) as archive:
+        operations = pickletools.genops(archive.read("training_args/data.pkl"))
+        values = [value for operation, value, _ in operations if not operation.name.endswith("PUT")]
+        count = values[values.index("num_processes", values.index("distributed_state")) + 1]
+        return count if isinstance(count, int) else 0
+    return 0
 
 
 def _warn_if_world_size_changed(plugin: DecentralizedPlugin, folder: Path, is_plain_ddp: bool) -> None:
