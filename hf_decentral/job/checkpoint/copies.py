@@ -251,6 +251,8 @@ def _list_needed_files(rank: int, held: dict[int, _LocalCopy], is_exact: bool) -
         # Where replicas are equal, only one worker's file on each disk holds the weights.
         states = [name for name in sizes if name == WORKER.format(parse_file_rank(name))]
         donor = parse_file_rank(max(states, key=sizes.__getitem__, default=""))
+        if states and workers.has_differing_replicas(held[min(held)].manifest):
+            donor = min(parse_file_rank(name) or 0 for name in states)  # optimizer.pt repeats its moments
         holders |= {name: min(held) for name in sizes if donor is not None and parse_file_rank(name) == donor}
     for holder, copy in held.items() if is_exact else ():
         for name in copy.sizes:

@@ -160,6 +160,9 @@ def read_mean_states(
     for worker in sorted(set().union(*seen)):
         ranks = [rank for rank, workers in enumerate(seen) if worker in workers]
         readers[worker] = ranks[worker % len(ranks)]
+    all_have_only_replica = len(readers) == 1 and all(seen)  # as after one of two machines was replaced
+    if all_have_only_replica:
+        readers = dict.fromkeys(readers, accelerator.process_index)
 
     def read() -> list[Replica]:
         assigned = (worker for worker, rank in readers.items() if rank == accelerator.process_index)
@@ -178,6 +181,9 @@ def read_mean_states(
         return shard_like_dtensor(params[number].get(index), mean) if number < len(params) else mean
 
     replicas = run_on_all_ranks(handler.gather, read, describe_unreadable_checkpoint(folder))
+    counts = handler.gather(len(replicas))
+    if all_have_only_replica and all(counts):
+        return average_states(states, replicas, place=place), 1
     with handler.translate_errors():
         means = average_states(states, replicas, handler.gather, add_up, place)
-    return means, sum(handler.gather(len(replicas)))
+    return means, min(sum(counts), len(readers))

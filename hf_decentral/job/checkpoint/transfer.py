@@ -18,10 +18,19 @@ from torch import Tensor
 from hf_decentral.job.checkpoint.folder import (
     MANIFEST,
     RECEIVED,
+    WORKER,
     install_checkpoint,
     parse_file_rank,
     run_on_all_ranks,
     verify_file_checksums,
+)
+from hf_decentral.job.checkpoint.repeats import (
+    Repeat,
+    Span,
+    fill_in_repeats,
+    find_repeats,
+    hash_tensors,
+    split_into_chunks,
 )
 from hf_decentral.job.checkpoint.user_files import note_received_files
 from hf_decentral.job.checkpoint.workers import CUSTOM_OBJECTS
@@ -79,7 +88,9 @@ def send_checkpoint_files(
     machines, me = handler.gather(get_machine()), dist.get_rank()
     senders = name_ranks(sorted({source.rank for source in files.values()}), machines)
     route = f"{'a part of ' * is_addition}{folder.name} from {senders} to {name_ranks([receiver], machines)}"
-    staged, total = folder.with_name(f".{folder.name}.receiving"), sum(s.size for s in files.values())
+    staged, repeats = folder.with_name(f".{folder.name}.receiving"), _gather_repeats(handler, folder, files)
+    chunks = {name: split_into_chunks(files[name].size, repeats[name], _CHUNK_BYTES) for name in files}
+    total = sum(_count_bytes(spans) for name in files for spans in chunks[name])
     error_parts = (
         f"sending {route} failed",
         "expected undamaged files, and room for them; nothing was loaded",
@@ -102,38 +113,57 @@ def send_checkpoint_files(
             stack.callback(shutil.rmtree, staged, ignore_errors=True)
         for name, source in files.items():
             path = (staged if me == receiver else folder) / name
-            for start in range(0, source.size or 1, _CHUNK_BYTES):
-                size = min(_CHUNK_BYTES, source.size - start)
-                _copy_chunk(path, start, size, source.rank, receiver, carry, run_on)
-                progress.advance(size)
+            for spans in chunks[name]:
+                _copy_chunk(path, spans, source.rank, receiver, carry, run_on)
+                progress.advance(_count_bytes(spans))
+        run_on(receiver, lambda: fill_in_repeats(staged, repeats, _CHUNK_BYTES))
         run_on(receiver, lambda: _verify_and_install(staged, folder, files, manifest, is_addition))
+
+
+def _gather_repeats(
+    handler: SyncHandler, folder: Path, files: Mapping[str, FileSource]
+) -> dict[str, list[Repeat]]:
+    """Return by file name the tensors that the receiver can copy from others that it gets. Collective."""
+    if not any(name == WORKER.format(parse_file_rank(name)) for name in files):
+        return {name: [] for name in files}  # the stock files repeat nothing, and hashing takes time
+    local = [name for name, source in files.items() if source.rank == dist.get_rank()]
+    tensors = handler.gather({name: hash_tensors(folder / name) for name in local})
+    return find_repeats({name: tensors[source.rank][name] for name, source in files.items()})
+
+
+def _count_bytes(spans: list[Span]) -> int:
+    return sum(end - start for start, end in spans)
 
 
 def _copy_chunk(
     path: Path,
-    start: int,
-    size: int,
+    spans: list[Span],
     sender: int,
     receiver: int,
     carry: Callable[[Tensor, int], None],
     run_on: _RunOnRank,
 ) -> None:
-    """Append ``size`` bytes of the sender's file to the receiver's. Collective."""
-    chunk = torch.empty(size, dtype=torch.uint8, device="cpu")
+    """Copy some spans of the sender's file to the receiver's, in one message. Collective."""
+    chunk = torch.empty(_count_bytes(spans), dtype=torch.uint8, device="cpu")
+    parts = chunk.split_with_sizes([end - start for start, end in spans])
 
     def read() -> None:
         with path.open("rb") as file:
-            file.seek(start)
-            if file.readinto(chunk.numpy().data) != size:
-                raise OSError(f"{path} has become shorter")
+            for (start, _), part in zip(spans, parts, strict=True):
+                file.seek(start)
+                if file.readinto(part.numpy().data) != len(part):
+                    raise OSError(f"{path} has become shorter")
 
     def write() -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
-        with path.open("ab") as file:
-            file.write(chunk.numpy().data)
+        path.touch()
+        with path.open("r+b") as file:
+            for (start, _), part in zip(spans, parts, strict=True):
+                file.seek(start)
+                file.write(part.numpy().data)
 
     run_on(sender, read)
-    if size and dist.get_rank() in (sender, receiver):
+    if spans and dist.get_rank() in (sender, receiver):
         carry(chunk, sender)
     run_on(receiver, write)
 

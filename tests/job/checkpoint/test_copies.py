@@ -9,18 +9,20 @@ import shutil
 from fractions import Fraction
 from logging.handlers import BufferingHandler
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import torch
 import torch.distributed as dist
 
 from hf_decentral.errors import CheckpointError
-from hf_decentral.job.checkpoint import copies, transfer
+from hf_decentral.job.checkpoint import copies, mean_state, transfer
 from hf_decentral.job.checkpoint.folder import RESCUED, read_manifest, write_manifest
 from hf_decentral.sync.transport.messages import gather
 from tests.fixtures.write_two_disks import train
 from tests.plugin.loops import Run, same
 from tests.processes import run
+from tests.trainer import runs
 from tests.trainer.runs import weights
 
 RELEASED = Path(__file__).parents[2] / "fixtures/released_8cd76bd/two_disks.zip"
@@ -67,12 +69,47 @@ def _add_a_machine(rank, root):
     return count("by 2 workers and is loaded by 3"), count("each gets every checkpoint")
 
 
+def _resume_stock_checkpoint(rank, root, count):
+    """The stock Trainer leaves the second machine only its random state."""
+    use_disk(root, f"stock{rank}")
+    runs.stock("out", max_steps=1, save_strategy="steps").train()
+    warnings = count("is loaded by")
+    for disk in (f"stock{rank}", f"stock{rank * 2}"):  # the same machines, and then a new second one
+        use_disk(root, disk)
+        runs.trainer("out", max_steps=2).train("out/checkpoint-1")
+        assert count("is loaded by") == warnings
+        assert Path(root, f"stock{rank}/out/checkpoint-1/rng_state_{rank}.pth").exists()
+
+
+def _replace_machine_of_stream(rank, root):
+    """The new machine gets the shared model, one replica and its three moments, and each only once."""
+    settings = {"optim": "accumadam", "topology": "complete", "averaging": "stream(4, 2)", "max_steps": 7}
+    use_disk(root, f"stream{rank}")
+    runs.shallow_trainer("out", save_strategy="steps", save_steps=6, **settings).train()
+    Path("out/checkpoint-6/empty.txt").touch()
+    use_disk(root, f"stream{rank * 2}")
+    trainer = runs.shallow_trainer("out", **settings)
+    with (
+        patch.object(transfer, "_carry", wraps=transfer._carry) as carry,
+        patch.object(mean_state, "rings", wraps=mean_state.rings) as rings,
+    ):
+        trainer.train("out/checkpoint-6")
+    assert is_equal_everywhere(trainer) and not rings.sum_.called
+    copy = [
+        path for path in Path(root, "stream2/out/checkpoint-6").iterdir() if path.name != "decentral.json"
+    ]
+    assert all(p.read_bytes() == Path(root, "stream0/out/checkpoint-6", p.name).read_bytes() for p in copy)
+    unsent = sum(path.stat().st_size for path in copy) - sum(len(c.args[3]) for c in carry.call_args_list)
+    assert unsent >= 4 * weights(trainer.model).nbytes
+
+
 def _change_two_machines(rank, root):
     count = start_log(rank)
     use_disk(root, ("new", 0)[rank])
     train("plain", True, max_steps=4)
     assert rank or count("by 3 workers and is loaded by 2") == 1
     resume = {"max_steps": 4, "save_strategy": "no"}
+    _resume_stock_checkpoint(rank, root, count)
     for mode in ("int4", "gossip"):
         use_disk(root, ("replaced", 1)[rank])
         assert is_equal_everywhere(train(mode, f"{mode}/checkpoint-2", **resume))
@@ -81,6 +118,7 @@ def _change_two_machines(rank, root):
         use_disk(root, 1 - rank)
         assert torch.equal(weights(train(mode, f"{mode}/checkpoint-2", **resume).model), expected)
     assert rank or count("not all of whose files") == 1
+    _replace_machine_of_stream(rank, root)
 
     # As with get_last_checkpoint(), which finds nothing on a new machine.
     use_disk(root, (0, "added")[rank])
