@@ -204,7 +204,12 @@ class WorkerSuccessNotice:
 
 @dataclass(frozen=True)
 class CheckpointNotice:
-    """The message that names a machine's latest checkpoint, or the problem that kept it from saving."""
+    """The message that names a machine's latest checkpoint, or the problem that kept it from saving.
+
+    Attributes:
+        earlier, repeat_seconds, send_seconds: see ``WorkerSaveStatus``.
+        token: identifies the save. Survivors with the same token hold the same weights.
+    """
 
     sender: str
     path: str
@@ -212,6 +217,10 @@ class CheckpointNotice:
     call: int
     rescued: bool
     problem: str
+    earlier: str = ""
+    repeat_seconds: float = 0.0
+    send_seconds: float = 0.0
+    token: str = ""
 
 
 @dataclass(frozen=True)

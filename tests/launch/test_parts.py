@@ -23,6 +23,7 @@ from hf_decentral.launch import addresses, devices, messages, settings
 from hf_decentral.launch.cluster import checks
 from hf_decentral.launch.cluster.probe import STALLS
 from hf_decentral.launch.messages import (
+    CheckpointNotice,
     ConnectionTestRequest,
     ConnectionTestResult,
     WorkerFailureNotice,
@@ -30,6 +31,7 @@ from hf_decentral.launch.messages import (
 from hf_decentral.launch.options import LaunchOptions
 from hf_decentral.launch.script import build_script_description
 from hf_decentral.launch.workers.processes import LocalWorkerProcesses, ProcessExitInfo
+from hf_decentral.launch.workers.rescue import describe_checkpoints
 from hf_decentral.launch.workers.supervisor import find_root_failure
 from tests import warm
 from tests.launch.offers import FIRST, OFFER, OTHER, PROGRAM, problems
@@ -345,3 +347,19 @@ def test_fixed_speeds_must_fit_the_machines_or_their_workers():
         assert not list(checks.find_balance_flag_errors(fitting, machines))
     (error,) = checks.find_balance_flag_errors("4,3,2,1", machines)
     assert isinstance(error, SettingsError) and "4,3,2,1" in str(error)
+
+
+@pytest.mark.parametrize(
+    ("repeat_seconds", "other_token", "join", "offered"),
+    [(7.0, "", "", 5), (7.0, "y", "", 5), (95.0, "", "", 8), (7.0, "x", "", 8), (7.0, "", "alpha:1", 8)],
+    ids=["lost", "another replica", "slow steps", "both have it", "ranks change"],
+)
+def test_the_resume_line_names_the_checkpoint_that_takes_less_time(
+    repeat_seconds, other_token, join, offered
+):
+    notices = {"a": CheckpointNotice("a", "step-8", 8, 1, True, "", "step-5", repeat_seconds, 100.0, "x")}
+    if other_token:
+        notices["b"] = replace(notices["a"], sender="b", token=other_token)
+    options = LaunchOptions(["train.py"], machines=None if join else 2, join=join)
+    text = describe_checkpoints(notices, {"a": FIRST, "b": OTHER}, OFFER, options)
+    assert f"HF_DECENTRAL_RESUME=step-{offered} " in text

@@ -94,3 +94,18 @@ def test_a_machine_fails_in_an_evaluation_a_step_and_the_catch_up_and_the_other_
 
         alone = paste_resume_line(two, 0, first, alone=True)
         assert alone.end() == 0 and "eval_loss" in alone.output, alone.output
+
+
+def test_the_last_regular_checkpoint_is_offered_where_sending_the_rescued_one_takes_longer(tmp_path):
+    script = SCRIPT.replace("shallow_model()", "model(n_layer=0, n_embd=4096)")  # 44 s on this link
+    with Machines(tmp_path, rate="500kbit") as two:
+        two.write(
+            "train.py", script.replace("max_steps=20", "max_steps=20, save_strategy='steps', save_steps=5")
+        )
+        (two.folders[1] / "forward-6").touch()
+        flags = "--optim accumadam --balance equal --topology complete --averaging 'stream(40,2)'"
+        first, other = two.launch_all(f"{flags} train.py")
+        step, _ = kill_other_and_read(two, first, other)
+    assert 20 < float(first.expect(r"Sending it would take about ([\d.]+) s")) < 90
+    assert "HF_DECENTRAL_RESUME=out/checkpoint-5 " in first.output
+    assert f"name out/checkpoint-{step} instead" in first.output

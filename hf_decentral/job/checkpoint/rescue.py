@@ -40,6 +40,9 @@ class WorkerSaveStatus:
         problem: why that step is not saved.
         staged: the hidden folder that it writes to, beside ``path``.
         has_ended: whether its last ``train()`` has returned.
+        earlier: the checkpoint before a rescued one, if all machines have it.
+        repeat_seconds: the time that the steps between those two checkpoints took.
+        send_seconds: the time to send the rescued one to another machine; 0 if that is unknown or needless.
     """
 
     path: str = ""
@@ -50,6 +53,9 @@ class WorkerSaveStatus:
     problem: str = "no Trainer was training"
     staged: str = ""
     has_ended: bool = False
+    earlier: str = ""
+    repeat_seconds: float = 0.0
+    send_seconds: float = 0.0
 
 
 class RescueFolder:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from hf_decentral.job.checkpoint.folder import CheckpointWriter, install_checkpoint
+from hf_decentral.job.checkpoint.folder import CheckpointWriter, install_checkpoint, read_manifest
 from hf_decentral.job.checkpoint.rescue import (
     CALL_VARIABLE,
     RESUME_VARIABLE,
@@ -23,10 +23,12 @@ from hf_decentral.launch.messages import CheckpointNotice, MachineInfo, RunAnnou
 from hf_decentral.launch.options import LaunchOptions
 from hf_decentral.launch.output import escape_control_characters, print_message
 from hf_decentral.utils.launched import is_in_detached_run
+from hf_decentral.utils.log import format_seconds
 
 HOME_COMMAND = "<the launch command>"
 """What a detached launcher prints for the user's command, which may hold secrets and so is not sent to it."""
 _POLL_SECONDS, _EXIT_SECONDS = 0.05, 10.0
+_MIN_GAIN_SECONDS = 10.0  # for less, no finished step is given up
 _REPEATED_VARIABLES = ("DECENTRAL_", "CUDA_VISIBLE_DEVICES", "GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME")
 
 
@@ -68,11 +70,22 @@ class LocalRescue:
         for status in statuses:
             if status.staged and not (status is best and best.is_rescued):
                 shutil.rmtree(status.staged, ignore_errors=True)
+        token = ""
         if best.is_rescued and best.staged:
+            token = str(read_manifest(Path(best.staged)).get("token"))
             best = _commit(best)
         problem = "the save was cut short by Ctrl-C or --save-timeout" if was_pending else best.problem
         self._notice = CheckpointNotice(
-            self._machine_id, best.path, best.step, best.call, best.is_rescued, problem
+            self._machine_id,
+            best.path,
+            best.step,
+            best.call,
+            best.is_rescued,
+            problem,
+            best.earlier,
+            best.repeat_seconds,
+            best.send_seconds,
+            token,
         )
         return self._notice
 
@@ -95,7 +108,7 @@ def describe_checkpoints(
     offer: RunAnnouncement,
     options: LaunchOptions,
 ) -> str:
-    """Return what the machines have saved, and the command that resumes from the latest of it."""
+    """Return what the machines have saved, and the command that resumes in the least time."""
     best = max(notices.values(), key=lambda notice: (notice.call, notice.step, notice.rescued))
     holders = (
         machines[key] for key, own in notices.items() if own.path == best.path and own.rescued >= best.rescued
@@ -106,7 +119,20 @@ def describe_checkpoints(
     else:
         text = f"The launcher could not save a new checkpoint: {best.problem}."
         text += f" The last checkpoint is {where}." if best.path else ""
-    if best.path and best.call and not options.attached:
+    receivers = offer.machines - sum(notice.token == best.token for notice in notices.values())
+    send_seconds = receivers * best.send_seconds
+    is_earlier_faster = (
+        best.rescued and best.earlier and send_seconds > best.repeat_seconds + _MIN_GAIN_SECONDS
+    )
+    # A machine that joined would become the first, and need another worker's files of the earlier one.
+    if is_earlier_faster and not (options.attached or options.join):
+        text += (
+            f" Sending it would take about {format_seconds(send_seconds)}, but repeating the steps since "
+            f"{best.earlier} only {format_seconds(best.repeat_seconds)}. To resume on the same machines:\n\n"
+            f"    {format_resume_command(best.earlier, best.call, offer, options)}\n\n"
+            f"If you replace, add or leave out a machine, name {best.path} instead."
+        )
+    elif best.path and best.call and not options.attached:
         how = ", with this machine as the first" if options.join else ""
         text += f" To resume{how}:\n\n    {format_resume_command(best.path, best.call, offer, options)}\n"
         if best.rescued and offer.machines > 1:

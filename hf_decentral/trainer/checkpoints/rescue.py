@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import threading
+import time
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
@@ -30,6 +31,7 @@ from hf_decentral.job.checkpoint.folder import (
     SURVIVOR,
     CheckpointWriter,
     install_checkpoint,
+    is_checkpoint_complete,
     read_manifest,
 )
 from hf_decentral.job.checkpoint.missing import list_missing_files, list_shared_files
@@ -96,6 +98,7 @@ class LastStepRescuer:
         self._is_updating = self._has_unsaved_step = False
         self._sampled_catch_ups = 0
         self._ended = threading.Event()
+        self._unsaved_since = self._stepped_at = 0.0
         modules = [type(callback).__module__ for callback in trainer.callback_handler.callbacks]
         self._has_own_callbacks = not all(module.startswith("transformers.") for module in modules)
         self._updated: torch.cuda.Event | None = None
@@ -179,10 +182,12 @@ class LastStepRescuer:
             if self._is_sharded:  # during a pass, the model holds gathered weights in their place
                 self._shards = rescued_shards.list_weights(self._trainer)
             self._is_updating, self._has_unsaved_step = False, True
+            self._stepped_at = time.monotonic()
             self._lock.notify()
         return on_step_end(args, state, control)
 
     def _begin_step(self, on_step_begin: Method, *args: Any, **kwargs: Any) -> Any:
+        self._unsaved_since = self._unsaved_since or time.monotonic()
         if self._has_own_callbacks:  # training continues with what they have changed, as by pruning
             self._sample_weights()
         return on_step_begin(*args, **kwargs)
@@ -227,6 +232,7 @@ class LastStepRescuer:
                 needs_shards = self._is_sharded and not self._trainer.plugin.handles
                 is_resumable = saving.has_optimizer_state(self._trainer.plugin, self._trainer.args)
                 self._has_unsaved_step &= needs_shards or not is_resumable
+                self._unsaved_since = 0.0
                 self._report_checkpoint()
 
     def _report_checkpoint(self, **changes: Any) -> None:
@@ -316,10 +322,23 @@ class LastStepRescuer:
     def _offer(self, staged: Path, target: Path) -> None:
         """Report a complete rescue as the checkpoint. Keep another under a name that no resume chooses."""
         if LACKS not in read_manifest(staged):
-            self._report_checkpoint(is_rescued=True)
+            self._report_checkpoint(is_rescued=True, **self._estimate_resume_costs(staged))
             return
         install_checkpoint(staged, partial_save := target.with_name(PARTIAL_PREFIX + target.name))
         self._report_partial(partial_save)
+
+    def _estimate_resume_costs(self, staged: Path) -> dict[str, Any]:
+        """Return the status fields by which the launcher chooses between a rescue and the last checkpoint."""
+        plugin, last = self._trainer.plugin, self._status
+        bandwidth = plugin.handler.state.upload if self._checkpoints.has_several_disks else 0.0
+        is_earlier = last.call == self._call.number and last.step < self._trainer.state.global_step
+        if not (bandwidth and is_earlier and saving.has_optimizer_state(plugin, self._trainer.args)):
+            return {}
+        return {
+            "earlier": last.path if is_checkpoint_complete(Path(last.path)) else "",
+            "repeat_seconds": self._stepped_at - self._unsaved_since,
+            "send_seconds": 8 * sum(read_manifest(staged)["files"].values()) / bandwidth,
+        }
 
     def _report_partial(self, folder: Path) -> bool:
         """Return whether ``folder`` holds this training's step without some files; if so, report that."""
