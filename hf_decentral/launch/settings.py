@@ -65,7 +65,7 @@ def _format_setting(value: object) -> str:
     """Return a file's value as a flag would give it, since the machines compare their settings as text."""
     if isinstance(value, list):
         return ",".join(map(str, value))
-    return str(value).lower() if isinstance(value, bool) else str(value)
+    return str(value).lower() if isinstance(value, bool) else str(value).strip()
 
 
 def _check_optimizer_name(name: str) -> None:

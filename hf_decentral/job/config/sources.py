@@ -74,7 +74,7 @@ def read_raw_settings_with_sources() -> dict[str, tuple[Any, str]]:
 def read_optim_setting(script_args: Sequence[str]) -> dict[str, str]:
     """Return the ``optim`` of the environment or a file as a flag, unless the script's arguments have one."""
     named = read_raw_settings_with_sources().get(OPTIM)
-    return {OPTIM: str(named[0])} if named and not find_optim_flag(script_args) else {}
+    return {OPTIM: str(named[0]).strip()} if named and not find_optim_flag(script_args) else {}
 
 
 def check_setting_values(values: Mapping[str, Any]) -> None:

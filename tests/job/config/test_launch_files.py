@@ -84,7 +84,7 @@ def test_a_switch_takes_yamls_booleans(path, text, value):
     [({}, [], "accumadam"), ({"optim": "dsgd"}, [], "dsgd"), ({}, ["--optim=adamw_torch"], None)],
 )
 def test_the_files_optimizer_applies_unless_a_flag_names_one(path, flags, arguments, expected):
-    path.write_text(HEAD + "decentral_optim: accumadam")
+    path.write_text(HEAD + "decentral_optim: ' accumadam '")
     assert DecentralFlagExtractor(flags, arguments).applied.get("optim") == expected
     assert merge_settings_sources(flags, str(path), ["train.py", *arguments]).get("optim") == expected
 
