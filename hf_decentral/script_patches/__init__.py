@@ -38,7 +38,7 @@ from hf_decentral.script_patches.lookup import check_script_exists, find_runnabl
 from hf_decentral.script_patches.methods import Method, wrap_method
 from hf_decentral.script_patches.outputs import declare_saved_paths
 from hf_decentral.script_patches.process_groups import patch_process_groups
-from hf_decentral.startup import WorkerMarker, mark_as_training_process, mark_worker
+from hf_decentral.startup import WorkerMarker, find_optim_flag, mark_as_training_process, mark_worker
 
 if TYPE_CHECKING:
     from hf_decentral.script_patches.patches import ScriptPatches
@@ -171,6 +171,8 @@ def _patch_libraries_for_script(
             return ScriptPatches(DecentralFlagExtractor(options, script_args, parsers))
 
     def finish() -> None:
+        if first_import.is_pending and find_optim_flag(script_args) and "LOCAL_RANK" not in os.environ:
+            return  # a script without any library has only passed the flag on, as to torchrun
         if (must_use := _must_use_settings(marker)) or not first_import.is_pending:
             patch().finish_run(must_use)
         if must_use and not has_had_group.is_set():

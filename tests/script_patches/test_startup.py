@@ -105,6 +105,14 @@ def test_the_optimizers_flag_alone_trains_a_stock_script(tmp_path, workers):
     assert "accum_grad" in torch.load(tmp_path / "runs/first/checkpoint-2/optimizer.pt")["state"][0]
 
 
+@pytest.mark.processes
+def test_a_script_that_only_passes_the_flag_on_gets_no_warning(tmp_path):
+    (tmp_path / "submit.py").write_text("import subprocess, sys; subprocess.run(['echo', *sys.argv[1:]])")
+    words = [sys.executable, "submit.py", "--optim=accumadam"]
+    ended = subprocess.run(words, cwd=tmp_path, env=environment(), capture_output=True, text=True)
+    assert (ended.stdout, ended.stderr) == ("--optim=accumadam\n", "")
+
+
 @pytest.mark.parametrize("name", ["TOPLOGY", "AVERAGE", "ALGO", "OPTIMIZER"])
 def test_a_misspelt_variable_reaches_the_reader_of_settings(worker, name):
     worker.update({"DECENTRAL_AVERAGING": "", f"DECENTRAL_{name}": "x"})
