@@ -1,4 +1,4 @@
-"""Restart a launcher's worker through ``hf_decentral.run`` if it was launched with decentralized settings.
+"""Restart a script through ``hf_decentral.run`` if it has ``--optim accumadam``, or a launcher's settings.
 
 Python runs ``hf_decentral_startup`` from site-packages before the script. In what may be a worker, that
 executes this file by its path, and other packages may not be on the path yet: use only the standard library.
@@ -15,6 +15,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import cache
+from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
@@ -28,8 +29,10 @@ _SETTING = re.compile(
     r"[\w-]*[\"']?\s*:",
     re.I | re.M,
 )
+_OPTIM_SETTING = re.compile(r"^[^#\n]*?(?<![\w-])(?:decentral_optim\w*|optim)[\"']?\s*:", re.M)
 _ANY_SETTING = re.compile(r"^[^#\n]*\bdecentral_\w+[\"']?\s*:", re.M)
 _OWN_SETUP = re.compile(r"Decentralized(?:Plugin|\w*Trainer)|decentralize|(?:Coded|Quantized)AllReduce")
+_OWN_OPTIMIZER = re.compile(r"hf_decentral|AccumAdam")
 _NOT_TRAINING = re.compile(r"(?:hf.decentral|accelerate|torchrun|torch\.distributed|pip3?)(?:$|\.(?!py$))")
 # The flags of `accelerate launch` that take no value. Its own parser would import torch.
 ACCELERATE_SWITCHES = frozenset(
@@ -210,6 +213,12 @@ def mark_worker(options: Mapping[str, str] | None) -> WorkerMarker:
     return marker
 
 
+def is_script_patched() -> bool:
+    """Return whether this worker's script runs through ``hf_decentral.run``."""
+    marker = _read_marker()
+    return marker is not None and marker.options is not None
+
+
 def mark_as_training_process(holds_rank: bool) -> None:
     """Record whether this process is the one of its worker that trains."""
     if marker := _read_marker():
@@ -226,7 +235,8 @@ def _read_ascii_characters(path: str) -> str | None:
     """Return the ASCII characters of a UTF-8 or UTF-16 file, for searching; None if it is unreadable."""
     with suppress(OSError):
         if Path(path).is_file():  # reading a pipe would take its content from the worker
-            return Path(path).read_bytes().replace(b"\0", b"").decode("ascii", errors="ignore")
+            text = Path(path).read_bytes().replace(b"\0", b"").decode("ascii", errors="ignore")
+            return text.replace("\r", "\n")  # YAML takes either as the end of a line
     return None
 
 
@@ -243,11 +253,30 @@ def _find_settings() -> dict[str, bool]:
     files = [os.environ.get("DECENTRAL_CONFIG"), find_launcher_config() if by_accelerate else None]
     for path in map(str, filter(None, files)):
         text = _read_ascii_characters(path)
-        if text is None or _SETTING.search(text):
+        if text is None or _SETTING.search(text) or _OPTIM_SETTING.search(text):
             found[path] = True
         elif _ANY_SETTING.search(text):
             found[path] = False
     return found
+
+
+def _names_optimizer(place: str) -> bool:
+    """Return whether a variable or file of :func:`_find_settings` chooses the optimizer."""
+    return place == "DECENTRAL_OPTIM" or bool(_OPTIM_SETTING.search(_read_ascii_characters(place) or ""))
+
+
+def _list_script_names(command: PythonCommand) -> tuple[list[str], list[str]]:
+    """Return the names that a script imports, and those that it uses; none if it mentions nothing of ours."""
+    if command.is_module or not _OWN_OPTIMIZER.search(_read_ascii_characters(command.program) or ""):
+        return [], []
+    try:
+        nodes = list(ast.walk(ast.parse(Path(command.program).read_bytes())))
+    except (SyntaxError, ValueError):
+        return [], []
+    imported = [node.name for node in nodes if isinstance(node, ast.alias)]
+    imported += [node.module or "" for node in nodes if isinstance(node, ast.ImportFrom)]
+    used = [node.attr for node in nodes if isinstance(node, ast.Attribute)]
+    return imported, used + [node.id for node in nodes if isinstance(node, ast.Name)]
 
 
 def _script_already_uses_decentral(command: PythonCommand) -> bool:
@@ -255,18 +284,28 @@ def _script_already_uses_decentral(command: PythonCommand) -> bool:
 
     Such a script may need the stock classes beside ours, so this must be known before its first import.
     """
-    if command.is_module or "hf_decentral" not in (_read_ascii_characters(command.program) or ""):
-        return False
-    try:
-        nodes = list(ast.walk(ast.parse(Path(command.program).read_bytes())))
-    except (SyntaxError, ValueError):
-        return False
-    imported = [node.name for node in nodes if isinstance(node, ast.alias)]
-    imported += [node.module or "" for node in nodes if isinstance(node, ast.ImportFrom)]
-    used = [node.attr for node in nodes if isinstance(node, ast.Attribute)]
-    used += [node.id for node in nodes if isinstance(node, ast.Name)]
+    imported, used = _list_script_names(command)
     is_imported = any(name.partition(".")[0] == "hf_decentral" for name in imported)
     return is_imported and any(map(_OWN_SETUP.fullmatch, imported + used))
+
+
+def find_optim_flag(arguments: Sequence[str]) -> str:
+    """Return the value of the last ``--optim`` among a script's arguments, or an empty string."""
+    words = [part for word in arguments for part in word.split("=", word.startswith("--optim="))]
+    return dict(pairwise(words)).get("--optim", "")
+
+
+def _needs_accumadam(command: PythonCommand) -> bool:
+    """Return whether a training script has ``--optim accumadam``, and no such optimizer of its own."""
+    # Our other optimizers' names, such as dsgd, also occur in programs that have nothing to do with us.
+    if find_optim_flag(command.arguments).lower() not in ("accumadam", "accumadamw"):
+        return False
+    # A command such as deepspeed only passes the flag on to the script or module that it starts.
+    names_program = any(word.endswith(".py") or word in ("-m", "--module") for word in command.arguments)
+    if names_program and not command.program.endswith(".py") and "LOCAL_RANK" not in os.environ:
+        return False
+    imported, used = _list_script_names(command)
+    return _is_source_or_module(command) and not any(map(_OWN_OPTIMIZER.search, imported + used))
 
 
 def _is_spawned_by_training_script(command: PythonCommand) -> bool:
@@ -293,10 +332,13 @@ def build_reexec_arguments(argv: Sequence[str]) -> list[str] | None:
         return None
     inherited = marker.options if marker else None
     settings = _find_settings() if inherited is None else {}
+    if inherited is None and _needs_accumadam(command):
+        settings["--optim"] = True
     if not (settings if inherited is None else _is_source_or_module(command)):
         return None
-    # The workers of `hf-decentral launch` need the patches for its network, whatever their script does.
-    if "HF_DECENTRAL_LAUNCH" not in os.environ and _script_already_uses_decentral(command):
+    # Whatever the script does, only the patches replace its optimizer, or use our launcher's network.
+    needs_patches = "HF_DECENTRAL_LAUNCH" in os.environ or any(map(_names_optimizer, settings))
+    if not needs_patches and _script_already_uses_decentral(command):
         mark_worker(None)
         mark_as_training_process(True)
         return None

@@ -9,12 +9,13 @@ import venv
 from pathlib import Path
 
 import pytest
+import torch
 from accelerate.commands.launch import launch_command_parser
 
 from hf_decentral import startup
 from hf_decentral.errors import SettingsError
 from hf_decentral.job.config.sources import read_raw_settings_with_sources
-from tests.scripts.launches import CONFIGS, ROOT, accelerate, environment
+from tests.scripts.launches import CONFIGS, ROOT, accelerate, environment, torchrun
 
 RUN = ["-m", "hf_decentral.run"]
 WORKER = {"LOCAL_RANK": "1", "TORCHELASTIC_RUN_ID": "none", "DECENTRAL_AVERAGING": "int4"}
@@ -66,7 +67,53 @@ def test_it_leaves_other_processes_alone(worker, change):
     assert startup.build_reexec_arguments(["train.py"]) is None
 
 
-@pytest.mark.parametrize("name", ["TOPLOGY", "AVERAGE", "ALGO", "OPTIM"])
+@pytest.mark.parametrize(
+    ("words", "source", "redirected"),
+    [
+        ("train.py --optim accumadam", "", True),
+        ("train.py config.py --optim=AccumAdamW --seed 1", "", True),
+        ("-m pkg.train --optim accumadam", "", True),
+        ("train.py --optim accumadam", "choices = ['accumadam']  # AccumAdam of hf_decentral", True),
+        ("train.py --optim accumadam", "from optimizers import AccumAdamW", False),
+        ("train.py --optim accumadam", "from hf_decentral.optimizers import table", False),
+        ("train.py --optim accumadam --optim adamw_torch", "", False),
+        ("train.py --optim dsgd --output_dir accumadam", "", False),
+        ("missing.py --optim accumadam", "", False),
+        ("deepspeed train.py --optim accumadam", "", False),
+        ("deepspeed --module pkg.train --optim accumadam", "", False),
+        ("-m torch.distributed.run train.py --optim accumadam", "", False),
+    ],
+)
+def test_the_optimizers_flag_needs_no_launcher_and_no_setting(worker, words, source, redirected):
+    worker.clear()
+    Path("train.py").write_text(source)
+    Path("deepspeed").touch()
+    assert startup.build_reexec_arguments(words.split()) == ([*RUN, *words.split()] if redirected else None)
+    assert not worker
+    worker["HF_DECENTRAL_AUTORUN"] = "0"
+    assert startup.build_reexec_arguments(words.split()) is None
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("workers", [1, 2], ids=["python", "torchrun"])
+def test_the_optimizers_flag_alone_trains_a_stock_script(tmp_path, workers):
+    launcher = torchrun(workers) if workers > 1 else [sys.executable]  # which runs the installed hook
+    words = [*launcher, ROOT / "scripts/examples/train.py", "--optim", "accumadam", "--max_steps=2"]
+    ended = subprocess.run(words, cwd=tmp_path, env=environment(), capture_output=True, text=True)
+    assert ended.returncode == 0, ended.stderr
+    assert ("2 workers on 1 machine gossip" in ended.stderr) == (workers == 2)
+    assert "accum_grad" in torch.load(tmp_path / "runs/first/checkpoint-2/optimizer.pt")["state"][0]
+
+
+@pytest.mark.processes
+def test_a_script_that_only_passes_the_flag_on_gets_no_warning(tmp_path):
+    (tmp_path / "submit.py").write_text("import subprocess, sys; subprocess.run(['echo', *sys.argv[1:]])")
+    words = [sys.executable, "submit.py", "--optim=accumadam"]
+    ended = subprocess.run(words, cwd=tmp_path, env=environment(), capture_output=True, text=True)
+    assert (ended.stdout, ended.stderr) == ("--optim=accumadam\n", "")
+
+
+@pytest.mark.parametrize("name", ["TOPLOGY", "AVERAGE", "ALGO", "OPTIMIZER"])
 def test_a_misspelt_variable_reaches_the_reader_of_settings(worker, name):
     worker.update({"DECENTRAL_AVERAGING": "", f"DECENTRAL_{name}": "x"})
     assert startup.build_reexec_arguments(["train.py"]) == [*RUN, "train.py"]
@@ -110,6 +157,8 @@ def test_workers_of_a_script_that_ran_without_the_hook_stay_like_it(worker, monk
 def test_a_script_that_sets_itself_up_is_not_patched(worker, source, redirected):
     Path("train.py").write_text(source)
     assert (startup.build_reexec_arguments(["train.py"]) is not None) == redirected
+    worker["DECENTRAL_OPTIM"] = "accumadam"  # only the patches apply it
+    assert startup.build_reexec_arguments(["train.py"]) is not None
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
@@ -118,6 +167,10 @@ def test_a_script_that_sets_itself_up_is_not_patched(worker, source, redirected)
     [
         ("mpirun_config:\r\n  decentral_topology: aer\r\n", True),
         ('{"mpirun_config": {"decentral_averaging": "int4"}}', True),
+        ("# a comment\rmpirun_config:\r  decentral_topology: aer\r", True),
+        ("mpirun_config:\n  decentral_optim: accumadam", True),
+        ("optim: accumadam", True),
+        ("megatron_lm_config:\n  use_distributed_optim: true", False),
         ("look_ahead: 0.5", True),
         ("mpirun_config:\n  decentral_same_batch: true", True),
         ("algorithm: diloco", True),
