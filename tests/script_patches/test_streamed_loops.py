@@ -132,11 +132,16 @@ def check_a_checkpoint_after_an_epoch_resumes_exactly_or_with_another_period(fol
         script.accelerator.save_state(f"{folder}/{script.epoch}")
         assert same(load_file(f"{folder}/{script.epoch}/model.safetensors"), script.weights())
 
+    def save_again(script):
+        script.accelerator.save_state(f"{folder}/again")
+
     expected = Script().train(after_epoch=save).weights()
     (again := Script()).accelerator.load_state(f"{folder}/1")
-    assert same(again.train(epochs=2).weights(), expected)
+    assert same(again.train(after_epoch=save_again, epochs=2).weights(), expected)
     (other := Script(averaging="stream(3, 2)")).accelerator.load_state(f"{folder}/1")
-    assert other.compute_loss(other.train(epochs=2).weights()) < 1.05 * other.compute_loss(expected)
+    assert other.compute_loss(
+        other.train(after_epoch=save_again, epochs=2).weights()
+    ) < 1.05 * other.compute_loss(expected)
 
 
 def check_an_ema_is_sent_once_at_the_end(folder):
