@@ -6,7 +6,7 @@ The main modules::
     arguments.py   their arguments
     optimizer.py   gives ``--optim accumadam`` the Trainer's optimizer arguments
     step_end.py    logs, evaluates, saves and stops on all workers together (lockstep.py)
-    balance.py     attaches ``job/balance/`` (same_batch.py)
+    balance.py     attaches ``job/balance/`` (same_batch.py, compared_workers.py)
     elastic.py     attaches ``job/elastic/``
     checkpoints/   saves and resumes
     evaluation/    evaluates with few exchanges

@@ -30,6 +30,7 @@ from hf_decentral.plugin.balance import (
 )
 from hf_decentral.plugin.membership import Membership
 from hf_decentral.sync.allreduce.reducer.sharded import explain_call_of_sharded_layer
+from hf_decentral.trainer.compared_workers import compare_workers_of_each_machine
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.one_worker import OneWorkerRegrouping, create_regrouping
 from hf_decentral.trainer.own_code import name_own_callback
@@ -99,8 +100,10 @@ class BalancedTrainerPatches:
         if is_training_alone(trainer.plugin):
             self._alone = create_regrouping(trainer)
             return None
-        if self._is_same_batch and (refusal := find_same_batch_refusal(trainer, loader)):
-            raise refusal
+        if self._is_same_batch:
+            compare_workers_of_each_machine(trainer, loader)
+            if refusal := find_same_batch_refusal(trainer, loader):
+                raise refusal
         try:
             self._loss = loss = describe_loss(trainer)
             rule, accumulation = loss.rule, trainer.args.gradient_accumulation_steps

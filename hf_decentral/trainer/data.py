@@ -34,6 +34,7 @@ from hf_decentral.trainer.upstream import is_overridden
 from hf_decentral.utils.combinations import SAME_BATCH
 
 logger = logging.getLogger(__name__)
+TRAINING_DATA = "the training data"
 
 
 def check_data_and_output_dir(args: Any, data: Any, gather: Gather) -> None:
@@ -64,13 +65,16 @@ def check_data_and_output_dir(args: Any, data: Any, gather: Gather) -> None:
         args.output_dir = folder
 
 
+def name_datasets(trainer: Trainer) -> dict[str, object]:
+    """Return a Trainer's training and evaluation data sets, by their names in a message."""
+    datasets: dict[str, object] = {TRAINING_DATA: trainer.train_dataset}
+    if isinstance(evaluated := trainer.eval_dataset, dict):
+        return datasets | {f"the evaluation data {name!r}": dataset for name, dataset in evaluated.items()}
+    return datasets | {"the evaluation data": evaluated}
+
+
 def compare_data_between_machines(trainer: Trainer) -> None:
     """Warn if a machine has other training or evaluation data, tokenizer or hyperparameters. Collective."""
-    datasets, evaluated = {"the training data": trainer.train_dataset}, trainer.eval_dataset
-    if isinstance(evaluated, dict):
-        datasets |= {f"the evaluation data {name!r}": dataset for name, dataset in evaluated.items()}
-    else:
-        datasets["the evaluation data"] = evaluated
     tokenizers = trainer.processing_class, trainer.data_collator
     plugin = cast(PluginTrainer, trainer).plugin
     comparison = plugin.lifecycle.comparison
@@ -79,7 +83,7 @@ def compare_data_between_machines(trainer: Trainer) -> None:
     )
     model = cast(PluginTrainer, trainer).model
     describe = partial(describe_training, [model], [trainer.optimizer], [trainer.lr_scheduler])
-    comparison.compare_data(datasets, tokenizers, plugin.handler.gather, describe)
+    comparison.compare_data(name_datasets(trainer), tokenizers, plugin.handler.gather, describe)
 
 
 def find_global_batch(trainer: PluginTrainer, loader: object) -> BatchFactors | None:

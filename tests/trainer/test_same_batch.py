@@ -306,12 +306,32 @@ class OwnLoader:
         return torch.utils.data.DataLoader(self.train_dataset, 2)
 
 
+def split_rows(start):
+    return torch.utils.data.Subset(ROWS(), range(start, start + 16))
+
+
+def check_harmless_differences(rank, folder):
+    """Check that workers which load the same batches train, and are compared again in the next train()."""
+    take_warnings = record_fallback_warnings("workers of a machine differ")
+    trainer = make_trainer(folder, cases.SumOverLabels, partial(split_rows, 0), {"max_steps": 1}, {})
+    trainer.train_dataset.visits = [rank] * 16
+    trainer.eval_dataset = split_rows(rank)
+    trainer.train()
+    said = take_warnings()
+    assert ["see visits" in text and "the evaluation data" in text for text in said] == [True] * (not rank)
+    trainer.train_dataset = split_rows(rank)
+    with pytest.raises(SettingsError, match="the training data has other samples"):
+        trainer.train()
+
+
 def check_refusals(rank, folder):
     refused = {
         "auto_find_batch_size needs": (cases.SumOverLabels, ROWS, {"auto_find_batch_size": True}, {}),
         "own training_step()": (cases.InBatchNegatives, ROWS, {"mixin": OwnStep}, {}),
         "not one that Accelerate has prepared": (cases.SumOverLabels, ROWS, {"mixin": OwnLoader}, {}),
-        "different lengths": (cases.SumOverLabels, partial(cases.Rows, 30 + 8 * rank), {}, {}),
+        "38 samples on worker 1, but 30": (cases.SumOverLabels, partial(cases.Rows, 30 + 8 * rank), {}, {}),
+        "another order on worker 1": (cases.SumOverLabels, partial(split_rows, rank), {}, {}),
+        "--learning_rate is 2 on worker 1": (cases.SumOverLabels, ROWS, {"learning_rate": 1 + rank}, {}),
         "the loss of InBatchNegatives is not known": (cases.InBatchNegatives, ROWS, NO_ACCUMULATION, {}),
         "same_batch": (cases.SumOverLabels, ROWS, {}, {"same_batch": bool(rank)}),
     }
@@ -321,6 +341,7 @@ def check_refusals(rank, folder):
             trainer.train()
         assert error.type is (MismatchError if reason == "same_batch" else SettingsError), error.value
         assert reason in str(error.value) and not trainer.model.batches, error.value
+    check_harmless_differences(rank, folder)
 
 
 @patch.dict(os.environ, processes.OUR_LAUNCHER)
