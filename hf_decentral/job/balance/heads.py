@@ -15,7 +15,9 @@ from transformers.loss.loss_utils import (
     ForCausalLMLoss,
     ForMaskedLMLoss,
     ForSequenceClassificationLoss,
+    ForTokenClassification,
 )
+from transformers.models.auto import modeling_auto
 
 
 class Divisor(Enum):
@@ -30,20 +32,29 @@ _DECODERS = (
     *("Olmo3", "SmolLM3", "OPT", "Granite", "Starcoder2"),
 )
 _ENCODERS = ("Bert", "Roberta", "XLMRoberta", "DistilBert", "ModernBert", "DebertaV2", "Electra", "Albert")
-_DECODER_CLASSIFIERS = ("GPT2", "Llama", "Mistral", "Qwen2", "Qwen3", "Gemma2")
+_CAUSAL_HEADS = ("GPT2LMHeadModel", *(f"{family}ForCausalLM" for family in _DECODERS))
+# Every classifier that transformers has for these decoders, with the loss function of its task.
+_DECODER_CLASSIFIERS = {
+    classifiers[model_type]: loss
+    for classifiers, loss in (
+        (modeling_auto.MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING_NAMES, ForSequenceClassificationLoss),
+        (modeling_auto.MODEL_FOR_TOKEN_CLASSIFICATION_MAPPING_NAMES, ForTokenClassification),
+    )
+    for model_type, causal_head in modeling_auto.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES.items()
+    if causal_head in _CAUSAL_HEADS and model_type in classifiers
+}
 _ENCODER_DECODERS = ("T5", "MT5", "Bart", "Pegasus", "M2M100", "Whisper")
 # By class, not by suffix: BartForCausalLM has another divisor, and MixtralForCausalLM a second term.
 # tests/job/balance/test_heads.py compares every entry with DDP.
 HEADS = {
-    "GPT2LMHeadModel": Divisor.NUM_ITEMS,
-    **{f"{family}ForCausalLM": Divisor.NUM_ITEMS for family in _DECODERS},
+    **dict.fromkeys(_CAUSAL_HEADS, Divisor.NUM_ITEMS),
     **{
         f"{family}For{task}": Divisor.LABELS
         for family in _ENCODERS
         for task in ("MaskedLM", "SequenceClassification", "TokenClassification", "MultipleChoice")
     },
     "ModernBertForMaskedLM": Divisor.NUM_ITEMS,
-    **{f"{family}ForSequenceClassification": Divisor.LABELS for family in _DECODER_CLASSIFIERS},
+    **dict.fromkeys(_DECODER_CLASSIFIERS, Divisor.LABELS),
     **{f"{family}ForConditionalGeneration": Divisor.LABELS for family in _ENCODER_DECODERS},
     "MarianMTModel": Divisor.LABELS,
 }
@@ -106,8 +117,8 @@ def _has_custom_loss_function(head: nn.Module) -> bool:
     name = _get_class(head).__name__
     if HEADS[name] is Divisor.NUM_ITEMS:
         stock: object = ForMaskedLMLoss if name.endswith("MaskedLM") else ForCausalLMLoss
-    elif name.startswith(_DECODER_CLASSIFIERS):
-        stock = ForSequenceClassificationLoss
+    elif name in _DECODER_CLASSIFIERS:
+        stock = _DECODER_CLASSIFIERS[name]
     else:
         return False
     function = LOSS_MAPPING.get(getattr(head, "loss_type", ""), ForCausalLMLoss)

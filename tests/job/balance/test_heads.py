@@ -75,6 +75,13 @@ def compare_listed(rank, folder):
         compare_head(folder, *case)
 
 
+def test_the_classifiers_of_each_listed_decoder_are_listed():
+    families = [name.removesuffix("ForCausalLM") for name in HEADS if name.endswith("ForCausalLM")]
+    families[families.index("Gemma3")] = "Gemma3Text"  # the other also takes images
+    names = {f"{family}For{task}Classification" for family in families for task in ("Sequence", "Token")}
+    assert {name for name in names if hasattr(transformers, name)} <= HEADS.keys()
+
+
 def test_a_soft_prompt_makes_the_first_label_count():
     ids = torch.arange(1, 7).repeat(2, 1)
     for method in ("PROMPT_TUNING", "P_TUNING", "PREFIX_TUNING"):

@@ -20,6 +20,7 @@ def build(name, lora=False, **more):
     kind = getattr(transformers, name)
     config = kind.config_class(**SIZES | more)
     config.update({key: 0.0 for key, value in vars(config).items() if "drop" in key and value})
+    config.classifier_dropout = 0.0  # a decoder's token classifier takes 0.1 without it
     torch.manual_seed(0)
     model = kind(config)
     return peft.get_peft_model(model, peft.LoraConfig(target_modules="all-linear")) if lora else model
