@@ -1,7 +1,9 @@
 """The list of patches is complete, its names exist, and a name that a library has dropped is noticed."""
 
 import ast
+import os
 import re
+import subprocess
 import sys
 from importlib.util import find_spec
 from pkgutil import resolve_name
@@ -18,6 +20,7 @@ from transformers.trainer_callback import CallbackHandler
 from hf_decentral.errors import LaunchError
 from hf_decentral.trainer.lockstep import SyncedCallbackHandler
 from hf_decentral.trainer.trainers import DecentralizedTrainerMixin
+from hf_decentral.utils.launched import FOLDER_VARIABLE
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.patch_list import check_patched_names, list_patches
 from tests.declarations import load_declarations
@@ -70,6 +73,46 @@ def test_every_replaced_function_is_listed():
     unlisted = functions - {name.rpartition(".")[2] for *_, name in list_rows()}
     found = [f"{place} {name}" for place, name in list_replaced_names() if name in unlisted]
     assert not found, "\n".join(["add these to hf_decentral/utils/patch_list.py:", *found])
+
+
+FINDS_STANDARD_PATCHES = """
+import sys, types
+from transformers import Trainer
+for module_name, module in sys.modules.copy().items():
+    if module_name.partition(".")[0] not in sys.stdlib_module_names:
+        continue
+    owners = {module_name: module}
+    for kind in vars(module).values():
+        if isinstance(kind, type) and kind.__module__ == module_name:
+            owners[f"{module_name}:{kind.__name__}"] = kind
+    for owner, target in owners.items():
+        for name, value in vars(target).items():
+            while value is not None:  # another library may have wrapped the patch
+                function = value.__func__ if isinstance(value, types.MethodType) else value
+                is_function = isinstance(function, types.FunctionType)
+                home = function.__globals__.get("__name__") if is_function else type(function).__module__
+                if callable(function) and str(home).startswith("hf_decentral."):
+                    print("patched", owner, name, id(value))
+                value = vars(function).get("__wrapped__") if is_function else None
+"""
+
+
+@pytest.mark.processes
+def test_every_patch_of_the_standard_library_is_listed(tmp_path):
+    (tmp_path / "script.py").write_text(FINDS_STANDARD_PATCHES)
+    worker = {"DECENTRAL_SAME_BATCH": "1", "LOCAL_WORLD_SIZE": "2", FOLDER_VARIABLE: str(tmp_path)}
+    (tmp_path / "file journal").write_text('[1, "end", 0]\n')  # the other worker
+    command = [sys.executable, "-m", "hf_decentral.run", tmp_path / "script.py"]
+    ended = subprocess.run(command, env=os.environ | worker, capture_output=True, text=True, timeout=200)
+    found = {
+        (owner, name): patch for owner, name, patch in re.findall("patched (.+) (.+) (.+)", ended.stdout)
+    }
+    listed = {(owner, name) for owner, _, name in list_rows()}
+    assert not ended.returncode and {("os", "stat"), ("random", "seed")} <= found.keys(), ended.stderr
+    # A module that imports a patched function has that same object.
+    known = {found[place] for place in found.keys() & listed}
+    assert not [place for place, patch in found.items() if patch not in known]
+    assert sum(re.split("[.:]", owner)[0] in sys.stdlib_module_names for owner, _ in listed) <= 22
 
 
 def test_the_check_is_silent_and_imports_nothing(monkeypatch, caplog):
