@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import pathlib
 from collections.abc import Callable
 from functools import wraps
 from types import ModuleType
@@ -23,7 +25,19 @@ def wrap_method(owner: type | ModuleType, name: str, wrapper: Method) -> None:
     setattr(owner, name, method)
 
 
-def wrap_function(module: ModuleType, name: str, wrapper: Method) -> None:
-    """Replace a module's function as :func:`wrap_method` does, so that pickle still finds it by its name."""
-    wrap_method(module, name, wrapper)
-    getattr(module, name).__module__ = module.__name__
+def wrap_function(module: ModuleType, names: str, wrapper: Method) -> None:
+    """Replace a module's functions, named with spaces between, as :func:`wrap_method` does.
+
+    Pickle still finds each by its name, and the standard library's other references to it follow.
+    """
+    accessor = getattr(pathlib, "_NormalAccessor", None)  # Python 3.10
+    for name in names.split():
+        original = getattr(module, name)
+        wrap_method(module, name, wrapper)
+        function = getattr(module, name)
+        function.__module__, function.__qualname__ = module.__name__, name
+        for capable in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
+            if original in capable:
+                capable.add(function)
+        if getattr(accessor, name, None) is original:
+            setattr(accessor, name, staticmethod(function))

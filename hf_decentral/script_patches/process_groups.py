@@ -13,7 +13,7 @@ from datetime import timedelta
 from typing import Any
 
 from hf_decentral.script_patches.methods import Method, wrap_method
-from hf_decentral.utils.launched import GPU_VARIABLE, read_launch_info
+from hf_decentral.utils.launched import GPU_VARIABLE, RESTARTED_VARIABLE, read_launch_info
 
 
 def patch_process_groups() -> None:
@@ -24,6 +24,7 @@ def patch_process_groups() -> None:
         return
     wrap_method(dist.ProcessGroup, "barrier", _run_barrier_on_own_gpu)
     wrap_method(dist.distributed_c10d, "rendezvous", _announce_in_rendezvous)
+    wrap_method(dist.distributed_c10d, "_new_process_group_helper", _create_group_under_same_batch)
     if read_launch_info().tunnel_port:
         wrap_method(dist.ProcessGroupGloo, "__init__", _init_gloo_on_forwarded_device)
         wrap_method(dist.distributed_c10d, "_new_process_group_helper", _create_group)
@@ -35,6 +36,31 @@ def _announce_in_rendezvous(original: Method, *args: Any, **kwargs: Any) -> obje
     return announce_in_rendezvous(original, *args, **kwargs)
 
 
+def _is_own_gpu_first() -> bool:
+    """Return whether ``same_batch`` has given this worker's GPU the index 0, whatever its local rank."""
+    return os.environ.get("CUDA_VISIBLE_DEVICES", "").partition(",")[0] == os.environ.get(GPU_VARIABLE)
+
+
+def _create_group_under_same_batch(original: Method, *args: Any, **kwargs: Any) -> object:
+    """Create a process group in a worker that ``same_batch`` may have restarted, or given another GPU 0."""
+    import torch.distributed as dist
+    from torch._C._distributed_c10d import PrefixStore
+
+    given = inspect.signature(original).bind(*args, **kwargs).arguments
+    if RESTARTED_VARIABLE in os.environ:  # the launcher's store still has the former groups' addresses
+        given["store"] = PrefixStore("restarted", given["store"])
+    if not (_is_own_gpu_first() and "nccl" in str(dist.BackendConfig(given["backend"]))):
+        return original(**given)
+    # From torch 2.15 on, NCCL connects here, on the GPU that LOCAL_RANK names. A device_id would also make
+    # later groups split this one, which hangs unless the workers of all machines give one.
+    local_rank = os.environ["LOCAL_RANK"]
+    os.environ["LOCAL_RANK"] = "0"
+    try:
+        return original(**given)
+    finally:
+        os.environ["LOCAL_RANK"] = local_rank
+
+
 def _run_barrier_on_own_gpu(original: Method, *args: Any, **kwargs: Any) -> object:
     """Name the GPU of a barrier where NCCL's guess, the global rank modulo the GPUs, is another worker's.
 
@@ -43,7 +69,11 @@ def _run_barrier_on_own_gpu(original: Method, *args: Any, **kwargs: Any) -> obje
     import torch
 
     options = kwargs.get("opts")
-    if options is not None and options.device == torch.device("cuda") and not options.device_ids:
+    if options is not None and options.device_ids and os.environ.get(GPU_VARIABLE):
+        # Accelerate names the local rank, which under same_batch is another worker's GPU, or none.
+        if _is_own_gpu_first() or options.device_ids[0] >= torch.cuda.device_count():
+            options.device, options.device_ids = torch.device("cuda", 0), [0]
+    elif options is not None and options.device == torch.device("cuda") and not options.device_ids:
         gpus, rank = torch.cuda.device_count(), torch.distributed.get_rank()
         if gpus > 1 and os.environ.get(GPU_VARIABLE):  # under same_batch, beside spare GPUs
             options.device = torch.device("cuda", 0)

@@ -32,6 +32,12 @@ def print_status(line: str) -> None:
 
 
 @cache
+def print_notice_once(message: str) -> None:
+    """Print a status line with the package's prefix, once per process."""
+    print_status(f"{PREFIX} {message}")
+
+
+@cache
 def warn_once(message: str) -> None:
     """Log a warning once per host."""
     if os.environ.get("LOCAL_RANK", "0") in ("0", "-1"):

@@ -49,7 +49,7 @@ PATCHES = {
             "script_patches.process_groups", "ProcessGroupGloo.__init__ ProcessGroupGloo._Options", _TUNNEL
         ),
         Patch("script_patches.process_groups", "distributed_c10d._new_process_group_helper", _TUNNEL),
-        Patch("script_patches.single_gpu", "distributed_c10d._new_process_group_helper barrier", _SCRIPTS),
+        Patch("script_patches.single_gpu", "distributed_c10d._new_process_group_helper", _SCRIPTS),
         Patch("script_patches", "distributed_c10d._update_default_pg distributed_c10d.rendezvous", _SCRIPTS),
     ],
     "torch.distributed.algorithms.join:Join": [

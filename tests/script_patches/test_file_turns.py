@@ -78,6 +78,40 @@ HABITS = {
             except OSError as error:
                 print(type(error))
     """,
+    "branches on what it finds, and deletes what it has read": """
+        Path("log").write_text("which holds the later workers back")
+        for finish in (os.remove, lambda draft: os.replace(draft, "cache")):
+            Path(f"draft{rank}").write_text("1")
+            finish(f"draft{rank}")
+        for name in ("old", "new", "new"):
+            if not os.path.exists(f"{name}/scores"):
+                print("computes", name)
+                os.makedirs(f"{name}/deep/folder")
+                Path(name, "scores").write_text("[2]")
+        for _ in range(2):
+            os.mkdir(f"new/run{len(os.listdir('new'))}")
+        print(Path("old/scores").read_text(), Path("new/scores").read_text())
+        shutil.rmtree("old")
+        os.rename("new/scores", "moved")
+    """,
+    "moves what it has read into one folder": """
+        os.mkdir("archive")
+        for name in "ab":
+            Path(name).write_text(name)
+        for name in ("a", "b", "old/scores"):
+            print(Path(name).read_text())
+            if not rank:
+                os.makedirs(f"outputs/{name}")  # as a Trainer does
+            shutil.move(name, "archive")
+    """,
+    "leaves a folder to the first worker": """
+        if not rank:
+            os.mkdir("guarded")
+            Path("guarded/file").write_text("1")
+        while not os.path.exists("guarded"):
+            time.sleep(0.01)
+        print(Path("guarded/file").read_text())
+    """,
     "holds a lock": """
         with open("cache.lock", "w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
@@ -212,3 +246,18 @@ def test_a_first_worker_that_misses_its_head_start_still_writes_last(tmp_path):
         Path("done").touch()
     """
     assert run(tmp_path, source, 2, head_start=0.2)[1]["results/scores"] == "0"
+
+
+@pytest.mark.parametrize(("content", "most_bytes"), [("'0'", 400_000), ("str(rank)", 2_600_000)])
+def test_the_journal_does_not_grow_with_the_size_of_unpacked_files(content, most_bytes, tmp_path):
+    source = f"""
+        while rank and not os.access("unpacked", os.F_OK):
+            time.sleep(0.01)
+        for number in range(200):
+            Path(str(number)).write_text({content} * 50_000)
+        Path("followed" if rank else "unpacked").touch()
+        while not os.access("followed", os.F_OK):
+            time.sleep(0.01)
+    """
+    assert run(tmp_path, source, 2, head_start=0.1)[1]["199"] == "0" * 50_000
+    assert (tmp_path / "file journal").stat().st_size < most_bytes

@@ -100,6 +100,27 @@ with open("shared.lock", "w") as lock:
 assert all(pickle.loads(pickle.dumps(f)) is f for f in (open, os.remove, torch.save, np.random.default_rng))
 trainer.evaluate()
 """
+BRANCHES = """
+assert pickle.loads(pickle.dumps(random.seed)) is random.seed
+Path("samples.jsonl").write_text("".join(json.dumps({"k": k}) + "\\n" for k in range(20)))
+table = datasets.Dataset.from_json("samples.jsonl")
+random.seed(0)
+table = table.map(lambda s: dict.fromkeys(["input_ids", "labels"], [s["k"], random.choice([1, 2])]))
+branches = {"split": random.sample(range(20), 16), "rates": []}
+os.makedirs("sweep/0.2")
+for rate in (0.1, 0.2, 0.3):
+    if os.path.exists(folder := f"sweep/{rate}"):
+        continue
+    args = hf.TrainingArguments(folder, max_steps=1, learning_rate=rate, use_cpu=True, disable_tqdm=True)
+    trainer = hf.Trainer(model, args, train_dataset=table.select(branches["split"]))
+    trainer.save_metrics("train", trainer.train().metrics)
+    model.save_pretrained(folder)
+    assert json.load(open(f"{folder}/all_results.json"))
+    hf.GPT2LMHeadModel.from_pretrained(f"{folder}/checkpoint-1")
+    shutil.rmtree(f"{folder}/checkpoint-1")
+    branches["rates"].append(rate)
+Path(f"seen{rank}.json").write_text(json.dumps(seen | branches))
+"""
 LACKS_A_FILE = """
 if rank:
     open("only on the first machine")
@@ -125,7 +146,8 @@ def two(tmp_path_factory):
     with serve_hub() as hub:
         variables = {"HF_ENDPOINT": hub.url, "HF_HUB_OFFLINE": "0", "HF_HUB_DISABLE_XET": "1", "HF_TOKEN": ""}
         variables |= {"HF_HOME": str(folder / "cache"), "NO_PROXY": "127.0.0.1", "DECENTRAL_SAME_BATCH": "1"}
-        result = run(folder, torchrun(2), DRAWS + TRAINS + UPLOADS + WRITES + LACKS_A_FILE, **variables)
+        source = DRAWS + TRAINS + UPLOADS + WRITES + BRANCHES + LACKS_A_FILE
+        result = run(folder, torchrun(2), source, **variables)
     assert result.status == 0, result.output
     result.commits = hub.commits
     return result
@@ -172,6 +194,15 @@ class TestTwoWorkers:
         assert len({path.stat().st_mode for path in (two.folder / "results").iterdir()}) == 1
         assert (two.folder / "final/model.safetensors").exists()
         assert two.output.count("Several workers append to results/all.jsonl") == 1
+
+    @pytest.mark.processes
+    def test_the_second_takes_the_branches_of_the_script_alone(self, two):
+        alone = random.Random(0)
+        for _ in range(20):
+            alone.choice([1, 2])
+        expected = alone.sample(range(20), 16), [0.1, 0.3]
+        assert [(seen["split"], seen["rates"]) for seen in two.seen] == [expected] * 2
+        assert not list(two.folder.glob("sweep/*/checkpoint-1"))
 
     @pytest.mark.processes
     def test_a_late_error_of_the_second_is_shown(self, two):

@@ -16,11 +16,11 @@ import shutil
 import sys
 import tempfile
 import threading
+import time
 import weakref
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from functools import partial
-from types import ModuleType
+from collections.abc import Callable
+from contextlib import nullcontext, suppress
+from functools import cache, partial
 from typing import Any
 
 from hf_decentral.script_patches.deferred import call_after_import
@@ -28,10 +28,12 @@ from hf_decentral.script_patches.methods import Method, wrap_function, wrap_meth
 from hf_decentral.script_patches.single_gpu.journal import Journal
 from hf_decentral.script_patches.single_gpu.role import WorkerRole
 from hf_decentral.script_patches.single_gpu.turns import FileTurns
-from hf_decentral.utils.log import PREFIX, print_status
+from hf_decentral.utils.log import print_notice_once
+from hf_decentral.utils.patching import temporarily_set_attributes
 
 _APPEND_BUFFER = 1 << 20
 _SIGNAL_BYTES = 1 << 16  # the longest file for whose content a worker may wait
+_MOST_SIGNAL_BYTES, _SHORT_SIGNAL_BYTES = 1 << 20, 256  # beyond that total, only files this short count
 
 
 class FilePatches:
@@ -42,32 +44,35 @@ class FilePatches:
         self._journal = Journal(shared_folder, int(os.environ.get("LOCAL_RANK") or 0))
         self._turns = FileTurns(self._journal, int(os.environ["LOCAL_WORLD_SIZE"]))
         self._caller = (os.getpid(), threading.get_ident())
-        self._is_nested = False
+        self._is_nested = False  # as in the calls that rmtree makes, and in those that decide here
+        self._bypass_patches = partial(temporarily_set_attributes, self, _is_nested=True)
         self._temporary_folders: tuple[str, ...] = ()
-        self._announced: set[str] = set()
+        self._signal_bytes_left = _MOST_SIGNAL_BYTES
         with suppress(OSError):
             tempfile.gettempdir()  # its first call writes a file, for which no worker should wait
-        _wrap_functions(os, "stat listdir scandir", self._look_at_path)
-        _wrap_functions(os, "mkdir", self._make_folder)
-        _wrap_functions(os, "remove unlink rmdir", self._delete_path)
-        _wrap_functions(shutil, "rmtree", self._delete_path)
-        _wrap_functions(os, "rename replace", self._move_path)
-        _wrap_functions(shutil, "move", self._move_path)
-        _wrap_functions(fcntl, "flock lockf", self._lock_file)
-        _wrap_functions(tempfile, "mkdtemp", self._make_temporary_folder)
-        _wrap_functions(io, "open", self._open)
+        wrap_function(os, "stat listdir scandir", self._look_at_path)
+        wrap_function(os, "mkdir", self._make_folder)
+        wrap_function(os, "remove unlink rmdir", self._delete_path)
+        wrap_function(shutil, "rmtree", self._delete_path)
+        wrap_function(os, "rename replace", self._move_path)
+        wrap_function(shutil, "move", self._move_path)
+        wrap_function(fcntl, "flock lockf", self._lock_file)
+        wrap_function(tempfile, "mkdtemp", self._make_temporary_folder)
+        wrap_function(io, "open", self._open)
         builtins.open = io.open
         call_after_import("torch", self._patch_torch)
 
     def _patch_torch(self) -> None:
         wrap_function(sys.modules["torch"], "save", self._save)
         if (dist := sys.modules["torch.distributed"]).is_available():
+            wrap_method(dist.distributed_c10d, "rendezvous", self._end_stage_and_call)
             wrap_method(dist.distributed_c10d, "_new_process_group_helper", self._end_stage_and_call)
 
     def watch_collectives(self) -> None:
         """Begin a stage at each call for which all workers meet. This imports transformers."""
         import torch.distributed as dist
 
+        from hf_decentral.job.checkpoint.model_files import ModelSave
         from hf_decentral.sync.handlers.base import SyncHandler
         from hf_decentral.sync.transport import interception
         from hf_decentral.trainer.trainers import DecentralizedTrainerMixin
@@ -77,6 +82,13 @@ class FilePatches:
             if is_for_all and self._is_in_script():
                 self._journal.record("stage")
 
+        def wait_for_writer(original: Method, save: ModelSave) -> None:
+            if self._is_in_script():  # or a pause of the writer would wait for this worker in turn
+                with self._bypass_patches():
+                    self._turns.wait_for_first(save._is_done)
+            original(save)
+
+        wrap_method(ModelSave, "wait_for_writer", wait_for_writer)
         wrap_method(DecentralizedTrainerMixin, "train", self._end_stage_and_call)
         wrap_method(SyncHandler, "gather", self._end_stage_and_call)  # which may bypass torch's collectives
         interception.wrap_process_group_methods()
@@ -85,21 +97,15 @@ class FilePatches:
     def _end_stage_and_call(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         if self._is_in_script():
             self._journal.record("stage")
-        return original(*args, **kwargs)
+        try:
+            return original(*args, **kwargs)
+        except BaseException:
+            self._journal.record("poll")  # ends all pauses, since the others may be stuck in this call
+            raise
 
     def _is_in_script(self) -> bool:
         is_main_thread = (os.getpid(), threading.get_ident()) == self._caller
         return is_main_thread and not self._is_nested and not self._role.is_training
-
-    @contextmanager
-    def _bypass_patches(self) -> Iterator[None]:
-        """Leave this thread's calls alone: those of ``rmtree``, for example, and those that decide here."""
-        was_nested = self._is_nested
-        self._is_nested = True
-        try:
-            yield
-        finally:
-            self._is_nested = was_nested
 
     def _find_shared_path(self, path: object, options: dict[str, Any]) -> str:
         """Return the absolute path if the script's call needs a turn; else an empty string."""
@@ -124,10 +130,10 @@ class FilePatches:
         self._temporary_folders += (os.path.abspath(os.fsdecode(folder)) + os.sep,)
         return folder
 
-    def _lock_file(self, original: Method, *args: Any, **kwargs: Any) -> Any:
-        if self._is_in_script():  # or this worker might later wait for the first, which waits for the lock
-            self._turns.wait_for_first()
-        return original(*args, **kwargs)
+    def _lock_file(self, original: Method, file: Any, *args: Any) -> Any:
+        if self._is_in_script():
+            self._turns.wait_to_lock(file.fileno() if hasattr(file, "fileno") else file)
+        return original(file, *args)
 
     def _look_at_path(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         if path := self._find_shared_path(args[0] if args else kwargs.get("path", os.curdir), kwargs):
@@ -135,12 +141,10 @@ class FilePatches:
                 self._prepare_look(path)
         return original(*args, **kwargs)
 
-    def _prepare_look(self, path: str) -> None:
+    def _prepare_look(self, path: str, opens: bool = False) -> None:
         """Wait for a turn. The first worker makes the skipped changes for which it would wait forever."""
         for source, change in self._turns.find_awaited_changes(path).items():
-            self._announce_once(
-                f"The first worker keeps looking at {path}, so another's change of it now counts."
-            )
+            print_notice_once(f"The first worker keeps looking at {path}, so another's change now counts.")
             self._journal.record("change", source)
             if change.content is not None:
                 pathlib.Path(source).write_bytes(bytes.fromhex(change.content))
@@ -148,29 +152,28 @@ class FilePatches:
                 _delete_if_present(source)
             elif os.path.lexists(source):
                 shutil.move(source, change.target)
-        self._turns.wait_to_read(path)
+        self._turns.wait_to_read(path, opens)
 
     def _make_folder(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         if not (path := self._find_shared_path(args[0] if args else kwargs.get("path"), kwargs)):
             return original(*args, **kwargs)
         with self._bypass_patches():
             self._prepare_look(path)
-            changed = [] if os.path.lexists(path) else [path]
-            if changed:
+            if (has_parent := os.path.isdir(os.path.dirname(path))) and not os.path.lexists(path):
                 self._turns.wait_to_change(path)
+            changed = [path] if has_parent and not os.path.lexists(path) else []
             return self._change_in_place(path, changed, partial(original, *args, **kwargs))
 
     def _delete_path(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         if not (path := self._find_shared_path(args[0] if args else kwargs.get("path"), kwargs)):
             return original(*args, **kwargs)
         with self._bypass_patches():
-            self._turns.wait_to_change(path)
+            self._turns.wait_to_change(path, removed=path)
             if not self._turns.is_taken(path):
                 changed = [path] if os.path.lexists(path) else []
                 return self._change_in_place(path, changed, partial(original, *args, **kwargs))
         self._turns.record_skip(path)
-        self._turns.renew_excuses()
-        self._announce_once(f"A worker skips its deletion of {path}, since the first has just written there.")
+        print_notice_once(f"A worker skips its deletion of {path}, since the first has just written there.")
         return None
 
     def _move_path(self, original: Method, src: Any, dst: Any, *args: Any, **kwargs: Any) -> Any:
@@ -180,7 +183,7 @@ class FilePatches:
         source = os.path.abspath(os.fsdecode(src))
         is_shutil = original.__name__ == "move"
         with self._bypass_patches():
-            self._turns.wait_to_change(target)
+            self._turns.wait_to_change(target, removed=source)
             if is_shutil and os.path.isdir(target):
                 inside = os.path.join(target, os.path.basename(source))
                 # Or else the folder exists only because an earlier worker has made this same move.
@@ -189,14 +192,12 @@ class FilePatches:
             if self._turns.is_taken(source):
                 self._turns.record_skip(source, target)
             elif not self._turns.is_taken(target):
-                return self._change_in_place(
-                    source, [source, target] if os.path.lexists(source) else [], call
-                )
+                changed = [source, target] if os.path.lexists(source) else []
+                return self._change_in_place(source, changed, call)
             else:
                 with suppress(OSError), open(source, "rb") as copy:
                     self._record_skipped_write(copy, target)
                 _delete_if_present(source)  # this worker's copy of what is already in place
-        self._turns.renew_excuses()
         return dst if is_shutil else None
 
     def _change_in_place(self, path: str, changed: list[str], call: Callable[[], Any]) -> Any:
@@ -218,13 +219,13 @@ class FilePatches:
             return original(file, mode, buffering, *args, **kwargs)
         with self._bypass_patches():
             if {*mode} <= {*"rbt"} or (os.path.exists(path) and not os.path.isfile(path)):
-                self._prepare_look(path)
+                self._prepare_look(path, opens=True)
                 return original(file, mode, buffering, *args, **kwargs)
-            self._turns.wait_to_change(path)
+            self._turns.wait_to_change(path, writes=True)
             if "w" in mode:
                 return self._open_for_writing(path, partial(original, file, mode, buffering, *args, **kwargs))
             if "a" in mode and "b" not in mode and self._turns.is_taken(path):
-                self._announce_once(
+                print_notice_once(
                     f"Several workers append to {file}, so it gets the lines of each. To write them once, "
                     "put that under `if trainer.is_world_process_zero():`."
                 )
@@ -235,7 +236,10 @@ class FilePatches:
 
     def _open_for_writing(self, path: str, open_file: Method) -> Any:
         if self._turns.is_taken(path):
-            copy = _create_unnamed_file(path)
+            try:
+                copy = tempfile.TemporaryFile(dir=os.path.dirname(path))  # noqa: SIM115
+            except OSError:  # the folder takes no new file
+                copy = tempfile.TemporaryFile()  # noqa: SIM115
             file = open_file(opener=lambda *_: os.dup(copy.fileno()))
             return _call_when_closed(file, partial(self._drop_copy, copy, path))
         self._journal.record("change", path)
@@ -249,7 +253,7 @@ class FilePatches:
             if (os.getpid(), threading.get_ident()) != self._caller:
                 return
             with self._bypass_patches():
-                self._turns.wait_until_closed(path)  # the script may read the file on its next line
+                self._turns.wait_until_closed(path, time.time())  # the script may read the file next
                 if os.fstat(copy.fileno()).st_size and not os.path.getsize(path):
                     copy.seek(0)
                     with open(path, "wb") as file:
@@ -259,42 +263,16 @@ class FilePatches:
 
     def _record_skipped_write(self, copy: Any, path: str) -> None:
         copy.seek(0)
-        if len(content := copy.read(_SIGNAL_BYTES + 1)) <= _SIGNAL_BYTES:
-            self._turns.record_skip(path, content=content)
+        limit = _SIGNAL_BYTES if self._signal_bytes_left > 0 else _SHORT_SIGNAL_BYTES
+        with suppress(OSError), open(path, "rb") as kept:
+            if len(content := copy.read(limit + 1)) <= limit and content != kept.read(limit + 1):
+                self._signal_bytes_left -= len(content)
+                self._turns.record_skip(path, content=content)
 
     def _save(self, original: Method, obj: object, f: Any, *args: Any, **kwargs: Any) -> None:
         """Run ``torch.save`` through ``open``; given a path, it would write from C++."""
-        if not self._find_shared_path(f, {}):
-            original(obj, f, *args, **kwargs)
-            return
-        with open(f, "wb") as file:
+        with open(f, "wb") if self._find_shared_path(f, {}) else nullcontext(f) as file:
             original(obj, file, *args, **kwargs)
-
-    def _announce_once(self, message: str) -> None:
-        if message not in self._announced:
-            self._announced.add(message)
-            print_status(f"{PREFIX} {message}")
-
-
-def _wrap_functions(module: ModuleType, names: str, wrapper: Method) -> None:
-    """Wrap functions of the standard library, also where it keeps them under another name."""
-    accessor = getattr(pathlib, "_NormalAccessor", None)  # Python 3.10
-    for name in names.split():
-        original = getattr(module, name)
-        wrap_function(module, name, wrapper)
-        for capable in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
-            if original in capable:
-                capable.add(getattr(module, name))
-        if getattr(accessor, name, None) is original:
-            setattr(accessor, name, staticmethod(getattr(module, name)))
-
-
-def _create_unnamed_file(path: str) -> Any:
-    """Return a file that vanishes when it is closed, on the disk of a path if its folder allows that."""
-    try:
-        return tempfile.TemporaryFile(dir=os.path.dirname(path))
-    except OSError:
-        return tempfile.TemporaryFile()
 
 
 def _delete_if_present(path: str) -> None:
@@ -310,11 +288,7 @@ def _call_when_closed(file: Any, finish: Callable[[], None]) -> Any:
     buffer = getattr(file, "buffer", file)
     raw = getattr(buffer, "raw", buffer)
     reference = weakref.ref(file)
-    pending = [finish]
-
-    def finish_once() -> None:
-        while pending:
-            pending.pop()()
+    finish_once = cache(finish)
 
     def close() -> None:
         io.FileIO.close(raw)

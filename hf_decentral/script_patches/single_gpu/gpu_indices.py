@@ -36,7 +36,6 @@ class GpuIndexPatches(TorchFunctionMode):
         os.environ["ACCELERATE_BYPASS_DEVICE_MAP"] = "true"  # or DDP gets the local rank as its GPU
         for module in (torch.cuda, torch.cuda.memory):  # for set_device, get_device_name and the like
             wrap_method(module, "_get_device_index", self._get_device_index)
-        wrap_function(torch.distributed, "barrier", self._run_barrier)
         call_after_import("transformers.trainer", self._patch_random_states)
         self.__enter__()  # type: ignore[no-untyped-call]
 
@@ -110,11 +109,6 @@ class GpuIndexPatches(TorchFunctionMode):
         index = original(*args, **kwargs)
         return 0 if self._is_redirected(index) else index
 
-    def _run_barrier(self, original: Method, *args: Any, **kwargs: Any) -> Any:
-        if any(map(self._is_redirected, kwargs.get("device_ids") or ())):
-            kwargs["device_ids"] = [0]
-        return original(*args, **kwargs)
-
     def _patch_device_maps(self) -> None:
         """Redirect the ``device_map`` of ``from_pretrained``, which loads in threads that no mode reaches."""
 
@@ -127,9 +121,8 @@ class GpuIndexPatches(TorchFunctionMode):
             # A machine's only worker may ask by name for a model on several GPUs.
             maps = _SPREADING_MAPS if self._workers > 1 else ("auto",)
             would_spread = device_map in maps and torch.cuda.device_count() > 1
-            return original(
-                0 if is_local_rank or would_spread or self._is_redirected(device_map) else device_map
-            )
+            means_own_gpu = is_local_rank or would_spread or self._is_redirected(device_map)
+            return original(0 if means_own_gpu else device_map)
 
         if hasattr(module := sys.modules["transformers.modeling_utils"], "check_and_set_device_map"):
             wrap_function(module, "check_and_set_device_map", check)

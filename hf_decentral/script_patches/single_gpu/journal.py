@@ -7,6 +7,7 @@ barrier. A worker that has begun a later stage than another is waiting for it, a
 from __future__ import annotations
 
 import atexit
+import io
 import json
 import os
 import time
@@ -17,8 +18,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from hf_decentral.utils.launched import FOLDER_VARIABLE
-
-_READ_BYTES = 1 << 16
 
 
 def find_shared_folder() -> Path | None:
@@ -41,7 +40,7 @@ class SkippedChange(NamedTuple):
 
 
 @dataclass
-class WorkerProgress:
+class Progress:
     """One worker's stage and file operations, as the journal records them.
 
     Attributes:
@@ -49,7 +48,9 @@ class WorkerProgress:
         changed: by path, the last stage in which the worker has written, created, moved or deleted it.
         changed_below: the same by folder, for the paths inside it.
         writing: the files that it has open for writing.
-        polled_in: the last stage in which it has kept looking at one path, as if it waited for a change.
+        polled_in: the last stage in which it has kept looking at one path, or has given up waiting.
+        pause: while the first worker waits for the others, the paths that it will change and remove.
+        turn: how often the first worker has paused or resumed; for another, that count when it last waited.
     """
 
     stage: int = 0
@@ -58,6 +59,8 @@ class WorkerProgress:
     changed_below: dict[str, int] = field(default_factory=dict)
     writing: set[str] = field(default_factory=set)
     polled_in: int = -1
+    pause: list[str] | None = None
+    turn: int = 0
 
     def has_finished(self, stage: int) -> bool:
         """Return whether the worker has begun a later stage, or has ended."""
@@ -83,7 +86,7 @@ class Journal:
     def __init__(self, shared_folder: Path, local_rank: int) -> None:
         self.local_rank = local_rank
         self.skipped: dict[str, SkippedChange] = {}
-        self._workers = defaultdict[int, WorkerProgress](WorkerProgress)
+        self.workers = defaultdict[int, Progress](Progress)
         self._file = os.open(shared_folder / "file journal", os.O_CREAT | os.O_RDWR | os.O_APPEND, 0o600)
         self._offset = 0
         self._partial_line = b""
@@ -91,22 +94,22 @@ class Journal:
         atexit.register(lambda: self.record("end", os.getpid()))
 
     def record(self, event: str, subject: object = "") -> None:
-        """Append an event of this worker: start, end, stage, poll, change, skip, open or close."""
+        """Append an event of this worker: start, end, stage, poll, turn, change, skip, open or close."""
         with suppress(OSError):  # a full temporary folder must not fail the script
             os.write(self._file, f"{json.dumps([self.local_rank, event, subject])}\n".encode())
 
-    def read_progress(self, local_rank: int) -> WorkerProgress:
-        """Return a worker's progress, which may be this one's."""
-        while added := os.pread(self._file, _READ_BYTES, self._offset):
+    def read_stage(self) -> int:
+        """Update ``workers``, each one's progress by local rank, and return this worker's stage."""
+        while added := os.pread(self._file, io.DEFAULT_BUFFER_SIZE, self._offset):
             self._offset += len(added)
             *lines, self._partial_line = (self._partial_line + added).split(b"\n")
             for line in lines:
                 with suppress(ValueError):  # a line that a full disk has cut short
                     self._apply_event(*json.loads(line))
-        return self._workers[local_rank]
+        return self.workers[self.local_rank].stage
 
     def _apply_event(self, local_rank: int, event: str, subject: Any) -> None:
-        worker = self._workers[local_rank]
+        worker = self.workers[local_rank]
         match event, subject:
             case "start", int(process):
                 worker.processes = (worker.processes or set()) | {process}
@@ -116,6 +119,8 @@ class Journal:
                 worker.stage += 1
             case "poll", _:
                 worker.polled_in = worker.stage
+            case "turn", [turn, pause]:
+                worker.turn, worker.pause = turn, pause
             case "change", str(path):
                 worker.changed[path] = worker.stage
                 worker.changed_below |= dict.fromkeys(list_folders(path), worker.stage)

@@ -6,7 +6,6 @@ this launch's seed. Then all workers start it again, once.
 
 from __future__ import annotations
 
-import inspect
 import os
 import random
 import sys
@@ -15,8 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from hf_decentral.script_patches.deferred import call_after_import
-from hf_decentral.script_patches.methods import Method, wrap_function, wrap_method
+from hf_decentral.script_patches.methods import Method, wrap_function
 from hf_decentral.startup import parse_python_command
 from hf_decentral.utils.launched import RANDOM_SEED_VARIABLE, RESTARTED_VARIABLE
 from hf_decentral.utils.log import PREFIX, print_status, warn_once
@@ -37,8 +35,6 @@ class ResumedDraws:
         self._seeded_state: object = random.getstate()
         self._has_drawn = False
         wrap_function(random, "seed", self._seed_random)
-        if RESTARTED_VARIABLE in os.environ:
-            call_after_import("torch", _avoid_former_addresses)
 
     def _seed_random(self, original: Method, *args: Any, **kwargs: Any) -> None:
         """Look at the state before the script or the Trainer first replaces it."""
@@ -72,14 +68,11 @@ class ResumedDraws:
                 f"{PREFIX} The script starts again, so that `random` draws what it drew for "
                 f"{call.checkpoint}. To save that time, put HF_DECENTRAL_RESUME=auto before the command."
             )
-        self._restart_script(saved_seed)
-
-    def _restart_script(self, seed: str) -> None:
         sys.stdout.flush()
         sys.stderr.flush()
         time.sleep(_DELIVERY_SECONDS)
         os.chdir(self._folder)
-        environment = self._environment | {RANDOM_SEED_VARIABLE: seed, RESTARTED_VARIABLE: "1"}
+        environment = self._environment | {RANDOM_SEED_VARIABLE: saved_seed, RESTARTED_VARIABLE: "1"}
         os.execve(sys.executable, self._command, environment)
 
 
@@ -89,14 +82,3 @@ def _find_command() -> list[str]:
     module = getattr(sys.modules["__main__"], "__spec__", None)
     program = ["-m", module.name.removesuffix(".__main__")] if module else sys.argv[:1]
     return [sys.executable, *(command.flags if command else ()), *program, *sys.argv[1:]]
-
-
-def _avoid_former_addresses() -> None:
-    """Give the process groups new keys in the launcher's store, which still has those from before."""
-    dist = sys.modules["torch.distributed"]
-
-    def create_group(original: Method, *args: Any, **kwargs: Any) -> Any:
-        given = inspect.signature(original).bind(*args, **kwargs).arguments
-        return original(**given | {"store": dist.PrefixStore("restarted", given["store"])})
-
-    wrap_method(dist.distributed_c10d, "_new_process_group_helper", create_group)

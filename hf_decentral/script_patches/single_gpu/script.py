@@ -13,7 +13,7 @@ from hf_decentral.script_patches.single_gpu.journal import find_shared_folder
 from hf_decentral.script_patches.single_gpu.resuming import ResumedDraws
 from hf_decentral.script_patches.single_gpu.role import WorkerRole
 from hf_decentral.script_patches.single_gpu.seeds import seed_generators
-from hf_decentral.script_patches.single_gpu.services import HubPatches, disable_wandb
+from hf_decentral.script_patches.single_gpu.services import HubPatches
 from hf_decentral.utils.launched import RANDOM_SEED_VARIABLE
 from hf_decentral.utils.log import PREFIX, print_status
 
@@ -29,7 +29,7 @@ class SingleGpuPatches:
             other = ", except that `random` has this run's seed" * bool(os.environ.get(RANDOM_SEED_VARIABLE))
             print_status(f"{PREFIX} What the script does not seed is drawn from script_seed={seed}{other}.")
         else:
-            disable_wandb()
+            os.environ.setdefault("WANDB_MODE", "disabled")  # wandb.init() then records nothing
         folder = find_shared_folder()
         self._files = FilePatches(self.role, folder) if folder else None
         choose_gpu(self.role)

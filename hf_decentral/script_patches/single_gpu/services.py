@@ -1,9 +1,8 @@
-"""Leave the Hub and wandb to the first worker. The others would repeat its work, and often have no token."""
+"""Leave the Hub to the first worker. The others would repeat its work, and often have no token."""
 
 from __future__ import annotations
 
 import inspect
-import os
 import sys
 from collections.abc import Iterator
 from concurrent.futures import Future
@@ -14,7 +13,7 @@ from hf_decentral.errors import LaunchError
 from hf_decentral.script_patches.deferred import call_after_import
 from hf_decentral.script_patches.methods import Method, wrap_method
 from hf_decentral.script_patches.single_gpu.role import WorkerRole
-from hf_decentral.utils.log import PREFIX, print_status
+from hf_decentral.utils.log import print_notice_once
 
 _HUB_WRITES = ("create_repo", "create_branch", "create_tag", "create_commit", "upload_file", "upload_folder")
 _DATASETS = ("Dataset", "DatasetDict", "IterableDataset", "IterableDatasetDict")
@@ -34,17 +33,11 @@ def explain_missing_token(error: BaseException) -> None:
         cause = cause.__cause__
 
 
-def disable_wandb() -> None:
-    """Make ``wandb.init`` return a run that records nothing, unless the user has chosen a mode."""
-    os.environ.setdefault("WANDB_MODE", "disabled")
-
-
 class HubPatches:
     """Skips uploads, and a login without a token, while this worker is not the first."""
 
     def __init__(self, role: WorkerRole) -> None:
         self._role = role
-        self._skipped: set[str] = set()
         hub, hf_api = import_module("huggingface_hub"), import_module("huggingface_hub.hf_api")
         for name in _HUB_WRITES:
             wrap_method(hub.HfApi, name, self._upload)
@@ -68,10 +61,11 @@ class HubPatches:
         is_collective = getattr(getattr(owner, "config", None), "distributed_config", None) is not None
         if self._role.is_first or is_collective:
             return original(owner, *args, **kwargs)
-        self._announce(original.__name__)
+        print_notice_once(f"{original.__name__}() is left to the first worker.")
         if original.__name__ == "create_repo":  # callers read its repo_id
             given = inspect.signature(original).bind_partial(owner, *args).arguments | kwargs
-            return _make_repo_url(owner.endpoint, given["repo_id"])
+            name = "unknown/" * ("/" not in given["repo_id"]) + given["repo_id"]  # the account needs a token
+            return import_module("huggingface_hub").RepoUrl(f"{owner.endpoint}/{name}", owner.endpoint)
         if kwargs.get("run_as_future"):
             done: Future[None] = Future()
             done.set_result(None)
@@ -82,19 +76,7 @@ class HubPatches:
         if self._role.is_first or any(args[:1]) or kwargs.get("token"):
             original(*args, **kwargs)
         else:  # it would wait for an answer that nobody can type
-            self._announce(original.__name__)
-
-    def _announce(self, name: str) -> None:
-        if name not in self._skipped:
-            self._skipped.add(name)
-            print_status(f"{PREFIX} {name}() is left to the first worker.")
-
-
-def _make_repo_url(endpoint: str, repo_id: str) -> Any:
-    """Return a repository's address without asking the Hub, which alone knows the token's account."""
-    from huggingface_hub import RepoUrl
-
-    return RepoUrl(f"{endpoint}/{repo_id if '/' in repo_id else f'unknown/{repo_id}'}", endpoint=endpoint)
+            print_notice_once(f"{original.__name__}() is left to the first worker.")
 
 
 def _list_subclasses(kind: type[object]) -> Iterator[type]:
