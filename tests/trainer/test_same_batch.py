@@ -15,6 +15,7 @@ from hf_decentral import DecentralizedError
 from hf_decentral.errors import MismatchError, SettingsError
 from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.sync.handlers.job_clock import JobClock
+from hf_decentral.utils.launched import LaunchInfo
 from tests import processes
 from tests.job.balance import cases
 from tests.job.balance.fallbacks import record_fallback_warnings
@@ -322,6 +323,10 @@ def check_harmless_differences(rank, folder):
     trainer.train_dataset = split_rows(rank)
     with pytest.raises(SettingsError, match="the training data has other samples"):
         trainer.train()
+    with patch.dict(os.environ, LaunchInfo(allowed=["data"]).to_environment()):
+        make_trainer(folder, cases.SumOverLabels, partial(split_rows, rank), {"max_steps": 1}, {}).train()
+        with pytest.raises(SettingsError, match="different lengths"):
+            make_trainer(folder, cases.SumOverLabels, partial(cases.Rows, 30 + 8 * rank), {}, {}).train()
 
 
 def check_refusals(rank, folder):
