@@ -22,7 +22,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral.errors import MismatchError, ParameterError
 from hf_decentral.sync.allreduce.reducer.arrivals import ArrivalHooks, Arrivals
-from hf_decentral.sync.allreduce.reducer.buckets import Bucket, BucketLayout
+from hf_decentral.sync.allreduce.reducer.buckets import Bucket, BucketLayout, move_gradients_into
 from hf_decentral.sync.allreduce.reducer.interface import Run
 from hf_decentral.sync.allreduce.reducer.parameters import AveragedParameters
 from hf_decentral.sync.allreduce.reducer.usage import UsageExchange
@@ -55,10 +55,17 @@ class BucketAverager:
         self._in_flight: list[torch.futures.Future[Any]] = []
         self.parameters = AveragedParameters(model, run)
         self.has_averaged = False
+        self._is_reordered = False  # since the last pass began
         self._step = 1
         self._is_applied = True  # whether an optimizer has stepped since the last exchange
         self._is_presumed = self._was_presumed = False  # of this exchange, and of the one before
         self._build_buckets()
+
+    def free_first_buckets(self) -> None:
+        """Free the first pass's buckets before the next pass, even if gradients are still views of them."""
+        if self._is_reordered:
+            self._is_reordered = False
+            move_gradients_into(self._buckets)
 
     @contextmanager
     def watch(self, losses: Sequence[Tensor], overlaps: bool) -> Iterator[Arrivals]:
@@ -165,6 +172,7 @@ class BucketAverager:
 
     def _set_buckets(self, buckets: list[Bucket]) -> None:
         self._buckets = buckets
+        self._is_reordered = False
         self._arrival_hooks = ArrivalHooks(buckets)
 
     def _build_buckets(self) -> None:
@@ -179,6 +187,7 @@ class BucketAverager:
         order = dict.fromkeys([*first, *reversed(range(len(params)))])
         self._set_buckets(self._layout.build_ordered_buckets([params[place] for place in order]))
         self._needs_order = False
+        self._is_reordered = True
 
 
 def _make_different_steps_error(steps: list[int]) -> MismatchError:

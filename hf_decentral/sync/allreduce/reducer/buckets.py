@@ -125,6 +125,22 @@ class Bucket:
             torch._foreach_copy_(gradients, views)
 
 
+@torch.no_grad()
+def move_gradients_into(buckets: Sequence[Bucket]) -> None:
+    """Make existing gradients views of new buckets, and free their old buffer before allocating those."""
+    kept = [
+        (bucket, param, param.grad.cpu() if param.grad.any() else None)  # zeros need no copy
+        for bucket in buckets
+        for param in bucket.parameters()
+        if bucket.shares_memory and param.grad is not None
+    ]
+    for _, param, _ in kept:
+        param.grad = None
+    for bucket, param, values in kept:
+        view = bucket._view_of[id(param)]
+        param.grad = view.zero_() if values is None else view.copy_(values)
+
+
 class BucketLayout(NamedTuple):
     """Divides parameters among buckets as DDP does, since a ring's rounding depends on a value's place.
 

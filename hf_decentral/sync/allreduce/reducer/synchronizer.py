@@ -130,6 +130,7 @@ class GradientSynchronizer:
             yield
             return
         self._is_new_step = False
+        self.averager.free_first_buckets()
         snapshot = _GradientSnapshot(self.averager.parameters.list_trainable())
         if (self.is_enabled or self._follows_forward) and self._run.averages_gradients(self.module):
             with self._watch_pass_outside_no_sync(losses, snapshot):
