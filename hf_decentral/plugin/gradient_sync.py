@@ -258,6 +258,10 @@ class GradientSyncPatches:
         """Return the parameters of the run's optimizers."""
         return [p for optimizer in self._list_optimizers() for p in get_params(optimizer)]
 
+    def list_prepared(self) -> list[Tensor]:
+        """Return the parameters of the run's optimizers and models."""
+        return [*self.list_optimized(), *(p for model in self._handler.models for p in model.parameters())]
+
     def find_outside_weights(self, module: nn.Module) -> dict[str, Tensor]:
         """Return the optimized weights that no wrapper has, if this is the model that averages them."""
         is_first = [first.module for first in self._list_synchronizers(self._wrappers[:1])] == [module]

@@ -60,6 +60,17 @@ def run_callbacks_at_end() -> Iterator[None]:
 
 def find_parameters_in_graph(losses: Sequence[Tensor]) -> set[Tensor]:
     """Return the parameters from which these losses were computed, except inside reentrant checkpoints."""
+    return {leaf for leaf in find_leaves_in_graph(losses) if isinstance(leaf, nn.Parameter)}
+
+
+def find_leaves_in_graph(losses: Sequence[Tensor]) -> set[Tensor]:
+    """Return the tensors in which a backward pass from these losses accumulates gradients."""
+    leaves = (getattr(node, "variable", None) for node in find_nodes_in_graph(losses))
+    return {leaf for leaf in leaves if isinstance(leaf, Tensor)}
+
+
+def find_nodes_in_graph(losses: Sequence[Tensor]) -> set[Any]:
+    """Return autograd's nodes of the operations that have computed these losses."""
     unvisited = [loss.grad_fn for loss in losses]
     visited = set()
     while unvisited:
@@ -67,8 +78,7 @@ def find_parameters_in_graph(losses: Sequence[Tensor]) -> set[Tensor]:
         if node is not None and node not in visited:
             visited.add(node)
             unvisited += [child for child, _ in node.next_functions]
-    leaves = (getattr(node, "variable", None) for node in visited)
-    return {leaf for leaf in leaves if isinstance(leaf, nn.Parameter)}
+    return visited
 
 
 @cache

@@ -6,7 +6,7 @@ reducer::
 
     wrapper.py        connects to the DDP wrapper, which gets the model's attributes
     owners.py         gives each parameter one synchronizer, however often its model is wrapped
-    synchronizer.py   decides when gradients are averaged (roll_call.py)
+    synchronizer.py   decides when gradients are averaged (roll_call.py, targets.py)
     averager.py       averages them, overlapped with the backward pass (arrivals.py, buckets.py, usage.py)
     guard.py          stops a model that has kept torch's reducer, if that would miss gradients
     sharded.py        stops a model under FSDP2, if that would

@@ -45,6 +45,7 @@ class BucketAverager:
         group: the process group of the plain All-Reduce.
         has_averaged: whether the first pass is over. That one does not overlap, since it shows what is
             trained and what reentrant checkpoints deliver.
+        is_applied: whether an optimizer has stepped since the last exchange.
     """
 
     def __init__(self, model: DistributedDataParallel, run: Run) -> None:
@@ -57,7 +58,7 @@ class BucketAverager:
         self.has_averaged = False
         self._is_reordered = False  # since the last pass began
         self._step = 1
-        self._is_applied = True  # whether an optimizer has stepped since the last exchange
+        self.is_applied = True
         self._is_presumed = self._was_presumed = False  # of this exchange, and of the one before
         self._build_buckets()
 
@@ -110,12 +111,12 @@ class BucketAverager:
         if self._needs_order and not usage.has_new:  # the arrivals of new parameters were not watched
             self._order_buckets(list(arrivals.reached))
         self.has_averaged = True
-        self._is_applied = False
+        self.is_applied = False
 
     def record_step(self) -> None:
         """Count a step, unless another optimizer has already applied the last means."""
-        self._step += not self._is_applied
-        self._is_applied = True
+        self._step += not self.is_applied
+        self.is_applied = True
 
     def release_memory(self) -> None:
         """Free the buckets and remove the hooks, until a pass needs them again."""

@@ -40,6 +40,9 @@ class Run(Protocol):
     def list_optimized(self) -> Sequence[Tensor]:
         """Return the parameters of the run's optimizers."""
 
+    def list_prepared(self) -> Sequence[Tensor]:
+        """Return the parameters of the run's optimizers and models."""
+
     def find_outside_weights(self, module: nn.Module) -> Mapping[str, Tensor]:
         """Return, by name, the weights outside all wrapped models that are averaged with this one's."""
 

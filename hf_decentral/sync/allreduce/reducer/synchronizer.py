@@ -11,6 +11,9 @@ Any other pass may be one worker's alone, as for a saliency map. Its gradients a
 then clips or applies them. So are those of a script that assigns them, as from ``torch.autograd.grad``. What
 is computed or applied inside ``no_sync()`` stays local, as under DDP.
 
+A pass that trains only other weights, such as a probe's or a GAN's critic's, postpones the exchange to the
+model's own pass. If none follows, the exchange takes place when the gradients are used.
+
 Only the first case is certain. If another is presumed wrongly, the step numbers in the messages differ.
 """
 
@@ -30,6 +33,7 @@ from hf_decentral.sync.allreduce.reducer.arrivals import Arrivals
 from hf_decentral.sync.allreduce.reducer.averager import BucketAverager, make_update_in_backward_error
 from hf_decentral.sync.allreduce.reducer.interface import Run
 from hf_decentral.sync.allreduce.reducer.roll_call import RollCall
+from hf_decentral.sync.allreduce.reducer.targets import Target, find_target
 from hf_decentral.sync.replicas.backward import add_backward_listener, run_callbacks_at_end
 from hf_decentral.sync.replicas.parameters import get_params
 from hf_decentral.sync.replicas.step_listeners import add_step_listener, add_unscale_listener
@@ -75,7 +79,11 @@ class GradientSynchronizer:
         # In this step:
         self.has_local_gradients = self._is_new_step = True
         self._follows_forward = self._follows_local_forward = self._has_accumulated = False
-        self._has_forward_in_step = False
+        self._has_forward_in_step = self._is_pass_announced = False
+        self._postponed_by: Target | None = None
+        self._trains_after_other_model = False  # within one micro-batch, as a GAN's generator does
+        # In this micro-batch:
+        self._has_other_model_trained = False
         # In this pass:
         self._is_in_backward = self._is_only_model = False
         self._ends_step: bool | None = None  # outside accelerator.backward()
@@ -87,10 +95,16 @@ class GradientSynchronizer:
     def retire(self) -> None:
         """Leave the parameters alone, unless the script goes back to this wrapper or its Accelerator."""
         self.is_retired = True
+        self._postponed_by = None
         self.forget_forward()
         self.averager.release_memory()
 
     # ---- passes ----
+
+    def set_enabled(self, is_enabled: bool) -> None:
+        """Note that the script enters or leaves ``no_sync()``, as it does around each micro-batch."""
+        self.is_enabled = is_enabled
+        self._has_other_model_trained = False
 
     def record_forward(self) -> None:
         """Note a forward pass with gradients through the wrapper."""
@@ -102,11 +116,11 @@ class GradientSynchronizer:
 
     def expect_all_workers(self) -> None:
         """Note that all workers will run the next backward pass, as if it followed a forward pass."""
-        self._follows_forward = True
+        self._follows_forward = self._is_pass_announced = True
 
     def forget_forward(self) -> None:
         """Forget the forward passes that no backward pass has followed."""
-        self._follows_forward = self._follows_local_forward = False
+        self._follows_forward = self._follows_local_forward = self._is_pass_announced = False
 
     @contextmanager
     def declare_backward(self, ends_step: bool, is_only_model: bool) -> Iterator[None]:
@@ -139,6 +153,7 @@ class GradientSynchronizer:
             yield
             self.forget_forward()
             self._record_micro_batch(snapshot)
+            self._record_order_of_models(losses, snapshot)
             self.has_local_gradients = self._may_assign_gradients = False
 
     @contextmanager
@@ -154,9 +169,7 @@ class GradientSynchronizer:
         finally:
             self._is_in_backward = self._follows_local_forward = False
         self._record_micro_batch(snapshot)
-        is_due = arrivals and (
-            arrivals.has_begun or snapshot.has_changed() or self._takes_part_without_gradient()
-        )
+        is_due = arrivals and (arrivals.has_begun or snapshot.has_changed() or self._join_or_postpone(losses))
         if arrivals and is_due and (kind is not _Pass.UNKNOWN or self._call_roll()):
             self._may_assign_gradients = False
             self._finish_pass(arrivals, is_presumed=kind is not _Pass.CERTAIN)
@@ -190,8 +203,28 @@ class GradientSynchronizer:
         if self._ends_step is False and not self._has_accumulated:
             self._has_accumulated = self._is_only_model or snapshot.has_changed()
 
-    def _takes_part_without_gradient(self) -> bool:
-        """Return whether to average although this worker's pass has reached no parameter."""
+    def _record_order_of_models(self, losses: Sequence[Tensor], snapshot: _GradientSnapshot) -> None:
+        if self._ends_step is not False or self._is_only_model or self._trains_after_other_model:
+            return
+        if snapshot.has_changed():
+            self._trains_after_other_model = self._has_other_model_trained
+        elif find_target(losses, self._run) is Target.PREPARED:
+            self._has_other_model_trained = True
+
+    def _join_or_postpone(self, losses: Sequence[Tensor]) -> bool:
+        """Return whether to average now, although this worker's pass has reached no parameter."""
+        if not self._may_others_average():
+            return False
+        if self._is_pass_announced or (target := find_target(losses, self._run)) is Target.NOTHING:
+            return True
+        if target is Target.PREPARED and not (self._is_only_model or self._trains_after_other_model):
+            return True  # the models take turns by micro-batch
+        if self.averager.is_applied or self._has_accumulated:  # else this step has had its exchange
+            self._postponed_by = target
+        return False
+
+    def _may_others_average(self) -> bool:
+        """Return whether other workers may average in a pass that has reached no parameter here."""
         if self._ends_step and self._has_accumulated and self._list_with_gradients():
             return True  # only earlier micro-batches have used this model
         trains_inner_model = self.averager.has_averaged and not self._is_wrapper_used
@@ -206,9 +239,17 @@ class GradientSynchronizer:
 
     # ---- uses of the gradients ----
 
-    def average_local_gradients(self) -> bool:
-        """Average what passes have left local, before it is used; return whether there was any."""
-        if not (self._may_have_local_gradients() and self._list_with_gradients()):
+    def average_local_gradients(self, is_for_step: bool = False) -> bool:
+        """Average what passes have left local, before it is used; return whether there was any.
+
+        Args:
+            is_for_step: whether this model's optimizer uses it. Clipping may concern other weights.
+        """
+        is_used = is_for_step or (
+            self._postponed_by is Target.PREPARED and not self._trains_after_other_model
+        )
+        is_due = self._postponed_by is not None and is_used and self.is_enabled
+        if not (is_due or (self._may_have_local_gradients() and self._list_with_gradients())):
             return False
         self.bypasses_wrapper = True
         if self._pass_past_wrapper is _Pass.LOCAL:  # a worker was only late for the roll call
@@ -220,7 +261,7 @@ class GradientSynchronizer:
     def before_unscale(self, optimizer: Optimizer) -> None:
         """Average what is still local, so that all workers find the same overflows and keep one scale."""
         if self._is_trained_by(optimizer) and self._is_on_all_workers(optimizer):
-            self.average_local_gradients()
+            self.average_local_gradients(is_for_step=True)
 
     def before_optimizer_step(self, optimizer: Optimizer) -> None:
         """Check that the gradients that an optimizer is about to apply are averaged, and count the step."""
@@ -234,13 +275,14 @@ class GradientSynchronizer:
         if self._is_in_backward:
             raise make_update_in_backward_error()
         if self._is_on_all_workers(optimizer):
-            if self.average_local_gradients():
+            if self.average_local_gradients(is_for_step=True):
                 warn_once(
                     "Some gradients were averaged only in optimizer.step(), so what read or clipped them "
                     "before saw one worker's. Use accelerator.backward(), or clip with "
                     "accelerator.clip_grad_norm_()."
                 )
             self.averager.record_step()
+            self._postponed_by = None
         elif self._applies_local_gradients(optimizer) and not is_nested_step():
             warn_once(
                 "An optimizer that was not prepared applies gradients that were not averaged, so each worker "
@@ -273,6 +315,8 @@ class GradientSynchronizer:
 
     def _finish_pass(self, arrivals: Arrivals, is_presumed: bool) -> None:
         self._follows_forward = self.has_local_gradients = self._has_accumulated = self._is_new_step = False
+        self._is_pass_announced = self._trains_after_other_model = False
+        self._postponed_by = None
         with self._run.translate_errors():
             self.averager.finish(arrivals, is_presumed)
 

@@ -160,7 +160,7 @@ def _get_attribute(original: _Method, model: Any, name: str) -> Any:
 
 def _set_attribute(original: _Method, model: Any, name: str, value: Any) -> None:
     if name == "require_backward_grad_sync" and (synchronizer := find_synchronizer(model)):
-        synchronizer.is_enabled = value
+        synchronizer.set_enabled(value)
     # So Accelerate's trigger_sync_in_backward() says that the last forward pass was not local after all.
     is_triggered = name == "require_forward_param_sync" and value and not model.require_forward_param_sync
     if is_triggered and (synchronizer := find_synchronizer(model)) and synchronizer.is_enabled:

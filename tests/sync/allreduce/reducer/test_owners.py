@@ -9,6 +9,7 @@ import weakref
 from collections import Counter
 from contextlib import contextmanager
 from functools import partial
+from itertools import product
 from unittest.mock import patch
 
 import pytest
@@ -272,6 +273,81 @@ def check_one_worker_discards_a_pass_of_the_accelerator(rank, folder):
     with patch.object(roll_call, "GRACE_SECONDS", 0.1):
         for first_probe in (0, 1):
             assert torch.equal(train("plain", first_probe), train(None, first_probe))
+
+
+def check_one_worker_trains_a_probe_on_detached_features(rank, folder):
+    def train(averaging, micro_batches, kind):
+        accelerator, model, optimizer = prepare(net := Net(), averaging)
+        accelerator.gradient_accumulation_steps = micro_batches
+        probe = torch.zeros(WIDTH, requires_grad=True)
+        probe = probe if kind == "tensor" else nn.Parameter(probe)
+        probe_optimizer = torch.optim.SGD([probe], RATE)
+        if kind == "prepared":
+            probe_optimizer = accelerator.prepare(probe_optimizer)
+        for _ in range(3 * micro_batches):
+            with accelerator.accumulate(model):
+                features = model(BATCHES[rank])
+                if accelerator.is_main_process:
+                    accelerator.backward((features.detach() @ probe - 1).square().mean())
+                    if kind != "prepared":
+                        accelerator.clip_grad_norm_([probe], 1.0)
+                    probe_optimizer.step()
+                accelerator.backward(features.square().mean())
+                optimizer.step()
+                optimizer.zero_grad()
+        accelerator.gradient_accumulation_steps = 1
+        return weights(net)
+
+    for case in product((1, 2), ("parameter", "tensor", "prepared")):
+        with record_sent_sizes() as sizes:
+            assert torch.equal(train("plain", *case), train(None, *case)), case
+        assert sum(sizes) == 3 * SIZE
+
+
+def check_a_worker_whose_loss_skips_the_model_still_averages(rank, folder):
+    for kind in ("zeros", "prepared", "unprepared"):
+        accelerator, model, optimizer = prepare(net := Net())
+        other = torch.zeros(2, requires_grad=True) if kind == "zeros" else nn.Parameter(torch.ones(2))
+        if kind == "prepared":
+            optimizer.add_param_group({"params": [other]})
+        loss = WORKERS * model(BATCHES.flatten(0, 1)).square().mean()
+        accelerator.backward(other.sum() if rank else loss)
+        if kind == "prepared":
+            accelerator.clip_grad_norm_(model.parameters(), 1e9)
+        assert kind == "unprepared" or net.head.weight.grad is not None
+        optimizer.step()
+        assert_trained_for(1, net)
+
+
+def check_a_gan_with_accumulation_sends_its_generator_once(rank, folder):
+    def train(averaging, generates_twice):
+        accelerator, generator, optimizer = prepare(net := Net(), averaging)
+        critic = nn.Linear(WIDTH, 1)
+        critic, critic_optimizer = accelerator.prepare(critic, torch.optim.SGD(critic.parameters(), RATE))
+        accelerator.gradient_accumulation_steps = 2
+
+        def update(model, its_optimizer, loss):
+            accelerator.backward(loss)
+            if accelerator.sync_gradients:
+                accelerator.clip_grad_norm_(model.parameters(), 0.1)
+            its_optimizer.step()
+            its_optimizer.zero_grad()
+
+        for _ in range(6):
+            with accelerator.accumulate(generator, critic):
+                with torch.set_grad_enabled(not generates_twice):
+                    fake = generator(BATCHES[rank])
+                update(critic, critic_optimizer, critic(fake.detach()).mean())
+                fake = generator(BATCHES[rank]) if generates_twice else fake
+                update(generator, optimizer, -critic(fake).mean())
+        accelerator.gradient_accumulation_steps = 1
+        return weights(net)
+
+    for generates_twice in (False, True):
+        with record_sent_sizes() as sizes:
+            ours = train("plain", generates_twice)
+        assert sum(sizes) == 3 * (SIZE + 2 * (WIDTH + 1)), sizes  # both losses reach the critic
+        assert torch.equal(ours, train(None, generates_twice))
 
 
 def check_a_worker_that_is_late_for_the_roll_call(rank, folder):
