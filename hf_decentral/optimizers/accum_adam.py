@@ -184,9 +184,11 @@ class AccumAdam(Optimizer):
         state: dict[str, Tensor] = self.state[parameter]
         if not state:
             # A scalar on the CPU, as torch keeps it: reading it never waits for a GPU.
-            state["step"] = torch.zeros((), dtype=torch.int64)
+            state["step"] = torch.zeros((), dtype=torch.int64, device="cpu")
             for name in _BUFFERS:
                 state[name] = torch.zeros_like(parameter, memory_format=torch.preserve_format)
+        elif not state["step"].is_cpu:  # a resume has moved the whole state to the GPU
+            state["step"] = state["step"].cpu()
         return state
 
 
