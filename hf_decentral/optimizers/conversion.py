@@ -11,9 +11,11 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
+from torch.optim import Adam, Optimizer
 
 from hf_decentral.errors import CheckpointError
 from hf_decentral.optimizers import STEP_SCALE
+from hf_decentral.utils.log import warn_once
 
 State = dict[str, Any]
 _ADAM_STATE = {"step", "exp_avg", "exp_avg_sq"}
@@ -100,6 +102,21 @@ def scale_noise(moments: Moments, factor: float) -> Moments:
 def changes_kind(state: State, groups: list[State]) -> bool:
     """Return whether either the saved state or the optimizer with these param groups is AccumAdam's."""
     return ("accum" in state["param_groups"][0]) != ("accum" in groups[0])
+
+
+def warn_if_state_is_unconverted(optimizer: Optimizer) -> None:
+    """Warn if a script has loaded AccumAdam's state into an Adam or AdamW by itself.
+
+    A conversion needs the saved run's method and number of workers, which the loaded state does not hold.
+    """
+    if not isinstance(optimizer, Adam) or "horizon" not in (group := optimizer.param_groups[0]):
+        return
+    if (window := get_window(group)) > 1:
+        warn_once(
+            f"The script has loaded a state of AccumAdam (accum={window}) into {type(optimizer).__name__}, "
+            "which expects the moments of single steps, so its steps can be too long. Resume with --optim "
+            "accumadam, or use accelerator.save_state() and load_state(), which convert the state."
+        )
 
 
 def convert_state(state: State, groups: list[State], noise: float = 1.0) -> State:

@@ -21,6 +21,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hf_decentral.job.checkpoint.disks import elect_one_writer_per_disk
 from hf_decentral.job.config.sources import default_to_all_reduce, resolve_settings
+from hf_decentral.optimizers.conversion import warn_if_state_is_unconverted
 from hf_decentral.plugin.global_batch import refuse_same_batch_in_loop
 from hf_decentral.plugin.lifecycle import RunLifecycle
 from hf_decentral.plugin.sync_config import build_sync_config, check_workers_agree
@@ -152,6 +153,7 @@ class DDPPatches:
 
     @_disable_dynamo
     def _register_optimizer(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+        warn_if_state_is_unconverted(optimizer)
         if self._run is None:
             return
         handler = self._run.handler

@@ -6,6 +6,7 @@ import sys
 import pytest
 import torch
 
+from hf_decentral import AccumAdamW
 from tests.scripts.launches import environment, torchrun
 
 pytestmark = pytest.mark.processes
@@ -94,6 +95,9 @@ model = torch.nn.Linear(2, 2)
 torch.optim.SGD(model.parameters()).step()
 torch.distributed.init_process_group("gloo")
 torch.nn.parallel.DistributedDataParallel(model)
+optimizer = torch.optim.AdamW(model.parameters())
+optimizer.load_state_dict(torch.load("../accumadam.pt"))
+optimizer.step()
 torch.distributed.destroy_process_group()
 """
 BYPASSING = """
@@ -105,13 +109,15 @@ torch.optim.SGD(model.parameters()).step()
 """
 
 
-def test_training_alone_and_separate_disks_are_pointed_out(tmp_path):
+def test_training_alone_separate_disks_and_an_unconverted_state_are_pointed_out(tmp_path):
+    torch.save(AccumAdamW(torch.nn.Linear(2, 2).parameters()).state_dict(), tmp_path / "accumadam.pt")
     for rank in "01":
         (tmp_path / rank).mkdir()
     ended = launch(tmp_path, WARNED, DECENTRAL_AVERAGING="int4")
     assert ended.returncode == 0, ended.stderr
     assert ended.stderr.count("The 2 workers do not train together") == 1
     assert ended.stderr.count("copy the script's checkpoint to every machine") == 1
+    assert ended.stderr.count("a state of AccumAdam (accum=4) into AdamW") == 1
     assert not list(tmp_path.glob("[01]/*"))
 
 

@@ -7,12 +7,13 @@ import warnings
 import pytest
 import torch
 
-from hf_decentral import AccumAdam, AccumAdamW
+from hf_decentral import AccumAdam, AccumAdamW, DecentralizedPlugin
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.script_patches.flags import are_decentral_flags
 from hf_decentral.script_patches.optimizer import convert_to_accumadam
 from hf_decentral.utils.log import warn_once
+from tests.plugin import loops
 from tests.scripts.launches import accelerate, environment
 
 
@@ -127,6 +128,23 @@ def test_adams_state_is_converted_for_the_workers_of_the_run(caplog):
     train(*stock)
     convert_to_accumadam(stock[1], Settings(), workers=8)
     assert "gossip on 8 workers" in caplog.text and "scaled by 2." in caplog.text
+
+
+@pytest.mark.parametrize("loads_first", [False, True])
+@pytest.mark.parametrize("accum", [1, 4])
+def test_adam_warns_of_an_unconverted_state_of_accumadam(caplog, loads_first, accum):
+    saved = start(AccumAdamW, accum=accum)
+    train(*saved)
+    weight, optimizer, scheduler = start(torch.optim.AdamW)
+    accelerator = loops.accelerator()
+    DecentralizedPlugin("allreduce").attach(accelerator)
+    if loads_first:
+        optimizer.load_state_dict(saved[1].state_dict())
+    _, optimizer = accelerator.prepare(torch.nn.ParameterList([weight]), optimizer)
+    if not loads_first:
+        optimizer.load_state_dict(saved[1].state_dict())
+    train(weight, optimizer, scheduler)
+    assert caplog.text.count(f"a state of AccumAdam (accum={accum}) into AdamW") == (accum > 1)
 
 
 def test_another_optimizer_stays_with_a_warning(caplog):
