@@ -4,7 +4,7 @@ The main modules::
 
     base.py         ``SyncHandler``, the interface
     all_reduce.py   its implementation for All-Reduce
-    gossip.py       for gossip
+    gossip.py       for gossip (gathered_loss.py)
     switch.py       for gossip first and All-Reduce afterwards
     state.py        ``RunState``, the facts on which training depends
     tally.py        the counts for the report (job_clock.py, token_totals.py)

@@ -16,6 +16,7 @@ from hf_decentral.sync.gossip.attach import decentralize
 from hf_decentral.sync.gossip.averaging import rules
 from hf_decentral.sync.gossip.handle import Gossip
 from hf_decentral.sync.handlers.base import SyncConfig, SyncHandler
+from hf_decentral.sync.handlers.gathered_loss import watch_for_gathered_loss
 from hf_decentral.sync.replicas.initial_weights import get_named_tensors, synchronize_over_transport
 from hf_decentral.sync.replicas.local_tensors import is_worker_local
 from hf_decentral.sync.replicas.parameters import find_trained_models
@@ -58,6 +59,7 @@ class GossipHandler(SyncHandler):
             self._decentralize_optimizer(optimizer, model, options)
             _decentralized.add(optimizer)
         super().prepare_optimizer(optimizer, models)
+        watch_for_gathered_loss(self)
 
     def _decentralize_optimizer(
         self, optimizer: Optimizer, model: nn.Module, options: dict[str, Any]

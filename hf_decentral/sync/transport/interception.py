@@ -10,6 +10,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
+from torch import Tensor
 from torch._compile import _disable_dynamo
 
 from hf_decentral.sync.transport.staged import StagedGroup
@@ -23,6 +24,8 @@ _thread = threading.local()
 
 observers: list[Callable[[str, dist.ProcessGroup], None]] = []
 """Each gets a call's name and group before anything is sent, and may raise."""
+gather_observers: list[Callable[[Tensor, dist.ProcessGroup], None]] = []
+"""Each gets this rank's input of an All-Gather, and its group."""
 runners: WeakKeyDictionary[Any, Callable[[str, partial[Any]], Any]] = WeakKeyDictionary()
 """By group, a function that runs its calls, given their name and torch's own call."""
 
@@ -50,8 +53,17 @@ def intercept(name: str, group: Any, call: partial[Any]) -> Any:
     if not (isinstance(group, StagedGroup) and name == "broadcast" and not is_blocking(call)):
         for observe in observers:
             observe(name, group)
+    if name.lstrip("_").startswith(("allgather", "all_gather")):
+        _show_gathered_tensors(group, call)
     with leave_collectives_to_torch():  # one collective may call others
         return runners[group](name, call) if group in runners else call()
+
+
+def _show_gathered_tensors(group: dist.ProcessGroup, call: partial[Any]) -> None:
+    for inputs in call.args[2:3]:  # after the group and the outputs; a gather of objects has none
+        for tensor in [inputs] if isinstance(inputs, Tensor) else inputs:
+            for observe in gather_observers:
+                observe(tensor, group)
 
 
 @cache
