@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Sequence
-from functools import cache, partial
+from functools import cache
 from typing import NamedTuple
 
 import torch
@@ -30,6 +30,10 @@ REPAYING_UPDATES = {"cpu": 2e10, "cuda": 5e11}
 _MAX_ELEMENTS = 1 << 30  # a GPU's kernel is compiled for indices of 32 bits
 _SAMPLE_ELEMENTS = (1 << 20) + 5  # the compiler tunes for the size that it is shown
 _CHECKED_ELEMENTS = (1 << 18) + 3  # another size, since the kernel must take any
+_CHECKED_RULE = StepRule(0.5, 0.9, 0.8, 1e-3, l2=0.1, decay=0.2, share=0.5, windows=2, commits=False)
+# Triton reads and writes 128 bits at once only if it knows that the length is a multiple of 16. So a GPU's
+# kernel takes matrices of that width, and the last few elements of a tensor are updated without it.
+_COLUMNS = {"cuda": 16}
 
 _Kernel = Callable[..., object]
 
@@ -71,8 +75,20 @@ def try_compiled_step(rule: StepRule, parts: Sequence[Operands]) -> bool:
 
 def _run_kernel(kernel: _Kernel, rule: StepRule, parts: Sequence[Operands]) -> None:
     scalars = _pack_scalars(rule, parts[0])
+    columns = _COLUMNS.get(scalars.device.type, 1)
     for piece in [piece for part in parts for piece in part.split(_MAX_ELEMENTS)]:
-        kernel(scalars, *piece)
+        if piece[0].numel() >= columns:
+            kernel(scalars, *_view_as_matrices(piece, columns))
+    if tails := [part.take_last(count) for part in parts if (count := part.parameter.numel() % columns)]:
+        step_in_slices(rule, tails, foreach=True)
+
+
+def _view_as_matrices(tensors: Sequence[Tensor], columns: int) -> Sequence[Tensor]:
+    """Return the complete rows of equally long flat tensors; with one column, the tensors as they are."""
+    if columns == 1:
+        return tensors
+    shape = (tensors[0].numel() // columns, columns)
+    return [tensor.as_strided(shape, (columns, 1)) for tensor in tensors]
 
 
 def _pack_scalars(rule: StepRule, operands: Operands) -> Tensor:
@@ -131,10 +147,11 @@ def _compile_kernels(variant: _Variant) -> dict[bool, _Kernel] | None:
     kernels = {}
     try:
         for commits in (False, True):
-            rule = StepRule(0.5, 0.9, 0.8, 1e-3, l2=0.1, decay=0.2, share=0.5, windows=2, commits=commits)
+            rule = _CHECKED_RULE._replace(commits=commits)
             with torch.inference_mode(False), torch.no_grad():
                 kernels[commits] = _compile_step(variant, rule)
-                _check_kernel(kernels[commits], variant, rule)
+                if not _measure_kernel_error(kernels[commits], variant, rule) <= 1:  # it may be NaN
+                    raise ArithmeticError("the compiled kernel disagrees with eager torch")
     except Exception as error:  # a missing or broken compiler fails in many ways
         reason = failures[variant.device] = str(error).strip().partition("\n")[0]
         logger.warning("AccumAdam steps without torch.compile, which is slower: %s", reason)
@@ -150,24 +167,34 @@ def _compile_step(variant: _Variant, rule: StepRule) -> _Kernel:
     if not torch.compile(lambda: torch.compiler.is_compiling(), backend="eager")():
         raise RuntimeError("torch.compile is disabled")
     sample = _make_sample(variant, _SAMPLE_ELEMENTS)
-    step = partial(_step, rule.commits, variant.fills_received)
-    trace = make_fx(lambda *inputs: step(*inputs), tracing_mode="symbolic")  # it reads a function's code
-    graph = trace(_pack_scalars(rule, sample), *sample.tensors)
+    columns = _COLUMNS.get(variant.device.type, 1)
+
+    def step(*inputs: Tensor) -> tuple[()]:
+        if columns > 1:
+            torch._check(inputs[1].size(1) == columns)  # so that only the number of rows varies
+        return _step(rule.commits, variant.fills_received, *inputs)
+
+    tensors = [tensor.detach() for tensor in _view_as_matrices(sample.tensors, columns)]
+    graph = make_fx(step, tracing_mode="symbolic")(_pack_scalars(rule, sample), *tensors)
     inputs = [node.meta["val"] for node in graph.graph.find_nodes(op="placeholder")]
     kernel: _Kernel = _inductor.compile(graph, inputs)
     return kernel
 
 
-def _check_kernel(kernel: _Kernel, variant: _Variant, rule: StepRule) -> None:
-    """Run a kernel on random tensors, so that a failure harms no weights, and compare its result."""
+def _measure_kernel_error(kernel: _Kernel, variant: _Variant, rule: StepRule) -> float:
+    """Return a kernel's largest difference from the sliced step, as a share of the tolerance.
+
+    Both run on random tensors, so that a failure harms no weights.
+    """
     compiled, sliced = (_make_sample(variant, _CHECKED_ELEMENTS) for _ in range(2))
     _run_kernel(kernel, rule, [compiled])
     step_in_slices(rule, [sliced], foreach=True)
-    tolerance = 16 * torch.finfo(variant.dtype).eps
+    # A GPU approximates roots, quotients and powers in float32, which adds up to about 16 epsilons. The
+    # rule's smallest term makes thousands. Narrower dtypes hide both behind their own rounding.
+    tolerance = (128 if variant.dtype.itemsize >= 4 else 16) * torch.finfo(variant.dtype).eps
     results = slice(7 if variant.fills_received else 6)  # otherwise `received` is scratch space
     pairs = zip(compiled.tensors[results], sliced.tensors[results], strict=True)
-    if not all((ours - expected).abs().max() <= tolerance for ours, expected in pairs):
-        raise ArithmeticError("the compiled kernel disagrees with eager torch")
+    return float(torch.stack([(ours - expected).abs().max() for ours, expected in pairs]).max()) / tolerance
 
 
 def _make_sample(variant: _Variant, elements: int) -> Operands:

@@ -87,6 +87,13 @@ class Operands(NamedTuple):
             tensors = tuple([tensor.as_strided(size, (1,)) for tensor in tensors])
         elif first is self.parameter:
             return self
+        return self._replace_tensors(tensors)
+
+    def take_last(self, count: int) -> Operands:
+        """Return views of the last ``count`` elements of flat operands."""
+        return self._replace_tensors(tensor[-count:] for tensor in self.tensors)
+
+    def _replace_tensors(self, tensors: Iterable[Tensor]) -> Operands:
         parameter, gradient, mean, square, window, *exchanged = tensors
         average = self.average
         if average is not None:

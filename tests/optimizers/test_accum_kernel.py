@@ -3,12 +3,14 @@
 import logging
 import shutil
 from copy import deepcopy
+from functools import partial
 
 import pytest
 import torch
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
+from torch.overrides import TorchFunctionMode
 
 from hf_decentral import AccumAdam, AccumAdamW, decentralize, gossip
 from hf_decentral.errors import SettingsError
@@ -126,6 +128,42 @@ def compile_quickly():
     from torch._inductor import config
 
     return config.patch({"cpp.vec_isa_ok": True, "cpp.simdlen": 256, "compile_threads": 1})
+
+
+class ApproximateArithmetic(TorchFunctionMode):
+    """Moves roots and quotients by two units in the last place, in the directions in which they add up."""
+
+    def __init__(self, sign):
+        self.directions = {"sqrt": -sign * torch.inf, "div": sign * torch.inf}
+
+    def __torch_function__(self, function, types, args=(), kwargs=None):
+        result = function(*args, **kwargs or {})
+        for _ in range(2 * (function.__name__ in self.directions)):
+            result = result.nextafter(result.new_tensor(self.directions[function.__name__]))
+        return result
+
+
+def measure_kernel_error(kernel, dtype=torch.float32):
+    variant = accum_kernel._Variant(torch.device("cpu"), dtype, dtype, True)
+    rule = accum_kernel._CHECKED_RULE._replace(commits=True)
+    return accum_kernel._measure_kernel_error(partial(kernel, True, True), variant, rule)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
+def test_the_self_check_has_a_margin_for_a_gpus_arithmetic(dtype):
+    def step(sign, *args):
+        with ApproximateArithmetic(sign):
+            accum_kernel._step(*args)
+
+    assert max(measure_kernel_error(partial(step, sign), dtype) for sign in (-1, 1)) <= 0.25
+
+
+def test_the_self_check_notices_any_missing_term():
+    def step(missing, commits, fills_received, scalars, *tensors):
+        scalars[missing] = 0
+        accum_kernel._step(commits, fills_received, scalars, *tensors)
+
+    assert min(measure_kernel_error(partial(step, missing)) for missing in range(12)) > 10
 
 
 def lack_compiler(graph, inputs):

@@ -22,11 +22,11 @@ class EngineAverages(AccumAdamW):
 
 def train(kind, fused):
     torch.manual_seed(0)
-    model = nn.Linear(512, 513).cuda()
+    model = nn.Linear(515, 513).cuda()  # its size is no multiple of the kernel's columns
     optimizer = decentralize(kind(model.parameters(), accum=2, fused=fused), "complete", model=model)
     scaler = torch.amp.GradScaler(init_scale=64.0)
     for step in range(5):
-        x = torch.full((2, 512), torch.inf if (step, rank) == (2, 1) else 0.1 * (1 + rank + step)).cuda()
+        x = torch.full((2, 515), torch.inf if (step, rank) == (2, 1) else 0.1 * (1 + rank + step)).cuda()
         with torch.autocast("cuda", torch.float16):
             loss = model(x).float().square().mean()
         scaler.scale(loss).backward()
