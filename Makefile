@@ -4,7 +4,8 @@
 # make docs   the manual as a searchable site, in build/site; fails on a broken link
 # make soak   5 hosts train for 20 minutes through 50 random faults; then 300 runs are interrupted and resumed
 # make slurm   the sbatch files and `reproduce --submit` under a real Slurm; needs root, slurm-wlm and munge
-# make versions   tests of the Trainer, plugin and transport on the oldest and newest torch, transformers and accelerate
+# make versions   tests of the Trainer, plugin and transport on the oldest and newest torch, transformers and accelerate;
+#                 also compiles AccumAdam's kernel for a GPU, and runs it in Triton's interpreter
 # make clients   other libraries' newest trainers and models against stock DDP; scripts for one GPU against their run alone
 #
 # All make their own virtual environment, .venv, from python3 (3.10 or newer); PYTHON=... names another one.
@@ -58,7 +59,7 @@ pytest: install
 # The ranges in pyproject.toml, such as accelerate>=1.11,<2.
 RANGES = $(shell grep -oE '"(accelerate|torch|transformers)>=[^"]+"' pyproject.toml)
 TESTS ?= tests/trainer tests/plugin tests/sync/handlers tests/sync/transport tests/utils/test_patch_list.py \
-	tests/compat/test_old_states.py tests/optimizers/test_accum_kernel.py
+	tests/compat/test_old_states.py tests/optimizers/test_accum_kernel.py tests/optimizers/check_triton_kernel.py
 SITE  := -c 'import sysconfig; print(sysconfig.get_path("purelib"))'
 oldest: WANTED = $(subst >=,==,$(RANGES))
 # A new TRL fails tests/trainer/test_trl.py until trainer/trl/table.py has been checked against it.
