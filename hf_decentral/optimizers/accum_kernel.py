@@ -170,8 +170,8 @@ def _compile_step(variant: _Variant, rule: StepRule) -> _Kernel:
     columns = _COLUMNS.get(variant.device.type, 1)
 
     def step(*inputs: Tensor) -> tuple[()]:
-        if columns > 1:
-            torch._check(inputs[1].size(1) == columns)  # so that only the number of rows varies
+        if columns > 1:  # so that only the number of rows varies
+            torch._check(inputs[1].size(1) == columns)  # type: ignore[no-untyped-call]
         return _step(rule.commits, variant.fills_received, *inputs)
 
     tensors = [tensor.detach() for tensor in _view_as_matrices(sample.tensors, columns)]

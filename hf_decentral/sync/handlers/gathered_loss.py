@@ -48,7 +48,7 @@ class _GatherWatch:
     def record_gather(self, tensor: Tensor, group: dist.ProcessGroup) -> None:
         is_features = tensor.ndim > 1 and tensor.is_floating_point()
         if self.passes_left and is_features and self._gossips() and group.size() == dist.get_world_size():
-            self._gathers.append(_Gather(torch.autograd._get_sequence_nr(), group.size() * len(tensor)))
+            self._gathers.append(_Gather(torch._C._autograd._get_sequence_nr(), group.size() * len(tensor)))
             add_backward_listener(self)
 
     def watch_backward(self, losses: Sequence[Tensor]) -> AbstractContextManager[None]:
