@@ -5,7 +5,7 @@ It needs torch's CUDA build, but no GPU or driver. So it shows nothing about a G
 
 import os
 import re
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
 from types import SimpleNamespace
 from unittest.mock import patch
 
@@ -28,6 +28,21 @@ A100 = SimpleNamespace(
 LAYOUTS = (1 << 15, 0), (40_007, 0), (40_007, 3)
 CASES = [(torch.float32, None), (torch.float32, "sum"), (torch.bfloat16, "pair"), (torch.bfloat16, "sum")]
 BLOCK = 1 << 15  # the interpreter loops over the blocks in Python
+
+
+@contextmanager
+def restore_triton_language():
+    """Undo the interpreter's patches, which Triton 3.5 leaves in place and its compiler cannot work with."""
+    language = triton.language
+    owners = language, language.core, language.math, language.tensor, language.dtype
+    saved = {owner: dict(vars(owner)) for owner in owners}
+    yield
+    for owner, attributes in saved.items():
+        for name, value in list(vars(owner).items()):
+            if name not in attributes:
+                delattr(owner, name)
+            elif value is not attributes[name]:
+                setattr(owner, name, attributes[name])
 
 
 def replace_driver(assemblies, lengths):
@@ -53,7 +68,10 @@ def replace_driver(assemblies, lengths):
             "misaligned for vectors"
         )
         lengths.append(arguments[-1])
-        InterpretedFunction(kernel.fn.fn)[-(-arguments[-1] // BLOCK),](*arguments, XBLOCK=BLOCK)
+        # Torch 2.9 takes the root from CUDA's library, which the interpreter lacks.
+        kernel.fn.fn.__globals__["libdevice"] = triton.language
+        with restore_triton_language():
+            InterpretedFunction(kernel.fn.fn)[-(-arguments[-1] // BLOCK),](*arguments, XBLOCK=BLOCK)
 
     interface = "_dynamo.device_interface.CudaInterface"
     replacements = {
@@ -70,6 +88,8 @@ def replace_driver(assemblies, lengths):
         "_inductor.runtime.triton_helpers.set_driver_to_gpu": lambda: None,
         "_inductor.runtime.triton_heuristics.CachingAutotuner.precompile": assemble,
         "_inductor.runtime.triton_heuristics.CachingAutotuner.run": interpret,
+        # In torch 2.9 this method asks the driver, even for a fake tensor.
+        "Tensor.copy_": lambda *args, **kwargs: torch.ops.aten.copy_(*args, **kwargs),
         "cuda.device": nullcontext,
         "cuda._DeviceGuard": nullcontext,
     }  # Allocating on the GPU still fails, so the kernel can have no temporaries.
