@@ -81,7 +81,7 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
         if self.handler.replicas_differ:
             install_wrappers(accelerator, self._wait_for_everyone, self._end_training)
             self.report.remark = (
-                "Besides gossip, all replicas are averaged after each epoch, before "
+                "Besides gossip, all workers get equal weights after each epoch, before "
                 "evaluation on a prepared DataLoader, and in accelerator.wait_for_everyone()."
             )
         return self

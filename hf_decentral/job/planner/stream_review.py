@@ -59,14 +59,16 @@ def review_schedule(
     if not is_waiting and schedule.period <= _CLEARLY_LONGER * shortest:
         return schedule  # encoding leaves no time for more, whatever the link
     proposals = []
+    probed_period = float(schedule.period)
     for _ in range(2):  # an outage, or a link's burst, can falsify one measurement
-        measured = _measure_link(conditions, schedule.period, shortest, time_exchange)
+        measured = _measure_link(conditions, probed_period, shortest, time_exchange)
         fitted = fit_stream(measured)
         needs_more_time = fitted.period > schedule.period or fitted.delay > schedule.delay
         has_room = schedule.period > _CLEARLY_LONGER * max(compute_least_period(measured), fitted.delay)
         if not (needs_more_time if is_waiting else has_room):
             return schedule
         proposals.append(fitted)
+        probed_period = fitted.period / 2  # twice the new fragment, which outlasts what is left of a burst
     return min(proposals) if is_waiting else max(proposals)
 
 

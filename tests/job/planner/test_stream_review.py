@@ -105,6 +105,21 @@ def test_a_longer_round_trip_lengthens_the_delay_and_not_the_period():
     assert reviewed.delay >= 5 and reviewed.period <= 1.2 * first.period
 
 
+@pytest.mark.parametrize("burst", [4e3, 16e3, 64e3])
+def test_a_links_burst_is_not_taken_for_its_bandwidth(burst):
+    history, credit = History(5e5), burst
+    first, bytes_per_second = history.schedule, history.bandwidth / 8
+
+    def time_exchange(share):
+        nonlocal credit
+        missing = share * PAYLOAD - credit
+        credit = min(burst, max(0, -missing) + history.latency * bytes_per_second)
+        return history.latency + max(0, missing) / bytes_per_second
+
+    history.time_exchange = time_exchange
+    assert history.run_to_review() == first
+
+
 def test_a_stream_that_its_encoding_limits_sends_no_probe():
     conditions = StreamConditions(2, 32 * PAYLOAD, PAYLOAD, 1e9, 0.0, STEP, quantizing_seconds=0.1)
     schedule = fit_stream(conditions)
