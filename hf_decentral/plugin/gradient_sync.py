@@ -260,6 +260,12 @@ class GradientSyncPatches:
         """Return the parameters of the run's optimizers."""
         return [p for optimizer in self._list_optimizers() for p in get_params(optimizer)]
 
+    def list_optimized_with(self, module: nn.Module) -> list[Tensor]:
+        """Return the parameters of those optimizers that train a model."""
+        inside = set(module.parameters())
+        by_optimizer = map(get_params, self._list_optimizers())
+        return [p for params in by_optimizer if not inside.isdisjoint(params) for p in params]
+
     def list_prepared(self) -> list[Tensor]:
         """Return the parameters of the run's optimizers and models."""
         return [*self.list_optimized(), *(p for model in self._handler.models for p in model.parameters())]

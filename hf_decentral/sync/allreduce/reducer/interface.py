@@ -40,6 +40,9 @@ class Run(Protocol):
     def list_optimized(self) -> Sequence[Tensor]:
         """Return the parameters of the run's optimizers."""
 
+    def list_optimized_with(self, module: nn.Module) -> Sequence[Tensor]:
+        """Return the parameters of those optimizers that train a model."""
+
     def list_prepared(self) -> Sequence[Tensor]:
         """Return the parameters of the run's optimizers and models."""
 

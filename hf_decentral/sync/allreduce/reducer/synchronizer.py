@@ -208,14 +208,16 @@ class GradientSynchronizer:
             return
         if snapshot.has_changed():
             self._trains_after_other_model = self._has_other_model_trained
-        elif find_target(losses, self._run) is Target.PREPARED:
+        elif find_target(losses, self.module, self._run) is Target.PREPARED:
             self._has_other_model_trained = True
 
     def _join_or_postpone(self, losses: Sequence[Tensor]) -> bool:
         """Return whether to average now, although this worker's pass has reached no parameter."""
         if not self._may_others_average():
             return False
-        if self._is_pass_announced or (target := find_target(losses, self._run)) is Target.NOTHING:
+        if self._is_pass_announced:
+            return True
+        if (target := find_target(losses, self.module, self._run)) in (Target.NOTHING, Target.SAME_OPTIMIZER):
             return True
         if target is Target.PREPARED and not (self._is_only_model or self._trains_after_other_model):
             return True  # the models take turns by micro-batch

@@ -19,15 +19,18 @@ class Target(Enum):
     """The tensors that get the gradients of a backward pass."""
 
     NOTHING = auto()  # the loss is a placeholder, such as torch.zeros(1, requires_grad=True)
-    PREPARED = auto()  # parameters of a prepared model or optimizer
+    SAME_OPTIMIZER = auto()  # weights that step with the model, such as a temperature
+    PREPARED = auto()  # other parameters of a prepared model or optimizer
     UNPREPARED = auto()  # other tensors, which one worker may train alone
 
 
-def find_target(losses: Sequence[Tensor], run: Run) -> Target:
+def find_target(losses: Sequence[Tensor], module: nn.Module, run: Run) -> Target:
     """Return which kind of tensors these losses were computed from."""
     leaves = find_leaves_in_graph(losses)
     if not any(isinstance(leaf, nn.Parameter) for leaf in leaves) and (
         all(leaf.numel() == 1 for leaf in leaves) or not any(loss.any() for loss in losses)
     ):
         return Target.NOTHING
+    if not leaves.isdisjoint(run.list_optimized_with(module)):
+        return Target.SAME_OPTIMIZER
     return Target.UNPREPARED if leaves.isdisjoint(run.list_prepared()) else Target.PREPARED

@@ -305,11 +305,13 @@ def check_one_worker_trains_a_probe_on_detached_features(rank, folder):
 
 
 def check_a_worker_whose_loss_skips_the_model_still_averages(rank, folder):
-    for kind in ("zeros", "prepared", "unprepared"):
+    for kind in ("zeros", "same optimizer", "prepared", "unprepared"):
         accelerator, model, optimizer = prepare(net := Net())
         other = torch.zeros(2, requires_grad=True) if kind == "zeros" else nn.Parameter(torch.ones(2))
-        if kind == "prepared":
+        if kind == "same optimizer":
             optimizer.add_param_group({"params": [other]})
+        elif kind == "prepared":
+            accelerator.prepare(torch.optim.SGD([other], RATE))
         loss = WORKERS * model(BATCHES.flatten(0, 1)).square().mean()
         accelerator.backward(other.sum() if rank else loss)
         if kind == "prepared":
