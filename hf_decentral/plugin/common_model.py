@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Literal
 
 import torch
 from accelerate import Accelerator
@@ -43,6 +43,7 @@ class CommonModel:
     ) -> None:
         self._calls = CallIntervals()
         self._epochs = 0
+        self._lagging_uses: dict[str, int] = {}  # the latest step, by kind
         self._first_validated_at: int | None = None
         self._accelerator = accelerator
         self._handler = handler
@@ -65,18 +66,48 @@ class CommonModel:
             self._first_validated_at = self._step
         is_periodic = is_inside_epoch or self._calls.record_call("evaluation", self._step)
         self._show(may_be_last=not (is_periodic or self._step == self._first_validated_at))
+        self.record_use("evaluation")
 
     def prepare_save(self, kind: str) -> None:
         """Give a save the workers' progress, unless it is a periodic one inside an epoch. Collective."""
         is_periodic = self._calls.record_call(kind, self._step)
-        loading = self._accelerator.gradient_state
-        is_between_epochs = bool(self._accelerator._dataloaders) and not loading.in_dataloader
-        self._handler.catch_up_if_ended(not is_periodic or is_between_epochs or loading.end_of_dataloader)
+        self._handler.catch_up_if_ended(may_be_last=not is_periodic or self._is_between_epochs)
+        self.record_use("save")
+
+    def record_use(self, kind: Literal["evaluation", "save"]) -> None:
+        """Note whether this worker evaluates or saves a model that lacks much of the progress."""
+        if self._lacks_progress():
+            self._lagging_uses[kind] = self._step
+        elif kind == "evaluation":  # unlike a later save, which may write another file, it outdates the last
+            self._lagging_uses.pop(kind, None)
+
+    def warn_if_result_lags(self) -> None:
+        """Warn at the end of a script that has used such a model after its last step."""
+        kinds = [kind for kind, step in self._lagging_uses.items() if step == self._step]
+        if kinds or (self._hook is not None and self._lacks_progress()):
+            what = f"last {' and '.join(kinds)} used" if kinds else "model has ended as"
+            lag = max(handle.exchange.lag_steps for handle in self._handler.handles)
+            warn_once(
+                f"The script's {what} the shared model of streamed gossip, which lags by about {lag} steps. "
+                "For the final model, call accelerator.wait_for_everyone() once more after the training "
+                "loop, and evaluate or save after that. hf-decentral export recovers it from a checkpoint."
+            )
+
+    def _lacks_progress(self) -> bool:
+        handles = () if self._is_inside_averaged else self._handler.handles
+        return any(handle.exchange.lacks_progress() for handle in handles)
 
     @property
     def expects_wait(self) -> bool:
-        """Whether a call of ``wait_for_everyone()`` would be a periodic one now."""
-        return self._calls.is_periodic("wait", self._step)
+        """Whether a call of ``wait_for_everyone()`` would now be a periodic one inside an epoch."""
+        return self._calls.is_periodic("wait", self._step) and not self._is_between_epochs
+
+    @property
+    def _is_between_epochs(self) -> bool:
+        loading = self._accelerator.gradient_state
+        return bool(
+            loading.end_of_dataloader or (self._accelerator._dataloaders and not loading.in_dataloader)
+        )
 
     @property
     def _step(self) -> int:

@@ -321,8 +321,8 @@ class AcceleratorPatches:
     @wraps_method(AcceleratorLayer.PLUGIN, "end_training")
     def _end_training(self, original: Method) -> None:
         """Average the parameters; after an error, wait for no other worker."""
-        if sys.exc_info()[0] is None and dist.is_initialized() and self._handler.replicas_differ:
-            self._handler.warn_if_result_lags()
+        if sys.exc_info()[0] is None and dist.is_initialized() and self.common_model is not None:
+            self.common_model.warn_if_result_lags()
             self._average_parameters()
         original()
 

@@ -43,7 +43,12 @@ from hf_decentral.utils.patching import temporarily_set_attributes
 
 GRACE_SECONDS = 30.0
 _ADVICE = "Call accelerator.wait_for_everyone() on all workers first: it averages the replicas."
-_Reason = Literal["save", "evaluation", "wait", "end"]
+_LAGGING_SAVE = (
+    "The script has saved or copied the shared model of streamed gossip, which lacks about one period's "
+    "progress. A save that all workers make between epochs catches up first."
+)
+_Reason = Literal["state_dict", "get_state_dict", "save_state", "evaluation", "wait", "end"]
+_MODEL_SAVES = {"state_dict", "get_state_dict"}
 _Ref = weakref.ref["UnmodifiedScriptPlugin"]
 
 
@@ -125,18 +130,33 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
         if common is None or rendezvous is None or not self._shows_lagging_model:
             return
         can_communicate = dist.is_initialized() and threading.current_thread() is threading.main_thread()
-        if not (can_communicate and rendezvous.do_all_ranks_meet(self._total_optimizer_steps)):
-            return
-        reasons = set(self.handler.gather(reason))
-        if reasons == {"save"}:
+        if can_communicate and rendezvous.do_all_ranks_meet(self._total_optimizer_steps):
+            reasons, are_intact = zip(
+                *self.handler.gather((reason, self._holds_exchanged_params())), strict=True
+            )
+            if len(set(reasons)) > 1:
+                rendezvous.end_meetings(self._total_optimizer_steps)  # the workers' next calls do not match
+            if all(are_intact):
+                self._act_on_meeting(common, set(reasons))
+        if reason == "evaluation":
+            common.record_use("evaluation")
+        elif reason in _MODEL_SAVES and any(handle.exchange.lacks_progress() for handle in self.handles):
+            warn_once(_LAGGING_SAVE)  # at once, since the script may return to this model as its best
+
+    def _act_on_meeting(self, common: CommonModel, reasons: set[_Reason]) -> None:
+        if len(reasons) > 1:
+            self.handler.catch_up_if_ended(may_be_last=True)
+            if "end" in reasons:
+                self._average_weight_copies()
+        elif reasons <= _MODEL_SAVES:
             common.prepare_save("model")
         elif reasons == {"evaluation"}:
             self._show_for_evaluation()
-        elif len(reasons) > 1 and "end" in reasons:
-            self.average_parameters()
-        elif len(reasons) > 1:
-            self.handler.catch_up_if_ended(may_be_last=True)
-            rendezvous.end_meetings(self._total_optimizer_steps)  # the workers' next calls do not match
+
+    def _holds_exchanged_params(self) -> bool:
+        """Return whether the models still have their trained parameters, unlike after merging an adapter."""
+        present = {id(p) for model in self.accelerator._models for p in model.parameters()}
+        return all(handle.averages_any_of(present) for handle in self.handles)
 
     @wraps_method(AcceleratorLayer.UNMODIFIED_SCRIPT, "wait_for_everyone")
     def _wait_for_everyone(self, original: Method) -> None:
@@ -157,6 +177,8 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
         self._eval_at = None
         if self._shows_lagging_model:
             self._warn_of_local_copies()
+        else:
+            self._equal_at = self._total_optimizer_steps
 
     def _warn_of_local_copies(self) -> None:
         steps = self._total_optimizer_steps
@@ -296,7 +318,7 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
     def warn_if_state_dict_unaveraged(self, module: nn.Module) -> None:
         """Warn if the script calls ``state_dict()`` on a trained module while the workers' weights differ."""
         if not self._quiet_reads:
-            self._meet_over_lagging_model("save")
+            self._meet_over_lagging_model("state_dict")
         if (
             self._quiet_reads
             or not self._needs_averaging
@@ -333,7 +355,8 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
     def warn_if_never_averaged(self) -> None:
         """Warn at the script's end if its final weights were never averaged over the workers."""
         self._meet_over_lagging_model("end")
-        self.handler.warn_if_result_lags()
+        if self._common_model is not None:
+            self._common_model.warn_if_result_lags()
         self._warn_if_evaluated_unaveraged()
         if self._needs_averaging and (
             self._saved_at != self._total_optimizer_steps or self._eval_at == self._total_optimizer_steps
@@ -354,7 +377,7 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
 
     @wraps_method(AcceleratorLayer.UNMODIFIED_SCRIPT, "get_state_dict")
     def _get_state_dict(self, original: Method, model: nn.Module, unwrap: bool = True) -> Any:
-        self._meet_over_lagging_model("save")
+        self._meet_over_lagging_model("get_state_dict")
         if self._needs_averaging and self.exchanges_parameters(model):
             if self._is_called_on_all_ranks("weights"):
                 self._saved_at = self._total_optimizer_steps
@@ -366,7 +389,7 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
 
     @wraps_method(AcceleratorLayer.UNMODIFIED_SCRIPT, "save_state")
     def _save_state(self, original: Method, *args: Any, **kwargs: Any) -> Any:
-        self._meet_over_lagging_model("save")
+        self._meet_over_lagging_model("save_state")
         if self._is_called_on_all_ranks("state"):
             self._saved_at = self._total_optimizer_steps
             if self.handler.catch_up_if_ended():

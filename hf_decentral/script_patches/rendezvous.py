@@ -10,7 +10,7 @@ import weakref
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import torch.distributed as dist
@@ -20,8 +20,13 @@ from torch.optim import Optimizer
 
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.sync.transport import interception
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
+
+_gossiping: weakref.WeakKeyDictionary[AllRanksCallDetector, weakref.ref[SyncHandler]] = (
+    weakref.WeakKeyDictionary()
+)
 
 
 class AllRanksCallDetector:
@@ -39,7 +44,6 @@ class AllRanksCallDetector:
         self._calls: Counter[str] = Counter()
         self._previous: dict[str, str] = {}
         self._missed_meeting_at: int | None = None
-        self._has_meeting_timed_out = False
         self._processes, self._is_last = dist.get_world_size(), dist.get_rank() == dist.get_world_size() - 1
         # The collectives so far; then twice the steps since the last, plus one if a training pass has begun.
         self._position = [0, 0]
@@ -55,6 +59,9 @@ class AllRanksCallDetector:
         install_wrappers(accelerator, partial(self._record_and_run_backward, accelerator))
         if isinstance(handler, AllReduceHandler):
             handler.on_forward = self._record_forward_or_backward
+        elif handler.replicas_differ:
+            _gossiping[self] = weakref.ref(handler)
+            _observe_torch_collectives()
 
     @wraps_method(AcceleratorLayer.CALL_TRACKING, "gather", "reduce", "wait_for_everyone", "end_training")
     def _record_and_run_collective(self, method: Method, *args: Any, **kwargs: Any) -> Any:
@@ -124,14 +131,15 @@ class AllRanksCallDetector:
 
     def do_all_ranks_meet(self, step: int) -> bool:
         """Return whether every process calls this at a step, from whichever line, before it trains on."""
-        if self._missed_meeting_at == step or self._has_meeting_timed_out:
+        timed_out = f"{self._name}/meeting timed out"
+        if self._missed_meeting_at == step or self._store.check([timed_out]):
             return False
         began = time.monotonic()
         if self._wait_at_call_site(f"meeting/{step}", step):
             return True
         self.end_meetings(step)
-        # The others wait where we cannot see them, as in torch's barrier, and would do so again.
-        self._has_meeting_timed_out = time.monotonic() - began >= self._seconds
+        if time.monotonic() - began >= self._seconds:  # the others wait unseen, and would do so again
+            self._store.set(timed_out, "")
         return False
 
     def end_meetings(self, step: int) -> None:
@@ -165,6 +173,21 @@ class AllRanksCallDetector:
     def _has_last_rank_skipped_call(self) -> bool:
         key = f"{self._name}/position"
         return self._store.check([key]) and json.loads(self._store.get(key)) > self._position
+
+
+@cache
+def _observe_torch_collectives() -> None:
+    """Also count the calls of torch.distributed where workers meet, such as a barrier after one's save."""
+
+    def observe(name: str, group: dist.ProcessGroup) -> None:
+        if group is not dist.group.WORLD or name.startswith(("send", "recv")):
+            return
+        for detector, reference in list(_gossiping.items()):
+            if (handler := reference()) and any(handle.exchange.lag_steps for handle in handler.handles):
+                detector.record_collective()
+
+    interception.wrap_process_group_methods()
+    interception.observers.append(observe)
 
 
 def _get_call_site_id() -> str:

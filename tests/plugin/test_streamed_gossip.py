@@ -1,6 +1,7 @@
 """Streamed gossip in a loop: its settings, the choice and review by ``auto``, and overflows."""
 
 import time
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
@@ -54,9 +55,8 @@ def _prepare(plugin, models=1):
     return list(zip(prepared[:models], prepared[models:], strict=True))
 
 
-def _step(plugin, pairs, seconds=0.0):
+def _step(plugin, pairs):
     for model, optimizer in pairs:
-        time.sleep(seconds)
         plugin.accelerator.backward((model(torch.randn(4, model.in_features)) - 1).square().mean())
         optimizer.step()
         optimizer.zero_grad()
@@ -120,29 +120,36 @@ def _evaluate_slowly_after_each_step(rank):
 
 @forbid_exact_means()
 def _review(rank, change):
-    """Steps of 150 ms on a link that needs 1.2 s for a period's messages, and then changes."""
-    wait, arrived = BucketTransfer.wait, set()
+    """On a modelled clock, steps take 1 s and a period's messages 8 s, until the link changes."""
+    wait, arrived, elapsed = BucketTransfer.wait, set(), []
+    clock = SimpleNamespace(perf_counter=lambda: sum(elapsed))
     payload = count_model_payload_bytes([(40, 40), (40,)])
-    period_seconds = {"slower": 4.8, "faster": 0.0}.get(change, 1.2)
-    outages = iter([2.0] * (change == "outage"))
+    period_seconds = {"slower": 32, "faster": 0}.get(change, 8)
+    outages = iter([15] * (change == "outage"))
+    is_ahead = change == "straggler" and rank
 
     def wait_for_link(transfer):
-        is_probe = transfer._index > 0
         if transfer not in arrived:
             arrived.add(transfer)
             seconds = period_seconds * transfer._x.shape[-1] / payload
-            time.sleep(next(outages, 0) + (seconds if is_probe else max(0, seconds - 0.15)))
+            is_probe = transfer._index > 0
+            elapsed.append(next(outages, 0) + (seconds if is_probe else max(0.9 * is_ahead, seconds - 1)))
         wait(transfer)
 
-    # So small a model takes as long to encode as a large one, and on busy cores longer.
-    with launched(8 * payload / 1.2), patch("hf_decentral.plugin.stream_choice._time_turn", return_value=0):
+    with (
+        launched(payload),
+        patch("hf_decentral.plugin.stream_choice.time", clock),
+        patch("hf_decentral.sync.transport.stopwatch.time", clock),
+    ):
         pairs = _prepare(plugin := DecentralizedPlugin("auto", hosts="1,1"))
         for _ in range(TRIAL_STEPS):
-            _step(plugin, pairs, 0.15)
+            elapsed.append(1)
+            _step(plugin, pairs)
         before = plugin.handles[0].exchange.schedule
         with patch.object(BucketTransfer, "wait", wait_for_link):
             for _ in range(TRIAL_STEPS, 34):
-                _step(plugin, pairs, 0.001 if change == "straggler" and rank else 0.15)
+                elapsed.append(0.1 if is_ahead else 1)
+                _step(plugin, pairs)
     after = plugin.handles[0].exchange.schedule
     growth = after.period / before.period
     assert {"slower": growth > 2, "faster": growth < 1}.get(change, after == before), (before, after)

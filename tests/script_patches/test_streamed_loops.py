@@ -102,14 +102,15 @@ def check_validating_and_waiting_change_no_byte_and_no_bit(folder):
                 script.train(**calls).wait()
                 script.plugin.warn_if_never_averaged()
             assert same(script.weights(), expected) and script.plugin.sent_bytes == sent, calls
-            assert not warnings, warnings
+            has_used_it = bool({Script.validate, Script.save_on_main_process} & set(calls.values()))
+            assert len(warnings) == (has_used_it and script.accelerator.is_local_main_process), warnings
     Script().train(after_epoch=lambda script: script.accelerator.save_state(folder))
     assert same(load_file(f"{folder}/model.safetensors"), expected)
 
 
 @forbid_exact_means()
 def check_a_last_save_of_the_main_process_alone_has_caught_up(folder):
-    (declared := Script().train()).plugin.average_parameters()
+    (declared := Script().train()).wait()
     script = Script().train(after_epoch=Script.save_on_main_process)
     script.plugin.warn_if_never_averaged()
     assert same(script.plugin.gather(script.saved)[0], declared.weights())
@@ -174,6 +175,65 @@ def check_weights_that_the_script_loads_stay(folder):
     script.model.load_state_dict(best)
     script.wait()
     assert same(script.weights(), best)
+
+
+@forbid_exact_means()
+def check_the_main_process_saves_what_it_has_made_of_the_model(folder):
+    for change in (lambda model: model[0].weight.data.zero_(), nn.Module.half):
+        script = Script().train()
+        if script.accelerator.is_main_process:
+            change(script.model)
+            expected = script.weights()
+            script.save_on_main_process()
+            assert same(script.saved, expected)
+        script.plugin.warn_if_never_averaged()
+
+
+def check_a_save_of_the_main_process_does_not_stall_what_follows(folder):
+    for then in (
+        lambda script: script.accelerator.save_state(folder),
+        lambda script: torch.distributed.barrier(),
+    ):
+        script = Script().train(
+            after_epoch=lambda script, then=then: script.save_on_main_process() or then(script)
+        )
+        assert script.plugin._rendezvous.do_all_ranks_meet(step=-1)  # not so after a timeout
+    assert Path(folder, "decentral_worker_1.pt").is_file()
+
+
+@forbid_exact_means()
+def check_weights_that_are_swapped_in_for_a_save_change_no_bit(folder):
+    def swap_and_save(script):
+        stored = script.weights()
+        script.model.load_state_dict({name: x / 2 for name, x in stored.items()})
+        assert same(
+            script.accelerator.get_state_dict(script.model), {name: x / 2 for name, x in stored.items()}
+        )
+        script.model.load_state_dict(stored)
+
+    assert same(Script().train(after_epoch=swap_and_save).weights(), Script().train().weights())
+
+
+def check_a_write_after_each_epoch_loses_progress_at_most_once(folder):
+    def shrink(script):
+        for p in script.model.parameters():
+            p.data.mul_(0.9999)
+
+    (shorter := Script().train(epochs=EPOCHS - 1)).wait()
+    script = Script().train(after_epoch=shrink)
+    assert script.compute_loss(script.weights()) < 1.02 * script.compute_loss(shorter.weights())
+
+
+@forbid_exact_means()
+def check_a_loops_own_files_from_an_epochs_end_resume_exactly(folder):
+    first = Script().train(epochs=2)
+    saved = {"model": first.weights(), "optimizer": copy.deepcopy(first.optimizer.state_dict())}
+    expected = first.train(epochs=2).weights()
+    for order in (["model", "optimizer"], ["optimizer", "model"]):
+        again = Script()
+        for name in order:
+            getattr(again, name).load_state_dict(saved[name])
+        assert same(again.train(epochs=2).weights(), expected), order
 
 
 def check_every_ending_has_the_progress_or_says_that_it_lacks_it(folder):

@@ -26,12 +26,14 @@ class WeightExchange(ABC):
     Attributes:
         holds_common_model: whether each worker has the common model, so that showing it sends no weights.
         waits_before_step: whether :meth:`wait_until_step_can_run` leaves a step nothing to wait for.
+        can_show_until_next_step: whether :meth:`show_until_next_step` may replace :meth:`end_training`.
         waiting_since: when the current interruptible wait began, or None. Other threads read it.
         rewrites: how often a lagging common model has made the exchange write weights between two steps.
     """
 
     holds_common_model = False
     waits_before_step = False
+    can_show_until_next_step = False
     waiting_since: float | None = None
     rewrites = 0
 
@@ -125,8 +127,13 @@ class WeightExchange(ABC):
         """Return a context that interrupts :meth:`show_until_next_step`."""
         return nullcontext()
 
-    def warn_if_lagging(self) -> None:
-        """Warn that the script's result lacks progress, if the common model is far behind this worker."""
+    def lacks_progress(self) -> bool:
+        """Return whether the common model is far behind this worker."""
+        return False
+
+    def is_shown_model_changed(self) -> bool:
+        """Return whether the script has written or converted weights since :meth:`show_until_next_step`."""
+        return False
 
     # ---- changed parameters ----
 

@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import torch
 from torch import Tensor
 
 from hf_decentral.sync.gossip.shared_model import SharedModel
+from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
 from hf_decentral.sync.replicas.parameters import to_local
+
+SavedWeights = dict[int, tuple[int, Tensor]]
+"""By a parameter's place in its optimizer: the checksum of its shown values, and its local weights."""
 
 
 class LocalWeights:
@@ -18,7 +24,7 @@ class LocalWeights:
     Attributes:
         is_set_aside: whether the parameters hold the shared model.
         has_loaded: whether the script has called ``load_state_dict`` meanwhile.
-        was_written: whether :meth:`restore` has found weights that the script has written.
+        was_written: whether :meth:`accept_writes` has found weights that the script has written.
         is_replaced: whether those were a whole model.
     """
 
@@ -31,24 +37,50 @@ class LocalWeights:
     @torch.no_grad()
     def set_aside(self) -> None:
         """Move the local weights to the host's memory, and give the parameters the shared model's values."""
-        shown = {k: to_local(self._model.params[k]) for k in self._places}
-        self._kept = {k: weights.to("cpu", copy=True) for k, weights in shown.items()}
-        for k, weights in shown.items():
+        for k in self._places - self._kept.keys():
+            weights = to_local(self._model.params[k])
+            self._kept[k] = weights.to("cpu", copy=True)
             weights.copy_(self._model.shown_values[k])
         self.is_set_aside = True
 
+    def find_written(self) -> set[int]:
+        """Return the places of the parameters in which the script has changed the shared model's values."""
+        now = {k: to_local(self._model.params[k]) for k in self._kept}
+        alike = {
+            k for k, x in now.items() if (x.shape, x.dtype) == (self._kept[k].shape, self._kept[k].dtype)
+        }
+        written = (now.keys() - alike) | self._model.find_unequal(alike)
+        # A loaded model stays whole, also where it happens to equal the shared one.
+        return set(now) if written and self.has_loaded else written
+
     @torch.no_grad()
     def restore(self) -> None:
-        """Put the local weights back, except where the script has written others."""
-        params = self._model.params
-        resized = {k for k, kept in self._kept.items() if kept.shape != to_local(params[k]).shape}
-        if written := resized | self._model.find_unequal(self._places - resized):
-            self.was_written = True
-            self.is_replaced = self.has_loaded or len(written) == len(params)
-            # A loaded model stays whole, also where it happens to equal the shared one.
-            self._places = set() if self.is_replaced else self._places - written
-        for k in self._places:
+        """Put the local weights back, except where the script has written others.
+
+        Those stay aside too, since the script may undo its change, as after saving a moving average.
+        """
+        for k in self._kept.keys() - self.find_written():
             # Through `.data`, since a forward pass may have begun, and autograd would refuse its backward.
-            to_local(params[k]).data.copy_(self._kept[k])
-        self._kept = {}
+            to_local(self._model.params[k]).data.copy_(self._kept.pop(k))
         self.is_set_aside = False
+
+    def accept_writes(self) -> None:
+        """Drop the local weights that :meth:`restore` has left aside."""
+        self.was_written = bool(self._kept)
+        self.is_replaced = self.was_written and (
+            self.has_loaded or len(self._kept) == len(self._model.params)
+        )
+        self._kept = {}
+
+    def state_dict(self, params: Sequence[Tensor]) -> SavedWeights:
+        """Return the local weights, for a checkpoint whose model is the shared one."""
+        kept = {id(self._model.params[k]): self._kept[k] for k in self._kept.keys() - self.find_written()}
+        return {k: (compute_tensor_checksum(p), kept[id(p)]) for k, p in enumerate(params) if id(p) in kept}
+
+
+@torch.no_grad()
+def load_local_weights(saved: SavedWeights, params: Sequence[Tensor]) -> None:
+    """Give their local weights to the parameters that hold the model of the same checkpoint."""
+    for k, (checksum, weights) in saved.items():
+        if k < len(params) and compute_tensor_checksum(params[k]) == checksum:
+            to_local(params[k]).copy_(weights)

@@ -25,12 +25,12 @@ from hf_decentral.sync.gossip.averaging.base import StreamSchedule, make_complex
 from hf_decentral.sync.gossip.averaging.stream import Fragment, Turns, group_chunks
 from hf_decentral.sync.gossip.bucket import BucketTransfer, ParameterBuckets, defer_interrupt
 from hf_decentral.sync.gossip.exchange import WeightExchange
-from hf_decentral.sync.gossip.local_weights import LocalWeights
+from hf_decentral.sync.gossip.local_weights import LocalWeights, load_local_weights
 from hf_decentral.sync.gossip.machines import MachineGroups
 from hf_decentral.sync.gossip.shared_model import SharedModel, is_close_enough
 from hf_decentral.sync.gossip.step import GossipStep
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
-from hf_decentral.sync.replicas.parameters import to_local, view_with_worker_axis
+from hf_decentral.sync.replicas.parameters import get_params, to_local, view_with_worker_axis
 from hf_decentral.sync.transport import Transport
 from hf_decentral.sync.transport.processes import gather_from_all_processes
 from hf_decentral.sync.transport.stopwatch import Stopwatch
@@ -59,6 +59,7 @@ class Stream(WeightExchange):
 
     holds_common_model = True
     waits_before_step = True
+    can_show_until_next_step = True
 
     def __init__(self, gossip: GossipStep, schedule: StreamSchedule) -> None:
         self.schedule = schedule
@@ -91,11 +92,11 @@ class Stream(WeightExchange):
         """Make sure that there is a shared model of the current parameters."""
         self._gossip.start_postponed_exchange()
         with self._use_params() as params:
-            if self._local is not None and self._local.was_written:
+            if self._local is not None and not self.can_show_until_next_step:
                 warn_once(
-                    "The script has written or loaded weights while the model held the shared model of "
-                    f"streamed gossip, which lags by about {self.lag_steps} steps. Training continues from "
-                    "those weights."
+                    "The script has written or loaded weights over the shared model of streamed gossip, "
+                    f"which lacked up to {self.lag_steps} steps. From now on that model catches up after "
+                    "each epoch, evaluation and wait_for_everyone(), which takes time."
                 )
             self._local = None
             if self.model is not None:
@@ -195,9 +196,10 @@ class Stream(WeightExchange):
             self._rebuild(buckets.list_untied_params())
 
     def after_weights_load(self) -> None:
-        """Note that the script has loaded a model, which local weights must not overwrite."""
+        """Keep a loaded model from being overwritten, unless it belongs to a state with local weights."""
         if self._local is not None and self._local.is_set_aside:
             self._local.has_loaded = True
+        load_local_weights(self._loaded.get("local", {}), get_params(self._gossip.optimizer))
 
     def continue_from(self, model: SharedModel) -> None:
         """Continue from a model that all workers hold, instead of from their exact mean. Collective."""
@@ -257,6 +259,8 @@ class Stream(WeightExchange):
 
     def catch_up(self) -> None:
         """Bring the shared model close to the workers' mean, by rounds that send every parameter."""
+        if self._is_changed_on_any_worker():
+            return
         self.rewrites += 1
         with self.use_local_weights(), self._use_params():
             if (model := self.model) is None or self._has_caught_up:
@@ -272,6 +276,8 @@ class Stream(WeightExchange):
 
     def preview_catch_up(self) -> None:
         """Catch up a copy of the shared model, and leave the weights and the fragments as they are."""
+        if self._is_changed_on_any_worker():
+            return
         with self.use_local_weights(), self._use_params(), ExitStack() as stack:
             if (model := self.model) is None or self._has_caught_up or model.preview is not None:
                 return
@@ -301,7 +307,8 @@ class Stream(WeightExchange):
     @contextmanager
     def show_common_model(self) -> Iterator[None]:
         """Return a context in which the parameters hold the shared model, and get their values back after."""
-        if self._gossip.is_suspended:  # they hold it already
+        # They hold it already, or what the script has made of it.
+        if self._gossip.is_suspended or self._is_changed_on_any_worker():
             yield
             return
         with self.use_local_weights(), self._shown:
@@ -339,7 +346,8 @@ class Stream(WeightExchange):
         """Return a context that interrupts :meth:`show_until_next_step`."""
         model, local = self.model, self._local if self.is_showing else None
         if local is not None:
-            self.restore_local_weights()
+            self._gossip.reshard()
+            local.restore()
         yield
         if local is not None and self.model is model:
             self._gossip.reshard()
@@ -352,27 +360,38 @@ class Stream(WeightExchange):
             self._gossip.reshard()
             self.rewrites += 1
             self._local.restore()
+            self._local.accept_writes()
 
     def _take_up_local_weights(self, local: LocalWeights) -> None:
         """Restore the local weights, or start again from a model that the script has loaded. Collective."""
         self.restore_local_weights()
-        if any(gather_from_all_processes(self._transport, local.is_replaced)):
+        gathered = gather_from_all_processes(self._transport, (local.was_written, local.is_replaced))
+        was_written, is_replaced = map(any, zip(*gathered, strict=True))
+        if was_written:  # each such write would lose the progress that the shared model lacks
+            self.can_show_until_next_step = False
+        if is_replaced:
             self._gossip.discard_exchange()
             self.model = None
 
-    def warn_if_lagging(self) -> None:
-        """Warn if the shared model lacks much of this worker's progress."""
+    def lacks_progress(self) -> bool:
+        """Return whether the shown model is far behind this worker."""
         if self.model is None or self._has_caught_up or self.model.preview is not None:
-            return
+            return False
+        if self.is_shown_model_changed():  # it cannot be compared
+            return True
         with self.use_local_weights():
             distance = self.model.measure_squared_distance()
-        if not is_close_enough(distance, float(self.model.progress), len(self.machines)):
-            warn_once(
-                "What the script has evaluated or saved since its last step was the shared model of streamed "
-                f"gossip, which lags by about {self.lag_steps} steps. For the final model, call "
-                "accelerator.wait_for_everyone() once more after the training loop, and save after that. "
-                "hf-decentral export recovers that model from a checkpoint."
-            )
+        return not is_close_enough(distance, float(self.model.progress), len(self.machines))
+
+    def is_shown_model_changed(self) -> bool:
+        """Return whether the script has written or converted weights since :meth:`show_until_next_step`."""
+        return self._local is not None and self.is_showing and bool(self._local.find_written())
+
+    def _is_changed_on_any_worker(self) -> bool:
+        """Return whether a script holds other weights than those shown, which must stay. Collective."""
+        return self._local is not None and any(
+            gather_from_all_processes(self._transport, self.is_shown_model_changed())
+        )
 
     def end_training(self) -> None:
         """Catch up, and give every worker the shared model for good."""
@@ -414,7 +433,9 @@ class Stream(WeightExchange):
 
         A state for all workers has neither, since the stream starts again from its one model.
         """
-        state = {} if is_for_all_workers or self.is_showing else self._collect_state()
+        state = {} if is_for_all_workers else self._collect_state()
+        if state and self._local is not None and self.is_showing:
+            state["local"] = self._local.state_dict(get_params(self._gossip.optimizer))
         return {"combined": False, "schedule": {}, "states": [state], "under_way": {}}
 
     def _collect_state(self) -> dict[str, Any]:
@@ -434,6 +455,7 @@ class Stream(WeightExchange):
         self._loaded = deepcopy(dict((state.get("states") or [{}])[0]))
         if self._loaded and build(before).stream != self.schedule:
             self._loaded["sent"] = {}  # fragments of another schedule; their content is sent at its next turn
+        self.after_weights_load()  # the script may have loaded its model first
 
     def _restore(self, params: Sequence[Tensor]) -> None:
         """Take up a loaded state, and send again what was in flight when it was saved."""

@@ -266,9 +266,6 @@ class SyncHandler:
         """
         return False
 
-    def warn_if_result_lags(self) -> None:
-        """Warn at the end of a script that has used a lagging common model after its last step."""
-
     @contextmanager
     def use_local_weights(self) -> Iterator[None]:
         """Return a context that interrupts :meth:`try_showing_common_model`, to save this worker's state."""

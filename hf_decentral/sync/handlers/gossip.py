@@ -44,7 +44,6 @@ class GossipHandler(SyncHandler):
         super().__init__(config)
         self._options = options
         self.around_mean: Callable[[], AbstractContextManager[None]] = nullcontext
-        self._shown_at: list[int] = []  # each optimizer's step when a lagging common model was last used
 
     def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
         """Make an optimizer gossip with its neighbours; do nothing if it trains none of the prepared
@@ -118,6 +117,8 @@ class GossipHandler(SyncHandler):
 
     def try_showing_common_model(self, may_be_last: bool) -> bool:
         """Show a lagging common model until the next step; False if there is none, or no step. Collective."""
+        if not all(handle.exchange.can_show_until_next_step for handle in self._list_lagging_handles()):
+            return False
         if not self.catch_up_if_ended(may_be_last):
             return False
         with torch.inference_mode(False), torch.no_grad():
@@ -149,9 +150,7 @@ class GossipHandler(SyncHandler):
         views = self.gather((has_ended, may_be_last and has_ended is None, is_signalled))
         has_ended, may_be_last, is_signalled = map(any, zip(*views, strict=True))
         if is_signalled:  # no time is left, and a resume follows
-            self._shown_at = []
             return True
-        self._shown_at = [handle.step for handle in self.handles]
         for handle in handles:
             if has_ended:
                 handle.catch_up()
@@ -161,12 +160,6 @@ class GossipHandler(SyncHandler):
 
     def _list_lagging_handles(self) -> list[Gossip]:
         return [handle for handle in self.handles if handle.exchange.lag_steps and not handle.is_suspended]
-
-    def warn_if_result_lags(self) -> None:
-        """Warn at the end of a script that has used a lagging common model after its last step."""
-        if self._shown_at == [handle.step for handle in self.handles]:
-            for handle in self._list_lagging_handles():
-                handle.exchange.warn_if_lagging()
 
     def average_parameters(self, model: nn.Module) -> None:
         """Give every worker the mean of all workers' values of a model, permanently. Collective."""
