@@ -109,9 +109,8 @@ def warn_if_state_is_unconverted(optimizer: Optimizer) -> None:
 
     A conversion needs the saved run's method and number of workers, which the loaded state does not hold.
     """
-    if not isinstance(optimizer, Adam) or "horizon" not in (group := optimizer.param_groups[0]):
-        return
-    if (window := get_window(group)) > 1:
+    groups = optimizer.param_groups if isinstance(optimizer, Adam) else []
+    if (window := max((get_window(group) for group in groups if "horizon" in group), default=1)) > 1:
         warn_once(
             f"The script has loaded a state of AccumAdam (accum={window}) into {type(optimizer).__name__}, "
             "which expects the moments of single steps, so its steps can be too long. Resume with --optim "

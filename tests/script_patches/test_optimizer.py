@@ -10,6 +10,7 @@ import torch
 from hf_decentral import AccumAdam, AccumAdamW, DecentralizedPlugin
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.sources import resolve_settings
+from hf_decentral.optimizers.conversion import warn_if_state_is_unconverted
 from hf_decentral.script_patches.flags import are_decentral_flags
 from hf_decentral.script_patches.optimizer import convert_to_accumadam
 from hf_decentral.utils.log import warn_once
@@ -198,3 +199,10 @@ def test_a_loop_with_its_own_flags_under_the_launch_file(tmp_path):
     assert (name, accum) == ("AccumAdamW", "2") and float(loss) < 0.1
     assert "gossip on aer" in ended.stderr and "no effect" not in ended.stderr
     assert "AdamW trains as AccumAdamW" in ended.stderr and "own optimizer" not in ended.stderr
+
+
+def test_an_adam_without_param_groups_has_no_state_to_warn_of(caplog):
+    optimizer = start(torch.optim.AdamW)[1]
+    optimizer.param_groups = []  # as inside Muon, for a model of matrices
+    warn_if_state_is_unconverted(optimizer)
+    assert not caplog.text
