@@ -151,6 +151,8 @@ def _review(rank, change):
                 elapsed.append(0.1 if is_ahead else 1)
                 _step(plugin, pairs)
     after = plugin.handles[0].exchange.schedule
+    if change == "slower":  # the report blames the link for the waits before the change
+        assert plugin.handles[0].exchange.late_seconds > 20
     growth = after.period / before.period
     assert {"slower": growth > 2, "faster": growth < 1}.get(change, after == before), (before, after)
     assert plugin.gather(plugin.averaging) == [format_stream(after)] * 2

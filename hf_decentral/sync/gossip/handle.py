@@ -257,4 +257,4 @@ class Gossip(GossipStep):
 def _create_exchange(gossip: GossipStep, previous: WeightExchange | None = None) -> WeightExchange:
     """Return the exchange that an optimizer's plan asks for, to take the place of a ``previous`` one."""
     schedule = gossip.plan.method.stream
-    return BucketExchange(gossip, previous) if schedule is None else Stream(gossip, schedule)
+    return BucketExchange(gossip, previous) if schedule is None else Stream(gossip, schedule, previous)

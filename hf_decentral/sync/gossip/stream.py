@@ -61,11 +61,14 @@ class Stream(WeightExchange):
     waits_before_step = True
     can_show_until_next_step = True
 
-    def __init__(self, gossip: GossipStep, schedule: StreamSchedule) -> None:
+    def __init__(self, gossip: GossipStep, schedule: StreamSchedule, previous: WeightExchange | None) -> None:
         self.schedule = schedule
         self.machines = MachineGroups(gossip.workers, gossip.plan.hosts)
         self.model: SharedModel | None = None
-        self._stopwatch = Stopwatch()
+        self._stopwatch: Stopwatch = Stopwatch()
+        if isinstance(previous, Stream):  # only the schedule has changed
+            self._stopwatch = previous._stopwatch
+            self.can_show_until_next_step = previous.can_show_until_next_step
         self._gossip = gossip
         self._transport = gossip.transport
         self._turns = Turns([], schedule)
