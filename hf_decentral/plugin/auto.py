@@ -86,6 +86,7 @@ class TopologyChooser:
         self._largest = 0
         self.chosen: AutoTopologyChoice | None = None
         self.on_choice: Callable[[], None] = lambda: None
+        self.read_waited_seconds: Callable[[], float] = lambda: 0.0
         if workers == 1:
             why = "one worker has nobody to average with: there is nothing to plan"
             if settings.write_cluster is not None:
@@ -265,7 +266,7 @@ class TopologyChooser:
             return
         if trial.handle.plan.averaging == self.chosen.averaging:  # else another optimizer has changed it
             if trial not in self._reviews:
-                self._reviews[trial] = StreamReview()
+                self._reviews[trial] = StreamReview(self.read_waited_seconds)
             trials = list(dict.fromkeys((trial, *self._trials)))
             if (choice := self._reviews[trial].record_step(trial.handle, exchange, trials)) is not None:
                 self._set_chosen_topology(_describe_stream(choice))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from statistics import harmonic_mean
@@ -160,12 +160,18 @@ def choose_stream(conditions: StreamConditions, trial: StepTimingTrial, planned_
 
 
 class StreamReview:
-    """Times one optimizer's streamed steps, and at a few fixed steps fits its schedule to the link again."""
+    """Times one optimizer's streamed steps, and at a few fixed steps fits its schedule to the link again.
 
-    def __init__(self) -> None:
+    Args:
+        read_waited_seconds: returns all waits so far. On a full link, a step's collectives wait behind the
+            fragment, which then seems to have arrived in time.
+    """
+
+    def __init__(self, read_waited_seconds: Callable[[], float]) -> None:
+        self._read_waited_seconds = read_waited_seconds
         self._schedule: StreamSchedule | None = None
         self._steps: deque[tuple[float, float]] = deque(maxlen=stream_review.REVIEWED_STEPS)  # time and wait
-        self._step_ended = self._waited_before = 0.0
+        self._step_ended = self._waited_before = self._late_before = 0.0
         self._changed_at: int | None = None
 
     def record_step(
@@ -176,9 +182,11 @@ class StreamReview:
         Args:
             trials: all optimizers, which share the link.
         """
-        now, waited = time.perf_counter(), stream.late_seconds
-        self._steps.append((now - self._step_ended, waited - self._waited_before))
-        self._step_ended, self._waited_before = now, waited
+        now, waited, late = time.perf_counter(), self._read_waited_seconds(), stream.late_seconds
+        self._steps.append(
+            (now - self._step_ended, max(waited - self._waited_before, late - self._late_before))
+        )
+        self._step_ended, self._waited_before, self._late_before = now, waited, late
         if stream.schedule != self._schedule:
             self._schedule = stream.schedule
             self._steps.clear()

@@ -124,7 +124,7 @@ def _review(rank, change):
     wait, arrived, elapsed = BucketTransfer.wait, set(), []
     clock = SimpleNamespace(perf_counter=lambda: sum(elapsed))
     payload = count_model_payload_bytes([(40, 40), (40,)])
-    period_seconds = {"slower": 32, "faster": 0}.get(change, 8)
+    period_seconds = {"slower": 32, "queue": 32, "faster": 0}.get(change, 8)
     outages = iter([15] * (change == "outage"))
     is_ahead = change == "straggler" and rank
 
@@ -133,6 +133,8 @@ def _review(rank, change):
             arrived.add(transfer)
             seconds = period_seconds * transfer._x.shape[-1] / payload
             is_probe = transfer._index > 0
+            if change == "queue" and not is_probe:  # a collective has waited behind the fragment
+                seconds = 0
             elapsed.append(next(outages, 0) + (seconds if is_probe else max(0.9 * is_ahead, seconds - 1)))
         wait(transfer)
 
@@ -149,12 +151,17 @@ def _review(rank, change):
         with patch.object(BucketTransfer, "wait", wait_for_link):
             for _ in range(TRIAL_STEPS, 34):
                 elapsed.append(0.1 if is_ahead else 1)
+                with plugin.handler.stopwatch.time_block():
+                    elapsed.append(2 * (change == "queue"))
                 _step(plugin, pairs)
     after = plugin.handles[0].exchange.schedule
     if change == "slower":  # the report blames the link for the waits before the change
         assert plugin.handles[0].exchange.late_seconds > 20
     growth = after.period / before.period
-    assert {"slower": growth > 2, "faster": growth < 1}.get(change, after == before), (before, after)
+    assert {"slower": growth > 2, "queue": growth > 2, "faster": growth < 1}.get(change, after == before), (
+        before,
+        after,
+    )
     assert plugin.gather(plugin.averaging) == [format_stream(after)] * 2
     plugin.average_parameters()
     assert _are_equal(plugin, pairs)
@@ -185,6 +192,7 @@ def test_loops_on_two_machines(tmp_path):
         "evaluations": (_evaluate_slowly_after_each_step,),
         "a slower link": (_review, "slower"),
         "a faster link": (_review, "faster"),
+        "collectives on a slower link": (_review, "queue"),
         "an outage": (_review, "outage"),
         "a straggler": (_review, "straggler"),
         "an overflow": (_overflow_on_one_worker,),

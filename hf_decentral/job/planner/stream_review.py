@@ -27,7 +27,7 @@ TimeExchange = Callable[[float], float]
 
 
 class Pace(NamedTuple):
-    """A machine's usual step: the share of it that waits for fragments, and the seconds of the rest."""
+    """A machine's usual step: the share of it that waits for the others, and the seconds of the rest."""
 
     waiting_share: float
     busy_seconds: float
@@ -58,18 +58,20 @@ def review_schedule(
     shortest = compute_least_period(replace(conditions, bandwidth=float("inf")))
     if not is_waiting and schedule.period <= _CLEARLY_LONGER * shortest:
         return schedule  # encoding leaves no time for more, whatever the link
+    sends_less, sends_more = is_waiting, True  # steps may also wait for round trips on an idle link
     proposals = []
     probed_period = float(schedule.period)
     for _ in range(2):  # an outage, or a link's burst, can falsify one measurement
         measured = _measure_link(conditions, probed_period, shortest, time_exchange)
         fitted = fit_stream(measured)
-        needs_more_time = fitted.period > schedule.period or fitted.delay > schedule.delay
-        has_room = schedule.period > _CLEARLY_LONGER * max(compute_least_period(measured), fitted.delay)
-        if not (needs_more_time if is_waiting else has_room):
+        is_full = measured.period_transfer_seconds > schedule.period * measured.step_seconds
+        sends_less &= is_full or fitted.delay > schedule.delay
+        sends_more &= schedule.period > _CLEARLY_LONGER * max(compute_least_period(measured), fitted.delay)
+        if not (sends_less or sends_more):
             return schedule
         proposals.append(fitted)
         probed_period = fitted.period / 2  # twice the new fragment, which outlasts what is left of a burst
-    return min(proposals) if is_waiting else max(proposals)
+    return max(proposals) if sends_more else min(proposals)
 
 
 def _measure_link(

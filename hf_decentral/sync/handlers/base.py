@@ -335,6 +335,10 @@ class SyncHandler:
             sent, waited, compute_ring_traffic_factor(workers) if self.tally.ring_leaves else 0.0, averaged
         )
 
+    def read_all_waited_seconds(self) -> float:
+        """Return this process's waits in exchanges, and in the Trainer's or script's collectives."""
+        return (self.read_traffic_counters().waited_seconds or 0.0) + script_collectives.seconds
+
     @contextmanager
     def time_communication_wait(self) -> Iterator[None]:
         """Return a context whose duration counts as communication wait time in the report at the end of the

@@ -120,6 +120,14 @@ def test_a_links_burst_is_not_taken_for_its_bandwidth(burst):
     assert history.run_to_review() == first
 
 
+def test_waits_for_round_trips_neither_lengthen_the_period_nor_keep_it_long():
+    history = History(5e5)
+    arguments = history.schedule, history.describe(STEP), 0.3, history.time_exchange
+    assert stream_review.review_schedule(*arguments) == history.schedule
+    history.bandwidth *= 3
+    assert stream_review.review_schedule(*arguments).period < history.schedule.period / 2
+
+
 def test_a_stream_that_its_encoding_limits_sends_no_probe():
     conditions = StreamConditions(2, 32 * PAYLOAD, PAYLOAD, 1e9, 0.0, STEP, quantizing_seconds=0.1)
     schedule = fit_stream(conditions)
