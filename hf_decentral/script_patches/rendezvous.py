@@ -177,7 +177,7 @@ class AllRanksCallDetector:
 
 @cache
 def _observe_torch_collectives() -> None:
-    """Also count the calls of torch.distributed where workers meet, such as a barrier after one's save."""
+    """Count the calls of torch.distributed where workers meet, such as a barrier after one's save."""
 
     def observe(name: str, group: dist.ProcessGroup) -> None:
         if group is not dist.group.WORLD or name.startswith(("send", "recv")):
