@@ -155,7 +155,7 @@ def estimate_consensus_distance(plugin: DecentralizedPlugin) -> float:
 
     transport, sketcher = handles[0].transport, RandomProjection()
     sketch = torch.zeros((1, SKETCH_WIDTH), dtype=torch.float64, device=plugin.accelerator.device)
-    params = (p for optimizer in plugin.handler.optimizers for p in get_params(optimizer))
+    params = (p for handle in handles for p in handle.slices.list_slices(get_params(handle.optimizer)))
     for number, p in enumerate(dict.fromkeys(params)):
         if p.requires_grad:
             sketcher.add_to_sketch(

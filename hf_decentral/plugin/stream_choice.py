@@ -56,7 +56,7 @@ class StreamChoice(NamedTuple):
 def allows_stream(settings: Settings, trial: StepTimingTrial, spans_machines: bool) -> bool:
     """Return whether a run may take streamed gossip: it spans machines, and leaves all to ``auto``."""
     is_free = settings.topology == AUTO and (settings.order, settings.delay) == (Settings.order, None)
-    params = trial.handle.exchanged_params
+    params = trial.handle.exchanged_slices
     can_quantize = bool(params) and not any(p.is_complex() for p in params)
     return is_free and not settings.is_explicitly_set("averaging") and can_quantize and spans_machines
 
@@ -92,7 +92,7 @@ def measure_conditions(
         trials: all optimizers, which share the link.
     """
     transport = trial.handle.transport
-    local = [to_local(p) for each in trials for p in each.handle.exchanged_params]
+    local = [to_local(p) for each in trials for p in each.handle.exchanged_slices]
     sizes = sum(p.nbytes for p in local), count_model_payload_bytes([p.shape for p in local])
     measurement = (trial.step_seconds, *sizes)
     # A lower bound on the bandwidth already includes the latency.
@@ -115,7 +115,7 @@ def measure_conditions(
     )
     if conditions.hides_plain_gossip:
         return conditions
-    model = trial.initial_weights or SharedModel(trial.handle.exchanged_params, transport)
+    model = trial.initial_weights or SharedModel(trial.handle.exchanged_slices, transport)
     return _add_quantizing_times(conditions, model, transport)
 
 
@@ -194,7 +194,7 @@ class StreamReview:
         if not is_due or len(self._steps) < _MIN_REVIEWED_STEPS or stream.model is None:
             return None
         pace = self._gather_pace(handle, stream)
-        local = [to_local(p) for each in trials for p in each.handle.exchanged_params]
+        local = [to_local(p) for each in trials for p in each.handle.exchanged_slices]
         payload = count_model_payload_bytes([p.shape for p in local])
         # Sizes are in units of each process's payload, so that all reach the same schedule.
         conditions = StreamConditions(len(stream.machines), 0.0, 1.0, 1.0, 0.0, pace.busy_seconds)

@@ -18,8 +18,9 @@ from hf_decentral.sync.gossip.hooks import install_hooks
 from hf_decentral.sync.gossip.machines import MachineGroups
 from hf_decentral.sync.gossip.plan import GossipPlan, Order, assign_averaging_rules, make_gossip_plan
 from hf_decentral.sync.gossip.registry import HANDLE, find_gossip_handle, list_gossip_handles
+from hf_decentral.sync.gossip.slices import find_slices
 from hf_decentral.sync.replicas.checks import check_parameters, check_sharded_model
-from hf_decentral.sync.replicas.handshake import SettingRows, build_and_check_ranks_agree, describe_parameters
+from hf_decentral.sync.replicas.handshake import SettingRows, build_and_check_ranks_agree
 from hf_decentral.sync.replicas.initial_weights import get_named_tensors, synchronize_over_transport
 from hf_decentral.sync.replicas.local_tensors import is_worker_local
 from hf_decentral.sync.replicas.parameters import (
@@ -262,7 +263,8 @@ def _create_gossip_handle(
         describe,
         transport.shard_group,
     )
-    check_sharded_model(model, get_params(optimizer), transport.shard_group)
+    if find_slices(optimizer) is None:
+        check_sharded_model(model, get_params(optimizer), transport.shard_group)
     plan.check_optimizer(optimizer)
     return Gossip(optimizer, describe, transport, plan)
 
@@ -272,19 +274,20 @@ def _list_settings_to_compare(handle: Gossip, model: nn.Module | None) -> Settin
     return (
         *handle.plan.settings_all_workers_must_share,
         ("the optimizer", repr(type(optimizer).__name__)),
-        *describe_parameters(get_trainable_params(optimizer), handle.describe_parameter),
+        *handle.slices.describe(handle.list_trainable_slices(), handle.describe_parameter),
         *(
             (f"the shape of {name!r}", f"{list(t.shape)} of {t.dtype}")
-            for name, t in _find_frozen_params_and_buffers(optimizer, model).items()
+            for name, t in _find_frozen_params_and_buffers(handle, model).items()
         ),
     )
 
 
-def _find_frozen_params_and_buffers(optimizer: Optimizer, model: nn.Module | None) -> dict[str, Tensor]:
+def _find_frozen_params_and_buffers(handle: Gossip, model: nn.Module | None) -> dict[str, Tensor]:
     """Return the frozen parameters and buffers by name; they are made equal at the start, and never
     averaged by gossip.
     """
-    trained = {id(p) for p in get_trainable_params(optimizer)}
+    optimizer = handle.optimizer
+    trained = {id(p) for p in (*get_trainable_params(optimizer), *handle.exchanged_params)}
     frozen = [p for p in get_params(optimizer) if id(p) not in trained]
     named = {f"frozen parameter {k}": p for k, p in enumerate(frozen)}
     if model is not None:
@@ -323,9 +326,9 @@ def _synchronize_initial_weights(handle: Gossip, model: nn.Module | None) -> Non
     if handle.workers > 1:
         shared = [
             *get_trainable_params(optimizer),
-            *_find_frozen_params_and_buffers(optimizer, model).values(),
+            *_find_frozen_params_and_buffers(handle, model).values(),
         ]
         names = {id(t): name for name, t in get_named_tensors(model).items()} if model is not None else {}
         named = {names.get(id(t), f"parameter {k}"): t for k, t in enumerate(shared)}
-        synchronize_over_transport(named, handle.transport, model)
-        handle.mark_synchronized(params)
+        synchronize_over_transport(named, handle.replica_transport, model)
+        handle.mark_synchronized([*params, *handle.list_trainable_slices()])

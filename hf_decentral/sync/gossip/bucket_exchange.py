@@ -62,7 +62,9 @@ class BucketExchange(WeightExchange):
         self._plan = plan = gossip.plan
         self._transport = gossip.transport
         self._extra_delay = plan.extra_delay_steps
-        self._rates: BucketLearningRates = BucketLearningRates(gossip.optimizer)
+        self._rates: BucketLearningRates = BucketLearningRates(gossip.optimizer, gossip.slices)
+        self.writes_before_update = plan.order is not Order.ATC
+        self.writes_after_update = plan.order is Order.ATC or not rounds_keep_mean(plan)
         self._phase: _Phase = _Phase.READY
         if isinstance(previous, BucketExchange):  # a change of topology does not repeat the step's round
             self._rates, self._phase = previous._rates, previous._phase
@@ -97,7 +99,7 @@ class BucketExchange(WeightExchange):
         self._resume_after_load()
         stale = self._plan.order is Order.AWC and self._phase is not _Phase.COMBINED
         if self._plan.order is not Order.ATC:
-            self.run_round()
+            self._complete_round()
         buckets = self._gossip.rebuild_buckets_if_stale()
         if self._plan.method.gradient is not None:
             let_averaging_modify_gradients(
@@ -106,6 +108,11 @@ class BucketExchange(WeightExchange):
 
     def run_round(self) -> None:
         """Average the current parameters with the neighbours', unless that is already done."""
+        if self._phase is not _Phase.COMBINED:
+            self._complete_round()
+            self._gossip.slices.publish()
+
+    def _complete_round(self) -> None:
         with torch.inference_mode(False), torch.no_grad():  # training reuses the buffers created here
             if self._phase is _Phase.READY:
                 self._gossip.rebuild_buckets_if_stale()
@@ -305,10 +312,12 @@ class BucketExchange(WeightExchange):
     @contextmanager
     def show_common_model(self) -> Iterator[None]:
         """Return a context in which the parameters hold the workers' mean."""
-        with ExitStack() as stack:
+        self._gossip.reshard()
+        with self._gossip.slices.publish_on_exit(), ExitStack() as stack:
             for bucket, mean in self._compute_means(self._gossip.wait_and_get_buckets()).items():
                 stack.callback(bucket.copy_to_params, bucket.flatten_params())
                 bucket.copy_to_params(mean.to(bucket.device))
+            self._gossip.slices.publish()
             yield
 
     def end_training(self) -> None:

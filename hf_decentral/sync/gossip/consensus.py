@@ -17,7 +17,7 @@ from hf_decentral.sync.gossip.registry import list_gossip_handles
 from hf_decentral.sync.replicas.local_tensors import is_worker_local
 from hf_decentral.sync.replicas.parameters import (
     find_fsdp_modules,
-    is_dtensor,
+    is_sharded,
     reshard_fsdp_modules,
     to_local,
     view_with_worker_axis,
@@ -50,7 +50,8 @@ def compute_consensus_distance(buckets: Iterable[Bucket], transport: Transport) 
         return 0.0
     total = sum(transport.gather_in_shard_group(total))
     squared = torch.full((len(transport.local), 1), total, dtype=torch.float64, device=device)
-    return float(transport.average_(squared)[0].sqrt())
+    # The first process always sends slices, and so takes part in this mean.
+    return transport.gather_in_shard_group(float(transport.average_(squared)[0].sqrt()))[0]
 
 
 def average_within_sharded_worker(values: Tensor, transport: Transport) -> Tensor:
@@ -69,7 +70,7 @@ def average_over_workers_(tensor: Tensor, transport: Transport) -> None:
     """
     rows = view_with_worker_axis(tensor, transport)
     mean = transport.average_(rows.clone(memory_format=torch.contiguous_format))
-    rows.copy_(mean if is_dtensor(tensor) else average_within_sharded_worker(mean, transport))
+    rows.copy_(mean if is_sharded(tensor) else average_within_sharded_worker(mean, transport))
 
 
 def average_diverged_tensors(model: nn.Module, transport: Transport) -> None:
@@ -183,7 +184,7 @@ def find_diverged_tensors(model: nn.Module, transport: Transport, whole: bool = 
 
     def differs(tensor: Tensor, k: int) -> bool:
         sums = [tuple(process[k] for process in worker) for worker in checksums]
-        return len(set(sums if is_dtensor(tensor) else sum(sums, ()))) > 1
+        return len(set(sums if is_sharded(tensor) else sum(sums, ()))) > 1
 
     return [tensor for k, tensor in enumerate(tensors) if differs(tensor, k)]
 
@@ -220,7 +221,7 @@ def averaged(model: nn.Module) -> Iterator[nn.Module]:
             stack.enter_context(owner.show_mean())
         # Not the oldest of all: that of an earlier run may be garbage collected on only some workers.
         handles = owners or handles[-1:]
-        for tensor in find_diverged_tensors(model, handles[0].transport) if handles else ():
+        for tensor in find_diverged_tensors(model, handles[0].replica_transport) if handles else ():
             stack.callback(_copy_without_grad, tensor, tensor.detach().clone())
-            average_over_workers_(tensor, handles[0].transport)
+            average_over_workers_(tensor, handles[0].replica_transport)
         yield model

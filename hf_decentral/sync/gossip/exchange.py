@@ -26,6 +26,8 @@ class WeightExchange(ABC):
     Attributes:
         holds_common_model: whether each worker has the common model, so that showing it sends no weights.
         waits_before_step: whether :meth:`wait_until_step_can_run` leaves a step nothing to wait for.
+        writes_before_update: whether :meth:`before_step` usually changes the weights.
+        writes_after_update: whether a step may change them in another way than by that and the optimizer.
         can_show_until_next_step: whether :meth:`show_until_next_step` may replace :meth:`end_training`.
         waiting_since: when the current interruptible wait began, or None. Other threads read it.
         rewrites: how often a lagging common model has made the exchange write weights between two steps.
@@ -33,6 +35,8 @@ class WeightExchange(ABC):
 
     holds_common_model = False
     waits_before_step = False
+    writes_before_update = False
+    writes_after_update = True
     can_show_until_next_step = False
     waiting_since: float | None = None
     rewrites = 0

@@ -11,6 +11,7 @@ from torch.optim import Optimizer
 from hf_decentral.sync.gossip.averaging import Averaging, State
 from hf_decentral.sync.gossip.bucket import Bucket, ParameterBuckets
 from hf_decentral.sync.gossip.consensus import average_within_sharded_worker
+from hf_decentral.sync.gossip.slices import WeightSlices
 from hf_decentral.sync.replicas.parameters import to_local
 from hf_decentral.sync.transport import Transport
 from hf_decentral.sync.transport.combine import HALF_DTYPES
@@ -19,7 +20,8 @@ from hf_decentral.sync.transport.combine import HALF_DTYPES
 class BucketLearningRates:
     """Looks up an optimizer's learning rates for each bucket (group of parameters that are sent together)."""
 
-    def __init__(self, optimizer: Optimizer) -> None:
+    def __init__(self, optimizer: Optimizer, slices: WeightSlices | None = None) -> None:
+        self._slices = slices or WeightSlices()
         self._optimizer = optimizer
         self._step = -1
         self._rates: dict[int, float] = {}
@@ -31,7 +33,11 @@ class BucketLearningRates:
         """
         if step != self._step or not index:  # read the groups once for all buckets
             groups = [group for group in self._optimizer.param_groups if "lr" in group]
-            self._rates = {id(p): float(group["lr"]) for group in groups for p in group["params"]}
+            self._rates = {
+                id(p): float(group["lr"])
+                for group in groups
+                for p in self._slices.list_slices(group["params"])
+            }
             self._step = step
         x = bucket.x
         rates = tuple(self._rates.get(id(p), 1.0) for same in bucket.tied for p in same)

@@ -21,7 +21,6 @@ from hf_decentral.sync.gossip.stream import Stream
 from hf_decentral.sync.replicas.checks import Describe
 from hf_decentral.sync.replicas.parameters import (
     find_fsdp_modules,
-    get_trainable_params,
 )
 from hf_decentral.sync.transport import Transport
 from hf_decentral.topology.base import Topology
@@ -64,6 +63,7 @@ class Gossip(GossipStep):
         the next optimizer step.
         """
         self.exchange.apply_round()
+        self.slices.publish()
 
     @contextmanager
     def postpone_exchange(self) -> Iterator[None]:
@@ -112,8 +112,9 @@ class Gossip(GossipStep):
             return
         with torch.inference_mode(False):
             self.exchange.end_training()
+            self.slices.publish()
             if model is not None:
-                consensus.average_diverged_tensors(model, self.transport)
+                consensus.average_diverged_tensors(model, self.replica_transport)
 
     def catch_up(self) -> None:
         """Bring the shared model of streamed gossip close to the workers' mean. Collective.
@@ -173,9 +174,14 @@ class Gossip(GossipStep):
     @property
     def exchanged_params(self) -> list[Tensor]:
         """The parameters that this optimizer averages with its neighbours."""
+        return [] if self._is_alone else self.slices.list_model_params(self.exchanged_slices)
+
+    @property
+    def exchanged_slices(self) -> list[Tensor]:
+        """The parts of those parameters that this process sends."""
         if self._is_alone:
             return []
-        return get_trainable_params(self.optimizer) if self.buckets is None else self.buckets.params
+        return self.list_trainable_slices() if self.buckets is None else self.buckets.params
 
     def averages_any_of(self, params: set[int]) -> bool:
         """Return whether this optimizer averages any of the given parameters, a set of their ``id()``."""
@@ -198,13 +204,27 @@ class Gossip(GossipStep):
         """
         self.exchange.restore_local_weights()
         if self.lost is None:
-            self.exchange.apply_round()
+            self.apply_pending_exchange()
             self.discard_exchange()
+            self.slices.detach(self.optimizer)
         self._remove_hooks()
         delattr(self.optimizer, registry.HANDLE)
         registry.unregister_gossip_handle(self)
 
     # ---- checkpoints ----
+
+    @contextmanager
+    def use_local_weights(self) -> Iterator[None]:
+        """Return a context in which a model that shows a lagging common one has its local weights.
+
+        Collective inside the worker.
+        """
+        if not any(self.transport.gather_in_shard_group(self.exchange.is_showing)):
+            yield
+            return
+        with self.slices.publish_on_exit(), self.exchange.use_local_weights():
+            self.slices.publish()
+            yield
 
     @contextmanager
     def save_alone(self) -> Iterator[None]:
@@ -239,6 +259,7 @@ class Gossip(GossipStep):
             "averaging": self.plan.averaging,
             "bucket_mb": self.plan.bucket_mb,
             "delay": self.plan.delay,
+            **self.slices.state_dict(),
             **self.exchange.state_dict(is_for_all_workers=self.is_suspended or self._is_saving_alone),
         }
 
@@ -249,7 +270,7 @@ class Gossip(GossipStep):
         Raises:
             MismatchError: it was saved with other settings.
         """
-        self.exchange.load_state_dict(state)
+        self.exchange.load_state_dict(self.slices.fit_state(state))
         self.step = int(state.get("step", 0))
         self.skipped = int(state.get("skipped", 0))
 

@@ -22,11 +22,11 @@ from hf_decentral.sync.gossip.bucket import BucketTransfer, ParameterBuckets
 from hf_decentral.sync.gossip.deferral import AverageDeferral
 from hf_decentral.sync.gossip.exchange import WeightExchange
 from hf_decentral.sync.gossip.plan import assign_averaging_rules
+from hf_decentral.sync.gossip.slices import WeightSlices, find_slices
 from hf_decentral.sync.replicas.checks import Describe, check_parameters
 from hf_decentral.sync.replicas.handshake import (
     broadcast_from_first_worker,
     build_and_check_ranks_agree,
-    describe_parameters,
 )
 from hf_decentral.sync.replicas.parameters import get_params, get_trainable_params, reshard_fsdp_modules
 from hf_decentral.sync.transport import Transport
@@ -49,6 +49,7 @@ class GossipStep:
         transport: the connection over which the parameters are sent.
         plan: the gossip settings: topology, averaging method, and when in a step to average.
         exchange: sends and combines the weights as the plan says.
+        slices: the parts of the optimizer's parameters that this process sends.
         step: optimizer steps taken; also the number of the round that averages the current parameters.
         skipped: the number of local updates that were dropped because a gradient was not finite.
         overflowed: whether GradScaler dropped this worker's update in the last step.
@@ -68,6 +69,7 @@ class GossipStep:
     def __init__(self, optimizer: Optimizer, name: Describe, transport: Transport, plan: GossipPlan) -> None:
         self.optimizer, self.transport, self.describe_parameter = optimizer, transport, name
         self.plan = plan
+        self.slices = find_slices(optimizer) or WeightSlices()
         self.step = self.skipped = 0
         self.overflowed = False
         self.loss: Tensor | None = None
@@ -88,6 +90,11 @@ class GossipStep:
         return self.transport.workers
 
     @property
+    def replica_transport(self) -> Transport:
+        """The connection for the model's tensors that gossip does not send, such as buffers."""
+        return self.slices.replica_transport or self.transport
+
+    @property
     def _is_alone(self) -> bool:
         return self.workers == 1 and not self.plan.method.single
 
@@ -97,7 +104,9 @@ class GossipStep:
         """Let the exchange prepare the parameters and gradients for the optimizer's update."""
         self._check_can_step()
         if not self._is_alone:
+            self.slices.before_step()
             self.exchange.before_step()
+            self.slices.before_update(self.exchange.writes_before_update)
 
     def after_step(self) -> None:
         """Count the step, and let the exchange start sending the updated parameters."""
@@ -105,6 +114,7 @@ class GossipStep:
             self.step += 1
         else:
             self.exchange.after_step()
+            self.slices.after_step(self.exchange.writes_after_update)
 
     def average_with_neighbours(self) -> None:
         """Average the current parameters with the neighbours', unless that is already done."""
@@ -152,22 +162,26 @@ class GossipStep:
 
     # ---- which parameters are exchanged ----
 
+    def list_trainable_slices(self) -> list[Tensor]:
+        """Return this process's part of the parameters that the optimizer trains and averages now."""
+        return self.slices.list_slices(get_trainable_params(self.optimizer))
+
     def rebuild_buckets_if_stale(self) -> ParameterBuckets:
         """Return the parameter buckets, after rebuilding them if parameters were added, frozen or changed.
         Rebuilding is collective.
         """
-        current = [p for p in get_params(self.optimizer) if p.requires_grad]
+        current = self.slices.list_slices([p for p in get_params(self.optimizer) if p.requires_grad])
         buckets, checked = self.buckets, self._checked
         unchanged = checked is not None and list(map(id, current)) == list(map(id, checked))
         if buckets is None or not buckets.matches_param_layout(
-            buckets.params if unchanged else get_trainable_params(self.optimizer)
+            buckets.params if unchanged else self.list_trainable_slices()
         ):
             if self.deferral is not None:
                 self.deferral.apply()
             self.match_params_to_averaging_rules()
             if buckets is not None:
                 self.discard_exchange()  # a delayed exchange belongs to the old buckets
-            buckets = self.buckets = self._build_buckets(get_trainable_params(self.optimizer))
+            buckets = self.buckets = self._build_buckets(self.list_trainable_slices())
             self.mark_synchronized(buckets.params)
         self._checked = current
         return buckets
@@ -185,7 +199,7 @@ class GossipStep:
         build_and_check_ranks_agree(
             transport,
             partial(check_parameters, params, stack, self.describe_parameter, transport.shard_group),
-            lambda _: describe_parameters(params, self.describe_parameter),
+            lambda _: self.slices.describe(params, self.describe_parameter),
         )
         kept = set(map(id, params))
         for p in old.params if old is not None else ():
@@ -195,11 +209,14 @@ class GossipStep:
         with torch.inference_mode(False), torch.no_grad():
             buckets = ParameterBuckets(params, stack, self.plan.bucket_mb, len(transport.shard_group))
         self.exchange.adopt_buckets(buckets, replaces_others=old is not None)
+        if old is not None:
+            self.slices.publish()
         return buckets
 
     def reshard(self) -> None:
-        """Make the model's FSDP modules hold the shards that the optimizer trains."""
+        """Make the model's FSDP modules hold the shards that the optimizer trains, and refresh the slices."""
         reshard_fsdp_modules(self._fsdp_modules)
+        self.slices.refresh()
 
     def match_params_to_averaging_rules(self) -> None:
         """Match the per-parameter averaging rules against the names of the model's parameters and buffers,

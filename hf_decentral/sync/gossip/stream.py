@@ -71,6 +71,7 @@ class Stream(WeightExchange):
             self.can_show_until_next_step = previous.can_show_until_next_step
         self._gossip = gossip
         self._transport = gossip.transport
+        self._slices = gossip.slices
         self._turns = Turns([], schedule)
         self._in_flight: dict[int, _Message] = {}  # by the step after which each was encoded
         self._loaded: dict[str, Any] = {}  # from a checkpoint, until the parameters are known
@@ -175,7 +176,7 @@ class Stream(WeightExchange):
         received = message.transfer.result()[0]
         local = self.machines.list_local_machines(self._transport)
         with defer_interrupt():
-            model.apply(message.fragment, received, self.machines.shares, local)
+            model.apply(message.fragment, received, self._slices.worker_shares or self.machines.shares, local)
 
     def discard(self) -> None:
         """Forget the fragments in flight. If all workers do, their content is sent at its next turn."""
@@ -202,11 +203,14 @@ class Stream(WeightExchange):
         """Keep a loaded model from being overwritten, unless it belongs to a state with local weights."""
         if self._local is not None and self._local.is_set_aside:
             self._local.has_loaded = True
-        load_local_weights(self._loaded.get("local", {}), get_params(self._gossip.optimizer))
+        load_local_weights(self._loaded.get("local", {}), self._list_optimized())
+
+    def _list_optimized(self) -> list[Tensor]:
+        return self._slices.list_slices(get_params(self._gossip.optimizer))
 
     def continue_from(self, model: SharedModel) -> None:
         """Continue from a model that all workers hold, instead of from their exact mean. Collective."""
-        with self._use_params() as params:
+        with self._slices.publish_on_exit(), self._use_params() as params:
             self.model = model
             self._rebuild(params)
 
@@ -265,7 +269,7 @@ class Stream(WeightExchange):
         if self._is_changed_on_any_worker():
             return
         self.rewrites += 1
-        with self.use_local_weights(), self._use_params():
+        with self._slices.publish_on_exit(), self.use_local_weights(), self._use_params():
             if (model := self.model) is None or self._has_caught_up:
                 return
             if model.preview is not None:
@@ -281,7 +285,12 @@ class Stream(WeightExchange):
         """Catch up a copy of the shared model, and leave the weights and the fragments as they are."""
         if self._is_changed_on_any_worker():
             return
-        with self.use_local_weights(), self._use_params(), ExitStack() as stack:
+        with (
+            self._slices.publish_on_exit(),
+            self.use_local_weights(),
+            self._use_params(),
+            ExitStack() as stack,
+        ):
             if (model := self.model) is None or self._has_caught_up or model.preview is not None:
                 return
             if self._is_close_enough(model):
@@ -314,11 +323,12 @@ class Stream(WeightExchange):
         if self._gossip.is_suspended or self._is_changed_on_any_worker():
             yield
             return
-        with self.use_local_weights(), self._shown:
+        with self._slices.publish_on_exit(), self.use_local_weights(), self._shown:
             with self._use_params() as params:
                 for weights, shared in self._iterate_shared_values(params):
                     self._shown.callback(weights.copy_, weights.to("cpu", copy=True))
                     weights.copy_(shared)
+            self._slices.publish()
             yield
 
     def show_until_next_step(self) -> None:
@@ -326,7 +336,7 @@ class Stream(WeightExchange):
         if self._local is not None and all(gather_from_all_processes(self._transport, self.is_showing)):
             return
         self.rewrites += 1
-        with self._use_params() as params:
+        with self._slices.publish_on_exit(), self._use_params() as params:
             self._local = None
             edited = set(range(len(params)))
             if self.model is not None:
@@ -336,6 +346,9 @@ class Stream(WeightExchange):
                 for weights, mean in self._iterate_shared_values([params[k] for k in sorted(edited)]):
                     weights.copy_(mean)
             if self.model is not None:
+                if any(self._transport.gather_in_shard_group(bool(edited))):
+                    self._slices.publish()
+                self._slices.set_aside()
                 self._local = LocalWeights(self.model, skipped=edited)
                 self._local.set_aside()
 
@@ -364,6 +377,7 @@ class Stream(WeightExchange):
             self.rewrites += 1
             self._local.restore()
             self._local.accept_writes()
+            self._slices.restore()
 
     def _take_up_local_weights(self, local: LocalWeights) -> None:
         """Restore the local weights, or start again from a model that the script has loaded. Collective."""
@@ -438,7 +452,7 @@ class Stream(WeightExchange):
         """
         state = {} if is_for_all_workers else self._collect_state()
         if state and self._local is not None and self.is_showing:
-            state["local"] = self._local.state_dict(get_params(self._gossip.optimizer))
+            state["local"] = self._local.state_dict(self._list_optimized())
         return {"combined": False, "schedule": {}, "states": [state], "under_way": {}}
 
     def _collect_state(self) -> dict[str, Any]:

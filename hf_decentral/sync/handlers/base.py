@@ -268,10 +268,13 @@ class SyncHandler:
 
     @contextmanager
     def use_local_weights(self) -> Iterator[None]:
-        """Return a context that interrupts :meth:`try_showing_common_model`, to save this worker's state."""
+        """Return a context that interrupts :meth:`try_showing_common_model`, to save this worker's state.
+
+        Collective inside the worker.
+        """
         with ExitStack() as stack:
             for handle in self.handles:
-                stack.enter_context(handle.exchange.use_local_weights())
+                stack.enter_context(handle.use_local_weights())
             yield
 
     def average_parameters(self, model: nn.Module) -> None:
@@ -294,7 +297,7 @@ class SyncHandler:
             return []
         from hf_decentral.sync.gossip import consensus  # only gossip loads it
 
-        return consensus.find_diverged_tensors(model, handles[0].transport, whole)
+        return consensus.find_diverged_tensors(model, handles[0].replica_transport, whole)
 
     def mean(self, value: float) -> float:
         """Return the mean of a number over all processes, bitwise equal on all. Collective."""

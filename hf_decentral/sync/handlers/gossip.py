@@ -133,7 +133,7 @@ class GossipHandler(SyncHandler):
         included = {id(tensor) for tensor in (*trained.parameters(), *trained.buffers())}
         for tensor in self.find_diverged_tensors(nn.ModuleList(self.models)):
             if id(tensor) in included:
-                consensus.average_over_workers_(tensor, self.handles[0].transport)
+                consensus.average_over_workers_(tensor, self.handles[0].replica_transport)
             else:
                 warn_once(consensus.COPY_STAYS_LOCAL)
 

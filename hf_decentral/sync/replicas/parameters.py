@@ -19,10 +19,23 @@ if TYPE_CHECKING:
 
     from hf_decentral.sync.transport import Transport
 
+_IS_SLICE = "_hf_decentral_is_slice"
+
 
 def is_dtensor(tensor: Any) -> TypeGuard[DTensor]:
     """Return whether a tensor is a DTensor, of which this process may hold only a shard."""
     return hasattr(tensor, "device_mesh")  # its class takes most of a second to import
+
+
+def mark_as_slice(tensor: Tensor) -> Tensor:
+    """Mark a plain tensor as a part of the weights that no other process of its worker sends; return it."""
+    setattr(tensor, _IS_SLICE, True)
+    return tensor
+
+
+def is_sharded(tensor: Tensor) -> bool:
+    """Return whether the processes of a worker may hold different parts in a tensor's place."""
+    return is_dtensor(tensor) or hasattr(tensor, _IS_SLICE)
 
 
 def to_local(tensor: Tensor) -> Tensor:
@@ -38,7 +51,7 @@ def count_ranks_holding_same_shard(p: Tensor, shard_count: int) -> int:
     sharded, ``shard_count`` (the processes per worker) if it is replicated.
     """
     if not is_dtensor(p):
-        return shard_count
+        return 1 if is_sharded(p) else shard_count
     sharded_axes = [axis for axis, placement in enumerate(p.placements) if not placement.is_replicate()]
     return shard_count // prod(map(p.device_mesh.size, sharded_axes))
 

@@ -1,0 +1,111 @@
+"""The interface through which a library gives gossip this process's part of a worker's weights.
+
+A worker may span the GPUs of a node. Its library averages the gradients inside the node, and each process
+exchanges only its *slices* of the weights with the other nodes. FSDP2 needs no adapter, since the optimizer's
+parameters are those slices, and the model computes from them. DDP and DeepSpeed each have a subclass.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from hf_decentral.sync.replicas.checks import Describe
+from hf_decentral.sync.replicas.handshake import SettingRows, describe_parameters
+from hf_decentral.sync.transport import Transport
+
+_ATTRIBUTE = "_hf_decentral_slices"
+
+
+class WeightSlices:
+    """Maps one optimizer's parameters to the tensors that gossip sends. By default they are the same.
+
+    Attributes:
+        replica_transport: sends the model's other tensors, such as buffers; None if gossip's own can.
+        updates_slices: whether the optimizer's step works on the slices, and not on whole parameters.
+        worker_shares: each worker's part of the processes; None if all have equally many.
+    """
+
+    replica_transport: Transport | None = None
+    updates_slices = True
+    worker_shares: list[float] | None = None
+
+    def attach(self, optimizer: Optimizer) -> None:
+        """Make a later ``decentralize(optimizer)`` exchange these slices."""
+        setattr(optimizer, _ATTRIBUTE, self)
+
+    def detach(self, optimizer: Optimizer) -> None:
+        """Undo :meth:`attach`, for an optimizer that stops gossiping."""
+        vars(optimizer).pop(_ATTRIBUTE, None)
+
+    # ---- which tensors are sent ----
+
+    def list_slices(self, params: list[Tensor]) -> list[Tensor]:
+        """Return the tensors to send for some of the optimizer's parameters, each time the same objects."""
+        return params
+
+    def list_model_params(self, slices: list[Tensor]) -> list[Tensor]:
+        """Return the model's parameters that the worker's processes exchange, given this one's slices."""
+        return slices
+
+    def describe(self, slices: list[Tensor], get_name: Describe) -> SettingRows:
+        """Return a description of the exchanged parameters, which must be equal on all processes."""
+        return describe_parameters(self.list_model_params(slices), get_name)
+
+    def refresh(self) -> None:
+        """Make the slices show the present weights, before gossip reads or writes them."""
+
+    # ---- from the slices to the model ----
+
+    def publish(self) -> None:
+        """Give the model the values that gossip has written to the slices. Collective inside the worker."""
+
+    @contextmanager
+    def publish_on_exit(self) -> Iterator[None]:
+        """Return a context that ends with :meth:`publish`, but not after an error, which others may lack."""
+        yield
+        self.publish()
+
+    def before_step(self) -> None:
+        """Prepare the slices for a step of gossip and the optimizer."""
+
+    def before_update(self, has_averaged: bool) -> None:
+        """Prepare the optimizer's update, before which gossip may have averaged the slices."""
+
+    def after_step(self, has_averaged: bool) -> None:
+        """Bring the model up to date at a step's end. Gossip may have averaged again since the update."""
+
+    def set_aside(self) -> None:
+        """Note that the slices are about to hold a common model, until :meth:`restore`."""
+
+    def restore(self) -> None:
+        """Give the model its local weights back, as the slices have them, before a training pass."""
+        self.publish()
+
+    # ---- checkpoints ----
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return entries for the gossip state that say to which slices it belongs."""
+        return {}
+
+    def fit_state(self, state: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Return a saved gossip state, without the parts that belong to other slices than these."""
+        return drop_state_of_slices(state) if ROWS in state else state
+
+
+ROWS = "rows"
+"""The key under which a gossip state lists the rows of each parameter that its process has sent."""
+
+
+def drop_state_of_slices(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a gossip state without tensors, so that the averaging method starts again."""
+    return {**state, "states": None, "under_way": {}}
+
+
+def find_slices(optimizer: Optimizer) -> WeightSlices | None:
+    """Return the slices that were attached to an optimizer, or None."""
+    return vars(optimizer).get(_ATTRIBUTE)
