@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import signal
+import sys
 from collections import Counter
 from collections.abc import Iterator
 from itertools import groupby
@@ -56,6 +57,8 @@ def pytest_collection() -> Iterator[None]:
     try:
         return (yield)
     finally:
+        if "accelerate" in sys.modules:
+            warm.skip_needless_deepspeed_import()
         gc.freeze()
         gc.enable()
 

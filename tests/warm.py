@@ -93,6 +93,7 @@ NO_MATTER = (
     "HF_DECENTRAL_LOG", "HF_DECENTRAL_OUTPUTS", "HF_DECENTRAL_DETACHED", "HF_DECENTRAL_ENVIRONMENT",
     "HF_DECENTRAL_RUN_ID", "HF_DECENTRAL_RUN_LOCK", "HF_DECENTRAL_PYTHONPATH", "HF_DECENTRAL_GPU",
     "HF_DECENTRAL_RANDOM_SEED", "HF_DECENTRAL_RESTARTED",
+    "PYTHON_HF_DECENTRAL_SETTINGS",
     "PYTHONHASHSEED",  # all forks hash alike
 )  # fmt: skip
 ALWAYS = "--always-fork"  # a first word that skips the comparison with a new process
@@ -295,6 +296,12 @@ def _cache_package_metadata() -> None:
         read(package)
 
 
+def skip_needless_deepspeed_import() -> None:
+    """Keep ``unwrap_model`` from importing DeepSpeed, 0.6 s in each process, where no engine can exist."""
+    other: Any = importlib.import_module("accelerate.utils.other")
+    other.is_deepspeed_available = lambda: "deepspeed" in sys.modules
+
+
 def _preload() -> None:
     """Import what most forks need, and build the tables that they would each build."""
     for module in MODULES:
@@ -314,6 +321,7 @@ def _preload() -> None:
     importlib.metadata.metadata = cache(importlib.metadata.metadata)
     imports: Any = importlib.import_module("accelerate.utils.imports")
     imports._is_package_available = cache(imports._is_package_available)
+    skip_needless_deepspeed_import()
     # torchrun names its rendezvous events with inspect.stack(), which searches all modules for each frame.
     rendezvous: Any = importlib.import_module("torch.distributed.elastic.rendezvous.dynamic_rendezvous")
     rendezvous.get_method_name = lambda depth=2: sys._getframe(depth).f_code.co_name
