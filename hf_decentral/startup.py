@@ -20,6 +20,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 SWITCH = "HF_DECENTRAL_AUTORUN"
+# Of the launcher's environment, DeepSpeed passes only a few prefixes on to other nodes. PYTHON is one.
+_FORWARDED = "PYTHON_HF_DECENTRAL_SETTINGS"
 _MARKER = "HF_DECENTRAL_RUNNING"
 # The settings that change a run by themselves; any other one alone gets a warning. The patterns are loose
 # on purpose: a misspelt name must reach the settings parser, which reports it.
@@ -33,7 +35,9 @@ _OPTIM_SETTING = re.compile(r"^[^#\n]*?(?<![\w-])(?:decentral_optim\w*|optim)[\"
 _ANY_SETTING = re.compile(r"^[^#\n]*\bdecentral_\w+[\"']?\s*:", re.M)
 _OWN_SETUP = re.compile(r"Decentralized(?:Plugin|\w*Trainer)|decentralize|(?:Coded|Quantized)AllReduce")
 _OWN_OPTIMIZER = re.compile(r"hf_decentral|AccumAdam")
-_NOT_TRAINING = re.compile(r"(?:hf.decentral|accelerate|torchrun|torch\.distributed|pip3?)(?:$|\.(?!py$))")
+_NOT_TRAINING = re.compile(
+    r"(?:hf.decentral|accelerate|deepspeed|torchrun|torch\.distributed|pip3?)(?:$|\.(?!py$))"
+)
 # The flags of `accelerate launch` that take no value. Its own parser would import torch.
 ACCELERATE_SWITCHES = frozenset(
     "h help q quiet cpu multi_gpu tpu enable_cpu_affinity dynamo_use_fullgraph dynamo_use_dynamic "  # noqa: SIM905
@@ -162,6 +166,45 @@ def _find_config_file(flags: Sequence[str], folder: Path) -> Path | None:
     return default if default.is_file() else None
 
 
+# ---- DeepSpeed's launcher ----
+
+_PRINT_SETTINGS = """
+import json
+from hf_decentral.errors import exit_without_traceback
+from hf_decentral.job.config.sources import read_settings_as_variables
+with exit_without_traceback():
+    print(json.dumps(read_settings_as_variables()))
+"""
+
+
+def _is_deepspeed_runner(command: PythonCommand) -> bool:
+    return Path(command.program).name in ("deepspeed", "ds", "deepspeed.launcher.runner")
+
+
+def _pack_settings_for_nodes() -> None:
+    """Put all settings into one variable, since the workers of pdsh see neither ours nor the launch file."""
+    import subprocess
+
+    if not _find_settings(is_launched=True):
+        return
+    # The files need YAML, which this interpreter cannot import yet.
+    read = subprocess.run([sys.executable, "-c", _PRINT_SETTINGS], stdout=subprocess.PIPE, check=False)
+    if read.returncode:
+        os._exit(1)  # it has said why
+    os.environ[_FORWARDED] = read.stdout.splitlines()[-1].hex()  # a shell will read it
+
+
+def _unpack_settings() -> None:
+    """Set the variables that DeepSpeed's launcher has passed on, and those that torchrun would set."""
+    if packed := os.environ.get(_FORWARDED):
+        os.environ.pop("DECENTRAL_CONFIG", None)  # this node may lack the file, whose settings follow
+        os.environ.update(json.loads(bytes.fromhex(packed)))
+        os.environ[_FORWARDED] = ""
+    for ours, theirs in (("LOCAL_WORLD_SIZE", "LOCAL_SIZE"), ("GROUP_RANK", "CROSS_RANK")):
+        if "CROSS_SIZE" in os.environ and theirs in os.environ:
+            os.environ.setdefault(ours, os.environ[theirs])
+
+
 # ---- the processes of one worker ----
 
 
@@ -240,9 +283,10 @@ def _read_ascii_characters(path: str) -> str | None:
     return None
 
 
-def _find_settings() -> dict[str, bool]:
+def _find_settings(is_launched: bool = False) -> dict[str, bool]:
     """Return a worker's variables and files that hold settings, and whether each asks for a restart."""
     ranked, by_accelerate = "LOCAL_RANK" in os.environ, "ACCELERATE_MIXED_PRECISION" in os.environ
+    ranked = ranked or is_launched or _FORWARDED in os.environ  # mpirun and srun set no LOCAL_RANK
     # A single process of `accelerate launch` has no rank.
     if not ranked and not any(
         _extract_launcher_flags(words) is not None for words, _ in _list_parent_commands()[:1]
@@ -325,6 +369,10 @@ def build_reexec_arguments(argv: Sequence[str]) -> list[str] | None:
     if os.environ.get(SWITCH, "").lower() in ("0", "false", "no", "off"):
         return None
     command = parse_python_command(argv)
+    if command is not None and _is_deepspeed_runner(command):
+        _pack_settings_for_nodes()
+        return None
+    _unpack_settings()
     if command is None or _NOT_TRAINING.match(Path(command.program).name):
         return None
     marker = _read_marker()

@@ -12,6 +12,10 @@ def main() -> None:
     has_settings = "LOCAL_RANK" in os.environ and any(name.startswith("DECENTRAL_") for name in os.environ)
     has_flag = " --optim accumadam" in " ".join(sys.orig_argv).replace("=", " ").lower()
     is_launched = "ACCELERATE_MIXED_PRECISION" in os.environ or "HF_DECENTRAL_RUNNING" in os.environ
+    is_deepspeed = any(
+        os.path.basename(word).split(".")[0] in ("deepspeed", "ds") for word in sys.orig_argv[1:3]
+    )
+    is_launched = is_launched or is_deepspeed or "PYTHON_HF_DECENTRAL_SETTINGS" in os.environ
     if has_settings or has_flag or is_launched:
         from importlib.util import find_spec
         from runpy import run_path

@@ -71,6 +71,16 @@ def read_raw_settings_with_sources() -> dict[str, tuple[Any, str]]:
     return {"averaging": (default, _DEFAULT_AVERAGING)} | found if default else found
 
 
+def read_settings_as_variables() -> dict[str, str]:
+    """Return the environment variables that would give another machine the settings of this one's files."""
+    places = reversed(_read_environment_and_files(os.environ))
+    return {
+        f"{PREFIX}{name}".upper(): ",".join(map(str, value)) if isinstance(value, list) else str(value)
+        for _, place in places
+        for name, value in place.items()
+    }
+
+
 def read_optim_setting(script_args: Sequence[str]) -> dict[str, str]:
     """Return the ``optim`` of the environment or a file as a flag, unless the script's arguments have one."""
     named = read_raw_settings_with_sources().get(OPTIM)
