@@ -64,11 +64,11 @@ SITE  := -c 'import sysconfig; print(sysconfig.get_path("purelib"))'
 oldest: WANTED = $(subst >=,==,$(RANGES))
 # A new TRL fails tests/trainer/test_trl.py until trainer/trl/table.py has been checked against it.
 newest: WANTED = $(RANGES) trl
-clients: WANTED = transformers accelerate peft trl sentence-transformers scipy
+clients: WANTED = transformers accelerate peft trl sentence-transformers scipy deepspeed
 # Not side by side: the tests of a file share their launches.
 clients: LANES = 0
 clients: TESTS = tests/clients/compare_trainers.py tests/clients/compare_tasks.py tests/clients/compare_habits.py \
-	tests/trainer/compare_sentence_transformers.py
+	tests/trainer/compare_sentence_transformers.py tests/plugin/deepspeed/compare_features.py
 
 versions:
 	$(MAKE) --no-print-directory --keep-going oldest newest

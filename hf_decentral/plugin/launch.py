@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import torch
 from accelerate import Accelerator
@@ -18,6 +18,9 @@ from hf_decentral.utils.log import warn_once
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
+
+    from hf_decentral.job.config.settings import Settings
+    from hf_decentral.plugin.deepspeed.nodes import NodeGroups
 
 _WHOLE = (
     DistributedType.NO,
@@ -88,15 +91,54 @@ def get_sharding_backend_name(accelerator: Accelerator) -> str:
     return ""
 
 
+def choose_zero_groups(deepspeed_plugin: Any, settings: Settings) -> None:
+    """Keep ZeRO inside each node, if the run has DeepSpeed, and gossips or compresses. Collective then."""
+    if deepspeed_plugin is not None:
+        from hf_decentral.plugin.deepspeed.nodes import choose_groups
+
+        choose_groups(deepspeed_plugin.deepspeed_config, settings)
+
+
+def find_deepspeed_plugin() -> Any:
+    """Return the ``DeepSpeedPlugin`` that Accelerate now uses, or None."""
+    has_any = AcceleratorState._shared_state.get("deepspeed_plugins")
+    return AcceleratorState().deepspeed_plugin if has_any else None
+
+
+def find_zero_groups() -> NodeGroups | None:
+    """Return the process groups of a DeepSpeed run whose nodes are workers; None in any other run."""
+    if find_deepspeed_plugin() is None:
+        return None
+    from hf_decentral.plugin.deepspeed.nodes import get_node_groups
+
+    return get_node_groups()
+
+
+def keep_optimizer_under_deepspeed(name: str, is_built_by_script: bool = True) -> None:
+    """Stop DeepSpeed from replacing the optimizer that ``--optim`` names, or warn that it will."""
+    if (plugin := find_deepspeed_plugin()) is None:
+        return
+    from hf_decentral.plugin.deepspeed import config
+
+    if find_zero_groups() and is_built_by_script:
+        config.keep_optimizer(plugin.deepspeed_config, name)
+    else:
+        config.warn_if_optimizer_is_replaced(plugin.deepspeed_config, name)
+
+
 def count_workers(processes: int) -> int:
-    """Return how many replicas of the model the processes train: one each, unless FSDP2 shards them."""
+    """Return how many replicas of the model the processes train: one each, unless a library shards them."""
+    if groups := find_zero_groups():
+        return groups.axis.size()
     state = AcceleratorState()
     declared = state.parallelism_config if state.is_fsdp2 else None
     return int(declared.dp_replicate_size) if declared and declared.dp_replicate_enabled else processes
 
 
 def get_replica_mesh(accelerator: Accelerator) -> DeviceMesh | None:
-    """Return the ``dp_replicate`` device mesh if FSDP2 shards each model replica; else None."""
+    """Return the ``dp_replicate`` device mesh if FSDP2 or ZeRO shards each model replica; else None."""
+    if groups := find_zero_groups():
+        return groups.axis
     config = getattr(accelerator, "parallelism_config", None)
     if config is None or not accelerator.is_fsdp2 or not config.dp_replicate_enabled:
         return None
@@ -111,7 +153,7 @@ def check_device_type_supported(accelerator: Accelerator) -> None:
 
 
 def check_sharding_supported(accelerator: Accelerator) -> None:
-    """Check that every worker holds a whole model, on one device or sharded by FSDP2."""
+    """Check that every worker holds a whole model, on one device or sharded by FSDP2 or ZeRO."""
     kind = get_sharding_backend_name(accelerator)
     if kind and get_replica_mesh(accelerator) is None:
         given = f"{kind} shares one model among all {accelerator.num_processes} processes"

@@ -26,6 +26,7 @@ from torch import nn
 
 from hf_decentral.job.checkpoint.folder import MANIFEST
 from hf_decentral.plugin.common_model import CommonModel
+from hf_decentral.plugin.launch import find_deepspeed_plugin
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.script_patches.followers import WeightCopyTracker
 from hf_decentral.script_patches.passes import LoaderIteration
@@ -75,13 +76,16 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
         install_wrappers(accelerator, self._load_state, self._free_memory)
         if self.workers == 1:
             return self
-        if self.axis is None:  # with FSDP these calls are collective in stock Accelerate too
+        # With FSDP and ZeRO-3 these calls are collective in stock Accelerate too.
+        if self.axis is None or getattr(find_deepspeed_plugin(), "zero_stage", None) in (1, 2):
             UnmodifiedScriptPlugin._attached += 1
             grace = min(GRACE_SECONDS, self.settings.comm_timeout / 4)
             self._rendezvous = AllRanksCallDetector(f"loop {self._attached}", grace)
             self._rendezvous.track_collectives(accelerator, self.handler)
             # save_model() calls get_state_dict().
-            install_wrappers(accelerator, self._save_state, self._get_state_dict)
+            install_wrappers(accelerator, self._get_state_dict)
+        if self.axis is None:
+            install_wrappers(accelerator, self._save_state)
         install_wrappers(accelerator, self._read_weights_quietly)
         if self.handler.replicas_differ:
             install_wrappers(accelerator, self._wait_for_everyone, self._end_training)

@@ -17,6 +17,7 @@ import torch.distributed as dist
 from accelerate import Accelerator, PartialState
 from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
 from accelerate.optimizer import AcceleratedOptimizer
+from accelerate.utils import DummyOptim
 from torch import nn
 from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
@@ -75,6 +76,7 @@ class ScriptPatches:
         read_raw_settings_with_sources()  # a bad launch file fails before the script loads its data
         wrap_method(DecentralizedArguments, "__post_init__", self._init_training_args)
         wrap_method(PartialState, "__init__", _init_partial_state)
+        wrap_method(Accelerator, "__init__", self._init_accelerator)
         for name in ("prepare", "prepare_model", "prepare_optimizer"):
             wrap_method(Accelerator, name, self._attach_plugin_and_prepare)
         for loader in (DataLoaderShard, DataLoaderDispatcher):
@@ -129,6 +131,16 @@ class ScriptPatches:
         args.algorithm = args.algorithm or flags.get("algorithm")  # it selects the default optimizer
         original(args)
 
+    def _init_accelerator(
+        self, original: Method, accelerator: Accelerator, *args: Any, **kwargs: Any
+    ) -> None:
+        """Choose ZeRO's groups at once, since a loop loads its model before the plugin is attached."""
+        original(accelerator, *args, **kwargs)
+        if not self._has_training_args and (deepspeed := launch.find_deepspeed_plugin()):
+            converts = self._flags.export_flags().get("optim", "").lower() in ACCUMADAM_NAMES
+            choose_default = default_to_auto_topology if converts else default_to_all_reduce
+            launch.choose_zero_groups(deepspeed, choose_default(resolve_settings({})))
+
     def _attach_plugin_and_prepare(
         self, original: Method, accelerator: Accelerator, *args: Any, **kwargs: Any
     ) -> Any:
@@ -148,6 +160,8 @@ class ScriptPatches:
         for item in (*args, *kwargs.values()) if accelerator in self._converting else ():
             if isinstance(item, Optimizer) and not isinstance(item, AcceleratedOptimizer):
                 self._converting[accelerator](item)
+            if isinstance(item, Optimizer | DummyOptim):
+                launch.keep_optimizer_under_deepspeed("accumadam", isinstance(item, Optimizer))
         return original(accelerator, *args, **kwargs)
 
     def _attach_plugin(self, accelerator: Accelerator) -> bool:

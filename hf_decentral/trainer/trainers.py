@@ -20,6 +20,7 @@ from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.job.checkpoint.workers import warn_if_replicas_differ
 from hf_decentral.job.config.values import EQUAL
 from hf_decentral.optimizers import table
+from hf_decentral.plugin.launch import find_zero_groups, keep_optimizer_under_deepspeed
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.trainer import arguments, data, lockstep, losses, upstream
 from hf_decentral.trainer.checkpoints import saving
@@ -104,12 +105,17 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
     def _keep_workers_in_lockstep(self) -> None:
         has_mean = self.plugin.handler.replicas_differ
         self._streamed_steps = StreamedSteps(cast(PluginTrainer, self)) if has_mean else None
+        prepare_update = self._streamed_steps.prepare_update if self._streamed_steps else lambda: None
+        if find_zero_groups():
+            from hf_decentral.trainer.zero_nodes import ZeroTrainerPatches
+
+            ZeroTrainerPatches(self, prepare_update)
         self.callback_handler = lockstep.SyncedCallbackHandler(
             self.callback_handler,
             self._make_desync_detecting_gather("a decision of a callback"),
             partial(self._use_averaged_weights, "a checkpoint") if has_mean else None,
             lambda event: self._consensus.warn_if_read(self.model, event),
-            self._streamed_steps.prepare_update if self._streamed_steps else lambda: None,
+            (lambda: None) if find_zero_groups() else prepare_update,
         )
         install_wrappers(self, self._evaluate_consensus, self._save_consensus, self._set_optimizer_eval_mode)
         if has_mean:  # an override must see it, wherever it is called
@@ -150,6 +156,8 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         if self.plugin.handler.replicas_differ and self.args.n_gpu > 1:
             raise make_refusal(GOSSIP, "DataParallel", f"DataParallel would use {self.args.n_gpu} GPUs")
         self.plugin.handler.state.has_trainer = True
+        if arguments.is_our_optimizer(self.args.optim):
+            keep_optimizer_under_deepspeed(self.args.optim)
         self._consensus = WeightAverager(self.plugin)
         arguments.warn_of_all_reduce_or_fsdp_fallback(self.plugin, self.args)
         if self.plugin.handler.replicas_differ and self.plugin.workers > 1:

@@ -21,6 +21,7 @@ class TrainerLayer(IntEnum):
     """The features that wrap a Trainer's methods, from the innermost to the outermost."""
 
     CALIBRATION = auto()
+    DEEPSPEED = auto()
     TRL_METHODS = auto()  # these call the class's function with a stand-in for the Trainer
     STREAM_START = auto()  # after BALANCE has agreed on a step's shares
     LOCKSTEP = auto()
@@ -38,6 +39,7 @@ class TrainerLayer(IntEnum):
 class AcceleratorLayer(IntEnum):
     """The features that wrap an Accelerator's methods, from the innermost to the outermost."""
 
+    DEEPSPEED = auto()  # it lists the optimizer that PLUGIN registers
     GRADIENT_SYNC = auto()  # it extends the DDP options that PLUGIN sets
     MODEL_SAVES = auto()
     HANDLER = auto()

@@ -32,6 +32,7 @@ _UNEVEN = "the library lets ranks take unequal batches"
 _EQUAL = "the library skips weights that are equal"
 _ANY_GRADIENT = "DDP averages gradients however they were computed"
 _OUTPUTS = "the libraries report where they save"
+_NODE_GROUP = "Accelerate and transformers give DeepSpeed a data-parallel group"
 _TUNNEL = "torch connects through forwarded ports"
 
 # By the patched module, or module:Class. Wrappers of a Trainer or Accelerator are declared where they are
@@ -100,7 +101,7 @@ PATCHES = {
         Patch("job.checkpoint.signals", "_worker_loop", "it can ignore signals")
     ],
     "accelerate:Accelerator": [
-        Patch("script_patches", "prepare prepare_model prepare_optimizer", _SCRIPTS),
+        Patch("script_patches", "__init__ prepare prepare_model prepare_optimizer", _SCRIPTS),
         Patch("job.checkpoint.model_saves", "save", _DISKS),
         Patch("plugin.balance", "clip_grad_norm_ clip_grad_value_", _UNEVEN),
         Patch("job.balance.balancer", "_do_sync", _UNEVEN),
@@ -131,6 +132,7 @@ PATCHES = {
     "transformers.trainer": [
         Patch("script_patches.single_gpu.gpu_indices", "set_rng_state_for_device", _SCRIPTS),
         Patch("script_patches", "Trainer TrainingArguments", _SCRIPTS),  # and their Seq2Seq versions
+        Patch("trainer.zero_nodes", "deepspeed_load_checkpoint", _NODE_GROUP, "raise"),
         Patch("trainer.losses", "nested_gather distributed_broadcast_scalars", _LATENCY),
         Patch("trainer.checkpoints", "TrainingArguments.should_save TrainerControl.state", _DISKS),
         Patch("trainer.checkpoints", "TrainerState.save_to_json", "an evaluation marks the best checkpoint"),
@@ -185,6 +187,20 @@ PATCHES = {
     "peft": [
         Patch("job.checkpoint.model_saves", "PeftModel.save_pretrained", _DISKS),
         Patch("script_patches.outputs", "PeftModel.save_pretrained", _OUTPUTS, "ignore"),
+    ],
+    "deepspeed": [
+        Patch(
+            "plugin.deepspeed", "initialize zero.Init.__init__ zero.GatheredParameters.__exit__", _NODE_GROUP
+        ),
+        # These on instances. Stage 3 has a step of its own.
+        Patch(
+            "plugin.deepspeed", "DeepSpeedEngine.save_checkpoint DeepSpeedEngine.load_checkpoint", _NODE_GROUP
+        ),
+        Patch(
+            "plugin.deepspeed",
+            "runtime.zero.stage_1_and_2.DeepSpeedZeroOptimizer.step",
+            "ZeRO has step hooks",
+        ),
     ],
     "trl": [
         Patch("trainer.trl.table", "SFTTrainer.compute_loss RewardTrainer.compute_loss", _LATENCY, "ignore"),

@@ -264,6 +264,7 @@ def test_a_later_patch_of_the_class_runs_inside_every_wrapper(workers, tmp_path)
         (layer.name, name)
         for layer, name in load_declarations()
         if not (isinstance(layer, AcceleratorLayer) and name in REPLACED)
+        if layer.name != "DEEPSPEED"  # tests/plugin/deepspeed/test_nodes.py checks these
     }
     assert expected - workers[0]["called"] - elastic == NEVER_CALLING
     assert ("PLUGIN", "save_state") in workers[0]["called"]  # a plain loop saves with Accelerate's

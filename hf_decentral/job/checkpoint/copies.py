@@ -115,6 +115,8 @@ def _select_one_save(copies: Sequence[_LocalCopy]) -> dict[int, _LocalCopy]:
 
 def _is_foreign(plugin: CheckpointablePlugin, held: dict[int, _LocalCopy]) -> bool:
     """Return whether a checkpoint is in a sharding library's format, which is loaded by unpickling."""
+    if plugin.accelerator.distributed_type == "DEEPSPEED" and plugin.handler.config.mesh is not None:
+        return not held[min(held)].manifest  # nodes under ZeRO write only workers' files
     return plugin.accelerator.distributed_type in SHARDING and SHARDS not in held[min(held)].manifest
 
 

@@ -21,6 +21,7 @@ from accelerate import Accelerator
 from torch import Tensor, nn
 
 from hf_decentral.errors import CheckpointError
+from hf_decentral.job.checkpoint import flat_shards
 from hf_decentral.job.checkpoint.folder import (
     NO_MODEL_NOTE,
     REPLICAS,
@@ -175,6 +176,8 @@ class _StateDictAverager:
                 wide = torch.int64 if exact else torch.complex128 if tensor.is_complex() else torch.float64
                 self._totals[name] = torch.zeros(tensor.shape, dtype=wide)
                 parts = prod(count for _, _, count in layout["cuts"].get(name, ()))
+                if flat_shards.find_start(tensor) is not None:
+                    parts = manifest["processes"] // manifest["workers"]
                 first_only = exact or name in layout["private"]
                 self._terms[name] = (parts if first_only else manifest["processes"]), parts
 
@@ -183,6 +186,8 @@ class _StateDictAverager:
         for name, total in self._totals.items():
             if process < self._terms[name][0]:
                 part: Any = getattr(values[name], "local", values[name])  # of a SavedShard
+                if (start := flat_shards.find_start(values[name])) is not None:
+                    total = total.view(-1)[start : start + len(part)]
                 for dim, index, count in layout["cuts"].get(name, ()):
                     size = total.shape[dim]
                     total = total.narrow(dim, min(size, index * -(-size // count)), part.shape[dim])

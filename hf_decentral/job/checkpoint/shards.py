@@ -15,9 +15,10 @@ from accelerate.utils import load
 from torch import Tensor, nn, serialization
 from torch.utils._pytree import tree_any, tree_map, tree_map_only
 
+from hf_decentral.job.checkpoint import flat_shards
 from hf_decentral.sync.replicas.parameters import is_dtensor, to_local
 
-_SHARD = "decentral_shard"
+_SHARD = flat_shards.SHARD
 _PACKAGE = "torch.distributed."
 # Each argument of a placement, with the class that it implies. Replicate has none.
 _PLACEMENTS = {"split_factor": "_StridedShard", "dim": "Shard", "reduce_op": "Partial"}
@@ -105,6 +106,8 @@ def place_shards(models: Sequence[nn.Module], *states: Any) -> Any:
     def place(first: Any, *others: Any) -> Any:
         if not isinstance(first, SavedShard):
             return first
+        if flat_shards.find_start(first) is not None:
+            return flat_shards.join_shards([first, *others])
         dim = first.placements[-1].get("dim")
         data = first.local if dim is None else torch.cat([part.local for part in (first, *others)], dim)
         if mesh is None:

@@ -13,9 +13,10 @@ from accelerate import Accelerator
 from torch import nn
 from torch.optim import Optimizer
 
+from hf_decentral.job.checkpoint.flat_shards import find_flat_weights
 from hf_decentral.sync.gossip.registry import STATE_KEY
 from hf_decentral.sync.replicas.local_tensors import is_worker_local
-from hf_decentral.sync.replicas.parameters import is_dtensor, to_local
+from hf_decentral.sync.replicas.parameters import get_whole_shape, is_dtensor, to_local
 
 if TYPE_CHECKING:
     from hf_decentral.sync.gossip.handle import Gossip
@@ -35,11 +36,14 @@ def build_compatibility_fingerprint(accelerator: Accelerator) -> dict[str, str]:
     """
     fingerprint = {"the number of models": str(len(accelerator._models))}
     for k, model in enumerate(get_models(accelerator)):
-        for name, tensor in model.state_dict().items():
+        for name, tensor in model.state_dict(keep_vars=True).items():
             if isinstance(tensor, torch.Tensor):
-                fingerprint[f"{name} of model {k}"] = f"{list(tensor.shape)} of {tensor.dtype}"
+                fingerprint[f"{name} of model {k}"] = f"{list(get_whole_shape(tensor))} of {tensor.dtype}"
     for kind, objects in (
-        ("optimizer", [o.optimizer for o in accelerator._optimizers]),
+        (
+            "optimizer",
+            [vars(o.optimizer).get("flat_optimizer", o.optimizer) for o in accelerator._optimizers],
+        ),
         ("scheduler", [getattr(s, "scheduler", s) for s in accelerator._schedulers]),
         ("registered object", accelerator._custom_objects),
     ):
@@ -51,9 +55,14 @@ def build_compatibility_fingerprint(accelerator: Accelerator) -> dict[str, str]:
 def get_model_and_optimizer_states(accelerator: Accelerator) -> State:
     """Return the state dicts of models and optimizers, which differ between workers only under gossip."""
     return {
-        "models": [m.state_dict() for m in get_models(accelerator)],
+        "models": [get_local_state_dict(m) for m in get_models(accelerator)],
         "optimizers": [o.state_dict() for o in accelerator._optimizers],
     }
+
+
+def get_local_state_dict(model: nn.Module) -> State:
+    """Return what this process holds of a model's state."""
+    return flat.get_local_state() if (flat := find_flat_weights(model)) else model.state_dict()
 
 
 def list_frozen_parameter_keys(model: nn.Module, local_tensors: Iterable[torch.Tensor] = ()) -> set[str]:
@@ -75,6 +84,8 @@ def get_full_state_dict(model: nn.Module, is_receiver: bool, names: Collection[s
     For a sharded model, all processes that hold its shards must call this, and those that pass
     ``is_receiver=False`` get an empty dict. ``names`` selects a subset of the keys.
     """
+    if flat := find_flat_weights(model):
+        return flat.gather_state(is_receiver, names)
     state: State = model.state_dict()
     if names is not None:
         state = {name: item for name, item in state.items() if name in names}
@@ -177,6 +188,8 @@ def load_weights_strict(model: nn.Module, state_dict: State) -> None:
     """
     missing, own_values = load_weights_non_strict(model, state_dict), model.state_dict()
     loaded = {to_local(own_values[name]).data_ptr() for name in state_dict if name in own_values}
+    if find_flat_weights(model):
+        loaded.discard(0)  # the address of every parameter that ZeRO-3 has emptied
     if absent := [n for n in missing if to_local(own_values[n]).data_ptr() not in loaded]:
         raise KeyError(f"missing weights {absent}")
 
@@ -184,12 +197,15 @@ def load_weights_strict(model: nn.Module, state_dict: State) -> None:
 def load_weights_non_strict(model: nn.Module, state_dict: State) -> list[str]:
     """Load weights into a model that may be sharded, and return the keys that ``state_dict`` lacks."""
     own, values = model.state_dict(), copy(state_dict)  # a copy keeps the modules' versions
+    loaded = flat.load_sharded(values) if (flat := find_flat_weights(model)) else set()
+    for name in loaded:
+        values.pop(name, None)
     values.update({name: shard_like_dtensor(own.get(name), value) for name, value in values.items()})
     missing, unread = model.load_state_dict(values, strict=False)
     # A 4-bit layer saves its scales but cannot load them, so it must have them already.
     if unexpected := [n for n in unread if n not in own or not own[n].cpu().equal(values[n].cpu())]:
         raise KeyError(f"unexpected weights {unexpected}")
-    return list(missing)
+    return [name for name in missing if name not in loaded]
 
 
 def shard_like_dtensor(reference: Any, value: torch.Tensor) -> torch.Tensor:

@@ -193,7 +193,8 @@ def has_finite_weights(plugin: CheckpointablePlugin) -> bool:
     """Return whether this process's trained weights are all finite."""
     models = snapshot.get_models(plugin.accelerator)
     # Each process checks its own shards; a DTensor would take a collective for every parameter.
-    return all_finite([to_local(p) for model in models for p in model.parameters() if p.requires_grad])
+    trained = (p for model in models for p in model.parameters() if p.requires_grad)
+    return all_finite([to_local(getattr(p, "ds_tensor", p)) for p in trained])
 
 
 def describe_run(plugin: CheckpointablePlugin) -> dict[str, Any]:

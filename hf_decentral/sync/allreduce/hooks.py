@@ -50,6 +50,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
+_STAGED_ELEMENTS = 1 << 26  # about so many offloaded gradients return to the GPU at a time
 _SMALLEST_COMPILED_BUCKET = 1 << 20
 
 
@@ -300,6 +301,31 @@ class QuantizedAllReduce:
         for waiting, result in self._buckets:
             waiting.set_result(result)
         self._buckets = []
+
+    def _prepare_slices(self, shapes: Shapes, numel: int, device: torch.device) -> None:
+        """Expect ``numel`` elements of a model with these shapes in ``_average_slices``. Collective."""
+        self._pipeline.init_nccl_communicators(like := torch.zeros(1, device=device))
+        self._numel = numel
+        self._mean.set_model_shapes(shapes)
+        self._mean.check_memory(numel, like, self._pipeline.gather_in_shard_group)
+
+    def _average_slices(self, gradients: Mapping[str, Tensor], device: torch.device) -> None:
+        """Replace all of a step's gradients by their mean, which is computed on ``device``. Collective."""
+        self._check_not_closed()
+        self._mean.choose_first_format(torch.zeros(1, device=device))
+        units: dict[str, dict[str, Tensor]] = {}
+        offloaded = 0
+        for name, gradient in gradients.items():
+            units.setdefault(f"slices {offloaded // _STAGED_ELEMENTS}", {})[name] = gradient
+            offloaded += gradient.numel() if gradient.device.type != device.type else 0
+        for unit, members in units.items():
+            if unit not in self._mean.reducers:
+                self._mean.plan({name: x.shape for name, x in members.items()}, device, self._numel, unit)
+            staged = {name: x.to(device) for name, x in members.items()}
+            self._average_unit(unit, {name: x.view(-1) for name, x in staged.items()})
+            for name, gradient in members.items():
+                gradient.copy_(staged[name])
+        self._mean.finish_step(self._pipeline.gather_in_shard_group)
 
     def _average_unit(self, unit: str, gradients: Mapping[str, Tensor]) -> None:
         self._mean.begin(unit)

@@ -178,6 +178,7 @@ def find_diverged_tensors(model: nn.Module, transport: Transport, whole: bool = 
     )
     # List them again: a module may have replaced its buffers.
     present = [t for t in (*model.parameters(), *model.buffers()) if not is_worker_local(t)]
+    present = [t for t in present if not hasattr(t, "ds_tensor")]  # ZeRO-3 keeps their values elsewhere
     tensors = [t for t in present if id(t) not in exchanged and (t.is_floating_point() or t.is_complex())]
     # Indexed by worker, process and tensor.
     checksums = transport.gather(transport.gather_in_shard_group(compute_checksums(tensors)))

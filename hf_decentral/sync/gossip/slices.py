@@ -59,6 +59,10 @@ class WeightSlices:
     def refresh(self) -> None:
         """Make the slices show the present weights, before gossip reads or writes them."""
 
+    def has_hidden_differences(self, transport: Transport) -> bool:
+        """Return whether the workers' slices differ, if their models may not show that. Collective."""
+        return False
+
     # ---- from the slices to the model ----
 
     def publish(self) -> None:

@@ -201,6 +201,11 @@ class AllReduceHandler(SyncHandler):
             self._create_quantized_all_reduce(model).attach(model)
         self.models.append(model)
 
+    def prepare_slices(self, slices: nn.Module) -> QuantizedAllReduce:
+        """Return a quantized All-Reduce for this process's slices of a model, which the caller runs."""
+        self.models.append(slices)
+        return self._create_quantized_all_reduce(slices)
+
     def _should_quantize(self) -> bool:
         hosts = self.find_worker_hosts()
         return is_quantized(self.config.averaging) and may_span_multiple_hosts(hosts)

@@ -25,7 +25,7 @@ from hf_decentral.sync.gossip.averaging.rules import mark_ddp_ignored_tensors
 from hf_decentral.sync.handlers.state import RunState
 from hf_decentral.sync.handlers.tally import StepStatistics, TrafficCounters
 from hf_decentral.sync.replicas import replicas
-from hf_decentral.sync.replicas.parameters import find_trained_models, get_trainable_params
+from hf_decentral.sync.replicas.parameters import find_trained_models, get_trainable_shards
 from hf_decentral.sync.transport import ProcessTransport, find_host_of_each_worker, messages
 from hf_decentral.sync.transport.lost import (
     WorkerStatusStore,
@@ -162,7 +162,7 @@ class SyncHandler:
         _expose_inner_step_hooks(optimizer)
         self._step_hooks += self.tally.watch_optimizer(optimizer, self.read_traffic_counters)
         self.optimizers.append(optimizer)
-        self.state.optimizer_types = list(map(type, self.optimizers))
+        self.state.optimizer_types = [type(vars(o).get("flat_optimizer", o)) for o in self.optimizers]
         self._step_hooks.append(configure_look_ahead(optimizer, models, self))
         self._clear_offsets = zero_look_ahead_offsets
 
@@ -282,7 +282,8 @@ class SyncHandler:
         for handle in self.handles:
             if handle.exchange.is_showing:
                 handle.exchange.restore_local_weights()
-        if self.find_diverged_tensors(model, whole=True):
+        are_hidden = (handle.slices.has_hidden_differences(handle.transport) for handle in self.handles)
+        if self.find_diverged_tensors(model, whole=True) or any(are_hidden):
             for handle in self.handles:
                 handle.average_parameters(model)
 
@@ -381,7 +382,7 @@ class SyncHandler:
         trained = (
             p
             for optimizer in filter(self.keeps_replicas_equal, self.optimizers)
-            for p in get_trainable_params(optimizer)
+            for p in get_trainable_shards(optimizer)
         )
         params = {str(index): p for index, p in enumerate(trained)}
         shard = 0 if self.config.mesh is None else int(self.config.mesh.mesh.min())

@@ -46,6 +46,11 @@ def to_local(tensor: Tensor) -> Tensor:
     return tensor
 
 
+def get_whole_shape(tensor: Tensor) -> torch.Size:
+    """Return a tensor's shape, also if it is a parameter that ZeRO-3 has emptied."""
+    return getattr(tensor, "ds_shape", tensor.shape)
+
+
 def count_ranks_holding_same_shard(p: Tensor, shard_count: int) -> int:
     """Return how many processes of a sharded worker hold identical data of a parameter: 1 if it is fully
     sharded, ``shard_count`` (the processes per worker) if it is replicated.
@@ -91,6 +96,8 @@ def get_trainable_params(optimizer: Optimizer) -> list[Tensor]:
 
 def get_trainable_shards(optimizer: Optimizer) -> list[Tensor]:
     """Return this process's part of each of those parameters."""
+    if (slices := vars(optimizer).get("local_slices")) is not None:  # ZeRO keeps them outside the model
+        return list(slices)
     # Every step counts them, so a plain parameter must cost no call.
     return [p if type(p) is nn.Parameter else to_local(p) for p in get_trainable_params(optimizer)]
 
@@ -104,7 +111,7 @@ def find_trained_models(optimizer: Optimizer, models: Sequence[nn.Module]) -> li
 def count_trained_bytes(optimizer: Optimizer) -> int:
     """Return the bytes of an optimizer's trainable parameters on this process."""
     params = (p for group in optimizer.param_groups for p in group["params"] if p.requires_grad)
-    return sum(to_local(p).numel() * p.element_size() for p in params)
+    return sum(get_whole_shape(to_local(p)).numel() * p.element_size() for p in params)
 
 
 def get_gradients(optimizer: Optimizer) -> list[Tensor]:

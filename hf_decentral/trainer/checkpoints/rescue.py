@@ -391,7 +391,7 @@ def _list_skipped_methods(trainer: PluginTrainer) -> list[str]:
 def _list_replica_processes(trainer: PluginTrainer) -> list[int]:
     """Return the ids of the processes that hold this replica, or none if they cannot save it. Collective."""
     axis, accelerator = trainer.plugin.axis, trainer.accelerator
-    if axis is None or accelerator.parallelism_config.tp_enabled:
+    if axis is None or not accelerator.is_fsdp2 or accelerator.parallelism_config.tp_enabled:
         by_transformers = getattr(trainer, "is_distributed_loading_by_transformers", False)
         return [] if by_transformers or get_sharding_backend_name(accelerator) else [os.getpid()]
     gathered = trainer.plugin.handler.gather((axis.get_local_rank(), get_machine(), os.getpid()))

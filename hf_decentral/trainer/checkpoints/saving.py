@@ -48,8 +48,9 @@ from hf_decentral.job.checkpoint.folder import (
 from hf_decentral.job.checkpoint.snapshot import State
 from hf_decentral.job.config.strategy import ALLREDUCE
 from hf_decentral.optimizers import ACCUMADAM_NAMES
-from hf_decentral.plugin.launch import get_sharding_backend_name
+from hf_decentral.plugin.launch import find_zero_groups, get_sharding_backend_name
 from hf_decentral.plugin.plugin import DecentralizedPlugin
+from hf_decentral.sync.replicas.parameters import get_whole_shape
 
 logger = logging.getLogger(__name__)
 # Values of resume_from_checkpoint that ask for the latest checkpoint; scripts pass the flag's text.
@@ -95,7 +96,8 @@ def write_worker_state(
     That is its model replica under gossip, or its quantization residuals under All-Reduce. If the hosts share
     no disk, FSDP's shards are written too.
     """
-    if plugin.handler.replicas_differ or (several_disks and plugin.axis is not None):
+    needs_shards = find_zero_groups() or (several_disks and plugin.axis is not None)
+    if plugin.handler.replicas_differ or needs_shards:
         checkpoint.write_worker_file(plugin, folder, collect_worker_state(plugin, scheduler, local_tensors))
     else:
         save_residuals(plugin, folder)
@@ -248,7 +250,8 @@ def load_worker_states(plugin: DecentralizedPlugin, folder: Path, scheduler: Any
         if exact:
             snapshot.load_model_and_optimizer_states(accelerator, plugin.handles, state)
         else:
-            consensus = [snapshot.clone_state_dict(m.state_dict()) for m in snapshot.get_models(accelerator)]
+            models = snapshot.get_models(accelerator)
+            consensus = [snapshot.clone_state_dict(snapshot.get_local_state_dict(m)) for m in models]
             snapshot.load_shared_weights_and_optimizers(accelerator, plugin.handles, consensus, state)
         scheduler.load_state_dict(state["scheduler"])
         if accelerator.scaler is not None and state["scaler"]:
@@ -305,10 +308,10 @@ def _check_saved_weight_shapes(plugin: DecentralizedPlugin, state: State) -> Non
     models = snapshot.get_models(plugin.accelerator)
     frozen = state.get("frozen", [()] * len(models))
     for model, values, absent in zip(models, state["models"], map(set, frozen), strict=True):
-        for name, tensor in model.state_dict().items():
+        for name, tensor in model.state_dict(keep_vars=True).items():
             if name in absent or not isinstance(tensor, torch.Tensor):
                 continue
             saved = values.get(name)
-            if saved is None or saved.shape != tensor.shape:
+            if saved is None or saved.shape != get_whole_shape(tensor):
                 was = "not there" if saved is None else str(list(saved.shape))
-                raise make_run_mismatch_error(name, was, str(list(tensor.shape)))
+                raise make_run_mismatch_error(name, was, str(list(get_whole_shape(tensor))))

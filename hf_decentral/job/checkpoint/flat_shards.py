@@ -1,0 +1,74 @@
+"""Save and load models whose library keeps ranges of the flattened parameters elsewhere, as ZeRO does.
+
+In a file, such a range is a shard (see ``shards.py``) with ``"placements": [{"start": 96}]``.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Collection, Sequence
+from typing import Any, Protocol
+
+import torch
+from torch import Tensor, nn
+
+State = dict[str, Any]
+SHARD = "decentral_shard"
+_START = "start"
+
+
+class FlatWeights(Protocol):
+    """Reads and writes a model's weights in place of ``state_dict()`` and ``load_state_dict()``."""
+
+    def get_local_state(self) -> State:
+        """Return the model's state, with this process's shards in place of the sharded parameters."""
+
+    def gather_state(self, is_receiver: bool, names: Collection[str] | None) -> State:
+        """Return the whole weights, as ``snapshot.get_full_state_dict`` does."""
+
+    def load_sharded(self, state: State) -> set[str]:
+        """Load the sharded parameters from shards or whole tensors, and return all their names."""
+
+
+# Not on the model, which a script may copy or pickle.
+_registered: weakref.WeakKeyDictionary[nn.Module, weakref.ref[FlatWeights]] = weakref.WeakKeyDictionary()
+
+
+def register_flat_weights(model: nn.Module, weights: FlatWeights, owner: object) -> None:
+    """Make checkpoints reach a model's weights through ``weights``, for as long as ``owner`` exists."""
+    vars(owner)["_hf_decentral_weights"] = weights
+    _registered[model] = weakref.ref(weights)
+
+
+def find_flat_weights(model: nn.Module) -> FlatWeights | None:
+    """Return what was registered for a model, or None."""
+    return _registered[model]() if model in _registered else None
+
+
+def encode_shard(values: Tensor, shape: Sequence[int], start: int) -> State:
+    """Return the elements of a tensor from ``start`` on, as a file holds them."""
+    return {SHARD: values, "shape": list(shape), "placements": [{_START: start}]}
+
+
+def find_start(saved: Any) -> int | None:
+    """Return where a loaded shard begins in its flattened tensor; None if it is no such range."""
+    start: int | None = getattr(saved, "placements", [{}])[-1].get(_START)
+    return start
+
+
+def find_range(saved: Any, shape: Sequence[int], start: int, size: int) -> Tensor | None:
+    """Return some elements of a whole tensor, or of an encoded or loaded shard; None if it lacks them."""
+    if isinstance(saved, dict):
+        values, saved_shape, first = saved[SHARD], saved["shape"], saved["placements"][-1][_START]
+    else:
+        values, saved_shape, first = getattr(saved, "local", saved), saved.shape, find_start(saved) or 0
+    found: Tensor = values.reshape(-1)[max(0, start - first) :][:size]
+    fits = list(saved_shape) == list(shape) and len(found) == size and (first <= start or not size)
+    return found if fits else None
+
+
+def join_shards(shards: Sequence[Any]) -> Any:
+    """Return the whole tensor if these loaded shards cover it, and otherwise the first shard."""
+    if sum(shard.local.numel() for shard in shards) != shards[0].numel():
+        return shards[0]
+    return torch.cat([shard.local for shard in shards]).view(shards[0].shape)

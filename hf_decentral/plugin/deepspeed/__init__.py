@@ -1,0 +1,14 @@
+"""Make each node of a DeepSpeed job one worker: ZeRO shards inside it, and its slices cross the link.
+
+config.py         what is refused or changed in DeepSpeed's config
+nodes.py          the node as DeepSpeed's data-parallel group, from before the model loads
+partition.py      where ZeRO keeps this process's weights and gradients
+weights.py        those weights, for gossip and for checkpoints
+optimizer.py      ZeRO's whole step as a torch optimizer, and its state by parameter
+gradients.py      quantized All-Reduce of the nodes' gradients
+model_files.py    loads what save_pretrained() has written
+engine_files.py   the engine's own save_checkpoint() and load_checkpoint()
+preparing.py      connects these to an Accelerator
+
+DeepSpeed is optional, so only functions import it.
+"""

@@ -1,0 +1,173 @@
+"""Check and change a DeepSpeed config, so that ZeRO stays inside a node and keeps the run's optimizer."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from hf_decentral.errors import LaunchError
+from hf_decentral.job.config.settings import Settings
+from hf_decentral.sync.codecs.gradients.formats import is_quantized
+from hf_decentral.utils.log import warn_once
+
+Config = dict[str, Any]
+ZERO = "zero_optimization"
+_GATHERS_ON_SAVE = "stage3_gather_16bit_weights_on_model_save"
+_USE_STOCK = "for stock DeepSpeed, write `decentral_topology: allreduce` and `decentral_averaging: plain`"
+
+# These group the world's ranks, and spare traffic between nodes that no longer exists.
+_DROPPED = (
+    "zero_hpz_partition_size",
+    "zero_quantized_weights",
+    "zero_quantized_nontrainable_weights",
+    "zero_quantized_gradients",
+    "mics_shard_size",
+    "mics_hierarchical_params_gather",
+)
+_OWN_GROUPS = "it forms groups of the ranks of all nodes"
+_OWN_STEP = "it updates weights outside ZeRO's usual step, in which the nodes average"
+_REFUSED = {
+    "tensor_parallel.autotp_size": _OWN_GROUPS,
+    "sequence_parallel_size": _OWN_GROUPS,
+    "expert_parallel.enabled": _OWN_GROUPS,
+    "elasticity.enabled": _OWN_GROUPS,
+    "hybrid_engine.enabled": _OWN_GROUPS,
+    "compile.deepcompile": _OWN_GROUPS,
+    "checkpoint.load_universal": "the nodes resume from their own files",
+    f"{ZERO}.pipeline_loading_checkpoint": _OWN_GROUPS,
+    f"{ZERO}.zenflow": _OWN_STEP,
+    f"{ZERO}.reflow": _OWN_STEP,
+    f"{ZERO}.offload_optimizer.super_offload": _OWN_STEP,
+}
+
+
+def make_zero_refusal(given: str, reason: str, advice: str) -> LaunchError:
+    """Return the error for something that a DeepSpeed job cannot have if each node is a worker."""
+    return LaunchError(given, reason, f"{advice}; {_USE_STOCK}")
+
+
+def _read_entry(config: Config, path: str) -> Any:
+    entry: Any = config
+    for key in path.split("."):
+        entry = entry.get(key) if isinstance(entry, dict) else None
+    return entry
+
+
+def _is_turned_on(value: Any) -> bool:
+    """Return whether an entry is true, a section, or a size above 1."""
+    return value is True or isinstance(value, dict) or (isinstance(value, int) and value > 1)
+
+
+def check_config(config: Config) -> None:
+    """Refuse a config whose weights the nodes cannot exchange."""
+    if (stage := _read_entry(config, f"{ZERO}.stage") or 0) not in (1, 2, 3):
+        raise make_zero_refusal(
+            f"DeepSpeed was given ZeRO stage {stage}",
+            "expected stage 1, 2 or 3, which give each process a slice of the weights to send",
+            f'write `zero_stage: 1` in the launch file, or `"{ZERO}": {{"stage": 1}}` in the config',
+        )
+    for path, reason in _REFUSED.items():
+        if _is_turned_on(value := _read_entry(config, path)):
+            raise make_zero_refusal(f"DeepSpeed's config has {path}: {value}", reason, "remove that entry")
+    _check_offload(config)
+    has_wide_gradients = _read_entry(config, "data_types.grad_accum_dtype") == "fp32"
+    if stage == 1 and has_wide_gradients and _read_entry(config, "bf16.enabled") is True:
+        raise make_zero_refusal(
+            "DeepSpeed's config has stage 1 with bf16 and grad_accum_dtype fp32",
+            "DeepSpeed then replaces ZeRO's optimizer by another",
+            'write `"stage": 2`',
+        )
+    check_optimizer_name(str(_read_entry(config, "optimizer.type")))
+
+
+def _check_offload(config: Config) -> None:
+    for section in ("offload_optimizer", "offload_param"):
+        if _read_entry(config, f"{ZERO}.{section}.device") == "nvme":
+            raise make_zero_refusal(
+                f"DeepSpeed's {section} has the device nvme",
+                "the nodes send weights that stay in memory",
+                f'write `{section}_device: cpu` in the launch file, or `"device": "cpu"` in the config',
+            )
+    if (ratio := _read_entry(config, f"{ZERO}.offload_optimizer.ratio")) not in (None, 1):
+        raise make_zero_refusal(
+            f"DeepSpeed's offload_optimizer has the ratio {ratio}",
+            "a second optimizer would then update a part of the weights",
+            'write `"ratio": 1.0`',
+        )
+
+
+def check_optimizer_name(name: str) -> None:
+    """Refuse Muon, which needs whole matrices."""
+    if "muon" in name.lower():
+        raise make_zero_refusal(
+            f"DeepSpeed was given the optimizer {name}",
+            "expected one that updates each element by itself, since ZeRO's slices are flat",
+            "use `--optim accumadam`",
+        )
+
+
+def check_settings(settings: Settings) -> None:
+    """Refuse settings that need whole parameters or their gradients."""
+    strategy = settings.strategy
+    if strategy.switch_step is not None or settings.cluster or settings.write_cluster:
+        raise make_zero_refusal(
+            f"DeepSpeed was given topology={settings.topology!r}",
+            "a switch to All-Reduce, and auto with a cluster file, need whole models",
+            "write `decentral_topology: auto`, and give it no file",
+        )
+    if settings.look_ahead:
+        raise make_zero_refusal(
+            f"DeepSpeed was given look_ahead={settings.look_ahead}",
+            "looking ahead needs an optimizer of whole parameters",
+            "write `decentral_look_ahead: 0`",
+        )
+    if strategy.uses_gossip:
+        _check_gossip_averaging(settings.averaging)
+    elif not is_quantized(settings.averaging):
+        raise make_zero_refusal(
+            f"DeepSpeed was given All-Reduce with averaging={settings.averaging!r}",
+            "expected a quantized format; DeepSpeed itself sends the gradients of a bf16 model in bf16",
+            "write `decentral_averaging: int4`",
+        )
+
+
+def _check_gossip_averaging(averaging: str) -> None:
+    from hf_decentral.sync.gossip.averaging import build, rules  # only gossip loads them
+
+    method, named_rules = rules.parse_per_parameter_rules(averaging)
+    if named_rules or build(method).gradient is not None:
+        raise make_zero_refusal(
+            f"DeepSpeed was given averaging={averaging!r}",
+            "expected one method for all parameters, which does not change their gradients",
+            "write `decentral_averaging: bf16`",
+        )
+
+
+def fit_config_to_node(config: Config) -> Config:
+    """Return a copy of a config without the entries that count the processes of all nodes."""
+    zero = dict(config.get(ZERO, {}))
+    if dropped := [key for key in _DROPPED if _is_turned_on(zero.pop(key, None))]:
+        warn_once(f"DeepSpeed's {', '.join(dropped)} is not used, since ZeRO stays inside each node.")
+    if zero.get("stage") == 3:
+        zero[_GATHERS_ON_SAVE] = True  # every checkpoint has a whole model
+    return {key: value for key, value in config.items() if key != "train_batch_size"} | {ZERO: zero}
+
+
+def keep_optimizer(config: Config, name: str) -> None:
+    """Remove from a config what would replace the optimizer of this name by one of DeepSpeed's."""
+    check_optimizer_name(name)
+    config["zero_force_ds_cpu_optimizer"] = False
+    if block := config.pop("optimizer", None):
+        warn_once(
+            f"The optimizer {block.get('type')} in DeepSpeed's config is not used: {name} takes its place, "
+            "with the script's hyperparameters and weight decay groups."
+        )
+
+
+def warn_if_optimizer_is_replaced(config: Config, name: str) -> None:
+    """Warn if DeepSpeed will train with an optimizer of its own in place of the one of this name."""
+    is_offloaded = _read_entry(config, f"{ZERO}.offload_optimizer.device") not in (None, "none")
+    if "optimizer" in config or (is_offloaded and config.get("zero_force_ds_cpu_optimizer", True)):
+        warn_once(
+            f"--optim {name} is not used: DeepSpeed builds its own optimizer. Remove the section "
+            '"optimizer" from its config, and add `"zero_force_ds_cpu_optimizer": false`.'
+        )

@@ -1,0 +1,37 @@
+"""Average the nodes' gradients in a quantized format, after ZeRO has reduced them and before it clips."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from torch import nn
+
+from hf_decentral.plugin.deepspeed.partition import Partition
+from hf_decentral.sync.replicas.parameters import get_whole_shape
+
+if TYPE_CHECKING:
+    from hf_decentral.plugin.deepspeed.optimizer import ZeroOptimizer
+    from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
+
+
+def average_before_steps(
+    engine: Any, partition: Partition, optimizer: ZeroOptimizer, handler: AllReduceHandler
+) -> None:
+    """Make each step of an engine use the mean of all nodes' gradients. Collective."""
+    names = {p: name for name, p in engine.module.named_parameters()}
+    shapes = {names[part.param]: get_whole_shape(part.param) for part, _ in partition.list_masters()}
+    # The handler compares and repairs these, and not the model's copies of them.
+    reducer = handler.prepare_slices(nn.ParameterList(optimizer.local_slices))
+    reducer._prepare_slices(shapes, sum(rows.numel() for rows in optimizer.local_slices), engine.device)
+
+    def average() -> None:
+        gradients = partition.list_gradients()
+        rows = {
+            names[part.param] + suffix: view
+            for part, gradient in gradients
+            for suffix, view in part.split_into_rows(gradient).items()
+        }
+        reducer._average_slices(rows, engine.device)
+        partition.record_changed_gradients(gradients)
+
+    optimizer.before_step = average

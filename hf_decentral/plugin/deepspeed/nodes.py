@@ -1,0 +1,228 @@
+"""Give DeepSpeed the node as its data-parallel group, wherever it would take all processes.
+
+ZeRO-3 partitions a model while it loads, so this begins with the training arguments or the Accelerator.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import timedelta
+from functools import cache, wraps
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from accelerate import PartialState
+from torch import Tensor, nn
+from torch.distributed.device_mesh import DeviceMesh
+
+from hf_decentral.job.config.settings import Settings
+from hf_decentral.plugin.deepspeed import config as configs
+from hf_decentral.plugin.deepspeed.config import make_zero_refusal
+from hf_decentral.plugin.sync_config import build_sync_config
+from hf_decentral.sync.codecs.gradients.formats import PLAIN
+from hf_decentral.sync.gossip.registry import list_gossip_handles
+from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
+from hf_decentral.sync.replicas.handshake import check_same_on_all_workers
+from hf_decentral.sync.replicas.initial_weights import get_named_tensors, synchronize_over_group
+from hf_decentral.sync.transport import messages
+from hf_decentral.sync.transport.groups import get_backend_string_with_gloo
+from hf_decentral.sync.transport.layout import create_groups_and_get_own
+from hf_decentral.sync.transport.nodes import NodeRanks, find_nodes, get_backend_inside_node
+from hf_decentral.topology.base import Hosts
+from hf_decentral.utils.log import warn_once
+
+Method = Callable[..., Any]
+_BETWEEN, _INSIDE = "dp_replicate", "dp_shard_cp"  # as Accelerate names them for FSDP2
+
+
+class NodeGroups:
+    """The process groups of nodes with equally many processes. Creating them is collective.
+
+    Attributes:
+        inside: the processes of this node.
+        between: those that hold this process's slice, one on each node.
+        mesh: both as a device mesh.
+        axis: its dimension across the nodes.
+        mpu: the object from which DeepSpeed reads its groups.
+    """
+
+    def __init__(self, nodes: NodeRanks, timeout: timedelta) -> None:
+        backend = get_backend_inside_node()
+        self.inside = create_groups_and_get_own(nodes, timeout, backend)
+        alone = create_groups_and_get_own([[rank] for ranks in nodes for rank in ranks], timeout, backend)
+        columns = list(zip(*nodes, strict=True))
+        self.between = create_groups_and_get_own(columns, timeout, get_backend_string_with_gloo())
+        self.mesh = DeviceMesh.from_group(
+            [self.between, self.inside],
+            PartialState().device.type,
+            torch.tensor(nodes),
+            mesh_dim_names=(_BETWEEN, _INSIDE),
+        )
+        self.axis = self.mesh[_BETWEEN]
+        self.mpu = SimpleNamespace(
+            get_data_parallel_group=lambda: self.inside,
+            get_data_parallel_rank=self.inside.rank,
+            get_data_parallel_world_size=self.inside.size,
+            get_model_parallel_group=lambda: alone,
+            get_model_parallel_rank=alone.rank,
+            get_model_parallel_world_size=alone.size,
+        )
+
+
+_active: NodeGroups | None = None
+
+
+def get_node_groups() -> NodeGroups | None:
+    """Return the groups that DeepSpeed now gets, or None if it runs as it would without this package."""
+    return _active
+
+
+def choose_groups(config: configs.Config, settings: Settings) -> None:
+    """Make each node a worker from now on, unless the settings ask for stock DeepSpeed. Collective.
+
+    Raises:
+        LaunchError: the config, the settings or the nodes do not allow that.
+    """
+    global _active
+    from deepspeed.utils import groups
+
+    if _active is not None and groups.mpu is _active.mpu:
+        groups.mpu = None  # each engine leaves its own there
+    _active = None
+    is_stock = not settings.strategy.uses_gossip and settings.averaging == PLAIN
+    if is_stock or settings.lighthouse or not dist.is_initialized():  # the plugin refuses the last two
+        return
+    configs.check_settings(settings)
+    configs.check_config(config)
+    run = build_sync_config(settings, dist.get_world_size())
+    _active = _create_groups(dist.group.WORLD, run.hosts, run.comm_timeout)
+    groups.mpu = _active.mpu
+    _patch_deepspeed()
+
+
+@cache
+def _create_groups(world: object, hosts: Hosts, timeout: float) -> NodeGroups:
+    """Return the same groups for as long as ``world`` is the default group: parameters keep theirs."""
+    nodes = find_nodes(hosts)
+    if len(nodes) == 1:
+        raise make_zero_refusal(
+            f"DEEPSPEED shares one model among all {len(nodes[0])} processes, which are on one node",
+            "under ZeRO a node is one worker, so gossip and compression need several",
+            "start the job on several nodes, or divide this one with `decentral_hosts: 2`",
+        )
+    if len(set(sizes := list(map(len, nodes)))) > 1:
+        raise make_zero_refusal(
+            f"the nodes have {', '.join(map(str, sizes))} processes",
+            "expected equally many, since each sends its slice of ZeRO to one process of another node",
+            f"start {min(sizes)} on each, as with `num_processes: {min(sizes) * len(sizes)}`",
+        )
+    return NodeGroups(nodes, timedelta(seconds=timeout))
+
+
+@cache
+def _patch_deepspeed() -> None:
+    import deepspeed
+
+    _wrap_while_active(deepspeed.zero.Init, "__init__", _partition_inside_node)
+    _wrap_while_active(deepspeed.zero.GatheredParameters, "__exit__", _send_edits_to_nodes)
+    _wrap_while_active(deepspeed, "initialize", _initialize_inside_node)
+    # On CPUs, DeepSpeed would compile an operation that only its inference uses.
+    deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
+
+
+def _wrap_while_active(owner: object, name: str, wrapper: Method) -> None:
+    original = getattr(owner, name)
+
+    @wraps(original)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        return original(*args, **kwargs) if _active is None else wrapper(_active, original, *args, **kwargs)
+
+    setattr(owner, name, call)
+
+
+def _partition_inside_node(groups: NodeGroups, original: Method, *args: Any, **kwargs: Any) -> None:
+    if isinstance(config := kwargs.get("config_dict_or_path"), dict):
+        kwargs["config_dict_or_path"] = configs.fit_config_to_node(config)
+    original(*args, **kwargs | {"data_parallel_group": groups.inside})
+
+
+def _get_stored_values(tensor: Tensor) -> Tensor:
+    """Return the part of a ZeRO-3 parameter that this process stores, and any other tensor itself."""
+    return getattr(tensor, "ds_tensor", tensor)
+
+
+def _clear_padding(params: list[Any]) -> None:
+    """Zero the padding that ZeRO-3 leaves uninitialized, which would make equal parts differ."""
+    for p in params:
+        p.ds_tensor.data[max(0, p.ds_numel - p.ds_process_group.rank() * len(p.ds_tensor)) :] = 0
+
+
+def _compute_checksums(params: list[Any]) -> list[int]:
+    _clear_padding(params)
+    return [compute_tensor_checksum(p.ds_tensor) for p in params]
+
+
+def _send_edits_to_nodes(groups: NodeGroups, original: Method, context: Any, *error: Any) -> None:
+    """End ``GatheredParameters``. Its callers write on one rank of the world, and ZeRO reads each node's."""
+    is_writable = context.enabled and context.src_rank is not None and not any(error)
+    params = [p for p in context.params if p.ds_process_group is groups.inside] if is_writable else []
+    before = _compute_checksums(params)
+    original(context, *error)
+    if not params:
+        return
+    after, size = _compute_checksums(params), groups.inside.size()
+    are_edited, checksums = zip(*messages.gather((before != after, after)), strict=True)
+    if checksums[size:] == checksums[:-size]:
+        return
+    is_trained = any(handle.averages_any_of(set(map(id, params))) for handle in list_gossip_handles())
+    # A node of one process edits its stored values in place, before the first checksum.
+    if any(are_edited[:size]) or not is_trained or size == 1:
+        stored = {f"parameter {p.ds_id}": p.ds_tensor for p in params}
+        synchronize_over_group(stored, groups.between, nn.Module())
+    else:
+        warn_once(
+            "The script has gathered one node's weights, as save_16bit_model() does, and not the mean of all "
+            "nodes. Call trainer.save_model() or accelerator.get_state_dict(model) on all processes instead."
+        )
+
+
+def _initialize_inside_node(groups: NodeGroups, original: Method, *args: Any, **kwargs: Any) -> Any:
+    """Create an engine on this node's processes, with the first node's weights. Collective."""
+    config, model = kwargs.pop("config_params", None) or kwargs.get("config"), kwargs.get("model")
+    if args or model is None or not isinstance(config, dict) or kwargs.get("mpu") or kwargs.get("mesh_param"):
+        raise make_zero_refusal(
+            "deepspeed.initialize() was given groups of its own, a config file or positional arguments",
+            "expected the call that Accelerate makes without sequence parallelism",
+            "leave that call to accelerator.prepare(), and remove `parallelism_config` from the launch file",
+        )
+    config = configs.fit_config_to_node(config)
+    check_same_on_all_workers("ZeRO's stage", messages.gather(str(config[configs.ZERO].get("stage"))))
+    _check_model(groups, model)
+    tensors = get_named_tensors(model)
+    _clear_padding([tensor for tensor in tensors.values() if hasattr(tensor, "ds_tensor")])
+    # Of whole trained parameters, ZeRO itself passes on those of each node's first process.
+    sent = {
+        name: _get_stored_values(tensor)
+        for name, tensor in tensors.items()
+        if hasattr(tensor, "ds_tensor") or groups.inside.rank() == 0 or not tensor.requires_grad
+    }
+    synchronize_over_group(sent, groups.between, model)
+    return original(**kwargs | {"config": config, "mpu": groups.mpu})
+
+
+def _check_model(groups: NodeGroups, model: nn.Module) -> None:
+    for name, p in model.named_parameters():
+        if getattr(p, "ds_process_group", groups.inside) is not groups.inside:
+            raise make_zero_refusal(
+                f"ZeRO-3 has already spread {name!r} over the processes of all nodes",
+                "expected a model that was loaded after the run's settings were known",
+                "create DecentralizedTrainingArguments, or call plugin.attach(accelerator), before the model",
+            )
+        if getattr(p, "allreduce", True) is False:
+            raise make_zero_refusal(
+                f"{name!r} belongs to an expert of DeepSpeed's MoE layer",
+                "that layer spreads its experts over the processes of all nodes",
+                "use a mixture of experts from transformers, whose layers ZeRO shards like any other",
+            )

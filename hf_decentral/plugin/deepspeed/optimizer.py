@@ -1,0 +1,175 @@
+"""Present ZeRO to the rest of the package as one torch optimizer of the model's parameters."""
+
+from __future__ import annotations
+
+from collections import ChainMap
+from collections.abc import Callable
+from itertools import count
+from typing import Any, cast
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from hf_decentral.job.checkpoint.flat_shards import State
+from hf_decentral.plugin.deepspeed.partition import FlatBuffer, Partition
+from hf_decentral.plugin.deepspeed.weights import (
+    MasterSlices,
+    encode_part,
+    find_saved_part,
+    make_layout_error,
+)
+from hf_decentral.sync.gossip.registry import find_gossip_handle
+from hf_decentral.sync.replicas.parameters import get_params
+
+_ENGINE, _FLAT = "deepspeed_engine", "deepspeed_flat_state"  # keys of the saved state
+_COUNTERS = ("global_steps", "global_samples", "skipped_steps")
+_LOSS_SCALE = ("cur_scale", "cur_iter", "last_overflow_iter", "cur_hysteresis")
+
+
+class ZeroOptimizer(Optimizer):
+    """Runs step hooks once around ZeRO's step, which calls the script's optimizer once for each buffer.
+
+    Its ``state_dict()`` has an entry for each parameter, as an unsharded optimizer's has. So checkpoints
+    can average and export the moments, and load them on other processes.
+
+    Attributes:
+        flat_optimizer: the script's optimizer, which updates ZeRO's flat buffers.
+        local_slices: this process's rows of the master weights.
+        before_step: runs when the node's gradients are complete, before any step hook.
+    """
+
+    def __init__(self, engine: Any, partition: Partition, slices: MasterSlices) -> None:
+        self._engine = engine
+        self._zero = engine.optimizer
+        self._buffers = partition.buffers
+        self._slices = slices
+        self.flat_optimizer: Optimizer = self._zero.optimizer
+        self.before_step: Callable[[], None] = lambda: None
+        super().__init__([part.param for part, _ in partition.list_masters()], {})
+        self._follow_param_groups()
+        self.flat_optimizer.register_load_state_dict_post_hook(lambda _: self._follow_param_groups())
+        self.local_slices = slices.list_slices(get_params(self))
+        slices.attach(self)
+        self._update, self._zero.step = self._zero.step, self._step_with_hooks
+
+    def _list_buffers(self, group: int) -> list[FlatBuffer]:
+        return [buffer for buffer in self._buffers if buffer.group == group]
+
+    def _follow_param_groups(self) -> None:
+        """Show the model's parameters with the hyperparameters that the scheduler keeps changing."""
+        self.param_groups = []
+        for k, group in enumerate(self.flat_optimizer.param_groups):
+            params = [part.param for buffer in self._list_buffers(k) for part in buffer.parts]
+            self.param_groups.append(cast(State, ChainMap({"params": params}, group)))
+
+    def _step_with_hooks(self, closure: None = None) -> None:
+        with self._slices.watch_step():
+            self.before_step()
+            self.step()
+
+    def step(self, closure: Any = None) -> Any:
+        """Take ZeRO's step. A gossiping node whose gradients overflow still averages, and stays in step."""
+        self._update()
+        if self._zero.overflow and find_gossip_handle(self) is not None:
+            self._slices.publish()
+            self._engine.skipped_steps += 1
+            self._zero.overflow = False  # or only this node's schedule would wait
+
+    # ---- checkpoints ----
+
+    def state_dict(self) -> State:
+        """Return this process's shards of the moments, the loss scale, and what state hooks add."""
+        indices = count()
+        groups = [
+            {**group, "params": [next(indices) for _ in group["params"]]} for group in self.param_groups
+        ]
+        state: State = {"state": {}, "param_groups": groups, _ENGINE: self._read_engine_state()}
+        entries = [self.flat_optimizer.state.get(buffer.weights, {}) for buffer in self._buffers]
+        if all(map(_is_elementwise, self._buffers, entries)):
+            split = (entry for parts in map(_split_entry, self._buffers, entries) for entry in parts)
+            state["state"] = {index: entry for index, entry in enumerate(split) if entry}
+        else:  # as for 8-bit moments, whose blocks ignore the parameters' borders
+            state[_FLAT] = dict(enumerate(entries))
+        for hook in self._optimizer_state_dict_post_hooks.values():
+            state = hook(self, state) or state
+        return state
+
+    def load_state_dict(self, state_dict: State) -> None:
+        """Load this process's own state, or its part of an unsharded optimizer's."""
+        state = self._flatten_state(state_dict)
+        for hook in self._optimizer_load_state_dict_pre_hooks.values():
+            state = hook(self, state) or state
+        # Between two steps, ZeRO-3 leaves its optimizer's groups empty.
+        before = [group["params"] for group in self.flat_optimizer.param_groups]
+        for k, group in enumerate(self.flat_optimizer.param_groups):
+            group["params"] = [buffer.weights for buffer in self._list_buffers(k)]
+        self.flat_optimizer.load_state_dict({key: state[key] for key in ("state", "param_groups")})
+        for group, params in zip(self.flat_optimizer.param_groups, before, strict=True):
+            group["params"] = params
+        if saved := state.get(_ENGINE):
+            self._load_engine_state(saved)
+
+    def _flatten_state(self, state: State) -> State:
+        """Return a state by parameter as one by flat buffer."""
+        saved = [group for group in state["param_groups"] if group["params"]]  # as DeepSpeed does
+        if [len(group["params"]) for group in saved] != [len(group["params"]) for group in self.param_groups]:
+            raise make_layout_error("the optimizer's param groups")
+        entries = (state["state"].get(index) for group in saved for index in group["params"])
+        joined = [_join_entries(buffer, [next(entries) for _ in buffer.parts]) for buffer in self._buffers]
+        indices = count()
+        groups = [
+            group | {"params": [next(indices) for _ in self._list_buffers(k)]}
+            for k, group in enumerate(saved)
+        ]
+        flat = state.get(_FLAT) or {index: entry for index, entry in enumerate(joined) if entry}
+        return state | {"state": flat, "param_groups": groups}
+
+    def _read_engine_state(self) -> State:
+        engine, scaler = self._engine, vars(self._zero.loss_scaler)
+        return {
+            "counters": {name: getattr(engine, name) for name in _COUNTERS},
+            "loss_scale": {name: scaler[name] for name in _LOSS_SCALE} if scaler["dynamic"] else {},
+            "scheduler": engine.lr_scheduler and engine.lr_scheduler.state_dict(),
+        }
+
+    def _load_engine_state(self, saved: State) -> None:
+        vars(self._engine).update(saved["counters"])
+        if self._zero.loss_scaler.dynamic:
+            vars(self._zero.loss_scaler).update(saved["loss_scale"])
+        if saved["scheduler"] and self._engine.lr_scheduler:
+            self._engine.lr_scheduler.load_state_dict(saved["scheduler"])
+
+
+def _is_moment(value: Any) -> bool:
+    return isinstance(value, Tensor) and value.dim() > 0
+
+
+def _is_elementwise(buffer: FlatBuffer, entry: State) -> bool:
+    return all(value.shape == buffer.weights.shape for value in filter(_is_moment, entry.values()))
+
+
+def _split_entry(buffer: FlatBuffer, entry: State) -> list[State]:
+    """Return a buffer's optimizer state as that of each of its parameters."""
+    return [
+        {name: encode_part(part, part.view_in(x)) if _is_moment(x) else x for name, x in entry.items()}
+        for part in buffer.parts
+    ]
+
+
+def _join_entries(buffer: FlatBuffer, entries: list[State | None]) -> State:
+    """Return a buffer's optimizer state, given that of each parameter; an unused one may have none."""
+    joined: State = {}
+    for part, entry in zip(buffer.parts, entries, strict=True):
+        for name, saved in (entry or {}).items():
+            if name == "step" or not isinstance(saved, Tensor | dict):
+                joined[name] = saved.clone() if isinstance(saved, Tensor) else saved
+            elif (values := find_saved_part(part, saved)) is not None:
+                if name not in joined:
+                    joined[name] = torch.zeros_like(buffer.weights, device="cpu")
+                part.view_in(joined[name]).copy_(values)
+            elif _is_moment(saved):
+                raise make_layout_error(f"the optimizer's {name}")
+            else:
+                joined[name] = saved
+    return joined

@@ -1,0 +1,135 @@
+"""Find this process's part of each parameter in ZeRO's flat buffers. Only this module knows their layout.
+
+Stages 1 and 2 join a param group's parameters and cut the result, so most belong to a single process.
+Stage 3 cuts every parameter. Neither cuts at the end of a row.
+"""
+
+from __future__ import annotations
+
+import math
+from itertools import accumulate
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from hf_decentral.sync.replicas.parameters import get_whole_shape
+
+
+class Part(NamedTuple):
+    """The consecutive elements of a parameter that this process updates; there may be none.
+
+    Attributes:
+        start: where they begin in the flattened parameter.
+        offset: where they begin in ZeRO's flat buffer.
+    """
+
+    param: Any
+    start: int
+    size: int
+    offset: int = 0
+
+    def view_in(self, flat: Tensor) -> Tensor:
+        """Return these elements of a flat buffer of master weights, gradients or moments."""
+        return flat.data[self.offset : self.offset + self.size]
+
+    def view_in_model(self) -> Tensor:
+        """Return these elements of the weights that the model computes with."""
+        is_partitioned = hasattr(self.param, "ds_tensor")
+        values: Tensor = self.param.ds_tensor if is_partitioned else self.param.data.view(-1)[self.start :]
+        return values.data[: self.size]
+
+    def split_into_rows(self, values: Tensor) -> dict[str, Tensor]:
+        """Return views of this part's values by a suffix for their name: whole rows, and two broken ones.
+
+        The codecs scale and factorize matrices, and would send a flat tensor almost uncompressed.
+        """
+        row_shape = get_whole_shape(self.param)[1:]
+        width = max(1, math.prod(row_shape))
+        head = min(-self.start % width, self.size)
+        rows, tail = divmod(self.size - head, width)
+        first, whole, last = values.split_with_sizes([head, rows * width, tail])
+        views = {".head": first, "": whole.view(rows, *row_shape), ".tail": last}
+        return {suffix: view for suffix, view in views.items() if view.numel()}
+
+
+class FlatBuffer(NamedTuple):
+    """A tensor of master weights that ZeRO's optimizer updates, with its param group and its parts."""
+
+    weights: Tensor
+    group: int
+    parts: list[Part]
+
+
+def find_stored_part(param: Any, offset: int = 0) -> Part:
+    """Return this process's part of a ZeRO-3 parameter, without the padding."""
+    padded = param.partition_numel()
+    start = min(param.ds_process_group.rank() * padded, param.ds_numel)
+    return Part(param, start, min(padded, param.ds_numel - start), offset)
+
+
+def _find_mapped_part(param: Any) -> Part:
+    if (mapping := param._hp_mapping) is None:
+        return Part(param, 0, 0)
+    place = mapping.lp_fragment_address
+    return Part(param, int(place.start), int(place.numel), int(mapping.hp_fragment_address.start))
+
+
+class Partition:
+    """This process's share of one ZeRO optimizer.
+
+    Attributes:
+        buffers: its master weights, in the order of the param groups.
+    """
+
+    def __init__(self, engine: Any) -> None:
+        zero = self._zero = engine.optimizer
+        self._is_stage_3 = engine.zero_optimization_stage() == 3
+        self._is_offloaded = zero.offload_optimizer if self._is_stage_3 else zero.cpu_offload
+        self.buffers: list[FlatBuffer] = []
+        if self._is_stage_3:
+            for k, params in enumerate(zero.fp16_groups):
+                offsets = accumulate((p.partition_numel() for p in params), initial=0)
+                parts = list(map(find_stored_part, params, offsets))
+                weights = zero.fp32_partitioned_groups_flat[k]
+                self.buffers.append(FlatBuffer(weights, zero.sub_group_to_group_id[k], parts))
+        else:
+            for k, params in enumerate(zero.bit16_groups):
+                parts = list(map(_find_mapped_part, params))
+                self.buffers.append(FlatBuffer(zero.single_partition_of_fp32_groups[k], k, parts))
+
+    def list_masters(self) -> list[tuple[Part, Tensor]]:
+        """Return the part of every trained parameter, with its master weights."""
+        return [(part, part.view_in(buffer.weights)) for buffer in self.buffers for part in buffer.parts]
+
+    def copy_masters_to_model(self) -> None:
+        """Give the model the master weights of all processes. Collective inside the node."""
+        if not self._is_stage_3:
+            self._zero.update_lp_params()
+            return
+        self._zero.checkpoint_event_prologue()  # frees the gathered parameters, which would stay as they are
+        for part, master in self.list_masters():
+            part.view_in_model().copy_(master)
+        self._zero.checkpoint_event_epilogue()
+
+    def list_gradients(self) -> list[tuple[Part, Tensor]]:
+        """Return each part that has elements, with the node's gradient. Call it just before ZeRO's step."""
+        if self._is_offloaded and torch.accelerator.is_available():
+            torch.accelerator.synchronize()  # ZeRO copies them to the host without waiting
+        found = []
+        for k, buffer in enumerate(self.buffers):
+            parts = [part for part in buffer.parts if part.size]
+            pieces = [] if self._is_offloaded else self._zero.averaged_gradients[k]
+            flat = buffer.weights.grad if self._is_offloaded else getattr(pieces, "flat_partition", None)
+            if flat is not None:
+                found += [(part, part.view_in(flat)) for part in parts]
+                continue
+            by_offset = dict(zip(accumulate(map(torch.numel, pieces), initial=0), pieces, strict=False))
+            found += [(part, by_offset[part.offset].data.view(-1)[: part.size]) for part in parts]
+        return found
+
+    def record_changed_gradients(self, gradients: list[tuple[Part, Tensor]]) -> None:
+        """Update the norms that ZeRO took before it offloaded the gradients, and by which it clips."""
+        for part, gradient in gradients if self._is_offloaded else ():
+            norm = torch.linalg.vector_norm(gradient, dtype=torch.float64)
+            self._zero.norm_for_param_grads[self._zero.get_param_id(part.param)] = norm

@@ -1,0 +1,78 @@
+"""Connect each engine that an Accelerator prepares to the run's handler."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from accelerate import Accelerator
+from accelerate.optimizer import AcceleratedOptimizer
+from torch.optim import Optimizer
+
+from hf_decentral.job.checkpoint import flat_shards
+from hf_decentral.plugin.deepspeed import config as configs
+from hf_decentral.plugin.deepspeed.engine_files import EngineFiles
+from hf_decentral.plugin.deepspeed.gradients import average_before_steps
+from hf_decentral.plugin.deepspeed.nodes import NodeGroups
+from hf_decentral.plugin.deepspeed.optimizer import ZeroOptimizer
+from hf_decentral.plugin.deepspeed.partition import Partition
+from hf_decentral.plugin.deepspeed.weights import MasterSlices, ZeroWeights
+from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
+from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
+
+
+class ZeroPatches:
+    """Lists a :class:`ZeroOptimizer` among an Accelerator's optimizers, where the plugin then finds it.
+
+    The script keeps the engine and the optimizer that Accelerate returns.
+    """
+
+    def __init__(self, accelerator: Accelerator, handler: SyncHandler, groups: NodeGroups) -> None:
+        self._accelerator = accelerator
+        self._handler = handler
+        self._groups = groups
+        accelerator.state.device_mesh = groups.mesh
+        install_wrappers(accelerator, self._prepare)
+
+    @wraps_method(AcceleratorLayer.DEEPSPEED, "prepare")
+    def _prepare(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        accelerator = self._accelerator
+        config = accelerator.state.deepspeed_plugin.deepspeed_config
+        for item in args:
+            if isinstance(item, Optimizer) and type(item).__module__.startswith("hf_decentral."):
+                configs.keep_optimizer(config, type(item).__name__)
+        models, optimizers = len(accelerator._models), len(accelerator._optimizers)
+        prepared = original(*args, **kwargs)
+        del accelerator._optimizers[optimizers:]
+        for engine in accelerator._models[models:]:
+            self._connect_engine(engine)
+        return prepared
+
+    def _connect_engine(self, engine: Any) -> None:
+        weights = ZeroWeights(engine.module, self._groups.inside)
+        flat_shards.register_flat_weights(engine.module, weights, owner=engine)
+        EngineFiles(engine, self._groups, self._handler)
+        if not isinstance(engine.basic_optimizer, Optimizer):  # it only evaluates
+            return
+        configs.check_config(engine.config)  # the script may have changed it, or selected another
+        partition = Partition(engine)
+        slices = MasterSlices(partition, self._groups.inside)
+        weights.trained = partition, slices
+        optimizer = ZeroOptimizer(engine, partition, slices)
+        self._accelerator._optimizers.append(_ListedOptimizer(optimizer, engine.optimizer))
+        if isinstance(self._handler, AllReduceHandler):
+            average_before_steps(engine, partition, optimizer, self._handler)
+        else:
+            self._handler.models.append(engine)  # its weights are equal already
+
+
+class _ListedOptimizer(AcceleratedOptimizer):  # type: ignore[misc]
+    """Tells the Accelerator of the steps that ZeRO has skipped."""
+
+    def __init__(self, optimizer: ZeroOptimizer, zero: Any) -> None:
+        super().__init__(optimizer, device_placement=False)
+        self._zero = zero
+
+    @property
+    def step_was_skipped(self) -> bool:
+        return bool(self._zero.overflow)

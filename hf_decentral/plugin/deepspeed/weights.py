@@ -1,0 +1,197 @@
+"""Give gossip and checkpoints ZeRO's master weights, and keep the model's own weights equal to them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from hf_decentral.errors import CheckpointError
+from hf_decentral.job.checkpoint import flat_shards
+from hf_decentral.job.checkpoint.flat_shards import State
+from hf_decentral.plugin.deepspeed.config import make_zero_refusal
+from hf_decentral.plugin.deepspeed.partition import Part, Partition, find_stored_part
+from hf_decentral.sync.gossip.registry import list_gossip_handles
+from hf_decentral.sync.gossip.slices import WeightSlices
+from hf_decentral.sync.replicas.checks import Describe
+from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
+from hf_decentral.sync.replicas.handshake import SettingRows
+from hf_decentral.sync.replicas.parameters import get_whole_shape, mark_as_slice
+from hf_decentral.sync.transport import Transport, messages
+
+
+class MasterSlices(WeightSlices):
+    """Views of this process's master weights, as rows. Creating them is collective inside the node."""
+
+    def __init__(self, partition: Partition, node: Any) -> None:
+        self._partition = partition
+        self._rows: dict[Tensor, list[Tensor]] = {
+            part.param: [mark_as_slice(nn.Parameter(view)) for view in part.split_into_rows(master).values()]
+            for part, master in partition.list_masters()
+        }
+        self._addresses = self._list_addresses()
+        self._is_in_step = False
+        self._model_checksums: list[int] | None = None  # None after a step, when the model has the masters
+        if not all(messages.gather(any(self._rows.values()), node)):
+            count = sum(get_whole_shape(p).numel() for p in self._rows)
+            raise make_zero_refusal(
+                f"ZeRO gives one of a node's {node.size()} processes none of the {count} trained elements",
+                "each process needs a slice to send",
+                "train so few weights without ZeRO, with `distributed_type: MULTI_GPU`",
+            )
+
+    def list_slices(self, params: list[Tensor]) -> list[Tensor]:
+        """Return this process's rows of some parameters."""
+        return [rows for p in params for rows in self._rows[p]]
+
+    def list_model_params(self, slices: list[Tensor]) -> list[Tensor]:
+        """Return all parameters that ZeRO trains."""
+        return list(self._rows)
+
+    def describe(self, slices: list[Tensor], get_name: Describe) -> SettingRows:
+        """Return the whole shapes of the parameters, since a node's processes hold different slices."""
+        return tuple(
+            (f"the shape of {get_name(p)}", f"{list(get_whole_shape(p))} of {p.dtype}") for p in self._rows
+        )
+
+    def has_hidden_differences(self, transport: Transport) -> bool:
+        """Return whether the nodes' master weights differ. Collective."""
+        own = [compute_tensor_checksum(master) for _, master in self._partition.list_masters()]
+        return any(transport.gather_in_shard_group(any(other != own for other in transport.gather(own))))
+
+    @contextmanager
+    def watch_step(self) -> Iterator[None]:
+        """Return the context of ZeRO's step, which overwrites whatever the script has put in the model."""
+        self._is_in_step, self._model_checksums = True, None
+        try:
+            self.refresh()
+            yield
+        finally:
+            self._is_in_step = False
+
+    def refresh(self) -> None:
+        """Follow buffers that ZeRO has moved, and take up weights that the script has put in the model."""
+        if self._addresses != self._list_addresses():  # as after engine.offload_states()
+            self._addresses = self._list_addresses()
+            for part, master in self._partition.list_masters():
+                views = part.split_into_rows(master).values()
+                for rows, view in zip(self._rows[part.param], views, strict=True):
+                    rows.data = view
+        if not self._is_in_step:
+            self._take_up_edits()
+
+    def _take_up_edits(self) -> None:
+        """Copy what the script has written to the masters, or the next :meth:`publish` would undo it."""
+        before, self._model_checksums = self._model_checksums, self._compute_model_checksums()
+        for k, (part, master) in enumerate(self._partition.list_masters()):
+            if before is None or before[k] != self._model_checksums[k]:
+                shown = part.view_in_model().to(master.device)
+                master.copy_(torch.where(shown == master.to(shown.dtype), master, shown))
+
+    def publish(self) -> None:
+        """Give the model the master weights. Collective inside the node."""
+        with torch.inference_mode(False), torch.no_grad():
+            self._partition.copy_masters_to_model()
+        if not self._is_in_step:
+            self._model_checksums = self._compute_model_checksums()
+
+    def after_step(self, has_averaged: bool) -> None:
+        """Publish what gossip has written since ZeRO's step copied the masters."""
+        if has_averaged:
+            self.publish()
+
+    def _list_addresses(self) -> list[int]:
+        return [buffer.weights.data_ptr() for buffer in self._partition.buffers]
+
+    def _compute_model_checksums(self) -> list[int]:
+        return [compute_tensor_checksum(part.view_in_model()) for part, _ in self._partition.list_masters()]
+
+
+def encode_part(part: Part, values: Tensor) -> State:
+    """Return a part's weights or moments as a worker's file holds them."""
+    return flat_shards.encode_shard(values, get_whole_shape(part.param), part.start)
+
+
+def find_saved_part(part: Part, saved: Any) -> Tensor | None:
+    """Return a part's values from a whole tensor or a saved shard; None if that has other elements."""
+    return flat_shards.find_range(saved, get_whole_shape(part.param), part.start, part.size)
+
+
+def make_layout_error(subject: str) -> CheckpointError:
+    """Return the error for a saved tensor that lacks this process's part."""
+    return CheckpointError(
+        f"the checkpoint has {subject} in another shape or in other slices than this run",
+        "expected the same model and, on the same processes, the same ZeRO stage",
+        "resume with the config that saved it, or from the result of `hf-decentral export CHECKPOINT NEW`",
+    )
+
+
+def gather_whole_state(model: nn.Module, is_receiver: bool, names: Collection[str] | None) -> State:
+    """Return a model's weights on the CPU. Under ZeRO-3 that is collective, and only receivers get them."""
+    import deepspeed
+
+    is_receiver = is_receiver or not any(hasattr(p, "ds_tensor") for p in model.parameters())
+    state = {n: item for n, item in model.state_dict(keep_vars=True).items() if names is None or n in names}
+    copies: dict[int, Tensor] = {}
+    for tensor in dict.fromkeys(filter(torch.is_tensor, state.values())):  # tied weights stay tied
+        with deepspeed.zero.GatheredParameters(tensor):
+            if is_receiver:
+                copies[id(tensor)] = tensor.detach().to("cpu", copy=True)
+    return {name: copies.get(id(item), item) for name, item in state.items()} if is_receiver else {}
+
+
+class ZeroWeights:
+    """Reads and writes one engine's weights for checkpoints; see ``flat_shards.FlatWeights``.
+
+    Attributes:
+        trained: the optimizer's partition and slices; None if the engine only evaluates.
+    """
+
+    def __init__(self, model: nn.Module, node: Any) -> None:
+        self._model = model
+        self._node = node
+        self.trained: tuple[Partition, MasterSlices] | None = None
+
+    def _find_stored(self) -> dict[str, tuple[Part, Tensor]]:
+        """Return the part and the values of each sharded parameter, under all of its names."""
+        masters = self.trained[0].list_masters() if self.trained else []
+        stored = {part.param: (part, master) for part, master in masters}
+        for p in self._model.parameters():
+            if p not in stored and hasattr(p, "ds_tensor"):
+                part = find_stored_part(p)
+                stored[p] = part, part.view_in_model()
+        state = self._model.state_dict(keep_vars=True)
+        return {name: stored[p] for name, p in state.items() if torch.is_tensor(p) and p in stored}
+
+    def get_local_state(self) -> State:
+        """Return the model's state, with this process's shards in place of the sharded parameters."""
+        shards = {name: encode_part(*stored) for name, stored in self._find_stored().items()}
+        return self._model.state_dict() | shards
+
+    def gather_state(self, is_receiver: bool, names: Collection[str] | None) -> State:
+        """Return the whole weights on the CPU."""
+        return gather_whole_state(self._model, is_receiver, names)
+
+    def load_sharded(self, state: State) -> set[str]:
+        """Load the sharded parameters of a state, and return all their names. Collective inside the node."""
+        stored = self._find_stored()
+        saved = {
+            name: find_saved_part(part, state[name]) for name, (part, _) in stored.items() if name in state
+        }
+        found = {name: values for name, values in saved.items() if values is not None}
+        if unfit := max(messages.gather(min(saved.keys() - found.keys(), default=""), self._node)):
+            raise make_layout_error(repr(unfit))
+        loaded = {id(stored[name][0].param) for name in found}
+        handles = [handle for handle in list_gossip_handles() if handle.averages_any_of(loaded)]
+        for handle in handles:
+            handle.before_weights_load()
+        for name, values in found.items():
+            stored[name][1].copy_(values)
+        for handle in handles:
+            handle.after_weights_load()
+        if self.trained:
+            self.trained[1].publish()
+        return {name for name, (part, _) in stored.items() if id(part.param) in loaded}

@@ -1,0 +1,219 @@
+"""What the nodes do in the tests beyond training and resuming. Each function runs on every process."""
+
+import os
+from contextlib import ExitStack, nullcontext
+from unittest.mock import patch
+
+import pytest
+import torch
+import torch.distributed as dist
+from accelerate import Accelerator
+from safetensors.torch import load_file
+from transformers import TrainerCallback
+
+from hf_decentral import DecentralizedTrainer
+from hf_decentral.errors import CheckpointError, LaunchError
+from hf_decentral.job.checkpoint.export import export_checkpoint
+from hf_decentral.utils.method_wrappers import DECLARATIONS, TrainerLayer
+from tests.plugin.deepspeed import runs
+from tests.plugin.deepspeed.runs import SAVES, assert_close, make_trainer, read_weights, train
+from tests.trainer.signals import SignalAt
+
+
+class SavedWeights(TrainerCallback):
+    def __init__(self):
+        self.by_step = {}
+
+    def on_save(self, args, state, control, model, **_):
+        self.by_step[state.global_step] = read_weights(model)
+
+
+def load_best_model(folder, **options):
+    """Make the first checkpoint the best, on separate disks; return the wrapped methods that never ran."""
+    best = {"load_best_model_at_end": True, "metric_for_best_model": "loss", "greater_is_better": True}
+    folder, saved = runs.enter_own_disk(folder), SavedWeights()
+    trainer = make_trainer(folder, eval_strategy="steps", callbacks=[saved], **SAVES, **best, **options)
+    trainer.eval_dataset = trainer.train_dataset[72:]  # the last step's samples
+    with ExitStack() as stack:
+        spies = {}
+        for layer, (name, *_), _ in DECLARATIONS.values():
+            if layer.name == "DEEPSPEED":
+                kind = DecentralizedTrainer if isinstance(layer, TrainerLayer) else Accelerator
+                spy = patch.object(kind, name, autospec=True, side_effect=getattr(kind, name))
+                spies[name] = stack.enter_context(spy)
+        trainer.train()
+        trainer._load_optimizer_and_scheduler(None)
+    assert trainer.state.best_global_step == 2
+    assert_close(read_weights(trainer.model), saved.by_step[2])
+    return [name for name, spy in spies.items() if not spy.called]
+
+
+def stop_by_signal(folder, **options):
+    with pytest.raises(SystemExit, match="143"):
+        train(folder, callbacks=[SignalAt(2)], **options)
+
+
+def resume_from_export(folder, checkpoint, **options):
+    if dist.get_rank() == 0:
+        export_checkpoint(folder.parent / checkpoint, folder / "exported", max_grad_norm=0.3)
+    dist.barrier()
+    return train(folder, folder / "exported", **options)
+
+
+def overflow_on_one_node(folder, **options):
+    """Return the skipped steps, the schedule's steps, the loss scale and the weights, which resume too."""
+    import deepspeed
+
+    class Overflow(TrainerCallback):
+        def on_train_begin(self, args, state, control, model, **_):
+            def enlarge(module, inputs, output):
+                if state.global_step == 1 and runs.get_node() == 1:
+                    output.register_hook(lambda gradient: gradient * torch.inf)
+
+            model.lm_head.register_forward_hook(enlarge)
+
+    fp16 = {"enabled": True, "initial_scale_power": 4, "hysteresis": 1}
+    options |= {"config": {"fp16": fp16, "zero_force_ds_cpu_optimizer": False}, "fp16": True}
+    results = []
+    # DeepSpeed offers fp16 only on CPUs that compute it natively, though torch does on all.
+    with patch.object(deepspeed.get_accelerator(), "is_fp16_supported", lambda: True):
+        for checkpoint in (None, str(folder / "checkpoint-2")):
+            trainer = make_trainer(folder, callbacks=[Overflow()], **SAVES, **options)
+            trainer.train(checkpoint)
+            engine = trainer.deepspeed
+            counts = engine.skipped_steps, trainer.lr_scheduler.last_epoch, engine.optimizer.loss_scale
+            results.append((counts, read_weights(trainer.model)))
+    assert_close(*results)
+    return results[0]
+
+
+def save_by_hand(folder, stage):
+    """Save between two steps in the ways that scripts do; return the weights and the warnings."""
+    from deepspeed.utils.zero_to_fp32 import get_fp32_state_dict_from_zero_checkpoint
+
+    plugin, engine, optimizer, loader = runs.prepare_loop(stage)
+    accelerator, batch = plugin.accelerator, next(iter(loader))
+    runs.take_step(accelerator, engine, optimizer, batch)
+    own = read_weights(engine.module)
+    with runs.record_warnings() as read_warnings:
+        engine.save_16bit_model(folder / "one node")
+    gathered = accelerator.get_state_dict(engine)
+    engine.save_checkpoint(folder, client_state={"epoch": 7})
+    assert_close(read_weights(engine.module), own)
+    runs.take_step(accelerator, engine, optimizer, batch)
+    assert engine.load_checkpoint(folder)[1]["epoch"] == 7
+    saved = [read_weights(engine.module), gathered, get_fp32_state_dict_from_zero_checkpoint(folder)]
+    runs.take_step(accelerator, engine, optimizer, batch)
+    return own, saved, read_warnings()
+
+
+def edit_after_training(folder, stage):
+    """Return the saved values of a weight that the script has set to 3 after training."""
+    import deepspeed
+
+    trainer = make_trainer(folder, stage, max_steps=1)
+    trainer.train()
+    if stage == 3 or dist.get_rank() == 0:  # the other stages let one process save alone
+        trainer.save_model(str(folder / "trained"))
+    weight = trainer.model.model.norm.weight
+    with deepspeed.zero.GatheredParameters([weight], modifier_rank=0):
+        if dist.get_rank() == 0 or stage < 3:
+            weight.data.fill_(3.0)
+    trainer.accelerator.get_state_dict(trainer.deepspeed)
+    trainer.save_model()
+    dist.barrier()
+    return load_file(folder / "model.safetensors")["model.norm.weight"]
+
+
+def train_with_foreign_config(folder):
+    """Return the weights and warnings of a run whose config would replace the optimizer and the groups."""
+    config = {"optimizer": {"type": "AdamW", "params": {"lr": "auto"}}}
+    zero = {**runs.OFFLOAD, "offload_param": {"device": "cpu"}, "zero_hpz_partition_size": 2}
+    with runs.record_warnings() as read_warnings:
+        return train(folder, stage=3, zero=zero, config=config), read_warnings()
+
+
+def use_stock_deepspeed(folder):
+    """Return the weights of a stock run, after checking that the nodes refuse its checkpoint and model."""
+    trainer = make_trainer(folder, 3, topology="allreduce", optim="adamw_torch", **SAVES)
+    trainer.train()
+    assert trainer.deepspeed.dp_world_size == dist.get_world_size()
+    weights, spread = read_weights(trainer.model), runs.load_model()
+    with pytest.raises(CheckpointError, match=r"from_pretrained\(.*checkpoint-2"):
+        train(folder, folder / "checkpoint-2", stage=3)
+    with pytest.raises(CheckpointError, match="zero_to_fp32"):
+        runs.prepare_loop(3)[1].load_checkpoint(folder / "checkpoint-2")
+    with pytest.raises(LaunchError, match=r"already spread 'model\.embed_tokens"):
+        DecentralizedTrainer(
+            spread, runs.make_arguments(folder, 3), train_dataset=runs.make_samples()
+        ).train()
+    return weights
+
+
+def refuse_before_loading(folder):
+    for options, text in (
+        ({"hosts": "3,1"}, "3, 1 processes"),
+        ({"hosts": "1"}, "on one node"),
+        ({"zero": {"offload_param": {"device": "nvme"}}}, "offload_param_device: cpu"),
+    ):
+        with pytest.raises(LaunchError, match=text):
+            runs.make_arguments(folder, 3, **options)
+
+
+def refuse_other_stage(folder, checkpoint):
+    with pytest.raises(CheckpointError, match="other slices"):
+        train(folder, checkpoint, stage=2)
+
+
+def count_sent_bytes(folder, **options):
+    """Return this process's bytes for each parameter of the model and step."""
+    trainer = make_trainer(folder, suffix=" wide", gradient_accumulation_steps=1, **options)
+    trainer.train()
+    count = sum(weight.numel() for weight in read_weights(trainer.model).values())
+    return trainer.state.log_history[-2]["sent_bytes"] / count / runs.STEPS
+
+
+def choose_automatically(folder, link=None, **options):
+    """Return what auto chooses, the weights, and those of a resumed run."""
+    options |= {"max_steps": 16, "gradient_accumulation_steps": 1, "logging_steps": 100}
+    slow = patch("hf_decentral.sync.handlers.state.RunState.get_link_rate", return_value=link)
+    with slow if link else nullcontext():
+        trainer = make_trainer(folder, save_strategy="steps", save_steps=14, **options)
+        trainer.train()
+        chosen, weights = trainer.plugin.averaging, read_weights(trainer.model)
+        return chosen, (weights, train(folder, folder / "checkpoint-14", **options))
+
+
+def evaluate_and_train_twice(folder, stage):
+    trainer = make_trainer(folder, stage)
+    losses = []
+    for _ in range(2):
+        trainer.train()
+        losses.append(trainer.evaluate()["eval_loss"])
+    return losses
+
+
+def only_evaluate(folder, stage):
+    return make_trainer(folder, stage).evaluate()["eval_loss"]
+
+
+def train_with_trl(folder, method, stage, **options):
+    from hf_decentral.script_patches import patch_trainer_classes
+
+    patch_trainer_classes()
+    import trl
+    from datasets import Dataset
+    from tokenizers import Tokenizer, models, pre_tokenizers
+    from transformers import PreTrainedTokenizerFast
+
+    words = Tokenizer(models.WordLevel({f"w{k}x": k for k in range(runs.SIZES["vocab_size"])}, "w0x"))
+    words.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
+    tokenizer = PreTrainedTokenizerFast(tokenizer_object=words, pad_token="w1x", eos_token="w2x")
+    columns = ("prompt", "chosen", "rejected") if method == "DPO" else ("prompt", "completion")
+    texts = [["".join(f" w{k}x" for k in x) for x in s["input_ids"].split(3)] for s in runs.make_samples()]
+    data = Dataset.from_list([dict(zip(columns, row, strict=False)) for row in texts])
+    args = runs.make_arguments(folder, stage, kind=getattr(trl, f"{method}Config"), bf16=False, **options)
+    kind = getattr(trl, f"{method}Trainer")
+    trainer = kind(os.environ["MODEL"], args=args, train_dataset=data, processing_class=tokenizer)
+    trainer.train()
+    return read_weights(trainer.model)

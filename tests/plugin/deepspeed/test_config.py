@@ -1,0 +1,56 @@
+"""What cannot work under ZeRO is refused from the config and the settings, without DeepSpeed."""
+
+import pytest
+
+from hf_decentral.errors import LaunchError
+from hf_decentral.job.config.sources import resolve_settings
+from hf_decentral.plugin.deepspeed import config as configs
+from tests.plugin.deepspeed.runs import OFFLOAD, make_config, record_warnings
+
+WIDE_GRADIENTS = {"bf16": {"enabled": True}, "data_types": {"grad_accum_dtype": "fp32"}}
+
+
+@pytest.mark.parametrize(
+    ("config", "text"),
+    [
+        ({}, "stage 0"),
+        (make_config(2, config={"tensor_parallel": {"autotp_size": 2}}), "autotp_size: 2"),
+        (make_config(2, config={"sequence_parallel_size": 4}), "sequence_parallel_size: 4"),
+        (make_config(2, config={"expert_parallel": {"enabled": True}}), "expert_parallel"),
+        (make_config(2, config={"optimizer": {"type": "Muon"}}), "Muon"),
+        (make_config(3, {"pipeline_loading_checkpoint": True}), "pipeline_loading_checkpoint"),
+        (make_config(2, {"zenflow": {}}), "zenflow"),
+        (make_config(3, {"offload_optimizer": {"device": "nvme"}}), "offload_optimizer_device: cpu"),
+        (make_config(3, {"offload_optimizer": {"device": "cpu", "ratio": 0.3}}), "ratio 0.3"),
+        (make_config(1, config=WIDE_GRADIENTS), "grad_accum_dtype"),
+    ],
+)
+def test_a_config_is_refused_with_its_entry(config, text):
+    with pytest.raises(LaunchError, match=f"(?s){text}.*decentral_topology: allreduce"):
+        configs.check_config(config)
+
+
+def test_parallelism_of_size_one_is_accepted():
+    configs.check_config(make_config(3, OFFLOAD, {"sequence_parallel_size": 1, **WIDE_GRADIENTS}))
+
+
+@pytest.mark.parametrize(
+    ("settings", "text"),
+    [
+        ({"topology": "auto", "write_cluster": "cluster.json"}, "cluster file"),
+        ({"topology": "allreduce", "averaging": "bf16"}, "'bf16'"),
+        ({"topology": "allreduce", "averaging": "int1", "look_ahead": 0.5}, "look_ahead=0.5"),
+        ({"topology": "ring", "averaging": "plain; *.bias: own"}, "bias"),
+    ],
+)
+def test_a_setting_is_refused_with_its_value(settings, text):
+    with pytest.raises(LaunchError, match=text):
+        configs.check_settings(resolve_settings(settings))
+
+
+def test_a_stock_run_is_told_that_offload_replaces_its_optimizer():
+    with record_warnings() as read_warnings:
+        configs.warn_if_optimizer_is_replaced(make_config(2), "accumadam")
+        assert not read_warnings()
+        configs.warn_if_optimizer_is_replaced(make_config(2, OFFLOAD), "accumadam")
+    assert "--optim accumadam is not used" in read_warnings()
