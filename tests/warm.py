@@ -299,7 +299,7 @@ def _cache_package_metadata() -> None:
 def skip_needless_deepspeed_import() -> None:
     """Keep ``unwrap_model`` from importing DeepSpeed, 0.6 s in each process, where no engine can exist."""
     other: Any = importlib.import_module("accelerate.utils.other")
-    other.is_deepspeed_available = lambda: "deepspeed" in sys.modules
+    other.is_deepspeed_available = lambda: sys.modules.get("deepspeed") is not None
 
 
 def _preload() -> None:

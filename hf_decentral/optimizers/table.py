@@ -182,8 +182,8 @@ def make_weight_decay_groups(model: nn.Module, weight_decay: float) -> list[dict
             "unfreeze a part of the model before the optimizer is made",
         )
     groups = [
-        {"params": [p for p in trainable if p.ndim >= 2], "weight_decay": weight_decay},
-        {"params": [p for p in trainable if p.ndim < 2], "weight_decay": 0.0},
+        {"params": [p for p in trainable if _is_matrix(p)], "weight_decay": weight_decay},
+        {"params": [p for p in trainable if not _is_matrix(p)], "weight_decay": 0.0},
     ]
     return [group for group in groups if group["params"]]
 
@@ -220,3 +220,7 @@ def find_embeddings_and_head(model: nn.Module) -> set[int]:
     head = getattr(model, "get_output_embeddings", lambda: None)()
     modules = [module for module in model.modules() if isinstance(module, nn.Embedding) or module is head]
     return {id(parameter) for module in modules for parameter in module.parameters()}
+
+
+def _is_matrix(param: Any) -> bool:
+    return len(getattr(param, "ds_shape", param.shape)) >= 2  # ZeRO-3 leaves an empty vector in the model

@@ -35,6 +35,7 @@ class TorchFinder:
 
         def execute_with_gpus(module: ModuleType) -> None:
             sys.modules["bitsandbytes"] = None  # type: ignore[assignment]  # peft would load its CUDA library
+            sys.modules["deepspeed"] = None  # type: ignore[assignment]  # it would look for CUDA's compiler
             library = str(build_extension())
             ctypes.CDLL(str(TORCH / "lib" / "libtorch_python.so"))
             ctypes.CDLL(library)

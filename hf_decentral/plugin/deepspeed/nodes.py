@@ -22,7 +22,6 @@ from hf_decentral.plugin.deepspeed import config as configs
 from hf_decentral.plugin.deepspeed.config import make_zero_refusal
 from hf_decentral.plugin.sync_config import build_sync_config
 from hf_decentral.sync.codecs.gradients.formats import PLAIN
-from hf_decentral.sync.gossip.registry import list_gossip_handles
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
 from hf_decentral.sync.replicas.handshake import check_same_on_all_workers
 from hf_decentral.sync.replicas.initial_weights import get_named_tensors, synchronize_over_group
@@ -34,6 +33,7 @@ from hf_decentral.topology.base import Hosts
 from hf_decentral.utils.log import warn_once
 
 Method = Callable[..., Any]
+IS_TRAINED = "_hf_decentral_is_trained"  # an attribute of the parameters that may differ between the nodes
 _BETWEEN, _INSIDE = "dp_replicate", "dp_shard_cp"  # as Accelerate names them for FSDP2
 
 
@@ -170,18 +170,27 @@ def _send_edits_to_nodes(groups: NodeGroups, original: Method, context: Any, *er
     params = [p for p in context.params if p.ds_process_group is groups.inside] if is_writable else []
     before = _compute_checksums(params)
     original(context, *error)
-    if not params:
-        return
-    after, size = _compute_checksums(params), groups.inside.size()
-    are_edited, checksums = zip(*messages.gather((before != after, after)), strict=True)
-    if checksums[size:] == checksums[:-size]:
-        return
-    is_trained = any(handle.averages_any_of(set(map(id, params))) for handle in list_gossip_handles())
-    # A node of one process edits its stored values in place, before the first checksum.
-    if any(are_edited[:size]) or not is_trained or size == 1:
-        stored = {f"parameter {p.ds_id}": p.ds_tensor for p in params}
-        synchronize_over_group(stored, groups.between, nn.Module())
-    else:
+    if params:
+        _send_first_nodes_values(groups, params, before)
+
+
+def _send_first_nodes_values(groups: NodeGroups, params: list[Any], before: list[int]) -> None:
+    """Make parameters equal on all nodes, but not trained ones that still have the checksums ``before``."""
+    size = groups.inside.size()
+    gathered = messages.gather(list(zip(before, _compute_checksums(params), strict=True)))
+    sent, was_read = {}, False
+    for p, *by_rank in zip(params, *gathered, strict=True):
+        old, new = zip(*by_rank, strict=True)
+        if new[size:] == new[:-size]:  # each rank has what the same one of the node before has
+            continue
+        # A node of one process edits its stored values in place, before the first checksum.
+        if old[:size] != new[:size] or not hasattr(p, IS_TRAINED) or size == 1:
+            sent[f"parameter {p.ds_id}"] = p.ds_tensor
+        else:
+            was_read = True
+    if sent:
+        synchronize_over_group(sent, groups.between, nn.Module())
+    elif was_read:
         warn_once(
             "The script has gathered one node's weights, as save_16bit_model() does, and not the mean of all "
             "nodes. Call trainer.save_model() or accelerator.get_state_dict(model) on all processes instead."

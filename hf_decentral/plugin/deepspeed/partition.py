@@ -68,11 +68,14 @@ def find_stored_part(param: Any, offset: int = 0) -> Part:
     return Part(param, start, min(padded, param.ds_numel - start), offset)
 
 
-def _find_mapped_part(param: Any) -> Part:
-    if (mapping := param._hp_mapping) is None:
-        return Part(param, 0, 0)
-    place = mapping.lp_fragment_address
-    return Part(param, int(place.start), int(place.numel), int(mapping.hp_fragment_address.start))
+def _find_overlap(param: Tensor, owned: Tensor) -> Part:
+    """Return a parameter's part in ``owned``, this process's range of the buffer that both are views of.
+
+    ZeRO's own table of these parts has the wrong order with ``round_robin_gradients``.
+    """
+    position = (param.data_ptr() - owned.data_ptr()) // param.itemsize
+    first, end = max(position, 0), min(position + param.numel(), len(owned))
+    return Part(param, first - position, end - first, first) if first < end else Part(param, 0, 0)
 
 
 class Partition:
@@ -95,7 +98,8 @@ class Partition:
                 self.buffers.append(FlatBuffer(weights, zero.sub_group_to_group_id[k], parts))
         else:
             for k, params in enumerate(zero.bit16_groups):
-                parts = list(map(_find_mapped_part, params))
+                owned = zero.parallel_partitioned_bit16_groups[k][zero.dp_process_group.rank()]
+                parts = [_find_overlap(p, owned) for p in params]
                 self.buffers.append(FlatBuffer(zero.single_partition_of_fp32_groups[k], k, parts))
 
     def list_masters(self) -> list[tuple[Part, Tensor]]:

@@ -12,7 +12,7 @@ from hf_decentral.job.checkpoint import flat_shards
 from hf_decentral.plugin.deepspeed import config as configs
 from hf_decentral.plugin.deepspeed.engine_files import EngineFiles
 from hf_decentral.plugin.deepspeed.gradients import average_before_steps
-from hf_decentral.plugin.deepspeed.nodes import NodeGroups
+from hf_decentral.plugin.deepspeed.nodes import IS_TRAINED, NodeGroups
 from hf_decentral.plugin.deepspeed.optimizer import ZeroOptimizer
 from hf_decentral.plugin.deepspeed.partition import Partition
 from hf_decentral.plugin.deepspeed.weights import MasterSlices, ZeroWeights
@@ -56,6 +56,8 @@ class ZeroPatches:
             return
         configs.check_config(engine.config)  # the script may have changed it, or selected another
         partition = Partition(engine)
+        for part, _ in partition.list_masters():
+            setattr(part.param, IS_TRAINED, True)
         slices = MasterSlices(partition, self._groups.inside)
         weights.trained = partition, slices
         optimizer = ZeroOptimizer(engine, partition, slices)

@@ -6,7 +6,7 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 
 from hf_decentral.sync.codecs.gradients.tiles import Shapes, choose_chunk_size
-from hf_decentral.sync.replicas.parameters import to_local
+from hf_decentral.sync.replicas.parameters import get_whole_shape, to_local
 
 
 def suggest_bucket_mb(model: nn.Module) -> float:
@@ -25,4 +25,6 @@ def count_trainable_elements(model: nn.Module) -> int:
 
 def get_trainable_shapes(model: nn.Module) -> Shapes:
     """Return the whole shape of each trained parameter, also of one that is sharded."""
-    return {name: p.shape for name, p in model.named_parameters() if p.requires_grad and not is_lazy(p)}
+    return {
+        name: get_whole_shape(p) for name, p in model.named_parameters() if p.requires_grad and not is_lazy(p)
+    }

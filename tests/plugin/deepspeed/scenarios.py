@@ -49,8 +49,9 @@ def load_best_model(folder, **options):
 
 
 def stop_by_signal(folder, **options):
+    """Leave checkpoint-2: the workers learn of a signal one step later."""
     with pytest.raises(SystemExit, match="143"):
-        train(folder, callbacks=[SignalAt(2)], **options)
+        train(folder, callbacks=[SignalAt(1)], **options)
 
 
 def resume_from_export(folder, checkpoint, **options):
@@ -89,12 +90,18 @@ def overflow_on_one_node(folder, **options):
 
 def save_by_hand(folder, stage):
     """Save between two steps in the ways that scripts do; return the weights and the warnings."""
+    import deepspeed
     from deepspeed.utils.zero_to_fp32 import get_fp32_state_dict_from_zero_checkpoint
 
     plugin, engine, optimizer, loader = runs.prepare_loop(stage)
     accelerator, batch = plugin.accelerator, next(iter(loader))
     runs.take_step(accelerator, engine, optimizer, batch)
     own = read_weights(engine.module)
+    if stage == 3:  # as TRL updates a reference model: the other gathered weights must stay each node's
+        with deepspeed.zero.GatheredParameters(engine.parameters(), modifier_rank=0):
+            if dist.get_rank() == 0:
+                engine.module.model.norm.weight.data.fill_(2.0)
+        own["model.norm.weight"].fill_(2.0)
     with runs.record_warnings() as read_warnings:
         engine.save_16bit_model(folder / "one node")
     gathered = accelerator.get_state_dict(engine)

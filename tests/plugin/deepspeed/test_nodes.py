@@ -23,6 +23,7 @@ def unsharded(root):
         "gossip": (runs.train, {"stage": 0, **runs.SAVES}),
         "allreduce": (runs.train, {"stage": 0, **INT4, "averaging": "plain"}),
         "loop": (runs.run_loop, {"stage": 0}),
+        "stream bytes": (scenarios.count_sent_bytes, {"stage": 0, **STREAM}),
     }
     results = runs.run_on_nodes(1, root, cases)
     return {name: results[name][0] for name in cases}
@@ -40,7 +41,7 @@ def pairs(root):
         "stream bytes": (scenarios.count_sent_bytes, {"stage": 2, **STREAM}),
         "stock": (scenarios.use_stock_deepspeed, {}),
         "refusals": (scenarios.refuse_before_loading, {}),
-        "signal": (scenarios.stop_by_signal, {"stage": 2, "zero": OFFLOAD}),
+        "signal": (scenarios.stop_by_signal, {"stage": 2, "zero": OFFLOAD | {"round_robin_gradients": True}}),
     }
     return runs.run_on_nodes(2, root, STAGES | RESUMED | cases)
 
@@ -75,9 +76,9 @@ def test_quantized_gradients_stay_near_all_reduce(pairs, unsharded, root):
     assert measure_distance(pairs["int4"][0][0]) < 0.25 * measure_distance(start)
 
 
-def test_the_codecs_get_rows(pairs):
+def test_the_codecs_get_rows(pairs, unsharded):
     assert 0.5 < sum(pairs["int4 bytes"][:2]) < 0.75
-    assert 0 < sum(pairs["stream bytes"][:2]) < 0.1
+    assert sum(pairs["stream bytes"][:2]) == pytest.approx(unsharded["stream bytes"], rel=0.1)
 
 
 def test_a_checkpoint_does_not_grow_with_the_processes(pairs, triples, root):
