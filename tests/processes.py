@@ -111,7 +111,8 @@ def outcomes(workers: int, function: Callable[..., Any], *args: Any, timeout: fl
 def run(workers: int, function: Callable[..., Any], *args: Any, timeout: float = 120) -> list[Any]:
     """What each of the processes returned; the first error of any of them is raised."""
     result = outcomes(workers, function, *args, timeout=timeout)
-    for rank, outcome in enumerate(result):
+    # A worker that has only lost its peer comes last, since the peer has the cause.
+    for rank, outcome in sorted(enumerate(result), key=lambda pair: "PeerLost" in (pair[1].error or "")):
         if outcome.error or outcome.exit_code != 0:
             raise RuntimeError(f"worker {rank} ended with {outcome.exit_code}:\n{outcome.error}")
     return [outcome.value for outcome in result]

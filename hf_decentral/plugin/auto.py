@@ -78,7 +78,7 @@ class TopologyChooser:
         self._settings = settings
         self._state = state or RunState()
         self._reviews: weakref.WeakKeyDictionary[StepTimingTrial, StreamReview] = weakref.WeakKeyDictionary()
-        self._workers = workers
+        self._replicas = workers
         self._first = first
         self._trials: list[StepTimingTrial] = []
         self._finished: list[weakref.ref[StepTimingTrial]] = []  # each lives as long as its optimizer
@@ -87,7 +87,15 @@ class TopologyChooser:
         self.chosen: AutoTopologyChoice | None = None
         self.on_choice: Callable[[], None] = lambda: None
         self.read_waited_seconds: Callable[[], float] = lambda: 0.0
-        if workers == 1:
+        self._choose_if_alone()
+
+    @property
+    def _workers(self) -> int:
+        return len(self._state.nodes) or self._replicas
+
+    def _choose_if_alone(self) -> None:
+        settings = self._settings
+        if self._workers == 1 and self.chosen is None:
             why = "one worker has nobody to average with: there is nothing to plan"
             if settings.write_cluster is not None:
                 why += f", and nothing is written to {settings.write_cluster}"
@@ -102,6 +110,7 @@ class TopologyChooser:
 
         Before the choice is made, they describe a topology in which no worker communicates.
         """
+        self._choose_if_alone()  # the run may have turned out to be one node
         if self.chosen is not None:
             return {"topology": self.chosen.topology, "averaging": self.chosen.averaging}
         return {
@@ -339,7 +348,7 @@ class TopologyChooser:
 
     def _uses_planner(self, trial: StepTimingTrial) -> bool:
         # The planner knows only whole models, and a user who asks only for AccumAdam gets the paper's rounds.
-        is_sharded = len(trial.handle.transport.shard_group) > 1
+        is_sharded = len(trial.handle.transport.shard_group) > 1 or self._state.nodes
         return not is_sharded and dict(self._settings.sources).get("topology") != LAUNCHER
 
     def _find_usual_topology(self, trial: StepTimingTrial) -> str:

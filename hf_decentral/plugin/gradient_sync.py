@@ -119,11 +119,11 @@ class GradientSyncPatches:
         outside = select_outside_weights(optimized, models) if self._shares_batch else {}
         if outside and self._accelerator.is_fsdp2:
             raise make_outside_weights_error(outside)
-        if not self._handler.reduces_gradients or get_sharding_backend_name(self._accelerator):
+        if not self._handler.wraps_in_ddp or get_sharding_backend_name(self._accelerator):
             for model in models:  # these models get no new wrapper to replace an earlier one
                 retire_owners(model)
         prepared = original(*args, **kwargs)
-        if optimized and type(self._handler) is AllReduceHandler:
+        if optimized and (type(self._handler) is AllReduceHandler or self._handler.node):
             self._resume_freed_wrappers(optimized)
         if outside and self._can_average_outside_weights():
             self._outside.broadcast(outside)
@@ -147,10 +147,12 @@ class GradientSyncPatches:
             synchronizer = find_synchronizer(wrapper)
             if synchronizer and len(self._wrappers) > 1 and self._handler.config.workers > 1:
                 # Workers that use different parameters may send two models' buckets in different orders.
-                synchronizer.averager.group = create_ring_group(wrapper, self._handler.config.comm_timeout)
+                node, timeout = self._handler.node, self._handler.config.comm_timeout
+                group = create_ring_group(wrapper, timeout) if node is None else node.create_group(wrapper)
+                synchronizer.averager.group = group
             options.register_comm_hook(wrapper)
-            # Alone, a compiled model is wrapped too.
-            if self._settings.same_batch and synchronizer and not is_compiled:
+            # Scripts for one GPU or for gossip expect no wrapper, except that of a compiled model.
+            if (self._settings.same_batch or self._handler.node) and synchronizer and not is_compiled:
                 wrapper.__class__ = TransparentWrapper
 
         given = unwrap_compiled(model)
@@ -241,8 +243,8 @@ class GradientSyncPatches:
         return optimizer in self._list_optimizers()
 
     def gather(self, value: Any) -> list[Any]:
-        """Return a value of each worker. Collective."""
-        return self._handler.gather(value)
+        """Return a value of each process with which gradients are averaged. Collective."""
+        return (self._handler.node or self._handler).gather(value)
 
     def translate_errors(self) -> AbstractContextManager[None]:
         """Return a context in which a broken connection raises an error that names the worker."""

@@ -67,6 +67,7 @@ class RunLifecycle:
         self._starts += 1
         if not self._state.machines.places:
             model_bytes = self._find_machines(model)
+            self.handler.join_node(model)
             self.report.announce(model, device, sharding)
             # The model's configs are all that a DDP script shows.
             self.comparison.compare(self.handler.gather, partial(describe_models, [model]))

@@ -1,6 +1,7 @@
 """Find the trained weights that no DDP wrapper has, such as the temperature of a loss.
 
-DDP leaves them to each worker. Under ``same_batch`` they are averaged with the first model's gradients.
+DDP leaves them to each worker. Under ``same_batch``, and inside a node that gossips as one, they are averaged
+with the first model's gradients.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ class OutsideWeights:
         models = self._handler.models
         wrappers = [m for m in map(unwrap_compiled, models) if isinstance(m, DistributedDataParallel)]
         outside = select_outside_weights(self.list_optimized(), wrappers)
-        if self._shares_batch:
+        if self._shares_batch or self._handler.node:
             return outside
         # Accelerate leaves a model unwrapped if all of it is frozen when it is prepared.
         prepared = {p for model in models for p in model.parameters()}

@@ -31,14 +31,14 @@ from hf_decentral.job.checkpoint.preemption import AccelerateLoopSignalHandler
 from hf_decentral.job.checkpoint.progress import CompletedStepCounter
 from hf_decentral.job.config.settings import Settings, SettingsKwargs
 from hf_decentral.job.config.sources import resolve_settings
-from hf_decentral.job.config.strategy import AUTO, SyncStrategy
+from hf_decentral.job.config.strategy import AUTO, NODES, SyncStrategy
 from hf_decentral.optimizers import table
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.gradient_sync import GradientSyncPatches
 from hf_decentral.plugin.lifecycle import RunLifecycle
 from hf_decentral.plugin.loop_mixin import TrainingLoopHelpersMixin
 from hf_decentral.plugin.objects import gather_objects
-from hf_decentral.plugin.sync_config import build_sync_config, check_workers_agree
+from hf_decentral.plugin.sync_config import build_sync_config, check_workers_agree, gossips_between_nodes
 from hf_decentral.plugin.wrapping import AcceleratorPatches
 from hf_decentral.sync.codecs.gradients.formats import PLAIN, is_quantized
 from hf_decentral.sync.gossip.registry import STATE_KEY
@@ -46,7 +46,7 @@ from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 from hf_decentral.sync.handlers.base import SyncConfig, SyncHandler, gather_from_all_ranks
 from hf_decentral.sync.replicas.presence import announce_worker
 from hf_decentral.topology.base import Topology
-from hf_decentral.utils.combinations import FSDP2, make_refusal
+from hf_decentral.utils.combinations import BETWEEN_NODES, ELASTIC, FSDP2, make_refusal
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.method_wrappers import install_wrappers
 from hf_decentral.utils.patch_list import check_patched_names
@@ -183,6 +183,8 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
 
             if sharding := launch.get_sharding_backend_name(accelerator):
                 raise elastic.make_elastic_refusal("sharding", sharding)
+            if run.gossip_between == NODES:
+                raise make_refusal(BETWEEN_NODES, ELASTIC)
             if self._topology_object:
                 raise elastic.make_elastic_refusal("a Topology object")
             return elastic.ElasticRunLifecycle(elastic.make_elastic_handler(run, config), run, accelerator)
@@ -191,6 +193,10 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
     def _make_handler(self, config: SyncConfig, strategy: SyncStrategy) -> SyncHandler:
         if not strategy.uses_gossip:
             return AllReduceHandler(config)
+        if gossips_between_nodes(self.settings, is_named=self._topology_object is not None, config=config):
+            from hf_decentral.sync.handlers.node import NodeGossipHandler
+
+            return NodeGossipHandler(config, self._get_gossip_options, bool(self.settings.gossip_between))
         if strategy.switch_step is None:
             from hf_decentral.sync.handlers.gossip import GossipHandler
 
@@ -213,7 +219,14 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
             return
         config = replace(build_sync_config(self.settings, dist.get_world_size()), averaging=self.averaging)
         gather = gather_from_all_ranks if self._accelerator is None else self.handler.gather
-        check_workers_agree(config, self.topology, gather, self.settings.balance, self.settings.same_batch)
+        check_workers_agree(
+            config,
+            self.topology,
+            gather,
+            self.settings.balance,
+            self.settings.same_batch,
+            self.settings.gossip_between,
+        )
 
     def _configure_calibration_run(self, path: str) -> None:
         """Make this run only measure the cluster and write the result to ``path``. Call before ``attach``."""
@@ -307,7 +320,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
 
     @property
     def workers(self) -> int:
-        """The number of workers, that is, of replicas of the model."""
+        """The number of replicas of the model. Under DDP each process has one, also if nodes gossip."""
         return self.handler.config.workers
 
     @property

@@ -103,7 +103,7 @@ def measure_conditions(
     steps = [each.step_seconds for each in every]
     if not link:
         return None
-    first_worker = every[: len(transport.shard_group)]
+    first_worker = every[: len(state.nodes[0] if state.nodes else transport.shard_group)]
     conditions = StreamConditions(
         machines,
         sum(each.model_bytes for each in first_worker),
@@ -215,7 +215,9 @@ class StreamReview:
     def _gather_pace(self, handle: Gossip, stream: Stream) -> stream_review.Pace:
         """Return the pace of the slowest machine, which waits only for the link. Collective."""
         pace = stream_review.summarize_steps(*zip(*self._steps, strict=True))
-        receives = stream.machines.is_first_worker(handle.worker)
+        receives = stream.machines.is_first_worker(handle.worker) and any(
+            map(torch.numel, handle.exchanged_slices)
+        )
         gathered = gather_from_all_processes(handle.transport, tuple(pace) if receives else None)
         shares, seconds = zip(*filter(None, gathered), strict=True)
         return stream_review.Pace(min(shares), max(seconds))

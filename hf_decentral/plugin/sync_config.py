@@ -10,11 +10,15 @@ import torch.distributed as dist
 
 from hf_decentral.job.config.hosts import resolve_hosts_setting_for_training
 from hf_decentral.job.config.settings import Settings
+from hf_decentral.job.config.strategy import GPUS
 from hf_decentral.plugin.membership import Membership
+from hf_decentral.sync.gossip.averaging import is_stream
+from hf_decentral.sync.gossip.averaging.rules import parse_per_parameter_rules
 from hf_decentral.sync.handlers.base import SyncConfig
 from hf_decentral.sync.replicas.handshake import check_same_on_all_workers
 from hf_decentral.sync.replicas.presence import check_all_workers_present
 from hf_decentral.sync.transport.places import get_hostname_and_node_rank
+from hf_decentral.utils.combinations import BETWEEN_GPUS, BETWEEN_NODES, make_refusal
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
@@ -28,6 +32,32 @@ def build_sync_config(
     hosts = hosts and hosts[:: processes // workers]
     timeout = _resolve_comm_timeout(run)
     return SyncConfig(workers, run.averaging, hosts, timeout, run.bucket_mb, mesh, run.look_ahead)
+
+
+def gossips_between_nodes(run: Settings, is_named: bool, config: SyncConfig) -> bool:
+    """Return whether DDP is to make each node one worker. A sharding library does that by itself.
+
+    Args:
+        is_named: whether the script has given a ``Topology`` object, which is built for its processes.
+
+    Raises:
+        SettingsError: the setting ``gossip_between`` asks for what this run cannot do.
+    """
+    if config.mesh is not None and run.gossip_between == GPUS:
+        raise make_refusal(BETWEEN_GPUS, "sharding")
+    if config.mesh is not None or config.workers == 1 or run.gossip_between == GPUS:
+        return False
+    obstacles = {
+        "a switch to All-Reduce": run.strategy.switch_step is not None,
+        "a cluster file": run.cluster is not None or run.write_cluster is not None,
+        "averaging rules by name": bool(parse_per_parameter_rules(run.averaging)[1]),
+    }
+    obstacle = next(filter(obstacles.get, obstacles), None)
+    if run.gossip_between is None:
+        return not (obstacle or is_named) and (run.has_auto_topology or is_stream(run.averaging))
+    if obstacle:
+        raise make_refusal(BETWEEN_NODES, obstacle)
+    return True
 
 
 def _resolve_comm_timeout(run: Settings) -> float:
@@ -49,6 +79,7 @@ def check_workers_agree(
     gather: Callable[[Any], list[Any]],
     balance: str | None = None,
     same_batch: bool = False,
+    gossip_between: str | None = None,
 ) -> None:
     """Raise a MismatchError on all workers unless they synchronize in the same way. Collective.
 
@@ -60,7 +91,7 @@ def check_workers_agree(
         "the hosts": config.hosts,
         "the balance": balance,
     }
-    own["same_batch"] = same_batch
+    own |= {"same_batch": same_batch, "gossip_between": gossip_between}
     message = "the start of training", own | {"host": get_hostname_and_node_rank()}
     calls, every = zip(*gather(message), strict=True)  # tagged like the Trainer's
     check_same_on_all_workers("what to do next", calls)

@@ -43,6 +43,7 @@ from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install
 if TYPE_CHECKING:
     from hf_decentral.plugin.auto import TopologyChooser
     from hf_decentral.plugin.common_model import CommonModel
+    from hf_decentral.sync.transport.nodes import Node
 
 
 class HandlerPatches:
@@ -183,7 +184,7 @@ class AcceleratorPatches:
         accelerator, handler = self._accelerator, self._handler
         if not evaluation_mode and not self._depth:
             self._check_settings_and_start_run(model)
-        wraps = handler.reduces_gradients and not evaluation_mode
+        wraps = handler.wraps_in_ddp and not evaluation_mode
         compiles = accelerator.state.dynamo_plugin.backend != DynamoBackend.NO
         needs_wrapper = (wraps and handler.config.workers > 1) or (compiles and not is_compiled_module(model))
         if needs_wrapper and not evaluation_mode and not get_sharding_backend_name(accelerator):
@@ -191,7 +192,9 @@ class AcceleratorPatches:
         if accelerator.native_amp and not getattr(model, "_is_accelerate_prepared", False):
             _remove_autocast_wrapper(model)
         script_kwargs = accelerator.ddp_handler  # only now: a user's Trainer may set one after attach()
-        if wraps and not handler.uses_stock_all_reduce:
+        if wraps and handler.node is not None:
+            accelerator.ddp_handler = build_node_ddp_kwargs(handler.node, script_kwargs)
+        elif wraps and not handler.uses_stock_all_reduce:
             accelerator.ddp_handler = build_ddp_kwargs(handler, script_kwargs, model)
         try:
             # evaluation_mode skips only DDP: device placement, autocast and compilation stay.
@@ -392,3 +395,19 @@ def build_ddp_kwargs(
             handler.prepare_ddp(model)
 
     return Hooked(**vars(ddp_kwargs))
+
+
+def build_node_ddp_kwargs(
+    node: Node, ddp_kwargs: DistributedDataParallelKwargs | None
+) -> DistributedDataParallelKwargs:
+    """Return the user's DDP arguments for a wrapper that averages exact gradients inside a node."""
+
+    class InsideNode(DistributedDataParallelKwargs):  # type: ignore[misc]
+        def to_kwargs(self) -> dict[str, Any]:
+            return {**super().to_kwargs(), "process_group": node.group}
+
+    # Under gossip a forward pass waits for no other process, and may differ from the last one.
+    fixed = {"broadcast_buffers": False, "static_graph": False, "comm_hook": DDPCommunicationHookType.NO}
+    # This also keeps the buckets in one order, so that a resumed run rounds its sums alike.
+    fixed["find_unused_parameters"] = True
+    return InsideNode(**vars(ddp_kwargs or DistributedDataParallelKwargs()) | fixed)

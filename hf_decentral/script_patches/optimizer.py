@@ -23,7 +23,9 @@ from hf_decentral.utils.log import warn_once
 _UNSUPPORTED = ("amsgrad", "maximize", "capturable", "differentiable")
 
 
-def convert_to_accumadam(optimizer: Optimizer, settings: Settings, workers: int = 1) -> None:
+def convert_to_accumadam(
+    optimizer: Optimizer, settings: Settings, count_workers: Callable[[], int] = lambda: 1
+) -> None:
     """Convert Adam to AccumAdam, or AdamW to AccumAdamW, and log it; warn about any other optimizer.
 
     The conversion is in place, because the script and its scheduler hold references to the optimizer.
@@ -49,7 +51,7 @@ def convert_to_accumadam(optimizer: Optimizer, settings: Settings, workers: int 
     for group in groups:
         group.update(window, fused=None)
     optimizer.register_load_state_dict_pre_hook(
-        partial(_convert_adam_state, Method(settings.topology, workers))
+        partial(_convert_adam_state, settings.topology, count_workers)
     )
     optimizer.register_load_state_dict_post_hook(_warn_of_loaded_window)
     if loaded["state"]:  # the script has resumed before prepare()
@@ -63,11 +65,13 @@ def convert_to_accumadam(optimizer: Optimizer, settings: Settings, workers: int 
     )
 
 
-def _convert_adam_state(method: Method, optimizer: Optimizer, state: dict[str, Any]) -> dict[str, Any]:
+def _convert_adam_state(
+    topology: str, count_workers: Callable[[], int], optimizer: Optimizer, state: dict[str, Any]
+) -> dict[str, Any]:
     """Convert Adam's state if the script loads it by itself, and not with ``load_state``."""
     if not conversion.changes_kind(state, optimizer.param_groups):
         return state
-    return Switch(Method(), method).convert(optimizer, state)
+    return Switch(Method(), Method(topology, count_workers())).convert(optimizer, state)
 
 
 def _warn_of_loaded_window(optimizer: Optimizer) -> None:

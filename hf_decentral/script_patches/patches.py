@@ -182,7 +182,10 @@ class ScriptPatches:
             warn_once("accum and horizon have no effect: the script builds its own optimizer.")
         plugin.attach(accelerator)
         if converts:
-            self._converting[accelerator] = partial(self._converting[accelerator], workers=plugin.workers)
+            state, replicas = plugin.handler.state, plugin.workers  # the nodes are found later
+            self._converting[accelerator] = partial(
+                self._converting[accelerator], count_workers=lambda: len(state.nodes) or replicas
+            )
         if not self._plugins:
             wrap_method(nn.Module, "eval", self._set_eval_mode)
             for name in ("state_dict", "__getstate__"):

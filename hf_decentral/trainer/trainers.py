@@ -261,7 +261,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
     ) -> Any:
         """Return one step's batches and their number of labelled items, such as tokens.
 
-        Streams end on all workers at the same step. The count is averaged within each FSDP2 replica.
+        Streams end on all workers at the same step. The count is averaged within each worker's processes.
         """
         if self._is_plain_ddp:
             return get(epoch_iterator, num_batches, *args, **kwargs)
@@ -274,6 +274,8 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         own_loss = self.plugin.handler.replicas_differ
         if own_loss and self.plugin.axis is not None and isinstance(items, torch.Tensor):
             items = data.average_token_count_over_shards(items, self.accelerator)
+        if (node := self.plugin.handler.node) is not None and isinstance(items, torch.Tensor):
+            items = node.add_up(items, self.accelerator.device) / len(node.ranks)
         return batches, items
 
     def _get_num_items_in_batch(self, batch_samples: list[Any], device: torch.device) -> Any:

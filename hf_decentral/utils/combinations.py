@@ -18,6 +18,7 @@ class Conflict(NamedTuple):
 
 ELASTIC, GOSSIP, FSDP2, NOT_STOCK = "--elastic", "gossip", "FSDP2", "gossip or compression"
 BALANCE, SAME_BATCH, COMPRESSION = "balance", "--same-batch", "compression"
+BETWEEN_NODES, BETWEEN_GPUS = "gossip_between=nodes", "gossip_between=gpus"
 SAVE_ON_LOSS = "save on failure"
 _DIVIDE = "and divide gradient_accumulation_steps or the batch size by the number of workers"
 _USE_STOCK = "leave it to Accelerate: topology='allreduce', plain averaging, no look_ahead"
@@ -95,6 +96,13 @@ REFUSED = {
         "other devices": Conflict("only CPUs and CUDA or ROCm GPUs are supported", _USE_STOCK, LaunchError),
     },
     COMPRESSION: {"comm_hook": Conflict("a model averages its gradients in one way")},
+    BETWEEN_NODES: {
+        ELASTIC: Conflict("fault-tolerant training has its own way to exchange a machine's model"),
+        "a switch to All-Reduce": Conflict("a model's gradients are averaged over one group of GPUs"),
+        "a cluster file": Conflict("that file describes a worker on each GPU"),
+        "averaging rules by name": Conflict("the GPUs of a node share all of their parameters"),
+    },
+    BETWEEN_GPUS: {"sharding": Conflict("the GPUs that share a sharded model are one worker")},
     SAME_BATCH: {
         "a loop": Conflict(
             "only a Trainer declares its batch, steps and schedule", f"leave it out, {_DIVIDE}", LaunchError

@@ -36,8 +36,12 @@ ARCHIVES = sorted(
 
 
 @pytest.mark.parametrize("archive", ARCHIVES, ids=lambda path: f"{path.parent.name}-{path.stem}")
-def test_auto_resumes_at_the_saved_call_and_step_and_ends_at_the_released_weights(archive, tmp_path):
+def test_auto_resumes_at_the_saved_call_and_step_and_ends_at_the_released_weights(
+    archive, tmp_path, monkeypatch
+):
     name = archive.stem
+    if name == "stream_2x2":  # tests/trainer/test_nodes.py continues it with a worker on each node
+        monkeypatch.setenv("DECENTRAL_GOSSIP_BETWEEN", "gpus")
     shutil.unpack_archive(archive, tmp_path)
     for taken, weights in run(count_workers(name), run_script, name, str(tmp_path), True):
         assert taken == STEPS_AFTER_RESUME[name]

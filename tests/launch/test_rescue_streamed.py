@@ -109,3 +109,22 @@ def test_the_last_regular_checkpoint_is_offered_where_sending_the_rescued_one_ta
     assert 20 < float(first.expect(r"Sending it would take about ([\d.]+) s")) < 90
     assert "HF_DECENTRAL_RESUME=out/checkpoint-5 " in first.output
     assert f"name out/checkpoint-{step} instead" in first.output
+
+
+def test_a_node_saves_whole_local_weights_and_moments_when_the_other_fails_in_an_evaluation(tmp_path):
+    with Machines(tmp_path) as two:
+        alpha, beta = two.folders
+        two.write(
+            "train.py",
+            SCRIPT.replace("os.remove(name)", "pass").replace("{state.g", "{args.process_index}-{state.g"),
+        )
+        (beta / "eval-13").touch()
+        first, other = two.launch_all("--processes 2 --optim accumadam --averaging 'stream(4,2)' train.py")
+        step, saved = kill_other_and_read(two, first, other)
+        assert step == 13 and torch.equal(saved, torch.load(alpha / "1-13.pt")[0])
+        moments = torch.load(alpha / "out/checkpoint-13/optimizer.pt")["state"].values()
+        assert sum(entry["exp_avg"].numel() for entry in moments) == len(saved)
+
+        (beta / "eval-13").unlink()
+        first, other = paste_resume_line(two, 0, first)
+        assert first.end() == 0 and "2 workers of 2 processes" in first.output, first.output

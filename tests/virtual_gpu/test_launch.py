@@ -53,10 +53,15 @@ def read_equal_weights(machines):
 
 
 def run_on_two_gpus(python, script, *arguments):
+    return run_on_gpus(2, python, script, *arguments)
+
+
+def run_on_gpus(count, python, script, *arguments):
+    gpus = ",".join(map(str, range(count)))
     torchrun = [python, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
     return subprocess.run(
-        [*torchrun, "--nproc-per-node=2", HERE / script, *arguments],
-        env=os.environ | VARIABLES | {"CUDA_VISIBLE_DEVICES": "0,1", "GLOO_SOCKET_IFNAME": "lo"},
+        [*torchrun, f"--nproc-per-node={count}", HERE / script, *arguments],
+        env=os.environ | VARIABLES | {"CUDA_VISIBLE_DEVICES": gpus, "GLOO_SOCKET_IFNAME": "lo"},
         capture_output=True,
         text=True,
         timeout=240,
@@ -200,6 +205,22 @@ def test_streamed_gossip_takes_little_gpu_memory_and_no_host_wait(python):
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
 
 
+def test_a_trainer_on_nodes_of_four_gpus_takes_no_more_memory_than_stock_ddp(python, tmp_path):
+    ended = run_on_gpus(8, python, "nodes.py", tmp_path)
+    assert not ended.returncode and MARK not in ended.stderr, ended.stderr
+
+
+@needs_namespaces
+@needs_sshd
+@pytest.mark.parametrize(("route", "gpus"), [("", "0"), ("--tunnel", "0,1")])
+def test_a_streams_traffic_inside_a_node_has_its_own_nccl_group(machines, route, gpus):
+    train = TRAIN.replace("worker.py train", "worker.py stream_between_nodes")
+    output = launch(
+        machines, f"{route} --optim accumadam --averaging 'stream(8,3)' {train} --output_dir out", gpus
+    )
+    assert "hf-decentral: 2 workers " in output
+
+
 def test_doctor_reports_on_two_gpus_despite_an_error_and_a_hang(python, tmp_path):
     file = tmp_path / "report.json"
     ended = subprocess.run(
@@ -210,7 +231,7 @@ def test_doctor_reports_on_two_gpus_despite_an_error_and_a_hang(python, tmp_path
         timeout=240,
     )
     block = ended.stdout
-    assert ended.returncode == 1 and "8 of 10 runs passed" in block, block + ended.stderr
+    assert ended.returncode == 1 and "9 of 11 runs passed" in block, block + ended.stderr
     assert block.startswith("```text\nhf-decentral ") and block.endswith("```\n")
     assert "1| RuntimeError: the planted cause" in block and "FAILED: no result within 1 s" in block
     assert "in train_with_faults" in block.partition("Last output of tunnel-lora-plain")[2]

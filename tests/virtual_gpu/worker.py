@@ -31,7 +31,7 @@ from tests.virtual_gpu import collectives, events
 GPU = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
 
 
-def train() -> None:
+def train() -> Trainer:
     """Use a Trainer, with a barrier as the first collective."""
     (args,) = HfArgumentParser(TrainingArguments).parse_args_into_dataclasses()
     with args.main_process_first():
@@ -43,6 +43,17 @@ def train() -> None:
     trainer.train()
     assert model.device == GPU and trainer.evaluate()["eval_loss"] < 2.6  # guessing: 2.77
     torch.save(torch.nn.utils.parameters_to_vector(model.parameters()).cpu(), f"weights{dist.get_rank()}.pt")
+    return trainer
+
+
+def stream_between_nodes() -> None:
+    """Train with a stream, whose group must carry nothing else: NCCL would make that wait for a fragment."""
+    plugin = train().plugin
+    (handle,), node = plugin.handles, plugin.handler.node
+    assert "cuda:nccl" in dist.get_backend_config(node.group) and type(node.group) is dist.ProcessGroup
+    if (between := handle.transport._process_groups.rounds) is not None:
+        assert set(dist.get_process_group_ranks(between)) & set(node.ranks) == {dist.get_rank()}
+    assert handle.sent_bytes < sum(p.nbytes for p in handle.exchanged_params) / 2
 
 
 def select_no_gpu() -> None:
@@ -147,7 +158,9 @@ def check_lost_machine(stock: DistributedDataParallel) -> None:
     os._exit(0)
 
 
-SCRIPTS: dict[str, Callable[[], None]] = {f.__name__: f for f in (train, select_no_gpu, communicate)}
+SCRIPTS: dict[str, Callable[[], object]] = {
+    f.__name__: f for f in (train, stream_between_nodes, select_no_gpu, communicate)
+}
 
 if __name__ == "__main__":
     SCRIPTS[sys.argv.pop(1)]()

@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
+from statistics import fmean
 from typing import Any, NamedTuple
 
 from accelerate import Accelerator
@@ -151,7 +152,10 @@ class BatchBalancer:
     def _begin_passes(self, sizes: Sequence[int]) -> None:
         assignment = self._agreement.get_assignment(sizes).values()
         self._live_workers, self._step_began = len(assignment), time.monotonic()
-        self._busy_workers = sum(not ranges[0].is_padding for ranges in assignment)
+        is_busy = [not ranges[0].is_padding for ranges in assignment]
+        # A node that is one worker has a full gradient if any of its processes has samples.
+        nodes = self._handler.state.nodes or [(k,) for k in range(len(is_busy))]
+        self._busy_workers = sum(len(ranks) for ranks in nodes if any(is_busy[k] for k in ranks))
         self._has_ddp_passes = len(set(map(len, assignment))) == 1 and all(
             isinstance(rows, RowRange) and rows.size == sizes[rows.batch]
             for ranges in assignment
@@ -200,9 +204,11 @@ class BatchBalancer:
         weights = [self._compute_loss_weight(step, rows, labels) for rows in ranges]
         # Gradients are averaged over the live workers, in place of those that the loader deals to.
         scale = self._live_workers / reader.workers
-        if is_local and self._agreement.limits.reduction is not LossReduction.SUM:
-            scale = accumulation / (sum(weights) or 1)  # as large a gradient as with an equal share
-        if is_local:  # a loss that is divided by these is a mean already, which the scale must not change
+        if is_local:
+            labels, total_weight = self._average_inside_node(labels, sum(weights))
+            if self._agreement.limits.reduction is not LossReduction.SUM:
+                scale = accumulation / (total_weight or 1)  # as large a gradient as with an equal share
+            # A loss that is divided by these is a mean already, which the scale must not change.
             labels = [scale * count for count in labels]
             scale *= self._live_workers / self._busy_workers
         for index, (rows, weight) in enumerate(zip(ranges, weights, strict=True)):
@@ -215,6 +221,14 @@ class BatchBalancer:
             rounds = [batch % accumulation for batch in rows.batch_indices]
             place = inputs_counted, rounds, index == 0, index == len(ranges) - 1
             yield WeightedMicroBatch(step.loaded[rows], scale * weight, step_labels, sum(labels), *place)
+
+    def _average_inside_node(self, labels: list[float], weight: float) -> tuple[list[float], float]:
+        """Return the mean labels and loss weight of a node that is one worker, whose samples count alike."""
+        if (node := self._handler.node) is None:
+            return labels, weight
+        with self._handler.translate_errors(), self._handler.time_communication_wait():
+            *labels, weight = map(fmean, zip(*node.gather([*labels, weight]), strict=True))
+        return labels, weight
 
     def _compute_loss_weight(self, step: GlobalBatch, rows: Pass, labels: Sequence[float]) -> float:
         """Return the factor that makes a range's loss its part of its micro-batch's loss."""

@@ -111,7 +111,7 @@ def _write_model(folder: Path, staged: Path) -> list[str]:
         {name: mean[name] for name in _drop_tied(saved)}
         for mean, saved in zip(means, first["models"], strict=True)
     ]
-    notes = [f"Its model is the mean of {manifest['workers']} workers."]
+    notes = [f"Its model is the mean of {len(layout.list_ranks_by_worker(manifest))} workers."]
     if (folder / layout.FROZEN_WEIGHTS).is_file():
         frozen = read_state(folder / layout.FROZEN_WEIGHTS, mmap=True)
         return notes + _write_trainer_weights(frozen["weights"] | means[frozen["model"]], staged)
@@ -198,10 +198,11 @@ def _read_training_state(folder: Path) -> tuple[State, str]:
         return state, f"{one}."
     if found := list(filter(None, map(mean_state.read_replica, files.values()))):
         mean = mean_state.average_states(state["optimizers"], found)
-        note = f"Its optimizer state is the mean of {len(found)} of the {manifest['workers']} workers."
+        total = len(layout.list_ranks_by_worker(manifest))
+        note = f"Its optimizer state is the mean of {len(found)} of the {total} workers."
         return state | {"optimizers": mean}, note
     whose = ", which is one worker's." if workers.has_differing_replicas(manifest) else "."
-    if state and len(files[min(files)]) == 1:
+    if state and (len(files[min(files)]) == 1 or layout.NODE_RANKS in manifest):
         return state, one + whose
     if (folder / "optimizer.pt").is_file():
         return {"optimizers": [read_state(folder / "optimizer.pt", mmap=True)]}, one + whose

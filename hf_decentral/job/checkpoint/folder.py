@@ -39,6 +39,7 @@ MANIFEST = "decentral.json"
 OWN_PREFIX = "decentral"  # of the files that this package adds
 JIT_MARKER = "checkpoint-is-incomplete.txt"  # left by the stock Trainer's enable_jit_checkpoint
 WORKER = "decentral_worker_{}.pt"
+NODE_RANKS = "nodes"  # in the manifest of a run in which DDP has made each node one worker
 REPLICAS = "replicas"  # in the manifest of a checkpoint without the mean: the CRC-32 of every worker's file
 RESCUED = "rescued"  # in the manifest of a checkpoint that one worker saved after another was lost
 SURVIVOR = "survivor"  # beside it under gossip: the worker whose replica that checkpoint holds
@@ -378,6 +379,13 @@ def read_manifest(folder: Path) -> dict[str, Any]:
     except (OSError, ValueError):
         return {}
     return content if isinstance(content, dict) else {}
+
+
+def list_ranks_by_worker(manifest: dict[str, Any]) -> list[list[int]]:
+    """Return the ranks of each saved worker: one process, those of a sharded model, or a DDP node's."""
+    workers, processes = get_saved_world_size(manifest)
+    size = processes // max(1, workers)
+    return manifest.get(NODE_RANKS) or [list(range(k * size, (k + 1) * size)) for k in range(workers)]
 
 
 def get_saved_world_size(manifest: dict[str, Any]) -> tuple[int, int]:

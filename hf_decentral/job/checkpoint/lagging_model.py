@@ -14,7 +14,7 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor
 
 from hf_decentral.job.checkpoint import edits, mean_state
-from hf_decentral.job.checkpoint.folder import TRAINER_STATE, read_manifest
+from hf_decentral.job.checkpoint.folder import TRAINER_STATE, list_ranks_by_worker, read_manifest
 from hf_decentral.job.checkpoint.shards import place_shards, read_state
 from hf_decentral.job.checkpoint.snapshot import State
 from hf_decentral.job.checkpoint.state import get_weights_filename
@@ -53,7 +53,7 @@ def catch_up_model_files(folder: Path, staged: Path, rename: Callable[[str], str
     if sum(mean.numel() for mean, _ in pairs) < sum(z.numel() for each in streams for z in each["values"]):
         return _LAGS  # the files name some trained tensors otherwise than the model does
     distance = sum(float(torch.dist(mean.float(), old.float())) ** 2 for mean, old in pairs)
-    total = read_manifest(folder)["workers"]
+    total = len(list_ranks_by_worker(read_manifest(folder)))
     progress = sum(stream["progress"] for stream in streams)
     if len(workers) < total and is_close_enough(distance, progress, total / len(workers)):
         return _UNCHANGED  # it has averaged out noise that a part of the workers still has

@@ -17,7 +17,7 @@ from hf_decentral.job.checkpoint.folder import (
     WORKER,
     compute_checksum,
     describe_unreadable_checkpoint,
-    get_saved_world_size,
+    list_ranks_by_worker,
     read_manifest,
     run_on_all_ranks,
 )
@@ -45,11 +45,8 @@ class _Entry(NamedTuple):
 
 def list_replica_files(folder: Path) -> dict[int, list[Path]]:
     """Return the files of each saved worker for which this disk has all."""
-    workers, processes = get_saved_world_size(read_manifest(folder))
-    if not workers:  # a stock checkpoint
-        return {}
-    shards = processes // workers
-    files = {k: [folder / WORKER.format(k * shards + j) for j in range(shards)] for k in range(workers)}
+    workers = list_ranks_by_worker(read_manifest(folder))
+    files = {k: [folder / WORKER.format(rank) for rank in ranks] for k, ranks in enumerate(workers)}
     return {k: paths for k, paths in files.items() if all(path.is_file() for path in paths)}
 
 
@@ -59,10 +56,10 @@ def read_replica(paths: Sequence[Path]) -> Replica | None:
     if any(path.name in checksums and compute_checksum(path) != checksums[path.name] for path in paths):
         return None
     replica = [read_state(path, mmap=True).get("optimizers", []) for path in paths]
-    return replica if all(replica) and all(map(_can_average, replica[0])) else None
+    return replica if all(replica) and all(map(can_average, replica[0])) else None
 
 
-def _can_average(state: State) -> bool:
+def can_average(state: State) -> bool:
     """Return whether an optimizer keeps only Adam's moments or momentum, sharded along at most one axis."""
     for group in state.get("param_groups", ()):
         for entry in filter(None, map(state["state"].get, group["params"])):

@@ -23,6 +23,7 @@ from torch import Tensor, nn
 from hf_decentral.errors import CheckpointError
 from hf_decentral.job.checkpoint.folder import (
     NO_MODEL_NOTE,
+    NODE_RANKS,
     REPLICAS,
     WORKER,
     CheckpointWriter,
@@ -135,14 +136,17 @@ def average_local_weights(folder: Path) -> list[State]:
 def _add_weights(folder: Path, template: int, processes: Iterable[int]) -> list[_StateDictAverager]:
     """Return each model's sum over some saved processes. The file of ``template`` gives the shapes."""
     manifest = read_manifest(folder)
+    # Of a DDP node, only the first process has saved the weights.
+    holders = [ranks[0] for ranks in manifest.get(NODE_RANKS, ())] or list(range(manifest["processes"]))
     first = _read_verified_worker_state(folder, manifest, template)
     sums = [
-        _StateDictAverager(*model, manifest) for model in zip(first["models"], first["layouts"], strict=True)
+        _StateDictAverager(*model, len(holders))
+        for model in zip(first["models"], first["layouts"], strict=True)
     ]
-    for k in processes:
+    for k in filter(holders.__contains__, processes):
         state = first if k == template else _read_verified_worker_state(folder, manifest, k)
         for total, values, layout in zip(sums, state["models"], state["layouts"], strict=True):
-            total.add(k, values, layout)
+            total.add(holders.index(k), values, layout)
     return sums
 
 
@@ -167,7 +171,7 @@ class _StateDictAverager:
     Integer tensors and worker-local parameters are taken from the first worker, as in a regular checkpoint.
     """
 
-    def __init__(self, like: State, layout: State, manifest: dict[str, Any]) -> None:
+    def __init__(self, like: State, layout: State, processes: int) -> None:
         self._like, self._totals, self._terms = like, {}, {}
         for name, tensor in like.items():
             if isinstance(tensor, Tensor):
@@ -176,7 +180,7 @@ class _StateDictAverager:
                 self._totals[name] = torch.zeros(tensor.shape, dtype=wide)
                 parts = prod(count for _, _, count in layout["cuts"].get(name, ()))
                 first_only = exact or name in layout["private"]
-                self._terms[name] = (parts if first_only else manifest["processes"]), parts
+                self._terms[name] = (parts if first_only else processes), parts
 
     def add(self, process: int, values: State, layout: State) -> None:
         """Add the weights of one process; a shard goes to its slice of the full tensor."""

@@ -98,7 +98,8 @@ def save_state(
         warn_if_disks_not_shared(
             str(target.parent), saving.disks, False, has_identical_replicas(plugin.handler)
         )
-    metadata = _write_checkpoint_files(plugin, saving, safe_serialization)
+    with plugin.handler.gather_moments():
+        metadata = _write_checkpoint_files(plugin, saving, safe_serialization)
     metadata["fingerprint"] = snapshot.build_compatibility_fingerprint(accelerator)
     metadata |= clipping.describe_loop_clipping(accelerator, plugin.handler.gather)
     saving.commit(build_manifest(plugin, target, plugin.handler.gather) | metadata)

@@ -14,7 +14,7 @@ from accelerate.optimizer import AcceleratedOptimizer
 from torch.optim import Adam, AdamW, Optimizer
 
 from hf_decentral.job.checkpoint.edits import FSDP_OPTIMIZER
-from hf_decentral.job.checkpoint.folder import read_manifest
+from hf_decentral.job.checkpoint.folder import list_ranks_by_worker, read_manifest
 from hf_decentral.job.checkpoint.snapshot import State
 from hf_decentral.job.checkpoint.workers import CheckpointablePlugin
 from hf_decentral.job.config.strategy import ALLREDUCE, SyncStrategy
@@ -41,7 +41,7 @@ class Method(NamedTuple):
         """Return the method of the run that saved a checkpoint."""
         manifest = read_manifest(folder)
         was_alone = (folder / "rng_state.pth").is_file()  # several workers number these files
-        return cls(manifest.get("topology", ALLREDUCE), manifest.get("workers", int(was_alone)))
+        return cls(manifest.get("topology", ALLREDUCE), len(list_ranks_by_worker(manifest)) or int(was_alone))
 
     @property
     def gossips(self) -> bool:
@@ -68,7 +68,7 @@ class Switch(NamedTuple):
     @classmethod
     def read(cls, folder: Path, plugin: CheckpointablePlugin, headroom: float) -> Switch:
         """Return the change from a checkpoint to this run."""
-        saved, current = Method.read(folder), Method(plugin.topology, plugin.handler.config.workers)
+        saved, current = Method.read(folder), Method(plugin.topology, plugin.handler.separate_workers)
         if plugin.handler.state.has_other_launches:  # this host does not know how many workers they have
             saved = saved._replace(workers=current.workers)
         return cls(saved, current, headroom)

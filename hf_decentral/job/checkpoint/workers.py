@@ -14,10 +14,12 @@ from hf_decentral.errors import CheckpointError
 from hf_decentral.job.checkpoint import edits, snapshot
 from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.job.checkpoint.folder import (
+    NODE_RANKS,
     REPLICAS,
     WORKER,
     describe_unreadable_checkpoint,
     get_saved_world_size,
+    list_ranks_by_worker,
     read_manifest,
     run_on_all_ranks,
     verify_file_checksums,
@@ -34,6 +36,7 @@ from hf_decentral.sync.codecs.gradients.formats import (
     list_choices,
     parse_format,
 )
+from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.handlers.base import SyncHandler, describe_workers
 from hf_decentral.sync.replicas.parameters import all_finite, to_local
 from hf_decentral.utils.log import warn_once
@@ -81,6 +84,10 @@ def write_worker_file(plugin: CheckpointablePlugin, folder: Path, state: State) 
     """Save ``state`` and the quantization residuals to this worker's file in the checkpoint ``folder``."""
     from hf_decentral.job.checkpoint.shards import write_state
 
+    if plugin.handler.node is not None:
+        from hf_decentral.job.checkpoint.nodes import drop_common_state
+
+        state = drop_common_state(state, plugin.accelerator, plugin.handler.node)
     residuals = plugin.handler.state_dict()
     everything = state | {"owed": residuals} if residuals else state  # the key is part of the format
     write_state(everything, folder / WORKER.format(plugin.accelerator.process_index))
@@ -88,9 +95,11 @@ def write_worker_file(plugin: CheckpointablePlugin, folder: Path, state: State) 
 
 def read_worker_file(plugin: CheckpointablePlugin, folder: Path) -> State:
     """Return the saved state that this worker resumes from, on the CPU."""
+    from hf_decentral.job.checkpoint.nodes import add_common_state
     from hf_decentral.job.checkpoint.shards import read_state
 
-    return read_state(folder / WORKER.format(choose_rank_to_load_from(plugin, folder)))
+    state = read_state(folder / WORKER.format(choose_rank_to_load_from(plugin, folder)))
+    return add_common_state(state, folder, plugin.accelerator.device)
 
 
 def choose_rank_to_load_from(plugin: CheckpointablePlugin, folder: Path) -> int:
@@ -207,6 +216,7 @@ def describe_run(plugin: CheckpointablePlugin) -> dict[str, Any]:
         "averaging": plugin.averaging,
         _ADAPTER_FORMAT: True,
         **({"chosen_formats": chosen} if any(chosen) else {}),
+        **({NODE_RANKS: list(map(list, nodes))} if (nodes := plugin.handler.state.nodes) else {}),
     }
 
 
@@ -293,7 +303,12 @@ def restore_worker_states(
     manifest = read_manifest(folder)
     check_ranks_see_same_checkpoint(plugin, folder, manifest.get("token"))
     exact = can_resume_exactly(plugin, manifest)
-    plugin.restore_auto_topology(state["optimizers"], exact)
+    has_other_nodes = manifest.get(NODE_RANKS) != describe_run(plugin).get(NODE_RANKS)
+    # A stream's schedule depends on the machines, and any other topology on the workers.
+    keeps_plan = not has_other_nodes or is_stream(str(manifest.get("averaging")))
+    plugin.restore_auto_topology(state["optimizers"], exact and keeps_plan)
+    if exact and has_other_nodes and has_differing_replicas(manifest):
+        _join_replicas_of_node(plugin, folder, state)
     formats = agree_on_saved_formats(plugin, folder)
     start = "the saved moments"
     if not exact and not can_resume_from_any_rank_file(plugin, manifest):
@@ -309,11 +324,24 @@ def restore_worker_states(
         logger.warning(
             "%s was written by %s%s and is loaded by %s: every worker starts from %s%s",
             folder,
-            describe_workers(*get_saved_world_size(manifest)),
+            describe_workers(len(list_ranks_by_worker(manifest)), get_saved_world_size(manifest)[1]),
             ", not all of whose files are on these machines," * (manifest.get("token") in _partial_saves),
-            describe_workers(plugin.handler.config.workers, plugin.accelerator.num_processes),
+            describe_workers(plugin.handler.separate_workers, plugin.accelerator.num_processes),
             start,
             "" if has_same_world_size(plugin, manifest) else f"; {reset} are reset",
+        )
+
+
+def _join_replicas_of_node(plugin: CheckpointablePlugin, folder: Path, state: State) -> None:
+    """Make ``state`` equal on the processes of a node that is now one worker, and say so. Collective."""
+    from hf_decentral.job.checkpoint.nodes import join_replicas
+
+    if (node := plugin.handler.node) is not None:
+        start = join_replicas(state, plugin.accelerator, node)
+        has_gpu_workers = NODE_RANKS not in read_manifest(folder)
+        warn_once(
+            f"In {folder}, the GPUs of a node were not one worker. Each node continues with their {start}."
+            + " To continue exactly as before, set gossip_between=gpus." * has_gpu_workers
         )
 
 
@@ -327,7 +355,7 @@ def _average_worker_states(plugin: CheckpointablePlugin, folder: Path, state: St
     state["scaler"] = plugin.handler.gather(state["scaler"])[0]
     if not count:
         return "the consensus with new moments, since the saved optimizer states cannot be averaged"
-    is_whole = count == get_saved_world_size(read_manifest(folder))[0]
+    is_whole = count == len(list_ranks_by_worker(read_manifest(folder)))
     return f"the consensus with the mean moments of {'all' if is_whole else count} of them"
 
 

@@ -52,7 +52,7 @@ def resolve_interdependent_settings(
 
 def drop_gossip_settings(values: dict[str, Any], sources: dict[str, str]) -> None:
     """Reset the settings that All-Reduce does not use, in place, with a warning."""
-    for name in ("order", "delay"):
+    for name in ("order", "delay", "gossip_between"):
         _drop(name, values, sources, "it applies to gossip, and this run uses All-Reduce")
 
 

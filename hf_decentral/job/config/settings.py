@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Optional, TypedDict, get_type_hints
 
 from hf_decentral.job.config.hosts import parse_hosts
 from hf_decentral.job.config.options import option
-from hf_decentral.job.config.strategy import SyncStrategy
+from hf_decentral.job.config.strategy import GPUS, NODES, SyncStrategy
 from hf_decentral.job.config.values import (
     EQUAL,
     make_choice_parser,
@@ -61,9 +61,7 @@ class Settings:
         parse=parse_topology,
     )
     accum: int = option(
-        "The window of accumadam(w): the optimizer steps from one update of its moments to the next. "
-        "If this is not given, a Trainer or an unmodified loop on two or three workers also shortens the "
-        "steps to All-Reduce's length.",
+        "The window of accumadam(w): the optimizer steps from one update of its moments to the next.",
         4,
         parse=make_integer_parser("steps"),
     )
@@ -175,6 +173,12 @@ class Settings:
         42,
         parse=parse_seed,
     )
+    gossip_between: str | None = option(
+        "What a gossip worker is. With `nodes`, the GPUs of a node average their gradients and share an "
+        "optimizer. With `gpus`, each has its own, as in the paper. Default: `nodes` for `topology=auto` and "
+        "streams on several nodes, and otherwise `gpus`.",
+        parse=make_choice_parser(lambda: (NODES, GPUS)),
+    )
 
     @cached_property
     def strategy(self) -> SyncStrategy:
@@ -240,6 +244,7 @@ class SettingsKwargs(TypedDict, total=False):
     balance_loss: str | None
     same_batch: bool | None
     script_seed: int | None
+    gossip_between: str | None
 
 
 FIELDS = {field.name: field for field in fields(Settings) if field.metadata}

@@ -13,6 +13,9 @@ ALLREDUCE = "allreduce"
 AUTO = "auto"
 """Stands for a topology that the run chooses once it knows its cluster."""
 
+NODES, GPUS = "nodes", "gpus"
+"""The values of ``gossip_between``."""
+
 
 @dataclass(frozen=True)
 class SyncStrategy:

@@ -105,7 +105,9 @@ class RunReport:
         machines = self._state.machines
         workers, hosts = len(machines.hosts), machines.num_hosts
         if self._is_reporter:
-            line = self._describe_run(workers, len(machines.places), hosts, sharding)
+            line = self._describe_run(
+                len(self._state.nodes) or workers, len(machines.places), hosts, sharding
+            )
             line += f" Optimizer: {self.optimizer}." * bool(self.optimizer)
             with _suppress_errors():
                 line += "" if sharding else self._describe_bits(model, workers, hosts, device)

@@ -68,7 +68,7 @@ class LocalWeights:
         """Drop the local weights that :meth:`restore` has left aside."""
         self.was_written = bool(self._kept)
         self.is_replaced = self.was_written and (
-            self.has_loaded or len(self._kept) == len(self._model.params)
+            self.has_loaded or len(self._kept) == sum(bool(z.numel()) for z in self._model.values)
         )
         self._kept = {}
 

@@ -25,7 +25,8 @@ class MeanCache:
         local = {bucket: compute_tensor_checksum(bucket.flatten_params()) for bucket in buckets}
         gathered = self._transport.gather([(local[bucket], bucket in self._means) for bucket in local])
         means = {}
-        for bucket, *states in zip(local, *gathered, strict=True):
+        # A spare process of a node gets the first one's checksums, which may be of more buckets.
+        for bucket, *states in zip(local, *gathered, strict=False):
             checksums = [checksum for checksum, _ in states]
             if len(checksums) == self._transport.workers and len(set(checksums)) == 1:
                 # As inside averaged(), after which the kept mean is needed again.

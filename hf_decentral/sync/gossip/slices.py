@@ -70,6 +70,9 @@ class WeightSlices:
         yield
         self.publish()
 
+    def wait_for_processes(self) -> None:
+        """Wait until the worker's other processes can take the step too, if a step needs them."""
+
     def before_step(self) -> None:
         """Prepare the slices for a step of gossip and the optimizer."""
 

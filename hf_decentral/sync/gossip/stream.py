@@ -152,6 +152,7 @@ class Stream(WeightExchange):
         self._gossip.start_postponed_exchange()
         with self._gossip.handle_peer_lost():
             self._wait_for_due_messages(self._gossip.step + 1)
+        self._slices.wait_for_processes()
 
     @property
     def late_seconds(self) -> float:
@@ -481,7 +482,8 @@ class Stream(WeightExchange):
             return
         model = SharedModel.from_state_dict(params, self._transport, state)
         view = [*map(compute_tensor_checksum, model.values), *state["sent"]]
-        if any(other != view for other in self._transport.gather(view)):
+        views = self._transport.gather(view)
+        if any(self._transport.gather_in_shard_group(any(other != views[0] for other in views))):
             warn_once("The workers have loaded different shared models, so they start from their exact mean.")
             return
         self._adopt(model)

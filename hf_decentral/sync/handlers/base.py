@@ -48,6 +48,7 @@ if TYPE_CHECKING:
 
     from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
     from hf_decentral.sync.gossip.handle import Gossip
+    from hf_decentral.sync.transport.nodes import Node
 
 
 @dataclass(frozen=True)
@@ -98,7 +99,8 @@ class SyncHandler:
 
     Attributes:
         replicas_differ: whether each worker has its own weights, loss and optimizer state.
-        reduces_gradients: whether models are wrapped in DistributedDataParallel.
+        reduces_gradients: whether gradients are averaged between the workers.
+        node: the processes with which this one averages its gradients by DDP, to gossip as one; or None.
         models: the prepared models that are being trained.
         optimizers: the prepared optimizers.
         state: the machines, link, chosen formats and shares of the run.
@@ -113,6 +115,7 @@ class SyncHandler:
     replicas_differ = False
     reduces_gradients = False
     measures_distance = True
+    node: Node | None = None
 
     def __init__(self, config: SyncConfig) -> None:
         self.config = config
@@ -141,7 +144,20 @@ class SyncHandler:
         """
         return True
 
+    @property
+    def wraps_in_ddp(self) -> bool:
+        """Whether models are wrapped in DistributedDataParallel, over all workers or inside a node."""
+        return self.reduces_gradients or self.node is not None
+
+    @property
+    def separate_workers(self) -> int:
+        """The number of workers, where the replicas of a node that gossips as one count once."""
+        return len(self.state.nodes) or self.config.workers
+
     # ---- setup and teardown: all collective ----
+
+    def join_node(self, model: nn.Module) -> None:
+        """Set :attr:`node`, once the machines are known and before the first model is wrapped."""
 
     def prepare_ddp(self, model: DistributedDataParallel) -> None:
         """Set up gradient communication for a model that was just wrapped in DDP."""
@@ -207,7 +223,7 @@ class SyncHandler:
 
     def averages_gradients_of(self, module: nn.Module) -> bool:
         """Return whether this step averages the gradients of the model inside a DDP wrapper."""
-        return self.reduces_gradients
+        return self.wraps_in_ddp
 
     def set_averaged_parameters(self, module: nn.Module, params: Mapping[str, Tensor]) -> None:
         """Expect other parameters from the model inside a DDP wrapper, as after unfreezing. Collective."""
@@ -330,8 +346,12 @@ class SyncHandler:
         remote, workers = self.tally.remote or (), self.config.workers
         every = (self._transport, *(handle.transport for handle in self.handles))
         transports = [own for own in every if isinstance(own, ProcessTransport)]
-        averaged = sum(own.averaged_to[k] for own in transports for k in remote)
-        sent = averaged + sum(own.sent_to[k] for own in transports for k in remote)
+        # On a transport between nodes, every peer is remote.
+        peers = [
+            (own, k) for own in transports for k in (remote if own.workers == workers else range(own.workers))
+        ]
+        averaged = sum(own.averaged_to[k] for own, k in peers)
+        sent = averaged + sum(own.sent_to[k] for own, k in peers)
         waited = self.waited_seconds + self.stopwatch.seconds
         waited += 0.0 if self._transport is None else self._transport.waited_seconds
         return TrafficCounters(
@@ -363,6 +383,10 @@ class SyncHandler:
         self._waited.keep_totals_of_removed_senders(self._list_traffic_sources())
 
     # ---- checkpoints ----
+
+    def gather_moments(self) -> AbstractContextManager[None]:
+        """Return the context of a checkpoint, in which sliced moments can be saved whole. Collective."""
+        return nullcontext()
 
     def state_dict(self) -> list[dict[str, Tensor]]:
         """Return this process's synchronization state, such as quantization residuals, one dict per model."""
@@ -473,6 +497,8 @@ def gather_from_all_ranks(value: Any) -> list[Any]:
 def describe_workers(workers: int, processes: int) -> str:
     """Return a phrase such as "4 workers of 2 processes"."""
     shared = f" of {processes // workers} processes" if processes > workers else ""
+    if workers and processes % workers:
+        shared = f" with {processes} processes in all"
     return f"{workers} worker{'s' * (workers != 1)}{shared}"
 
 

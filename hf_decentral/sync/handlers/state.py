@@ -78,6 +78,7 @@ class RunState:
     """The facts of a run, as ``handler.state``. It keeps no model alive, and the report only reads it.
 
     Attributes:
+        nodes: the ranks of each node, if DDP makes each one a worker; else empty.
         has_other_launches: whether other hosts may join, each as a launch of its own.
         link: the bandwidth between hosts in the slower direction; None on one host.
         round_trip: the seconds of the longest round trip from the first machine; 0 if it is unknown.
@@ -89,6 +90,7 @@ class RunState:
     """
 
     machines: Machines = Machines()
+    nodes: tuple[tuple[int, ...], ...] = ()
     has_other_launches: bool = False
     link: LinkBandwidth | None = None
     round_trip: float = field(default_factory=lambda: read_launch_info().round_trip)

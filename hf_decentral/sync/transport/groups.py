@@ -59,6 +59,7 @@ class TransportGroups:
         shared: the script's own group of all workers, for the GPU tensors of blocking collectives; None if
             ``calls`` sends them.
         gathers: the channel for small gathers on ``calls``, if that has gloo.
+        relay: the group of this worker's first and spare processes, if this is one of them; else None.
     """
 
     layout: ShardLayout
@@ -68,6 +69,7 @@ class TransportGroups:
     new_group: Callable[[Sequence[int]], Any]
     shared: Any = None
     gathers: Channel | None = None
+    relay: Any = None
 
     @classmethod
     def open(
@@ -81,7 +83,7 @@ class TransportGroups:
         """
         backend = get_staged_backend() or get_backend_string_with_gloo()
         all_workers = range(len(layout.ranks_by_worker))
-        config, sharded = backend or dist.get_backend_config(), len(layout.ranks) > 1
+        config, sharded = backend or dist.get_backend_config(), len(layout.ranks) > 1 or bool(layout.spare)
         shared = None
         if "cpu:gloo" in config and "nccl" in config:
             shared = dist.group.WORLD if not sharded else None if mesh is None else mesh.get_group()
@@ -93,8 +95,14 @@ class TransportGroups:
         shards = create_groups_and_get_own(layout.ranks_by_worker, timeout, small) if sharded else None
         for_rounds = new_group(all_workers) if rounds else None
         calls = layout.new_group([all_workers], timeout, small)
-        link = Link.open(calls, is_striped=False)
-        return cls(layout, for_rounds, calls, shards, new_group, shared, Channel(link) if link else None)
+        relays = [
+            (first, *spare) for first, spare in zip(layout.ranks[0], layout.spare, strict=False) if spare
+        ]
+        relay = create_groups_and_get_own(relays, timeout, small)
+        link = None if calls is None else Link.open(calls, is_striped=False)
+        return cls(
+            layout, for_rounds, calls, shards, new_group, shared, Channel(link) if link else None, relay
+        )
 
 
 def get_backend_string_with_gloo() -> str | None:

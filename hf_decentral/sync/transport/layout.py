@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
+from itertools import zip_longest
 from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
@@ -29,11 +30,21 @@ class ShardLayout:
 
     Attributes:
         ranks: for each shard, the ranks that hold it, in the order of their workers.
-        shard: the index of this process's shard.
+        shard: the index of this process's shard; 0 for a spare process.
+        spare: for each worker, the ranks that hold no shard (see ``spare.py``); empty if there are none.
     """
 
     ranks: tuple[tuple[int, ...], ...]
     shard: int
+    spare: tuple[tuple[int, ...], ...] = ()
+
+    @classmethod
+    def from_nodes(cls, nodes: Sequence[tuple[int, ...]]) -> ShardLayout:
+        """Return the layout with a worker for each node, and a shard for each process of the smallest."""
+        ranks = tuple(zip(*nodes, strict=False))
+        spare = tuple(node[len(ranks) :] for node in nodes)
+        shard = next((k for k, holders in enumerate(ranks) if dist.get_rank() in holders), 0)
+        return cls(ranks, shard, spare if any(spare) else ())
 
     @classmethod
     def from_mesh(cls, mesh: DeviceMesh | None) -> ShardLayout:
@@ -76,8 +87,9 @@ class ShardLayout:
 
     @property
     def ranks_by_worker(self) -> tuple[tuple[int, ...], ...]:
-        """For each worker (model replica), the ranks of the processes that hold its shards."""
-        return tuple(zip(*self.ranks, strict=True))
+        """For each worker (model replica), the ranks of the processes that hold its shards, or are spare."""
+        holders = zip(*self.ranks, strict=True)
+        return tuple(ranks + spare for ranks, spare in zip_longest(holders, self.spare, fillvalue=()))
 
     def new_group(
         self, members: Iterable[Iterable[int]], timeout: timedelta | None, backend: str | None = None

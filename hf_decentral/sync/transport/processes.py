@@ -117,10 +117,12 @@ class ProcessTransport:
         groups = groups or TransportGroups.open(ShardLayout.from_mesh(mesh), timeout, mesh, rounds=rounds)
         self._owned_groups: TransportGroups | None = groups
         self._layout = groups.layout
-        same = self._layout.ranks[self._layout.shard]
-        self.workers = len(same)
-        self.local: tuple[int, ...] = (same.index(dist.get_rank()),)
-        self.shard_group = self._layout.ranks_by_worker[self.local[0]]
+        by_worker = self._layout.ranks_by_worker
+        self.workers = len(by_worker)
+        self.local: tuple[int, ...] = tuple(
+            k for k, ranks in enumerate(by_worker) if dist.get_rank() in ranks
+        )
+        self.shard_group = by_worker[self.local[0]]
         self._groups: dict[tuple[int, ...], Any] = {}
         self._shards: dict[str, ShardAssignment] = {}
         self._peers: dict[str, _RoundPeers] = {}  # of the prepared rounds, by their key
@@ -167,7 +169,7 @@ class ProcessTransport:
         Three or more workers that average among themselves get a group for an All-Reduce. Hierarchical rounds
         need none, since they send point to point.
         """
-        if self._process_groups.rounds is None:
+        if tuple(range(self.workers)) not in self._groups:
             self._set_gossip_process_group(self._process_groups.new_group(range(self.workers)))
         for phase in topology.phases:
             self.prepare(phase)
@@ -206,7 +208,8 @@ class ProcessTransport:
         if self._shards and round.fingerprint in self._shards and request.codec is None:
             return self._start_hierarchical_average(request, self._shards[round.fingerprint], step, bucket)
         if peers.group in self._groups and request.codec is None:  # a collective cannot sum encoded payloads
-            if self._link and self._link.is_striped:  # torch's All-Reduce would take one connection
+            # torch's All-Reduce would take one connection, and would send half precision as float32.
+            if (self._link and self._link.is_striped) or request.payload.dtype in HALF_DTYPES:
                 return self._start_in_shards(request, peers, step, bucket)
             return self._start_all_reduce(request, peers.group, step, bucket)
         return self._start_point_to_point(request, peers, step, bucket)
@@ -231,12 +234,9 @@ class ProcessTransport:
     def _start_all_reduce(
         self, request: Send, group: tuple[int, ...], step: int, bucket: int
     ) -> PendingExchange:
-        """Start averaging a payload over a group of workers with one All-Reduce; half precision is summed in
-        float32.
-        """
+        """Start averaging a payload over a group of workers with one All-Reduce."""
         payload = request.payload
-        dtype = torch.float32 if payload.dtype in HALF_DTYPES else payload.dtype
-        buffer = self._get_receive_buffer(bucket, 0, payload, dtype)
+        buffer = self._get_receive_buffer(bucket, 0, payload, payload.dtype)
         if request.copied_to is None or request.copied_to.data_ptr() != buffer.data_ptr():
             buffer.copy_(payload)
         others = tuple(j for j in group if j != self.local[0])
@@ -427,7 +427,8 @@ class ProcessTransport:
         """
         groups = self._process_groups
         with self._waiter.translate_errors(self._list_other_workers(), -1):
-            return gather(value, groups.calls, mailbox=groups.gathers)
+            values = [] if groups.calls is None else gather(value, groups.calls, mailbox=groups.gathers)
+            return values if groups.relay is None else gather(values, groups.relay)[0]
 
     def gather_in_shard_group(self, value: T) -> list[T]:
         """Gather a Python value from all the processes that share this worker's sharded model. Collective
@@ -457,7 +458,9 @@ class ProcessTransport:
         Any thread may call it.
         """
         self.shorten_deadline(0.0)  # a wait for a message that is half sent does not notice the closing
-        groups = [group for members, group in list(self._groups.items()) if self.local[0] in members]
+        groups = [
+            group for members, group in list(self._groups.items()) if group and self.local[0] in members
+        ]
         for link in filter(None, (self._link, *(Link.open(group, is_striped=False) for group in groups))):
             # Never free them: at exit their destructors would wait for such a message.
             ctypes.pythonapi.Py_IncRef(ctypes.py_object([groups, link.abort()]))
@@ -472,7 +475,7 @@ class ProcessTransport:
         if groups is not None:
             self._background.close()
             self._waiter.close()
-            for group in (*self._groups.values(), groups.calls, groups.shards):
+            for group in (*self._groups.values(), groups.calls, groups.shards, groups.relay):
                 destroy_group(group)
             self._groups, self._buffers, self._combine, self._link = {}, {}, WeightedSumCalculator(), None
 

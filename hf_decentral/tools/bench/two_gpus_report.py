@@ -20,6 +20,7 @@ _COARSEST = GRADIENT_ONLY[-1]
 # GPUs the full job has 0 in plain and resumed, 0.13 in int4, 0.59 in subbit(2) and 0.51 in gossip.
 _TOLERANCES = {"stock": 0.0, "plain": 0.02, "int4": 0.5, _COARSEST: 1.0, "gossip": 0.9, "resumed": 0.02}
 _TOLERANCES[_COARSEST + IDLE] = _TOLERANCES[_COARSEST]
+_TOLERANCES["stream"] = _TOLERANCES[_COARSEST]
 _COLUMNS = {"loss": ".4f", "distance": ".2g", "step_ms": ".0f", "peak_mib": ".1f", "sent_mib": ".2f"}
 
 
@@ -53,7 +54,7 @@ class Run(NamedTuple):
         return folder / f"{self.name}.{rank}.json"
 
 
-_JOBS, _METHODS = ("full", "lora"), ("plain", "int4", _COARSEST, "gossip")
+_JOBS, _METHODS = ("full", "lora"), ("plain", "int4", _COARSEST, "gossip", "stream")
 _ADAPTER_JOBS = "lora", "lora_bf16"
 RUNS = (
     *(Run("direct", job, method) for method in ("stock", *_METHODS) for job in _JOBS),

@@ -73,6 +73,8 @@ def _build_trainer(run: Run, model_name: str, folder: Path) -> Any:
         return Trainer(model, TrainingArguments(**options), train_dataset=rows)
     if run.method == "gossip":
         options |= {"topology": "ring", "optim": "accumadam"}
+    elif run.method == "stream":  # with factors and signs, as on a slow link
+        options |= {"topology": "complete", "averaging": "stream(6, 2, 3)", "optim": "accumadam"}
     else:
         averaging = "int4" if run.method in ("killed", "resumed") else run.method
         options |= {"topology": "allreduce", "averaging": averaging}

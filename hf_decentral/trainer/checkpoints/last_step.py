@@ -25,6 +25,7 @@ from transformers.trainer_callback import ExportableState, TrainerControl
 
 from hf_decentral.job.checkpoint.model_saves import allow_save_pretrained_on_any_rank, suspend_model_saver
 from hf_decentral.job.checkpoint.position import ScriptPosition
+from hf_decentral.sync.gossip.registry import find_gossip_handle
 from hf_decentral.sync.replicas.parameters import to_local
 from hf_decentral.sync.transport import interception
 from hf_decentral.trainer.checkpoints import unsaved_parameters
@@ -88,7 +89,9 @@ class WeightSample:
 
 @torch.no_grad()
 def _sample_trained_weights(trainer: PluginTrainer) -> torch.Tensor:
-    params = (p for group in trainer.optimizer.param_groups for p in group["params"] if p.requires_grad)
+    params = [p for group in trainer.optimizer.param_groups for p in group["params"] if p.requires_grad]
+    if (handle := find_gossip_handle(trainer.optimizer)) is not None:
+        params = handle.slices.list_slices(params)  # a process answers only for those
     flats, device = (to_local(p).flatten() for p in params), trainer.args.device
     samples = [flat[:: len(flat) // _SAMPLES | 1].to(device) for flat in flats]
     return torch.cat(samples) if samples else torch.empty(0)

@@ -1,7 +1,7 @@
 """Follow a Trainer, so that its last complete step can be saved when another worker is lost.
 
 The worker's own error starts the save. If it hangs instead, a second thread saves at the launcher's request.
-Under FSDP2 the processes of a replica save together, and the first of them reports the checkpoint.
+The processes of an FSDP2 replica or a DDP node save together, and the first of them reports the checkpoint.
 Under streamed gossip a worker saves its local replica, from which all workers then resume.
 """
 
@@ -79,10 +79,13 @@ class LastStepRescuer:
     ) -> None:
         self._checkpoints, self._call, self._get_position = checkpoints, call, get_position
         self._trainer, self._folder, self._device = trainer, folder, trainer.args.device
-        gathered = trainer.plugin.handler.gather((uuid.uuid4().hex, torch.initial_seed()))
+        gathered = trainer.plugin.handler.gather((uuid.uuid4().hex, torch.initial_seed(), os.getpid()))
+        self._all_pids = [pid for _, _, pid in gathered]
         self._run_id = gathered[0][0]
         # The Trainer seeds all workers alike, so this one's random state can stand in for theirs.
-        self._ranks_seeded_alike = [k for k, (_, seed) in enumerate(gathered) if seed == torch.initial_seed()]
+        self._ranks_seeded_alike = [
+            k for k, (_, seed, _) in enumerate(gathered) if seed == torch.initial_seed()
+        ]
         self._pids, self._is_sharded = _list_replica_processes(trainer), trainer.plugin.axis is not None
         obstacle = _find_obstacle(trainer, bool(self._pids))
         # Until this call has a checkpoint, the run resumes from an earlier call's.
@@ -258,6 +261,8 @@ class LastStepRescuer:
                     is_saved = self._status.step > 0 and self._status.call == self._call.number
                     self._report(problem="no step was complete", is_rescued=is_saved)
                 else:
+                    if (node := self._trainer.plugin.handler.node) is not None:
+                        self._pids = [self._all_pids[rank] for rank in node.ranks]
                     rank = self._pids.index(os.getpid())
                     with (
                         nullcontext() if rank else self._folder.exclude_other_workers(),
@@ -294,7 +299,7 @@ class LastStepRescuer:
         target = self._checkpoints.get_folder(None)
         if self._report_partial(target.with_name(PARTIAL_PREFIX + target.name)):  # by another worker here
             return
-        if self._is_sharded:
+        if self._is_sharded or trainer.plugin.handler.node:
             self._folder.request.touch()  # the others may be waiting for this process in a collective
             params = get_params(trainer.optimizer)
             is_finite = all_finite([to_local(p) for p in params if p.requires_grad])
@@ -357,6 +362,13 @@ class LastStepRescuer:
             entries[SHARDS] = rescued_shards.write_shards(
                 trainer, self._shards, writer, rank, len(self._pids)
             )
+        elif len(self._pids) > 1:
+            from hf_decentral.trainer.checkpoints.rescued_node import collect_rows  # it loads gossip
+
+            with collect_rows(trainer, writer, rank, len(self._pids)):
+                writer.run_on_all_ranks(
+                    lambda: None if rank else write_model_and_optimizer(trainer, writer.path)
+                )
         else:
             write_model_and_optimizer(trainer, writer.path)
         saved = self._status.call, self._status.step

@@ -226,7 +226,7 @@ class TrainerCheckpoints:
         # Frozen tensors that belong to a worker's own state.
         diverged = [] if self.is_stock else trainer.plugin.find_diverged(trainer.model)
         has_mean = not replicas.must_save_without_averaging(trainer.plugin.handler)
-        with temporarily_set_attributes(self, _errors=errors):
+        with temporarily_set_attributes(self, _errors=errors), trainer.plugin.handler.gather_moments():
             with trainer._use_averaged_weights("a checkpoint") if has_mean else self._skip_model():
                 before = self._write_trainer_files(writer, write)
                 if not errors or self._has_reached_model:

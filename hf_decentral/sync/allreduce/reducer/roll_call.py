@@ -22,7 +22,7 @@ class RollCall:
 
     def __init__(self, group: dist.ProcessGroup, timeout: timedelta | None) -> None:
         self._workers = group.size()
-        self._key = f"hf_decentral/roll call {next(_serial)}"
+        self._key = f"hf_decentral/roll call {next(_serial)} of {dist.get_global_rank(group, 0)}"
         self._seconds = min(GRACE_SECONDS, timeout.total_seconds() / 4) if timeout else GRACE_SECONDS
 
     def are_all_present(self) -> bool:

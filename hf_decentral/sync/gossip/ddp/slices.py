@@ -1,0 +1,162 @@
+"""Give gossip one process's rows of a DDP model, and give all processes of the node the result."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch._C import _distributed_c10d as c10d
+from torch.optim import Optimizer
+
+from hf_decentral.sync.gossip.averaging import is_stream
+from hf_decentral.sync.gossip.bucket import split_into_buckets
+from hf_decentral.sync.gossip.ddp.moments import SlicedMoments
+from hf_decentral.sync.gossip.ddp.rows import RowDivision
+from hf_decentral.sync.gossip.slices import ROWS, WeightSlices, drop_state_of_slices
+from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
+from hf_decentral.sync.replicas.parameters import get_params, get_trainable_params
+from hf_decentral.sync.transport import Transport
+from hf_decentral.sync.transport.nodes import Node
+from hf_decentral.utils.log import warn_once
+
+_BROADCAST_BYTES = 1 << 25  # of small tensors that share a message
+
+
+class DDPSlices(WeightSlices):
+    """The rows of one optimizer's parameters that this process sends for its node.
+
+    Args:
+        replica_transport: joins all processes of the run.
+        slices_moments: whether each process updates only its rows. Otherwise all take the same whole step.
+
+    Attributes:
+        moments: the optimizer's sliced state; None if that is whole.
+    """
+
+    def __init__(
+        self, optimizer: Optimizer, node: Node, replica_transport: Transport, slices_moments: bool
+    ) -> None:
+        sizes = list(map(len, node.all_ranks))
+        self.replica_transport = replica_transport
+        self.updates_slices = slices_moments
+        self.worker_shares = [size / sum(sizes) for size in sizes]
+        self._optimizer, self._node = optimizer, node
+        self._division = RowDivision(min(sizes), len(node.ranks), node.place)
+        self._aside: list[Tensor] | None = None  # the local weights of the other processes' rows
+        self._shown_checksums: list[int] = []
+        self.moments = SlicedMoments(optimizer, self._division, node) if slices_moments else None
+
+    def detach(self, optimizer: Optimizer) -> None:
+        """Give an optimizer that stops gossiping its whole moments back. Collective inside the node."""
+        super().detach(optimizer)
+        if self.moments is not None:
+            self.moments.remove()
+
+    # ---- which tensors are sent ----
+
+    def list_slices(self, params: list[Tensor]) -> list[Tensor]:
+        """Return this process's rows of each parameter; one that gossip has never sent stays whole."""
+        self.refresh()
+        return [entry.local if (entry := self._division.find(p)) else p for p in params]
+
+    def list_model_params(self, slices: list[Tensor]) -> list[Tensor]:
+        """Return the parameter of each slice."""
+        return [entry.whole if (entry := self._division.find(part)) else part for part in slices]
+
+    def refresh(self) -> None:
+        """Follow parameters that were added, resized or moved."""
+        self._division.update(get_trainable_params(self._optimizer))
+
+    def list_rows(self, place: int) -> list[Tensor]:
+        """Return views of the weights that one process of the node sends."""
+        return [rows for entry in self._division if (rows := entry.slices[place]).numel()]
+
+    def _list_foreign_rows(self) -> list[Tensor]:
+        others = (place for place in range(len(self._node.ranks)) if place != self._node.place)
+        return [rows for place in others for rows in self.list_rows(place)]
+
+    # ---- from the slices to the model ----
+
+    @torch.no_grad()
+    def publish(self) -> None:
+        """Send this process's rows to the others of the node, and receive theirs."""
+        self.refresh()
+        for place in range(len(self._node.ranks)) if len(self._node.ranks) > 1 else ():
+            if rows := self.list_rows(place):
+                c10d._broadcast_coalesced(self._node.group, rows, _BROADCAST_BYTES, place)
+        if self._aside is not None:
+            self._shown_checksums = list(map(compute_tensor_checksum, self._list_foreign_rows()))
+
+    def wait_for_processes(self) -> None:
+        """Wait for the node's processes. A GPU waits on its stream, as it does for another node's message."""
+        device = get_params(self._optimizer)[0].device
+        self._node.add_up(torch.zeros(1, device=device), device)
+
+    def before_step(self) -> None:
+        """Give each slice its rows of the gradient."""
+        self.refresh()
+        self._division.slice_gradients()
+
+    def before_update(self, has_averaged: bool) -> None:
+        """Give an optimizer that updates whole parameters the averages of all rows."""
+        if has_averaged and self.moments is None:
+            self.publish()
+
+    def after_step(self, has_averaged: bool) -> None:
+        """Make the node's weights equal again, and let go of the gradients."""
+        for entry in self._division:
+            entry.local.grad = None
+        if has_averaged or self.moments is not None:
+            self.publish()
+
+    def set_aside(self) -> None:
+        """Copy the other processes' rows to the host, since one process alone may need them back."""
+        self._aside = [rows.to("cpu", copy=True) for rows in self._list_foreign_rows()]
+        self._shown_checksums = []
+
+    @torch.no_grad()
+    def restore(self) -> None:
+        """Put those rows back, except where the script has written others. It does not communicate."""
+        aside, self._aside = self._aside or [], None
+        self.refresh()
+        for rows, kept, shown in zip(self._list_foreign_rows(), aside, self._shown_checksums, strict=False):
+            if rows.shape == kept.shape and compute_tensor_checksum(rows) == shown:
+                rows.copy_(kept)
+
+    # ---- checkpoints ----
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the range of rows that this process sends of each parameter."""
+        self.refresh()
+        return {ROWS: [list(entry.local_range) for entry in self._division]}
+
+    def fit_state(self, state: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Return what this process can use of a saved gossip state. Collective inside the node."""
+        self._aside = None
+        if all(self._node.gather(state.get(ROWS) == self.state_dict()[ROWS])):
+            return state
+        if ROWS not in state and is_stream(state.get("averaging", "")) and any(state.get("states") or ()):
+            return {**state, "states": [self._slice_stream(state["states"][0])]}
+        if any(state.get("states") or ()):
+            warn_once(
+                "The loaded optimizer state has the averaging state of other rows than this process sends, "
+                "so gossip starts again from the loaded weights. To resume exactly, keep the nodes as they "
+                "were, and call accelerator.save_state() on all processes."
+            )
+        return drop_state_of_slices(state)
+
+    def _slice_stream(self, stream: Mapping[str, Any]) -> dict[str, Any]:
+        """Return this process's part of a stream that was saved with a whole shared model.
+
+        The fragments in flight are left out. Their content is sent at its next turn.
+        """
+        buckets = split_into_buckets(get_trainable_params(self._optimizer), 1, float("inf"))
+        tied = [same for bucket in buckets for same in bucket]
+        if [[z.shape] for z in stream["values"]] != [[p.shape for p in same] for same in tied]:
+            return {}
+        entries = filter(None, (self._division.find(same[0]) for same in tied))
+        values = [entry.view_rows(z).clone() for entry, z in zip(entries, stream["values"], strict=True)]
+        share = sum(map(torch.numel, values)) / sum(map(torch.numel, stream["values"]))
+        return {**stream, "values": values, "progress": share * stream["progress"], "sent": {}, "local": {}}

@@ -1,0 +1,69 @@
+"""Gossip between nodes: DDP averages the gradients inside each node, which is then one worker."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+from torch import nn
+from torch.nn.parameter import is_lazy
+from torch.optim import Optimizer
+
+from hf_decentral.sync.allreduce.reducer.wrapper import name_feature_of_torch_reducer
+from hf_decentral.sync.gossip.ddp.moments import is_elementwise
+from hf_decentral.sync.gossip.ddp.slices import DDPSlices
+from hf_decentral.sync.handlers.base import SyncConfig
+from hf_decentral.sync.handlers.gossip import GossipHandler
+from hf_decentral.sync.transport.nodes import Node, find_nodes
+from hf_decentral.sync.transport.spare import open_transport_between_nodes
+from hf_decentral.utils.log import warn_once
+
+
+class NodeGossipHandler(GossipHandler):
+    """Makes each node one worker, once the run has found nodes with several processes.
+
+    Args:
+        is_required: whether the user has asked for it. Otherwise the GPUs of a single node gossip.
+    """
+
+    def __init__(self, config: SyncConfig, options: Callable[[], dict[str, Any]], is_required: bool) -> None:
+        super().__init__(config, options)
+        self._is_required = is_required
+
+    def join_node(self, model: nn.Module) -> None:
+        """Make this process's node one worker, if the run and its first model allow it. Collective."""
+        nodes = find_nodes(tuple(self.state.machines.hosts))
+        if len(nodes) == self.config.workers or (len(nodes) == 1 and not self._is_required):
+            return
+        if not self._is_required and (obstacle := max(self.gather(_name_obstacle_to_ddp(model)))):
+            warn_once(f"Each GPU is a worker, since DDP inside a node may fail on {obstacle}.")
+            return
+        self.node = Node(nodes, self.config.comm_timeout)
+        self.state.nodes = nodes
+
+    def _decentralize_optimizer(
+        self, optimizer: Optimizer, model: nn.Module, options: dict[str, Any]
+    ) -> None:
+        if (node := self.node) is not None:
+            # A loop may save optimizer.state_dict() on one process, so its moments stay whole.
+            slices_moments = self.state.has_trainer and is_elementwise(optimizer)
+            slices_moments &= len(node.all_ranks) > 1 and len(node.ranks) > 1
+            DDPSlices(optimizer, node, self.transport, slices_moments).attach(optimizer)
+            transport = open_transport_between_nodes(node.all_ranks, self.config.comm_timeout)
+            options = options | {"transport": transport, "hosts": tuple(range(len(node.all_ranks)))}
+        super()._decentralize_optimizer(optimizer, model, options)
+
+    @contextmanager
+    def gather_moments(self) -> Iterator[None]:
+        """Return a context in which each node's first process has whole optimizer states. Collective."""
+        with ExitStack() as stack:
+            for handle in self.handles:
+                if isinstance(handle.slices, DDPSlices) and handle.slices.moments is not None:
+                    stack.enter_context(handle.slices.moments.gather())
+            yield
+
+
+def _name_obstacle_to_ddp(model: nn.Module) -> str:
+    """Return what a model has that gossip supports, and DDP does not always; or an empty string."""
+    return "lazy layers" if any(map(is_lazy, model.parameters())) else name_feature_of_torch_reducer(model)

@@ -1,0 +1,156 @@
+"""An Accelerate loop under DDP whose nodes are one worker each. All cases share one launch."""
+
+import copy
+import os
+
+import pytest
+import torch
+import torch.distributed as dist
+from accelerate import Accelerator
+from torch import nn
+
+from hf_decentral import AccumAdamW, DecentralizedPlugin
+from tests.processes import run_cases
+from tests.streamed import forbid_exact_means, record_warnings
+from tests.trainer.runs import weights
+
+pytestmark = pytest.mark.processes
+
+STEPS = 6
+PLAIN = {"topology": "complete", "gossip_between": "nodes"}
+STREAM = {"averaging": "stream(3, 2)"}
+NODES = {"2,2": [[0, 1], [2, 3]], "3,1": [[0, 1, 2], [3]], "1,2,1": [[0], [1, 2], [3]]}
+
+
+class Net(nn.Module):
+    """Has a scalar, a transposed matrix, and a layer that only the first process uses."""
+
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.scale = nn.Parameter(torch.tensor(1.0))
+        self.transposed = nn.Parameter(torch.randn(3, 20).T)
+        self.body, self.rare = nn.Linear(9, 20), nn.Linear(3, 3)
+        self.double()
+
+    def forward(self, step, rank):
+        x = torch.randn(5, 9, generator=torch.Generator().manual_seed(4 * step + rank), dtype=torch.float64)
+        y = self.scale * self.body(x).tanh() @ self.transposed
+        return (y if rank else self.rare(y)).square().mean()
+
+
+def make_optimizer(model):
+    return AccumAdamW(model.parameters(), lr=0.02, accum=2)
+
+
+def compute_oracle(nodes):
+    """Return the final weights of one model for each node, which gossips as the paper says."""
+    models = [Net() for _ in nodes]
+    optimizers = list(map(make_optimizer, models))
+    for step in range(STEPS):
+        mean = torch.stack(list(map(weights, models))).mean(0)
+        for model, optimizer, ranks in zip(models, optimizers, nodes, strict=True):
+            (sum(model(step, rank) for rank in ranks) / len(ranks)).backward()
+            nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+            nn.utils.vector_to_parameters(mean.clone(), model.parameters())
+            optimizer.step()
+            optimizer.zero_grad()
+    return torch.stack(list(map(weights, models))).mean(0)
+
+
+class Loop:
+    def __init__(self, model=None, hosts="2,2", **settings):
+        os.environ.update(LOCAL_WORLD_SIZE="4", MASTER_ADDR="127.0.0.1")
+        self.accelerator = Accelerator(cpu=True)
+        self.plugin = DecentralizedPlugin(hosts=hosts, **settings).attach(self.accelerator)
+        model = model or Net()
+        self.model, self.optimizer = self.accelerator.prepare(model, make_optimizer(model))
+        self.node = next(ranks for ranks in NODES[hosts] if dist.get_rank() in ranks)
+
+    def train(self, start=0, stop=STEPS):
+        for step in range(start, stop):
+            self.accelerator.backward(self.model(step, dist.get_rank()))
+            nn.utils.clip_grad_norm_(self.model.parameters(), 1.0)
+            self.optimizer.step()
+            self.optimizer.zero_grad()
+            self.check_equal(self.node)
+        return self
+
+    def check_equal(self, ranks=range(4)):
+        every = self.plugin.gather(local := weights(self.model))
+        assert all(torch.equal(every[rank], local) for rank in ranks)
+        return local
+
+    def finish(self):
+        self.plugin.average_parameters()
+        return self.check_equal()
+
+
+def check_oracle(folder):
+    for hosts, nodes in NODES.items():
+        loop = Loop(hosts=hosts, **PLAIN).train()
+        assert len(set(loop.plugin.gather(loop.plugin.distance()))) == 1
+        torch.testing.assert_close(loop.finish(), compute_oracle(nodes), rtol=0, atol=1e-12)
+
+
+def check_other_methods_resume(folder):
+    methods = [{"averaging": name} for name in ("bf16", "int4", "top_k(0.2)", "stream(6, 2, 2)")]
+    for method in (*methods, {"order": "atc"}, {"order": "cta"}, {"algorithm": "slowmo", "period": 2}):
+        for hosts in ("2,2", "3,1"):
+            loop = Loop(hosts=hosts, **PLAIN | method).train(stop=3)
+            loop.accelerator.save_state(folder)
+            final = loop.train(3).finish()
+            (again := Loop(hosts=hosts, **PLAIN | method)).accelerator.load_state(folder)
+            assert torch.equal(again.train(3).finish(), final), (method, hosts)
+
+
+@forbid_exact_means()
+def check_waits_and_saves_leave_a_stream_unchanged(folder):
+    for hosts in ("2,2", "3,1"):
+        final = Loop(hosts=hosts, **STREAM).train().finish()
+        loop = Loop(hosts=hosts, **STREAM).train(stop=3)
+        loop.accelerator.wait_for_everyone()
+        loop.accelerator.save_state(folder)
+        loop.check_equal()
+        if dist.get_rank() == 0:
+            loop.model(0, 0)  # a training pass of one process alone must not wait for its node
+        dist.barrier()
+        assert torch.equal(loop.train(3).finish(), final)
+        (again := Loop(hosts=hosts, **STREAM)).accelerator.load_state(folder)
+        assert torch.equal(again.train(3).finish(), final)
+
+
+def check_saving_by_hand(folder):
+    loop = Loop(**STREAM).train(stop=3)
+    assert isinstance(loop.model, Net) and loop.model.state_dict().keys() == Net().state_dict().keys()
+    saved = loop.plugin.gather(copy.deepcopy((loop.model.state_dict(), loop.optimizer.state_dict())))
+    moments = saved[0][1]["state"]
+    assert [entry["exp_avg"].shape for entry in moments.values()] == [p.shape for p in Net().parameters()]
+    torch.testing.assert_close(saved[1][1]["state"], moments, rtol=0, atol=0)
+    final = loop.train(3).finish()
+    for is_own in (True, False):
+        again, (model, optimizer) = Loop(**STREAM), copy.deepcopy(saved[dist.get_rank() * is_own])
+        with record_warnings() as warnings:
+            again.model.load_state_dict(model)
+            again.optimizer.load_state_dict(optimizer)
+        assert torch.equal(again.train(3).finish(), final) == is_own
+        assert dist.get_rank() or any("gossip starts again" in text for text in warnings) != is_own
+
+
+def check_unfreezing_and_freezing(folder):
+    for method in (PLAIN, STREAM):
+        (model := Net()).body.requires_grad_(False)
+        loop = Loop(model, **method).train(stop=2)
+        model.body.requires_grad_(True)
+        model.transposed.requires_grad_(False)
+        loop.train(2).finish()
+        assert (model.body.weight != Net().body.weight).all()
+
+
+def call(rank, function, folder):
+    return function(folder)
+
+
+def test_a_loop_on_equal_and_unequal_nodes(tmp_path):
+    checks = {name: (f, str(tmp_path / name)) for name, f in globals().items() if name.startswith("check_")}
+    assert len(run_cases(4, call, checks)) == 5

@@ -1,0 +1,233 @@
+"""A Trainer under DDP whose nodes are one worker each. The cases of one size share a launch."""
+
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed as dist
+from peft import LoraConfig, get_peft_model
+from safetensors.torch import load_file
+from transformers import TrainerCallback
+
+from hf_decentral.errors import CheckpointError, SettingsError
+from hf_decentral.job.checkpoint.export import export_checkpoint
+from hf_decentral.job.checkpoint.preemption import Preempted
+from hf_decentral.plugin.trial import TRIAL_STEPS
+from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
+from tests.fixtures.write_runs import run_script
+from tests.processes import run_cases
+from tests.streamed import FAST, forbid_exact_means, launched, record_warnings
+from tests.trainer import runs
+from tests.trainer.runs import Rows, shallow_model, weights
+from tests.trainer.signals import Signal
+
+pytestmark = pytest.mark.processes
+
+PLAIN = {"topology": "complete", "gossip_between": "nodes"}
+STREAM = {"averaging": "stream(3, 2)"}
+SAVES = {"eval_strategy": "steps", "eval_steps": 3, "save_strategy": "steps", "save_steps": 3}
+NODE_BATCH = 6
+COMPARED = {
+    "accumadam": {},
+    "whole moments": {"optim": "adafactor"},
+    "balanced": {
+        "optim": "adamw_torch_fused",
+        "same_batch": True,
+        "per_device_train_batch_size": 12,
+        "gradient_accumulation_steps": 1,
+    },
+}
+
+
+def make(folder, model=None, callbacks=(), **changed):
+    half = dist.get_world_size() // 2
+    options = {
+        "optim": "accumadam",
+        "hosts": f"{half},{half}",
+        "per_device_train_batch_size": NODE_BATCH // half,
+    }
+    args = DecentralizedTrainingArguments(**runs.settings(folder, **options | changed))
+    data = {"train_dataset": Rows(48), "eval_dataset": Rows(4)}
+    return DecentralizedTrainer(model or shallow_model(), args, callbacks=list(callbacks), **data)
+
+
+def train(trainer, checkpoint=None):
+    """Train, and return the weights with which all processes have ended."""
+    trainer.train(checkpoint)
+    first, *others = trainer.plugin.gather(weights(trainer.model).float())
+    assert all(torch.equal(first, other) for other in others) and first.isfinite().all()
+    return first
+
+
+def count_worker_bytes(checkpoint):
+    return sum(path.stat().st_size for path in Path(checkpoint).glob("decentral_worker_*"))
+
+
+def train_for_comparison(folder):
+    options = {
+        "gradient_accumulation_steps": 2,
+        "max_grad_norm": 0.5,
+        "weight_decay": 0.1,
+        "adam_epsilon": 1e-4,
+    }
+    return {name: train(make(folder, **PLAIN | options | changed)) for name, changed in COMPARED.items()}
+
+
+def measure_state(folder):
+    """Return the elements of all shared models and moments, and the bytes of the workers' files."""
+
+    class Count(TrainerCallback):
+        def on_step_end(self, args, state, control, optimizer, **kwargs):
+            self.shared = sum(z.numel() for z in trainer.plugin.handles[0].exchange.model.values)
+            self.moments = sum(entry["exp_avg"].numel() for entry in optimizer.state.values())
+
+    model = runs.model(n_layer=0, n_embd=1024)
+    train(trainer := make(folder, model, [count := Count()], **STREAM | SAVES))
+    shared, moments = zip(*trainer.plugin.gather((count.shared, count.moments)), strict=True)
+    return sum(shared), sum(moments), count_worker_bytes(f"{folder}/checkpoint-3")
+
+
+def check_resumes(folder):
+    unequal = {"hosts": {4: "1,3", 6: "4,2"}[dist.get_world_size()]}
+    for number, method in enumerate((PLAIN, STREAM, PLAIN | unequal, STREAM | unequal)):
+        final = train(trainer := make(f"{folder}/{number}", shallow_model(0.1), **method | SAVES))
+        assert trainer.plugin.handles[0].workers == 2
+        again = make(f"{folder}/again", shallow_model(0.1), **method)
+        assert torch.equal(train(again, f"{folder}/{number}/checkpoint-3"), final), method
+
+
+def check_stock_files_are_whole(folder):
+    train(trainer := make(folder, **PLAIN | SAVES))
+    saved = torch.load(f"{folder}/checkpoint-3/optimizer.pt")["state"]
+    params = [p for group in trainer.optimizer.param_groups for p in group["params"]]
+    assert [entry["exp_avg"].shape for entry in saved.values()] == [p.shape for p in params]
+    with record_warnings() as warnings:
+        first = trainer.plugin.gather(trainer.optimizer.state_dict())[0]
+    assert dist.get_rank() or any("slice of its node's moments" in text for text in warnings)
+    with pytest.raises(CheckpointError, match="another process's slice"):
+        trainer.optimizer.load_state_dict(first)
+    train(make(f"{folder}/ddp", optim="adamw_torch", topology="allreduce", **SAVES), f"{folder}/checkpoint-3")
+    with record_warnings() as warnings:
+        train(make(f"{folder}/back", **STREAM, max_steps=8), f"{folder}/ddp/checkpoint-6")
+    assert dist.get_rank() or any("on 2 workers" in text and "moments are kept" in text for text in warnings)
+
+
+def check_signal_and_export(folder):
+    for name, method in (("plain", PLAIN | {"hosts": "3,1"}), ("stream", STREAM)):
+        final = train(trainer := make(f"{folder}/whole", callbacks=[seen := runs.Replicas()], **method))
+        with pytest.raises(Preempted):
+            make(f"{folder}/{name}", callbacks=[Signal(3)], **method).train()
+        replicas = trainer.plugin.gather(seen.seen[2])
+        if dist.get_rank() == 0:
+            export_checkpoint(Path(folder, name, "checkpoint-3"), Path(folder, f"{name} model"))
+            exported = type(trainer.model).from_pretrained(f"{folder}/{name} model")
+            torch.testing.assert_close(weights(exported), (replicas[0] + replicas[3]) / 2)
+        assert torch.equal(train(make(f"{folder}/{name}", **method), True), final)
+
+
+@forbid_exact_means()
+def check_best_model_and_second_train_on_separate_disks(folder):
+    best = {"load_best_model_at_end": True, "metric_for_best_model": "loss", "greater_is_better": True}
+    os.makedirs(home := f"{folder}/node{dist.get_rank() // 2}", exist_ok=True)
+    os.chdir(home)
+    disk = "out"
+    first = train(trainer := make(disk, **STREAM | SAVES | best))
+    saved = load_file(f"{disk}/checkpoint-3/model.safetensors")
+    assert all(torch.equal(saved[name], p) for name, p in trainer.model.named_parameters())
+    trainer.args.load_best_model_at_end = False
+    trainer.lr_scheduler = trainer.optimizer = None
+    second = train(trainer)
+    assert not torch.equal(second, first)
+    assert torch.equal(train(make(disk, **STREAM), f"{disk}/checkpoint-3"), second)
+
+
+def check_adapter_in_bf16(folder):
+    def build():
+        return get_peft_model(runs.model().bfloat16(), LoraConfig(r=2, fan_in_fan_out=True))
+
+    final = train(make(folder, build(), **STREAM | SAVES))
+    assert not torch.equal(final, weights(build()).float())
+    assert torch.equal(train(make(folder, build(), **STREAM), f"{folder}/checkpoint-3"), final)
+
+
+def check_auto(folder):
+    options = {"max_steps": TRIAL_STEPS + 4, "save_strategy": "steps", "save_steps": TRIAL_STEPS + 2}
+    for link, sizes, averaging in ((2e4, (2, 2), "stream"), (2e4, (1, 3), "stream"), (FAST, (3, 1), "plain")):
+        options["hosts"] = ",".join(map(str, sizes))
+        with launched(link, sizes):
+            final = train(trainer := make(folder, **options))
+            assert trainer.plugin.averaging.startswith(averaging) and trainer.plugin.handles[0].workers == 2
+            assert torch.equal(
+                train(make(folder, **options), f"{folder}/checkpoint-{TRIAL_STEPS + 2}"), final
+            )
+
+
+def check_setting(folder):
+    for options, workers in (
+        ({"topology": "aer"}, 4),
+        ({"topology": "auto", "hosts": "1"}, 4),
+        (STREAM | {"gossip_between": "gpus"}, 4),
+        ({"topology": "auto", "hosts": "1", "gossip_between": "nodes"}, 1),
+    ):
+        train(trainer := make(folder, max_steps=2, **options))
+        assert trainer.plugin.handles[0].workers == workers, options
+    with pytest.raises(SettingsError, match="a switch to All-Reduce was given with gossip_between=nodes"):
+        make(folder, topology="then(aer, 5, allreduce)", gossip_between="nodes")
+
+
+def check_other_nodes(folder):
+    train(make(folder, **STREAM | SAVES))
+    for changed in ({"gossip_between": "gpus"}, {"hosts": "3,1"}):
+        resumed = make(f"{folder}/again", **STREAM | changed)
+        train(resumed, f"{folder}/checkpoint-3")
+        assert {int(entry["step"]) for entry in resumed.optimizer.state.values()} <= {6}
+
+
+@forbid_exact_means()
+def check_released_stream(folder):
+    """Migrate a stream of 0.4.0, which has an optimizer and a whole shared model on each process."""
+    if dist.get_rank() == 0:
+        shutil.unpack_archive(Path(__file__).parents[1] / "fixtures/released_0.4.0/stream_2x2.zip", folder)
+    dist.barrier()
+    with record_warnings() as warnings:
+        taken, final = run_script(dist.get_rank(), "stream_2x2", folder, True)
+    assert taken == [[8, 9, 10]]
+    assert dist.get_rank() or any("their mean weights and moments" in text for text in warnings)
+    saved = torch.load(f"{folder}/out/checkpoint-7/decentral_worker_0.pt")["models"][0]
+    start, expected = torch.cat([x.flatten() for x in saved.values()]), torch.load(f"{folder}/expected.pt")
+    assert torch.dist(final, expected) < torch.dist(start, expected) / 2
+
+
+def call(rank, function, folder):
+    return function(folder)
+
+
+def launch(processes, folder, functions):
+    return run_cases(processes, call, {f.__name__: (f, str(folder / f.__name__)) for f in functions})
+
+
+def test_nodes_of_two_and_three_train_and_store_what_two_single_workers_do(tmp_path):
+    single = launch(2, tmp_path / "2", [train_for_comparison, measure_state])
+    for processes in (4, 6):
+        nodes = launch(
+            processes, tmp_path / str(processes), [train_for_comparison, measure_state, check_resumes]
+        )
+        expected, found = (each["train_for_comparison"][0] for each in (single, nodes))
+        torch.testing.assert_close(found, expected, rtol=0, atol=1e-5)
+        assert nodes["measure_state"][0] == pytest.approx(single["measure_state"][0], rel=0.03)
+
+
+def test_checkpoints_auto_and_the_setting_on_four_processes(tmp_path):
+    checks = [
+        check_stock_files_are_whole,
+        check_signal_and_export,
+        check_best_model_and_second_train_on_separate_disks,
+        check_adapter_in_bf16,
+        check_auto,
+        check_setting,
+        check_other_nodes,
+        check_released_stream,
+    ]
+    assert len(launch(4, tmp_path, checks)) == len(checks)

@@ -1,0 +1,63 @@
+"""Compare a Trainer's peak memory on two nodes of virtual GPUs with stock DDP's, in bytes a parameter.
+
+CUDA_VISIBLE_DEVICES=0,1,2,3,4,5,6,7 python -m tests.virtual_gpu \\
+    torchrun --standalone --nproc-per-node 8 tests/virtual_gpu/nodes.py OUTPUT_FOLDER
+"""
+
+import gc
+import os
+import sys
+from unittest.mock import patch
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from transformers import Trainer, TrainingArguments
+
+from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
+from tests.virtual_gpu import events
+
+NODE = int(os.environ["WORLD_SIZE"]) // 2
+METHODS = {
+    "plain gossip": {"topology": "complete", "gossip_between": "nodes"},
+    "streamed gossip": {"averaging": "stream(8, 3)"},
+}
+
+
+class Net(nn.Sequential):
+    def forward(self, x):
+        return {"loss": super().forward(x).square().mean()}
+
+
+# The model has a thousandth of GPT-2's weights, and so have the parts that are handled at once.
+@patch("hf_decentral.sync.gossip.averaging.stream._MAX_CHUNK_ELEMENTS", 1 << 11)
+@patch("hf_decentral.sync.gossip.stream._CATCH_UP_BYTES", 1 << 13)
+@patch("hf_decentral.sync.gossip.ddp.slices._BROADCAST_BYTES", 1 << 15)
+@patch("hf_decentral.optimizers.accum_sliced._GPU_BATCH", 1 << 14)
+def measure_peak(settings):
+    """Return the largest peak of any GPU in five steps and a checkpoint."""
+    gc.collect()
+    torch.cuda.reset_peak_memory_stats()
+    before, first_step = torch.cuda.memory_allocated(), len(events.steps) - 1
+    model, rows = Net(*(nn.Linear(128, 128, bias=False) for _ in range(7))), [{"x": torch.ones(128)}] * 64
+    options = {"max_steps": 5, "per_device_train_batch_size": 1, "disable_tqdm": True, "report_to": "none"}
+    if settings:
+        options |= settings | {"optim": "accumadam", "hosts": f"{NODE},{NODE}", "bucket_mb": 0.004}
+        trainer = DecentralizedTrainer(
+            model, DecentralizedTrainingArguments(sys.argv[1], **options), None, rows
+        )
+    else:
+        trainer = Trainer(model, TrainingArguments(sys.argv[1], **options), None, rows)
+    trainer.train()
+    peak = max(torch.cuda.max_memory_allocated(), *(step["peak"] for step in events.steps[first_step:]))
+    largest = torch.tensor((peak - before) / sum(p.numel() for p in model.parameters())).cuda()
+    dist.all_reduce(largest, dist.ReduceOp.MAX)
+    return float(largest)
+
+
+if __name__ == "__main__":
+    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+    peaks = {name: measure_peak(settings) for name, settings in ({"stock DDP": {}} | METHODS).items()}
+    if dist.get_rank() == 0:
+        print(", ".join(f"{name} {peak:.1f}" for name, peak in peaks.items()))
+    assert max(peaks.values()) == peaks["stock DDP"], peaks
