@@ -406,8 +406,10 @@ def build_node_ddp_kwargs(
         def to_kwargs(self) -> dict[str, Any]:
             return {**super().to_kwargs(), "process_group": node.group}
 
-    # Under gossip a forward pass waits for no other process, and may differ from the last one.
-    fixed = {"broadcast_buffers": False, "static_graph": False, "comm_hook": DDPCommunicationHookType.NO}
-    # This also keeps the buckets in one order, so that a resumed run rounds its sums alike.
-    fixed["find_unused_parameters"] = True
+        def register_comm_hook(self, model: DistributedDataParallel) -> None:
+            model.broadcast_buffers = False  # under gossip, a forward pass waits for no other process
+
+    # Under gossip a pass may differ from the last one. The buckets then also stay in one order, so that a
+    # resumed run rounds its sums alike.
+    fixed = {"static_graph": False, "find_unused_parameters": True}
     return InsideNode(**vars(ddp_kwargs or DistributedDataParallelKwargs()) | fixed)

@@ -1,4 +1,4 @@
-"""Let a Trainer's gradients be views of DDP's buckets, which frees GPU memory for quantizing them."""
+"""Let a Trainer's gradients be views of DDP's buckets, which frees GPU memory for quantizing or gossip."""
 
 from __future__ import annotations
 
@@ -29,7 +29,9 @@ def use_bucket_views_if_safe(trainer: Trainer) -> None:
     That code may keep a gradient beyond ``zero_grad()``, and the next backward pass would overwrite it.
     """
     plugin, ddp = cast(PluginTrainer, trainer).plugin, trainer.accelerator.ddp_handler
-    if ddp is None or type(plugin.handler) is not AllReduceHandler or not is_quantized(plugin.averaging):
+    quantizes = type(plugin.handler) is AllReduceHandler and is_quantized(plugin.averaging)
+    only_gossips = not plugin.handler.reduces_gradients  # any DDP is then that inside a node
+    if ddp is None or not (quantizes or only_gossips):
         return
     # A second train() may have other callbacks, so it decides again from what the script has asked for.
     is_asked_for = vars(trainer).setdefault("_asks_for_bucket_views", ddp.gradient_as_bucket_view)

@@ -173,7 +173,7 @@ def check_setting(folder):
     ):
         train(trainer := make(folder, max_steps=2, **options))
         assert trainer.plugin.handles[0].workers == workers, options
-    with pytest.raises(SettingsError, match="a switch to All-Reduce was given with gossip_between=nodes"):
+    with pytest.raises(SettingsError, match="switch to All-Reduce was given with gossip_between=nodes"):
         make(folder, topology="then(aer, 5, allreduce)", gossip_between="nodes")
 
 

@@ -223,7 +223,7 @@ class SyncHandler:
 
     def averages_gradients_of(self, module: nn.Module) -> bool:
         """Return whether this step averages the gradients of the model inside a DDP wrapper."""
-        return self.wraps_in_ddp
+        return self.reduces_gradients
 
     def set_averaged_parameters(self, module: nn.Module, params: Mapping[str, Tensor]) -> None:
         """Expect other parameters from the model inside a DDP wrapper, as after unfreezing. Collective."""

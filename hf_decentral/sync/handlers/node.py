@@ -42,6 +42,10 @@ class NodeGossipHandler(GossipHandler):
         self.node = Node(nodes, self.config.comm_timeout)
         self.state.nodes = nodes
 
+    def averages_gradients_of(self, module: nn.Module) -> bool:
+        """Return whether this node has other processes. Alone, a process needs no memory for buckets."""
+        return self.node is not None and len(self.node.ranks) > 1
+
     def _decentralize_optimizer(
         self, optimizer: Optimizer, model: nn.Module, options: dict[str, Any]
     ) -> None:
