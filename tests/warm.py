@@ -564,6 +564,7 @@ if __name__ == "__main__":
         sys.excepthook(type(own), own, own.__traceback__)
     _end(code)
 else:
+    os.environ.setdefault("DS_ACCELERATOR", "cpu")  # or importing DeepSpeed warns on standard output
     if "WARM_FOLDER" not in os.environ:
         write_program(FOLDER)
         os.environ["WARM_FOLDER"] = str(FOLDER)  # for the workers of pytest-xdist, which share one server

@@ -34,6 +34,7 @@ from hf_decentral.utils.log import warn_once
 
 Method = Callable[..., Any]
 IS_TRAINED = "_hf_decentral_is_trained"  # an attribute of the parameters that may differ between the nodes
+_TESTED_VERSION = "0.20"  # as in pyproject.toml
 _BETWEEN, _INSIDE = "dp_replicate", "dp_shard_cp"  # as Accelerate names them for FSDP2
 
 
@@ -125,6 +126,11 @@ def _create_groups(world: object, hosts: Hosts, timeout: float) -> NodeGroups:
 def _patch_deepspeed() -> None:
     import deepspeed
 
+    if not deepspeed.__version__.startswith(f"{_TESTED_VERSION}."):
+        warn_once(
+            f"DeepSpeed {deepspeed.__version__} is installed, but the nodes read ZeRO's buffers as version "
+            f"{_TESTED_VERSION} lays them out. To get that, run: pip install 'deepspeed=={_TESTED_VERSION}.*'"
+        )
     _wrap_while_active(deepspeed.zero.Init, "__init__", _partition_inside_node)
     _wrap_while_active(deepspeed.zero.GatheredParameters, "__exit__", _send_edits_to_nodes)
     _wrap_while_active(deepspeed, "initialize", _initialize_inside_node)
