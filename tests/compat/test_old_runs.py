@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 from pathlib import Path
 
@@ -35,15 +36,17 @@ ARCHIVES = sorted(
 )
 
 
+def resume(rank, name, folder):
+    if name == "stream_2x2":  # tests/trainer/test_nodes.py migrates it to a worker on each node
+        os.environ["DECENTRAL_GOSSIP_BETWEEN"] = "gpus"
+    return run_script(rank, name, folder, True)
+
+
 @pytest.mark.parametrize("archive", ARCHIVES, ids=lambda path: f"{path.parent.name}-{path.stem}")
-def test_auto_resumes_at_the_saved_call_and_step_and_ends_at_the_released_weights(
-    archive, tmp_path, monkeypatch
-):
+def test_auto_resumes_at_the_saved_call_and_step_and_ends_at_the_released_weights(archive, tmp_path):
     name = archive.stem
-    if name == "stream_2x2":  # tests/trainer/test_nodes.py continues it with a worker on each node
-        monkeypatch.setenv("DECENTRAL_GOSSIP_BETWEEN", "gpus")
     shutil.unpack_archive(archive, tmp_path)
-    for taken, weights in run(count_workers(name), run_script, name, str(tmp_path), True):
+    for taken, weights in run(count_workers(name), resume, name, str(tmp_path)):
         assert taken == STEPS_AFTER_RESUME[name]
         # Processors round differently. Another horizon or kind of decay moves weights by more than 1e-3.
         tolerance = 2e-3 if weights.dtype == torch.bfloat16 else 1e-5  # the last bit of the largest weights

@@ -69,7 +69,7 @@ def test_the_guide_trains_on_two_nodes_of_two_workers(tmp_path):
     for line in (*start.splitlines(), *report.splitlines()):
         for phrase in re.split(r"\.\.\.|[\d.]+(?: m?s| [kM]B|%)?", line):
             assert phrase.strip() in output, output
-    assert "4 workers on 2 machines gossip on aer" in output and output.count("times as fast as DDP's") == 2
+    assert "2 workers of 2 processes on 2 machines" in output and output.count("times as fast as DDP's") == 2
     assert not re.search("same-batch|--ssh|--setup|hf-decentral launch|machine alone|leave it", output), (
         output
     )
@@ -127,7 +127,7 @@ def test_a_node_that_attaches_the_plugin_late_trains_with_the_others(tmp_path):
     ours = (
         "import time; time.sleep(3)\n"
         "from hf_decentral import DecentralizedTrainer as Trainer, DecentralizedTrainingArguments\n"
-        "args = DecentralizedTrainingArguments(**settings, topology='aer')\n"
+        "args = DecentralizedTrainingArguments(**settings, topology='auto')\n"
     )
     late = TRAINER.replace("model = Model", ours + "model = Model")
     with Machines(tmp_path) as machines:
@@ -160,7 +160,9 @@ def test_the_last_table_gives_the_method_of_every_config_file():
 
 
 def test_the_table_has_the_papers_figures():
-    rows = [line for line in read_page(PAGE).splitlines() if line.startswith("| ")][1:6]
+    rows = [line for line in read_page(PAGE).split("## The paper")[1].splitlines() if line.startswith("| ")][
+        1:6
+    ]
     tasks = [("gpt2", "val_loss"), ("gpt2", "seconds"), ("translation", "bleu"), ("translation", "seconds")]
     for row, (task, metric) in zip(rows, [*tasks, ("translation-en-fr", "bleu")], strict=True):
         results = {

@@ -71,7 +71,7 @@ def test_the_cluster_guides_job_gossips_on_all_cores(cluster):
     )
     (cluster.folder / "train.py").write_text(f"{guide.EXAMPLE}\n{shown}")
     job = Job(cluster, cluster.run(*submit, "--max_steps=4").stdout.split()[-1])
-    assert job.end() == "COMPLETED" and "4 workers on 2 machines gossip on aer" in job.log, job.log
+    assert job.end() == "COMPLETED" and "2 workers of 2 processes on 2 machines" in job.log, job.log
     assert job.log.count("binding none 3") == 4, job.log
 
 

@@ -182,7 +182,8 @@ def check_other_nodes(folder):
     for changed in ({"gossip_between": "gpus"}, {"hosts": "3,1"}):
         resumed = make(f"{folder}/again", **STREAM | changed)
         train(resumed, f"{folder}/checkpoint-3")
-        assert {int(entry["step"]) for entry in resumed.optimizer.state.values()} <= {6}
+        # New moments would count 3 steps. A conversion adds one, to complete the saved window.
+        assert all(entry["step"] in (6, 7) for entry in resumed.optimizer.state.values())
 
 
 @forbid_exact_means()
