@@ -68,7 +68,7 @@ clients: WANTED = transformers accelerate peft trl sentence-transformers scipy
 # Not side by side: the tests of a file share their launches.
 clients: LANES = 0
 clients: TESTS = tests/clients/compare_trainers.py tests/clients/compare_tasks.py tests/clients/compare_habits.py \
-	tests/trainer/compare_sentence_transformers.py
+	tests/trainer/compare_sentence_transformers.py tests/plugin/fsdp/compare_jobs.py
 
 versions:
 	$(MAKE) --no-print-directory --keep-going oldest newest

@@ -1,6 +1,6 @@
 # All-Reduce with gradients compressed to 4 bits, between workers that FSDP2 shards.
 # Models that do not fit one GPU: 2 machines with 4 GPUs each. Every machine is one worker that shares the model among
-# its GPUs (FSDP2), and gradients cross the network in 4 bits. Copy this file to both, and name the layers of your model.
+# its GPUs (FSDP2), and gradients cross the network in 4 bits. Copy this file to both.
 # Only `accelerate launch` needs machine_rank (0 and 1) and main_process_ip (the address of machine 0).
 compute_environment: LOCAL_MACHINE
 distributed_type: FSDP
@@ -17,17 +17,11 @@ same_network: true
 use_cpu: false
 gpu_ids: all
 fsdp_config:
-  fsdp_version: 2             # 1 cannot do this
+  fsdp_version: 2
   fsdp_auto_wrap_policy: TRANSFORMER_BASED_WRAP
-  fsdp_transformer_layer_cls_to_wrap: GPT2Block   # the layers of your model
   fsdp_cpu_ram_efficient_loading: true
   fsdp_state_dict_type: FULL_STATE_DICT   # or a Trainer writes no model.safetensors
   fsdp_reshard_after_forward: true   # false is faster where the whole model fits a GPU
-parallelism_config:
-  parallelism_config_dp_replicate_size: 2   # workers
-  parallelism_config_dp_shard_size: 4       # GPUs of each
-  parallelism_config_tp_size: 1
-  parallelism_config_cp_size: 1
 # Where hf-decentral is installed, these settings apply to any script that is launched with this file. They are
 # under mpirun_config because Accelerate has no section for other packages.
 mpirun_config:

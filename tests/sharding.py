@@ -6,8 +6,12 @@ all else is its own.
 
 from __future__ import annotations
 
+import os
 import runpy
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from unittest.mock import patch
 
 from accelerate import PartialState
 from accelerate.utils import DistributedType
@@ -17,6 +21,25 @@ def take_processors_for_accelerators() -> None:
     """To be called before an Accelerator is made."""
     PartialState(cpu=True)
     PartialState._shared_state["distributed_type"] = DistributedType.MULTI_GPU
+
+
+@contextmanager
+def allow_fsdp_on_processors() -> Iterator[None]:
+    """Return a context in which a job that asks for FSDP1 or FSDP2 gets it, whenever it makes its state."""
+    initialize = PartialState.__init__
+
+    def pose_as_gpu(state: PartialState, *args: object, **kwargs: object) -> None:
+        initialize(state, *args, **kwargs)
+        if state.distributed_type == DistributedType.MULTI_CPU and "FSDP_VERSION" in os.environ:
+            state.distributed_type = DistributedType.MULTI_GPU
+
+    with (
+        patch.object(PartialState, "__init__", pose_as_gpu),
+        patch.dict(os.environ, ACCELERATE_TORCH_DEVICE="cpu"),
+        # FSDP1 would free the weights that it believes to have copied from a GPU.
+        patch("torch.distributed.fsdp._flat_param.FlatParamHandle.to_cpu", nullcontext),
+    ):
+        yield
 
 
 if __name__ == "__main__":  # a script and its arguments, as a launcher would start them

@@ -56,6 +56,7 @@ if TYPE_CHECKING:
 
     from hf_decentral.job.elastic.handler import ElasticHandler
     from hf_decentral.plugin.auto import TopologyChooser
+    from hf_decentral.plugin.fsdp.worker import ShardedWorker
     from hf_decentral.sync.gossip import Gossip
     from hf_decentral.sync.handlers.gossip import GossipHandler
 
@@ -108,7 +109,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
 
         Raises:
             LaunchError: it is attached twice or after ``prepare``; or the Accelerator shards other than by
-                FSDP2, or sees only one of several processes.
+                FSDP inside equal nodes, or sees only one of several processes.
             SettingsError: ``hosts`` does not match the number of workers.
         """
         if not isinstance(accelerator, Accelerator):
@@ -135,6 +136,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         check_patched_names()
         launch.check_world_size(accelerator)
         announce_worker()
+        self._shard_fsdp_inside_nodes(accelerator)
         self.axis = launch.get_replica_mesh(accelerator)
         self.lifecycle = self._make_lifecycle(accelerator)
         self._handler = self.lifecycle.handler
@@ -147,6 +149,27 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         setattr(accelerator, _PLUGIN, self)
         self._patch_accelerator(accelerator)
         return self
+
+    def _shard_fsdp_inside_nodes(self, accelerator: Accelerator) -> None:
+        """Take the mesh from the hosts, if FSDP has none and the nodes gossip or compress. Collective."""
+        if getattr(accelerator.state, "fsdp_plugin", None) is None or accelerator.parallelism_config:
+            return
+        if (
+            self.gossips or self.averaging != PLAIN or self.settings.look_ahead
+        ) and not self.settings.lighthouse:
+            from hf_decentral.plugin.fsdp.mesh import shard_inside_nodes  # FSDP is slow to import
+
+            self.check_agreement()  # a node with other settings would build no mesh, or another
+            shard_inside_nodes(accelerator, self.settings)
+
+    def _adapt_to_fsdp(self, accelerator: Accelerator) -> ShardedWorker | None:
+        if self.axis is None or not accelerator.is_fsdp2:
+            return None
+        from hf_decentral.plugin.fsdp.conversion import was_fsdp1
+        from hf_decentral.plugin.fsdp.worker import ShardedWorker
+
+        is_stock = self._handler.uses_stock_all_reduce and not was_fsdp1(accelerator)
+        return None if is_stock else ShardedWorker(accelerator, self._handler, self.settings)
 
     def _patch_accelerator(self, accelerator: Accelerator) -> None:
         self.report = self.lifecycle.report
@@ -161,8 +184,9 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
             cast("GossipHandler", self._handler).around_mean = self.auto.avoid_slow_mean
         GradientSyncPatches(accelerator, self._handler, self.settings)
         model_saver.attach(accelerator)
+        fsdp = self._adapt_to_fsdp(accelerator)  # first, since it repairs optimizers before they gossip
         patches = AcceleratorPatches(
-            accelerator, self.lifecycle, self.average_parameters, self.check_agreement, self.auto
+            accelerator, self.lifecycle, self.average_parameters, self.check_agreement, self.auto, fsdp
         )
         self._common_model = patches.common_model
         if self.axis is not None or not launch.get_sharding_backend_name(accelerator):

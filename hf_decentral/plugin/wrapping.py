@@ -6,6 +6,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import torch
@@ -43,6 +44,7 @@ from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install
 if TYPE_CHECKING:
     from hf_decentral.plugin.auto import TopologyChooser
     from hf_decentral.plugin.common_model import CommonModel
+    from hf_decentral.plugin.fsdp.worker import ShardedWorker
 
 
 class HandlerPatches:
@@ -87,6 +89,7 @@ class AcceleratorPatches:
         average_parameters: a function that replaces each worker's parameters by the mean of all workers.
         check_agreement: a function that raises unless all workers have the same settings.
         auto: the chooser for ``topology="auto"``; None for other topologies.
+        fsdp: prepares the models of workers that FSDP2 shards; None for others, and for stock FSDP.
 
     Attributes:
         common_model: gives the models equal weights; None where they always have them.
@@ -99,11 +102,13 @@ class AcceleratorPatches:
         average_parameters: Callable[[], None],
         check_agreement: Callable[[], None],
         auto: TopologyChooser | None,
+        fsdp: ShardedWorker | None = None,
     ) -> None:
         handler = lifecycle.handler
         self._accelerator, self._handler = accelerator, handler
         self._average_parameters, self._check_agreement = average_parameters, check_agreement
         self._auto, self._lifecycle = auto, lifecycle
+        self._fsdp = fsdp
         self._depth = 0
         self._new_models: list[nn.Module] = []
         self._average = True
@@ -135,7 +140,8 @@ class AcceleratorPatches:
                 send_only_differing_weights(self._accelerator),
                 self._shard_fsdp_within_replica() if sharded else nullcontext(),
             ):
-                result = original(*args, **kwargs)
+                prepare = partial(self._fsdp.prepare, original) if self._fsdp else original
+                result = prepare(*args, **kwargs)
         finally:
             self._depth -= 1
         self._register_prepared_objects()
@@ -156,13 +162,9 @@ class AcceleratorPatches:
         if not self._handler.replaces_fsdp_all_reduce(getattr(policy, "reduce_dtype", None)):
             yield
             return
-        config, prepared = accelerator.parallelism_config, len(accelerator._models)
-        kind = type(config)
-        config.__class__ = type(kind.__name__, (kind,), {"fsdp_dim_names": ("dp_shard_cp",)})
-        try:
+        prepared = len(accelerator._models)
+        with hide_replica_axis(accelerator):
             yield
-        finally:
-            config.__class__ = kind
         for model in accelerator._models[prepared:]:
             self._handler.prepare_fsdp(model)
 
@@ -182,6 +184,8 @@ class AcceleratorPatches:
     ) -> Any:
         accelerator, handler = self._accelerator, self._handler
         if not evaluation_mode and not self._depth:
+            if self._fsdp and self._fsdp.fsdp1:  # for FSDP2, only prepare() shards
+                return accelerator.prepare(model)
             self._check_settings_and_start_run(model)
         wraps = handler.reduces_gradients and not evaluation_mode
         compiles = accelerator.state.dynamo_plugin.backend != DynamoBackend.NO
@@ -346,6 +350,18 @@ def _remove_autocast_wrapper(model: nn.Module) -> None:
     """Undo the autocast of an earlier ``prepare``, unless the script has wrapped ``forward`` since."""
     if isinstance(getattr(model.forward, "__wrapped__", None), ConvertOutputsToFp32):
         model.forward = getattr(model, "_original_forward", model.forward)
+
+
+@contextmanager
+def hide_replica_axis(accelerator: Accelerator) -> Iterator[None]:
+    """Return a context in which Accelerate gives FSDP2 only the mesh inside a worker."""
+    config = accelerator.parallelism_config
+    kind = type(config)
+    config.__class__ = type(kind.__name__, (kind,), {"fsdp_dim_names": ("dp_shard_cp",)})
+    try:
+        yield
+    finally:
+        config.__class__ = kind
 
 
 def send_only_differing_weights(accelerator: Accelerator) -> AbstractContextManager[None]:

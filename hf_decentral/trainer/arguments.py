@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, ClassVar
 
+from accelerate.utils import DistributedType, parse_flag_from_env
 from transformers import Seq2SeqTrainingArguments, TrainingArguments
 from transformers.training_args import OptimizerNames
 
@@ -69,6 +70,7 @@ class DecentralizedArguments(SettingFlags):
         super().__post_init__()  # TrainingArguments comes next in the classes below
         if ours:
             self.optim = name
+        _check_fsdp_nodes(self)
 
     def __repr__(self) -> str:
         return str(self)  # its __str__ hides Hub tokens
@@ -104,6 +106,20 @@ class DecentralizedSeq2SeqTrainingArguments(  # type: ignore[misc]
     # representation that shows Hub tokens.
     optim: str = option(_OPTIM_HELP, TrainingArguments.default_optim)
     __repr__ = DecentralizedArguments.__repr__
+
+
+def _check_fsdp_nodes(args: Any) -> None:
+    """Refuse nodes that cannot be sharded workers, before the script loads its model."""
+    kind = getattr(getattr(args, "distributed_state", None), "distributed_type", None)
+    if kind != DistributedType.MULTI_GPU or not (args.fsdp or parse_flag_from_env("ACCELERATE_USE_FSDP")):
+        return  # Accelerate ignores FSDP on CPUs, and on one GPU
+    if args.parallelism_config or parse_flag_from_env("ACCELERATE_USE_PARALLELISM_CONFIG"):
+        return
+    run = resolve_training_settings(args)
+    if (run.strategy.uses_gossip or run.averaging != Settings.averaging) and not run.lighthouse:
+        from hf_decentral.plugin.fsdp.mesh import check_launched_nodes  # FSDP is slow to import
+
+        check_launched_nodes(run, args.world_size)
 
 
 def _get_optimizer_name(optim: Any) -> str:

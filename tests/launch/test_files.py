@@ -17,7 +17,7 @@ def test_every_launch_file_gives_its_variables_and_settings(tmp_path):
     for path in CONFIGS.glob("*.yaml"):
         assert "ACCELERATE_MIXED_PRECISION" in config_file.read_accelerate_variables(str(path))
     found = config_file.read_accelerate_variables(str(SHARDED))
-    assert (found["FSDP_VERSION"], found["PARALLELISM_CONFIG_DP_SHARD_SIZE"]) == ("2", "4")
+    assert (found["FSDP_VERSION"], found["FSDP_STATE_DICT_TYPE"]) == ("2", "FULL_STATE_DICT")
     named = settings.merge_settings_sources({"averaging": "int8"}, str(SHARDED))
     assert (named["topology"], named["averaging"]) == ("allreduce", "int8")
 
@@ -26,6 +26,9 @@ def test_every_launch_file_gives_its_variables_and_settings(tmp_path):
     other.write_text(text, encoding="utf-16", newline="\r\n")
     assert config_file.read_accelerate_variables(str(other)) == found
     assert config_file.read_device_variables(str(other)) == {"CUDA_VISIBLE_DEVICES": "2,3"}
+
+    other.write_text(text + "parallelism_config:\n  parallelism_config_dp_shard_size: 4\n")
+    assert config_file.read_accelerate_variables(str(other))["PARALLELISM_CONFIG_DP_SHARD_SIZE"] == "4"
 
 
 @pytest.mark.parametrize(

@@ -145,10 +145,9 @@ def test_workers_that_share_their_model_among_processes(tmp_path: Path):
     output = tmp_path / "run"
     here = [
         "--num_machines=1", "--num_processes=4", "--main_process_ip=127.0.0.1", "--main_process_port=0",
-        "--parallelism_config_dp_replicate_size=2", "--parallelism_config_dp_shard_size=2",
     ]  # fmt: skip
     launcher = [*accelerate("sharded_workers.yaml"), *here, str(ROOT / "tests" / "sharding.py")]
-    summary = run(launcher, output, "--max_steps=4", "--save_every=4", "--topology=ring")
+    summary = run(launcher, output, "--max_steps=4", "--save_every=4", "--topology=ring", "--hosts=2")
     assert (summary["workers"], summary["averaging"], summary["steps"]) == (2, "int4", 4)
     assert summary["tokens"] == 4 * 4 * 2 * 16 and summary["consensus_distance"] > 0
     assert summary["val_loss"] < math.log(300) + 0.5

@@ -23,6 +23,7 @@ from hf_decentral.utils.method_wrappers import AcceleratorLayer, TrainerLayer, W
 from tests.declarations import load_declarations
 from tests.job.elastic import hosts
 from tests.plugin import loops
+from tests.plugin.fsdp import jobs
 from tests.processes import run
 from tests.style.sources import INSIDE, places
 from tests.trainer import runs
@@ -243,6 +244,16 @@ def use_all_features(rank, folder):
     return {"called": set(called), "passes": passes, "warnings": warnings, "prepares": prepares}
 
 
+def use_sharded_workers(rank):
+    called = []
+    with jobs.launch():
+        accelerator, model = Accelerator(cpu=True), jobs.build_model()
+        UnmodifiedScriptPlugin("ring").attach(accelerator)
+        model, _ = accelerator.prepare(model, torch.optim.SGD(model.parameters()))
+        with patch_class(called, accelerator), accelerator.no_sync(model):
+            return set(called)
+
+
 def use_lighthouse(rank, store, folder):
     called = []
     trainer = runs.shallow_trainer(folder, topology="allreduce", max_steps=1, slots=1)
@@ -265,7 +276,8 @@ def test_a_later_patch_of_the_class_runs_inside_every_wrapper(workers, tmp_path)
         for layer, name in load_declarations()
         if not (isinstance(layer, AcceleratorLayer) and name in REPLACED)
     }
-    assert expected - workers[0]["called"] - elastic == NEVER_CALLING
+    sharded = run(4, use_sharded_workers)[0]
+    assert expected - workers[0]["called"] - elastic - sharded == NEVER_CALLING
     assert ("PLUGIN", "save_state") in workers[0]["called"]  # a plain loop saves with Accelerate's
 
 

@@ -104,7 +104,7 @@ def test_all_collectives_and_methods_work_through_ssh_until_a_machine_is_lost(ma
 def test_a_launch_file_starts_sharded_workers_through_ssh(machines):
     root = HERE.parents[1]
     sharded = (root / "accelerate_configs/sharded_workers.yaml").read_text()
-    machines.write("sharded.yaml", sharded.replace("shard_size: 4", "shard_size: 2"))
+    machines.write("sharded.yaml", sharded)
     line = f"--tunnel --config_file sharded.yaml {root}/scripts/examples/train.py --max_steps 2"
     output = launch(machines, f"{line} --per_device_eval_batch_size 64", gpus="0,1")
     assert "2 workers" in output and "in int4" in output

@@ -195,6 +195,9 @@ def check_settings(environment: Mapping[str, str]) -> Iterator[CheckResult]:
 def _config_has_fsdp_replicas(launch_config: Mapping[str, Any]) -> bool:
     """Return whether a launch file describes several workers, each sharded over devices by FSDP2."""
     fsdp, sizes = launch_config.get("fsdp_config") or {}, launch_config.get("parallelism_config") or {}
+    if launch_config.get("distributed_type") == "FSDP" and not sizes:  # each machine becomes one
+        machines, processes = (launch_config.get(name) for name in ("num_machines", "num_processes"))
+        return isinstance(machines, int) and isinstance(processes, int) and 1 < machines < processes
     return fsdp.get("fsdp_version") == 2 and sizes.get("parallelism_config_dp_replicate_size", 1) > 1
 
 

@@ -11,6 +11,7 @@ from typing import Any, cast
 
 from transformers import Trainer
 
+from hf_decentral.errors import SettingsError
 from hf_decentral.job.checkpoint import copies, snapshot
 from hf_decentral.job.checkpoint.clipping import read_headroom
 from hf_decentral.job.checkpoint.disks import Gather
@@ -32,6 +33,7 @@ from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.method_wrappers import Method, TrainerLayer, wraps_method
 from hf_decentral.utils.patching import temporarily_set_attributes
+from hf_decentral.utils.shard_reads import keep_state_dict_sharded
 
 logger = logging.getLogger(__name__)
 resume_observers: list[Callable[[calls.TrainCall, Gather], None]] = []
@@ -75,6 +77,8 @@ class CheckpointLoader:
                     f"{checkpoint} was saved by a later train() than the one that loads it. To resume each "
                     f"call from its own checkpoint, put {RESUME_VARIABLE}=auto before the command."
                 )
+            if trainer.accelerator.is_fsdp2 and not plugin.handler.uses_stock_all_reduce:
+                self._check_fsdp_can_load(checkpoint)
             if trainer.args.process_index == 0:
                 earlier_runs.warn_of_other_runs(Path(folder), checkpoint, call.position.call)
                 earlier_runs.warn_if_adapter_changed(trainer.model, checkpoint)
@@ -85,6 +89,25 @@ class CheckpointLoader:
         if asked and not call.awaited and checkpoints.is_writer:
             for repeated in output.glob(calls.REPEATED_PREFIX + "[0-9a-f]" * 8):
                 shutil.rmtree(repeated, ignore_errors=True)
+
+    def _check_fsdp_can_load(self, checkpoint: str | None) -> None:
+        """Refuse now what sharded workers would fail to load, at the start or at the end. Collective."""
+        from hf_decentral.job.checkpoint.stock_fsdp import check_stock_checkpoint
+
+        trainer = self._trainer
+        if checkpoint:
+            check_stock_checkpoint(trainer.plugin, Path(checkpoint))
+        kind = trainer.accelerator.state.fsdp_plugin.state_dict_type.name
+        if (
+            trainer.args.load_best_model_at_end
+            and self._checkpoints.has_several_disks
+            and kind != "FULL_STATE_DICT"
+        ):
+            raise SettingsError(
+                f"load_best_model_at_end was given with {kind}, on nodes that share no disk",
+                "each node needs all of the best model, but would have only some of its files",
+                "write `fsdp_state_dict_type: FULL_STATE_DICT` under fsdp_config",
+            )
 
     def _redirect_repeated_call(self, request: Any, output: Path, asked: calls.ResumeRequest) -> Any:
         """Return the request of a call that only runs again, and must not load a later one's checkpoint."""
@@ -118,7 +141,8 @@ class CheckpointLoader:
         """Load the best weights. A subclass's ``original`` runs only if there is a model file."""
         best = Path(str(self._trainer.state.best_model_checkpoint))
         if not self._load_without_model_file(best, is_resume=False):
-            original()
+            with keep_state_dict_sharded():
+                original()
 
     def _load_without_model_file(self, folder: Path, is_resume: bool) -> bool:
         """Load weights that only the workers' files hold, and return whether that was the case."""
@@ -147,7 +171,8 @@ class CheckpointLoader:
             plain = trainer.accelerator.unwrap_model(model or trainer.model, keep_torch_compile=False)
             snapshot.load_weights_strict(plain, whole)
         else:
-            original(checkpoint, model)
+            with keep_state_dict_sharded():
+                original(checkpoint, model)
 
     def load_optimizer(self, original: Method, checkpoint: str) -> None:
         """Load optimizer and scheduler state from per-worker files, or else the Trainer's standard ones."""

@@ -17,6 +17,7 @@ from hf_decentral.job.checkpoint.disks import elect_one_writer_per_disk
 from hf_decentral.trainer.trl import causes, table
 from hf_decentral.trainer.trl.interface import TrlTrainer
 from hf_decentral.trainer.trl.metrics import DeferredMetrics
+from hf_decentral.trainer.trl.reference import shard_reference_by_layer
 from hf_decentral.utils import network
 from hf_decentral.utils.log import format_with_unit, warn_once
 from hf_decentral.utils.method_wrappers import Method, TrainerLayer, install_wrappers, wraps_method
@@ -27,6 +28,7 @@ _PRECOMPUTE, _SCORE = "_precompute_ref_logps", "_generate_and_score_completions"
 
 def patch_before_init(trainer: TrlTrainer) -> None:
     """Patch what TRL's constructors call."""
+    shard_reference_by_layer(type(trainer))
     if hasattr(trainer, _PRECOMPUTE) and is_method_defined_in(trainer, _PRECOMPUTE, ("trl.",)):
         install_wrappers(trainer, partial(_precompute_on_each_disk, trainer))
 

@@ -1,0 +1,82 @@
+"""Keep a sharded worker's gradients sharded while they accumulate, and check that its model fits."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from accelerate import Accelerator
+from torch import nn
+from torch.distributed.fsdp import CPUOffloadPolicy
+from torch.optim import Optimizer
+
+from hf_decentral.job.config.settings import Settings
+from hf_decentral.plugin import node_memory
+from hf_decentral.plugin.fsdp.conversion import was_fsdp1
+from hf_decentral.plugin.fsdp.mesh import NodeParallelism
+from hf_decentral.plugin.fsdp.preparation import Fsdp1Preparation
+from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.sync.replicas.parameters import get_params
+from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
+
+
+class ShardedWorker:
+    """Adapts an Accelerator whose workers FSDP2 shards, under gossip or compression.
+
+    Attributes:
+        fsdp1: prepares the objects of a job that was written for FSDP1; None for other jobs.
+    """
+
+    def __init__(self, accelerator: Accelerator, handler: SyncHandler, settings: Settings) -> None:
+        self._accelerator, self._handler, self._settings = accelerator, handler, settings
+        self.fsdp1 = Fsdp1Preparation(accelerator, handler) if was_fsdp1(accelerator) else None
+        # Whole gradients let a step's passes use different parameters. same_batch promises that, and
+        # compression on a declared mesh remains the way to have it.
+        is_declared = not isinstance(accelerator.parallelism_config, NodeParallelism)
+        if not settings.same_batch and (handler.replicas_differ or not is_declared):
+            install_wrappers(accelerator, _accumulate_in_shards)
+
+    def prepare(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        """Check that the models fit a node, and run the Accelerator's ``prepare``. Collective."""
+        if any(isinstance(item, nn.Module | Optimizer) for item in args):
+            self._check_memory(args)
+        return self.fsdp1.prepare(original, *args, **kwargs) if self.fsdp1 else original(*args, **kwargs)
+
+    def _check_memory(self, items: Sequence[Any]) -> None:
+        accelerator = self._accelerator
+        models = [item for item in (*items, *accelerator._models) if isinstance(item, nn.Module)]
+        params = set(nn.ModuleList(models).parameters())
+        optimizer = next((item for item in items if isinstance(item, Optimizer)), None)
+        trained = {p for p in (get_params(optimizer) if optimizer else ()) if p.requires_grad} & params
+        # Accelerate keeps trainable weights in fp32, unless the model has weights of 4 bits.
+        is_upcast = accelerator.mixed_precision != "no" and not any(hasattr(p, "quant_state") for p in params)
+        is_offloaded = isinstance(accelerator.state.fsdp_plugin.cpu_offload, CPUOffloadPolicy)
+        footprint = node_memory.Footprint(
+            trained=sum(p.numel() for p in trained),
+            frozen_bytes=sum(p.numel() * p.itemsize for p in params - trained),
+            weight_bytes=torch.float32.itemsize
+            if is_upcast
+            else min((p.itemsize for p in trained), default=0),
+            copies=node_memory.count_state_copies(optimizer, self._settings),
+            offloaded=node_memory.ALL_PARTS if is_offloaded else (),
+        )
+        gpus = accelerator.num_processes // self._handler.config.workers
+        capacity = node_memory.Capacity.read(accelerator.device)
+        # A declared replica may span several hosts.
+        places = self._handler.state.machines.places
+        capacity = capacity._replace(host=capacity.host * max(1, len(set(places[:gpus]))))
+        node_memory.check_model_fits_node(
+            footprint, gpus, capacity, self._handler.gather, "fsdp_offload_params: true"
+        )
+
+
+@wraps_method(AcceleratorLayer.PLUGIN, "no_sync")
+@contextmanager
+def _accumulate_in_shards(original: Method, model: Any) -> Iterator[None]:
+    """Postpone only the exchange between nodes. Accelerate would keep whole gradients on every GPU."""
+    with original(model):  # its end turns both on
+        model.set_requires_gradient_sync(True)
+        model.set_requires_all_reduce(False)
+        yield

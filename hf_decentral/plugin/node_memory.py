@@ -1,0 +1,129 @@
+"""Tell every node, in GB, if a model will not fit one node, whichever library shards it.
+
+The figures leave out activations, so they are too low for almost any run. Yet a trainable parameter that no
+pass uses gets no gradient and no moments. So only weights that do not fit are refused, and the rest warns.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import dataclass
+from typing import Any, Literal, NamedTuple
+
+import psutil
+import torch
+from torch.optim import Adam, Optimizer
+
+from hf_decentral.errors import LaunchError
+from hf_decentral.job.config.settings import Settings
+from hf_decentral.optimizers.accum_adam import AccumAdam
+from hf_decentral.sync.codecs.gradients.formats import PLAIN
+from hf_decentral.utils.log import warn_once
+
+Part = Literal["weights", "gradients", "optimizer"]
+"""The optimizer's part includes master weights and gossip's buffers."""
+
+ALL_PARTS: tuple[Part, ...] = ("weights", "gradients", "optimizer")
+_EXPECTED = "each node holds the whole model, however many nodes there are"
+
+
+@dataclass(frozen=True)
+class Footprint:
+    """What one replica of a model keeps in memory during training.
+
+    Attributes:
+        trained: the number of trainable parameters.
+        frozen_bytes: the size of all other parameters.
+        weight_bytes: the size of a trainable parameter, and of its gradient.
+        master_bytes: the size of its master copy, if the optimizer updates one.
+        copies: the further values for each trainable parameter; see :func:`count_state_copies`.
+        sharded: the parts of which a GPU has only its share. Each GPU has all of the others.
+        offloaded: the parts that are in the host's memory.
+    """
+
+    trained: int
+    frozen_bytes: int = 0
+    weight_bytes: int = 4
+    master_bytes: int = 0
+    copies: int = 0
+    sharded: Collection[Part] = ALL_PARTS
+    offloaded: Collection[Part] = ()
+
+    def count_node_bytes(self, parts: Iterable[Part], gpus: int) -> int:
+        """Return the bytes of some parts on a whole node."""
+        state = self.master_bytes + self.copies * (self.master_bytes or self.weight_bytes)
+        gradients = self.trained * self.weight_bytes
+        sizes = {
+            "weights": gradients + self.frozen_bytes,
+            "gradients": gradients,
+            "optimizer": self.trained * state,
+        }
+        return sum(sizes[part] * (1 if part in self.sharded else gpus) for part in parts)
+
+
+class Capacity(NamedTuple):
+    """The bytes of a process's GPU, or None if it trains on the CPU, and of its host."""
+
+    gpu: int | None
+    host: int
+
+    @classmethod
+    def read(cls, device: torch.device) -> Capacity:
+        """Return this process's capacity, whether or not it is in use. The host's includes swap space."""
+        gpu = torch.cuda.get_device_properties(device).total_memory if device.type == "cuda" else None
+        return cls(gpu, psutil.virtual_memory().total + psutil.swap_memory().total)
+
+
+def count_state_copies(optimizer: Optimizer | None, settings: Settings) -> int:
+    """Return how many values the optimizer and gossip keep for a parameter, counting only what is known."""
+    moments = 2 if isinstance(optimizer, Adam | AccumAdam) else 0
+    has_window = isinstance(optimizer, AccumAdam) and all(g["accum"] != 1 for g in optimizer.param_groups)
+    # auto may stream, which keeps its copy on the host.
+    is_plain = (
+        settings.strategy.uses_gossip and settings.averaging == PLAIN and not settings.has_auto_topology
+    )
+    return moments + has_window + 2 * is_plain
+
+
+def check_model_fits_node(
+    footprint: Footprint, gpus: int, capacity: Capacity, gather: Callable[[Any], list[Any]], offload_line: str
+) -> None:
+    """Warn on every node if training needs more memory than one of them has. Collective.
+
+    Args:
+        gpus: the number of processes on this node.
+        gather: returns a value of every process of the run.
+        offload_line: the library's setting that moves the state to the host, for the user to paste.
+
+    Raises:
+        LaunchError: on every node, if not even the weights fit.
+    """
+    own = [_describe_shortage(footprint, parts, gpus, capacity) for parts in (ALL_PARTS[:1], ALL_PARTS)]
+    weights, training = (next(filter(None, found), "") for found in zip(*gather(own), strict=True))
+    ways = ["train an adapter", "use larger nodes"]
+    if capacity.gpu and not footprint.offloaded:
+        ways.append(f"offload with `{offload_line}`")
+    if footprint.copies > 2 and not weights:
+        ways.append(
+            "keep less state with AdamW, `decentral_topology: allreduce` and `decentral_averaging: int4`"
+        )
+    advice = f"{'; '.join(ways)}; or shard over all nodes, by leaving out the settings of hf-decentral"
+    if weights:
+        raise LaunchError(f"the model's weights alone need {weights}", _EXPECTED, advice)
+    if training:
+        warn_once(
+            f"The model will not fit one node: without activations, training all its "
+            f"{footprint.trained / 1e9:.3g} "
+            f"billion trainable parameters needs {training}. Since {_EXPECTED}, {advice}."
+        )
+
+
+def _describe_shortage(footprint: Footprint, parts: Collection[Part], gpus: int, capacity: Capacity) -> str:
+    """Return what some parts need and what this node has, or ``""`` if they fit."""
+    on_host = {part for part in parts if capacity.gpu is None or part in footprint.offloaded}
+    gpu = footprint.count_node_bytes(set(parts) - on_host, gpus) / gpus
+    if capacity.gpu and gpu > capacity.gpu:
+        return f"{gpu / 1e9:.1f} GB on each of a node's {gpus} GPUs, and one has {capacity.gpu / 1e9:.1f} GB"
+    if (host := footprint.count_node_bytes(on_host, gpus)) > capacity.host:
+        return f"{host / 1e9:.1f} GB of host memory, and a node has {capacity.host / 1e9:.1f} GB"
+    return ""

@@ -1,0 +1,61 @@
+"""A model that will not fit one node is told so, and none that might run is refused."""
+
+from dataclasses import replace
+
+import pytest
+import torch
+
+from hf_decentral.errors import LaunchError
+from hf_decentral.job.config.sources import resolve_settings
+from hf_decentral.optimizers.accum_adam import AccumAdam
+from hf_decentral.plugin.node_memory import (
+    ALL_PARTS,
+    Capacity,
+    Footprint,
+    check_model_fits_node,
+    count_state_copies,
+)
+from tests.streamed import record_warnings
+
+GB = 10**9
+LARGE = Footprint(32 * GB, copies=5)
+
+
+def check(footprint, gpu=80, host=1000):
+    with record_warnings() as warnings:
+        # The first node has room.
+        check_model_fits_node(
+            footprint, 8, Capacity(gpu * GB, host * GB), lambda own: [["", ""], own], "LINE"
+        )
+    return "".join(warnings)
+
+
+@pytest.mark.parametrize(
+    ("kind", "topology", "size"),
+    [
+        (torch.optim.SGD, "allreduce", 8),
+        (torch.optim.AdamW, "allreduce", 16),
+        (AccumAdam, "auto", 20),
+        (AccumAdam, "aer", 28),
+    ],
+)
+def test_the_bytes_of_a_parameter(kind, topology, size):
+    copies = count_state_copies(kind([torch.zeros(1)]), resolve_settings({"topology": topology}))
+    for precision in ({}, {"weight_bytes": 2, "master_bytes": 4}):
+        assert Footprint(1, copies=copies, **precision).count_node_bytes(ALL_PARTS, 8) == size
+
+
+def test_a_state_that_does_not_fit_gets_its_size_and_the_line_to_paste():
+    assert "112.0 GB on each of a node's 8 GPUs, and one has 80.0 GB" in check(LARGE)
+    assert "`LINE`" in check(LARGE) and not check(LARGE, gpu=112)
+
+
+def test_offloaded_parts_count_against_the_host():
+    offloaded = replace(LARGE, offloaded=("optimizer",))
+    assert not check(offloaded)
+    assert "640.0 GB of host memory, and a node has 500.0 GB" in check(offloaded, host=500)
+
+
+def test_weights_that_do_not_fit_are_refused():
+    with pytest.raises(LaunchError, match=r"128\.0 GB on each"):
+        check(replace(LARGE, sharded=("optimizer",)))
