@@ -26,7 +26,9 @@ def take_processors_for_accelerators() -> None:
 @contextmanager
 def allow_fsdp_on_processors() -> Iterator[None]:
     """Return a context in which a job that asks for FSDP1 or FSDP2 gets it, whenever it makes its state."""
-    initialize = PartialState.__init__
+    from torch.distributed.fsdp import _optim_utils
+
+    initialize, unflatten = PartialState.__init__, _optim_utils._unflatten_orig_param_states
 
     def pose_as_gpu(state: PartialState, *args: object, **kwargs: object) -> None:
         initialize(state, *args, **kwargs)
@@ -38,6 +40,10 @@ def allow_fsdp_on_processors() -> Iterator[None]:
         patch.dict(os.environ, ACCELERATE_TORCH_DEVICE="cpu"),
         # FSDP1 would free the weights that it believes to have copied from a GPU.
         patch("torch.distributed.fsdp._flat_param.FlatParamHandle.to_cpu", nullcontext),
+        # Likewise, it would save the second moment in place of the first. Without offloading, it copies.
+        patch.object(
+            _optim_utils, "_unflatten_orig_param_states", lambda *args: unflatten(*args[:-1], False)
+        ),
     ):
         yield
 

@@ -224,8 +224,8 @@ def refused(rank: int, workers: int, version: int, topology: str) -> None:
 @pytest.mark.parametrize(
     ("workers", "version", "topology", "message"),
     [
-        (0, 2, "aer", "all 4 processes"),
-        (0, 1, "aer", "fsdp_version to 2"),
+        (0, 2, "aer", "4 processes of a single node"),
+        (0, 1, "aer", "DECENTRAL_HOSTS=2"),
         (2, 2, "then(aer, 5, allreduce)", "='then(aer, 5, allreduce)'"),
     ],
 )

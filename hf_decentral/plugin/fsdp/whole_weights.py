@@ -18,7 +18,8 @@ from torch import nn
 from torch.distributed.fsdp import FullyShardedDataParallel, StateDictSettings, StateDictType
 
 from hf_decentral.errors import CheckpointError
-from hf_decentral.job.checkpoint.snapshot import State, clone_state_dict, shard_like_dtensor
+from hf_decentral.job.checkpoint.snapshot import State, clone_state_dict
+from hf_decentral.job.checkpoint.stock_fsdp import shard_loaded_weights
 from hf_decentral.plugin.fsdp.summoning import SummonedParameters, gather_tensor
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.replicas.parameters import find_fsdp_modules, reshard_fsdp_modules
@@ -48,7 +49,7 @@ class WholeWeights:
             vars(module)[_OWNER] = self
         for module in self._parents:
             vars(module)["state_dict"] = partial(self._read_state, module)
-            module.register_load_state_dict_pre_hook(_shard_loaded_weights)
+            module.register_load_state_dict_pre_hook(shard_loaded_weights)
         _redirect_fsdp1_functions()
 
     @contextmanager
@@ -135,12 +136,6 @@ def _gather_state(state: State, is_receiver: bool) -> State:
             copies[id(tensor)] = whole.to("cpu", copy=True)
     state.update({name: copies.get(id(item), item) for name, item in state.items()})
     return state if is_receiver else {}
-
-
-def _shard_loaded_weights(module: nn.Module, state: State, prefix: str, *_: Any) -> None:
-    if not prefix:
-        own = type(module).state_dict(module, destination={})
-        state.update({name: shard_like_dtensor(own.get(name), value) for name, value in state.items()})
 
 
 def _refuse_optimizer_read(name: str, *_: Any, **__: Any) -> NoReturn:

@@ -9,6 +9,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, cast
 
+from accelerate.utils import is_peft_model
 from transformers import Trainer
 
 from hf_decentral.errors import SettingsError
@@ -34,6 +35,7 @@ from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.method_wrappers import Method, TrainerLayer, wraps_method
 from hf_decentral.utils.patching import temporarily_set_attributes
 from hf_decentral.utils.shard_reads import keep_state_dict_sharded
+from hf_decentral.utils.wrappers import unwrap_compiled
 
 logger = logging.getLogger(__name__)
 resume_observers: list[Callable[[calls.TrainCall, Gather], None]] = []
@@ -77,7 +79,7 @@ class CheckpointLoader:
                     f"{checkpoint} was saved by a later train() than the one that loads it. To resume each "
                     f"call from its own checkpoint, put {RESUME_VARIABLE}=auto before the command."
                 )
-            if trainer.accelerator.is_fsdp2 and not plugin.handler.uses_stock_all_reduce:
+            if self._has_sharded_workers:
                 self._check_fsdp_can_load(checkpoint)
             if trainer.args.process_index == 0:
                 earlier_runs.warn_of_other_runs(Path(folder), checkpoint, call.position.call)
@@ -89,6 +91,10 @@ class CheckpointLoader:
         if asked and not call.awaited and checkpoints.is_writer:
             for repeated in output.glob(calls.REPEATED_PREFIX + "[0-9a-f]" * 8):
                 shutil.rmtree(repeated, ignore_errors=True)
+
+    @property
+    def _has_sharded_workers(self) -> bool:
+        return self._trainer.accelerator.is_fsdp2 and not self._trainer.plugin.handler.uses_stock_all_reduce
 
     def _check_fsdp_can_load(self, checkpoint: str | None) -> None:
         """Refuse now what sharded workers would fail to load, at the start or at the end. Collective."""
@@ -172,7 +178,21 @@ class CheckpointLoader:
             snapshot.load_weights_strict(plain, whole)
         else:
             with keep_state_dict_sharded():
-                original(checkpoint, model)
+                if not self._load_fsdp1_adapter(folder):
+                    original(checkpoint, model)
+
+    def _load_fsdp1_adapter(self, folder: Path) -> bool:
+        """Load an adapter that FSDP1 has saved into FSDP2, and return whether there was one. Collective."""
+        trainer = self._trainer
+        model = unwrap_compiled(trainer.model)
+        if not (trainer.accelerator.is_fsdp2 and is_peft_model(model)):
+            return False
+        from hf_decentral.job.checkpoint import stock_fsdp
+
+        own = stock_fsdp.read_fsdp1_adapter(folder, model) if trainer.args.process_index == 0 else {}
+        if state := trainer.plugin.gather(own)[0]:
+            stock_fsdp.load_adapter(model, state)
+        return bool(state)
 
     def load_optimizer(self, original: Method, checkpoint: str) -> None:
         """Load optimizer and scheduler state from per-worker files, or else the Trainer's standard ones."""
@@ -245,6 +265,10 @@ class CheckpointLoader:
         else:
             from hf_decentral.job.checkpoint.switch import load_sharded_adam_states
 
+            if self._has_sharded_workers:
+                from hf_decentral.job.checkpoint.stock_fsdp import check_saved_groups
+
+                check_saved_groups(self._trainer.plugin, folder)
             with (
                 self._keep_chosen_stream(folder),
                 load_sharded_adam_states([self._trainer.optimizer], folder),

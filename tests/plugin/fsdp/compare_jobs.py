@@ -27,7 +27,7 @@ BEST = {"load_best_model_at_end": True, "eval_strategy": "steps", "eval_steps": 
 
 
 def launch(function, *args, processes=4):
-    return run(processes, jobs.call, function, *args, timeout=200)
+    return run(processes, jobs.call, function, *args, timeout=280)
 
 
 def enter_own_disk(root):
@@ -104,7 +104,7 @@ def save_from_trainer(folder):
             state = trainer.model.state_dict()
             assert torch.equal(jobs.flatten(state), weights(trainer.model))
             if trainer.args.should_save:
-                trainer._save(f"{folder}/{name}", state_dict=state)
+                trainer._save(f"{folder}/{name}", state_dict=dict(state))
             trainer.model.save_pretrained(f"{folder}/{name}2", is_main_process=dist.get_rank() == 0)
             dist.barrier()
             for path in (f"{folder}/{name}", f"{folder}/{name}2"):
@@ -156,6 +156,16 @@ def resume_stock_checkpoints(root, version, lora, has_original_params):
             stock.train()
             assert stock.plugin.axis is None and stock.accelerator.is_fsdp2 == (version == 2)
             expected = stock.plugin.gather(stock.accelerator.get_state_dict(stock.model))[0]
+        # With some versions of PEFT, FSDP1 saves an empty adapter.
+        shards = Path(folder, "checkpoint-2/pytorch_model_fsdp_0")
+        is_empty = shards.is_dir() and not any(path.stat().st_size for path in shards.glob("*.distcp"))
+        whole = Path(folder, "checkpoint-2/pytorch_model_fsdp.bin")
+        is_empty |= whole.is_file() and not torch.load(whole)
+        if is_empty or not has_original_params:
+            reason = "no weights" if is_empty else r"(?s)\[11, 0\].*from_pretrained"
+            with jobs.launch(version, files), pytest.raises(CheckpointError, match=reason):
+                jobs.make_trainer(folder, lora).train(f"{folder}/checkpoint-2")
+            continue
         with jobs.launch(version, files):
             # Almost exact gradients, so that lost moments would show.
             ours = jobs.make_trainer(folder, lora, **jobs.STOCK | {"averaging": "int8"})
@@ -177,8 +187,26 @@ def resume_stock_checkpoints(root, version, lora, has_original_params):
     ("version", "lora", "has_original_params"),
     [(1, False, True), (1, False, False), (1, True, True), (2, False, True), (2, True, True)],
 )
-def test_a_stock_checkpoint_resumes_with_its_moments(tmp_path, version, lora, has_original_params):
+def test_a_stock_checkpoint_resumes_with_its_moments_or_is_refused(
+    tmp_path, version, lora, has_original_params
+):
     launch(resume_stock_checkpoints, tmp_path, version, lora, has_original_params)
+
+
+def resume_adapter_with_short_names(folder):
+    with jobs.launch():
+        (stock := jobs.make_trainer(folder, True, save_strategy="steps", max_steps=2, **jobs.STOCK)).train()
+    saved = folder / "checkpoint-2"
+    if dist.get_rank() == 0:  # as Accelerate names it for FSDP1
+        torch.save(load_file(saved / "adapter_model.safetensors"), saved / "pytorch_model_fsdp.bin")
+    dist.barrier()
+    with jobs.launch(1):
+        (ours := jobs.make_trainer(folder, True, max_steps=2)).train(str(saved))
+    assert torch.equal(weights(ours.model), weights(stock.model))
+
+
+def test_an_adapter_loads_under_the_names_of_fsdp1(tmp_path):
+    launch(resume_adapter_with_short_names, tmp_path)
 
 
 def run_unmodified_loops(folder, version):

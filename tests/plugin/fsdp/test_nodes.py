@@ -75,7 +75,7 @@ def save_by_hand(folder):
 
 
 def accumulate(how):
-    """Return whether a pass in ``no_sync`` leaves shards, its bytes between nodes, and the step's gradient."""
+    """Return whether a pass in ``no_sync`` leaves shards, the bytes that it sends, and the gradient."""
     with jobs.launch():
         accelerator, model = Accelerator(cpu=True), jobs.build_model()
         plugin = DecentralizedPlugin(**how).attach(accelerator)
@@ -97,10 +97,11 @@ def collect_refusals(folder):
     with jobs.launch(GROUP_RANK=dist.get_rank() // 3), pytest.raises(LaunchError) as caught:
         DecentralizedPlugin("ring").attach(Accelerator(cpu=True))
     messages["loop"] = str(caught.value)
-    with jobs.launch(), pytest.raises(LaunchError) as caught:
+    with jobs.launch():
         accelerator = DecentralizedPlugin("ring").attach(Accelerator(cpu=True)).accelerator
         model = torch.nn.Linear(10**7, 10**7, bias=False, device="meta")
-        accelerator.prepare(model, torch.optim.AdamW(model.parameters()))
+        with pytest.raises(LaunchError) as caught:
+            accelerator.prepare(model, torch.optim.AdamW(model.parameters()))
     messages["memory"] = str(caught.value)
     with jobs.launch(), pytest.raises(CheckpointError) as caught:
         jobs.make_trainer(folder).train(f"{folder}/zero/checkpoint-2")
