@@ -62,6 +62,7 @@ NAVIGATION = {
         "docs/reference/batch_sharing.md",
         "docs/reference/metrics.md",
         "docs/reference/report.md",
+        "docs/reference/fsdp.md",
         "docs/reference/nccl.md",
         "docs/reference/launch.md",
         "docs/reference/transfers.md",
