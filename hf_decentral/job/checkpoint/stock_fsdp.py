@@ -26,7 +26,8 @@ def check_stock_checkpoint(plugin: CheckpointablePlugin, folder: Path) -> None:
     kind = plugin.accelerator.state.fsdp_plugin.state_dict_type.name
     own = None if read_manifest(folder) else _find_obstacle(folder, kind)
     if obstacle := next(filter(None, plugin.handler.gather(own)), None):
-        raise CheckpointError(*obstacle)
+        given, expected, advice = obstacle
+        raise CheckpointError(given, expected, advice)
 
 
 def _find_obstacle(folder: Path, kind: str) -> tuple[str, str, str] | None:

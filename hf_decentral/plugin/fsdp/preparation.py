@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import MutableMapping
 from functools import partial
 from typing import Any
 
@@ -27,7 +28,7 @@ class Fsdp1Preparation:
     def __init__(self, accelerator: Accelerator, handler: SyncHandler) -> None:
         self._accelerator, self._handler = accelerator, handler
         # By the parameter that each has replaced, for as long as an optimizer holds that one.
-        self._shards = WeakIdKeyDictionary()
+        self._shards: MutableMapping[Tensor, Tensor] = WeakIdKeyDictionary()
         add_step_listener(self)
 
     def prepare(self, original: Method, *args: Any, device_placement: list[Any] | None = None) -> Any:

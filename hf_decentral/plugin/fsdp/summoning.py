@@ -21,9 +21,12 @@ from hf_decentral.sync.replicas.parameters import (
 )
 
 
-def gather_tensor(tensor: Any) -> Tensor:
+def gather_tensor(tensor: Tensor) -> Tensor:
     """Return the whole of a tensor that may be sharded, and offloaded. Collective inside a node."""
-    whole: Tensor = tensor.to(tensor.device_mesh.device_type).full_tensor() if is_dtensor(tensor) else tensor
+    if not is_dtensor(tensor):
+        return tensor.detach()
+    on_device: Any = tensor.to(tensor.device_mesh.device_type)
+    whole: Tensor = on_device.full_tensor()
     return whole.detach()
 
 

@@ -49,7 +49,7 @@ class WholeWeights:
             vars(module)[_OWNER] = self
         for module in self._parents:
             vars(module)["state_dict"] = partial(self._read_state, module)
-            module.register_load_state_dict_pre_hook(shard_loaded_weights)
+            cast(Any, module).register_load_state_dict_pre_hook(shard_loaded_weights)
         _redirect_fsdp1_functions()
 
     @contextmanager

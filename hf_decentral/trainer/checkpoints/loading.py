@@ -12,7 +12,7 @@ from typing import Any, cast
 from accelerate.utils import is_peft_model
 from transformers import Trainer
 
-from hf_decentral.errors import SettingsError
+from hf_decentral.errors import CheckpointError, SettingsError
 from hf_decentral.job.checkpoint import copies, snapshot
 from hf_decentral.job.checkpoint.clipping import read_headroom
 from hf_decentral.job.checkpoint.disks import Gather
@@ -189,8 +189,14 @@ class CheckpointLoader:
             return False
         from hf_decentral.job.checkpoint import stock_fsdp
 
-        own = stock_fsdp.read_fsdp1_adapter(folder, model) if trainer.args.process_index == 0 else {}
-        if state := trainer.plugin.gather(own)[0]:
+        state = stock_fsdp.read_fsdp1_adapter(folder, model)
+        if len(set(trainer.plugin.handler.gather(bool(state)))) > 1:
+            raise CheckpointError(
+                f"only some nodes have the adapter that FSDP1 has saved in {folder}",
+                "each node loads the whole adapter",
+                "copy that folder from the first node to the others",
+            )
+        if state:
             stock_fsdp.load_adapter(model, state)
         return bool(state)
 
