@@ -152,7 +152,8 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
 
     def _shard_fsdp_inside_nodes(self, accelerator: Accelerator) -> None:
         """Take the mesh from the hosts, if FSDP has none and the nodes gossip or compress. Collective."""
-        if getattr(accelerator.state, "fsdp_plugin", None) is None or accelerator.parallelism_config:
+        is_fsdp = launch.get_sharding_backend_name(accelerator) == "FSDP" and dist.is_initialized()
+        if not is_fsdp or accelerator.parallelism_config:
             return
         if (
             self.gossips or self.averaging != PLAIN or self.settings.look_ahead
