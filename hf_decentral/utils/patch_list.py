@@ -32,6 +32,7 @@ _UNEVEN = "the library lets ranks take unequal batches"
 _EQUAL = "the library skips weights that are equal"
 _ANY_GRADIENT = "DDP averages gradients however they were computed"
 _OUTPUTS = "the libraries report where they save"
+_FSDP1 = "Accelerate drops FSDP1"
 _TUNNEL = "torch connects through forwarded ports"
 
 # By the patched module, or module:Class. Wrappers of a Trainer or Accelerator are declared where they are
@@ -84,6 +85,11 @@ PATCHES = {
         Patch("sync.allreduce.reducer.wrapper", "_update_process_group", _ANY_GRADIENT),
         Patch("script_patches.ddp", "__init__ register_comm_hook", _SCRIPTS),
     ],
+    "torch.distributed.fsdp:FullyShardedDataParallel": [
+        Patch("plugin.fsdp", "set_state_dict_type summon_full_params", _FSDP1),
+        Patch("plugin.fsdp", "optim_state_dict full_optim_state_dict sharded_optim_state_dict", _FSDP1),
+        Patch("plugin.fsdp", "state_dict no_sync clip_grad_norm_", _FSDP1),  # on the model that stands in
+    ],
     "torch.amp:GradScaler": [Patch("sync.replicas.step_listeners", "_unscale_grads_", _ANY_GRADIENT)],
     "torch.autograd": [
         Patch("sync.replicas.backward", "backward", "torch has a hook for the outermost pass")
@@ -101,6 +107,7 @@ PATCHES = {
     ],
     "accelerate:Accelerator": [
         Patch("script_patches", "prepare prepare_model prepare_optimizer", _SCRIPTS),
+        Patch("plugin.fsdp", "_prepare_fsdp2", _FSDP1),
         Patch("job.checkpoint.model_saves", "save", _DISKS),
         Patch("plugin.balance", "clip_grad_norm_ clip_grad_value_", _UNEVEN),
         Patch("job.balance.balancer", "_do_sync", _UNEVEN),
@@ -187,6 +194,7 @@ PATCHES = {
         Patch("script_patches.outputs", "PeftModel.save_pretrained", _OUTPUTS, "ignore"),
     ],
     "trl": [
+        Patch("trainer.trl.reference", "trainer.dpo_trainer.prepare_fsdp", "TRL shards by layer", "ignore"),
         Patch("trainer.trl.table", "SFTTrainer.compute_loss RewardTrainer.compute_loss", _LATENCY, "ignore"),
         Patch("trainer.trl.table", "DPOTrainer._compute_loss KTOTrainer._compute_loss", _LATENCY, "ignore"),
         Patch("trainer.trl.table", "GRPOTrainer._compute_loss GRPOTrainer._generate", _LATENCY, "ignore"),

@@ -26,6 +26,8 @@ from hf_decentral.script_patches.patches import ScriptPatches
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.utils.combinations import (
     BALANCE,
+    BETWEEN_GPUS,
+    BETWEEN_NODES,
     COMPRESSION,
     ELASTIC,
     FALLS_BACK,
@@ -141,6 +143,7 @@ def claim_cuda_graphs(accelerator):
 
 SCRIPTS = {TRAINER: run_trainer, LOOP: run_loop, UNMODIFIED: run_unmodified_loop, DDP: run_ddp_script}
 OWN_LOADER = {"get_train_dataloader": lambda _: DataLoader(DATA * 2)}
+NODES = {"GOSSIP_BETWEEN": "nodes"}
 # The rows that no cell reaches: a front end and features, then settings in capitals and the script's options.
 OTHER_ROWS = {
     (ELASTIC, "streamed data"): ((LOOP,), {"SLOTS": "2", "data": ChainDataset([])}),
@@ -164,6 +167,17 @@ OTHER_ROWS = {
     (NOT_STOCK, "distributed_config"): ((TRAINER,), {"is_distributed": True}),
     (NOT_STOCK, "other devices"): ((LOOP,), {"before": claim_another_device}),
     (COMPRESSION, "comm_hook"): ((LOOP,), with_ddp(comm_hook=DDPCommunicationHookType.FP16)),
+    (BETWEEN_NODES, ELASTIC): ((LOOP, GOSSIP, ELASTIC), NODES),
+    (BETWEEN_NODES, "a switch to All-Reduce"): (
+        (LOOP, GOSSIP),
+        NODES | {"TOPOLOGY": "then(ring, 1, allreduce)"},
+    ),
+    (BETWEEN_NODES, "a cluster file"): (
+        (LOOP, GOSSIP),
+        NODES | {"TOPOLOGY": "auto", "WRITE_CLUSTER": "cluster.json"},
+    ),
+    (BETWEEN_NODES, "averaging rules by name"): ((LOOP, GOSSIP), NODES | {"AVERAGING": "plain; weight: own"}),
+    (BETWEEN_GPUS, "sharding"): ((LOOP, GOSSIP, FSDP2), {"GOSSIP_BETWEEN": "gpus"}),
     (SAME_BATCH, "a step of one indivisible micro-batch"): ((TRAINER,), {"BALANCE_LOSS": "other"}),
     (BALANCE, "write_cluster"): ((LOOP, GOSSIP), {"TOPOLOGY": "auto", "WRITE_CLUSTER": "cluster.json"}),
     (BALANCE, "--auto_find_batch_size"): ((TRAINER,), {"auto_find_batch_size": True}),

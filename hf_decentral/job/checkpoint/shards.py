@@ -16,6 +16,7 @@ from torch import Tensor, nn, serialization
 from torch.utils._pytree import tree_any, tree_map, tree_map_only
 
 from hf_decentral.sync.replicas.parameters import is_dtensor, to_local
+from hf_decentral.utils.shard_reads import read_local_state
 
 _SHARD = "decentral_shard"
 _PACKAGE = "torch.distributed."
@@ -95,7 +96,8 @@ def place_shards(models: Sequence[nn.Module], *states: Any) -> Any:
         return states[0]
     from torch.distributed.tensor import DTensor, distribute_tensor, placement_types  # takes most of a second
 
-    weights = (item for model in models for item in model.state_dict().values())  # FSDP2 reshards for this
+    # FSDP2 reshards for this.
+    weights = (item for model in models for item in read_local_state(model).values())
     mesh = next((item.device_mesh for item in weights if is_dtensor(item)), None)
 
     def build_placement(saved: dict[str, Any]) -> Any:

@@ -16,6 +16,7 @@ from torch.optim import Optimizer
 from hf_decentral.sync.gossip.registry import STATE_KEY
 from hf_decentral.sync.replicas.local_tensors import is_worker_local
 from hf_decentral.sync.replicas.parameters import is_dtensor, to_local
+from hf_decentral.utils.shard_reads import read_local_state
 
 if TYPE_CHECKING:
     from hf_decentral.sync.gossip.handle import Gossip
@@ -35,7 +36,7 @@ def build_compatibility_fingerprint(accelerator: Accelerator) -> dict[str, str]:
     """
     fingerprint = {"the number of models": str(len(accelerator._models))}
     for k, model in enumerate(get_models(accelerator)):
-        for name, tensor in model.state_dict().items():
+        for name, tensor in read_local_state(model).items():
             if isinstance(tensor, torch.Tensor):
                 fingerprint[f"{name} of model {k}"] = f"{list(tensor.shape)} of {tensor.dtype}"
     for kind, objects in (
@@ -51,7 +52,7 @@ def build_compatibility_fingerprint(accelerator: Accelerator) -> dict[str, str]:
 def get_model_and_optimizer_states(accelerator: Accelerator) -> State:
     """Return the state dicts of models and optimizers, which differ between workers only under gossip."""
     return {
-        "models": [m.state_dict() for m in get_models(accelerator)],
+        "models": [read_local_state(m) for m in get_models(accelerator)],
         "optimizers": [o.state_dict() for o in accelerator._optimizers],
     }
 
@@ -66,7 +67,7 @@ def list_frozen_parameter_keys(model: nn.Module, local_tensors: Iterable[torch.T
     parameters = model.named_parameters(remove_duplicate=False)
     names = [n for n, p in parameters if not (p.requires_grad or id(p) in own or is_worker_local(p))]
     exact, within = set(names), tuple(f"{name}." for name in names)
-    return {name for name in model.state_dict() if name in exact or name.startswith(within)}
+    return {name for name in read_local_state(model) if name in exact or name.startswith(within)}
 
 
 def get_full_state_dict(model: nn.Module, is_receiver: bool, names: Collection[str] | None = None) -> State:
@@ -75,7 +76,7 @@ def get_full_state_dict(model: nn.Module, is_receiver: bool, names: Collection[s
     For a sharded model, all processes that hold its shards must call this, and those that pass
     ``is_receiver=False`` get an empty dict. ``names`` selects a subset of the keys.
     """
-    state: State = model.state_dict()
+    state: State = read_local_state(model)
     if names is not None:
         state = {name: item for name, item in state.items() if name in names}
     if not any(map(is_dtensor, state.values())):
@@ -175,7 +176,7 @@ def load_weights_strict(model: nn.Module, state_dict: State) -> None:
 
     Of tied weights, only one needs to be present.
     """
-    missing, own_values = load_weights_non_strict(model, state_dict), model.state_dict()
+    missing, own_values = load_weights_non_strict(model, state_dict), read_local_state(model)
     loaded = {to_local(own_values[name]).data_ptr() for name in state_dict if name in own_values}
     if absent := [n for n in missing if to_local(own_values[n]).data_ptr() not in loaded]:
         raise KeyError(f"missing weights {absent}")
@@ -183,7 +184,7 @@ def load_weights_strict(model: nn.Module, state_dict: State) -> None:
 
 def load_weights_non_strict(model: nn.Module, state_dict: State) -> list[str]:
     """Load weights into a model that may be sharded, and return the keys that ``state_dict`` lacks."""
-    own, values = model.state_dict(), copy(state_dict)  # a copy keeps the modules' versions
+    own, values = read_local_state(model), copy(state_dict)  # a copy keeps the modules' versions
     values.update({name: shard_like_dtensor(own.get(name), value) for name, value in values.items()})
     missing, unread = model.load_state_dict(values, strict=False)
     # A 4-bit layer saves its scales but cannot load them, so it must have them already.

@@ -64,6 +64,7 @@ from hf_decentral.job.checkpoint.workers import (
 from hf_decentral.job.config.strategy import ALLREDUCE
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.utils.launched import declare_checkpoint_folder
+from hf_decentral.utils.shard_reads import keep_state_dict_sharded
 
 _HOOKS = "decentral_hooks"  # without the mean, save hooks see one replica, and write it here
 
@@ -277,9 +278,14 @@ def _load_accelerate_checkpoint(plugin: CheckpointablePlugin, folder: Path, opti
     from hf_decentral.job.checkpoint.switch import load_sharded_adam_states
 
     def load() -> None:
-        with load_sharded_adam_states(plugin.accelerator._optimizers, folder):
+        with load_sharded_adam_states(plugin.accelerator._optimizers, folder), keep_state_dict_sharded():
             Accelerator.load_state(plugin.accelerator, str(folder), **options)
 
+    if plugin.accelerator.is_fsdp2 and not plugin.handler.uses_stock_all_reduce:
+        from hf_decentral.job.checkpoint import stock_fsdp
+
+        stock_fsdp.check_stock_checkpoint(plugin, folder)
+        stock_fsdp.check_saved_groups(plugin, folder)
     run_on_all_ranks(plugin.handler.gather, load, describe_partly_loaded_checkpoint(folder))
     plugin.progress.load_state_dict({})
     plugin.handler.load_state_dict(())

@@ -50,6 +50,7 @@ from hf_decentral.job.config.strategy import ALLREDUCE
 from hf_decentral.optimizers import ACCUMADAM_NAMES
 from hf_decentral.plugin.launch import get_sharding_backend_name
 from hf_decentral.plugin.plugin import DecentralizedPlugin
+from hf_decentral.utils.shard_reads import read_local_state
 
 logger = logging.getLogger(__name__)
 # Values of resume_from_checkpoint that ask for the latest checkpoint; scripts pass the flag's text.
@@ -248,7 +249,9 @@ def load_worker_states(plugin: DecentralizedPlugin, folder: Path, scheduler: Any
         if exact:
             snapshot.load_model_and_optimizer_states(accelerator, plugin.handles, state)
         else:
-            consensus = [snapshot.clone_state_dict(m.state_dict()) for m in snapshot.get_models(accelerator)]
+            consensus = [
+                snapshot.clone_state_dict(read_local_state(m)) for m in snapshot.get_models(accelerator)
+            ]
             snapshot.load_shared_weights_and_optimizers(accelerator, plugin.handles, consensus, state)
         scheduler.load_state_dict(state["scheduler"])
         if accelerator.scaler is not None and state["scaler"]:
@@ -305,7 +308,7 @@ def _check_saved_weight_shapes(plugin: DecentralizedPlugin, state: State) -> Non
     models = snapshot.get_models(plugin.accelerator)
     frozen = state.get("frozen", [()] * len(models))
     for model, values, absent in zip(models, state["models"], map(set, frozen), strict=True):
-        for name, tensor in model.state_dict().items():
+        for name, tensor in read_local_state(model).items():
             if name in absent or not isinstance(tensor, torch.Tensor):
                 continue
             saved = values.get(name)

@@ -35,6 +35,7 @@ from hf_decentral.trainer.upstream import is_overridden
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.method_wrappers import Method, TrainerLayer, wraps_method
 from hf_decentral.utils.patching import temporarily_set_attributes
+from hf_decentral.utils.shard_reads import keep_state_dict_sharded
 
 logger = logging.getLogger(__name__)
 
@@ -421,7 +422,7 @@ class TrainerCheckpoints:
     def write_optimizer(self, original: Method, folder: str) -> None:
         """Write the optimizer and the scheduler, unless only the workers' own files hold them."""
         if not replicas.must_save_without_averaging(self._trainer.plugin.handler):
-            with self.defer_errors(), self._record_stock_files(folder):
+            with self.defer_errors(), self._record_stock_files(folder), keep_state_dict_sharded():
                 original(folder)
 
     def write_random_state(self, original: Method, folder: str) -> None:
