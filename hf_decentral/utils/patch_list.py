@@ -33,6 +33,7 @@ _EQUAL = "the library skips weights that are equal"
 _ANY_GRADIENT = "DDP averages gradients however they were computed"
 _OUTPUTS = "the libraries report where they save"
 _NODE_GROUP = "Accelerate and transformers give DeepSpeed a data-parallel group"
+_FSDP1 = "Accelerate drops FSDP1"
 _TUNNEL = "torch connects through forwarded ports"
 
 # By the patched module, or module:Class. Wrappers of a Trainer or Accelerator are declared where they are
@@ -85,6 +86,11 @@ PATCHES = {
         Patch("sync.allreduce.reducer.wrapper", "_update_process_group", _ANY_GRADIENT),
         Patch("script_patches.ddp", "__init__ register_comm_hook", _SCRIPTS),
     ],
+    "torch.distributed.fsdp:FullyShardedDataParallel": [
+        Patch("plugin.fsdp", "set_state_dict_type summon_full_params", _FSDP1),
+        Patch("plugin.fsdp", "optim_state_dict full_optim_state_dict sharded_optim_state_dict", _FSDP1),
+        Patch("plugin.fsdp", "state_dict no_sync clip_grad_norm_", _FSDP1),  # on the model that stands in
+    ],
     "torch.amp:GradScaler": [Patch("sync.replicas.step_listeners", "_unscale_grads_", _ANY_GRADIENT)],
     "torch.autograd": [
         Patch("sync.replicas.backward", "backward", "torch has a hook for the outermost pass")
@@ -102,6 +108,7 @@ PATCHES = {
     ],
     "accelerate:Accelerator": [
         Patch("script_patches", "__init__ prepare prepare_model prepare_optimizer", _SCRIPTS),
+        Patch("plugin.fsdp", "_prepare_fsdp2", _FSDP1),
         Patch("job.checkpoint.model_saves", "save", _DISKS),
         Patch("plugin.balance", "clip_grad_norm_ clip_grad_value_", _UNEVEN),
         Patch("job.balance.balancer", "_do_sync", _UNEVEN),
@@ -203,6 +210,7 @@ PATCHES = {
         ),
     ],
     "trl": [
+        Patch("trainer.trl.reference", "trainer.dpo_trainer.prepare_fsdp", "TRL shards by layer", "ignore"),
         Patch("trainer.trl.table", "SFTTrainer.compute_loss RewardTrainer.compute_loss", _LATENCY, "ignore"),
         Patch("trainer.trl.table", "DPOTrainer._compute_loss KTOTrainer._compute_loss", _LATENCY, "ignore"),
         Patch("trainer.trl.table", "GRPOTrainer._compute_loss GRPOTrainer._generate", _LATENCY, "ignore"),

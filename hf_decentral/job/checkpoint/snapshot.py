@@ -17,6 +17,7 @@ from hf_decentral.job.checkpoint.flat_shards import find_flat_weights
 from hf_decentral.sync.gossip.registry import STATE_KEY
 from hf_decentral.sync.replicas.local_tensors import is_worker_local
 from hf_decentral.sync.replicas.parameters import get_whole_shape, is_dtensor, to_local
+from hf_decentral.utils.shard_reads import read_local_state
 
 if TYPE_CHECKING:
     from hf_decentral.sync.gossip.handle import Gossip
@@ -36,7 +37,7 @@ def build_compatibility_fingerprint(accelerator: Accelerator) -> dict[str, str]:
     """
     fingerprint = {"the number of models": str(len(accelerator._models))}
     for k, model in enumerate(get_models(accelerator)):
-        for name, tensor in model.state_dict(keep_vars=True).items():
+        for name, tensor in read_local_state(model, keep_vars=True).items():
             if isinstance(tensor, torch.Tensor):
                 fingerprint[f"{name} of model {k}"] = f"{list(get_whole_shape(tensor))} of {tensor.dtype}"
     for kind, objects in (
@@ -62,7 +63,7 @@ def get_model_and_optimizer_states(accelerator: Accelerator) -> State:
 
 def get_local_state_dict(model: nn.Module) -> State:
     """Return what this process holds of a model's state."""
-    return flat.get_local_state() if (flat := find_flat_weights(model)) else model.state_dict()
+    return flat.get_local_state() if (flat := find_flat_weights(model)) else read_local_state(model)
 
 
 def list_frozen_parameter_keys(model: nn.Module, local_tensors: Iterable[torch.Tensor] = ()) -> set[str]:
@@ -75,7 +76,7 @@ def list_frozen_parameter_keys(model: nn.Module, local_tensors: Iterable[torch.T
     parameters = model.named_parameters(remove_duplicate=False)
     names = [n for n, p in parameters if not (p.requires_grad or id(p) in own or is_worker_local(p))]
     exact, within = set(names), tuple(f"{name}." for name in names)
-    return {name for name in model.state_dict() if name in exact or name.startswith(within)}
+    return {name for name in read_local_state(model) if name in exact or name.startswith(within)}
 
 
 def get_full_state_dict(model: nn.Module, is_receiver: bool, names: Collection[str] | None = None) -> State:
@@ -86,7 +87,7 @@ def get_full_state_dict(model: nn.Module, is_receiver: bool, names: Collection[s
     """
     if flat := find_flat_weights(model):
         return flat.gather_state(is_receiver, names)
-    state: State = model.state_dict()
+    state: State = read_local_state(model)
     if names is not None:
         state = {name: item for name, item in state.items() if name in names}
     if not any(map(is_dtensor, state.values())):
@@ -186,7 +187,7 @@ def load_weights_strict(model: nn.Module, state_dict: State) -> None:
 
     Of tied weights, only one needs to be present.
     """
-    missing, own_values = load_weights_non_strict(model, state_dict), model.state_dict()
+    missing, own_values = load_weights_non_strict(model, state_dict), read_local_state(model)
     loaded = {to_local(own_values[name]).data_ptr() for name in state_dict if name in own_values}
     if find_flat_weights(model):
         loaded.discard(0)  # the address of every parameter that ZeRO-3 has emptied
@@ -196,7 +197,7 @@ def load_weights_strict(model: nn.Module, state_dict: State) -> None:
 
 def load_weights_non_strict(model: nn.Module, state_dict: State) -> list[str]:
     """Load weights into a model that may be sharded, and return the keys that ``state_dict`` lacks."""
-    own, values = model.state_dict(), copy(state_dict)  # a copy keeps the modules' versions
+    own, values = read_local_state(model), copy(state_dict)  # a copy keeps the modules' versions
     loaded = flat.load_sharded(values) if (flat := find_flat_weights(model)) else set()
     for name in loaded:
         values.pop(name, None)

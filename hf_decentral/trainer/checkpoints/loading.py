@@ -9,8 +9,10 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, cast
 
+from accelerate.utils import is_peft_model
 from transformers import Trainer
 
+from hf_decentral.errors import CheckpointError, SettingsError
 from hf_decentral.job.checkpoint import copies, snapshot
 from hf_decentral.job.checkpoint.clipping import read_headroom
 from hf_decentral.job.checkpoint.disks import Gather
@@ -32,6 +34,8 @@ from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.method_wrappers import Method, TrainerLayer, wraps_method
 from hf_decentral.utils.patching import temporarily_set_attributes
+from hf_decentral.utils.shard_reads import keep_state_dict_sharded
+from hf_decentral.utils.wrappers import unwrap_compiled
 
 logger = logging.getLogger(__name__)
 resume_observers: list[Callable[[calls.TrainCall, Gather], None]] = []
@@ -75,6 +79,8 @@ class CheckpointLoader:
                     f"{checkpoint} was saved by a later train() than the one that loads it. To resume each "
                     f"call from its own checkpoint, put {RESUME_VARIABLE}=auto before the command."
                 )
+            if self._has_sharded_workers:
+                self._check_fsdp_can_load(checkpoint)
             if trainer.args.process_index == 0:
                 earlier_runs.warn_of_other_runs(Path(folder), checkpoint, call.position.call)
                 earlier_runs.warn_if_adapter_changed(trainer.model, checkpoint)
@@ -85,6 +91,29 @@ class CheckpointLoader:
         if asked and not call.awaited and checkpoints.is_writer:
             for repeated in output.glob(calls.REPEATED_PREFIX + "[0-9a-f]" * 8):
                 shutil.rmtree(repeated, ignore_errors=True)
+
+    @property
+    def _has_sharded_workers(self) -> bool:
+        return self._trainer.accelerator.is_fsdp2 and not self._trainer.plugin.handler.uses_stock_all_reduce
+
+    def _check_fsdp_can_load(self, checkpoint: str | None) -> None:
+        """Refuse now what sharded workers would fail to load, at the start or at the end. Collective."""
+        from hf_decentral.job.checkpoint.stock_fsdp import check_stock_checkpoint
+
+        trainer = self._trainer
+        if checkpoint:
+            check_stock_checkpoint(trainer.plugin, Path(checkpoint))
+        kind = trainer.accelerator.state.fsdp_plugin.state_dict_type.name
+        if (
+            trainer.args.load_best_model_at_end
+            and self._checkpoints.has_several_disks
+            and kind != "FULL_STATE_DICT"
+        ):
+            raise SettingsError(
+                f"load_best_model_at_end was given with {kind}, on nodes that share no disk",
+                "each node needs all of the best model, but would have only some of its files",
+                "write `fsdp_state_dict_type: FULL_STATE_DICT` under fsdp_config",
+            )
 
     def _redirect_repeated_call(self, request: Any, output: Path, asked: calls.ResumeRequest) -> Any:
         """Return the request of a call that only runs again, and must not load a later one's checkpoint."""
@@ -118,7 +147,8 @@ class CheckpointLoader:
         """Load the best weights. A subclass's ``original`` runs only if there is a model file."""
         best = Path(str(self._trainer.state.best_model_checkpoint))
         if not self._load_without_model_file(best, is_resume=False):
-            original()
+            with keep_state_dict_sharded():
+                original()
 
     def _load_without_model_file(self, folder: Path, is_resume: bool) -> bool:
         """Load weights that only the workers' files hold, and return whether that was the case."""
@@ -147,7 +177,28 @@ class CheckpointLoader:
             plain = trainer.accelerator.unwrap_model(model or trainer.model, keep_torch_compile=False)
             snapshot.load_weights_strict(plain, whole)
         else:
-            original(checkpoint, model)
+            with keep_state_dict_sharded():
+                if not self._load_fsdp1_adapter(folder):
+                    original(checkpoint, model)
+
+    def _load_fsdp1_adapter(self, folder: Path) -> bool:
+        """Load an adapter that FSDP1 has saved into FSDP2, and return whether there was one. Collective."""
+        trainer = self._trainer
+        model = unwrap_compiled(trainer.model)
+        if not (trainer.accelerator.is_fsdp2 and is_peft_model(model)):
+            return False
+        from hf_decentral.job.checkpoint import stock_fsdp
+
+        state = stock_fsdp.read_fsdp1_adapter(folder, model)
+        if len(set(trainer.plugin.handler.gather(bool(state)))) > 1:
+            raise CheckpointError(
+                f"only some nodes have the adapter that FSDP1 has saved in {folder}",
+                "each node loads the whole adapter",
+                "copy that folder from the first node to the others",
+            )
+        if state:
+            stock_fsdp.load_adapter(model, state)
+        return bool(state)
 
     def load_optimizer(self, original: Method, checkpoint: str) -> None:
         """Load optimizer and scheduler state from per-worker files, or else the Trainer's standard ones."""
@@ -220,6 +271,10 @@ class CheckpointLoader:
         else:
             from hf_decentral.job.checkpoint.switch import load_sharded_adam_states
 
+            if self._has_sharded_workers:
+                from hf_decentral.job.checkpoint.stock_fsdp import check_saved_groups
+
+                check_saved_groups(self._trainer.plugin, folder)
             with (
                 self._keep_chosen_stream(folder),
                 load_sharded_adam_states([self._trainer.optimizer], folder),

@@ -51,6 +51,7 @@ from hf_decentral.optimizers import ACCUMADAM_NAMES
 from hf_decentral.plugin.launch import find_zero_groups, get_sharding_backend_name
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.sync.replicas.parameters import get_whole_shape
+from hf_decentral.utils.shard_reads import read_local_state
 
 logger = logging.getLogger(__name__)
 # Values of resume_from_checkpoint that ask for the latest checkpoint; scripts pass the flag's text.
@@ -308,7 +309,7 @@ def _check_saved_weight_shapes(plugin: DecentralizedPlugin, state: State) -> Non
     models = snapshot.get_models(plugin.accelerator)
     frozen = state.get("frozen", [()] * len(models))
     for model, values, absent in zip(models, state["models"], map(set, frozen), strict=True):
-        for name, tensor in model.state_dict(keep_vars=True).items():
+        for name, tensor in read_local_state(model, keep_vars=True).items():
             if name in absent or not isinstance(tensor, torch.Tensor):
                 continue
             saved = values.get(name)
