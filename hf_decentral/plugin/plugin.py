@@ -137,6 +137,9 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         launch.check_world_size(accelerator)
         announce_worker()
         self._shard_fsdp_inside_nodes(accelerator)
+        launch.choose_zero_groups(
+            launch.find_deepspeed_plugin(), replace(self.settings, topology=self.topology)
+        )
         self.axis = launch.get_replica_mesh(accelerator)
         self.lifecycle = self._make_lifecycle(accelerator)
         self._handler = self.lifecycle.handler
@@ -184,6 +187,10 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
             self.auto.read_waited_seconds = self._handler.read_all_waited_seconds
             cast("GossipHandler", self._handler).around_mean = self.auto.avoid_slow_mean
         GradientSyncPatches(accelerator, self._handler, self.settings)
+        if groups := launch.find_zero_groups():
+            from hf_decentral.plugin.deepspeed.preparing import ZeroPatches
+
+            ZeroPatches(accelerator, self._handler, groups, self.settings)
         model_saver.attach(accelerator)
         fsdp = self._adapt_to_fsdp(accelerator)  # first, since it repairs optimizers before they gossip
         patches = AcceleratorPatches(

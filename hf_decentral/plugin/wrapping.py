@@ -136,7 +136,7 @@ class AcceleratorPatches:
             )
         self._depth += 1
         try:
-            sharded = has_model and self._handler.config.mesh is not None
+            sharded = has_model and self._handler.config.mesh is not None and self._accelerator.is_fsdp2
             with (
                 send_only_differing_weights(self._accelerator),
                 self._shard_fsdp_within_replica() if sharded else nullcontext(),

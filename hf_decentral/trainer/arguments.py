@@ -21,6 +21,7 @@ from hf_decentral.job.config.settings import SettingFlags, Settings, get_setting
 from hf_decentral.job.config.sources import default_to_all_reduce, default_to_auto_topology, resolve_settings
 from hf_decentral.optimizers import ACCUMADAM_NAMES, DECOUPLED, choose_horizon, table
 from hf_decentral.plugin.devices import should_use_cpu
+from hf_decentral.plugin.launch import choose_zero_groups
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.utils.log import warn_once
 
@@ -70,6 +71,8 @@ class DecentralizedArguments(SettingFlags):
         super().__post_init__()  # TrainingArguments comes next in the classes below
         if ours:
             self.optim = name
+        if deepspeed := getattr(self, "deepspeed_plugin", None):  # ZeRO-3 shards a model while it loads
+            choose_zero_groups(deepspeed, resolve_training_settings(self))
         _check_fsdp_nodes(self)
 
     def __repr__(self) -> str:

@@ -83,9 +83,9 @@ REFUSED = {
     },
     NOT_STOCK: {
         "sharding across all processes": Conflict(
-            "each of several workers needs the whole model: on one device, or on several by FSDP2",
-            "set fsdp_version to 2, dp_replicate_size to the number of workers and dp_shard_size to the "
-            f"devices of each; or start without sharding (distributed_type MULTI_GPU); or {_USE_STOCK}",
+            "each node needs the whole model, which only FSDP or DeepSpeed may shard over its GPUs",
+            "leave out parallelism_config, or set its dp_replicate_size to the number of nodes; or start "
+            f"without sharding (distributed_type MULTI_GPU); or {_USE_STOCK}",
             LaunchError,
         ),
         "distributed_config": Conflict(

@@ -222,6 +222,7 @@ def test_nodes_of_two_and_three_train_and_store_what_two_single_workers_do(tmp_p
 
 def test_checkpoints_auto_and_the_setting_on_four_processes(tmp_path):
     checks = [
+        check_released_stream,  # first, since it resumes the first train() of its process
         check_stock_files_are_whole,
         check_signal_and_export,
         check_best_model_and_second_train_on_separate_disks,
@@ -229,6 +230,5 @@ def test_checkpoints_auto_and_the_setting_on_four_processes(tmp_path):
         check_auto,
         check_setting,
         check_other_nodes,
-        check_released_stream,
     ]
     assert len(launch(4, tmp_path, checks)) == len(checks)

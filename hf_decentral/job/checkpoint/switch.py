@@ -100,6 +100,7 @@ class Switch(NamedTuple):
         return converted
 
     def _convert_moments(self, optimizer: Optimizer, state: State) -> State:
+        optimizer = getattr(optimizer, "flat_optimizer", optimizer)  # the one inside ZeRO
         groups = optimizer.param_groups
         # torch reports another number of groups.
         if not isinstance(optimizer, Adam | AccumAdam) or len(groups) != len(state["param_groups"]):

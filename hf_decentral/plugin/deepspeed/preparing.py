@@ -6,10 +6,14 @@ from typing import Any
 
 from accelerate import Accelerator
 from accelerate.optimizer import AcceleratedOptimizer
+from torch import nn
 from torch.optim import Optimizer
 
 from hf_decentral.job.checkpoint import flat_shards
+from hf_decentral.job.config.settings import Settings
+from hf_decentral.plugin import node_memory
 from hf_decentral.plugin.deepspeed import config as configs
+from hf_decentral.plugin.deepspeed import memory
 from hf_decentral.plugin.deepspeed.engine_files import EngineFiles
 from hf_decentral.plugin.deepspeed.gradients import average_before_steps
 from hf_decentral.plugin.deepspeed.nodes import IS_TRAINED, NodeGroups
@@ -27,7 +31,10 @@ class ZeroPatches:
     The script keeps the engine and the optimizer that Accelerate returns.
     """
 
-    def __init__(self, accelerator: Accelerator, handler: SyncHandler, groups: NodeGroups) -> None:
+    def __init__(
+        self, accelerator: Accelerator, handler: SyncHandler, groups: NodeGroups, settings: Settings
+    ) -> None:
+        self._settings = settings
         self._accelerator = accelerator
         self._handler = handler
         self._groups = groups
@@ -41,12 +48,24 @@ class ZeroPatches:
         for item in args:
             if isinstance(item, Optimizer) and type(item).__module__.startswith("hf_decentral."):
                 configs.keep_optimizer(config, type(item).__name__)
+        self._check_memory(args, config)
         models, optimizers = len(accelerator._models), len(accelerator._optimizers)
         prepared = original(*args, **kwargs)
         del accelerator._optimizers[optimizers:]
         for engine in accelerator._models[models:]:
             self._connect_engine(engine)
         return prepared
+
+    def _check_memory(self, items: tuple[Any, ...], config: dict[str, Any]) -> None:
+        """Tell every node if a model among the objects to prepare will not fit one. Collective."""
+        optimizer = next((item for item in items if isinstance(item, Optimizer)), None)
+        copies = node_memory.count_state_copies(optimizer, self._settings)
+        for model in (item for item in items if isinstance(item, nn.Module)):
+            footprint = memory.compute_footprint(model, config, copies)
+            gpus, capacity = self._groups.inside.size(), node_memory.Capacity.read(self._accelerator.device)
+            node_memory.check_model_fits_node(
+                footprint, gpus, capacity, self._handler.gather, memory.OFFLOAD_LINE
+            )
 
     def _connect_engine(self, engine: Any) -> None:
         weights = ZeroWeights(engine.module, self._groups.inside)
