@@ -41,7 +41,8 @@ def read_accelerate_variables(path: str) -> dict[str, str]:
         raise SettingsError(
             f"{path} has distributed_type: {kind}",
             f"expected {' or '.join(types)}",
-            "to share a model among GPUs, start from sharded_workers.yaml, which `hf-decentral init` copies",
+            "to share a model among GPUs, start from sharded_workers.yaml, which `hf-decentral init` copies"
+            + "; or start this file with `accelerate launch`" * (kind == "DEEPSPEED"),
         )
     own = {key: value for key, value in content.items() if not str(key).startswith(PREFIX)}
     try:

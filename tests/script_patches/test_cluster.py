@@ -11,7 +11,16 @@ from hf_decentral.tools.experiments.paper import PUBLISHED
 from tests import warm
 from tests.launch.rig import Machines, needs_namespaces
 from tests.manual import ROOT, find_example, read_blocks, read_page
-from tests.script_patches.cluster_guide import DDP_FILE, EXAMPLE, LAUNCHES, PAGE, TWO_LINES
+from tests.script_patches.cluster_guide import (
+    DDP_FILE,
+    DEEPSPEED_BLOCK,
+    EXAMPLE,
+    FSDP_BLOCK,
+    LAUNCHES,
+    PAGE,
+    TWO_LINES,
+)
+from tests.versions import needs_fsdp_on_cpus
 
 LOOP = """
 import torch
@@ -35,17 +44,24 @@ model = Model(2, 2)
 Trainer(model, args, train_dataset=[{"x": x} for x in torch.randn(32, 2)]).train()
 print("weights", model.bias.tolist())
 """
+SHARDS_ON_CPUS = f"""
+import os, sys
+os.environ["DS_ACCELERATOR"] = "cpu"
+sys.path.append({str(ROOT)!r})
+from tests.sharding import allow_fsdp_on_processors
+(on_cpus := allow_fsdp_on_processors()).__enter__()
+"""
 SHORT_WAITS = """
 import hf_decentral.sync.replicas.presence as p
 p._PATIENCE_SECONDS = 1; p._GRACE_SECONDS = 0.5; p._WATCH_SECONDS = 0.2
 """
 
 
-def start_node(machines, node, script, lines, words, *launcher_flags, has_hook=True):
+def start_node(machines, node, script, lines, words, *launcher_flags, has_hook=True, file=DDP_FILE):
     """Start a command of the guide, with its config file and these further lines."""
     folder = machines.folders[node]
     (folder / "train.py").write_text(script)
-    (folder / "cluster.yaml").write_text(DDP_FILE.replace("192.0.2.1", machines.address(0)) + lines)
+    (folder / "cluster.yaml").write_text(file.replace("192.0.2.1", machines.address(0)) + lines)
     python = [warm.PYTHON] if has_hook else ["env", "HF_DECENTRAL_AUTORUN=0", warm.PYTHON]
     return machines.start(node, [*python, "-m", "accelerate.commands.launch", *launcher_flags, *words[2:]])
 
@@ -75,6 +91,29 @@ def test_the_guide_trains_on_two_nodes_of_two_workers(tmp_path):
     )
     first, second = (load_file(folder / "runs/gossip/model.safetensors") for folder in machines.folders)
     assert all(first[name].equal(second[name]) for name in first)
+
+
+@needs_namespaces
+@needs_fsdp_on_cpus
+@pytest.mark.processes
+@pytest.mark.parametrize("block", [FSDP_BLOCK, DEEPSPEED_BLOCK], ids=["fsdp", "deepspeed"])
+def test_the_guide_trains_sharded_jobs(tmp_path, block):
+    script = EXAMPLE.replace(
+        "    trainer.train(", "    print(trainer.accelerator.distributed_type)\n    trainer.train("
+    )
+    file = DDP_FILE.replace("distributed_type: MULTI_GPU\n", block)
+    with Machines(tmp_path) as machines:
+        nodes = [
+            start_node(
+                machines, node, SHARDS_ON_CPUS + script, TWO_LINES, [*words, "--max_steps=13"], file=file
+            )
+            for node, words in enumerate(LAUNCHES)
+        ]
+        assert [node.end() for node in nodes] == [0, 0], nodes[0].output + nodes[1].output
+    for phrase in (f"DistributedType.{block.split()[1]}", "2 workers of 2 processes", "topology auto: "):
+        assert phrase in nodes[0].output, nodes[0].output
+    saved = load_file(machines.folders[0] / "runs/gossip/model.safetensors")
+    assert all(weight.numel() and weight.isfinite().all() for weight in saved.values())
 
 
 @needs_namespaces

@@ -8,6 +8,7 @@ optimizer.py      ZeRO's whole step as a torch optimizer, and its state by param
 gradients.py      quantized All-Reduce of the nodes' gradients
 model_files.py    loads what save_pretrained() has written
 engine_files.py   the engine's own save_checkpoint() and load_checkpoint()
+memory.py         what the job keeps in a node's memory
 preparing.py      connects these to an Accelerator
 
 DeepSpeed is optional, so only functions import it.

@@ -152,7 +152,8 @@ class StepStatistics:
         def end_lap(part: str) -> Callable[..., None]:
             return _disable_dynamo(lambda *_: self.clock.end_lap(part) if self.clock else None)
 
-        before = [optimizer.register_step_pre_hook(end_lap(part)) for part in ("forward", "exchange")]
+        # The first lap belongs to its context: DeepSpeed steps inside the last backward call.
+        before = [optimizer.register_step_pre_hook(end_lap(part)) for part in ("", "exchange")]
         after = [optimizer.register_step_post_hook(end_lap(part)) for part in ("optimizer", "exchange")]
         optimizer._optimizer_step_pre_hooks.move_to_end(before[0].id, last=False)
         optimizer._optimizer_step_post_hooks.move_to_end(after[0].id, last=False)

@@ -192,10 +192,10 @@ def check_settings(environment: Mapping[str, str]) -> Iterator[CheckResult]:
         yield _make_check_result("settings", str(error), "fix that variable or file")
 
 
-def _config_has_fsdp_replicas(launch_config: Mapping[str, Any]) -> bool:
-    """Return whether a launch file describes several workers, each sharded over devices by FSDP2."""
+def _config_has_sharded_workers(launch_config: Mapping[str, Any]) -> bool:
+    """Return whether a launch file describes several workers, each sharded over several devices."""
     fsdp, sizes = launch_config.get("fsdp_config") or {}, launch_config.get("parallelism_config") or {}
-    if launch_config.get("distributed_type") == "FSDP" and not sizes:  # each machine becomes one
+    if launch_config.get("distributed_type") in ("FSDP", "DEEPSPEED") and not sizes:  # one for each machine
         machines, processes = (launch_config.get(name) for name in ("num_machines", "num_processes"))
         return isinstance(machines, int) and isinstance(processes, int) and 1 < machines < processes
     return fsdp.get("fsdp_version") == 2 and sizes.get("parallelism_config_dp_replicate_size", 1) > 1
@@ -232,7 +232,9 @@ def check_launch_file(environment: Mapping[str, str], path: Path | None = None) 
             "distributed_type: MULTI_GPU starts all of them, on CPUs too "
             "(see accelerate_configs/cpu_one_host.yaml)"
         )
-    elif kind in ("FSDP", "DEEPSPEED", "MEGATRON_LM", "TP", "XLA") and not _config_has_fsdp_replicas(content):
+    elif kind in ("FSDP", "DEEPSPEED", "MEGATRON_LM", "TP", "XLA") and not _config_has_sharded_workers(
+        content
+    ):
         state += ": shards one model over all processes"
         fix = (
             "distributed_type: MULTI_GPU, or FSDP with several workers as in "
