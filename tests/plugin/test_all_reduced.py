@@ -81,5 +81,5 @@ def test_what_does_not_go_together_is_refused_before_training() -> None:
     with pytest.raises(ParameterError, match=r"'1'.*sparse"):
         QuantizedAllReduce.prepare_ddp_model(Mock(), SimpleNamespace(module=sparse))
     sharded = fake_sharding_accelerator(DistributedType.FSDP)
-    with pytest.raises(LaunchError, match="fsdp_version to 2"):
+    with pytest.raises(LaunchError, match="dp_replicate_size to the number of nodes"):
         DecentralizedPlugin("allreduce", averaging="int4").attach(sharded)

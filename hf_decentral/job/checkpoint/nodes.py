@@ -18,7 +18,7 @@ from hf_decentral.job.checkpoint import mean_state
 from hf_decentral.job.checkpoint.folder import WORKER
 from hf_decentral.job.checkpoint.shards import read_state
 from hf_decentral.job.checkpoint.snapshot import State, get_models
-from hf_decentral.sync.gossip.ddp.moments import SLICED
+from hf_decentral.sync.gossip.ddp_node.moments import SLICED
 from hf_decentral.sync.replicas.local_tensors import is_worker_local
 from hf_decentral.sync.replicas.parameters import get_params
 from hf_decentral.sync.transport.nodes import Node

@@ -11,8 +11,8 @@ from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
 from hf_decentral.sync.allreduce.reducer.wrapper import name_feature_of_torch_reducer
-from hf_decentral.sync.gossip.ddp.moments import is_elementwise
-from hf_decentral.sync.gossip.ddp.slices import DDPSlices
+from hf_decentral.sync.gossip.ddp_node.moments import is_elementwise
+from hf_decentral.sync.gossip.ddp_node.slices import DDPSlices
 from hf_decentral.sync.handlers.base import SyncConfig
 from hf_decentral.sync.handlers.gossip import GossipHandler
 from hf_decentral.sync.transport.nodes import Node, find_nodes

@@ -12,8 +12,8 @@ from torch.optim import Optimizer
 
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.gossip.bucket import split_into_buckets
-from hf_decentral.sync.gossip.ddp.moments import SlicedMoments
-from hf_decentral.sync.gossip.ddp.rows import RowDivision
+from hf_decentral.sync.gossip.ddp_node.moments import SlicedMoments
+from hf_decentral.sync.gossip.ddp_node.rows import RowDivision
 from hf_decentral.sync.gossip.slices import ROWS, WeightSlices, drop_state_of_slices
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
 from hf_decentral.sync.replicas.parameters import get_params, get_trainable_params

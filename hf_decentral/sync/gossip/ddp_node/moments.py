@@ -18,7 +18,7 @@ from torch._compile import _disable_dynamo
 from torch.optim import Adam, AdamW, Optimizer
 
 from hf_decentral.errors import CheckpointError
-from hf_decentral.sync.gossip.ddp.rows import RowDivision, SlicedParameter
+from hf_decentral.sync.gossip.ddp_node.rows import RowDivision, SlicedParameter
 from hf_decentral.sync.replicas.deferred import APPLIES_AVERAGES
 from hf_decentral.sync.replicas.parameters import get_params, get_trainable_params
 from hf_decentral.sync.replicas.step_listeners import add_step_listener
