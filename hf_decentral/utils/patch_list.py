@@ -259,7 +259,7 @@ def check_patched_names() -> None:
     """Warn of each name that an imported library lacks; raise if our Trainer is loaded and needs it."""
     for owner, patch in list_patches():
         module, _, kind = owner.partition(":")
-        if patch.if_missing == "ignore" or module not in sys.modules:
+        if patch.if_missing == "ignore" or sys.modules.get(module) is None:
             continue
         for name in patch.names.split():
             try:
