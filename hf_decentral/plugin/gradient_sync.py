@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import weakref
-from collections.abc import Mapping
-from contextlib import AbstractContextManager, ExitStack
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from datetime import timedelta
 from typing import Any, TypeVar
 
@@ -15,6 +16,7 @@ from torch._compile import _disable_dynamo
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from hf_decentral.errors import PeerLost
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.optimizers.conversion import warn_if_state_is_unconverted
 from hf_decentral.plugin.launch import get_sharding_backend_name
@@ -42,6 +44,7 @@ from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install
 from hf_decentral.utils.patching import Overlay, temporarily_set_attributes
 from hf_decentral.utils.wrappers import unwrap_compiled
 
+logger = logging.getLogger(__name__)
 _T = TypeVar("_T")
 _LAYER = AcceleratorLayer.GRADIENT_SYNC
 _WrapperRef = weakref.ref[DistributedDataParallel]
@@ -246,9 +249,19 @@ class GradientSyncPatches:
         """Return a value of each process with which gradients are averaged. Collective."""
         return (self._handler.node or self._handler).gather(value)
 
-    def translate_errors(self) -> AbstractContextManager[None]:
+    @contextmanager
+    def translate_errors(self) -> Iterator[None]:
         """Return a context in which a broken connection raises an error that names the worker."""
-        return self._handler.translate_errors()
+        try:
+            with self._handler.translate_errors():
+                yield
+        except PeerLost:
+            if self._handler.node is not None:
+                logger.warning(
+                    "This node's processes could not average their gradients. If none of them has failed, "
+                    "they may run different numbers of backward passes. That needs gossip_between=gpus."
+                )
+            raise
 
     def time_wait(self) -> AbstractContextManager[None]:
         """Return a context whose duration the report counts as waiting."""

@@ -145,7 +145,7 @@ def _time_turn(model: SharedModel, schedule: StreamSchedule, machines: int) -> f
 def choose_stream(conditions: StreamConditions, trial: StepTimingTrial, planned_steps: int) -> StreamChoice:
     """Return the stream for these conditions, and say what it sends and what it costs."""
     schedule = fit_stream(conditions)
-    with_accumadam = isinstance(trial.optimizer, AccumAdam)
+    with_accumadam = isinstance(getattr(trial.optimizer, "flat_optimizer", trial.optimizer), AccumAdam)
     ratio = estimate_step_ratio(conditions.machines, schedule.period, planned_steps, with_accumadam)
     transfer = 8 * conditions.model_bytes / conditions.bandwidth
     sent = (conditions.machines - 1) * conditions.payload_bytes / schedule.period

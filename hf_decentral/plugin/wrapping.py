@@ -189,6 +189,8 @@ class AcceleratorPatches:
                 return accelerator.prepare(model)
             self._check_settings_and_start_run(model)
         wraps = handler.wraps_in_ddp and not evaluation_mode
+        if handler.node is not None and not any(p.requires_grad for p in model.parameters()):
+            wraps = False  # DDP refuses a frozen model, such as a teacher
         compiles = accelerator.state.dynamo_plugin.backend != DynamoBackend.NO
         needs_wrapper = (wraps and handler.config.workers > 1) or (compiles and not is_compiled_module(model))
         if needs_wrapper and not evaluation_mode and not get_sharding_backend_name(accelerator):

@@ -265,5 +265,6 @@ def warn_of_all_reduce_or_fsdp_fallback(plugin: DecentralizedPlugin, args: Train
     if plugin.axis is not None and "SHARDED" in kind and args.process_index == 0:
         logger.warning(
             "with fsdp_state_dict_type SHARDED_STATE_DICT, save_model() writes no weights, and checkpoints "
-            "have no model.safetensors; FULL_STATE_DICT writes them"
+            "have no model.safetensors; FULL_STATE_DICT writes them. To get a model from a checkpoint, copy "
+            "the files of all nodes into one folder, and run `accelerate merge-weights`"
         )

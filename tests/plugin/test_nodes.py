@@ -147,10 +147,23 @@ def check_unfreezing_and_freezing(folder):
         assert (model.body.weight != Net().body.weight).all()
 
 
+def check_habits_that_gossip_allows(folder):
+    final = Loop(**PLAIN).train().finish()
+    assert torch.equal(Loop(Net().eval(), **PLAIN).train().finish(), final)
+    loop = Loop(**PLAIN).train(stop=3)
+    if dist.get_rank() == 0:  # as for a saliency map
+        loop.model.eval()(0, 0).backward()
+        loop.model.train().zero_grad()
+    assert torch.equal(loop.train(3).finish(), final)
+    layer, teacher = nn.Linear(2, 2), Net().requires_grad_(False)
+    layers, prepared = loop.accelerator.prepare(nn.Sequential(layer), teacher)
+    assert layers[0] is layer and len(layers) == 1 and prepared is teacher
+
+
 def call(rank, function, folder):
     return function(folder)
 
 
 def test_a_loop_on_equal_and_unequal_nodes(tmp_path):
     checks = {name: (f, str(tmp_path / name)) for name, f in globals().items() if name.startswith("check_")}
-    assert len(run_cases(4, call, checks)) == 5
+    assert len(run_cases(4, call, checks)) == 6

@@ -34,7 +34,7 @@ def _find_obstacle(folder: Path, kind: str) -> tuple[str, str, str] | None:
     """Return the three parts of the error for this disk's copy, if there is one."""
     has_shards = (folder / f"{_MODEL}_0").is_dir()
     saved = _SHARDED if has_shards else _FULL if (folder / f"{_MODEL}.bin").is_file() else ""
-    expected, restart = "FSDP2 resumes only an optimizer that FSDP has saved", _describe_restart(folder)
+    expected, restart = "FSDP2 resumes only an optimizer that FSDP has saved", describe_restart(folder)
     if any(folder.glob("*/*_model_states.pt")) or any(folder.glob("*/*_optim_states.pt")):
         return f"{folder} was saved by DeepSpeed", expected, f"resume with DeepSpeed; or {restart}"
     if not saved and any((folder / name).is_file() for name in ("optimizer.pt", FSDP_OPTIMIZER)):
@@ -72,7 +72,7 @@ def check_saved_groups(plugin: CheckpointablePlugin, folder: Path) -> None:
         raise CheckpointError(
             f"the optimizer in {folder} has groups of {saved} parameters, and this job's has {sizes}",
             "expected the same groups, which FSDP1 keeps only with fsdp_use_orig_params",
-            _describe_restart(folder),
+            describe_restart(folder),
         )
 
 
@@ -99,7 +99,7 @@ def _list_missing_shards(folder: Path) -> list[str]:
     return missing
 
 
-def _describe_restart(folder: Path) -> str:
+def describe_restart(folder: Path) -> str:
     """Return the way to start a new run from a checkpoint's weights."""
     way = f'`from_pretrained("{folder}")`'
     if (folder / "adapter_config.json").is_file():

@@ -341,7 +341,7 @@ def _join_replicas_of_node(plugin: CheckpointablePlugin, folder: Path, state: St
         start = join_replicas(state, plugin.accelerator, node)
         has_gpu_workers = NODE_RANKS not in read_manifest(folder)
         warn_once(
-            f"In {folder}, the GPUs of a node were not one worker. Each node continues with their {start}."
+            f"{folder} has other workers than these nodes. A node's GPUs continue with their {start}."
             + " To continue exactly as before, set gossip_between=gpus." * has_gpu_workers
         )
 

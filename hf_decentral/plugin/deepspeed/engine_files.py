@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from hf_decentral.errors import CheckpointError
+from hf_decentral.job.checkpoint.stock_fsdp import describe_restart
 from hf_decentral.plugin.deepspeed.nodes import NodeGroups
 from hf_decentral.sync.handlers.base import SyncHandler
 
@@ -21,8 +22,7 @@ def make_stock_checkpoint_error(folder: Path) -> CheckpointError:
     return CheckpointError(
         f"{folder} has no optimizer state for these nodes; stock DeepSpeed spreads one over all processes",
         "expected a checkpoint of a run in which each node was a worker",
-        f"start a new run from its weights, with from_pretrained({str(folder)!r}); if it has no model file, "
-        f"first run `python {folder}/zero_to_fp32.py {folder} {folder} --safe_serialization`",
+        describe_restart(folder),
     )
 
 

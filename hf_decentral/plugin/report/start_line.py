@@ -45,7 +45,7 @@ def describe_loop_optimizer(optimizer: Optimizer) -> str:
     """Return an optimizer's name, with the window and the horizon of each kind of group that has them."""
     groups = (group for group in optimizer.param_groups if "accum" in group and "horizon" in group)
     windows = dict.fromkeys(f"{describe_window(group)} and horizon={group['horizon']}" for group in groups)
-    name = type(optimizer).__name__
+    name = type(getattr(optimizer, "flat_optimizer", optimizer)).__name__  # the one inside ZeRO
     return f"{name} with {', or '.join(windows)}" if windows else name
 
 

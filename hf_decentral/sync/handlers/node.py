@@ -70,4 +70,6 @@ class NodeGossipHandler(GossipHandler):
 
 def _name_obstacle_to_ddp(model: nn.Module) -> str:
     """Return what a model has that gossip supports, and DDP does not always; or an empty string."""
+    if not any(p.requires_grad for p in model.parameters()):
+        return "a first model that is frozen"
     return "lazy layers" if any(map(is_lazy, model.parameters())) else name_feature_of_torch_reducer(model)

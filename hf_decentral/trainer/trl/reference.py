@@ -10,7 +10,7 @@ import sys
 from contextlib import nullcontext
 from copy import copy
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import accelerate.accelerator
 from accelerate import Accelerator
@@ -56,4 +56,6 @@ def _prepare_reference(original: Method, model: nn.Module, accelerator: Accelera
         ):
             # Frozen, or Accelerate would keep it in fp32.
             model = accelerate.accelerator.fsdp2_prepare_model(accelerator, model.requires_grad_(False))
+        # No backward pass reshards it, and sync_ref_model adds the trained model's shards to it.
+        cast(Any, model).set_reshard_after_forward(True)
     return original(model, accelerator)  # which leaves a sharded model as it is

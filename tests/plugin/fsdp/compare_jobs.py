@@ -130,6 +130,7 @@ def train_with_trl(folder, name, versions):
                     "averaging": averaging,
                     "per_device_train_batch_size": 2 // size,
                 }
+                how |= {"sync_ref_model": True, "ref_model_sync_steps": 2} if name == "DPO" else {}
                 trainer = trl_trainers.make_trainer(folder, name, "equal", **how)
                 trainer.train()
                 results.append(weights(trainer.model))

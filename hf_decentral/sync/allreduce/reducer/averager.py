@@ -206,5 +206,5 @@ def make_update_in_backward_error() -> ParameterError:
     return ParameterError(
         "gradients are applied or dropped during the backward pass, as by LOMO or a layer-wise optimizer",
         "the workers must average their gradients first, or each would train a different model",
-        "choose an optimizer that steps after the backward pass",
+        "choose an optimizer that steps after the backward pass, or gossip with gossip_between=gpus",
     )

@@ -25,6 +25,7 @@ from enum import Enum, auto
 from typing import Any
 from weakref import WeakSet
 
+import torch.distributed as dist
 from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
@@ -72,7 +73,9 @@ class GradientSynchronizer:
         self.later_sharers: WeakSet[GradientSynchronizer] = WeakSet()
         self.is_retired = False
         self.is_enabled = True
+        self._is_inside_node = model.process_group is not dist.group.WORLD
         # What the script has done so far:
+        self._steps_in_training_mode = self.module.training
         self._is_wrapper_used = self.bypasses_wrapper = self._uses_accelerator = False
         self._may_assign_gradients = True  # until a backward pass writes them
         self._pass_past_wrapper = _Pass.UNKNOWN  # of an accelerator.backward() that is a step's only pass
@@ -108,6 +111,9 @@ class GradientSynchronizer:
 
     def record_forward(self) -> None:
         """Note a forward pass with gradients through the wrapper."""
+        # Gossip lets one process evaluate with gradients, also where its node shares a wrapper.
+        if self._is_inside_node and self._steps_in_training_mode and not self.module.training:
+            return
         self.is_retired = False
         self._is_wrapper_used = True
         self._follows_forward |= self.is_enabled
@@ -269,6 +275,7 @@ class GradientSynchronizer:
         """Check that the gradients that an optimizer is about to apply are averaged, and count the step."""
         if self._is_trained_by(optimizer):
             self._check_step(optimizer)
+            self._steps_in_training_mode = self.module.training
         # Any later gradients are new.
         self.has_local_gradients |= self._may_assign_gradients
         self._is_new_step, self._has_forward_in_step = True, False

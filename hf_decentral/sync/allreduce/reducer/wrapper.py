@@ -70,6 +70,15 @@ class TransparentWrapper(DistributedDataParallel):
     state_dict: Any = partialmethod(_call_on_model, "state_dict")
     named_children: Any = partialmethod(_call_on_model, "named_children")
 
+    def __getitem__(self, key: Any) -> Any:
+        return self.module[key]
+
+    def __len__(self) -> int:
+        return len(self.module)
+
+    def __bool__(self) -> bool:
+        return bool(self.module)
+
     def _call_and_sync_training_flag(self, name: str, /, *args: Any, **kwargs: Any) -> TransparentWrapper:
         self._call_on_model(name, *args, **kwargs)
         self.training = self.module.training

@@ -142,8 +142,8 @@ class DDPSlices(WeightSlices):
         if any(state.get("states") or ()):
             warn_once(
                 "The loaded optimizer state has the averaging state of other rows than this process sends, "
-                "so gossip starts again from the loaded weights. To resume exactly, keep the nodes as they "
-                "were, and call accelerator.save_state() on all processes."
+                "so gossip starts again from the loaded weights. An exact resume needs the same nodes, a "
+                "state from each process, and the parameters that were trained from the run's start."
             )
         return drop_state_of_slices(state)
 
