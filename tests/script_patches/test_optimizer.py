@@ -117,7 +117,7 @@ def test_a_checkpoint_of_adam_continues_with_the_runs_window(caplog, loads_first
 def test_adams_state_is_converted_for_the_workers_of_the_run(caplog):
     stock = start(torch.optim.AdamW)
     train(*stock)
-    convert_to_accumadam(stock[1], Settings(), workers=8)
+    convert_to_accumadam(stock[1], Settings(), lambda: 8)
     assert "gossip on 8 workers" in caplog.text and "scaled by 2." in caplog.text
 
 
