@@ -124,12 +124,12 @@ def _add_quantizing_times(
     conditions: StreamConditions, model: SharedModel, transport: Transport
 ) -> StreamConditions:
     """Add the slowest process's time for one turn of all parameters, as signs and as factors. Collective."""
-    local = [_time_turn(model, schedule, conditions.machines) for schedule in _TIMED_SCHEDULES]
+    local = [_time_turn(model, schedule, conditions) for schedule in _TIMED_SCHEDULES]
     signs, factors = map(max, zip(*gather_from_all_processes(transport, local), strict=True))
     return replace(conditions, quantizing_seconds=signs, factorizing_seconds=factors)
 
 
-def _time_turn(model: SharedModel, schedule: StreamSchedule, machines: int) -> float:
+def _time_turn(model: SharedModel, schedule: StreamSchedule, conditions: StreamConditions) -> float:
     """Estimate the time for one turn of all parameters from the turn's largest fragment."""
     steps = schedule.steps_between_turns
     fragment = max(map(model.plan_turns(schedule).get_fragment, range(steps)), key=count_message_bytes)
@@ -139,7 +139,7 @@ def _time_turn(model: SharedModel, schedule: StreamSchedule, machines: int) -> f
         model.encode(fragment)
         seconds.append(read_clock_after_device_sync(model.device) - began)
     decoding = _DECODING_FACTORS if schedule.interval else _DECODING_SIGNS
-    return min(seconds, default=0.0) * steps * (1 + machines * decoding)
+    return min(seconds, default=0.0) * steps * conditions.estimate_turn_seconds(1.0, decoding)
 
 
 def choose_stream(conditions: StreamConditions, trial: StepTimingTrial, planned_steps: int) -> StreamChoice:
@@ -148,7 +148,7 @@ def choose_stream(conditions: StreamConditions, trial: StepTimingTrial, planned_
     with_accumadam = isinstance(getattr(trial.optimizer, "flat_optimizer", trial.optimizer), AccumAdam)
     ratio = estimate_step_ratio(conditions.machines, schedule.period, planned_steps, with_accumadam)
     transfer = 8 * conditions.model_bytes / conditions.bandwidth
-    sent = (conditions.machines - 1) * conditions.payload_bytes / schedule.period
+    sent = conditions.period_bytes / schedule.period
     why = (
         f"the weights would need {format_seconds(transfer)} at "
         f"{format_with_unit(conditions.bandwidth, 'bit/s')}, and a step takes "
@@ -198,6 +198,7 @@ class StreamReview:
         payload = count_model_payload_bytes([p.shape for p in local])
         # Sizes are in units of each process's payload, so that all reach the same schedule.
         conditions = StreamConditions(len(stream.machines), 0.0, 1.0, 1.0, 0.0, pace.busy_seconds)
+        conditions = replace(conditions, is_relayed=bool(read_launch_info().tunnel_port))
         conditions = _add_quantizing_times(conditions, stream.model, handle.transport)
         time_exchange = partial(_time_exchange, handle, stream, stream.model.device, payload)
         schedule = stream_review.review_schedule(

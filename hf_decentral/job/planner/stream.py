@@ -36,9 +36,9 @@ class StreamConditions:
         payload_bytes: all of them in the stream's format.
         bandwidth: the bits per second that a machine can send, and receive at the same time.
         step_seconds: a step's time without communication.
-        quantizing_seconds: the time to encode all parameters once, and to apply every machine's result.
+        quantizing_seconds: the busiest machine's time to encode and decode one turn of all parameters.
         factorizing_seconds: the same for one turn of all matrices as low-rank factors.
-        is_relayed: whether the first machine passes on all traffic between the others, as through ssh.
+        is_relayed: whether all traffic passes the first machine, as through ssh. It then owns all parts.
     """
 
     machines: int
@@ -57,11 +57,24 @@ class StreamConditions:
         return 8 * self.model_bytes / self.bandwidth + self.round_trip / 2 <= self.step_seconds
 
     @property
+    def period_bytes(self) -> float:
+        """The bytes that the busiest machine sends in one period."""
+        others = self.machines - 1
+        messages = others if self.is_relayed else 2 * others / self.machines
+        return messages * self.payload_bytes
+
+    @property
     def period_transfer_seconds(self) -> float:
         """The time that the busiest link needs for the messages of one period."""
-        receivers = self.machines - 1
-        messages = receivers**2 if self.is_relayed else receivers
-        return 8 * messages * self.payload_bytes / self.bandwidth
+        return 8 * self.period_bytes / self.bandwidth
+
+    def estimate_turn_seconds(self, encoding: float, decoding: float) -> float:
+        """Return the busiest machine's time for a turn, from the seconds to encode and decode one message."""
+        if self.machines <= 2:
+            return encoding + self.machines * decoding
+        if self.is_relayed:
+            return 2 * encoding + (self.machines + 2) * decoding
+        return (1 + 1 / self.machines) * encoding + 3 * decoding
 
 
 def count_model_payload_bytes(shapes: Sequence[Sequence[int]]) -> int:
@@ -82,7 +95,8 @@ def fit_stream(conditions: StreamConditions) -> StreamSchedule:
     """Return the shortest period, delay and interval at which streamed gossip overlaps with compute."""
     step, transfer = conditions.step_seconds, conditions.period_transfer_seconds
     period = ceil(compute_least_period(conditions))
-    delay = 1 + ceil((transfer / period + conditions.round_trip) / step)
+    hops = 1 if conditions.machines <= 2 else 2  # to a part's owner, and back
+    delay = 1 + hops * ceil((transfer / period + conditions.round_trip / hops) / step)
     return add_interval(
         max(period, delay), delay, conditions.factorizing_seconds / (_QUANTIZING_SHARE * step)
     )

@@ -46,17 +46,16 @@ def derive_conditions(profile: ClusterProfile) -> StreamConditions:
     shapes = work.shapes or guess_transformer_shapes(numel)
     passes = [cluster.distribution.mean * cluster.slow.get(worker, 1.0) for worker in range(profile.workers)]
     codec = _estimate_codec_cost(profile)
-    quantizing_seconds = codec.before_seconds + machines * codec.after_seconds
-    return StreamConditions(
+    conditions = StreamConditions(
         machines,
         work.parameter_bytes,
         count_model_payload_bytes(shapes) * numel / sum(map(math.prod, shapes)),
         (parse_bit_rate(cluster.link) or math.inf) / (2 if cluster.half_duplex else 1),
         2 * cluster.latency,
         max(passes) + work.local_seconds,
-        quantizing_seconds,
-        FACTORIZING_COST * quantizing_seconds,
     )
+    turn = conditions.estimate_turn_seconds(codec.before_seconds, codec.after_seconds)
+    return replace(conditions, quantizing_seconds=turn, factorizing_seconds=FACTORIZING_COST * turn)
 
 
 def _estimate_codec_cost(profile: ClusterProfile) -> CompressionCost:
@@ -76,12 +75,12 @@ def list_automatic_stream(profile: ClusterProfile) -> list[CandidateStrategy]:
 def build_stream_method(profile: ClusterProfile, schedule: StreamSchedule) -> SyncMethodSpec:
     """Describe a stream for the step simulation."""
     conditions, workers = derive_conditions(profile), profile.workers
-    # The simulation has a message from every worker to every other, and the stream one for two machines.
-    messages = (workers / conditions.machines) ** 2
+    # The simulation has a message from every worker to every other; a machine's link carries this many.
+    messages = max(1, conditions.machines - 1) * (workers / conditions.machines) ** 2
     encoding = _estimate_codec_cost(profile).before_seconds
     turns_per_step = FACTORIZING_COST / schedule.interval if schedule.interval else 1 / schedule.period
     cost = CompressionCost(
-        conditions.payload_bytes / (schedule.period * messages * conditions.model_bytes),
+        conditions.period_bytes / (schedule.period * messages * conditions.model_bytes),
         encoding * turns_per_step,
         (conditions.quantizing_seconds - encoding) * turns_per_step / (workers - 1),
     )

@@ -49,8 +49,8 @@ def test_the_row_has_the_schedule_and_ratio_of_a_run(hosts, each):
     assert (row.codec, row.steps_to_same_loss) == (format_stream(schedule), estimate_step_ratio(hosts))
     inside = 2 * (each - 1) / each * 8 * 20e6 / 40e9
     assert row.step_seconds == pytest.approx(0.25 + inside, rel=0.01)
-    sent = (hosts - 1) * conditions.payload_bytes / schedule.period
-    assert each > 1 or row.sent_bytes == pytest.approx(sent, rel=0.02)
+    sent = 2 * (hosts - 1) / hosts * conditions.payload_bytes / schedule.period
+    assert each > 1 or row.sent_bytes == pytest.approx(sent * (97 - schedule.delay) / 96)
     assert format_launch_flags(row) == "--optim accumadam"
 
 
@@ -84,3 +84,14 @@ def test_an_all_reduce_that_hides_with_fewer_steps_is_preferred():
     assert pick_best_prediction([streamed, late]) is streamed
     hidden = replace(late, wire_seconds=0.0)
     assert pick_best_prediction([streamed, hidden]) is hidden
+
+
+@pytest.mark.parametrize(
+    ("machines", "is_relayed", "messages", "turn", "delay"),
+    [(2, False, 1, 102, 2), (2, True, 1, 102, 2), (4, False, 1.5, 128, 3), (4, True, 3, 206, 3)],
+)
+def test_parts_have_owners_from_three_machines_on(machines, is_relayed, messages, turn, delay):
+    conditions = stream.StreamConditions(machines, 32e6, 1e6, 1e6, 0.05, 1.0, is_relayed=is_relayed)
+    assert conditions.period_transfer_seconds == 8 * messages
+    assert conditions.estimate_turn_seconds(encoding=100, decoding=1) == turn
+    assert fit_stream(conditions).delay == delay
