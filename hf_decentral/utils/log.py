@@ -12,6 +12,7 @@ from hf_decentral.utils.launched import read_launch_info
 
 logger = logging.getLogger(__name__)
 PREFIX = "hf-decentral:"
+_RULE = "=" * 79
 
 
 def clear_progress_bars() -> AbstractContextManager[None]:
@@ -25,10 +26,20 @@ def print_status(line: str) -> None:
     error.
     """
     with clear_progress_bars():
-        if logger.isEnabledFor(logging.INFO) and logger.hasHandlers():
+        if _logs_status():
             logger.info(line)
         else:
             sys.stderr.write(f"{line}\n")
+
+
+def print_startup_message(line: str) -> None:
+    """Print a run's startup message. In a script's verbose log, it gets its own line between two rules."""
+    is_in_script_log = _logs_status() and logging.getLogger().hasHandlers()
+    print_status(f"\n{_RULE}\n{line}\n{_RULE}" if is_in_script_log else line)
+
+
+def _logs_status() -> bool:
+    return logger.isEnabledFor(logging.INFO) and logger.hasHandlers()
 
 
 @cache

@@ -214,4 +214,5 @@ def test_one_line_tells_how_the_workers_average(
     ended = subprocess.run(words, capture_output=True, text=True, timeout=100, env=environment())
     assert ended.returncode == 0, ended.stderr
     assert ended.stderr.count("hf-decentral: 1 worker trains alone") == 1
+    assert ("=\nhf-decentral: 1 worker" in ended.stderr) == (level == "INFO" or bool(level and module))
     assert ended.stderr.count("ACCELERATE_USE_CPU=true") == (topology is not None)

@@ -321,13 +321,14 @@ def restore_worker_states(
 
     run_on_all_ranks(plugin.handler.gather, load_on_rank, describe_partly_loaded_checkpoint(folder))
     if not exact and plugin.accelerator.is_main_process:
+        saved, nodes = list_ranks_by_worker(manifest), plugin.handler.state.nodes
         reset = "loaders and random numbers" if "loaders" in state else "random numbers"
         logger.warning(
             "%s was written by %s%s and is loaded by %s: every worker starts from %s%s",
             folder,
-            describe_workers(len(list_ranks_by_worker(manifest)), get_saved_world_size(manifest)[1]),
+            describe_workers(len(saved), get_saved_world_size(manifest)[1], saved),
             ", not all of whose files are on these machines," * (manifest.get("token") in _partial_saves),
-            describe_workers(plugin.handler.separate_workers, plugin.accelerator.num_processes),
+            describe_workers(plugin.handler.separate_workers, plugin.accelerator.num_processes, nodes),
             start,
             "" if has_same_world_size(plugin, manifest) else f"; {reset} are reset",
         )

@@ -34,7 +34,7 @@ from hf_decentral.sync.handlers.tally import TrainingTotals
 from hf_decentral.sync.replicas.progress import transfer_totals
 from hf_decentral.sync.transport.script_totals import script_collectives
 from hf_decentral.utils.launched import is_under_our_launcher
-from hf_decentral.utils.log import PREFIX, print_status
+from hf_decentral.utils.log import PREFIX, print_startup_message, print_status
 
 if TYPE_CHECKING:
     from hf_decentral.job.planner.stream import StreamConditions
@@ -111,7 +111,7 @@ class RunReport:
             line += f" Optimizer: {self.optimizer}." * bool(self.optimizer)
             with _suppress_errors():
                 line += "" if sharding else self._describe_bits(model, workers, hosts, device)
-            print_status(f"{line} {self._batch}".rstrip())
+            print_startup_message(f"{line} {self._batch}".rstrip())
             if self.remark:
                 print_status(self.remark)
         self._start_traffic_accounting(device, count_traffic=workers > 1 and not sharding)
@@ -248,7 +248,7 @@ class RunReport:
         )
 
     def _describe_run(self, workers: int, processes: int, hosts: int, sharding: str) -> str:
-        return describe_run(self._settings, workers, processes, hosts, sharding)
+        return describe_run(self._settings, workers, processes, hosts, sharding, self._state.nodes)
 
     def _start_traffic_accounting(self, device: torch.device, count_traffic: bool) -> None:
         machines = self._state.machines

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from torch.optim import Optimizer
 
 from hf_decentral.job.config.settings import Settings
@@ -14,13 +16,21 @@ from hf_decentral.utils.log import PREFIX
 _IN_THE_SENTENCE = ("topology", "averaging", "lighthouse", "slot", "slots")
 
 
-def describe_run(settings: Settings, workers: int, processes: int, hosts: int, sharding: str = "") -> str:
+def describe_run(
+    settings: Settings,
+    workers: int,
+    processes: int,
+    hosts: int,
+    sharding: str = "",
+    nodes: Sequence[Sequence[int]] = (),
+) -> str:
     """Return the line printed at the start of a run: its workers and hosts, and how they synchronize.
 
     Args:
         sharding: the name of the library, such as ``FSDP``, that shards one model over all processes.
+        nodes: the ranks of each node, if each is one worker.
     """
-    who = describe_workers(workers, processes)
+    who = describe_workers(workers, processes, nodes)
     if workers == 1:
         return format_start_line(f"{who} trains alone", settings)
     how = describe_strategy(settings.strategy, hosts > 1)

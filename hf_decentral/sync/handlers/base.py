@@ -495,10 +495,12 @@ def gather_from_all_ranks(value: Any) -> list[Any]:
     return messages.gather(value)
 
 
-def describe_workers(workers: int, processes: int) -> str:
-    """Return a phrase such as "4 workers of 2 processes"."""
+def describe_workers(workers: int, processes: int, nodes: Sequence[Sequence[int]] = ()) -> str:
+    """Return a phrase such as "4 workers of 2 processes". ``nodes`` has the ranks of each worker."""
     shared = f" of {processes // workers} processes" if processes > workers else ""
-    if workers and processes % workers:
+    if len(set(sizes := [str(len(ranks)) for ranks in nodes])) > 1:
+        shared = f" of {' + '.join(sizes)} processes"
+    elif workers and processes % workers:
         shared = f" with {processes} processes in all"
     return f"{workers} worker{'s' * (workers != 1)}{shared}"
 
