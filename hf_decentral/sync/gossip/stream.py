@@ -10,7 +10,7 @@ here sends the whole model, except for parameters that the script itself has wri
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from copy import deepcopy
 from typing import Any, NamedTuple
 
@@ -324,7 +324,14 @@ class Stream(WeightExchange):
         if self._gossip.is_suspended or self._is_changed_on_any_worker():
             yield
             return
-        with self._slices.publish_on_exit(), self.use_local_weights(), self._shown:
+        model = self.model
+        with self.use_local_weights(), self._use_params():  # a rebuild may change the weights for good
+            is_rebuilt = any(self._transport.gather_in_shard_group(self.model is not model))
+        if is_rebuilt:
+            self._slices.publish()
+        with closing(self._shown):  # which ends these contexts in the same way after an error
+            self._shown.enter_context(self._slices.restore_on_exit())
+            self._shown.enter_context(self.use_local_weights())
             with self._use_params() as params:
                 for weights, shared in self._iterate_shared_values(params):
                     self._shown.callback(weights.copy_, weights.to("cpu", copy=True))
