@@ -25,6 +25,7 @@ from hf_decentral.sync.codecs.gradients.formats import PLAIN
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
 from hf_decentral.sync.replicas.handshake import check_same_on_all_workers
 from hf_decentral.sync.replicas.initial_weights import get_named_tensors, synchronize_over_group
+from hf_decentral.sync.replicas.partitioned import view_stored_part
 from hf_decentral.sync.transport import messages
 from hf_decentral.sync.transport.groups import get_backend_string_with_gloo
 from hf_decentral.sync.transport.layout import create_groups_and_get_own
@@ -162,7 +163,7 @@ def _get_stored_values(tensor: Tensor) -> Tensor:
 def _clear_padding(params: list[Any]) -> None:
     """Zero the padding that ZeRO-3 leaves uninitialized, which would make equal parts differ."""
     for p in params:
-        p.ds_tensor.data[max(0, p.ds_numel - p.ds_process_group.rank() * len(p.ds_tensor)) :] = 0
+        p.ds_tensor.data[len(view_stored_part(p)) :] = 0
 
 
 def _compute_checksums(params: list[Any]) -> list[int]:

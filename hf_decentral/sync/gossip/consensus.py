@@ -14,10 +14,12 @@ from torch.optim import Optimizer
 from torch.utils._pytree import tree_map_only
 
 from hf_decentral.sync.gossip.registry import list_gossip_handles
+from hf_decentral.sync.replicas import partitioned
 from hf_decentral.sync.replicas.local_tensors import is_worker_local
 from hf_decentral.sync.replicas.parameters import (
     find_fsdp_modules,
     is_sharded,
+    mark_as_slice,
     reshard_fsdp_modules,
     to_local,
     view_with_worker_axis,
@@ -68,6 +70,10 @@ def average_over_workers_(tensor: Tensor, transport: Transport) -> None:
 
     A tensor that is not sharded, such as BatchNorm's statistics, is also averaged over a worker's processes.
     """
+    if partitioned.is_partitioned(tensor):
+        with partitioned.edit_stored_part(tensor) as part:
+            average_over_workers_(mark_as_slice(part), transport)
+        return
     rows = view_with_worker_axis(tensor, transport)
     mean = transport.average_(rows.clone(memory_format=torch.contiguous_format))
     rows.copy_(mean if is_sharded(tensor) else average_within_sharded_worker(mean, transport))
@@ -178,21 +184,22 @@ def find_diverged_tensors(model: nn.Module, transport: Transport, whole: bool = 
     )
     # List them again: a module may have replaced its buffers.
     present = [t for t in (*model.parameters(), *model.buffers()) if not is_worker_local(t)]
-    present = [t for t in present if not hasattr(t, "ds_tensor")]  # ZeRO-3 keeps their values elsewhere
     tensors = [t for t in present if id(t) not in exchanged and (t.is_floating_point() or t.is_complex())]
     # Indexed by worker, process and tensor.
     checksums = transport.gather(transport.gather_in_shard_group(compute_checksums(tensors)))
 
     def differs(tensor: Tensor, k: int) -> bool:
         sums = [tuple(process[k] for process in worker) for worker in checksums]
-        return len(set(sums if is_sharded(tensor) else sum(sums, ()))) > 1
+        has_parts = is_sharded(tensor) or partitioned.is_partitioned(tensor)
+        return len(set(sums if has_parts else sum(sums, ()))) > 1
 
     return [tensor for k, tensor in enumerate(tensors) if differs(tensor, k)]
 
 
 def compute_checksums(tensors: Sequence[Tensor]) -> list[int]:
     """Return the sum of each tensor's bit patterns; equal tensors have equal sums."""
-    own = [to_local(t).detach() for t in tensors]
+    stored = (partitioned.view_stored_part(t) if partitioned.is_partitioned(t) else t for t in tensors)
+    own = [to_local(t).detach() for t in stored]
     real = [torch.view_as_real(t) if t.is_complex() else t for t in own]
     sums = [t.view(_INT_BY_SIZE[t.itemsize]).sum() for t in real]
     return torch.stack([s.to(sums[0].device) for s in sums]).tolist() if sums else []  # one wait for all
@@ -223,6 +230,9 @@ def averaged(model: nn.Module) -> Iterator[nn.Module]:
         # Not the oldest of all: that of an earlier run may be garbage collected on only some workers.
         handles = owners or handles[-1:]
         for tensor in find_diverged_tensors(model, handles[0].replica_transport) if handles else ():
-            stack.callback(_copy_without_grad, tensor, tensor.detach().clone())
+            if partitioned.is_partitioned(tensor):
+                stack.enter_context(partitioned.restore_on_exit(tensor))
+            else:
+                stack.callback(_copy_without_grad, tensor, tensor.detach().clone())
             average_over_workers_(tensor, handles[0].replica_transport)
         yield model
