@@ -1,7 +1,9 @@
 """An Accelerate loop under DDP whose nodes are one worker each. All cases share one launch."""
 
 import copy
+import io
 import os
+from contextlib import redirect_stderr, suppress
 
 import pytest
 import torch
@@ -10,6 +12,8 @@ from accelerate import Accelerator
 from torch import nn
 
 from hf_decentral import AccumAdamW, DecentralizedPlugin
+from hf_decentral.sync.gossip.mean import MeanCache
+from hf_decentral.sync.gossip.slices import ROWS
 from tests.processes import run_cases
 from tests.streamed import forbid_exact_means, record_warnings
 from tests.trainer.runs import weights
@@ -67,13 +71,13 @@ class Loop:
         self.model, self.optimizer = self.accelerator.prepare(model, make_optimizer(model))
         self.node = next(ranks for ranks in NODES[hosts] if dist.get_rank() in ranks)
 
-    def train(self, start=0, stop=STEPS):
+    def train(self, start=0, stop=STEPS, checks=True):
         for step in range(start, stop):
             self.accelerator.backward(self.model(step, dist.get_rank()))
             nn.utils.clip_grad_norm_(self.model.parameters(), 1.0)
             self.optimizer.step()
             self.optimizer.zero_grad()
-            self.check_equal(self.node)
+            self.check_equal(self.node if checks else ())
         return self
 
     def check_equal(self, ranks=range(4)):
@@ -160,10 +164,54 @@ def check_habits_that_gossip_allows(folder):
     assert layers[0] is layer and len(layers) == 1 and prepared is teacher
 
 
+def check_errors_leave_the_weights_as_they_were(folder):
+    for method, waits in ((PLAIN, False), (STREAM, False), (STREAM, True)):
+        final = Loop(hosts="3,1", **method).train().finish()
+        loop = Loop(hosts="3,1", **method).train(stop=3)
+        if waits:
+            loop.accelerator.wait_for_everyone()
+        before = weights(loop.model)
+        for failing in (range(4), [0], [1]):
+            for context in (loop.plugin.averaged(loop.model), loop.plugin.handler.use_local_weights()):
+                with suppress(OSError), context:
+                    if dist.get_rank() in failing:
+                        raise OSError
+                assert torch.equal(loop.check_equal(loop.node), before), (method, waits, failing)
+        assert torch.equal(loop.train(3).finish(), final)
+
+
+def check_dropped_shared_models_are_named(folder):
+    for saver, loader in (("gpus", "nodes"), ("nodes", "gpus")):
+        state = (
+            Loop(gossip_between=saver, **STREAM).train(stop=3, checks=False).plugin.handles[0].state_dict()
+        )
+        (model := Net()).rare.requires_grad_(ROWS in state)
+        loop = Loop(model, gossip_between=loader, **STREAM)
+        with record_warnings() as warnings:
+            loop.plugin.handles[0].load_state_dict(state)
+        assert dist.get_rank() or any("gossip starts again" in text for text in warnings), saver
+
+
+def check_a_mean_needs_all_buckets(folder):
+    loop = Loop(**PLAIN).train(stop=1)
+    buckets = list((handle := loop.plugin.handles[0]).wait_and_get_buckets())
+    with pytest.raises(ValueError, match="zip"):
+        MeanCache(handle.transport).compute_means(buckets * handle.worker)
+
+
+def check_unequal_nodes_are_described(folder):
+    with redirect_stderr(output := io.StringIO()):
+        Loop(hosts="3,1", **PLAIN).train(stop=2).accelerator.save_state(folder)
+    assert dist.get_rank() or "2 workers of 3 + 1 processes on" in output.getvalue()
+    with record_warnings() as warnings:
+        Loop(topology="allreduce").accelerator.load_state(folder)
+    assert dist.get_rank() or any("by 2 workers of 3 + 1 processes" in text for text in warnings), warnings
+
+
 def call(rank, function, folder):
     return function(folder)
 
 
 def test_a_loop_on_equal_and_unequal_nodes(tmp_path):
     checks = {name: (f, str(tmp_path / name)) for name, f in globals().items() if name.startswith("check_")}
-    assert len(run_cases(4, call, checks)) == 6
+    assert len(run_cases(4, call, checks)) == 10

@@ -7,6 +7,8 @@ Stage 3 cuts every parameter. Neither cuts at the end of a row.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
+from functools import partial
 from itertools import accumulate
 from typing import Any, NamedTuple
 
@@ -14,6 +16,7 @@ import torch
 from torch import Tensor
 
 from hf_decentral.sync.replicas.parameters import get_whole_shape
+from hf_decentral.sync.replicas.partitioned import is_gathered
 
 
 class Part(NamedTuple):
@@ -111,10 +114,33 @@ class Partition:
         if not self._is_stage_3:
             self._zero.update_lp_params()
             return
+        self._copy_masters_to_stored_parts()
+        self._zero.checkpoint_event_epilogue()
+
+    def _copy_masters_to_stored_parts(self) -> None:
         self._zero.checkpoint_event_prologue()  # frees the gathered parameters, which would stay as they are
         for part, master in self.list_masters():
             part.view_in_model().copy_(master)
-        self._zero.checkpoint_event_epilogue()
+
+    def copy_model_aside(self) -> Callable[[], None]:
+        """Copy the weights that come from other processes; return a function that restores the model.
+
+        That function does not communicate. Call it when the master weights have their present values again.
+        """
+        if self._is_stage_3:
+            gathered = [(p, p.data, p.ds_status) for p in self._zero.persistent_parameters if is_gathered(p)]
+            return partial(self._restore_partitioned_model, gathered)
+        kept = [flat.data.to("cpu", copy=True) for flat in self._zero.bit16_groups_flat]
+        return partial(self._restore_whole_model, kept)
+
+    def _restore_partitioned_model(self, gathered: list[tuple[Any, Tensor, Any]]) -> None:
+        self._copy_masters_to_stored_parts()
+        for p, values, status in gathered:  # a model may read these small parameters outside their layers
+            p.data, p.ds_status = values, status
+
+    def _restore_whole_model(self, kept: list[Tensor]) -> None:
+        for flat, values in zip(self._zero.bit16_groups_flat, kept, strict=True):
+            flat.data.copy_(values)
 
     def list_gradients(self) -> list[tuple[Part, Tensor]]:
         """Return each part that has elements, with the node's gradient. Call it just before ZeRO's step."""

@@ -98,6 +98,19 @@ class MasterSlices(WeightSlices):
         if not self._is_in_step:
             self._model_checksums = self._compute_model_checksums()
 
+    @contextmanager
+    def restore_on_exit(self) -> Iterator[None]:
+        """Return a context that gives the model its present weights back, without communicating."""
+        self.refresh()
+        restore_model = self._partition.copy_model_aside()
+        try:
+            yield
+        finally:
+            with torch.inference_mode(False), torch.no_grad():
+                restore_model()
+                self._model_checksums = None
+                self.refresh()
+
     def after_step(self, has_averaged: bool) -> None:
         """Publish what gossip has written since ZeRO's step copied the masters."""
         if has_averaged:

@@ -313,7 +313,7 @@ class BucketExchange(WeightExchange):
     def show_common_model(self) -> Iterator[None]:
         """Return a context in which the parameters hold the workers' mean."""
         self._gossip.reshard()
-        with self._gossip.slices.publish_on_exit(), ExitStack() as stack:
+        with self._gossip.slices.restore_on_exit(), ExitStack() as stack:
             for bucket, mean in self._compute_means(self._gossip.wait_and_get_buckets()).items():
                 stack.callback(bucket.copy_to_params, bucket.flatten_params())
                 bucket.copy_to_params(mean.to(bucket.device))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from typing import Any
 
 import torch
@@ -222,7 +222,9 @@ class Gossip(GossipStep):
         if not any(self.transport.gather_in_shard_group(self.exchange.is_showing)):
             yield
             return
-        with self.slices.publish_on_exit(), self.exchange.use_local_weights():
+        # Closing the stack hides an error from the exchange, which then shows the common model again.
+        with self.slices.restore_on_exit(), closing(ExitStack()) as stack:
+            stack.enter_context(self.exchange.use_local_weights())
             self.slices.publish()
             yield
 

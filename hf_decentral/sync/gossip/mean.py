@@ -10,6 +10,7 @@ from hf_decentral.sync.gossip.averaging.base import GossipPlan, plain
 from hf_decentral.sync.gossip.bucket import Bucket
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
 from hf_decentral.sync.transport import Transport
+from hf_decentral.sync.transport.spare import SpareTransport
 
 
 class MeanCache:
@@ -26,7 +27,8 @@ class MeanCache:
         gathered = self._transport.gather([(local[bucket], bucket in self._means) for bucket in local])
         means = {}
         # A spare process of a node gets the first one's checksums, which may be of more buckets.
-        for bucket, *states in zip(local, *gathered, strict=False):
+        is_spare = isinstance(self._transport, SpareTransport)
+        for bucket, *states in zip(local, *gathered, strict=not is_spare):
             checksums = [checksum for checksum, _ in states]
             if len(checksums) == self._transport.workers and len(set(checksums)) == 1:
                 # As inside averaged(), after which the kept mean is needed again.

@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 from hf_decentral.sync.replicas.checks import Describe
 from hf_decentral.sync.replicas.handshake import SettingRows, describe_parameters
 from hf_decentral.sync.transport import Transport
+from hf_decentral.utils.log import warn_once
 
 _ATTRIBUTE = "_hf_decentral_slices"
 
@@ -74,6 +75,14 @@ class WeightSlices:
         yield
         self.publish()
 
+    @contextmanager
+    def restore_on_exit(self) -> Iterator[None]:
+        """Return a context that undoes each :meth:`publish` inside it, once the slices are as they were.
+
+        It does not communicate, since the script's code inside it may raise on only some processes.
+        """
+        yield
+
     def wait_for_processes(self) -> None:
         """Wait until the worker's other processes can take the step too, if a step needs them."""
 
@@ -109,7 +118,13 @@ ROWS = "rows"
 
 
 def drop_state_of_slices(state: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a gossip state without tensors, so that the averaging method starts again."""
+    """Return a gossip state without tensors, and warn that the averaging method starts again."""
+    if any(state.get("states") or ()):
+        warn_once(
+            "The loaded optimizer state has the averaging state of other rows than this process sends, "
+            "so gossip starts again from the loaded weights. An exact resume needs the same nodes, a "
+            "state from each process, and the parameters that were trained from the run's start."
+        )
     return {**state, "states": None, "under_way": {}}
 
 

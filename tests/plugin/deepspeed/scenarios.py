@@ -1,7 +1,7 @@
 """What the nodes do in the tests beyond training and resuming. Each function runs on every process."""
 
 import os
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack, nullcontext, suppress
 from unittest.mock import patch
 
 import pytest
@@ -112,6 +112,47 @@ def save_by_hand(folder, stage):
     saved = [read_weights(engine.module), gathered, get_fp32_state_dict_from_zero_checkpoint(folder)]
     runs.take_step(accelerator, engine, optimizer, batch)
     return own, saved, read_warnings()
+
+
+def raise_inside_the_mean(folder, stage, **settings):
+    """Return the weights and losses of a loop that catches errors in ``averaged()``, and of a plain one."""
+    results = []
+    for failures in ((range(4), [1]), ((), ())):
+        plugin, engine, optimizer, loader = runs.prepare_loop(stage, **settings)
+        results.append(seen := [])
+        for failing, batch in zip(failures, loader, strict=False):
+            runs.take_step(plugin.accelerator, engine, optimizer, batch)
+            with torch.no_grad():
+                with suppress(OSError), plugin.averaged(engine) if failing else nullcontext():
+                    engine(**batch)
+                    if dist.get_rank() in failing:
+                        raise OSError
+                small = engine.module.model.norm.weight.clone()  # stage 3 keeps it gathered
+                seen.append((small, engine(**batch).loss, read_weights(engine.module)))
+    return results
+
+
+def average_partitioned_teacher(folder):
+    """Return a teacher's logits and weights before, in and after ``averaged()``, and after the last mean."""
+    plugin, engine, optimizer, loader = runs.prepare_loop(3)
+    teacher = plugin.accelerator.prepare(runs.load_model().requires_grad_(False))
+    teacher.eval()
+    runs.take_step(plugin.accelerator, engine, optimizer, next(iter(loader)))
+    assert not plugin.find_diverged(teacher)
+    for average, weight in zip(teacher.parameters(), engine.parameters(), strict=True):
+        average.ds_tensor.data.lerp_(weight.ds_tensor.data, 0.5)
+
+    @torch.no_grad()
+    def read():
+        weights = read_weights(teacher.module)
+        return teacher(torch.arange(8)[None]).logits, weights  # the pass leaves small parameters gathered
+
+    before = read()
+    with plugin.averaged(teacher):
+        inside = read()
+    after = read()
+    plugin.average_parameters()
+    return before, inside, after, read()
 
 
 def edit_after_training(folder, stage):

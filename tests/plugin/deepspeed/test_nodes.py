@@ -36,6 +36,9 @@ def pairs(root):
         "overflow": (scenarios.overflow_on_one_node, {"stage": 2}),
         "by hand": (scenarios.save_by_hand, {"stage": 3}),
         "edit": (scenarios.edit_after_training, {"stage": 3}),
+        "teacher": (scenarios.average_partitioned_teacher, {}),
+        "error 2": (scenarios.raise_inside_the_mean, {"stage": 2, **STREAM}),
+        "error 3": (scenarios.raise_inside_the_mean, {"stage": 3}),
         "config": (scenarios.train_with_foreign_config, {}),
         "int4 bytes": (scenarios.count_sent_bytes, {"stage": 3, **INT4}),
         "stream bytes": (scenarios.count_sent_bytes, {"stage": 2, **STREAM}),
@@ -107,6 +110,20 @@ def test_saving_by_hand_gives_the_whole_mean(pairs):
     for weights in saved + saved_by_second:
         assert_close({name: weights[name] for name in mean}, mean, 1e-7)
     assert "one node's weights" in warnings
+
+
+def test_a_partitioned_teacher_is_averaged(pairs):
+    first, _, second, _ = (before[1] for before, *_ in pairs["teacher"])
+    for before, inside, after, final in pairs["teacher"]:
+        assert_close(inside[1], {name: (first[name] + second[name]) / 2 for name in first}, 1e-7)
+        assert_close((inside, after, final), (pairs["teacher"][0][1], before, inside))
+        assert not torch.equal(inside[0], before[0])
+
+
+@pytest.mark.parametrize("stage", [2, 3])
+def test_an_error_inside_the_mean_leaves_the_training_unchanged(pairs, stage):
+    for interrupted, plain in pairs[f"error {stage}"]:
+        assert_close(interrupted, plain)
 
 
 def test_an_edit_on_the_first_rank_reaches_all_nodes(pairs):

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -89,6 +90,20 @@ class DDPSlices(WeightSlices):
         if self._aside is not None:
             self._shown_checksums = list(map(compute_tensor_checksum, self._list_foreign_rows()))
 
+    @contextmanager
+    def restore_on_exit(self) -> Iterator[None]:
+        """Return a context that keeps the weights in the host's memory, and puts them back at its end."""
+        self.refresh()
+        params = [entry.whole for entry in self._division] if len(self._node.ranks) > 1 else []
+        kept, checksums = [p.data.to("cpu", copy=True) for p in params], self._shown_checksums
+        try:
+            yield
+        finally:
+            self._shown_checksums = checksums
+            for p, values in zip(params, kept, strict=True):
+                if p.shape == values.shape:
+                    p.data.copy_(values)
+
     def wait_for_processes(self) -> None:
         """Wait for the node's processes. A GPU waits on its stream, as it does for another node's message."""
         device = get_params(self._optimizer)[0].device
@@ -139,12 +154,6 @@ class DDPSlices(WeightSlices):
             return state
         if ROWS not in state and is_stream(state.get("averaging", "")) and any(state.get("states") or ()):
             return {**state, "states": [self._slice_stream(state["states"][0])]}
-        if any(state.get("states") or ()):
-            warn_once(
-                "The loaded optimizer state has the averaging state of other rows than this process sends, "
-                "so gossip starts again from the loaded weights. An exact resume needs the same nodes, a "
-                "state from each process, and the parameters that were trained from the run's start."
-            )
         return drop_state_of_slices(state)
 
     def _slice_stream(self, stream: Mapping[str, Any]) -> dict[str, Any]:
@@ -155,6 +164,10 @@ class DDPSlices(WeightSlices):
         buckets = split_into_buckets(get_trainable_params(self._optimizer), 1, float("inf"))
         tied = [same for bucket in buckets for same in bucket]
         if [[z.shape] for z in stream["values"]] != [[p.shape for p in same] for same in tied]:
+            warn_once(
+                "The loaded stream's shared model has other parameters than this run trains, so gossip "
+                "starts again from the loaded weights. To keep it, freeze the same parameters as at the save."
+            )
             return {}
         entries = filter(None, (self._division.find(same[0]) for same in tied))
         values = [entry.view_rows(z).clone() for entry, z in zip(entries, stream["values"], strict=True)]
