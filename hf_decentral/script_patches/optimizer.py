@@ -24,12 +24,13 @@ _UNSUPPORTED = ("amsgrad", "maximize", "capturable", "differentiable")
 
 
 def convert_to_accumadam(
-    optimizer: Optimizer, settings: Settings, count_workers: Callable[[], int] = lambda: 1
+    optimizer: Optimizer, settings: Settings, workers: int | Callable[[], int] = 1
 ) -> None:
     """Convert Adam to AccumAdam, or AdamW to AccumAdamW, and log it; warn about any other optimizer.
 
     The conversion is in place, because the script and its scheduler hold references to the optimizer.
     Learning rates, betas and weight decay are kept, and by default the betas still count steps.
+    ``workers`` is the number of workers, or a function that returns it when a state is loaded.
     """
     name, groups = type(optimizer).__name__, optimizer.param_groups
     if isinstance(optimizer, AccumAdam):
@@ -51,7 +52,7 @@ def convert_to_accumadam(
     for group in groups:
         group.update(window, fused=None)
     optimizer.register_load_state_dict_pre_hook(
-        partial(_convert_adam_state, settings.topology, count_workers)
+        partial(_convert_adam_state, settings.topology, workers if callable(workers) else lambda: workers)
     )
     optimizer.register_load_state_dict_post_hook(_warn_of_loaded_window)
     if loaded["state"]:  # the script has resumed before prepare()

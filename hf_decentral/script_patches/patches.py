@@ -198,7 +198,7 @@ class ScriptPatches:
         if converts:
             state, replicas = plugin.handler.state, plugin.workers  # the nodes are found later
             self._converting[accelerator] = partial(
-                self._converting[accelerator], count_workers=lambda: len(state.nodes) or replicas
+                self._converting[accelerator], workers=lambda: len(state.nodes) or replicas
             )
         if not self._plugins:
             wrap_method(nn.Module, "eval", self._set_eval_mode)

@@ -54,7 +54,7 @@ def test_a_converted_optimizer_trains_like_one_that_was_built(stock, options, ou
 )
 def test_any_number_of_workers_takes_whole_steps(workers, given, accum):
     converted = start(torch.optim.AdamW)
-    convert_to_accumadam(converted[1], resolve_settings(given, {}), lambda: workers)
+    convert_to_accumadam(converted[1], resolve_settings(given, {}), workers=workers)
     built = start(AccumAdamW, accum=accum, horizon="steps")
     assert torch.equal(train(*converted), train(*built))
 
@@ -70,7 +70,7 @@ def test_the_scale_shortens_the_step_and_leaves_the_weight_decay(kind, decay):
 def test_a_resumed_loop_keeps_its_window_and_scale(caplog, saved_scale, workers):
     saved, resumed = start(AccumAdamW, horizon="steps", step_scale=saved_scale), start(torch.optim.AdamW)
     resumed[0].data.copy_(train(*saved))
-    convert_to_accumadam(resumed[1], Settings(), lambda: workers)
+    convert_to_accumadam(resumed[1], Settings(), workers)
     resumed[1].load_state_dict(copy.deepcopy(saved[1].state_dict()))
     assert torch.equal(train(*resumed), train(*saved)) and "This run keeps that" in caplog.text
 
