@@ -82,6 +82,12 @@ def check_world_size(accelerator: Accelerator) -> None:
         warn_once(f"NCCL fails if processes share a GPU, and {shortage}")
 
 
+def saves_only_shards(accelerator: Accelerator) -> bool:
+    """Return whether FSDP has SHARDED_STATE_DICT, with which ``Trainer.save_model`` writes no weights."""
+    fsdp = getattr(accelerator.state, "fsdp_plugin", None)
+    return "SHARDED" in str(getattr(fsdp, "state_dict_type", ""))
+
+
 def get_sharding_backend_name(accelerator: Accelerator) -> str:
     """Return the name of what shards the parameters, such as ``"FSDP"``; empty if nothing does."""
     if accelerator.distributed_type not in _WHOLE:

@@ -21,7 +21,7 @@ from hf_decentral.job.config.settings import SettingFlags, Settings, get_setting
 from hf_decentral.job.config.sources import default_to_all_reduce, default_to_auto_topology, resolve_settings
 from hf_decentral.optimizers import ACCUMADAM_NAMES, DECOUPLED, choose_horizon, table
 from hf_decentral.plugin.devices import should_use_cpu
-from hf_decentral.plugin.launch import choose_zero_groups
+from hf_decentral.plugin.launch import choose_zero_groups, saves_only_shards
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.utils.log import warn_once
 
@@ -260,9 +260,7 @@ def warn_of_all_reduce_or_fsdp_fallback(plugin: DecentralizedPlugin, args: Train
             "average with neighbours",
             _get_optimizer_name(args.optim),
         )
-    sharding = getattr(plugin.accelerator.state, "fsdp_plugin", None)
-    kind = str(getattr(sharding, "state_dict_type", ""))
-    if plugin.axis is not None and "SHARDED" in kind and args.process_index == 0:
+    if plugin.axis is not None and saves_only_shards(plugin.accelerator) and args.process_index == 0:
         logger.warning(
             "with fsdp_state_dict_type SHARDED_STATE_DICT, save_model() writes no weights, and checkpoints "
             "have no model.safetensors; FULL_STATE_DICT writes them. To get a model from a checkpoint, copy "

@@ -52,7 +52,11 @@ def find_writer_of_each_rank(
 
 @cache
 def warn_if_disks_not_shared(
-    folder: str, num_disks: int, on_each_host: bool = False, one_suffices: bool = False
+    folder: str,
+    num_disks: int,
+    on_each_host: bool = False,
+    one_suffices: bool = False,
+    saves_model: bool = True,
 ) -> None:
     """Log once where checkpoints and the final model are saved, if there are several disks."""
     from hf_decentral.sync.replicas.machines import (
@@ -62,10 +66,8 @@ def warn_if_disks_not_shared(
     if num_disks > 1:
         what = "every checkpoint" if one_suffices else "its part of a checkpoint; an exact resume needs all"
         where = "every machine" if on_each_host else get_machine()[0]
-        logger.warning(
-            "The machines do not share %r, so each gets %s. The final model is saved on %s.",
-            *(folder, what, where),
-        )
+        model = f" The final model is saved on {where}." if saves_model else ""
+        logger.warning("The machines do not share %r, so each gets %s.%s", folder, what, model)
 
 
 @contextmanager

@@ -27,7 +27,7 @@ from hf_decentral.job.checkpoint.model_saves import (
     suspend_model_saver,
 )
 from hf_decentral.job.checkpoint.position import ScriptPosition
-from hf_decentral.plugin.launch import get_sharding_backend_name
+from hf_decentral.plugin.launch import get_sharding_backend_name, saves_only_shards
 from hf_decentral.sync.replicas.machines import get_machine
 from hf_decentral.trainer.checkpoints import saving
 from hf_decentral.trainer.interface import PluginTrainer
@@ -475,7 +475,8 @@ class TrainerCheckpoints:
             one_suffices = workers.has_identical_replicas(handler)
             model = self._trainer.model  # None between the trials of a search
             is_everywhere = args.save_on_each_node or model is None or model_saver.can_save(model, folder)
-            disks.warn_if_disks_not_shared(folder, len(writers), is_everywhere, one_suffices)
+            saves_model = not saves_only_shards(self._trainer.accelerator)
+            disks.warn_if_disks_not_shared(folder, len(writers), is_everywhere, one_suffices, saves_model)
         elif args.process_index == 0 and len(writers) > 1:
             logger.warning(
                 "The machines do not share %r. %s writes its own checkpoints, which may not resume without a "

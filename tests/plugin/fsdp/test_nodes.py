@@ -1,5 +1,6 @@
 """An FSDP job needs no mesh: each node becomes one worker. compare_jobs.py has more combinations."""
 
+import os
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,7 @@ from hf_decentral.errors import CheckpointError, LaunchError
 from hf_decentral.sync.replicas.parameters import is_dtensor
 from tests.plugin.fsdp import jobs
 from tests.processes import run_cases
+from tests.streamed import record_warnings
 from tests.trainer import runs
 from tests.trainer.sharded_runs import weights
 from tests.versions import needs_fsdp_on_cpus
@@ -108,6 +110,14 @@ def collect_refusals(folder):
     return messages | {"ZeRO": str(caught.value)}
 
 
+def collect_warnings_on_separate_disks(folder, files):
+    os.makedirs(disk := f"{folder}/node{dist.get_rank() // 2}", exist_ok=True)
+    os.chdir(disk)
+    with jobs.launch(files=files), record_warnings() as warnings:
+        jobs.make_trainer(files, max_steps=1, save_strategy="steps").train()
+    return " ".join(warnings)
+
+
 def write_zero_checkpoint(folder: Path):
     jobs.build_model().save_pretrained(folder)
     (folder / "global_step2").mkdir()
@@ -129,6 +139,7 @@ def sharded(tmp_path_factory):
     cases |= {order: (read_loop_mean, 1, order) for order in ORDERS}
     cases |= {"gossip": (accumulate, {"topology": "ring"}), "int4": (accumulate, jobs.INT4)}
     cases |= {"by hand": (save_by_hand, str(folder)), "refusals": (collect_refusals, str(folder))}
+    cases |= {kind: (collect_warnings_on_separate_disks, str(folder), kind) for kind in ("FULL", "SHARDED")}
     return run_cases(4, jobs.call, cases)
 
 
@@ -149,6 +160,12 @@ def test_an_fsdp1_script_saves_the_whole_mean(sharded):
     assert len(sharded["by hand"][0]) == 4
     for saved in sharded["by hand"]:
         assert not [way for way, values in saved.items() if not torch.equal(values, sharded["together"][0])]
+
+
+def test_a_final_model_is_promised_only_if_it_is_saved(sharded):
+    for files in ("FULL", "SHARDED"):
+        assert "do not share" in (text := sharded[files][0])
+        assert ("final model is saved" in text) == ("writes no weights" not in text) == (files == "FULL")
 
 
 def test_accumulation_keeps_shards_and_stays_inside_the_node(sharded):
