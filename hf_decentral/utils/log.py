@@ -33,8 +33,9 @@ def print_status(line: str) -> None:
 
 
 def print_startup_message(line: str) -> None:
-    """Print a run's startup message. In a script's verbose log, it gets its own line between two rules."""
-    is_in_script_log = _logs_status() and logging.getLogger().hasHandlers()
+    """Print a run's startup message. In a script's log on the console, it stands between two rules."""
+    streams = [getattr(handler, "stream", None) for handler in logging.getLogger().handlers]
+    is_in_script_log = _logs_status() and (sys.stdout in streams or sys.stderr in streams)
     print_status(f"\n{_RULE}\n{line}\n{_RULE}" if is_in_script_log else line)
 
 
