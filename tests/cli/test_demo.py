@@ -163,7 +163,7 @@ def test_the_picture_says_the_result_and_covers_nothing(tmp_path: Path, monkeypa
     add_time_to_baseline_loss(runs)
     plot_comparison(runs, tmp_path / "a.png", "somewhere")
     (figure,) = drawn
-    assert figure.get_suptitle() == "one ends 2.5 % below base's loss in the same time"
+    assert figure.get_suptitle() == "Gossip (one) ends 2.5 % below base's loss in the same time"
     assert figure.get_supxlabel() == "somewhere"
     left, _ = figure.axes
     assert not figure.legends and left.get_legend() is None

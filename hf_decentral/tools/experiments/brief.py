@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from rich.table import Table
 
 from hf_decentral.tools.experiments.compare import TIME_TO_LOSS, TIME_TO_ONE_MACHINE_LOSS, format_duration
+from hf_decentral.tools.experiments.headline import describe_gossip
 from hf_decentral.tools.experiments.results import MethodRuns, find_one_machine
 from hf_decentral.tools.experiments.tables import MISSING_CELL, build_table
 
@@ -48,7 +49,9 @@ class BriefComparison:
         return build_table(["", time, "speedup", "final loss", "MB sent"], rows)
 
     def describe_result(self) -> str:
-        """Return one sentence on the method that reached the reference's final loss first."""
+        """Return gossip's result or, without gossip, the method that reached the reference's loss first."""
+        if sentences := describe_gossip(self.methods, by_time_to_loss=True):
+            return ".\n".join(sentences)
         reference, *others = self.methods
         target = reference.mean(self._time_key)
         if not others or target is None:

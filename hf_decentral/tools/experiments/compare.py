@@ -19,7 +19,7 @@ TIME_TO_LOSS = "seconds_to_baseline_loss"
 TIME_TO_ONE_MACHINE_LOSS = "seconds_to_one_machine_loss"
 LEVEL = 0.005
 """Losses this close to the baseline's are level: equally good methods differ by up to 0.4 % between seeds."""
-_SAME_TIME = 0.05  # repeated runs differ by this much
+SAME_TIME = 0.05  # repeated runs differ by this much
 # The paper's GPT-2: its parameters, and a step of gossip on its A100s, which is almost all computing.
 _GPT2_PARAMETERS, _GPT2_STEP_SECONDS = MODELS["gpt2"], 0.18
 
@@ -75,8 +75,13 @@ def add_time_to_baseline_loss(runs: Sequence[FinishedRun | MethodRuns]) -> None:
 
 def _add_time_to_loss(method: MethodRuns, reference: MethodRuns, key: str) -> None:
     for run, other in pair_by_seed(method, reference):
-        target, curve = get_final_validation_loss(other), run.get_metric_curve("seconds", "val_loss")
-        run.summary[key] = None if target is None else time_to_loss(*curve, target)
+        run.summary[key] = compute_time_to_final_loss(run, other)
+
+
+def compute_time_to_final_loss(run: FinishedRun, reference: FinishedRun) -> float | None:
+    """Return the seconds after which a run reached the reference's final loss; None if it never did."""
+    target, curve = get_final_validation_loss(reference), run.get_metric_curve("seconds", "val_loss")
+    return None if target is None else time_to_loss(*curve, target)
 
 
 def compute_loss_gap(method_runs: MethodRuns, baseline: MethodRuns) -> float | None:
@@ -116,7 +121,7 @@ def describe_methods_vs_baseline(runs: Sequence[FinishedRun | MethodRuns]) -> li
 
     trained = [method for method in others if method.runs[0].was_trained]
     return [
-        f"{method.label} {_describe_result_vs_baseline(method, baseline)}"
+        f"{method.label} {describe_result_vs_baseline(method, baseline)}"
         for method in sorted(trained, key=sort_key)
     ]
 
@@ -128,7 +133,7 @@ def format_duration(seconds: float) -> str:
     return f"{seconds:.1f} s" if seconds < 10 else f"{seconds:,.0f} s"
 
 
-def _describe_result_vs_baseline(method_runs: MethodRuns, baseline: MethodRuns) -> str:
+def describe_result_vs_baseline(method_runs: MethodRuns, baseline: MethodRuns) -> str:
     """Describe a method's final loss and time relative to the baseline's."""
     name, gap = baseline.label, compute_loss_gap(method_runs, baseline)
     if gap is None:
@@ -152,7 +157,7 @@ def _describe_time_and_steps(method_runs: MethodRuns, baseline: MethodRuns) -> s
     steps, base_steps = method_runs.mean("steps"), baseline.mean("steps")
     text = ""
     if seconds and base_seconds:
-        same = math.isclose(seconds, base_seconds, rel_tol=_SAME_TIME)
+        same = math.isclose(seconds, base_seconds, rel_tol=SAME_TIME)
         text = (
             " in the same time"
             if same

@@ -24,6 +24,8 @@ _TEXT_BYTES = {
 # have 4.5 a token, half in each language; a token of the source is stored in 5, and one of the target in 8.
 _DOWNLOAD, _TOKENS, _PAIR_TOKENS = 0.6, 2 / 4.4, (5 + 8) / 2 / 4.5
 
+NO_SPACE = "NOT ENOUGH SPACE"
+
 
 class DiskUse(NamedTuple):
     """The bytes that a folder will hold, and what they are."""
@@ -76,7 +78,7 @@ def _describe_room(place: Path, size: float) -> str:
     )
     if size <= free:
         return f"Enough space, unless you have a quota: {figures}."
-    return f"NOT ENOUGH SPACE: {figures}. Put --output-dir or HF_HOME on a larger disk."
+    return f"{NO_SPACE}: {figures}. Put --output-dir or HF_HOME on a larger disk."
 
 
 def _count_bytes(folder: Path) -> int:

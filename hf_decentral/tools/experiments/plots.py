@@ -13,6 +13,7 @@ from hf_decentral.tools.experiments.compare import (
     format_duration,
     get_final_validation_loss,
 )
+from hf_decentral.tools.experiments.headline import describe_gossip
 from hf_decentral.tools.experiments.results import (
     FinishedRun,
     MethodRuns,
@@ -28,8 +29,8 @@ Style = dict[str, str]
 def plot_comparison(
     runs: Sequence[FinishedRun | MethodRuns], path: Path, setup_text: str = "", estimated_times: bool = False
 ) -> None:
-    """Plot the validation loss curves of compared runs, one per seed, and title the plot with how the best
-    method compares with the baseline.
+    """Plot the validation loss curves of compared runs, one per seed, and title the plot with gossip's
+    result or, without gossip, the best method's.
 
     Args:
         runs: runs that were passed through
@@ -55,7 +56,8 @@ def plot_comparison(
         axes["seconds"].set(title="loss over time")
         axes["tokens"].set(xlabel="tokens", title="loss per token")
         axes["tokens"].ticklabel_format(axis="x", style="sci", scilimits=(0, 5))
-    _save_with_titles(figure, path, "".join(describe_methods_vs_baseline(methods)[:1]), setup_text)
+    sentences = describe_gossip(methods) or describe_methods_vs_baseline(methods)[:1]
+    _save_with_titles(figure, path, ".\n".join(sentences), setup_text)
 
 
 def plot_loss_over_time(
@@ -68,7 +70,8 @@ def plot_loss_over_time(
 
 
 def _save_with_titles(figure: Any, path: Path, title: str, caption: str) -> None:
-    figure.suptitle(textwrap.fill(title, 120), fontweight="bold", parse_math=False)
+    lines = (textwrap.fill(line, 120) for line in title.splitlines())
+    figure.suptitle("\n".join(lines), fontweight="bold", parse_math=False)
     figure.supxlabel(caption, fontsize=10, color="0.3", parse_math=False)
     pictures.save_figure(figure, path)
 

@@ -22,6 +22,7 @@ from hf_decentral.tools.experiments.compare import (
     describe_methods_vs_baseline,
     list_setup_mismatches,
 )
+from hf_decentral.tools.experiments.headline import describe_gossip
 from hf_decentral.tools.experiments.joining import Group, join_seeds
 from hf_decentral.tools.experiments.results import MethodRuns, pair_by_seed, read_run
 from hf_decentral.tools.experiments.significance import RESAMPLES, add_p_values
@@ -92,6 +93,13 @@ class MethodComparison:
             console.print(tables.build_paper_comparison_table(self.methods, computed))
             differences = self._list_differences_from_paper()
             console.out(f"* {paper.SOURCE}. What differs here:", *differences, sep="\n  ", highlight=False)
+        if not brief and (headline := self._list_headline()):
+            console.out("", *(f"{line}." for line in headline), sep="\n", highlight=False)
+
+    def _list_headline(self) -> list[str]:
+        """Return the sentences on gossip's result, unless the runs are no comparison of methods."""
+        lines = [] if self.mismatches else describe_gossip(self.methods)
+        return [*lines, "These times are computed"] if lines and self.computed_link else lines
 
     def _list_conclusions(self) -> list[str]:
         lines = describe_methods_vs_baseline(self.methods)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Sequence
-from contextlib import ExitStack
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from importlib.util import find_spec
 from pathlib import Path
@@ -42,7 +42,7 @@ class ExperimentRunner:
         reuse: keep finished runs that have the same settings. If False, every run is trained again.
         overwrite: replace runs that have other settings, instead of refusing them.
         with_paper: show the paper's published results too.
-        brief: print a short table and one sentence, and leave the details to the JSON.
+        brief: print a short table and its result, and leave the details to the JSON.
         only: the folder name of the one run to train. Other jobs train the rest, and the last one reports.
         drops_checkpoints: delete the checkpoints of finished runs.
         slurm: trains the runs as steps of the Slurm job that has started this process.
@@ -106,11 +106,15 @@ class ExperimentRunner:
         if not pending:
             self._print(f"# Nothing to submit. Compare: hf-decentral report {self.experiment.output_dir}")
             return
-        self._print_notes(pending)
+        with self._print_notes_around(pending):
+            if dry_run:
+                self._print("\n".join(map(shlex.join, submission.list_commands(names))))
+            else:
+                self._submit_jobs(submission, pending, names)
         if dry_run:
-            self._print("\n".join(map(shlex.join, submission.list_commands(names))))
             self._print_flag_problem(pending)
-            return
+
+    def _submit_jobs(self, submission: Submission, pending: list[RunFolderState], names: list[str]) -> None:
         for state in pending:
             with lock_folder(state.job.folder):  # refuses a run that is training
                 pass
@@ -128,11 +132,11 @@ class ExperimentRunner:
             platform = self._describe_platform(launcher)
             self._print(f"# {self._describe_setup(platform)}")
             pending = self._list_pending_runs(platform, self._must_estimate_transfer_times(launcher))
+            on_cpus = self.experiment.hosts == 1 and not launcher.gpus
+            stack.enter_context(self._print_notes_around(pending, on_cpus))
             if self.experiment.hosts > 1:
-                self._print_notes(pending)
                 self._print(self._build_cluster_script(pending))
             else:
-                self._print_notes(pending, on_cpus=not launcher.gpus)
                 self._print_local_commands(pending, launcher)
         self._print_flag_problem(pending)
 
@@ -148,13 +152,25 @@ class ExperimentRunner:
         if checks and (problem := find_flag_problem(self.experiment.script_file, checks)):
             self._print(f"# {problem}")
 
-    def _print_notes(self, pending_runs: Sequence[RunFolderState], on_cpus: bool = False) -> None:
+    @contextmanager
+    def _print_notes_around(
+        self, pending_runs: Sequence[RunFolderState], on_cpus: bool = False
+    ) -> Iterator[None]:
+        """Print the notes on data and cost before the context's output, and a lack of disk space after it."""
         from hf_decentral.tools.experiments.data_notes import list_data_notes  # these would slow --help
+        from hf_decentral.tools.experiments.data_space import NO_SPACE
         from hf_decentral.tools.experiments.estimates import list_estimates
 
         estimates = list_estimates(self.experiment, pending_runs, on_cpus)
         for note in (*list_data_notes(self.experiment), *self._describe_pins(pending_runs), *estimates):
-            self._print(f"# {note}")
+            if not note.startswith(NO_SPACE):
+                self._print(f"# {note}")
+        try:
+            yield
+        finally:
+            for note in estimates:
+                if note.startswith(NO_SPACE):
+                    self._print(f"# {note}")
 
     def _list_unpinned_datasets(self, pending_runs: Sequence[RunFolderState]) -> list[str]:
         """Return the datasets to pin now. Runs that began without a pin may have read any commit."""

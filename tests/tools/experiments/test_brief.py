@@ -6,23 +6,13 @@ from matplotlib.colors import to_rgb
 from hf_decentral.tools.experiments import report
 from hf_decentral.tools.experiments.brief import BriefComparison
 from hf_decentral.tools.experiments.compare import add_time_to_baseline_loss
-from hf_decentral.tools.experiments.results import FinishedRun, MethodRuns
 from hf_decentral.utils import pictures
-
-
-def method(label, losses, workers=2, topology="allreduce", **summary):
-    """A method that was validated every 10 seconds."""
-    lines = [{"seconds": 10.0 * k, "val_loss": loss} for k, loss in enumerate(losses, 1)]
-    summary |= {**lines[-1], "workers": workers, "topology": topology, "sent_bytes": 4e6 * (workers - 1)}
-    return MethodRuns([FinishedRun(label, summary, lines)])
+from tests.tools.experiments.loss_curves import ALONE, DDP, method
 
 
 def compare(*methods):
     add_time_to_baseline_loss(methods)
     return BriefComparison(methods)
-
-
-DDP, ALONE = ("All-Reduce", [7.0, 6.5, 6.2]), ("one machine", [7.0, 6.4, 6.0], 1)
 
 
 def test_methods_are_compared_with_one_machine():

@@ -187,7 +187,9 @@ def test_a_dry_run_gives_the_whole_disk_space_and_the_gpu_memory(empty_caches, f
 
 
 def test_a_dry_run_finds_a_small_disk_and_counts_what_is_there(empty_caches):
-    assert "NOT ENOUGH SPACE" in reproduce("gpt2 --size paper --dry-run -- --n_layer 1000000")
+    for flag in ("", "--submit"):
+        output = reproduce(f"gpt2 --size paper --dry-run {flag} -- --n_layer 1000000")
+        assert output.splitlines()[-1].startswith("# NOT ENOUGH SPACE")
     assert "Enough space" in reproduce("gpt2 --dry-run")
     Path("home/hf_decentral/tokens").mkdir(parents=True)
     with Path("home/hf_decentral/tokens/train.bin").open("wb") as file:
