@@ -223,4 +223,6 @@ def find_embeddings_and_head(model: nn.Module) -> set[int]:
 
 
 def _is_matrix(param: Any) -> bool:
-    return len(getattr(param, "ds_shape", param.shape)) >= 2  # ZeRO-3 leaves an empty vector in the model
+    from hf_decentral.sync.replicas.parameters import get_whole_shape  # this module loads without torch
+
+    return len(get_whole_shape(param)) >= 2

@@ -28,6 +28,7 @@ from hf_decentral.plugin.global_batch import (
 )
 from hf_decentral.sync.replicas.handshake import check_same_on_all_workers
 from hf_decentral.sync.replicas.hyperparameters import describe_training
+from hf_decentral.sync.transport.nodes import Node
 from hf_decentral.trainer.compared_arguments import describe_arguments
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.upstream import is_overridden
@@ -113,10 +114,12 @@ def state_global_batch(trainer: PluginTrainer, loader: object) -> None:
     plugin.report.state_batch(f"Global batch: {batch}.")
 
 
-def average_token_count_over_shards(token_count: torch.Tensor, accelerator: Accelerator) -> torch.Tensor:
-    """Average a token count over the processes that share one FSDP2 replica. All of them must call it."""
-    group = accelerator.torch_device_mesh["dp_shard_cp"].get_group()
-    total = token_count.to(accelerator.device, torch.float32)
+def average_token_count_over_shards(
+    token_count: torch.Tensor, accelerator: Accelerator, node: Node | None = None
+) -> torch.Tensor:
+    """Average a token count over a sharded replica's processes, or a DDP node's. All of them must call it."""
+    group = node.group if node else accelerator.torch_device_mesh["dp_shard_cp"].get_group()
+    total = token_count.to(accelerator.device, torch.float32, copy=True)
     dist.all_reduce(total, group=group)
     return total / dist.get_world_size(group)
 

@@ -279,11 +279,9 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         batches, items = get(epoch_iterator, num_batches, *args, **kwargs)
         if self._token_counts:
             self._worker_metrics.record_tokens(self._token_counts)
-        own_loss = self.plugin.handler.replicas_differ
-        if own_loss and self.plugin.axis is not None and isinstance(items, torch.Tensor):
-            items = data.average_token_count_over_shards(items, self.accelerator)
-        if (node := self.plugin.handler.node) is not None and isinstance(items, torch.Tensor):
-            items = node.add_up(items, self.accelerator.device) / len(node.ranks)
+        own_loss, node = self.plugin.handler.replicas_differ, self.plugin.handler.node
+        if (node or (own_loss and self.plugin.axis is not None)) and isinstance(items, torch.Tensor):
+            items = data.average_token_count_over_shards(items, self.accelerator, node)
         return batches, items
 
     def _get_num_items_in_batch(self, batch_samples: list[Any], device: torch.device) -> Any:

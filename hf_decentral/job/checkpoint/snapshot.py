@@ -5,11 +5,13 @@ from __future__ import annotations
 import random
 from collections.abc import Collection, Iterable
 from copy import copy, deepcopy
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
 from accelerate import Accelerator
+from safetensors.torch import load_file
 from torch import nn
 from torch.optim import Optimizer
 
@@ -77,6 +79,12 @@ def list_frozen_parameter_keys(model: nn.Module, local_tensors: Iterable[torch.T
     names = [n for n, p in parameters if not (p.requires_grad or id(p) in own or is_worker_local(p))]
     exact, within = set(names), tuple(f"{name}." for name in names)
     return {name for name in read_local_state(model) if name in exact or name.startswith(within)}
+
+
+def read_full_weights(folder: Path) -> State:
+    """Return the weights that ``from_pretrained`` would read, on the CPU; empty for an adapter."""
+    files = sorted(folder.glob("model*.safetensors"))
+    return {name: tensor for file in files for name, tensor in load_file(file).items()}
 
 
 def get_full_state_dict(model: nn.Module, is_receiver: bool, names: Collection[str] | None = None) -> State:

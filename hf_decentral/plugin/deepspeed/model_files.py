@@ -20,8 +20,7 @@ def load_model_files(model: Any, folder: Path) -> None:
 
 
 def _read_model(model: Any, folder: Path) -> State:
-    files = sorted(folder.glob("model*.safetensors"))
-    saved = {name: tensor for file in files for name, tensor in load_file(file).items()}
+    saved = snapshot.read_full_weights(folder)
     own = model.state_dict(keep_vars=True)
     if not saved.keys() <= own.keys():  # transformers saves many models in an older layout
         from transformers.conversion_mapping import get_model_conversion_mapping

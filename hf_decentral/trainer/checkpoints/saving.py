@@ -25,7 +25,6 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from safetensors.torch import load_file
 from transformers.trainer import FSDP_MODEL_NAME, OPTIMIZER_NAME
 from transformers.trainer_utils import sort_checkpoints
 
@@ -46,6 +45,7 @@ from hf_decentral.job.checkpoint.folder import (
     run_on_all_ranks,
 )
 from hf_decentral.job.checkpoint.snapshot import State
+from hf_decentral.job.checkpoint.snapshot import read_full_weights as read_full_weights
 from hf_decentral.job.config.strategy import ALLREDUCE
 from hf_decentral.optimizers import ACCUMADAM_NAMES
 from hf_decentral.plugin.launch import find_zero_groups, get_sharding_backend_name
@@ -206,12 +206,6 @@ def has_state_files_for_world_size(plugin: DecentralizedPlugin, folder: Path) ->
 def is_fsdp_sharded_checkpoint(folder: Path) -> bool:
     """Return whether a checkpoint holds its weights in the stock Trainer's FSDP format."""
     return any(folder.glob(f"{FSDP_MODEL_NAME}*"))
-
-
-def read_full_weights(folder: Path) -> State:
-    """Return the weights that ``from_pretrained`` would read, on the CPU; empty for an adapter."""
-    files = sorted(folder.glob("model*.safetensors"))
-    return {name: tensor for file in files for name, tensor in load_file(file).items()}
 
 
 def list_checkpoints(output: Path) -> dict[int, Path]:
