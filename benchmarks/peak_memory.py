@@ -97,7 +97,7 @@ def main() -> None:
     parser.add_argument("--no-views", action="store_true", help="as in a loop of your own")
     flags, say = parser.parse_args(), PartialState().print
     for passes in flags.passes:
-        with patch("hf_decentral.sync.codecs.gradients.formats.choose_most_exact", lambda *_: flags.then):
+        with patch("hf_decentral.sync.allreduce.choice.choose_format", lambda *_: flags.then):
             peaks = [measure_both_runs(flags, passes, is_stock) for is_stock in (True, False)]
         for run, stock, ours in zip(("new", "resumed"), *peaks, strict=True):
             say(f"accumulation {passes}, {run}: DDP {stock:.2f}, here {ours:.2f}, {ours - stock:+.2f}")

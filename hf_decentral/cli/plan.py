@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
@@ -12,20 +11,6 @@ from typing import TYPE_CHECKING
 from rich import box
 from rich.table import Table
 
-from hf_decentral.job.planner.plan_report import (
-    compare_with_one_machine,
-    describe_batch_balancing_gain,
-    describe_recommendation,
-    format_cluster_summary,
-    format_milliseconds,
-    is_one_machine_faster,
-    list_table_footnotes,
-    plot_scaling,
-    predict_one_machine_seconds,
-    predict_speedup_over_one_machine,
-    select_rows_to_print,
-    suggest_uncompared_format,
-)
 from hf_decentral.job.planner.plan_settings import PlanSettings
 from hf_decentral.job.planner.units import format_number
 from hf_decentral.sync.codecs.gradients.formats import AUTO_SUGGESTIONS
@@ -58,8 +43,8 @@ class PlanCommand(PlanSettings):
     --link 200mbit --uplink 20mbit --round-trip 0.05
 
     The output begins with the gain over one machine, and with what to launch. If several machines are
-    slower, it recommends one machine. On a link that is too slow for plain gossip, the row auto+stream is the
-    streamed gossip of `hf-decentral launch --optim accumadam`. Its costs depend on --steps.
+    slower, it recommends one machine. The row auto is the gossip of `hf-decentral launch --optim
+    accumadam`: plain, in bf16 or streamed. A model that does not fit --gpu-memory is sharded.
 
     Decentralized configurations need more steps for All-Reduce's loss. For the paper's method, their number
     follows from --fine-tuning, and from the tokens per parameter that --steps and --step-tokens give.
@@ -68,9 +53,8 @@ class PlanCommand(PlanSettings):
 
     The recommendation leaves out topologies on which workers drift more than 10 steps apart. Rows within 3 %
     of the fastest count as equal; of those it prefers All-Reduce, then the more exact format, then faster
-    mixing. It passes over a row that, within the uncertainty, could be slower than a safer All-Reduce, and
-    over streamed gossip if an All-Reduce with fewer steps waits for under 5 % of a step. If --balance
-    speed saves 3 % or more, all rows assume it.
+    mixing. It passes over gossip that does not fit the GPUs. If --balance speed saves 3 % or more, all rows
+    assume it.
 
     The rows of --json are described by help(hf_decentral.job.planner.Prediction). Its recommendation is the
     best method on all machines; one machine is faster if speedup_over_one_machine is below 1.
@@ -80,13 +64,14 @@ class PlanCommand(PlanSettings):
         """Print the recommendation and the table, and write the requested files."""
         self.check()
         given, notes = self.load_cluster_profile()
-        from hf_decentral.job.planner import prices
+        from hf_decentral.job.planner import plan_report, prices  # here, so that --help loads no numpy
         from hf_decentral.job.planner.adapters import find_rank
         from hf_decentral.job.planner.launch_file import format_launch_command, format_launch_file
         from hf_decentral.job.planner.planning import plan
         from hf_decentral.job.planner.scaling import predict_scaling
 
-        measured, averagings = self._balance(given, notes), self.parse_list_flag("averaging")
+        measured = given if given.is_sharded else self._balance(given, notes)  # shards keep equal shares
+        averagings = self.parse_list_flag("averaging")
         topologies = ["allreduce"] if self.lengths else self.parse_list_flag("topology")
         make_plan = partial(
             plan,
@@ -101,34 +86,41 @@ class PlanCommand(PlanSettings):
         )
         planned = make_plan(measured)
         compares = measured is not given and not self.lengths
-        gain = [describe_batch_balancing_gain(planned, make_plan(given))] if compares else []
+        gain = [plan_report.describe_batch_balancing_gain(planned, make_plan(given))] if compares else []
         # These may raise, so compute them before anything is printed.
         launch = None if self.write is None else format_launch_file(measured, planned.recommendation)
         points = [] if self.png is None else predict_scaling(measured, topologies, averagings)
         console = files.make_console()
         show = partial(console.print, markup=False, soft_wrap=True)
-        head = [*compare_with_one_machine(given, planned), *describe_recommendation(given, planned)]
-        one_wins = is_one_machine_faster(given, planned)
+        head = [
+            *plan_report.compare_with_one_machine(given, planned),
+            *plan_report.describe_recommendation(given, planned),
+        ]
+        one_wins = plan_report.is_one_machine_faster(given, planned)
         if one_wins and not averagings and not find_rank(measured):  # an adapter's plan has every format
             smallest = make_plan(measured, topologies=["allreduce"], averagings=AUTO_SUGGESTIONS[-1:])
-            head += suggest_uncompared_format(given, smallest)
-        show(_wrap_lines([*head, "", format_cluster_summary(measured if self.lengths else given), ""]))
+            head += plan_report.suggest_uncompared_format(given, smallest)
+        show(
+            _wrap_lines(
+                [*head, "", plan_report.format_cluster_summary(measured if self.lengths else given), ""]
+            )
+        )
         # The user named them, or they decide the gain, as they do for an adapter.
         all_formats = bool(averagings or find_rank(measured))
-        alone = predict_one_machine_seconds(given) if len(set(given.hosts)) > 1 else math.inf
-        table = _build_table(planned, all_formats, self.global_batch is not None, alone if one_wins else None)
+        alone = plan_report.predict_one_machine_seconds(given) if one_wins else None
+        table = _build_table(planned, all_formats, self.global_batch is not None, alone)
         console.print(table, width=WIDTH)
-        footnotes = list_table_footnotes(planned, notes, all_formats, measured, one_machine_seconds=alone)
+        footnotes = plan_report.list_table_footnotes(planned, notes, all_formats, given)
         show(_wrap_lines(["", *gain, *footnotes]))
         result = {
             "rows": [asdict(row) for row in planned.rows],
             "recommendation": asdict(planned.recommendation),
             "gossip_break_even": planned.gossip_break_even,
-            "speedup_over_one_machine": predict_speedup_over_one_machine(given, planned),
+            "speedup_over_one_machine": plan_report.predict_speedup_over_one_machine(given, planned),
         }
         files.write_json(self.json, result)
         if self.png is not None:
-            plot_scaling(measured, points, self.png)
+            plan_report.plot_scaling(measured, points, self.png)
         if self.write is not None and launch is not None:
             files.write_text(self.write, launch)
             show(format_launch_command(measured, self.write, planned.recommendation.optim))
@@ -147,13 +139,15 @@ def _wrap_lines(lines: Sequence[str]) -> str:
 
 
 def _build_table(plan: PlanResult, all_formats: bool, samples: bool, alone: float | None) -> Table:
-    """Return a row for each selected configuration, fastest first; omit columns without values.
+    """Return a row for each selected configuration; omit columns without values.
 
     Given the seconds of one machine ``alone``, the last column compares with that instead of All-Reduce.
     """
+    from hf_decentral.job.planner import plan_report
+
     columns: dict[str, Callable[[Prediction], str | None]] = {
         "topology+averaging": lambda row: row.topology + (f"+{row.codec}" if row.codec != "plain" else ""),
-        "ms a\nstep": lambda row: format_milliseconds(row.step_seconds),
+        "ms a\nstep": lambda row: plan_report.format_milliseconds(row.step_seconds),
         "samples\nper s": lambda row: format_number(row.throughput) if samples else None,
         "steps to\nsame loss": lambda row: f"x {row.steps_to_same_loss:.3g}",
         "hours": lambda row: (
@@ -165,7 +159,7 @@ def _build_table(plan: PlanResult, all_formats: bool, samples: bool, alone: floa
             f"x {row.loss_adjusted_step_seconds / alone:.2f}" if alone else None
         ),
     }
-    rows, advice = select_rows_to_print(plan, all_formats), plan.recommendation
+    rows, advice = plan_report.select_rows_to_print(plan, all_formats), plan.recommendation
     table = Table(box=box.SIMPLE, padding=(0, 1, 0, 0), show_edge=False)
     texts = [text for text in columns.values() if text(rows[0]) is not None]
     for heading, text in columns.items():

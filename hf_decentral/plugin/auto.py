@@ -1,7 +1,7 @@
 """``topology="auto"``: choose the topology and averaging method from measurements of the first steps.
 
-If plain gossip would wait for the link, the run takes streamed gossip (``stream_choice.py``). Otherwise
-worker 0 asks the planner for a topology. Checkpoints store the choice, so a resumed run keeps it.
+Between machines, the chooser ranks plain, bf16 and streamed gossip. On one machine, or with a given
+averaging, it ranks topologies. Checkpoints store the choice, so a resumed run keeps it.
 """
 
 from __future__ import annotations
@@ -10,30 +10,30 @@ import re
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from itertools import groupby
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 from torch import nn
 from torch.optim import Optimizer
 
 from hf_decentral.errors import DecentralizedError, SettingsError, TopologyError, checkpoint_mismatch_error
 from hf_decentral.job.config.settings import Settings
-from hf_decentral.job.config.sources import LAUNCHER
 from hf_decentral.job.config.strategy import ALLREDUCE, AUTO, is_auto_topology, replace_auto_topology
-from hf_decentral.job.planner import recommend_strategy, stream
+from hf_decentral.job.planner import recommend_strategy
 from hf_decentral.job.planner.assumed import matches_model_size
 from hf_decentral.job.planner.candidates import AVERAGINGS, TOPOLOGIES
 from hf_decentral.job.planner.codec_costs import METHODS
+from hf_decentral.job.planner.job import Job
 from hf_decentral.job.planner.measured import ClusterProfile, read_cluster_file, write_cluster_file
-from hf_decentral.job.planner.stream_costs import derive_conditions
+from hf_decentral.job.planner.planning import USUAL_TOPOLOGY, choose_gossip, recommend_gossip
 from hf_decentral.plugin import stream_choice
-from hf_decentral.plugin.stream_choice import StreamChoice, StreamReview
+from hf_decentral.plugin.running_job import read_job
+from hf_decentral.plugin.stream_choice import AutoTopologyChoice, StreamReview
 from hf_decentral.plugin.trial import (
     MIN_RESUMED_STEPS,
     TRIAL_STEPS,
-    Choices,
     StepTimingTrial,
     build_no_communication_topology,
     build_profile_from_trial,
@@ -48,24 +48,14 @@ from hf_decentral.sync.gossip.shared_model import SharedModel
 from hf_decentral.sync.gossip.stream import Stream
 from hf_decentral.sync.handlers.state import RunState
 from hf_decentral.sync.replicas.handshake import build_and_check_ranks_agree
+from hf_decentral.sync.transport.processes import gather_from_all_processes
 from hf_decentral.topology.base import group_by_host
-from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.log import print_status
 
 State = dict[str, Any]
 _SINGLE_WORKER_TOPOLOGY = "complete"
-_FALLBACK_TOPOLOGY = "aer"  # if nothing could be measured
 _PATIENCE = 4  # smaller optimizers wait this many trial lengths for the largest one
 _SLOW_MEAN_SECONDS = 2.0  # to avoid such an exact mean is worth a choice from fewer timed steps
-
-
-@dataclass(frozen=True)
-class AutoTopologyChoice:
-    """The chosen topology and averaging, as ``decentralize()`` takes them, with an explanation."""
-
-    topology: str
-    averaging: str
-    why: str
 
 
 class TopologyChooser:
@@ -139,8 +129,8 @@ class TopologyChooser:
         if self._settings.cluster is not None:
             self._choose_from_cluster_file(trial)
             return
-        self._get_candidate_topologies(trial)
-        trial.start_timing(times_phases=self._uses_planner(trial))
+        self._list_candidate_topologies(trial)
+        trial.start_timing(times_phases=self._probes_cluster(trial))
 
     def reset(self) -> None:
         """Drop the references to optimizers whose topology is already chosen, so that they can be freed."""
@@ -225,7 +215,7 @@ class TopologyChooser:
         if self.chosen is None and self._settings.cluster is not None:
             self._choose_from_cluster_file(trial)
         elif self.chosen is None:
-            trial.start_timing(steps, self._uses_planner(trial))
+            trial.start_timing(steps, self._probes_cluster(trial))
 
     @contextmanager
     def avoid_slow_mean(self) -> Iterator[None]:
@@ -248,17 +238,16 @@ class TopologyChooser:
     def _choose_stream_early(self, trial: StepTimingTrial) -> None:
         if trial.initial_weights is None or self._settings.write_cluster is not None:
             return
-        machines = len(set(self._get_host_of_each_worker(trial)))
-        conditions = stream_choice.measure_conditions(trial, self._trials, self._state, machines)
-        if conditions is None or conditions.hides_plain_gossip:
-            return
-        if 8 * conditions.model_bytes / conditions.bandwidth >= _SLOW_MEAN_SECONDS:
-            choice = stream_choice.choose_stream(conditions, trial, self._state.planned_steps)
-            self._set_chosen_topology(_describe_stream(choice))
+        rate = self._state.get_link_rate()
+        size = self._read_job(trial).work.parameter_bytes
+        if any(gather_from_all_processes(trial.handle.transport, 0 < _SLOW_MEAN_SECONDS * rate <= 8 * size)):
+            choice = self._choose_from_run(trial)
+            if is_stream(choice.averaging):
+                self._set_chosen_topology(choice)
 
     def _keep_initial_weights(self, trial: StepTimingTrial) -> None:
         """Copy the weights while they are equal: on a slow link their mean could take minutes. Collective."""
-        if stream_choice.allows_stream(self._settings, trial, self._state.spans_machines):
+        if self._allows_stream(trial):
             trial.initial_weights = stream_choice.copy_initial_weights(
                 trial.handle, self._state.get_link_rate()
             )
@@ -278,7 +267,7 @@ class TopologyChooser:
                 self._reviews[trial] = StreamReview(self.read_waited_seconds)
             trials = list(dict.fromkeys((trial, *self._trials)))
             if (choice := self._reviews[trial].record_step(trial.handle, exchange, trials)) is not None:
-                self._set_chosen_topology(_describe_stream(choice))
+                self._set_chosen_topology(choice)
         if trial.handle.plan.averaging != self.chosen.averaging:
             self._switch_to_choice(trial, self.chosen, exchange.release_model())
 
@@ -316,50 +305,44 @@ class TopologyChooser:
             (trial for trial in self._trials if trial.steps_since_trial_end >= 0),
             key=lambda trial: trial.parameter_bytes,
         )
-        choice = self._choose_without_planner(trial)
-        if choice is None or self._settings.write_cluster is not None:
-            planned = self._measure_and_ask_planner(trial)
-            choice = choice or planned
-        self._set_chosen_topology(choice)
+        choose = self._measure_and_ask_planner if self._probes_cluster(trial) else self._choose_from_run
+        self._set_chosen_topology(choose(trial))
 
-    def _choose_without_planner(
-        self, trial: StepTimingTrial, saved: ClusterProfile | None = None
-    ) -> AutoTopologyChoice | None:
-        """Return streamed gossip on a slow link, or the paper's where the planner has no say.
+    def _choose_from_run(self, trial: StepTimingTrial) -> AutoTopologyChoice:
+        """Return the first process's choice from whole steps and the run's link test. Collective."""
+        transport, hosts = trial.handle.transport, self._get_host_of_each_worker(trial)
+        if self._state.link is None:
+            why = "the link was not measured"
+            return AutoTopologyChoice(self._find_usual_topology(trial), self._settings.averaging, why)
+        job = stream_choice.measure_job(trial, self._trials, self._state, hosts)
+        needs_codec = self._allows_stream(trial) and choose_gossip(job).codec != PLAIN
+        if any(gather_from_all_processes(transport, needs_codec)):
+            job = stream_choice.add_codec_times(job, trial)
+        choices = gather_from_all_processes(transport, tuple(self._pick_best_topology(job, trial)))
+        return AutoTopologyChoice(*choices[0])
 
-        Collective, unless ``saved`` measurements take the place of the timed steps.
-        """
-        why = "the weights are sent while a step computes"
-        machines = len(set(self._get_host_of_each_worker(trial)))
-        if stream_choice.allows_stream(self._settings, trial, machines > 1):
-            conditions = (
-                stream_choice.measure_conditions(trial, self._trials, self._state, machines)
-                if saved is None
-                else replace(derive_conditions(saved), is_relayed=bool(read_launch_info().tunnel_port))
-            )
-            if conditions is None:
-                why = "the link was not measured"
-            elif not conditions.hides_plain_gossip:
-                planned_steps = self._state.planned_steps
-                return _describe_stream(stream_choice.choose_stream(conditions, trial, planned_steps))
-        if self._uses_planner(trial):
-            return None
-        return AutoTopologyChoice(self._find_usual_topology(trial), self._settings.averaging, why)
+    def _allows_stream(self, trial: StepTimingTrial) -> bool:
+        return stream_choice.allows_stream(self._settings, trial, self._state.spans_machines)
 
-    def _uses_planner(self, trial: StepTimingTrial) -> bool:
-        # The planner knows only whole models, and a user who asks only for AccumAdam gets the paper's rounds.
-        is_sharded = len(trial.handle.transport.shard_group) > 1 or self._state.nodes
-        return not is_sharded and dict(self._settings.sources).get("topology") != LAUNCHER
+    def _probes_cluster(self, trial: StepTimingTrial) -> bool:
+        """Return whether to time each pass and each link, which needs a worker on each GPU."""
+        if len(trial.handle.transport.shard_group) > 1 or self._state.nodes:
+            return False
+        return self._settings.write_cluster is not None or not self._allows_stream(trial)
+
+    def _read_job(self, trial: StepTimingTrial) -> Job:
+        optimizers = [each.optimizer for each in self._trials]
+        return read_job(self._state, optimizers, self._get_host_of_each_worker(trial))
 
     def _find_usual_topology(self, trial: StepTimingTrial) -> str:
-        names = self._get_candidate_topologies(trial)[0]
-        usual = self._replace_auto_in_topology(_FALLBACK_TOPOLOGY)
+        names = self._list_candidate_topologies(trial)[0]
+        usual = self._replace_auto_in_topology(USUAL_TOPOLOGY)
         return usual if usual in names else names[0]
 
     def _measure_and_ask_planner(self, trial: StepTimingTrial) -> AutoTopologyChoice:
         """Measure the network, and return the topology and averaging that worker 0 picks. Collective."""
         transport, hosts = trial.handle.transport, self._get_host_of_each_worker(trial)
-        methods = self._get_candidate_topologies(trial)[1] or AVERAGINGS
+        methods = self._list_candidate_topologies(trial)[1] or AVERAGINGS
         writes = self._settings.write_cluster is not None
         if writes:
             methods = METHODS  # whoever plans from the file may use any of them
@@ -378,8 +361,8 @@ class TopologyChooser:
                 why = f"nothing could be measured ({' '.join(str(error).split())})"
                 return AutoTopologyChoice(self._find_usual_topology(trial), self._settings.averaging, why)
 
-        choices = transport.gather(build_and_check_ranks_agree(transport, make, lambda choice: ()))
-        return cast(AutoTopologyChoice, choices[0])
+        choice = build_and_check_ranks_agree(transport, make, lambda choice: ())
+        return AutoTopologyChoice(*transport.gather(tuple(choice or ()))[0])
 
     def _write_cluster_file(self, measurements: ClusterProfile) -> None:
         """Write the measurements to the ``write_cluster`` path, if set. A failure is only logged."""
@@ -416,7 +399,7 @@ class TopologyChooser:
                     "measure it again with write_cluster, prepare all models in one call, or omit the "
                     "cluster setting to measure the first steps",
                 )
-            return self._choose_without_planner(trial, measured) or self._pick_best_topology(measured, trial)
+            return self._pick_best_topology(measured, trial)
 
         choice = build_and_check_ranks_agree(
             transport, make, lambda choice: (("the choice by the cluster file", str(choice)),)
@@ -426,24 +409,23 @@ class TopologyChooser:
         restore_plan(trial.handle, choice.topology, choice.averaging, hosts=hosts)
 
     def _pick_best_topology(self, profile: ClusterProfile, trial: StepTimingTrial) -> AutoTopologyChoice:
-        names, averagings = self._get_candidate_topologies(trial)
-        order, delay = self._settings.order, self._settings.delay
-        choice = recommend_strategy(
-            profile, topologies=names, averagings=averagings, order=order, delay=delay
-        )
+        job = replace(self._read_job(trial), **vars(profile))
+        if self._allows_stream(trial):
+            choice = recommend_gossip(job)
+        else:
+            names, averagings = self._list_candidate_topologies(trial)
+            order, delay = self._settings.order, self._settings.delay
+            choice = recommend_strategy(
+                job, topologies=names, averagings=averagings, order=order, delay=delay
+            )
         return AutoTopologyChoice(choice.topology, choice.codec, choice.why)
 
-    def _get_candidate_topologies(self, trial: StepTimingTrial) -> Choices:
-        """Return the candidate topologies and averaging methods that the settings and optimizer allow.
+    def _list_candidate_topologies(self, trial: StepTimingTrial) -> tuple[list[str], list[str] | None]:
+        """Return the topologies and averaging methods (None: the usual ones) that the run allows.
 
         Raises:
             SettingsError: there is no such topology.
         """
-        if trial.choices is None:
-            trial.choices = self._compute_candidate_topologies(trial)
-        return trial.choices
-
-    def _compute_candidate_topologies(self, trial: StepTimingTrial) -> Choices:
         settings = self._settings
         plain = settings.topology == AUTO  # schedules such as every(...) cannot be nested
         names = [self._replace_auto_in_topology(name) for name in TOPOLOGIES if plain or "(" not in name]
@@ -492,10 +474,6 @@ class TopologyChooser:
             trial.stop_timing()
         if self._first:
             print_status(f"topology auto: {choice.topology}, {choice.averaging} averaging: {choice.why}")
-
-
-def _describe_stream(choice: StreamChoice) -> AutoTopologyChoice:
-    return AutoTopologyChoice(stream.TOPOLOGY, stream.format_stream(choice.schedule), choice.why)
 
 
 def _describe_workers_per_host(hosts: Sequence[int]) -> str:

@@ -74,14 +74,21 @@ class Capacity(NamedTuple):
         return cls(gpu, psutil.virtual_memory().total + psutil.swap_memory().total)
 
 
+def read_spare_bytes(device: torch.device, host_processes: int) -> float:
+    """Return the memory that this process has not needed so far: its GPU's, or its share of the host's."""
+    if device.type != "cuda":
+        return float(psutil.virtual_memory().available / host_processes)
+    within_reach = torch.cuda.mem_get_info(device)[0] + torch.cuda.memory_reserved(device)
+    return max(0, within_reach - torch.cuda.max_memory_allocated(device))
+
+
 def count_state_copies(optimizer: Optimizer | None, settings: Settings) -> int:
     """Return how many values the optimizer and gossip keep for a parameter, counting only what is known."""
     moments = 2 if isinstance(optimizer, Adam | AccumAdam) else 0
     has_window = isinstance(optimizer, AccumAdam) and all(g["accum"] != 1 for g in optimizer.param_groups)
-    # auto may stream, which keeps its copy on the host.
-    is_plain = (
-        settings.strategy.uses_gossip and settings.averaging == PLAIN and not settings.has_auto_topology
-    )
+    # auto takes plain gossip only if that fits, and a stream keeps its copy on the host.
+    may_stream = settings.has_auto_topology and not settings.is_explicitly_set("averaging")
+    is_plain = settings.strategy.uses_gossip and settings.averaging == PLAIN and not may_stream
     return moments + has_window + 2 * is_plain
 
 

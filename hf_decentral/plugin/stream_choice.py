@@ -1,4 +1,4 @@
-"""The part of ``topology="auto"`` that takes streamed gossip where plain gossip would wait for the link."""
+"""Measure what ``topology="auto"`` needs to weigh streamed gossip, and review a running stream."""
 
 from __future__ import annotations
 
@@ -15,13 +15,17 @@ import torch
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.strategy import AUTO
 from hf_decentral.job.planner import stream_review
+from hf_decentral.job.planner.codec_costs import BUCKET_BYTES, measure_codec_costs
+from hf_decentral.job.planner.job import Job
 from hf_decentral.job.planner.stream import (
+    TOPOLOGY,
     StreamConditions,
     count_model_payload_bytes,
-    estimate_step_ratio,
-    fit_stream,
+    format_stream,
 )
-from hf_decentral.optimizers.accum_adam import AccumAdam
+from hf_decentral.job.planner.stream_costs import derive_conditions
+from hf_decentral.plugin.node_memory import read_spare_bytes
+from hf_decentral.plugin.running_job import add_step_time, read_job
 from hf_decentral.plugin.trial import StepTimingTrial
 from hf_decentral.sync.gossip.averaging.base import StreamSchedule
 from hf_decentral.sync.gossip.averaging.stream import count_message_bytes
@@ -35,21 +39,22 @@ from hf_decentral.sync.transport.pinned import has_free_host_memory
 from hf_decentral.sync.transport.processes import gather_from_all_processes
 from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
 from hf_decentral.utils.launched import read_launch_info
-from hf_decentral.utils.log import format_seconds, format_with_unit
 
 # A typical schedule with signs, and one with factors. One fragment of each is encoded to time it.
 _TIMED_SCHEDULES = StreamSchedule(16, 2), StreamSchedule(48, 2, 16)
 # The time to apply a machine's message, over that to encode one.
 _DECODING_SIGNS = 0.5
 _DECODING_FACTORS = 0.15
+_CODEC_SECONDS = 0.1  # for timing bf16
 _MIN_REVIEWED_STEPS = 16
 _FAST_LINK = 5e9  # bits per second, at which an exact mean takes hardly longer than a copy to the host
 
 
-class StreamChoice(NamedTuple):
-    """A schedule of streamed gossip, and the reason for it in words."""
+class AutoTopologyChoice(NamedTuple):
+    """The chosen topology and averaging, as ``decentralize()`` takes them, with an explanation."""
 
-    schedule: StreamSchedule
+    topology: str
+    averaging: str
     why: str
 
 
@@ -74,49 +79,43 @@ def copy_initial_weights(handle: Gossip, link: float | None) -> SharedModel | No
     return None if any(differs) else SharedModel(params, handle.transport)
 
 
-class _Measurement(NamedTuple):
-    """One process's times and sizes, from which the stream is chosen."""
-
-    step_seconds: float
-    model_bytes: int
-    payload_bytes: int
-
-
-def measure_conditions(
-    trial: StepTimingTrial, trials: Sequence[StepTimingTrial], state: RunState, machines: int
-) -> StreamConditions | None:
-    """Return the same conditions on all processes, or None if the link was not measured. Collective.
+def measure_job(
+    trial: StepTimingTrial, trials: Sequence[StepTimingTrial], state: RunState, hosts: Sequence[int]
+) -> Job:
+    """Return the job with the step time and memory of all processes. Collective.
 
     Args:
         trial: the optimizer whose steps were timed.
         trials: all optimizers, which share the link.
     """
-    transport = trial.handle.transport
+    transport, job = trial.handle.transport, read_job(state, [each.optimizer for each in trials], hosts)
     local = [to_local(p) for each in trials for p in each.handle.exchanged_slices]
+    device = local[0].device if local else torch.device("cpu")
+    spare = read_spare_bytes(device, job.workers * job.gpus_per_worker // job.machines)
     sizes = sum(p.nbytes for p in local), count_model_payload_bytes([p.shape for p in local])
-    measurement = (trial.step_seconds, *sizes)
-    # A lower bound on the bandwidth already includes the latency.
-    round_trip = 0.0 if state.link is None or state.link.is_lower_bound else state.round_trip
-    gathered = gather_from_all_processes(transport, (measurement, state.get_link_rate(), round_trip))
-    every = [_Measurement(*values) for values, _, _ in gathered]
-    _, link, round_trip = gathered[0]
-    steps = [each.step_seconds for each in every]
-    if not link:
-        return None
-    first_worker = every[: len(state.nodes[0] if state.nodes else transport.shard_group)]
-    conditions = StreamConditions(
-        machines,
-        sum(each.model_bytes for each in first_worker),
-        sum(each.payload_bytes for each in first_worker),
-        link,
-        round_trip,
-        harmonic_mean(steps) if state.shares.is_balanced else max(steps),
-        is_relayed=bool(read_launch_info().tunnel_port),
+    gathered = gather_from_all_processes(transport, (trial.step_seconds, spare, *sizes))
+    steps, spares, model_bytes, payload_bytes = zip(*gathered, strict=True)
+    first_worker = slice(len(state.nodes[0] if state.nodes else transport.shard_group))
+    job = replace(
+        job,
+        work=replace(job.work, parameter_bytes=max(1, sum(model_bytes[first_worker]))),
+        spare_bytes=min(spares),
+        stream_figures={"payload_bytes": sum(payload_bytes[first_worker])},
     )
-    if conditions.hides_plain_gossip:
-        return conditions
+    return add_step_time(job, harmonic_mean(steps) if state.shares.is_balanced else max(steps))
+
+
+def add_codec_times(job: Job, trial: StepTimingTrial) -> Job:
+    """Return the job with the measured times of bf16 and of the stream, for assumed ones. Collective."""
+    transport, device = trial.handle.transport, trial.handle.exchanged_slices[0].device
     model = trial.initial_weights or SharedModel(trial.handle.exchanged_slices, transport)
-    return _add_quantizing_times(conditions, model, transport)
+    conditions = _add_quantizing_times(derive_conditions(job), model, transport)
+    size = job.work.parameter_bytes / job.gpus_per_worker
+    timed = min(size, BUCKET_BYTES)
+    with torch.random.fork_rng([device] if device.type == "cuda" else []):
+        costs = measure_codec_costs(int(timed), device, ["bf16"], _CODEC_SECONDS).scaled(size / timed)
+    work = replace(job.work, combine_seconds=costs.combine_seconds, codings=costs.codings)
+    return replace(job, work=work, stream_figures=vars(conditions))
 
 
 @torch.no_grad()
@@ -142,23 +141,6 @@ def _time_turn(model: SharedModel, schedule: StreamSchedule, conditions: StreamC
     return min(seconds, default=0.0) * steps * conditions.estimate_turn_seconds(1.0, decoding)
 
 
-def choose_stream(conditions: StreamConditions, trial: StepTimingTrial, planned_steps: int) -> StreamChoice:
-    """Return the stream for these conditions, and say what it sends and what it costs."""
-    schedule = fit_stream(conditions)
-    with_accumadam = isinstance(getattr(trial.optimizer, "flat_optimizer", trial.optimizer), AccumAdam)
-    ratio = estimate_step_ratio(conditions.machines, schedule.period, planned_steps, with_accumadam)
-    transfer = 8 * conditions.model_bytes / conditions.bandwidth
-    sent = conditions.period_bytes / schedule.period
-    why = (
-        f"the weights would need {format_seconds(transfer)} at "
-        f"{format_with_unit(conditions.bandwidth, 'bit/s')}, and a step takes "
-        f"{format_seconds(conditions.step_seconds)}. So each machine sends {format_with_unit(sent, 'B')} a "
-        f"step, overlapped with compute, and each matrix has its turn every {schedule.steps_between_turns} "
-        f"steps. Expect about {ratio:.2f} times the steps for All-Reduce's loss"
-    )
-    return StreamChoice(schedule, why)
-
-
 class StreamReview:
     """Times one optimizer's streamed steps, and at a few fixed steps fits its schedule to the link again.
 
@@ -176,7 +158,7 @@ class StreamReview:
 
     def record_step(
         self, handle: Gossip, stream: Stream, trials: Sequence[StepTimingTrial]
-    ) -> StreamChoice | None:
+    ) -> AutoTopologyChoice | None:
         """Note the end of a step, and return a new choice if one is due. Collective at some steps.
 
         Args:
@@ -207,11 +189,10 @@ class StreamReview:
         if schedule == stream.schedule:
             return None
         self._changed_at = handle.step
+        why = f"all machines waited for the link for {pace.waiting_share:.0%} of a step"
         if schedule.period < stream.schedule.period:
-            return StreamChoice(schedule, "the link has room for more")
-        return StreamChoice(
-            schedule, f"all machines waited for the link for {pace.waiting_share:.0%} of a step"
-        )
+            why = "the link has room for more"
+        return AutoTopologyChoice(TOPOLOGY, format_stream(schedule), why)
 
     def _gather_pace(self, handle: Gossip, stream: Stream) -> stream_review.Pace:
         """Return the pace of the slowest machine, which waits only for the link. Collective."""

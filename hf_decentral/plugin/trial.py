@@ -36,10 +36,6 @@ TRIAL_STEPS = _WARM_UP + _TIMED_STEPS + 1  # the choice is made at the end of on
 MIN_RESUMED_STEPS = _WARM_UP + _TIMED_STEPS // 2 + 1  # for a trial that resumes from a checkpoint
 
 
-Choices = tuple[list[str], list[str] | None]
-"""The topologies and the averaging methods to choose from; None stands for the default methods."""
-
-
 def build_no_communication_topology(name: str, workers: int) -> Topology:
     """Return a topology in which no worker communicates, used while ``"auto"`` times the first steps."""
     return Topology.from_rounds(name, [Round.identity(workers)])
@@ -53,7 +49,6 @@ class StepTimingTrial:
         after: a callback that all workers run after every step, also once the topology is chosen.
 
     Attributes:
-        choices: the topologies and averaging methods that this optimizer supports, once they are known.
         initial_weights: the weights before the first step, if streamed gossip may continue from them.
     """
 
@@ -67,7 +62,6 @@ class StepTimingTrial:
         self.optimizer = optimizer
         self.handle: Gossip = gossip(optimizer)
         self.timer: StepPhaseTimer | None = None
-        self.choices: Choices | None = None
         self.model = model
         self.initial_weights: SharedModel | None = None
         self._before_first_step = before

@@ -17,7 +17,10 @@ from hf_decentral.job.planner import plan
 from hf_decentral.job.planner.measured import write_cluster_file
 from hf_decentral.job.planner.plan_report import MAX_ROWS, select_rows_to_print
 from hf_decentral.job.planner.scaling import predict_scaling
-from hf_decentral.job.planner.stream import estimate_step_ratio
+from hf_decentral.sync.chooser.step_ratios import (
+    Training,
+    estimate_stream_ratio,
+)
 from hf_decentral.sync.codecs.gradients.formats import get_caution
 from hf_decentral.utils import pictures
 from tests.cli.plan_command import typed  # noqa: F401
@@ -153,13 +156,34 @@ def test_unequal_speeds_are_balanced(typed, tmp_path: Path):
 SLOW = ("--params", "124M", "--step-seconds", "0.5")
 
 
-def test_a_faster_row_that_is_passed_over_is_explained(typed, tmp_path: Path):
-    (tmp_path / "prices.yaml").write_text("gossip: 1.0\nallreduce+int1: 1.14")
-    compared = ("--topology", "aer", "--averaging", "int4,int1", "--prices", str(tmp_path / "prices.yaml"))
-    _, out, _ = typed(*SLOW, "--hosts", "3", "--link", "1gbit", *compared)
-    assert "recommended: All-Reduce in 1 bit" in out
-    assert "aer with int4" in out and out.count("All-Reduce in 1 bit") >= 2
-    assert "start with --topology allreduce --averaging int4" in out
+@pytest.mark.parametrize("seconds", ["1", "2"])
+def test_there_is_one_answer_and_it_tops_the_table(typed, tmp_path: Path, seconds):
+    job = f"--params 1B --hosts 4 --workers-per-host 4 --link 25gbit --step-seconds {seconds}"
+    _, out, _ = typed(*job.split(), "--json", str(tmp_path / "plan.json"))
+    advice = json.loads((tmp_path / "plan.json").read_text())["recommendation"]
+    assert f"─ {advice['topology']}+{advice['codec']} " in out
+    assert "start with" not in out and out.count("--topology allreduce") == 1
+
+
+def test_a_large_model_is_sharded_and_one_machine_averages_inside_too(typed, tmp_path: Path):
+    job = "--params 7B --hosts 2 --workers-per-host 8 --link 10gbit --step-seconds 4 --accumulation 4"
+    job += f" --steps 3000 --fine-tuning --force --write {tmp_path / 'job.yaml'}"
+
+    def write(flags=""):
+        code, out, _ = typed(*f"{job} {flags}".split())
+        assert code == 0
+        return out, yaml.safe_load((tmp_path / "job.yaml").read_text())
+
+    (tmp_path / "ratios.yaml").write_text("gossip: 1.2")
+    out, file = write(f"--prices {tmp_path / 'ratios.yaml'}")
+    assert float(re.search(r"same loss (\S+) times", out)[1]) == pytest.approx(1.32, abs=0.02)
+    assert "140 GB" in out and file["distributed_type"] == "FSDP"
+    assert not file["fsdp_config"]["fsdp_offload_params"]
+    out, file = write("--gpu-memory 16")  # enough for AdamW, but not for AccumAdam
+    assert file["mpirun_config"]["decentral_topology"] == "allreduce" and "each GPU lacks 1.5 GB" in out
+    assert write("--gpu-memory 8")[1]["fsdp_config"]["fsdp_offload_params"]
+    assert write("--gpu-memory 192")[1]["distributed_type"] == "MULTI_GPU"
+    assert write("--gpu-memory 192 --sharded")[1]["distributed_type"] == "FSDP"
 
 
 def test_two_hosts_on_a_slow_link(typed, tmp_path: Path):
@@ -197,7 +221,7 @@ def test_all_weights_on_a_slow_link_get_streamed_gossip(typed, tmp_path: Path):
     assert code == 0 and "recommended: streamed gossip (--optim accumadam) reaches" in out
     assert "launch's default, int4, would be only 0.02" in out and "Give --steps" in out
     speedup = json.loads(path.read_text())["speedup_over_one_machine"]
-    assert speedup == pytest.approx(2 / estimate_step_ratio(2), rel=0.05)
+    assert speedup == pytest.approx(2 / estimate_stream_ratio(Training(), 30), rel=0.05)
     settings = yaml.safe_load(launch.read_text())["mpirun_config"]
     assert settings["decentral_topology"] == "auto" and "decentral_averaging" not in settings
     assert "train.py --optim accumadam" in out
@@ -279,7 +303,9 @@ def test_only_some(typed, tmp_path: Path):
 
 
 def test_marks_are_reported(typed):
-    code, out, _ = typed(*ASSUMED, "--topology", "every(32, ring),aer", "--averaging", "plain")
+    code, out, _ = typed(
+        *ASSUMED, "--topology", "every(32, ring),aer", "--averaging", "plain", "--steps", "600000"
+    )
     assert code == 0
     assert "mixes slowly" in out and "every(32, ring)" in out
     assert "recommended: aer" in out
@@ -353,6 +379,7 @@ def test_few_rows_hold_all_reduce_and_the_advice():
         (("--step-seconds", "-1"), "seconds"),
         (("--step-cv", "5"), "in percent"),
         (("--step-cv", "nan"), "--step-cv"),
+        (("--gpu-memory", "0"), "--gpu-memory"),
         (("--price", "-1"), "--price"),
         (("--hosts", "0"), "--hosts"),
         (("--workers-per-host", "-4"), "--workers-per-host"),

@@ -19,8 +19,12 @@ from hf_decentral.sync.allreduce.choice import RunConditions, are_known_optimize
 from hf_decentral.sync.allreduce.look_ahead import OFFSET
 from hf_decentral.sync.allreduce.mean import HostMean
 from hf_decentral.sync.allreduce.reduction import SimulatedAllReduce
+from hf_decentral.sync.chooser.ranking import choose_format
+from hf_decentral.sync.chooser.step_ratios import (
+    Training,
+    estimate_format_ratio,
+)
 from hf_decentral.sync.codecs.gradients.adapters import find_adapter_rank, is_measured_adapter
-from hf_decentral.sync.codecs.gradients.formats import choose_for_adapter, get_step_ratio
 from hf_decentral.sync.codecs.gradients.narrow_format import NarrowFormat
 from hf_decentral.sync.handlers.state import RunState
 from tests.job.elastic import hosts as elastic_hosts
@@ -296,20 +300,26 @@ def test_elastic_hosts_begin_and_stay_below_four_bits(tmp_path):
 )
 def test_the_choice_counts_the_further_steps(lower, rank, expected):
     seconds = {"int8": 20.0, "int4": 10.0} | dict(zip(("int2", "int1", "subbit"), lower, strict=True))
-    assert choose_for_adapter(seconds, "int4", rank) == expected
+    assert choose_format("auto", seconds, Training(rank=rank)) == expected
 
 
 def test_an_unmeasured_kind_and_a_short_run_must_save_more():
     seconds = {"int4": 10.0, "subbit": 7.7}
-    assert choose_for_adapter(seconds, "int4", 16, steps=1000) == "subbit"
-    assert choose_for_adapter(seconds, "int4", 16, steps=10) == "int4"
-    assert choose_for_adapter(seconds, "int4", 16, is_measured=False) == "int4"
-    assert choose_for_adapter(seconds | {"int4": 20.0}, "int4", 16, is_measured=False) == "subbit"
-    assert get_step_ratio("subbit", 16, steps=60).steps == get_step_ratio("subbit", 16).steps == 1.15
-    assert get_step_ratio("int4", 16, steps=10, is_measured=False).steps == 1
+    assert choose_format("auto", seconds, Training(rank=16, steps=1000)) == "subbit"
+    assert choose_format("auto", seconds, Training(rank=16, steps=10)) == "int4"
+    assert choose_format("auto", seconds, Training(rank=16, is_known_adapter=False)) == "int4"
+    assert (
+        choose_format("auto", seconds | {"int4": 20.0}, Training(rank=16, is_known_adapter=False)) == "subbit"
+    )
+    assert (
+        estimate_format_ratio(Training(rank=16, steps=60), "subbit")
+        == estimate_format_ratio(Training(rank=16), "subbit")
+        == 1.15
+    )
+    assert estimate_format_ratio(Training(rank=16, steps=10, is_known_adapter=False), "int4") == 1
 
 
-def test_only_measured_kinds_have_a_step_ratio_in_the_report():
+def test_unmeasured_kinds_have_a_higher_step_ratio_in_the_report():
     def adapt(config, layer, *sizes):
         layers = torch.nn.Sequential(*(layer(256, 256, *sizes) for _ in range(4)))
         return get_trainable_shapes(get_peft_model(layers, config(r=16, target_modules=r"\d")))
@@ -325,7 +335,7 @@ def test_only_measured_kinds_have_a_step_ratio_in_the_report():
     ends = [get_trainable_shapes(get_peft_model(runs.model(n_embd=256), config)) for config in configs]
     for shapes in adalora, frozen_a, with_head, loha, convolutions, *ends:
         assert find_adapter_rank(shapes) == 16 and not is_measured_adapter(shapes)
-        assert FormatBits(shapes, 2).get_step_ratio("subbit") == 1
+        assert FormatBits(shapes, 2).get_step_ratio("subbit") > 1.15  # as auto assumes
 
 
 def test_only_measured_optimizers_count():

@@ -24,7 +24,6 @@ from hf_decentral.job.planner.measured import (
     read_cluster_file,
     write_cluster_file,
 )
-from hf_decentral.job.planner.prices import STEP_RATIOS
 from hf_decentral.job.planner.stream import fit_stream, format_stream
 from hf_decentral.job.planner.stream_costs import derive_conditions
 from hf_decentral.plugin import auto
@@ -482,12 +481,10 @@ def test_given_settings_are_kept(settings: dict[str, Any], topology: str, averag
     assert re.fullmatch(topology, chosen.topology) and re.fullmatch(averaging, chosen.averaging), chosen
 
 
-def test_it_says_where_all_reduce_is_the_better_choice(monkeypatch) -> None:
-    for name in ("allreduce+int2", "allreduce+int1"):
-        monkeypatch.setitem(STEP_RATIOS, name, STEP_RATIOS[name]._replace(steps=1.2))
+def test_it_says_where_all_reduce_is_the_better_choice() -> None:
     slow = _choose_among({}, _measured(4, (0, 1, 2, 3), "100mbit", "lognormal(0.1, 0.1)", size=1e6))
     assert "times as fast as All-Reduce" in slow.why
-    assert "--topology allreduce --averaging int4" in slow.why
+    assert "--topology allreduce --averaging int1" in slow.why and "decentral_averaging: int1" in slow.why
     quick = _choose_among({}, _measured(4, (0, 0, 0, 0), "none", "10"))
     assert "--topology allreduce" in quick.why and "--averaging" not in quick.why
 

@@ -18,7 +18,7 @@ from hf_decentral.plugin import lifecycle
 from hf_decentral.sync.allreduce import step_model
 from hf_decentral.sync.allreduce.choice import RunConditions
 from hf_decentral.sync.allreduce.step_model import TimedStep, predict_step_seconds
-from hf_decentral.sync.codecs.gradients.formats import choose_most_exact
+from hf_decentral.sync.chooser.ranking import choose_format
 from hf_decentral.sync.codecs.gradients.tiles import split_gradients_into_chunks
 from hf_decentral.sync.transport.link_test import LinkBandwidth
 from tests.job.elastic import hosts as elastic_hosts
@@ -41,7 +41,7 @@ def in_one_chunk(**sizes):
 
 def test_the_most_exact_format_within_three_percent_is_taken_and_none_below_four_bits():
     seconds = {"int1": 0.1, "int4": 1.0, "int8": 1.01, "bf16": 1.029, "plain": 1.031}
-    assert choose_most_exact("auto", seconds) == "bf16"
+    assert choose_format("auto", seconds) == "bf16"
 
 
 @pytest.mark.parametrize(

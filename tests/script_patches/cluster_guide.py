@@ -13,3 +13,10 @@ COMMANDS = [
 ]
 LAUNCHES = [words for words in COMMANDS if words[:2] == ["accelerate", "launch"]]
 EXAMPLE = (ROOT / "scripts/examples/train.py").read_text()
+SHARDS_ON_CPUS = f"""
+import os, sys
+os.environ["DS_ACCELERATOR"] = "cpu"
+sys.path.append({str(ROOT)!r})
+from tests.sharding import allow_fsdp_on_processors
+(on_cpus := allow_fsdp_on_processors()).__enter__()
+"""

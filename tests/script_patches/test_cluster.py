@@ -18,6 +18,7 @@ from tests.script_patches.cluster_guide import (
     FSDP_BLOCK,
     LAUNCHES,
     PAGE,
+    SHARDS_ON_CPUS,
     TWO_LINES,
 )
 from tests.versions import needs_fsdp_on_cpus
@@ -43,13 +44,6 @@ args = TrainingArguments(**settings)
 model = Model(2, 2)
 Trainer(model, args, train_dataset=[{"x": x} for x in torch.randn(32, 2)]).train()
 print("weights", model.bias.tolist())
-"""
-SHARDS_ON_CPUS = f"""
-import os, sys
-os.environ["DS_ACCELERATOR"] = "cpu"
-sys.path.append({str(ROOT)!r})
-from tests.sharding import allow_fsdp_on_processors
-(on_cpus := allow_fsdp_on_processors()).__enter__()
 """
 SHORT_WAITS = """
 import hf_decentral.sync.replicas.presence as p

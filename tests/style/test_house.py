@@ -20,6 +20,7 @@ ROOMS = (
     "startup",
     "topology",
     "sync.codecs",
+    "sync.chooser",
     "sync.transport",
     "sync.replicas",
     "sync.gossip.averaging",

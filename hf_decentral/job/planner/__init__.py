@@ -6,8 +6,9 @@ gossip choose by it.
 The main modules::
 
     calibration.py   measures a cluster, which measured.py describes; assumed.py takes nominal figures
+    job.py           adds the run: its length, optimizer, sharding and memory
     iteration.py     simulates the duration of a step (clock.py, links.py)
-    predict.py       predicts each candidate's step time, and prices.py its step ratio
+    predict.py       predicts each candidate's step time, and takes its step ratio from sync/chooser/
     planning.py      ranks the candidates, and recommends one (launch_file.py, scaling.py)
     stream.py        fits streamed gossip to a link and a step time
 """

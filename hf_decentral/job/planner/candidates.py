@@ -17,6 +17,8 @@ from hf_decentral.job.planner.assumed import STEP_PASSES
 from hf_decentral.job.planner.codec_costs import compute_quantized_bytes_per_element, guess_transformer_shapes
 from hf_decentral.job.planner.measured import ClusterProfile, CompressionCost
 from hf_decentral.job.planner.units import DTYPES
+from hf_decentral.sync.chooser.ranking import choose_format
+from hf_decentral.sync.chooser.step_ratios import Training
 from hf_decentral.sync.codecs import signs
 from hf_decentral.sync.codecs.gradients.formats import (
     ADAPTER_CHOICES,
@@ -28,8 +30,6 @@ from hf_decentral.sync.codecs.gradients.formats import (
     PLAIN,
     QUANTIZED,
     SAME_BYTES,
-    choose_for_adapter,
-    choose_most_exact,
     count_messages,
     get_gossip_compatible_averaging,
     is_gradient_format,
@@ -223,7 +223,7 @@ class CandidateStrategy:
         rounds: the topology object; None for All-Reduce.
         order: the order of averaging and the local step, as ``decentralize()`` takes it.
         late_by: extra steps that an exchange stays in flight, beyond what its order needs.
-        planned_steps: the run's length, on which a stream's costs depend; 0 if it is unknown.
+        between_nodes: whether each node is one worker, instead of each GPU.
     """
 
     topology: str
@@ -231,7 +231,7 @@ class CandidateStrategy:
     rounds: Topology | None = None
     order: str = "awc"
     late_by: int = 0
-    planned_steps: int = 0
+    between_nodes: bool = False
 
 
 def list_candidates(
@@ -296,21 +296,18 @@ def list_auto_formats(profile: ClusterProfile) -> tuple[str, ...]:
     return (*AUTO_CHOICES, *ADAPTER_CHOICES) if find_rank(profile) else AUTO_CHOICES
 
 
-def predict_auto_choice(profile: ClusterProfile, step_seconds: Mapping[str, float]) -> tuple[str, str] | None:
+def predict_auto_choice(
+    profile: ClusterProfile, training: Training, step_seconds: Mapping[str, float]
+) -> tuple[str, str] | None:
     """Return the format that ``--averaging auto`` would choose under Adam, and that under other optimizers.
 
     Args:
         step_seconds: All-Reduce's step time by format. If it lacks one of ``auto``'s, the result is None.
     """
-    names = list_auto_formats(profile)
-    quantized = filter(is_quantized, names)
+    quantized = filter(is_quantized, list_auto_formats(profile))
     if any(find_most_exact_equivalent(profile, name) not in step_seconds for name in quantized):
         return None
-    chosen = usual = choose_most_exact(AUTO_FORMAT, step_seconds)
-    if rank := find_rank(profile):
-        compared = {name: step_seconds[name] for name in names if name in step_seconds}
-        chosen = choose_for_adapter(compared, usual, rank, len(set(profile.hosts)))
-    return chosen, usual
+    return choose_format(AUTO_FORMAT, step_seconds, training), choose_format(AUTO_FORMAT, step_seconds)
 
 
 def merge_equivalent_formats(

@@ -6,8 +6,9 @@ import shlex
 from pathlib import Path
 from textwrap import wrap
 
-from hf_decentral.job.config.strategy import AUTO
+from hf_decentral.job.config.strategy import ALLREDUCE, AUTO
 from hf_decentral.job.planner.assumed import check_equal_host_sizes, count_workers_per_host
+from hf_decentral.job.planner.job import Job
 from hf_decentral.job.planner.measured import ClusterProfile
 from hf_decentral.job.planner.planning import Recommendation, format_method_name
 from hf_decentral.sync.codecs.gradients.formats import PLAIN
@@ -27,7 +28,7 @@ downcast_bf16: 'no'
 rdzv_backend: static
 same_network: true
 use_cpu: false                # the scripts use CPUs by themselves where there is no accelerator
-gpu_ids: all
+gpu_ids: all{sharding}
 # Accelerate ignores this section without an MPI host file, so hf_decentral keeps its settings here.
 mpirun_config:
 """
@@ -38,6 +39,17 @@ main_process_port: 29500"""
 _SINGLE_HOST_LINES = """\
 machine_rank: 0
 main_process_port: 0          # any free port"""
+_FSDP_LINES = """
+fsdp_config:
+  fsdp_version: 2
+  fsdp_auto_wrap_policy: TRANSFORMER_BASED_WRAP
+  fsdp_reshard_after_forward: true
+  fsdp_state_dict_type: FULL_STATE_DICT
+  fsdp_offload_params: {offloads}"""
+_REPLICA_LINES = """
+parallelism_config:
+  parallelism_config_dp_replicate_size: {hosts}
+  parallelism_config_dp_shard_size: {gpus}"""
 _DEFAULT_PRECISION_LINE = "mixed_precision: 'no'         # or 'bf16', 'fp16': as your script needs"
 
 
@@ -83,14 +95,20 @@ def format_launch_file(profile: ClusterProfile, recommendation: Recommendation) 
     each = f"{sizes[0]} worker{'s' * (sizes[0] > 1)}"
     if several:
         settings["comm_timeout"] = f"{COMM_TIMEOUT:g}"
+    # The launcher's name for one process per worker, on CPUs too. YAML reads a bare NO as false.
+    distributed, sharding = "MULTI_GPU" if profile.workers > 1 else "'NO'", ""
+    if (job := Job.from_profile(profile)).is_sharded:
+        distributed, sharding = "FSDP", _FSDP_LINES.format(offloads=str(job.is_offloaded).lower())
+        if several and (recommendation.topology, recommendation.codec) == (ALLREDUCE, PLAIN):
+            sharding += _REPLICA_LINES.format(hosts=len(sizes), gpus=sizes[0])  # or FSDP spans all machines
     text = _LAUNCH_TEMPLATE.format(
         machines=f"{len(sizes)} machines with {each} each" if several else "one machine",
         advice=format_method_name(recommendation),
         why="\n".join(
             wrap(recommendation.why, 110, initial_indent="# ", subsequent_indent="# ", break_on_hyphens=False)
         ),
-        # The launcher's name for one process per worker, on CPUs too.
-        distributed="MULTI_GPU" if profile.workers > 1 else "NO",
+        distributed=distributed,
+        sharding=sharding,
         hosts=len(sizes),
         workers=profile.workers,
         address=_MULTI_HOST_LINES if several else _SINGLE_HOST_LINES,

@@ -26,9 +26,11 @@ from hf_decentral.sync.codecs.gradients.formats import is_gradient_only, normali
 from hf_decentral.utils import files
 
 if TYPE_CHECKING:
+    from hf_decentral.job.planner.job import Job
     from hf_decentral.job.planner.measured import ClusterProfile
 
 _MAX_MEMORY_BANDWIDTH = 8e12  # bytes/s; bounds the step time, as a step reads every parameter
+_GPU_GB = 80
 _MAX_PLANNED_SAMPLES = 16_384
 _cluster_option = partial(option, rich_help_panel="The cluster, if it was not calibrated")
 _run_option = partial(option, rich_help_panel="The run")
@@ -97,6 +99,10 @@ class PlanSettings:
         "Tokens per step, over all workers. Default: 2,048 for each worker."
     )
     fine_tuning: bool = _run_option("The run starts from a pretrained model, where gossip loses less.", False)
+    gpu_memory: float | None = _cluster_option(
+        f"GB of a GPU, less the activations. Default: {_GPU_GB}, or no limit with --cluster."
+    )
+    sharded: bool = _run_option("Shard the model inside each machine, even if it fits one GPU.", False)
 
     def check(self) -> None:
         """Reject invalid names and values, and unusable output paths, before anything is computed.
@@ -120,6 +126,7 @@ class PlanSettings:
             ("step_tokens", 1, 1e12, "tokens", "count the tokens of all workers in one optimizer step"),
             ("rank", 2, 4096, "", "give the r of the LoraConfig"),
             ("accumulation", 1, 1e6, "micro-batches", "give the script's gradient_accumulation_steps"),
+            ("gpu_memory", 0.001, 1e4, "GB", "give 80 for a GPU of 80 GB"),
             ("price", 0, 1e6, "a worker and hour", "give what one worker costs in an hour"),
             ("step_cv", 0, 2, "", "0.05 is a spread of 5 %; is yours in percent?"),
             ("latency", 0, 1, "seconds", "30 microseconds are usual, which is 3e-5"),
@@ -171,8 +178,8 @@ class PlanSettings:
             raise SettingsError(given, "only All-Reduce shares steps by tokens", "leave out --topology")
         return mean, deviation
 
-    def load_cluster_profile(self) -> tuple[ClusterProfile, list[str]]:
-        """Return the cluster from ``--cluster`` and the other flags, with notes on what was assumed.
+    def load_cluster_profile(self) -> tuple[Job, list[str]]:
+        """Return the job from ``--cluster`` and the other flags, with notes on what was assumed.
 
         Raises:
             SettingsError: the cluster file or a value is invalid, or a required flag is missing.
@@ -220,7 +227,19 @@ class PlanSettings:
         if self.loss:
             profile, note = apply_packet_loss(profile, self.loss)
             notes.append(note)
-        return profile, notes
+        return self._fit_memory(profile, notes), notes
+
+    def _fit_memory(self, profile: ClusterProfile, notes: list[str]) -> Job:
+        """Return the job on the given GPUs, and add a note if DDP would not fit them."""
+        from hf_decentral.job.planner.job import STATE_COPIES, Job
+
+        size = self.gpu_memory or (math.inf if self.cluster else _GPU_GB)
+        job = Job.from_profile(profile, is_sharded=self.sharded).fit_memory(1e9 * size)
+        if (needed := STATE_COPIES * job.work.parameter_bytes / 1e9) > size:
+            cure = "all rows shard the model inside each machine" if job.is_sharded else "it may not fit"
+            cure += ", and offload it, which these times leave out" * job.is_offloaded
+            notes.append(f"DDP needs {needed:,.4g} GB on each GPU, and --gpu-memory is {size:g}, so {cure}")
+        return job
 
     def _apply_job_flags(self, profile: ClusterProfile, measured: ClusterProfile | None) -> ClusterProfile:
         """Return the cluster with the adapter, the micro-batches and the batch that the flags describe."""

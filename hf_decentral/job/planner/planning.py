@@ -5,16 +5,14 @@ from __future__ import annotations
 import math
 import shlex
 from bisect import bisect_left
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cache
-from itertools import pairwise
 from typing import Protocol
 
 from hf_decentral.errors import out_of_range_error
 from hf_decentral.job.config.strategy import ALLREDUCE, AUTO
 from hf_decentral.job.config.values import EQUAL
-from hf_decentral.job.planner.adapters import find_rank
+from hf_decentral.job.planner import stream
 from hf_decentral.job.planner.candidates import (
     CandidateStrategy,
     get_parameter_dtype,
@@ -22,33 +20,35 @@ from hf_decentral.job.planner.candidates import (
     merge_equivalent_formats,
     predict_auto_choice,
 )
-from hf_decentral.job.planner.gossip_ratios import (
-    ASSUMED_WORKER_TOKENS,
-    FINE_TUNING,
-    PRETRAINING,
-    TrainingKind,
-)
+from hf_decentral.job.planner.job import Job
 from hf_decentral.job.planner.measured import ClusterProfile
 from hf_decentral.job.planner.predict import (
     Prediction,
     predict_candidate_performance,
-    predict_step_time,
-    shift_profile_by_uncertainty,
 )
-from hf_decentral.job.planner.prices import GOSSIP, get_steps_to_loss_ratio, validate_steps_to_loss_ratios
-from hf_decentral.job.planner.stream_costs import list_automatic_stream
+from hf_decentral.job.planner.prices import (
+    GOSSIP,
+    find_given_ratio,
+    validate_steps_to_loss_ratios,
+)
+from hf_decentral.job.planner.stream_costs import derive_conditions
 from hf_decentral.job.planner.units import format_number
+from hf_decentral.sync.chooser.ranking import CLEARLY_SOONER, Cost, rank_methods
+from hf_decentral.sync.chooser.ranking import TIE_RATIO as TIE_RATIO
 from hf_decentral.sync.codecs.gradients.formats import (
-    GRADIENT_ONLY,
+    FORMATS,
     PLAIN,
     get_gradient_format_title,
-    is_gradient_only,
+    is_quantized,
     strip_arguments,
 )
+from hf_decentral.sync.gossip.averaging import is_stream
+from hf_decentral.topology.hierarchical import aer
+from hf_decentral.utils.log import format_seconds, format_with_unit
 
-TIE_RATIO = 1.03
-"""Rows that need less than 3 % more time to the same loss than the fastest count as equally fast."""
-_HIDDEN_SHARE = 0.05  # of a step; communication that adds less counts as overlapped
+USUAL_TOPOLOGY = "aer"
+"""The topology that ``auto`` takes between machines, unless it streams."""
+_BASELINE = CandidateStrategy(ALLREDUCE, PLAIN)
 
 
 @dataclass(frozen=True)
@@ -57,7 +57,7 @@ class Recommendation:
 
     Attributes:
         topology: the topology's name for :func:`hf_decentral.topology.build`, ``"allreduce"``, or ``"auto"``
-            for the streamed gossip that a run chooses by itself.
+            for the gossip that a run chooses by itself.
         codec: the averaging method, as the plugin reads it; ``"plain"``: none.
         why: an explanation with the predicted times.
         speedup_over_allreduce: the speedup over plain All-Reduce, in time to the same loss.
@@ -72,30 +72,35 @@ class Recommendation:
 
 
 def pick_best_prediction(rows: Sequence[Prediction]) -> Prediction:
-    """Return the predicted configuration that reaches All-Reduce's loss in the least time.
+    """Return the predicted configuration that ranks first by its time to All-Reduce's loss.
 
-    Configurations with a warning of poor training are skipped, unless every one has such a warning. Streamed
-    gossip is skipped if an All-Reduce with fewer steps overlaps its communication too.
-
-    Near ties are broken by these preferences, in order: All-Reduce, no compression, formats with more bits
-    over the low-bit ones that only All-Reduce has, faster mixing, and fewer bytes.
+    Near ties go to All-Reduce, then to the more exact format, to faster mixing, and to fewer bytes.
     """
-    good = [row for row in rows if not row.mark] or rows
-    hidden = [
-        row.steps_to_same_loss
-        for row in good
-        if row.topology == ALLREDUCE and row.wire_seconds <= _HIDDEN_SHARE * row.step_seconds
-    ]
-    fewest_steps = min(hidden, default=math.inf)
-    good = [row for row in good if not (row.is_streamed and row.steps_to_same_loss > fewest_steps)]
-    limit = TIE_RATIO * min(row.loss_adjusted_step_seconds for row in good)
+    coarseness = {name: place for place, name in enumerate(FORMATS)}
 
-    def preference(row: Prediction) -> tuple[bool, bool, int, float, float, float]:
+    def preference(row: Prediction) -> tuple[float, ...]:
         rounds = math.inf if row.rounds_to_consensus is None else row.rounds_to_consensus
-        coarse = 1 + GRADIENT_ONLY.index(strip_arguments(row.codec)) if is_gradient_only(row.codec) else 0
-        return row.topology != ALLREDUCE, row.codec != PLAIN, coarse, rounds, row.sent_bytes, row.step_seconds
+        coarse = coarseness.get(strip_arguments(row.codec), math.inf)
+        return row.topology != ALLREDUCE, coarse, rounds, row.sent_bytes, row.step_seconds
 
-    return min((row for row in good if row.loss_adjusted_step_seconds <= limit), key=preference)
+    costs = {
+        row: Cost(row.step_seconds, row.steps_to_same_loss, not row.missing_bytes, not row.mark)
+        for row in sorted(rows, key=preference)
+    }
+    return rank_methods(costs)[0]
+
+
+def list_automatic_gossip(job: Job) -> list[CandidateStrategy]:
+    """Return the candidates of ``topology="auto"`` between machines: plain, in bf16 and streamed."""
+    halved = ["bf16"] if get_parameter_dtype(job).itemsize > 2 else []
+    streamed = stream.format_stream(stream.fit_stream(derive_conditions(job)))
+    return [CandidateStrategy(AUTO, name, aer(job.workers, job.hosts)) for name in (PLAIN, *halved, streamed)]
+
+
+def choose_gossip(job: Job) -> Prediction:
+    """Return the prediction for the gossip that ``topology="auto"`` takes between this job's machines."""
+    _, *rows = predict_candidate_performance(job, [_BASELINE, *list_automatic_gossip(job)], interval=False)
+    return pick_best_prediction(rows)
 
 
 class _Configuration(Protocol):
@@ -113,7 +118,7 @@ def format_method_name(prediction: _Configuration) -> str:
     if prediction.topology == ALLREDUCE:
         return get_gradient_format_title(prediction.codec)
     if prediction.topology == AUTO:
-        return "streamed gossip"
+        return "streamed gossip" if is_stream(prediction.codec) else f"{prediction.codec} gossip"
     return (
         prediction.topology if prediction.codec == PLAIN else f"{prediction.topology} with {prediction.codec}"
     )
@@ -149,7 +154,6 @@ class PlannerResult:
             ratio of 1 or more changes the advice.
         auto_choice: the format that ``--averaging auto`` would choose under Adam, and that under other
             optimizers; None if its formats were not compared.
-        training: the kind and length of run that gossip's step ratio assumes; None for an adapter.
     """
 
     rows: list[Prediction]
@@ -157,7 +161,6 @@ class PlannerResult:
     left_out: Mapping[str, str] = field(default_factory=dict)
     gossip_break_even: float | None = None
     auto_choice: tuple[str, str] | None = None
-    training: TrainingKind | None = None
 
 
 def plan(
@@ -177,14 +180,14 @@ def plan(
     Args:
         measured: from a file (:func:`hf_decentral.job.planner.measured.read_cluster_file`) or
             from nominal figures (:func:`hf_decentral.job.planner.assumed.build_nominal_cluster_profile`).
-        topologies: compare these with All-Reduce; None: the default ones. Streamed gossip is among them if
-            ``averagings`` is None too.
+        topologies: compare these with All-Reduce; None: the default ones. The choice of ``auto`` is among
+            them if ``averagings`` is None too.
         averagings: compare these averaging methods only; None: all formats and the measured codecs.
         steps: the length of the run, to predict its hours and the further steps that gossip needs.
         global_batch: samples of a step over all workers, for the throughput.
         price: money per worker and hour, to predict the cost.
         prices: step ratios by name, such as ``{"gossip": 1.1}``: the steps to All-Reduce's loss, relative
-            to All-Reduce. They override :data:`hf_decentral.job.planner.prices.STEP_RATIOS`.
+            to All-Reduce. They override the package's table.
         step_tokens: tokens of a step over all workers, which with ``steps`` give the tokens per parameter;
             None: 2,048 for each worker.
         fine_tuning: whether the run starts from a pretrained model.
@@ -197,44 +200,42 @@ def plan(
             raise out_of_range_error(name, value, "a number above 0", "leave it out if it is not known")
     if price is not None and not 0 <= price < math.inf:
         raise out_of_range_error("price", price, "money per worker and hour, 0 or more", "leave it out")
-    compared, left_out = list_candidates(measured, topologies, averagings)
-    compared, repeated = merge_equivalent_formats(measured, compared, averagings or ())
-    if topologies is None and averagings is None:
-        compared += list_automatic_stream(measured)
-    compared = [replace(candidate, planned_steps=steps or 0) for candidate in compared]
-    given_ratios = validate_steps_to_loss_ratios(prices or {})
-    training = _describe_training(measured, steps, step_tokens, fine_tuning)
-    rows = predict_candidate_performance(
+    job = Job.from_profile(
         measured,
-        compared,
-        steps=steps,
-        global_batch=global_batch,
-        price=price,
-        prices=given_ratios,
-        training=training,
+        steps=steps or 0,
+        step_tokens=step_tokens or 0.0,
+        is_fine_tuning=fine_tuning,
+        given_ratios=validate_steps_to_loss_ratios(prices or {}),
     )
-    bounds = _make_step_time_range_estimator(measured, compared)
+    compared, left_out = _list_job_candidates(job, topologies, averagings)
+    rows = predict_candidate_performance(job, compared, global_batch=global_batch, price=price)
+    reduced = {row.codec: row.step_seconds for row in rows if row.topology == ALLREDUCE}
     return PlannerResult(
         sorted(rows, key=lambda row: row.loss_adjusted_step_seconds),
-        _make_recommendation(measured, rows, bounds),
-        left_out | repeated,
-        _find_gossip_break_even(measured, rows, bounds, given_ratios),
-        predict_auto_choice(
-            measured, {row.codec: row.step_seconds for row in rows if row.topology == ALLREDUCE}
-        ),
-        training,
+        _make_recommendation(job, rows),
+        left_out,
+        _find_gossip_break_even(rows, job.given_ratios),
+        predict_auto_choice(job, job.training, reduced),
     )
 
 
-def _describe_training(
-    profile: ClusterProfile, steps: int | None, step_tokens: float | None, is_fine_tuning: bool
-) -> TrainingKind | None:
-    """Return the kind and length of a run that trains all weights; an adapter has its own step ratios."""
-    if find_rank(profile):
-        return None
-    parameters = profile.work.parameter_bytes / get_parameter_dtype(profile).itemsize
-    tokens = (steps or 0) * (step_tokens or ASSUMED_WORKER_TOKENS * profile.workers)
-    return TrainingKind(FINE_TUNING if is_fine_tuning else PRETRAINING, tokens / parameters, not step_tokens)
+def _list_job_candidates(
+    job: Job, topologies: Sequence[str] | None, averagings: Sequence[str] | None
+) -> tuple[list[CandidateStrategy], dict[str, str]]:
+    """Return the methods that a job can launch, and the reason for each requested one that it cannot."""
+    nodes = job.merge_nodes()
+    if job.is_sharded:  # only whole nodes can gossip, and FSDP2 has no hook for bf16
+        compared, left_out = list_candidates(nodes, topologies or (), averagings)
+        compared[1:] = [each for each in compared if each.rounds is not None or is_quantized(each.averaging)]
+    else:
+        compared, left_out = list_candidates(job, topologies, averagings)
+    compared, repeated = merge_equivalent_formats(job, compared, averagings or ())
+    if topologies is None and averagings is None and job.machines > 1:
+        compared.append(CandidateStrategy(AUTO, choose_gossip(nodes).codec, aer(job.machines)))
+    for index, each in enumerate(compared):
+        if each.rounds is not None and (job.is_sharded or each.topology == AUTO or is_stream(each.averaging)):
+            compared[index] = replace(each, between_nodes=job.machines > 1)
+    return compared, left_out | repeated
 
 
 def recommend_strategy(
@@ -248,7 +249,7 @@ def recommend_strategy(
 ) -> Recommendation:
     """Return the topology and averaging method predicted to reach All-Reduce's loss in the least time.
 
-    ``topology="auto"`` uses this. It is deterministic.
+    It is deterministic, and has the step ratios of :func:`plan`.
 
     Args:
         measured: the cluster.
@@ -265,8 +266,7 @@ def recommend_strategy(
     compared, _ = list_candidates(measured, topologies, averagings, order, delay)
     if averagings is None:
         compared, _ = merge_equivalent_formats(measured, compared, ())
-    # The run already has its optimizer, which is not known here.
-    rows = predict_candidate_performance(measured, compared, interval=False, can_choose_optimizer=False)
+    rows = predict_candidate_performance(measured, compared, interval=False)
     reduced = [row for row in rows if row.topology == ALLREDUCE and row.codec in (averagings or (row.codec,))]
     among = [row for row in rows if row.topology != ALLREDUCE] + (reduced if allreduce else [])
     if not among:
@@ -282,11 +282,43 @@ def recommend_strategy(
         f"{_format_step_time(row)} a step, {row.speedup_over_allreduce:.2f} times as fast as All-Reduce "
         f"to the same loss; {reason}; All-Reduce would take {_format_step_time(rows[0])}"
     )
-    first = pick_best_prediction(among + reduced)
-    if not allreduce and first.topology == ALLREDUCE:
-        flags = format_launch_flags(first)
-        why += f". {format_method_name(first)} is better here: launch with {flags} next time"
-    return _build_recommendation_from_prediction(row, why)
+    return _build_recommendation_from_prediction(row, why + _suggest_all_reduce(row, reduced))
+
+
+def recommend_gossip(job: Job) -> Recommendation:
+    """Return what ``topology="auto"`` takes between machines, with its reason and any sooner All-Reduce."""
+    row, conditions = choose_gossip(job), derive_conditions(job)
+    why = (
+        f"the weights would need {format_seconds(8 * conditions.model_bytes / conditions.bandwidth)} at "
+        f"{format_with_unit(conditions.bandwidth, 'bit/s')}, and a step takes "
+        f"{format_seconds(conditions.step_seconds)}. "
+    )
+    if job.count_missing_bytes(AUTO, PLAIN):
+        why += "Plain gossip would not fit in memory. "
+    if schedule := stream.find_schedule(row.topology, row.codec):
+        why += (
+            f"So each machine sends {format_with_unit(conditions.period_bytes / schedule.period, 'B')} a "
+            "step, overlapped with compute, and each matrix has its turn every "
+            f"{schedule.steps_between_turns} steps. "
+        )
+    why += f"Expect about {row.steps_to_same_loss:.2f} times the steps for All-Reduce's loss"
+    reduced = predict_candidate_performance(job, _list_job_candidates(job, (), None)[0], interval=False)
+    why += _suggest_all_reduce(row, reduced[1:] if job.is_sharded else reduced)  # plain shards over all nodes
+    topology = stream.TOPOLOGY if schedule else USUAL_TOPOLOGY
+    return _build_recommendation_from_prediction(replace(row, topology=topology), why)
+
+
+def _suggest_all_reduce(chosen: Prediction, reduced: Sequence[Prediction]) -> str:
+    """Return the settings of the best All-Reduce, if that reaches the loss clearly sooner than a choice."""
+    best = pick_best_prediction([chosen, *reduced])
+    share = best.loss_adjusted_step_seconds / chosen.loss_adjusted_step_seconds
+    if share > CLEARLY_SOONER:
+        return ""
+    return (
+        f". {format_method_name(best)} should reach that loss {1 / share:.2f} times as fast. To take it, "
+        f"launch with your usual optimizer and {format_launch_flags(best)}, or with these lines under "
+        f"mpirun_config:\n  decentral_topology: {best.topology}\n  decentral_averaging: {best.codec}"
+    )
 
 
 def _build_recommendation_from_prediction(prediction: Prediction, explanation: str) -> Recommendation:
@@ -303,28 +335,8 @@ def _format_step_time(prediction: Prediction) -> str:
     return f"{format_number(1000 * prediction.step_seconds)} ms"
 
 
-_BoundsLookup = Callable[[int], list[float]]
-
-
-def _make_step_time_range_estimator(
-    profile: ClusterProfile, candidates: Sequence[CandidateStrategy]
-) -> _BoundsLookup:
-    """Return a cached function that maps a candidate's index to its step times under measurement error.
-
-    The function gives four step times, one for each combination of fastest or slowest compute with fastest or
-    slowest transfers.
-    """
-    clusters = [
-        shift_profile_by_uncertainty(profile, compute, wire) for compute in (-1, 1) for wire in (-1, 1)
-    ]
-    return cache(lambda index: [predict_step_time(cluster, candidates[index]) for cluster in clusters])
-
-
 def _find_gossip_break_even(
-    profile: ClusterProfile,
-    predictions: Sequence[Prediction],
-    get_time_range: _BoundsLookup,
-    step_ratios: Mapping[str, float],
+    predictions: Sequence[Prediction], step_ratios: Mapping[str, float]
 ) -> float | None:
     """Return the largest ratio of gossip's steps to All-Reduce's (for equal loss) at which gossip still wins.
 
@@ -336,10 +348,10 @@ def _find_gossip_break_even(
         adjusted = [
             row
             if row.topology == ALLREDUCE
-            else replace(row, steps_to_same_loss=get_steps_to_loss_ratio(row.topology, row.codec, tried))
+            else replace(row, steps_to_same_loss=find_given_ratio(row.topology, row.codec, tried) or 1.0)
             for row in predictions
         ]
-        return _make_recommendation(profile, adjusted, get_time_range).topology == ALLREDUCE
+        return pick_best_prediction(adjusted).topology == ALLREDUCE
 
     percents = range(
         100, math.ceil(100 * predictions[0].step_seconds / min(row.step_seconds for row in predictions)) + 1
@@ -348,56 +360,31 @@ def _find_gossip_break_even(
     return percents[first - 1] / 100 if 0 < first < len(percents) else None
 
 
-def _make_recommendation(
-    profile: ClusterProfile, predictions: Sequence[Prediction], get_time_range: _BoundsLookup
-) -> Recommendation:
-    """Choose between plain All-Reduce, quantized All-Reduce and gossip, and explain the choice.
-
-    An alternative to plain All-Reduce must be faster even at the worst end of the measurements' uncertainty.
-    """
+def _make_recommendation(job: Job, predictions: Sequence[Prediction]) -> Recommendation:
+    """Explain the method that ranks first, against plain All-Reduce."""
     baseline, *others = predictions
-    if profile.workers == 1:
-        return _build_recommendation_from_prediction(
-            baseline, "one worker has nobody to average with: train without this package"
+    row = pick_best_prediction(predictions)
+    if job.workers == 1:
+        why = "one worker has nobody to average with: train without this package"
+    elif row is baseline:
+        why = f"stay with All-Reduce ({format_launch_flags(row)}): {_explain_why_all_reduce_wins(others)}"
+    else:
+        why = (
+            f"{format_method_name(row)} ({format_launch_flags(row)}) reaches the same loss "
+            f"{row.speedup_over_allreduce:.2f} times as fast as All-Reduce: {_format_step_time(row)} "
+            f"a step instead of {_format_step_time(baseline)}"
         )
-    reason, passed_over = _explain_why_all_reduce_wins(others), ""
-    reduced = [row for row in predictions if row.topology == ALLREDUCE]
-    # Each must beat the next one, whatever the uncertainty.
-    chain = [pick_best_prediction(predictions), pick_best_prediction(reduced)]
-    if is_gradient_only(chain[-1].codec):
-        chain.append(pick_best_prediction([row for row in reduced if not is_gradient_only(row.codec)]))
-    for row, kept in pairwise(dict.fromkeys((*chain, baseline))):
-        ratio, speedup = row.steps_to_same_loss / kept.steps_to_same_loss, row.speedup_over_allreduce
-        times = zip(
-            get_time_range(predictions.index(kept)), get_time_range(predictions.index(row)), strict=True
-        )
-        worst = min(before / after for before, after in times) / ratio
-        if worst >= 1:
-            more = "" if ratio == 1 else f", and {row.steps_to_same_loss:.3g} times as many steps"
-            if kept is not baseline:
-                name = format_method_name(kept)
-                more += f". {name} would be {kept.speedup_over_allreduce:.2f} times as fast"
-            return _build_recommendation_from_prediction(
-                row,
-                f"{format_method_name(row)} ({format_launch_flags(row)}) "
-                f"reaches the same loss {speedup:.2f} times as fast as All-Reduce: {_format_step_time(row)} "
-                f"a step instead of {_format_step_time(baseline)}{more}{passed_over}",
-            )
-        reason = (
-            f"{format_method_name(row)} should gain {100 * (speedup - 1):.0f} % to the same loss, but these "
-            f"figures are so uncertain that it may also lose {100 * (1 - worst):.0f} %; calibrate to find out"
-        )
-        passed_over += (
-            f". {format_method_name(row)} may be faster ({speedup:.2f} times), but within the uncertainty "
-            f"of these figures it may also be slower than {format_method_name(kept)}"
-        )
-    return _build_recommendation_from_prediction(
-        baseline, f"stay with All-Reduce ({format_launch_flags(baseline)}): {reason}"
-    )
+        if row.steps_to_same_loss != 1:
+            why += f", and {row.steps_to_same_loss:.3g} times as many steps"
+        worst = min(baseline.low / row.low, baseline.high / row.high) / row.steps_to_same_loss
+        if worst < 1:
+            why += f". Within these figures' uncertainty it may lose {100 * (1 - worst):.0f} %, so calibrate"
+    return _build_recommendation_from_prediction(row, why)
 
 
 def _explain_why_all_reduce_wins(alternatives: Sequence[Prediction]) -> str:
     """Return a sentence on why none of the other configurations is worth leaving plain All-Reduce for."""
+    alternatives = [row for row in alternatives if not row.missing_bytes]
     if not alternatives:
         return "there is nothing else to compare it with"
     row = min(alternatives, key=lambda row: (bool(row.mark), row.loss_adjusted_step_seconds))

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from functools import lru_cache, partial
+from functools import lru_cache
 from statistics import fmean
 from typing import NamedTuple
 
 import numpy as np
 import torch
 
-from hf_decentral.job.config.strategy import SyncStrategy
+from hf_decentral.job.config.strategy import AUTO, SyncStrategy
 from hf_decentral.job.config.values import EQUAL
 from hf_decentral.job.planner.adapters import find_rank, schedule_chunks
 from hf_decentral.job.planner.assumed import count_workers_per_host, limit_to_one_connection
@@ -23,7 +23,6 @@ from hf_decentral.job.planner.candidates import (
     run_trial_exchange,
 )
 from hf_decentral.job.planner.codec_costs import BUCKET_BYTES
-from hf_decentral.job.planner.gossip_ratios import TrainingKind
 from hf_decentral.job.planner.iteration import (
     DDP_BUCKET,
     MIB,
@@ -32,14 +31,10 @@ from hf_decentral.job.planner.iteration import (
     simulate_step_breakdown,
     simulate_step_time,
 )
+from hf_decentral.job.planner.job import Job
 from hf_decentral.job.planner.measured import ClusterProfile, CompressionCost
-from hf_decentral.job.planner.prices import (
-    ADAPTER_GOSSIP_OPTIMIZER,
-    find_given_ratio,
-    get_steps_to_loss_ratio,
-)
-from hf_decentral.job.planner.stream import estimate_step_ratio
-from hf_decentral.job.planner.stream_costs import add_stream_waits, build_stream_method, find_schedule
+from hf_decentral.job.planner.stream import find_schedule
+from hf_decentral.job.planner.stream_costs import add_stream_waits, build_stream_method
 from hf_decentral.sync.codecs.gradients.formats import (
     PLAIN,
     count_hops_between_hosts,
@@ -49,6 +44,7 @@ from hf_decentral.sync.codecs.gradients.formats import (
 from hf_decentral.sync.codecs.gradients.tiles import choose_chunk_size
 from hf_decentral.sync.gossip.bucket import MAX_BUCKETS
 from hf_decentral.sync.transport.combine import HALF_DTYPES
+from hf_decentral.sync.transport.processes import compute_ring_traffic_factor
 from hf_decentral.topology.base import Topology
 from hf_decentral.topology.shards import find_sharded_rounds
 from hf_decentral.topology.spectrum import make_mixing_function, measure_mixing_speed, spectral_radius
@@ -74,7 +70,7 @@ class Prediction(StepTimeBreakdown):
 
     Attributes:
         topology: the topology's name, or ``"allreduce"`` for DistributedDataParallel; ``"auto"`` for the
-            streamed gossip that a run chooses by itself.
+            gossip that a run chooses by itself.
         codec: the averaging method; ``"plain"``: none.
         low: the step time at the optimistic end of the measurements.
         high: the step time at the pessimistic end of the measurements.
@@ -90,6 +86,7 @@ class Prediction(StepTimeBreakdown):
         ddp_bucket_mb: the best ``bucket_cap_mb`` for plain All-Reduce; None: DDP's default.
         balance: the setting ``balance`` that the times assume.
         optim: the optimizer that ``steps_to_same_loss`` assumes; None if it needs no particular one.
+        missing_bytes: the memory that each GPU lacks for it.
     """
 
     topology: str
@@ -108,6 +105,7 @@ class Prediction(StepTimeBreakdown):
     ddp_bucket_mb: int | None = None
     balance: str = EQUAL
     optim: str | None = None
+    missing_bytes: float = 0.0
 
     @property
     def is_streamed(self) -> bool:
@@ -125,35 +123,32 @@ def predict_candidate_performance(
     candidates: Sequence[CandidateStrategy],
     *,
     interval: bool = True,
-    steps: int | None = None,
     global_batch: float | None = None,
     price: float | None = None,
-    prices: Mapping[str, float] | None = None,
-    can_choose_optimizer: bool = True,
-    training: TrainingKind | None = None,
 ) -> list[Prediction]:
     """Predict each configuration's step time on the cluster, simulating all with the same compute times.
 
     Args:
         candidates: the first must be plain All-Reduce, the baseline of the speedups.
         interval: also compute ``low`` and ``high``, which is slower; otherwise both equal the step time.
-        steps: the length of the run.
         global_batch, price: the samples of a step over all workers; money per worker and hour.
-        prices: the user's ratios of each configuration's steps to All-Reduce's, for equal loss.
-        can_choose_optimizer: whether a step ratio may assume a particular optimizer.
-        training: the kind and length of a run that trains all weights, for gossip's step ratio.
     """
     rows: list[Prediction] = []
-    bounds = [shift_profile_by_uncertainty(profile, sign, sign) for sign in (-1, 1) if interval]
+    whole = Job.from_profile(profile)
+    nodes = whole.merge_nodes()
     for candidate in candidates:
-        method = build_sync_method(profile, candidate)
-        scaled = _adapt_profile(profile, candidate)
-        times = simulate_step_breakdown(scaled, method, _choose_steps_to_simulate(profile))
+        job, names = nodes if candidate.between_nodes else whole, (candidate.topology, candidate.averaging)
+        method = build_sync_method(job, candidate)
+        times = simulate_step_breakdown(
+            _adapt_profile(job, candidate), method, _choose_steps_to_simulate(job)
+        )
         tuned = candidate.rounds is None and method.coding is None and method.bucket_bytes != DDP_BUCKET
+        bounds = [shift_profile_by_uncertainty(job, sign, sign) for sign in (-1, 1) if interval]
         step, ends = times.step_seconds, [predict_step_time(bound, candidate) for bound in bounds]
-        hours = None if steps is None else steps * step / 3600
-        ratio, optim = _find_step_ratio(profile, candidate, prices, can_choose_optimizer, training)
-        mixes, problem = _assess_mixing_rate(profile, candidate)
+        hours = job.steps * step / 3600 if job.steps else None
+        ratio = job.estimate_step_ratio(*names)
+        needs_accumadam = ratio != replace(job, has_accumadam=False).estimate_step_ratio(*names)
+        mixes, problem = _assess_mixing_rate(job, candidate)
         row = Prediction(
             **vars(times),
             topology=candidate.topology,
@@ -169,32 +164,13 @@ def predict_candidate_performance(
             mark=problem,
             steps_to_same_loss=ratio,
             hours_to_same_loss=None if hours is None else ratio * hours,
-            ddp_bucket_mb=round(method.bucket_bytes / MIB) if tuned else None,
+            ddp_bucket_mb=round(method.bucket_bytes / MIB) if tuned and not job.is_sharded else None,
             balance=profile.about.get("balance", EQUAL),
-            optim=optim,
+            optim="accumadam" if needs_accumadam or candidate.topology == AUTO else None,
+            missing_bytes=job.count_missing_bytes(*names),
         )
         rows.append(row)
     return rows
-
-
-def _find_step_ratio(
-    profile: ClusterProfile,
-    candidate: CandidateStrategy,
-    prices: Mapping[str, float] | None,
-    can_choose_optimizer: bool,
-    training: TrainingKind | None,
-) -> tuple[float, str | None]:
-    """Return a configuration's step ratio for this model and these hosts, and the optimizer that it needs."""
-    if schedule := find_schedule(candidate.topology, candidate.averaging):
-        usual = estimate_step_ratio(
-            len(set(profile.hosts)), schedule.period, candidate.planned_steps, can_choose_optimizer
-        )
-        given = find_given_ratio(candidate.topology, candidate.averaging, prices or {})
-        return given or usual, ADAPTER_GOSSIP_OPTIMIZER if can_choose_optimizer else None
-    job = find_rank(profile), len(set(profile.hosts)), profile.workers
-    get_ratio = partial(get_steps_to_loss_ratio, candidate.topology, candidate.averaging, prices, *job)
-    ratio = get_ratio(with_accumadam=can_choose_optimizer, training=training)
-    return ratio, None if ratio == get_ratio(with_accumadam=False) else ADAPTER_GOSSIP_OPTIMIZER
 
 
 def _assess_mixing_rate(profile: ClusterProfile, candidate: CandidateStrategy) -> tuple[MixingRate, str]:
@@ -297,8 +273,15 @@ def _build_ddp_method(profile: ClusterProfile) -> SyncMethodSpec:
 
 def _adapt_profile(profile: ClusterProfile, candidate: CandidateStrategy) -> ClusterProfile:
     """Return the cluster with the bytes that a configuration sends, and the rate that they get."""
-    if find_schedule(candidate.topology, candidate.averaging):
-        return add_stream_waits(profile, candidate.planned_steps)
+    job = Job.from_profile(profile)
+    if schedule := find_schedule(candidate.topology, candidate.averaging):
+        return add_stream_waits(job, schedule)
+    if job.is_relayed and job.machines > 2:  # the first machine's link carries the others' messages too
+        profile = profile.stretched(link=job.machines - 1)
+    if candidate.topology == "aer" and job.machines > 1 and job.about.get("assumed"):
+        # In the paper's figure 6, a mean over two nodes of GPUs takes as long as one copy on their link.
+        ring = compute_ring_traffic_factor(2 * max(count_workers_per_host(job)))
+        profile = replace(profile, cluster=replace(profile.cluster, collective=1 / ring))
     if SyncStrategy.parse(candidate.topology, candidate.averaging).uses_one_connection:
         profile = limit_to_one_connection(profile)
     return _replace_model_size_with_sent_bytes(profile, candidate)

@@ -1,11 +1,13 @@
-"""Choose between plain and streamed gossip from a link and a step time, and fit the stream to them."""
+"""Fit streamed gossip to a link and a step time."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from math import ceil, log2, sqrt
+from math import ceil, sqrt
 
+from hf_decentral.job.config.strategy import ALLREDUCE
+from hf_decentral.sync.gossip import averaging as methods
 from hf_decentral.sync.gossip.averaging.base import StreamSchedule
 from hf_decentral.sync.gossip.averaging.stream import count_message_bytes, list_chunks
 
@@ -18,12 +20,6 @@ _QUANTIZING_SHARE = 0.04  # of a step
 _MIN_DELAY = 2  # with one step, each machine would wait whenever another is a little late
 FACTORIZING_COST = 2.0  # the time of a turn with factors over one with signs, where it is not measured
 _MIN_TURNS = 3  # of a matrix in a period; with fewer, factors measured no better than signs
-
-# What the stream costs beyond the time of its steps. Every estimate of that derives from these.
-FURTHER_STEPS = 0.2  # as a share of All-Reduce's steps, on two machines with AccumAdam in a long run
-FURTHER_PERIODS = 0.7  # the least that any run needs, so a run of few periods has a higher ratio
-_MACHINES_EXPONENT = 2.0  # the further steps grow with log2(machines) to this power
-_OTHER_OPTIMIZER_FACTOR = 1.25  # on the further steps, as measured with AdamW
 _CATCH_UP_ROUNDS = 1.0  # that a typical run ends with
 
 
@@ -50,11 +46,6 @@ class StreamConditions:
     quantizing_seconds: float = 0.0
     factorizing_seconds: float = 0.0
     is_relayed: bool = False
-
-    @property
-    def hides_plain_gossip(self) -> bool:
-        """Whether the uncompressed model reaches another machine within a step."""
-        return 8 * self.model_bytes / self.bandwidth + self.round_trip / 2 <= self.step_seconds
 
     @property
     def period_bytes(self) -> float:
@@ -115,23 +106,10 @@ def format_stream(schedule: StreamSchedule) -> str:
     return f"stream({schedule.period}, {schedule.delay}{interval})"
 
 
-def estimate_step_ratio(machines: int, period: int = 1, steps: int = 0, with_accumadam: bool = True) -> float:
-    """Return the steps that streamed gossip needs for All-Reduce's loss, relative to it.
-
-    Args:
-        steps: the run's length; 0 if it is unknown, which counts as long.
-    """
-    further = FURTHER_STEPS * (1.0 if with_accumadam else _OTHER_OPTIMIZER_FACTOR)
-    if steps:
-        further = max(further, FURTHER_PERIODS * period / steps)
-    growth: float = log2(machines) ** _MACHINES_EXPONENT
-    # At worst, a machine learns nothing from the others.
-    return round(min(float(machines), 1.0 + further * growth), 2)
-
-
-def count_steps_of_long_run(period: int) -> int:
-    """Return the length from which a run has the step ratio of a long one."""
-    return round(period * FURTHER_PERIODS / FURTHER_STEPS)
+def find_schedule(topology: str, averaging: str) -> StreamSchedule | None:
+    """Return the schedule of a configuration, or None unless it is streamed gossip."""
+    is_stream = topology != ALLREDUCE and methods.is_stream(averaging)
+    return methods.build(averaging).stream if is_stream else None
 
 
 def estimate_catch_up_seconds(conditions: StreamConditions, steps: int) -> float:

@@ -37,11 +37,10 @@ from hf_decentral.utils.launched import is_under_our_launcher
 from hf_decentral.utils.log import PREFIX, print_startup_message, print_status
 
 if TYPE_CHECKING:
-    from hf_decentral.job.planner.stream import StreamConditions
+    from hf_decentral.job.planner.job import Job
     from hf_decentral.plugin.report.figures import RunSummary
     from hf_decentral.plugin.report.format_bits import FormatBits
-    from hf_decentral.plugin.report.gossip_advice import StreamOffer
-    from hf_decentral.plugin.report.stream_gain import StreamCosts
+    from hf_decentral.plugin.report.gossip_advice import GossipOffer
     from hf_decentral.sync.handlers.job_clock import JobTimes
 
 logger = logging.getLogger(__name__)
@@ -85,9 +84,9 @@ class RunReport:
         self._steps, self._format, self._has_compared = 0, "", False
         self._waited = 0.0
         self._pass_shares: deque[float] = deque(maxlen=_EARLY_SAMPLES)
-        self._offer: StreamOffer | None = None
-        self._conditions: StreamConditions | None = None
-        self._stream: StreamCosts | None = None
+        self._offer: GossipOffer | None = None
+        self._gossip: tuple[Job, str, str] | None = None  # with its topology and averaging
+        self._period, self._late_seconds = 0, 0.0  # of a stream
         self._has_warned = False
         self._bits: FormatBits | None = None
 
@@ -178,7 +177,8 @@ class RunReport:
         """Estimate the step on this machine alone, and print the comparison once. It waits for no worker."""
         tally, handler = self._tally, self._handler()
         self._steps += 1
-        if not self._is_reporter and self._steps == _EARLY_STEP - 3:
+        # A choice of topology resets the totals, so they are published again a few steps after it.
+        if not self._is_reporter and tally.get_steps() in (_EARLY_SAMPLES - 2, _EARLY_STEP - 3):
             with _suppress_errors():
                 self._publish_totals("early")
         if (clock := tally.clock) is None or handler is None:
@@ -186,12 +186,12 @@ class RunReport:
         machine_workers, workers = self._count_workers(handler)
         sizes = self._state.shares.pass_sizes if self._state.shares.is_balanced else ()
         before, self._format = self._format, "".join(self._state.chosen_formats)
-        has_chosen = before != self._format or tally.get_totals().steps == 1  # a new topology resets them
+        has_chosen = before != self._format or tally.get_steps() == 1  # a new topology resets them
         scale = (1 / sum(sizes) if any(sizes) else workers) / machine_workers
         clock.end_step(scale, sizes, has_chosen, tally.tokens.latest)
         if clock.recent and scale > 1:
             self._pass_shares.append(compute_pass_share(clock.recent[-1], scale))
-        self._follow_stream(handler, has_chosen)
+        self._follow_gossip(handler, has_chosen)
         if not (self._has_warned or self._has_compared):
             with _suppress_errors():
                 self._warn_of_slow_link(clock.latest, scale)
@@ -203,18 +203,35 @@ class RunReport:
                 if (run := self._summarize("early")).times is not None:
                     print_status(format_early_line(run, clock.recent))
 
-    def _follow_stream(self, handler: SyncHandler, has_chosen: bool) -> None:
-        """Keep what the report needs of streamed gossip, since the optimizers may be gone by then."""
-        if not (has_chosen or self._stream):
-            return
-        with _suppress_errors():
-            from hf_decentral.plugin.report.gossip_advice import find_stream_offer
-            from hf_decentral.plugin.report.stream_gain import read_conditions, read_stream_costs
+    def _follow_gossip(self, handler: SyncHandler, has_chosen: bool) -> None:
+        """Keep what the report needs of gossip, since the optimizers may be gone by then."""
+        if has_chosen:
+            with _suppress_errors():
+                from hf_decentral.plugin.report.gossip_advice import find_gossip_offer
+                from hf_decentral.plugin.running_job import read_job
 
-            if has_chosen:
-                self._offer = find_stream_offer(handler, self._settings) if self.can_gossip else None
-                self._conditions = read_conditions(handler)
-            self._stream = read_stream_costs(handler, self._conditions)
+                self._offer = find_gossip_offer(handler, self._settings) if self.can_gossip else None
+                if handler.handles and self._settings.strategy.switch_step is None:
+                    handle, state = handler.handles[0], self._state
+                    hosts = range(len(state.nodes)) or state.machines.hosts
+                    job = read_job(state, handler.optimizers, hosts)
+                    self._gossip = job, handle.topology.name, handle.plan.averaging
+                    self._period = handle.exchange.lag_steps
+        if self._period:
+            self._late_seconds = sum(handle.exchange.late_seconds for handle in handler.handles)
+
+    def _add_gossip_costs(self, run: RunSummary, stage: str) -> RunSummary:
+        """Add gossip's step ratio to a summary, and a stream's further costs."""
+        from hf_decentral.plugin.report.stream_gain import StreamCosts
+
+        if self._gossip is None:
+            return run
+        job, topology, averaging = self._gossip
+        if stage == "end" and not job.steps:
+            job = replace(job, steps=self._steps)
+        waited = self._late_seconds / max(1, self._tally.get_steps())
+        stream = StreamCosts(job, self._period, waited) if self._period else None
+        return replace(run, stream=stream, step_ratio=job.estimate_step_ratio(topology, averaging))
 
     def _warn_of_slow_link(self, step: JobTimes, scale: float) -> None:
         """Say at once if the bytes alone make the run slower than one machine: a step may take minutes."""
@@ -350,11 +367,7 @@ class RunReport:
             run = replace(run, has_smaller_format=bits.has_smaller_format(self._get_format()))
             if state.get_run_conditions().has_known_optimizer:
                 run = replace(run, step_ratio=bits.get_step_ratio(self._get_format(), state.planned_steps))
-        if (stream := self._stream) is not None:
-            if stage == "end" and not stream.planned_steps:
-                stream = replace(stream, planned_steps=self._steps)
-            run = replace(run, stream=stream, step_ratio=stream.step_ratio)
-        return self._add_batch_shares_to_summary(run)
+        return self._add_batch_shares_to_summary(self._add_gossip_costs(run, stage))
 
     def _collect_summary(self, stage: str) -> RunSummary:
         from hf_decentral.plugin.report.figures import RunSummary, get_one_connection_bandwidth

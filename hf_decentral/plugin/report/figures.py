@@ -18,7 +18,7 @@ from hf_decentral.plugin.report.gain import (
     explain_small_gain,
     format_range,
 )
-from hf_decentral.plugin.report.gossip_advice import StreamOffer, describe_bf16_saving, is_link_the_cause
+from hf_decentral.plugin.report.gossip_advice import GossipOffer, describe_bf16_saving, is_link_the_cause
 from hf_decentral.plugin.report.stream_gain import StreamCosts
 from hf_decentral.sync.handlers.job_clock import JobTimes
 from hf_decentral.sync.handlers.state import Shares
@@ -32,6 +32,7 @@ from hf_decentral.utils.network import estimate_tcp_rate
 KEY_PREFIX = "sync_"
 _BACKWARD_SHARE = 2 / 3  # of a step's computing; DDP can hide its transfer behind no more than that
 _WORTH_A_LINE = 0.05  # of the bytes sent
+_SAME_SHARE = 0.02  # of the time
 _LONG_TRANSFER = 1.0  # seconds
 _ONE_MACHINE = "one machine has no slow link, so it cannot gain over DDP; that takes several machines"
 _HOW_ESTIMATED = (
@@ -61,7 +62,7 @@ class RunSummary:
         chosen_format: the gradient format that the run chose, or took from a checkpoint.
         times: the whole job's, on the machine that reports; None on one host, or if waits were not timed.
         job_steps: the steps that ``times`` covers; the totals start again when a run chooses its topology.
-        offer: the streamed gossip to suggest if the run waits for its link.
+        offer: the gossip to suggest if the run waits for its link.
         stream: the costs of the run's own streamed gossip.
         gossips: whether the workers exchange weights.
         has_auto_topology: whether the run chooses by itself how they do.
@@ -96,7 +97,7 @@ class RunSummary:
     chosen_format: str = ""
     times: JobTimes | None = None
     job_steps: int = 0
-    offer: StreamOffer | None = None
+    offer: GossipOffer | None = None
     stream: StreamCosts | None = None
     gossips: bool = False
     has_auto_topology: bool = False
@@ -178,7 +179,8 @@ def compute_run_metrics(summary: RunSummary) -> dict[str, float]:
             figures["speedup_from_padding"] = summary.baselines.compute_padding_gain(summary.times)
         for part in ("evaluation", "checkpoints", "collectives"):
             figures[f"{part}_seconds"] = summary.times.spent[part]
-    if processes and summary.is_complete:
+    is_complete = summary.is_complete and len(processes) == sum(map(len, summary.totals))
+    if is_complete:
         figures["bytes_per_step"] = sum(t.sent_bytes / (t.steps - 1) for t in processes) / len(summary.totals)
         figures["ddp_bytes_per_step"] = sum(t.ddp_bytes / (t.steps - 1) for t in processes) / len(
             summary.totals
@@ -187,7 +189,7 @@ def compute_run_metrics(summary: RunSummary) -> dict[str, float]:
             figures["averaged_bytes_per_step"] = averaged
     if processes and all(t.waited_seconds is not None for t in processes):
         figures["wait_share"] = fmean(min(1.0, (t.waited_seconds or 0.0) / t.seconds) for t in processes)
-    if "wait_share" in figures and summary.is_complete:
+    if "wait_share" in figures and is_complete:
         figures |= _find_slowest_host(summary.compute_seconds)
         if summary.link is not None and not summary.is_ddp:
             busy = max(max(0.0, t.seconds - (t.waited_seconds or 0.0)) / (t.steps - 1) for t in processes)
@@ -296,7 +298,7 @@ def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
         else:
             gain = describe_gain(times, summary.baselines, step_ratio=summary.step_ratio)
         head = f"{'train()' if summary.is_trainer else 'training'} took {gain}"
-        rows = {"time": f"{pace}; {describe_parts(times)}"}
+        rows = {"time": f"{pace}; {describe_parts(times)}{_describe_mean_wait(times, known)}"}
         pause = known.get("paused_seconds", 0.0), "most of it was the pause for lost or joining machines"
         advice = _advise(summary, times, [*_list_waits(summary, steps, bool(faster)), pause])
     elif "wait_share" in known:
@@ -318,6 +320,14 @@ def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
         "faster": faster,
     }
     return "\n".join([f"{PREFIX} {head}.", *(f"  {name:<9} {text}" for name, text in rows.items() if text)])
+
+
+def _describe_mean_wait(times: JobTimes, metrics: Mapping[str, float]) -> str:
+    """Return a clause on the metric ``wait_share``, if the reporting worker's share of waiting differs."""
+    local = times.spent["waiting"] / sum(times.spent.values())
+    if abs(metrics.get("wait_share", local) - local) < _SAME_SHARE:
+        return ""
+    return f" on the first worker; on average, workers wait for {metrics['wait_share']:.0%} of a step"
 
 
 def _describe_comparison(summary: RunSummary, metrics: Mapping[str, float]) -> dict[str, str]:

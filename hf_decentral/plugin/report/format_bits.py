@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
+from hf_decentral.sync.chooser.step_ratios import Training, estimate_format_ratio
 from hf_decentral.sync.codecs.gradients import formats
 from hf_decentral.sync.codecs.gradients.adapters import find_adapter_rank, is_measured_adapter
 from hf_decentral.sync.codecs.gradients.tiles import Shapes, compute_bits_per_element
@@ -43,12 +44,10 @@ class FormatBits:
         return self.count_bits(_SMALLEST) < formats.SAME_BYTES * self.count_bits(averaging)
 
     def get_step_ratio(self, averaging: str, steps: int = 0) -> float:
-        """Return the steps that an adapter needs in this format, over All-Reduce's, in a run of ``steps``.
-        For other models and unmeasured kinds it is 1, of which the report says nothing.
-        """
-        rank = find_adapter_rank(self.shapes)
-        is_measured = formats.uses_adapter_format(averaging, rank) and is_measured_adapter(self.shapes)
-        return formats.get_step_ratio(averaging, rank, self.hosts, steps).steps if is_measured else 1.0
+        """Return the steps that a run of ``steps`` needs in this format, over All-Reduce's."""
+        rank, is_known = find_adapter_rank(self.shapes), is_measured_adapter(self.shapes)
+        training = Training(self.hosts, steps=steps, rank=rank, is_known_adapter=is_known)
+        return estimate_format_ratio(training, averaging)
 
     def describe(self, averaging: str) -> str:
         """Return the startup message's sentence on a quantized format."""

@@ -16,7 +16,7 @@ _ACCUMULATE = "try more gradient accumulation"
 _PARTS = {
     "computing": ("computing", ""),
     "waiting": ("waiting", f"steps are short against the round trips, so log less often or {_ACCUMULATE}"),
-    "exchange": ("encoding and sending", _ACCUMULATE),
+    "exchange": ("averaging", _ACCUMULATE),
     "collectives": ("the script's collectives", "gather metrics once a log line, and log less often"),
     "evaluation": ("evaluation", "evaluate less often"),
     "checkpoints": ("checkpoints", "save less often"),

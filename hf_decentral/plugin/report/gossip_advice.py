@@ -1,21 +1,20 @@
-"""Say what streamed gossip would gain a run that waits for its link, and which flags select it."""
+"""Say what ``topology="auto"`` would gain a run that waits for its link, and which flags select it."""
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, replace
 
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.sources import list_gossip_choices
-from hf_decentral.job.planner.stream import (
-    StreamConditions,
-    estimate_catch_up_seconds,
-    estimate_step_ratio,
-    fit_stream,
-)
+from hf_decentral.job.planner.job import Job
+from hf_decentral.job.planner.planning import choose_gossip, format_method_name
+from hf_decentral.job.planner.units import parse_bit_rate
 from hf_decentral.plugin.report.fastest import NOTICEABLE
-from hf_decentral.plugin.report.stream_gain import read_conditions, uses_accumadam
+from hf_decentral.plugin.running_job import add_step_time, read_job
 from hf_decentral.sync.allreduce.choice import are_known_optimizers
 from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.sync.replicas.parameters import get_params
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.log import PREFIX, format_seconds, format_with_unit
 
@@ -24,69 +23,66 @@ _PASSES_SHARE = 0.75  # of a step's computing; the link is idle during the rest
 
 
 @dataclass(frozen=True)
-class StreamOffer:
-    """The streamed gossip that a run could take instead of its method. It keeps no model alive.
+class GossipOffer:
+    """The gossip that a run could take instead of its method. It keeps no model alive.
 
     Attributes:
-        conditions: all but the step time, which changes with each estimate.
+        job: all but the step time, which changes with each estimate.
         flags: how to start such a run, in words.
-        planned_steps: the run's length, or 0 if it is unknown.
     """
 
-    conditions: StreamConditions
+    job: Job
     flags: str
-    planned_steps: int = 0
-    with_accumadam: bool = True
 
-    def _predict_gain(self, busy: float, alone: float) -> tuple[float, float]:
-        """Return the gain over one machine to the same loss, and the step ratio that it counts."""
-        conditions, steps = replace(self.conditions, step_seconds=busy), self.planned_steps
-        if busy <= 0 or conditions.hides_plain_gossip:  # a run would take no stream
-            return 0.0, 1.0
-        period = fit_stream(conditions).period
-        ratio = estimate_step_ratio(conditions.machines, period, steps, self.with_accumadam)
-        return alone / (ratio * (busy + estimate_catch_up_seconds(conditions, steps))), ratio
+    def _predict_gain(self, busy: float, alone: float) -> tuple[str, float, float]:
+        """Return the best gossip's name, its gain over one machine to the same loss, and its step ratio."""
+        if busy <= 0:
+            return "", 0.0, 1.0
+        row = choose_gossip(add_step_time(self.job, busy))
+        return format_method_name(row), alone / row.loss_adjusted_step_seconds, row.steps_to_same_loss
 
     def warn_of_slow_link(self, sent: float, busy: float, alone: float) -> str:
-        """Return a warning if sending alone takes longer than one machine's step, and the stream would win.
+        """Return a warning if sending alone takes longer than one machine's step, and gossip would win.
 
         Args:
             sent: this machine's bytes in a step.
             busy: the seconds that a step computes.
             alone: the seconds of a step on this machine alone, or more.
         """
-        transfer = 8 * sent / self.conditions.bandwidth
-        gain, ratio = self._predict_gain(busy, alone)
-        if transfer <= alone or gain < NOTICEABLE:
+        transfer = 8 * sent / (parse_bit_rate(self.job.cluster.link) or math.inf)
+        if transfer <= alone:
+            return ""
+        name, gain, ratio = self._predict_gain(busy, alone)
+        if gain < NOTICEABLE:
             return ""
         return (
             f"{PREFIX} this run will be slower than one machine: a step sends {format_with_unit(sent, 'B')}, "
             f"which takes {format_seconds(transfer)} on this link, and computes for {format_seconds(busy)}. "
-            f"Streamed gossip should be faster than one machine, with about {ratio:g} times the steps: "
-            f"start a new run with {self.flags}."
+            f"{name.capitalize()} should be faster than one machine, with about {ratio:g} times the "
+            f"steps: start a new run with {self.flags}."
         )
 
     def describe_gain(self, busy: float, alone: float, present_gain: float) -> str:
-        """Return the advice to take the stream; nothing unless it beats both one machine and this run."""
-        gain, ratio = self._predict_gain(busy, alone)
+        """Return the advice to take gossip; nothing unless it beats both one machine and this run."""
+        name, gain, ratio = self._predict_gain(busy, alone)
         if gain < NOTICEABLE * max(1.0, present_gain):
             return ""
         return (
-            f"streamed gossip would reach the same loss about {gain:.1f} times as fast as one machine, with "
+            f"{name} would reach the same loss about {gain:.1f} times as fast as one machine, with "
             f"{ratio:g} times the steps: start a new run with {self.flags}"
         )
 
 
-def find_stream_offer(handler: SyncHandler, settings: Settings) -> StreamOffer | None:
-    """Return the stream to suggest; None if the run cannot take it, has it, or runs a named algorithm."""
+def find_gossip_offer(handler: SyncHandler, settings: Settings) -> GossipOffer | None:
+    """Return the gossip to suggest; None if the run cannot take it, has it, or runs a named algorithm."""
     link, state = handler.state.link, handler.state
     is_fault_tolerant = handler.tally.faults is not None
     if is_fault_tolerant or settings.algorithm or link is None or link.is_lower_bound:
         return None
-    if (
-        any(handle.exchange.holds_common_model for handle in handler.handles)
-        or (conditions := read_conditions(handler)) is None
-    ):
+    is_complex = any(p.is_complex() for optimizer in handler.optimizers for p in get_params(optimizer))
+    if is_complex or any(handle.exchange.holds_common_model for handle in handler.handles):
+        return None
+    if settings.has_auto_topology and not settings.is_explicitly_set("averaging"):
         return None
     can_convert, chosen = are_known_optimizers(state.optimizer_types), list_gossip_choices(settings)
     flags = ["--optim accumadam"] * can_convert
@@ -95,7 +91,8 @@ def find_stream_offer(handler: SyncHandler, settings: Settings) -> StreamOffer |
     words = " ".join(flags)
     if obstacles := [f"--{name}" for name in chosen if name != "topology"]:
         words += f", and without {' and '.join(obstacles)}"
-    return StreamOffer(conditions, words, state.planned_steps, can_convert or uses_accumadam(handler))
+    job = read_job(state, handler.optimizers, range(state.machines.num_hosts))
+    return GossipOffer(replace(job, has_accumadam=can_convert or job.has_accumadam), words)
 
 
 def is_link_the_cause(transfer: float, busy: float, waited: float) -> bool:

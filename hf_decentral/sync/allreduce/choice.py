@@ -21,6 +21,8 @@ from torch import Tensor
 from hf_decentral.sync.allreduce import step_model
 from hf_decentral.sync.allreduce.reduction import QuantizedReducer
 from hf_decentral.sync.allreduce.residuals import fits_host_memory
+from hf_decentral.sync.chooser.ranking import choose_format
+from hf_decentral.sync.chooser.step_ratios import Training, estimate_format_ratio
 from hf_decentral.sync.codecs.gradients import formats
 from hf_decentral.sync.codecs.gradients.tiles import Shapes, compute_bits_per_element
 from hf_decentral.sync.transport.collectives import CollectiveKind, Steps, UncountedRequest, WorkerPosition
@@ -99,13 +101,13 @@ class FormatChooser:
         rate, names = rate or self._measure_link_rate(), formats.list_choices(averaging)
         may_go_lower = self.rank and not is_unknown
         seconds = self._predict(timed, (*names, *formats.ADAPTER_CHOICES) if may_go_lower else names, rate)
-        chosen = usual = formats.choose_most_exact(averaging, seconds)
-        if may_go_lower:
-            chosen = formats.choose_for_adapter(
-                seconds, usual, self.rank, self.position.hosts, int(steps), self.is_measured
-            )
+        training = Training(
+            self.position.hosts, steps=int(steps), rank=self.rank, is_known_adapter=self.is_measured
+        )
+        usual = choose_format(averaging, seconds)
+        chosen = choose_format(averaging, seconds, training) if may_go_lower else usual
         if chosen != usual:
-            announce(self._describe_adapter_choice(chosen, usual, seconds, rate, int(steps)))
+            announce(self._describe_adapter_choice(chosen, usual, seconds, rate, training))
             return chosen
         suggests = chosen == formats.AUTO_CHOICES[-1] and not may_go_lower
         smaller = self._predict(timed, self._list_smaller(chosen), rate) if suggests else {}
@@ -114,14 +116,14 @@ class FormatChooser:
         return chosen
 
     def _describe_adapter_choice(
-        self, chosen: str, usual: str, seconds: Mapping[str, float], rate: float, steps: int
+        self, chosen: str, usual: str, seconds: Mapping[str, float], rate: float, training: Training
     ) -> str:
         evidence = _describe_times((usual, *formats.ADAPTER_CHOICES), seconds, rate)
         numel = sum(sum(own.sizes.values()) for own in self.reducers)
         bits = (
             8 * formats.count_messages(chosen) * step_model.count_message_bytes(self.reducers, chosen) / numel
         )
-        ratio = formats.get_step_ratio(chosen, self.rank, self.position.hosts, steps, self.is_measured).steps
+        ratio = estimate_format_ratio(training, chosen)
         claim = (
             "The same loss takes about" if self.is_measured else "Its kind has no known cost, so this assumes"
         )

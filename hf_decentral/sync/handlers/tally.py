@@ -177,6 +177,10 @@ class StepStatistics:
             totals.waited_seconds += waited
             self._computing.append(max(0.0, seconds - waited))
 
+    def get_steps(self) -> int:
+        """Return the number of steps since the last :meth:`reset`."""
+        return self._totals.steps
+
     def get_totals(self) -> TrainingTotals:
         """Return the steps, seconds and bytes accumulated since the last :meth:`reset`."""
         self._totals.compute_seconds = statistics.median(self._computing) if self._computing else 0.0

@@ -19,11 +19,18 @@ from hf_decentral.job.planner.adapters import (
     guess_adapter_shapes,
     schedule_chunks,
 )
+from hf_decentral.job.planner.job import Job
 from hf_decentral.job.planner.measured import write_cluster_file
 from hf_decentral.job.planner.plan_report import list_table_footnotes
 from hf_decentral.job.planner.plan_settings import PlanSettings
 from hf_decentral.job.planner.planning import plan, recommend_strategy
 from hf_decentral.sync.allreduce.reduction import QuantizedReducer
+from hf_decentral.sync.chooser.ranking import choose_format
+from hf_decentral.sync.chooser.step_ratios import (
+    Training,
+    estimate_format_ratio,
+    estimate_gossip_ratio,
+)
 from hf_decentral.sync.codecs.gradients import formats
 from hf_decentral.sync.transport.collectives import WorkerPosition
 from tests.job.planner.clusters import cluster
@@ -100,10 +107,9 @@ def test_the_gain_and_the_choice_of_auto_count_the_step_ratio(predict, rank, hos
     out, rows = predict(f"{JOB} {SHARED} {CABLE} --rank {rank} --hosts {hosts}")
     assert rows.keys() == {*formats.AUTO_CHOICES, *formats.ADAPTER_CHOICES}
     for name, row in rows.items():
-        assert row["steps_to_same_loss"] == formats.get_step_ratio(name, rank, hosts).steps
+        assert row["steps_to_same_loss"] == estimate_format_ratio(Training(hosts, rank=rank), name)
         assert f"allreduce+{name} ".replace("+plain", "") in out
-    usual = formats.choose_most_exact("auto", get_seconds(rows))
-    chosen = formats.choose_for_adapter(get_seconds(rows), usual, rank, hosts)
+    chosen = choose_format("auto", get_seconds(rows), Training(hosts, rank=rank))
     assert f"would take {chosen} under Adam or AdamW, and otherwise int4" in out
     best = rows[out.partition("--averaging ")[2].partition(")")[0]]
     assert (
@@ -129,21 +135,22 @@ def test_ratios_of_ones_own_hold_for_an_adapter():
     assert [row.steps_to_same_loss for row in rows if row.codec == "subbit"] == [3]
 
 
-@pytest.mark.parametrize(("each", "ratio"), [(1, 1.02), (2, 1.3)])
-def test_gossip_gets_the_adapters_step_ratio_with_one_worker_on_each_host(each, ratio):
+@pytest.mark.parametrize(("each", "ratio"), [(1, 1.02), (4, estimate_gossip_ratio(Training(2, 8)))])
+def test_gossip_gets_the_adapters_step_ratio_with_few_optimizers(each, ratio):
     profile = make_adapter(16, each=each)
     planned = plan(profile, topologies=["aer"], averagings=["plain"])
     assert [row.steps_to_same_loss for row in planned.rows if row.topology == "aer"] == [ratio]
     notes = " ".join(list_table_footnotes(planned, [], profile=profile))
-    assert ("aer with --optim accumadam needs 1.02 times as many steps" in notes) == (each == 1)
+    assert "step ratios assume --optim accumadam" in notes
 
 
-def test_auto_keeps_gossips_step_ratio_since_it_cannot_choose_the_optimizer():
+def test_auto_counts_the_step_ratio_of_the_runs_optimizer():
     profile, among = make_adapter(16), {"topologies": ["aer"], "averagings": ["plain"]}
     (row,) = (row for row in plan(profile, **among).rows if row.topology == "aer")
-    chosen = recommend_strategy(profile, **among)
+    job = Job.from_profile(profile, has_accumadam=False)
+    chosen, ratio = recommend_strategy(job, **among), estimate_gossip_ratio(Training(has_accumadam=False))
     assert (chosen.topology, chosen.optim, row.optim) == ("aer", None, "accumadam")
-    assert chosen.speedup_over_allreduce == pytest.approx(row.speedup_over_allreduce * 1.02 / 1.3)
+    assert chosen.speedup_over_allreduce == pytest.approx(row.speedup_over_allreduce * 1.02 / ratio)
 
 
 @pytest.mark.parametrize(("ratios", "count"), [("{}", 2), ('{"gossip": 1.0}', 0)])

@@ -69,7 +69,7 @@ def test_a_file_without_shapes_gets_estimates():
 def test_one_bit_is_advised_only_where_it_wins():
     assert advised(cluster(link="50mbit")) == "int1"
     assert advised(cluster(link="50mbit"), PRICES | {"allreduce+int1": 2}) == "int2"
-    assert advised(cluster(link="1gbit"), dict.fromkeys(PRICES, 1.0)) == "int4"
+    assert advised(cluster(link="1gbit"), dict.fromkeys(PRICES, 1.0)) == "int8"  # as averaging=auto does
     slow = dict.fromkeys(("int1", "int2"), CompressionCost(0.05, 2.0, 1.0))
     assert advised(cluster(link="50mbit", gradient_codings=slow)) == "int4"
     assert advised(cluster(link="50mbit", shapes=((8, 1024),) * 610)) == "int4"

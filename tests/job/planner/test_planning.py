@@ -114,7 +114,7 @@ def test_on_a_fast_wire_it_advises_to_stay():
     assert "%" in planned.recommendation.why or "nothing" in planned.recommendation.why
 
 
-def test_a_gain_that_may_be_a_loss_is_no_reason_to_leave():
+def test_a_gain_that_may_be_a_loss_comes_with_a_warning():
     """To read codes takes 200 ms on any wire; on one twice as fast they cost more than they save."""
     slow = replace(CODINGS["int8"], before_seconds=0.15, after_seconds=0.2 / 1.75)  # 4 hosts: 1 + 3/4
     sure = cluster(link="1000mbit", codings={"int8": slow}, uncertainty={})
@@ -124,7 +124,7 @@ def test_a_gain_that_may_be_a_loss_is_no_reason_to_leave():
     assert result.speedup_over_allreduce > TIE_RATIO
     unsure = plan(replace(sure, uncertainty={"link": 1.0}), **names)
     assert unsure.recommendation.topology == "allreduce"
-    assert re.search(r"gain \d %.*lose 2\d %", unsure.recommendation.why)
+    assert re.search(r"lose 2\d %, so calibrate", unsure.recommendation.why) and "lose" not in result.why
     coded = rows(unsure)["allreduce", "int8"]
     assert coded.speedup_over_allreduce == result.speedup_over_allreduce
 

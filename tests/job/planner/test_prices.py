@@ -7,11 +7,12 @@ from pathlib import Path
 import pytest
 
 from hf_decentral.errors import SettingsError
+from hf_decentral.job.planner.job import Job
 from hf_decentral.job.planner.prices import (
-    get_steps_to_loss_ratio,
     read_steps_to_loss_ratios,
     validate_steps_to_loss_ratios,
 )
+from tests.job.planner.clusters import cluster
 
 
 def test_the_most_specific_name_counts():
@@ -33,37 +34,16 @@ def test_the_most_specific_name_counts():
         ("allreduce", "int4"): 1.01,
         ("allreduce", "plain"): 1.0,
     }
-    assert {
-        row: get_steps_to_loss_ratio(*row, validate_steps_to_loss_ratios(own)) for row in expected
-    } == expected
+    job = Job.from_profile(cluster(), given_ratios=validate_steps_to_loss_ratios(own))
+    assert {row: job.estimate_step_ratio(*row) for row in expected} == expected
 
 
 def test_without_own_numbers_those_that_were_measured_count():
     usual = {
-        row: get_steps_to_loss_ratio(*row)
+        row: Job.from_profile(cluster()).estimate_step_ratio(*row)
         for row in (("allreduce", "int4"), ("aer", "int4"), ("every(4, aer)", "bf16"))
     }
     assert list(usual.values()) == [1.0, 1.3, 1.4]
-
-
-@pytest.mark.parametrize(
-    ("changes", "expected"),
-    [
-        ({}, 1.02),
-        ({"hosts": 4}, 1.02),
-        ({"rank": 0}, 1.3),
-        ({"rank": 64}, 1.3),
-        ({"hosts": 8}, 1.3),
-        ({"workers": 8}, 1.3),
-        ({"averaging": "int4"}, 1.3),
-        ({"topology": "ring"}, 1.3),
-        ({"topology": "every(4, aer)"}, 1.4),
-        ({"step_ratios": {"gossip": 1.1}}, 1.1),
-    ],
-)
-def test_an_adapter_gossips_in_fewer_steps_only_where_that_was_measured(changes, expected):
-    measured = {"topology": "aer", "averaging": "plain", "rank": 16, "hosts": 2}
-    assert get_steps_to_loss_ratio(**measured | changes) == expected
 
 
 @pytest.mark.parametrize(

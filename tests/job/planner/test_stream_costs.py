@@ -5,9 +5,14 @@ from dataclasses import replace
 import pytest
 
 from hf_decentral.job.planner import stream
+from hf_decentral.job.planner.job import Job
 from hf_decentral.job.planner.planning import format_launch_flags, pick_best_prediction, plan
-from hf_decentral.job.planner.stream import estimate_step_ratio, fit_stream, format_stream
+from hf_decentral.job.planner.stream import fit_stream, format_stream
 from hf_decentral.job.planner.stream_costs import derive_conditions
+from hf_decentral.sync.chooser.step_ratios import (
+    Training,
+    estimate_stream_ratio,
+)
 from tests.job.planner.clusters import cluster
 
 SLOW = cluster(hosts=2, link="2mbit")
@@ -15,14 +20,6 @@ SLOW = cluster(hosts=2, link="2mbit")
 
 def find_stream(profile, **arguments):
     return next((row for row in plan(profile, **arguments).rows if row.is_streamed), None)
-
-
-def test_the_step_ratio_grows_with_machines_few_periods_and_another_optimizer():
-    usual, long = estimate_step_ratio(2), stream.count_steps_of_long_run(100)
-    assert usual == pytest.approx(1 + stream.FURTHER_STEPS, abs=0.005)
-    assert estimate_step_ratio(2, 100) == estimate_step_ratio(2, 100, long) == usual
-    assert usual < estimate_step_ratio(2, 100, long // 2) < estimate_step_ratio(2, 100, 1) == 2
-    assert estimate_step_ratio(4) > usual < estimate_step_ratio(2, with_accumadam=False)
 
 
 @pytest.mark.parametrize(
@@ -43,11 +40,14 @@ def test_a_long_period_gets_factors_if_steps_have_time_for_them(period, factoriz
 @pytest.mark.parametrize(("hosts", "each"), [(2, 1), (4, 1), (2, 4)])
 def test_the_row_has_the_schedule_and_ratio_of_a_run(hosts, each):
     profile = cluster(hosts, each, "2mbit")
-    conditions, row = derive_conditions(profile), find_stream(profile)
+    conditions, row = derive_conditions(Job.from_profile(profile).merge_nodes()), find_stream(profile)
     schedule = fit_stream(conditions)
     assert conditions.payload_bytes == pytest.approx(20e6 / 32, rel=0.2)
-    assert (row.codec, row.steps_to_same_loss) == (format_stream(schedule), estimate_step_ratio(hosts))
-    inside = 2 * (each - 1) / each * 8 * 20e6 / 40e9
+    assert (row.codec, row.steps_to_same_loss) == (
+        format_stream(schedule),
+        estimate_stream_ratio(Training(hosts, hosts), schedule.period),
+    )
+    inside = 3 * (each - 1) / each * 8 * 20e6 / 40e9  # a ring for the gradients, and half one for the slices
     assert row.step_seconds == pytest.approx(0.25 + inside, rel=0.01)
     sent = 2 * (hosts - 1) / hosts * conditions.payload_bytes / schedule.period
     assert each > 1 or row.sent_bytes == pytest.approx(sent * (97 - schedule.delay) / 96)
@@ -56,8 +56,8 @@ def test_the_row_has_the_schedule_and_ratio_of_a_run(hosts, each):
 
 def test_a_short_run_pays_for_its_few_periods_and_its_end():
     conditions, row = derive_conditions(SLOW), find_stream(SLOW, steps=20)
-    assert row.steps_to_same_loss == estimate_step_ratio(2, fit_stream(conditions).period, 20)
-    assert row.steps_to_same_loss > estimate_step_ratio(2)
+    assert row.steps_to_same_loss == estimate_stream_ratio(Training(steps=20), fit_stream(conditions).period)
+    assert row.steps_to_same_loss > find_stream(SLOW).steps_to_same_loss
     end = stream.estimate_catch_up_seconds(conditions, 20)
     assert row.step_seconds == pytest.approx(0.25 + end, rel=0.01) and end > 0.05
 
@@ -77,13 +77,13 @@ def test_given_prices_replace_its_ratio():
     assert find_stream(SLOW, prices={"gossip": 1.7}).steps_to_same_loss == 1.7
 
 
-def test_an_all_reduce_that_hides_with_fewer_steps_is_preferred():
+def test_an_all_reduce_that_is_about_as_soon_is_preferred():
     rows = {row.codec: row for row in plan(SLOW).rows if row.topology == "allreduce"}
     streamed = find_stream(SLOW)
     late = replace(rows["int4"], step_seconds=2 * streamed.loss_adjusted_step_seconds)
     assert pick_best_prediction([streamed, late]) is streamed
-    hidden = replace(late, wire_seconds=0.0)
-    assert pick_best_prediction([streamed, hidden]) is hidden
+    level = replace(late, step_seconds=1.02 * streamed.loss_adjusted_step_seconds)
+    assert pick_best_prediction([streamed, level]) is level
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,10 @@ import pytest
 from hf_decentral.plugin.report.fastest import Baselines
 from hf_decentral.plugin.report.format_bits import FormatBits
 from hf_decentral.plugin.report.gain import describe_gain
+from hf_decentral.sync.chooser.step_ratios import (
+    Training,
+    estimate_format_ratio,
+)
 from hf_decentral.sync.handlers.job_clock import JobTimes
 
 
@@ -37,7 +41,8 @@ def test_a_smaller_format_exists_only_where_it_sends_less():
 
 def test_the_gain_counts_an_adapters_further_steps():
     assert adapter(8).get_step_ratio("subbit") > adapter(16).get_step_ratio("subbit") > 1
-    assert adapter(16).get_step_ratio("int4") == FULL.get_step_ratio("subbit") == 1
+    assert adapter(16).get_step_ratio("int4") == 1
+    assert FULL.get_step_ratio("subbit") == estimate_format_ratio(Training(), "subbit") > 1
     times = JobTimes({"computing": 5.0}, {"computing": 10.0})
     gain = describe_gain(times, Baselines({}, {}), step_ratio=1.25)
     assert gain.startswith("5 s, about 2.00 times") and gain.endswith(

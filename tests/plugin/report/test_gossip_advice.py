@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 import torch
 
-from hf_decentral.job.planner.stream import StreamConditions, estimate_step_ratio
+from hf_decentral.job.planner.job import Job
 from hf_decentral.plugin import lifecycle
 from hf_decentral.plugin.report.figures import (
     RunSummary,
@@ -15,22 +15,29 @@ from hf_decentral.plugin.report.figures import (
     format_early_line,
     format_report,
 )
-from hf_decentral.plugin.report.gossip_advice import StreamOffer
+from hf_decentral.plugin.report.gossip_advice import GossipOffer
 from hf_decentral.plugin.report.stream_gain import StreamCosts
+from hf_decentral.sync.chooser.step_ratios import (
+    Training,
+    estimate_gossip_ratio,
+    estimate_stream_ratio,
+)
 from hf_decentral.sync.handlers import job_clock
 from hf_decentral.sync.handlers.job_clock import JobClock, JobTimes
 from hf_decentral.sync.handlers.tally import TrainingTotals
 from hf_decentral.sync.transport.link_test import LinkBandwidth
+from tests.job.planner.clusters import cluster
 from tests.plugin.report.loops import Loop, listen
 from tests.processes import OUR_LAUNCHER, run
 from tests.trainer import runs
 
-RATIO = estimate_step_ratio(2)
+RATIO = estimate_stream_ratio(Training(), 2)
 
 
 def make_offer(transfer, steps=0):
     """Return the offer for a model of 8 MB that takes so many seconds to send."""
-    return StreamOffer(StreamConditions(2, 8e6, 25e4, 64e6 / transfer, 0.0, 0.0), "FLAGS", steps)
+    profile = cluster(2, link=f"{64 / transfer}mbit", parameter_bytes=8e6)
+    return GossipOffer(Job.from_profile(profile, steps=steps), "FLAGS")
 
 
 def describe(transfer, waited, slowest=1.0, end=0.0, **more):
@@ -78,14 +85,17 @@ def test_the_first_warning_needs_a_certain_loss_and_a_stream_that_wins():
     assert not make_offer(1600, steps=50).warn_of_slow_link(8e6, 1.0, 2.0)
 
 
-def report_stream(waited=0.0, end=0.0, **costs):
-    stream = replace(StreamCosts(2, 25), **costs)
-    return describe(0.8, waited, end=end, stream=stream, step_ratio=stream.step_ratio, has_auto_topology=True)
+def report_stream(waited=0.0, end=0.0, steps=0, waited_seconds=0.0):
+    """Describe a stream whose period's messages take 250 s."""
+    job = replace(make_offer(64, steps).job, stream_figures={"payload_bytes": 250e6 / 8})
+    stream, ratio = StreamCosts(job, 25, waited_seconds), estimate_stream_ratio(job.training, 25)
+    return describe(0.8, waited, end=end, stream=stream, step_ratio=ratio, has_auto_topology=True)
 
 
 def test_a_streamed_gain_counts_the_further_steps_and_the_end():
-    early, report = report_stream(end=2.75, catch_up_seconds=0.25)
-    words = f"or {1.6 / RATIO:.2f} to the same loss with {RATIO:g} times the steps"
+    early, report = report_stream(end=2.75, steps=1000)
+    ratio = estimate_stream_ratio(Training(steps=1000), 25)
+    words = f"or {1.6 / ratio:.2f} to the same loss with {ratio:g} times the steps"
     assert f"{words} and the wait at the end." in early and f"{words}." in report
 
 
@@ -94,7 +104,7 @@ def test_the_advice_of_a_streamed_run_names_its_real_cause():
     assert "the end took 50% of the time" in report and "log less" not in report
     assert "delivers the stream late" in report_stream(1.0, waited_seconds=1.0)[1]
     assert "round trips" in report_stream(1.0)[1]
-    assert "one bit of each weight in 25 steps, so a longer job" in report_stream(planned_steps=11)[1]
+    assert "one bit of each weight in 25 steps, so a longer job" in report_stream(steps=11)[1]
     assert "advice" not in report_stream()[1]
 
 
@@ -136,10 +146,13 @@ def test_runs_warn_in_their_first_steps_and_a_streamed_one_counts_its_steps(tmp_
     [(size, advice)] = re.findall(warning, reduced)
     assert float(size) == pytest.approx(256 * 256 / 2e3, rel=0.15) and advice == flags
     assert re.findall(warning, gossiped) == [("262", flags)]
-    ratio = estimate_step_ratio(2, 2, 16, with_accumadam=False)
+    assert (
+        f"same loss with {estimate_gossip_ratio(Training(has_accumadam=False)):g} times the steps" in gossiped
+    )
+    ratio = estimate_stream_ratio(Training(steps=16, has_accumadam=False), 2)
     assert streamed.count(f"to the same loss with {ratio:g} times the steps") == 2, streamed
     [period] = re.findall(r"auto: complete, stream\((\d+)", automatic)
-    ratio = estimate_step_ratio(2, int(period), 20)
+    ratio = estimate_stream_ratio(Training(steps=20), int(period))
     assert f"Expect about {ratio:.2f} times the steps" in automatic
     assert f"with {ratio:g} times the steps and the wait at the end" in automatic, automatic
     assert automatic.count(f"with {ratio:g} times the steps") == 2 and "incomplete" not in automatic

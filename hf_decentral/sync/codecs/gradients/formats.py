@@ -6,7 +6,6 @@ Settings, handlers, the planner, benchmarks and experiments all read this table.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import lru_cache
@@ -32,26 +31,10 @@ IDLE = "-idle"
 _ADAPTER_HOME = ".sync.codecs.gradients.narrow_format.NarrowFormat"
 
 
-class RelativeStepsToConverge(NamedTuple):
-    """How many optimizer steps a method needs to reach the loss of uncompressed All-Reduce, as a multiple of
-    the steps that All-Reduce needs.
-
-    Attributes:
-        steps: the method's steps divided by All-Reduce's steps.
-        spread: the known range of that ratio, as text such as ``"1 to 1.03"``.
-        source: the measurement or assumption that the ratio comes from.
-    """
-
-    steps: float
-    spread: str
-    source: str
-
-
 class GradientFormat(NamedTuple):
     """The properties of one format in which All-Reduce can send gradients, such as ``bf16`` or ``int4``.
 
     Attributes:
-        step_ratio: the steps needed to reach a loss, relative to uncompressed All-Reduce.
         bits: the nominal bits per element; None for formats that torch's own DDP hooks send.
         gossip_fallback: the format to use instead while a run still gossips, before it switches to
             All-Reduce; None if gossip supports this format.
@@ -69,7 +52,6 @@ class GradientFormat(NamedTuple):
         adapter_bits: the most bits per element of an adapter, which then has the format of ``narrow.py``.
     """
 
-    step_ratio: RelativeStepsToConverge
     bits: float | None = None
     gossip_fallback: str | None = None
     passes: tuple[int, int] = (6, 3)
@@ -84,21 +66,18 @@ class GradientFormat(NamedTuple):
 
 
 FORMATS = {
-    PLAIN: GradientFormat(RelativeStepsToConverge(1.0, "1", "the unit; bf16 is taken to lose nothing")),
-    "bf16": GradientFormat(RelativeStepsToConverge(1.0, "1", "as plain")),
+    PLAIN: GradientFormat(),
+    "bf16": GradientFormat(),
     "int8": GradientFormat(
-        RelativeStepsToConverge(1.0, "1 to 1.03", "taken to be no worse than int4"),
         8,
         tolerance=0.01,
         home=".sync.codecs.gradients.quantizer.int8",
     ),
     "int4": GradientFormat(
-        RelativeStepsToConverge(1.0, "1 to 1.03", "at most 0.3 % above All-Reduce's loss, 3 seeds"),
         4,
         home=".sync.codecs.gradients.quantizer.int4",
     ),
     "int2": GradientFormat(
-        RelativeStepsToConverge(1.0, "1 to 1.06", "level with look-ahead, one seed, 4,096 tokens a step"),
         2,
         "int4",
         (39, 9),
@@ -107,7 +86,6 @@ FORMATS = {
         adapter_bits=2.3,
     ),
     "int1": GradientFormat(
-        RelativeStepsToConverge(1.0, "1 to 1.15", "level with look-ahead, 512 to 16,384 tokens a step"),
         1,
         "int4",
         (31, 9),
@@ -116,7 +94,6 @@ FORMATS = {
         adapter_bits=1.3,
     ),
     "subbit": GradientFormat(
-        RelativeStepsToConverge(1.5, "1 to 2", "assumed; measured only in short runs of small models"),
         0.15,
         "int4",
         (14, 4),
@@ -142,19 +119,6 @@ GRADIENT_ONLY = tuple(name for name in _FINEST_FIRST if FORMATS[name].gossip_fal
 *_FINER, _SMALLEST = (name for name in _FINEST_FIRST if FORMATS[name].adapter_bits)
 ADAPTER_CHOICES = (*_FINER, _SMALLEST + IDLE, _SMALLEST)
 """The further formats among which ``auto`` chooses for an adapter, the most exact first."""
-ADAPTER_GAIN = 0.1
-"""The share of the time to a loss that one of them must save."""
-_ADAPTER_SLACK = 0.01  # small, since the step ratios already count what fewer bits cost
-# By the bits of a column, which are the bits of an element times the rank: what a format can spend on
-# directions. From benchmarks/adapter_loss.py; see docs/results.md.
-_ADAPTER_STEP_RATIOS = {
-    20: RelativeStepsToConverge(1.04, "1 to 1.11", "subbit-idle at rank 16 and 4,096 tokens a step, 3 seeds"),
-    10: RelativeStepsToConverge(1.15, "1 to 1.3", "subbit at rank 16 and 4,096 tokens a step, 3 seeds"),
-    0: RelativeStepsToConverge(1.3, "1 to 1.5", "assumed; level at rank 8 with small batches"),
-}
-_UNMEASURED_FACTOR = 1.5  # assumed, on top of LoRA's ratio
-_MEASURED_STEPS = 60  # the length of the runs behind those ratios
-_DELAY = 0.5  # steps that a run loses to its last residual; runs of 10 steps lost about 0.3
 
 
 @dataclass(frozen=True)
@@ -230,36 +194,6 @@ def get_slack(averaging: str) -> float:
     return parse_format(averaging).row.slack
 
 
-def choose_most_exact(averaging: str, seconds: Mapping[str, float]) -> str:
-    """Return the most exact choice of ``averaging`` that is about as fast as any, given their step times."""
-    known = {name: seconds[name] for name in list_choices(averaging) if name in seconds}
-    limit = (1 + get_slack(averaging)) * min(known.values())
-    return next(name for name, own in known.items() if own <= limit)
-
-
-def get_step_ratio(
-    averaging: str, rank: int = 0, hosts: int = 2, steps: int = 0, is_measured: bool = True
-) -> RelativeStepsToConverge:
-    """Return the steps that a format needs to reach a loss; for an adapter, given its rank.
-
-    Args:
-        steps: the length of an adapter's run, or 0 if it is unknown.
-        is_measured: whether the ratios were measured for its kind of adapter.
-    """
-    row = parse_format(averaging).row
-    if not uses_adapter_format(averaging, rank):
-        return row.step_ratio
-    bits_a_step = row.adapter_bits * count_messages(averaging)
-    column = bits_a_step * rank / max(1, count_hops_between_hosts(hosts))  # each hop quantizes
-    ratio = _ADAPTER_STEP_RATIOS[max(bits for bits in _ADAPTER_STEP_RATIOS if bits <= column)]
-    needed = ratio.steps
-    if 0 < steps < _MEASURED_STEPS:
-        needed += _DELAY * (1 / steps - 1 / _MEASURED_STEPS)
-    if is_measured:
-        return ratio._replace(steps=round(needed, 2))
-    return RelativeStepsToConverge(round(_UNMEASURED_FACTOR * needed, 2), "unknown", "assumed")
-
-
 def has_adapter_format(averaging: str) -> bool:
     """Return whether a format sends an adapter's matrices in a way of their own."""
     spec = parse_format(averaging)
@@ -274,25 +208,6 @@ def count_messages(averaging: str) -> int:
 def uses_adapter_format(averaging: str, rank: int) -> bool:
     """Return whether all matrices are sent in that way. ``rank`` is 0 unless only an adapter is trained."""
     return rank > 0 and has_adapter_format(averaging)
-
-
-def choose_for_adapter(
-    seconds: Mapping[str, float],
-    usual: str,
-    rank: int,
-    hosts: int = 2,
-    steps: int = 0,
-    is_measured: bool = True,
-) -> str:
-    """Return what ``auto`` takes for an adapter, given the formats' step times: its ``usual`` choice, unless
-    one below 4 bits reaches a loss clearly sooner.
-    """
-    to_loss = {
-        name: own * get_step_ratio(name, rank, hosts, steps, is_measured).steps
-        for name, own in seconds.items()
-    }
-    limit = min((1 - ADAPTER_GAIN) * to_loss[usual], (1 + _ADAPTER_SLACK) * min(to_loss.values()))
-    return next((name for name in ADAPTER_CHOICES if to_loss.get(name, math.inf) <= limit), usual)
 
 
 def get_caution(averaging: str) -> str:

@@ -1,0 +1,53 @@
+"""Describe a running job to the chooser, for ``topology="auto"`` and the report. No call is collective."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from torch.optim import Optimizer
+
+from hf_decentral.job.planner.assumed import NominalClusterSpec, build_nominal_cluster_profile
+from hf_decentral.job.planner.cluster import Cluster
+from hf_decentral.job.planner.job import Job
+from hf_decentral.job.planner.measured import ModelWorkload
+from hf_decentral.job.planner.units import serialize_rate
+from hf_decentral.optimizers.accum_adam import AccumAdam
+from hf_decentral.sync.handlers.state import RunState
+from hf_decentral.sync.replicas.parameters import get_trainable_params, get_trainable_shards, get_whole_shape
+from hf_decentral.utils.launched import read_launch_info
+
+# A run does not count its micro-batches, so it suggests All-Reduce only if that wins without overlap.
+_FORWARD_SHARE = 0.99
+
+
+def read_job(state: RunState, optimizers: Sequence[Optimizer], hosts: Sequence[int]) -> Job:
+    """Return a run's job without its step time, given the host of each worker that gossips."""
+    params = [p for optimizer in optimizers for p in get_trainable_params(optimizer)]
+    local = [shard for optimizer in optimizers for shard in get_trainable_shards(optimizer)]
+    processes = len(state.machines.places) or len(hosts)
+    shards = processes // (len(state.machines.hosts) or processes)
+    size = max(1, shards * sum(shard.nbytes for shard in local))
+    shapes = tuple(tuple(shape) for shape in map(get_whole_shape, params) if shape.numel())
+    has_matrices = any(len(shape) > 1 for shape in shapes)  # ZeRO's parameters are flat
+    # A lower bound on the bandwidth already includes the latency.
+    latency = 0.0 if state.link is None or state.link.is_lower_bound else state.round_trip / 2
+    return Job(
+        len(hosts),
+        Cluster(link=serialize_rate(state.get_link_rate() or None), latency=latency, hosts=tuple(hosts)),
+        ModelWorkload(size, _FORWARD_SHARE, shapes=shapes if has_matrices else ()),
+        about={"dtype": str(max(local, key=lambda shard: shard.numel()).dtype)} if local else {},
+        steps=state.planned_steps,
+        has_accumadam=all(issubclass(kind, AccumAdam) for kind in state.optimizer_types),
+        gpus_per_worker=processes // len(hosts),
+        is_sharded=shards > 1,
+        is_relayed=bool(read_launch_info().tunnel_port),
+    )
+
+
+def add_step_time(job: Job, seconds: float) -> Job:
+    """Return a job whose step computes for so long, split into its parts as ``plan`` splits it."""
+    figures = NominalClusterSpec(job.work.parameter_bytes / job.gpus_per_worker, step_seconds=seconds)
+    gpu = build_nominal_cluster_profile(figures)
+    work = replace(job.work, local_seconds=gpu.work.local_seconds, combine_seconds=gpu.work.combine_seconds)
+    return replace(job, cluster=replace(job.cluster, compute=gpu.cluster.compute), work=work)

@@ -1,0 +1,1 @@
+"""Rank methods by their time to a loss, for ``plan``, both ``auto`` settings and the report."""

@@ -1,0 +1,73 @@
+"""List every step ratio: the steps that a method needs for All-Reduce's loss, over All-Reduce's steps.
+
+After a change, ``python -m tests.docs.test_step_ratio_table`` writes the table of docs/planner.md.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+# Each method's name ends in the unit of its rows' `setting`.
+GRADIENTS = "All-Reduce, by bits per parameter"
+ADAPTER_GRADIENTS = "All-Reduce of an adapter, by bits per column"
+PRETRAINING = "gossip in pre-training, by tokens per parameter"
+FINE_TUNING = "gossip in fine-tuning"
+ADAPTER_GOSSIP = "gossip of an adapter, by rank"
+OTHER_GOSSIP = "other gossip, at least"
+STREAM = "streamed gossip, by period"
+
+
+class StepRatio(NamedTuple):
+    """One row. Its ``source`` is a command in ``benchmarks/``, or begins with "assumed" or "published"."""
+
+    method: str
+    optimizers: int
+    setting: float
+    ratio: float
+    source: str
+
+
+ASSUMED = "assumed"
+_SKETCH = "assumed from a prototype"
+_AUTHORS = "published in WangZesen/tiny-llm"
+_PLAN = "compare_quality.py --dataset TEXT --output_dir found --plan benchmarks/plans/"
+_TUNE = "step_ratios.py tune TEXT --conditions best"
+_PRETRAIN = "step_ratios.py pretrain TEXT --conditions best --batch 32 --rates 5.6e-3"
+_ADAPTER = "adapter_loss.py TEXT --model MODEL --task TASK --rates RATES"
+
+STEP_RATIOS = (
+    StepRatio(GRADIENTS, 1, 0, 1.5, ASSUMED),
+    StepRatio(GRADIENTS, 1, 1, 1.0, f"{_PLAN}look_ahead.yaml"),
+    StepRatio(ADAPTER_GRADIENTS, 1, 0, 1.3, ASSUMED),
+    StepRatio(ADAPTER_GRADIENTS, 1, 10, 1.15, _ADAPTER),
+    StepRatio(ADAPTER_GRADIENTS, 1, 20, 1.04, _ADAPTER),
+    StepRatio(PRETRAINING, 4, 1, 1.3, f"{_PLAN}short_runs.yaml"),
+    StepRatio(PRETRAINING, 8, 1, 1.4, _SKETCH),
+    StepRatio(PRETRAINING, 16, 1, 1.77, _SKETCH),
+    StepRatio(PRETRAINING, 4, 20, 1.12, _AUTHORS),
+    StepRatio(PRETRAINING, 8, 20, 1.23, f"{_PRETRAIN} --methods gossip --machines 8"),
+    StepRatio(PRETRAINING, 4, 80, 1.03, _AUTHORS),
+    StepRatio(PRETRAINING, 16, 2400, 1.0, "published in arXiv 2410.11998"),
+    StepRatio(FINE_TUNING, 2, 0, 1.07, f"{_TUNE} --rates 2e-4 --methods gossip"),
+    StepRatio(FINE_TUNING, 4, 0, 1.07, f"{_TUNE} --rates 1.4e-4 --steps 100 --methods gossip --machines 4"),
+    StepRatio(FINE_TUNING, 8, 0, 1.18, f"{_TUNE} --rates 1.4e-4 --steps 100 --methods gossip --machines 8"),
+    StepRatio(FINE_TUNING, 16, 0, 1.77, _SKETCH),
+    StepRatio(ADAPTER_GOSSIP, 4, 16, 1.02, "gossip_loss.py TEXT --lora 16 --rates 2e-3"),
+    StepRatio(OTHER_GOSSIP, 2, 0, 1.3, ASSUMED),
+    StepRatio(STREAM, 2, 5, 1.15, f"{_TUNE} --rates 2e-4 --bits 0.25"),
+    StepRatio(STREAM, 2, 25, 1.25, f"{_TUNE} --rates 2e-4"),
+    StepRatio(STREAM, 4, 2, 1.21, _SKETCH),
+    StepRatio(STREAM, 4, 8, 1.29, _SKETCH),
+    StepRatio(STREAM, 4, 37, 1.58, _SKETCH),
+    StepRatio(STREAM, 8, 2, 1.4, ASSUMED),
+    StepRatio(STREAM, 8, 43, 2.39, _SKETCH),
+)
+
+# These assumptions extend the rows to other runs.
+OTHER_OPTIMIZER_FACTOR = 1.25  # on gossip's further steps, without AccumAdam
+SKIPPED_ROUNDS_COST = 0.1  # added for a schedule `every(...)`
+LEAST_STREAM_COST = 0.05  # by which a stream's ratio exceeds plain gossip's
+FURTHER_PERIODS = 0.7  # the least that a stream on two machines needs; it grows with log2(machines) squared
+UNKNOWN_ADAPTER_FACTOR = 1.5  # on LoRA's ratio
+ADAPTER_RUN_STEPS = 60  # the length of the runs behind ADAPTER_GRADIENTS
+ADAPTER_DELAY_STEPS = 0.5  # which a shorter run loses to its last residual

@@ -1,0 +1,119 @@
+"""On seeded jobs, the plan, the run and its report agree, and the choice has no cliff."""
+
+import random
+from dataclasses import replace
+
+import pytest
+import torch
+
+from hf_decentral import AccumAdam
+from hf_decentral.job.planner.codec_costs import guess_transformer_shapes
+from hf_decentral.job.planner.plan_settings import PlanSettings
+from hf_decentral.job.planner.planning import choose_gossip, plan, recommend_gossip
+from hf_decentral.plugin.report.format_bits import FormatBits
+from hf_decentral.plugin.report.gossip_advice import GossipOffer
+from hf_decentral.plugin.running_job import add_step_time, read_job
+from hf_decentral.sync.handlers.state import Machines, RunState
+from hf_decentral.sync.transport.link_test import LinkBandwidth
+
+SHAPES = guess_transformer_shapes(20e6)
+PARAMS = [torch.empty(shape, device="meta", requires_grad=True) for shape in SHAPES]
+NUMEL = sum(p.numel() for p in PARAMS)
+
+
+def describe_twice(machines, bits, seconds=1.0, steps=0, round_trip=0.001, gpus=1):
+    """Return a job as flags describe it, and as a run reads it from its state."""
+    link = round(bits * NUMEL / seconds)
+    flags = PlanSettings(
+        params=f"{NUMEL / 1e6}M",
+        hosts=machines,
+        workers_per_host=gpus,
+        link=f"{link / 1e3}kbit",
+        round_trip=round_trip,
+        step_seconds=seconds,
+    )
+    planned, _ = flags.load_cluster_profile()
+    node = planned.merge_nodes()
+    state = RunState(
+        Machines([("", "")] * planned.workers, planned.hosts),
+        link=LinkBandwidth(link, False),
+        round_trip=round_trip,
+        optimizer_types=[AccumAdam],
+        planned_steps=steps,
+    )
+    running = read_job(state, [torch.optim.SGD(PARAMS)], range(machines))
+    return planned, add_step_time(running, get_step_seconds(node))
+
+
+def get_step_seconds(job):
+    return job.cluster.distribution.mean + job.work.local_seconds
+
+
+def draw_job(seed):
+    draw = random.Random(seed)
+    return describe_twice(
+        machines=draw.choice([2, 3, 4, 8]),
+        bits=0.05 * 800 ** (draw.random() ** 0.5),
+        seconds=draw.choice([0.1, 1.0, 5.0]),
+        steps=draw.choice([0, 300, 5000, 500_000]),
+        round_trip=draw.choice([1e-4, 0.02, 0.15]),
+        gpus=draw.choice([1, 1, 2]),
+    )
+
+
+def get_recommended_seconds(planned):
+    advice = planned.recommendation
+    [row] = [row for row in planned.rows if (row.topology, row.codec) == (advice.topology, advice.codec)]
+    return row.loss_adjusted_step_seconds
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_plan_run_and_report_agree(seed):
+    flags, running = draw_job(seed)
+    planned, chosen = plan(flags, steps=running.steps or None), recommend_gossip(running)
+    [row] = [row for row in planned.rows if row.topology == "auto"]
+    ratio = row.steps_to_same_loss
+    assert chosen.codec == row.codec and f"Expect about {ratio:.2f} times" in chosen.why
+    assert running.estimate_step_ratio(chosen.topology, chosen.codec) == ratio  # as the report asks
+    alone = 2 * row.loss_adjusted_step_seconds
+    advice = GossipOffer(running, "").describe_gain(get_step_seconds(running), alone, 1.0)
+    assert f"about 2.0 times as fast as one machine, with {ratio:g} times" in advice
+    bits = FormatBits({str(k): shape for k, shape in enumerate(SHAPES)}, flags.workers, flags.machines)
+    for row in planned.rows:
+        assert row.topology != "allreduce" or bits.get_step_ratio(row.codec) == row.steps_to_same_loss
+    if "decentral_topology: allreduce" in chosen.why:
+        assert planned.recommendation.topology != "auto"
+    slower = plan(flags.stretched(link=1 / 0.95), steps=running.steps or None)
+    assert get_recommended_seconds(slower) < 1.15 * get_recommended_seconds(planned)
+
+
+@pytest.mark.parametrize("seed", range(10, 14))
+def test_a_slightly_slower_link_never_makes_the_choice_much_worse(seed):
+    _, job = draw_job(seed)
+    link = f"{64 * NUMEL / get_step_seconds(job) / 1e6}mbit"
+    job = replace(job, cluster=replace(job.cluster, link=link))
+    before = choose_gossip(job)
+    for step in range(1, 50):  # from 64 to 5 bits, where the method changes
+        after = choose_gossip(job.stretched(link=0.95**-step))
+        assert after.loss_adjusted_step_seconds < 1.15 * before.loss_adjusted_step_seconds
+        before = after
+    assert before.is_streamed
+
+
+def test_weights_that_arrive_a_little_late_are_sent_in_bf16_and_not_streamed():
+    _, job = describe_twice(4, bits=32 * 0.85 / 1.09, seconds=0.85)
+    assert choose_gossip(job).codec == "bf16"
+
+
+def test_gossip_that_does_not_fit_gives_way_to_the_stream():
+    _, job = describe_twice(2, bits=100, gpus=2)
+    assert choose_gossip(replace(job, spare_bytes=4 * NUMEL)).codec == "plain"
+    chosen = recommend_gossip(replace(job, spare_bytes=3 * NUMEL))
+    assert chosen.codec.startswith("stream(") and "would not fit in memory" in chosen.why
+
+
+def test_the_lines_for_compression_are_printed_only_where_it_is_clearly_sooner():
+    lines = "\n  decentral_topology: allreduce\n  decentral_averaging: int"
+    assert lines in recommend_gossip(describe_twice(4, bits=30)[1]).why
+    assert "allreduce" not in recommend_gossip(describe_twice(4, bits=30, steps=10**6)[1]).why
+    assert "allreduce" not in recommend_gossip(describe_twice(4, bits=0.25)[1]).why
