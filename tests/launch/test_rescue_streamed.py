@@ -127,4 +127,4 @@ def test_a_node_saves_whole_local_weights_and_moments_when_the_other_fails_in_an
 
         (beta / "eval-13").unlink()
         first, other = paste_resume_line(two, 0, first)
-        assert first.end() == 0 and "2 workers with 3 processes" in first.output, first.output
+        assert first.end() == 0 and "2 workers of 2 + 1 processes" in first.output, first.output
