@@ -215,7 +215,7 @@ def choose_and_resume(rank, folder):
         assert rank or ("until it has chosen" in printed) == (chosen[-1] == "subbit")
     assert chosen[:3] == ["subbit", "int4", "int4"] and chosen[3] in ("plain", "bf16", "int8", "int4")
     _, printed = train(folder, SLOW, variant="adalora", hosts="1,1", max_steps=6)
-    assert rank or ("Its kind has no known cost, so this assumes" in printed and "same loss" not in printed)
+    assert rank or ("Its kind has no known cost, so this assumes" in printed and "loss takes" not in printed)
 
 
 def choose_the_idle_link(rank, folder):

@@ -267,3 +267,8 @@ def test_a_laptop_without_a_gpu_gets_the_adapter_of_two_rented_gpus(tmp_path, py
         assert first.end() == 0 and MARK not in first.output, first.output
     assert first.output.count("1 x ") == 2 and first.output.count("Install gcc") == 2, first.output
     assert all(tensor.any() for tensor in load_file(home / "runs/lora/adapter_model.safetensors").values())
+
+
+def test_auto_takes_only_gossip_that_fits_the_gpus(python):
+    ended = run_on_two_gpus(python, "auto_topology.py")
+    assert not ended.returncode and MARK not in ended.stderr, ended.stderr
