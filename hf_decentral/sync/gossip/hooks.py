@@ -123,6 +123,8 @@ class GossipHooks:
         is_one_machine = len(group_by_host(self._gossip.workers, plan.hosts)) == 1
         if is_one_machine and plan.method.stream is None and is_stream(saved.get("averaging", "")):
             saved = {**saved, "averaging": plan.averaging, "states": None}  # one machine shares no model
+        if is_one_machine and (saved.get("averaging"), plan.averaging) == ("bf16", "plain"):
+            saved = {**saved, "averaging": plan.averaging, "states": None}  # auto takes bf16 between machines
         self._gossip.load_state_dict(saved)
 
     @_disable_dynamo
