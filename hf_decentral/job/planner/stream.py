@@ -64,8 +64,8 @@ class StreamConditions:
         if self.machines <= 2:
             return encoding + self.machines * decoding
         if self.is_relayed:
-            return 2 * encoding + (self.machines + 2) * decoding
-        return (1 + 1 / self.machines) * encoding + 3 * decoding
+            return 2 * encoding + (2 * self.machines + 2) * decoding
+        return (1 + 1 / self.machines) * encoding + 4 * decoding
 
 
 def count_model_payload_bytes(shapes: Sequence[Sequence[int]]) -> int:
@@ -88,6 +88,8 @@ def fit_stream(conditions: StreamConditions) -> StreamSchedule:
     period = ceil(compute_least_period(conditions))
     hops = 1 if conditions.machines <= 2 else 2  # to a part's owner, and back
     delay = 1 + hops * ceil((transfer / period + conditions.round_trip / hops) / step)
+    if conditions.machines > 2:  # with owners, factors measured no better than signs
+        return StreamSchedule(max(period, delay), delay)
     return add_interval(
         max(period, delay), delay, conditions.factorizing_seconds / (_QUANTIZING_SHARE * step)
     )

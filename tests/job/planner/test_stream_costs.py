@@ -88,10 +88,11 @@ def test_an_all_reduce_that_is_about_as_soon_is_preferred():
 
 @pytest.mark.parametrize(
     ("machines", "is_relayed", "messages", "turn", "delay"),
-    [(2, False, 1, 102, 2), (2, True, 1, 102, 2), (4, False, 1.5, 128, 3), (4, True, 3, 206, 3)],
+    [(2, False, 1, 102, 2), (2, True, 1, 102, 2), (4, False, 1.5, 129, 3), (4, True, 3, 210, 3)],
 )
 def test_parts_have_owners_from_three_machines_on(machines, is_relayed, messages, turn, delay):
     conditions = stream.StreamConditions(machines, 32e6, 1e6, 1e6, 0.05, 1.0, is_relayed=is_relayed)
     assert conditions.period_transfer_seconds == 8 * messages
     assert conditions.estimate_turn_seconds(encoding=100, decoding=1) == turn
     assert fit_stream(conditions).delay == delay
+    assert bool(fit_stream(replace(conditions, bandwidth=1e5)).interval) == (machines == 2)
