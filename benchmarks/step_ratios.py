@@ -57,6 +57,7 @@ from hf_decentral.job.planner.stream import add_interval, count_model_payload_by
 from hf_decentral.optimizers import algorithms
 from hf_decentral.optimizers.accum_adam import AccumAdamW
 from hf_decentral.sync.gossip import averaged, decentralize, gossip
+from hf_decentral.sync.gossip.averaging.base import StreamSchedule
 from hf_decentral.sync.transport import InMemoryTransport
 
 METHODS = ("half_batch", "gossip", "stream", "stream_adamw", "streaming_diloco", "sparseloco")
@@ -85,15 +86,17 @@ def choose_gossip(run: Run, replicas: nn.ParameterList) -> dict[str, Any]:
     """Return the arguments of decentralize() with which a run sends at most its bits."""
     if run.method == "gossip":
         return {"topology": "aer", "hosts": list(range(run.machines))}
-    bits = run.bits / (run.machines - 1)
     if run.method in ROUND_BITS:
+        bits = run.bits / (run.machines - 1)
         algorithm = algorithms.build(run.method).with_averaging_period(round(ROUND_BITS[run.method] / bits))
         codec = "int4" if run.method == "streaming_diloco" else None
         return algorithm.with_settings(averaging=codec).to_decentralize_kwargs("complete")
     shapes = [p.shape[1:] for p in replicas]
-    payload = count_model_payload_bytes(shapes)
-    period = math.ceil(8 * payload / sum(map(math.prod, shapes)) / bits)
-    return {"topology": "complete", "averaging": format_stream(add_interval(period, min(period, DELAY)))}
+    messages = 2 * (run.machines - 1) / run.machines  # to the owners and back; one on two machines
+    period_bits = 8 * messages * count_model_payload_bytes(shapes) / sum(map(math.prod, shapes))
+    period = math.ceil(period_bits / run.bits)
+    schedule = (add_interval if run.machines == 2 else StreamSchedule)(period, min(period, DELAY))
+    return {"topology": "complete", "averaging": format_stream(schedule)}
 
 
 def build_optimizer(run: Run, replicas: nn.ParameterList) -> torch.optim.Optimizer:

@@ -33,6 +33,7 @@ from hf_decentral.sync.gossip.bucket import defer_interrupt
 from hf_decentral.sync.replicas.deferred import (
     APPLIES_AVERAGES,
     AVERAGES,
+    RATE_FACTOR,
     DeferredAverage,
     apply_without_update,
 )
@@ -162,6 +163,7 @@ class AccumAdam(Optimizer):
             by_step.setdefault(int(state["step"].add_(_ONE)), []).append(operands)
         for step, parameters in by_step.items():
             rule = StepRule.for_step(step, group, self._decoupled or group.get(DECOUPLED, False))
+            rule = rule._replace(rate=rule.rate * vars(self).get(RATE_FACTOR, 1.0))
             _step_parameters(rule, parameters, group["foreach"] is not False, step >= fused_from)
         increment_version(params)  # Adam's kernel does not tell autograd that it has written
 

@@ -148,6 +148,8 @@ class StepTimingTrial:
         self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> None:
         self._step = self.handle.step
+        if self.initial_weights is not None:
+            self.initial_weights.edits.detect()
         if self.is_active and self._first_step is None and (optimizer.state or not is_dummy_step()):
             self._first_step = self._step
             self._before_first_step(self)
@@ -165,6 +167,8 @@ class StepTimingTrial:
             began = self._step_began
             self.restart_step_clock()
             self._durations.append(self._step_began - began)
+        if self.initial_weights is not None and self.handle.workers > 2:
+            self.initial_weights.edits.record_weights()  # a stream must not scale what the script writes
         self._on_step(self)
 
 

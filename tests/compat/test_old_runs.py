@@ -8,12 +8,15 @@ from pathlib import Path
 
 import pytest
 import torch
+from safetensors.torch import load_file
 
 from hf_decentral.job.checkpoint.position import read_position
 from hf_decentral.job.checkpoint.user_files import list_received_files
 from tests.fixtures.write_moved_stream import train_on_stream
 from tests.fixtures.write_runs import count_workers, run_script
+from tests.fixtures.write_states import Net
 from tests.processes import run
+from tests.trainer import runs
 
 pytestmark = pytest.mark.processes
 
@@ -51,6 +54,16 @@ def test_auto_resumes_at_the_saved_call_and_step_and_ends_at_the_released_weight
         # Processors round differently. Another horizon or kind of decay moves weights by more than 1e-3.
         tolerance = 2e-3 if weights.dtype == torch.bfloat16 else 1e-5  # the last bit of the largest weights
         torch.testing.assert_close(weights, torch.load(tmp_path / "expected.pt"), rtol=0, atol=tolerance)
+
+
+def test_a_stream_that_sent_to_all_four_machines_resumes_with_owners(tmp_path):
+    shutil.unpack_archive(Path(__file__).parents[1] / "fixtures/released_0.4.0/stream_4x1.zip", tmp_path)
+    (saved := Net("stream")).load_state_dict(load_file(tmp_path / "out/checkpoint-7/model.safetensors"))
+    expected = torch.load(tmp_path / "expected.pt")
+    for taken, weights in run(4, resume, "stream_4x1", str(tmp_path)):
+        assert taken == [[8, 9, 10]]
+        # The last steps quantize otherwise, so the weights only come near the released ones.
+        assert torch.dist(weights, expected) < 0.5 * torch.dist(runs.weights(saved), expected)
 
 
 def test_a_stream_that_has_changed_its_machines_and_batch_resumes_at_its_sample(tmp_path):

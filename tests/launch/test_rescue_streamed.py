@@ -128,3 +128,20 @@ def test_a_node_saves_whole_local_weights_and_moments_when_the_other_fails_in_an
         (beta / "eval-13").unlink()
         first, other = paste_resume_line(two, 0, first)
         assert first.end() == 0 and "2 workers of 2 + 1 processes" in first.output, first.output
+
+
+def test_the_first_of_three_machines_averages_through_ssh_and_saves_when_the_last_fails(tmp_path):
+    script = SCRIPT.replace("sum(handle.transport.averaged_to)", "handle.transport.sent_to")
+    with Machines(tmp_path, 3) as three:
+        three.write("train.py", script)
+        three.rent()
+        (three.folders[2] / "forward-6").touch()
+        first = three.launch_by_ssh("--optim accumadam --balance equal --averaging 'stream(4,3)' train.py")
+        first.expect("paused")
+        three.kill(2)
+        step = int(first.expect(r"Step (\d+), the last complete one"))
+        assert_saved(first, step)
+    sends = [list(map(bool, torch.load(folder / "6.pt")[2])) for folder in three.folders]
+    assert sends == [[False, True, True], [True, False, False], [True, False, False]]
+    saved = runs.GPT2LMHeadModel.from_pretrained(three.folders[0] / f"out/checkpoint-{step}")
+    assert step >= 6 and torch.equal(runs.weights(saved), torch.load(three.folders[0] / f"{step}.pt")[0])

@@ -98,6 +98,29 @@ def check_resumes(folder):
         assert torch.equal(train(again, f"{folder}/{number}/checkpoint-3"), final), method
 
 
+def check_three_nodes(folder):
+    options = STREAM | {"hosts": {4: "1,2,1", 6: "2,2,2"}[dist.get_world_size()]}
+    with forbid_exact_means():
+        final = train(trainer := make(f"{folder}/whole", shallow_model(0.1), **options | SAVES))
+    assert trainer.plugin.handles[0].exchange.machines.owners == 3
+    again = make(f"{folder}/again", shallow_model(0.1), **options)
+    assert torch.equal(train(again, f"{folder}/whole/checkpoint-3"), final)
+
+
+def check_an_edit_before_auto_streams_on_three_nodes(folder):
+    class Edit(TrainerCallback):
+        def on_step_end(self, args, state, control, model, **_):
+            if state.global_step == 2:
+                model.transformer.ln_f.bias.data.fill_(5.0)
+            elif state.global_step > 2:
+                assert float(model.transformer.ln_f.bias.detach().mean()) == pytest.approx(5, abs=0.3)
+
+    with launched(1e4, (1, 2, 1)):
+        options = {"topology": "auto", "hosts": "1,2,1", "max_steps": TRIAL_STEPS + 2}
+        train(trainer := make(folder, callbacks=[Edit()], **options))
+    assert trainer.plugin.averaging.startswith("stream(")
+
+
 def check_stock_files_are_whole(folder):
     train(trainer := make(folder, **PLAIN | SAVES))
     saved = torch.load(f"{folder}/checkpoint-3/optimizer.pt")["state"]
@@ -212,9 +235,8 @@ def launch(processes, folder, functions):
 def test_nodes_of_two_and_three_train_and_store_what_two_single_workers_do(tmp_path):
     single = launch(2, tmp_path / "2", [train_for_comparison, measure_state])
     for processes in (4, 6):
-        nodes = launch(
-            processes, tmp_path / str(processes), [train_for_comparison, measure_state, check_resumes]
-        )
+        cases = [train_for_comparison, measure_state, check_resumes, check_three_nodes]
+        nodes = launch(processes, tmp_path / str(processes), cases)
         expected, found = (each["train_for_comparison"][0] for each in (single, nodes))
         torch.testing.assert_close(found, expected, rtol=0, atol=1e-5)
         assert nodes["measure_state"][0] == pytest.approx(single["measure_state"][0], rel=0.03)
@@ -228,6 +250,7 @@ def test_checkpoints_auto_and_the_setting_on_four_processes(tmp_path):
         check_best_model_and_second_train_on_separate_disks,
         check_adapter_in_bf16,
         check_auto,
+        check_an_edit_before_auto_streams_on_three_nodes,
         check_setting,
         check_other_nodes,
     ]

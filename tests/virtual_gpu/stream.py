@@ -1,4 +1,4 @@
-"""Check on two virtual GPUs what streamed gossip holds there, and that its steps never stop the host."""
+"""Check on two or three virtual GPUs what streamed gossip holds there, and that its steps never stop the host."""
 
 import gc
 import os
@@ -53,8 +53,8 @@ def check(hosts, dtype, averaging="stream(8, 2)"):
     handle.average_parameters(model)
     record_peak("end")
     assert max(copies.values()) <= 0.5 and not waits, (hosts, dtype, copies, waits)
-    first, second = handle.transport.gather(torch.cat([p.detach().cpu() for p in model]))
-    assert torch.equal(first, second)
+    first, *others = handle.transport.gather(torch.cat([p.detach().cpu() for p in model]))
+    assert all(torch.equal(first, other) for other in others)
     handle.remove()
     handle.transport.release()
 
@@ -62,7 +62,8 @@ def check(hosts, dtype, averaging="stream(8, 2)"):
 if __name__ == "__main__":
     torch.cuda.set_device(GPU)
     dist.init_process_group("nccl")
-    check((0, 1), torch.float32)
-    check((0, 1), torch.bfloat16)
-    check((0, 1), torch.float32, "stream(5, 2, 3)")
-    check((0, 0), torch.float32)
+    machines = tuple(range(dist.get_world_size()))
+    check(machines, torch.float32)
+    check(machines, torch.bfloat16)
+    check(machines, torch.float32, "stream(5, 2, 3)")
+    check((0,) * len(machines), torch.float32)

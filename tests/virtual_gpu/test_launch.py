@@ -200,8 +200,9 @@ def test_offloaded_gossip_takes_little_gpu_memory_and_changes_no_bit(python):
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
 
 
-def test_streamed_gossip_takes_little_gpu_memory_and_no_host_wait(python):
-    ended = run_on_two_gpus(python, "stream.py")
+@pytest.mark.parametrize("machines", [2, 3])
+def test_streamed_gossip_takes_little_gpu_memory_and_no_host_wait(python, machines):
+    ended = run_on_gpus(machines, python, "stream.py")
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
 
 

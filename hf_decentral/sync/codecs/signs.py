@@ -2,7 +2,7 @@
 
 An element decodes to ``sign * row scale * column scale``. The scales are bfloat16, so that product is exact
 in float32, and every device decodes the same bits. A vector is a matrix of one column, and so keeps the
-precision of bfloat16.
+precision of bfloat16. A matrix of few rows may leave out the column scales, which would outweigh its signs.
 """
 
 from __future__ import annotations
@@ -27,19 +27,23 @@ _PADDED_BITS = 16  # so that the scales of the next matrix in a message are alig
 _GATHER_BITS = 0x0102040810204080
 
 
-def count_payload_bytes(rows: int, columns: int) -> int:
+def count_payload_bytes(rows: int, columns: int, has_column_scales: bool = True) -> int:
     """Return the size of a matrix's payload."""
-    return _SCALE_BYTES * (rows + columns) + _count_padded_bits(rows * columns) // 8
+    return _SCALE_BYTES * (rows + columns * has_column_scales) + _count_padded_bits(rows * columns) // 8
 
 
-def encode(matrices: Tensor) -> Tensor:
+def encode(matrices: Tensor, has_column_scales: bool = True, max_stretch: float = 1.0) -> Tensor:
     """Return the payloads ``[N, bytes]`` of float32 or float64 matrices ``[N, rows, columns]``.
 
     An element that is not finite spreads to the scales, so that it reaches every receiver.
+
+    Args:
+        max_stretch: signs with the least error cover only about two thirds of a row, along that row. Its
+            scale grows by up to this factor to cover all of it.
     """
     size = prod(matrices.shape[1:])
     scratch = matrices.new_empty(matrices.shape)
-    scales = _fit_scales(matrices, scratch).bfloat16()
+    scales = _fit_scales(matrices, scratch, has_column_scales, max_stretch).bfloat16()
     # A CPU vectorizes a comparison only if its result has the operands' dtype.
     is_positive = torch.ge(matrices, 0, out=scratch).flatten(1).bool()
     if padding := _count_padded_bits(size) - size:
@@ -48,23 +52,35 @@ def encode(matrices: Tensor) -> Tensor:
     return torch.cat([scales.view(torch.uint8), signs], 1)
 
 
-def decode(payload: Tensor, rows: int, columns: int, dtype: torch.dtype) -> Tensor:
+def decode(
+    payload: Tensor, rows: int, columns: int, dtype: torch.dtype, has_column_scales: bool = True
+) -> Tensor:
     """Return the matrix ``[rows, columns]`` that one payload stands for."""
-    boundary = _SCALE_BYTES * (rows + columns)
+    boundary = _SCALE_BYTES * (rows + columns * has_column_scales)
     scales = payload[:boundary].view(torch.bfloat16).to(dtype)
     signs = _list_signs_of_bytes(payload.device, dtype).index_select(0, payload[boundary:].int())
     matrix = signs.as_strided((rows, columns), (columns, 1))  # without the padding
-    return matrix.mul_(scales[:rows, None]).mul_(scales[rows:])
+    matrix.mul_(scales[:rows, None])
+    return matrix.mul_(scales[rows:]) if has_column_scales else matrix
 
 
-def _fit_scales(matrices: Tensor, scratch: Tensor) -> Tensor:
-    """Return the scales of each matrix's rows and then of its columns, ``[N, rows + columns]``."""
+def _fit_scales(matrices: Tensor, scratch: Tensor, has_column_scales: bool, max_stretch: float) -> Tensor:
+    """Return the scales of each matrix's rows and then of its columns, if those have any."""
     # No sign is zero, so rows and columns of zeros get a scale of zero.
     if matrices.shape[2] == 1:  # most parameters are vectors, which need no fit
-        return pad(torch.threshold(matrices.flatten(1).abs(), SMALLEST_ROW, 0.0), (0, 1), value=1.0)
+        rows = torch.threshold(matrices.flatten(1).abs(), SMALLEST_ROW, 0.0)
+        return pad(rows, (0, int(has_column_scales)), value=1.0)
     with without_autocast(matrices):
-        rows, columns = fit_row_column_scales(matrices, scratch)
+        rows, columns = fit_row_column_scales(matrices, scratch)  # leaves the absolute values in scratch
+        if not has_column_scales:
+            columns.fill_(1.0)
+        if max_stretch > 1:
+            squares = torch.linalg.vector_norm(matrices, dim=2, keepdim=True).square_()
+            covering = squares.div_((scratch @ columns.mT).clamp_(min=SMALLEST_ROW))
+            rows = covering.clamp_(rows, max_stretch * rows)
     rows = torch.threshold(rows.flatten(1), SMALLEST_ROW, 0.0)
+    if not has_column_scales:
+        return rows
     return torch.cat([rows, torch.threshold(columns.flatten(1), SMALLEST_COLUMN, 0.0)], 1)
 
 

@@ -18,6 +18,7 @@ from hf_decentral.sync.replicas.parameters import to_local
 _MAX_WHOLE_ELEMENTS = 1 << 17
 _ROW_STRIDE = 32
 _FIRST_COLUMNS = 16  # a cache line
+_ROUNDING = 1e-4
 
 
 class EditDetector:
@@ -49,6 +50,21 @@ class EditDetector:
     def list_edited(self) -> list[int]:
         """Return the places of the parameters that anything but a step has ever changed on this process."""
         return [k for k, is_edited in enumerate(self._is_edited.tolist()) if is_edited]
+
+    @property
+    def mask(self) -> Tensor:
+        """Whether each parameter is edited, as a tensor that a GPU can use without a wait."""
+        return self._is_edited
+
+    def copy_norms(self) -> Tensor | None:
+        """Return the norms of the last :meth:`record_weights` in the host's memory, for a checkpoint."""
+        return None if self._norms is None else self._norms.to("cpu", copy=True)
+
+    def has_norms(self, saved: Tensor | None) -> bool:
+        """Return whether the recorded norms are those of :meth:`copy_norms`, up to a device's rounding."""
+        if saved is None or self._norms is None:
+            return False
+        return torch.allclose(self._norms, saved.to(self._norms), rtol=_ROUNDING, atol=0)
 
     @torch.no_grad()
     def _compute_norms(self) -> Tensor:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from itertools import accumulate, pairwise
 
 import torch
 from torch import Tensor
@@ -16,10 +17,11 @@ from hf_decentral.sync.gossip.shared_model import view_chunk_of_weights
 from hf_decentral.sync.replicas.parameters import view_with_worker_axis
 from hf_decentral.sync.transport import Send, Transport
 from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
+from hf_decentral.sync.transport.tunnel import is_tunnelled
 from hf_decentral.topology.base import Hosts, Topology, group_by_host
 
-_AVERAGE_BUCKET = 1  # keeps these messages apart from those between machines, which take bucket 0
-_PROBE_BUCKET = 2
+# Each kind of message has a bucket number, which keeps it apart from the others of its step.
+FRAGMENT_BUCKET, _AVERAGE_BUCKET, _PROBE_BUCKET, REPLY_BUCKET, _PROBE_REPLY_BUCKET = range(5)
 _AVERAGE_ELEMENTS = 1 << 22  # at once, so that a GPU needs no flat copy of the model
 
 
@@ -27,6 +29,7 @@ class MachineGroups:
     """The workers of a run by machine. A machine's first worker communicates for all of them.
 
     Attributes:
+        owners: how many machines, counted from the first, average a part of each fragment.
         shares: each machine's part of the workers.
         topology: the round inside the machines, for which a transport must be prepared.
     """
@@ -38,6 +41,7 @@ class MachineGroups:
         self._across = Round.from_averaging_groups([[group[0] for group in self._groups]], workers)
         first_workers = (self._groups[self._machine_of[worker]][0] for worker in range(workers))
         self._from_first = Round(tuple(((first, 1.0),) for first in first_workers))
+        self.owners = _count_owners(len(self._groups))
         self.shares = [len(group) / workers for group in self._groups]
         self.topology = Topology.from_rounds("machines", [self._inside])
 
@@ -52,28 +56,69 @@ class MachineGroups:
         """Return the machine of each worker of this process."""
         return [self._machine_of[worker] for worker in transport.local]
 
-    def gather_messages(self, message: Tensor, received: Tensor) -> Exchange:
-        """Fill ``received``, ``[local workers, machines, bytes]``, with each machine's ``message``.
+    def list_local_owners(self, transport: Transport) -> list[tuple[int, int]]:
+        """Return the payload row and the machine of each worker of this process that acts as an owner."""
+        return [
+            (row, self._machine_of[worker])
+            for row, worker in enumerate(transport.local)
+            if self.is_first_worker(worker) and self._machine_of[worker] < self.owners
+        ]
 
-        A message crosses each link once. The first workers pass on what they have received when the result
-        is asked for.
+    def gather_messages(self, message: Tensor, received: Tensor) -> Exchange:
+        """Fill ``received``, ``[local workers, machines, bytes]``, with each machine's ``message``."""
+        return self._gather(message, received, None)
+
+    def send_to_owners(self, message: Tensor, sizes: Sequence[int], received: Tensor) -> Exchange:
+        """Cut a message into ``sizes``, and give each machine's first worker its part of all messages."""
+        ranges = [range(*ends) for ends in pairwise(accumulate(sizes, initial=0))]
+
+        def get_range(_: int, receiver: int) -> range:
+            return ranges[self._machine_of[receiver]] if self.is_first_worker(receiver) else range(0)
+
+        yield Send(self._across, message, into=received, gathers=True, get_range=get_range)
+        return received
+
+    def send_from_owners(self, reply: Tensor, sizes: Sequence[int], received: Tensor) -> Exchange:
+        """Fill each worker's row of ``received`` with the machines' replies, which have these ``sizes``."""
+        return self._gather(reply, received, lambda sender, _: range(sizes[self._machine_of[sender]]))
+
+    def _gather(
+        self, message: Tensor, received: Tensor, get_range: Callable[[int, int], range] | None
+    ) -> Exchange:
+        """Send each machine's message across each link once.
+
+        The first workers pass on what they have received when the result is asked for.
         """
-        if self._inside.is_idle:
-            yield Send(self._across, message, into=received, gathers=True)
-            return received
-        arrived = torch.empty_like(received)
-        yield Send(self._across, message, into=arrived, gathers=True)
-        yield Send(self._from_first, arrived.flatten(1), into=received.flatten(1)[:, None], gathers=True)
+        arrived = received if self._inside.is_idle else torch.empty_like(received)
+        yield Send(self._across, message, into=arrived, gathers=True, get_range=get_range)
+        if arrived is not received:
+            yield Send(self._from_first, arrived.flatten(1), into=received.flatten(1)[:, None], gathers=True)
         return received
 
     def time_exchange(self, nbytes: int, device: torch.device, transport: Transport, step: int) -> float:
-        """Return the seconds in which the machines exchange messages of a size. Collective."""
+        """Return the seconds that the links need for one step of a stream with fragments of ``nbytes``.
+
+        Collective. With owners, such a step sends one fragment's first hop and another's second.
+        """
+        owners = max(1, self.owners)
+        part = -(-nbytes // owners)
         # Noise, since ssh may compress. Not from torch's generator, whose draws belong to the script.
-        message = torch.frombuffer(bytearray(os.urandom(nbytes)), dtype=torch.uint8).to(device)[None]
-        received = message.new_empty((1, len(self), nbytes))
+        noise = torch.frombuffer(bytearray(os.urandom((owners + 1) * part)), dtype=torch.uint8).to(device)
+        message, reply = noise[None].split_with_sizes([owners * part, part], 1)
+        if self.owners:
+            sizes = [part * (machine < owners) for machine in range(len(self))]
+            collected, received = message.new_empty((1, len(self) * part)), torch.empty_like(message)
+            hops = {
+                _PROBE_REPLY_BUCKET: (self.send_from_owners(reply, sizes, received), received),
+                _PROBE_BUCKET: (self.send_to_owners(message, sizes, collected), collected),
+            }
+        else:
+            received = message.new_empty((1, len(self), nbytes))
+            hops = {_PROBE_BUCKET: (self.gather_messages(message, received), received)}
         began = read_clock_after_device_sync(device)
-        exchange = self.gather_messages(message, received)
-        BucketTransfer(exchange, received, transport, step, _PROBE_BUCKET, background=False).result()
+        transfers = [BucketTransfer(*hop, transport, step, bucket, False) for bucket, hop in hops.items()]
+        for transfer in transfers:
+            transfer.result()
         return read_clock_after_device_sync(device) - began
 
     def average_inside(self, params: Sequence[Tensor], transport: Transport, step: int) -> None:
@@ -101,3 +146,10 @@ class MachineGroups:
         mean = transport.start(Send(self._inside, flat, into=flat), step, _AVERAGE_BUCKET).result()
         parts = torch.split(mean, [chunk.rows * chunk.columns for chunk in chunks], 1)
         torch._foreach_copy_(views, [part.view(view.shape) for part, view in zip(parts, views, strict=True)])
+
+
+def _count_owners(machines: int) -> int:
+    """Return how many machines average a part of each fragment."""
+    if machines <= 2:
+        return 0  # a direct exchange takes no more bytes, and quantizes only once
+    return 1 if is_tunnelled() else machines  # through ssh, all traffic passes the first machine anyway

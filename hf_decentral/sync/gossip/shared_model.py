@@ -12,12 +12,20 @@ import torch
 from torch import Tensor
 
 from hf_decentral.errors import checkpoint_mismatch_error
-from hf_decentral.sync.codecs import factors, signs
 from hf_decentral.sync.codecs.base import add_scaled_without_fma_
 from hf_decentral.sync.gossip.averaging.base import StreamSchedule
-from hf_decentral.sync.gossip.averaging.stream import Chunk, Fragment, Turns, list_chunks
+from hf_decentral.sync.gossip.averaging.stream import (
+    STRETCH,
+    Chunk,
+    Fragment,
+    Turns,
+    assign_owners,
+    list_chunks,
+    split_message,
+)
 from hf_decentral.sync.gossip.averaging.vectors import get_state_dtype
 from hf_decentral.sync.gossip.edits import EditDetector
+from hf_decentral.sync.gossip.residuals import Residuals
 from hf_decentral.sync.replicas.parameters import all_finite, view_with_worker_axis
 from hf_decentral.sync.transport import Transport
 from hf_decentral.sync.transport.pinned import PinnedPool, has_free_host_memory
@@ -41,6 +49,7 @@ class SharedModel:
         progress: the sum of the squared norms of all updates, a measure of how far training has moved.
         preview: the values of a copy that has caught up with the workers' present weights, or None.
         edits: finds the parameters that the script writes.
+        residuals: what this process, as an owner, has yet to add to the values.
     """
 
     def __init__(
@@ -56,6 +65,7 @@ class SharedModel:
         self.preview: list[Tensor] | None = None
         widest = max((z.dtype for z in self.values), key=lambda kind: kind.itemsize)
         self.edits = EditDetector(self.params, self.device, widest)
+        self.residuals = Residuals([], self.values, {})
 
     @property
     def shown_values(self) -> list[Tensor]:
@@ -67,19 +77,46 @@ class SharedModel:
         progress = float(self.progress)  # this also waits for a GPU's writes to the values
         model = SharedModel(self.params, self._transport, {k: z.clone() for k, z in enumerate(self.values)})
         model.progress.fill_(progress)
+        model.edits.mark(self.edits.list_edited())
+        copies = {name: x.clone() for name, x in self.residuals.tensors.items()}
+        model.residuals = Residuals(self.residuals.chunks, self.values, copies)
         return model
 
-    def accept_preview(self) -> None:
-        """Replace the values by those of the preview."""
+    def accept_preview(self, gain: float) -> None:
+        """Replace the values by those of the preview, and give the weights what the gain has added."""
+        if gain != 1:
+            self.edits.detect()
+            edited = set(self.edits.list_edited())
+            for chunk in self.list_chunks():
+                if chunk.parameter not in edited:
+                    x, stored = self._view_chunk(chunk)
+                    move = self._view_chunk(chunk, self.shown_values)[1] - stored
+                    x.add_(move.nan_to_num_(0.0).to(x.device), alpha=1 - 1 / gain)  # inf - inf is NaN
+            self.edits.record_weights()
         torch._foreach_copy_(self.values, self.shown_values)
         self.preview = None
 
+    def shorten_differences(self, gain: float) -> None:
+        """Divide the weights' differences from this model by the gain that will multiply them."""
+        chunks = self.list_chunks() if gain != 1 else []
+        for chunk, difference in zip(chunks, self._iterate_differences(chunks), strict=True):
+            x, _ = self._view_chunk(chunk)
+            x.sub_(difference.view(x.shape), alpha=1 - 1 / gain)
+
+    def allocate_residuals(self, owners: int, local: Sequence[int], earlier: Mapping[str, Tensor]) -> None:
+        """Make the residuals of the ``local`` ones among so many owners, from ``earlier`` where those fit."""
+        parts = assign_owners(self.list_chunks(), owners)
+        self.residuals = Residuals([chunk for owner in local for chunk in parts[owner]], self.values, earlier)
+
     def pin_values(self) -> None:
-        """Pin the values of a GPU's parameters, so that their copies overlap with compute."""
+        """Pin the values and residuals of a GPU's parameters, so that their copies overlap with compute."""
         if self.device.type != "cuda":
             return
-        places = [k for k, z in enumerate(self.values) if not z.is_pinned()]
-        nbytes = sum(self.values[k].nbytes for k in places)
+        residuals = self.residuals.tensors
+        slots: list[tuple[Any, int | str]] = [(self.values, k) for k in range(len(self.values))]
+        slots += [(residuals, name) for name in residuals]
+        slots = [(tensors, key) for tensors, key in slots if not tensors[key].is_pinned()]
+        nbytes = sum(tensors[key].nbytes for tensors, key in slots)
         if not has_free_host_memory(nbytes):
             warn_once(
                 f"This machine has little free memory beside the {format_with_unit(nbytes, 'B')} that the "
@@ -87,25 +124,29 @@ class SharedModel:
             )
             return
         pool = PinnedPool(nbytes)
-        for k in sorted(places, key=lambda k: -self.values[k].nbytes):
-            self.values[k] = pool.copy(self.values[k])
+        for tensors, key in sorted(slots, key=lambda slot: -slot[0][slot[1]].nbytes):
+            tensors[key] = pool.copy(tensors[key])
 
     def list_chunks(self) -> list[Chunk]:
         """Return all rows of these parameters."""
         return list_chunks([z.shape for z in self.values])
 
-    def plan_turns(self, schedule: StreamSchedule) -> Turns:
+    def plan_turns(self, schedule: StreamSchedule, owners: int = 0) -> Turns:
         """Return when these parameters are sent under a schedule."""
         if schedule.interval and self.device.type == "cuda":
             torch.cuda.empty_cache()  # factors need cuSOLVER, whose handles take memory outside torch's cache
-        return Turns([z.shape for z in self.values], schedule)
+        return Turns([z.shape for z in self.values], schedule, owners)
 
     # ---- one fragment ----
 
     def encode(self, fragment: Fragment) -> Tensor:
         """Return each local worker's quantized difference from this model, ``[local workers, bytes]``."""
-        payloads = map(_encode_chunk, fragment, self._iterate_differences(fragment))
+        payloads = map(Chunk.encode, fragment, self._iterate_differences(fragment))
         return torch.cat([payload.to(self.device) for payload in payloads], 1)
+
+    def compute_gains(self, gain: float) -> Tensor:
+        """Return each parameter's gain, which is 1 if the script has written it. It waits for no GPU."""
+        return torch.full_like(self.edits.mask, gain, dtype=torch.float32).masked_fill_(self.edits.mask, 1.0)
 
     def apply(
         self, fragment: Fragment, messages: Tensor, shares: Sequence[float], machines: Sequence[int]
@@ -117,20 +158,32 @@ class SharedModel:
             shares: each machine's weight in the mean.
             machines: the machine of each local worker.
         """
-        sizes = [chunk.payload_bytes for chunk in fragment]
-        for chunk, payloads in zip(fragment, torch.split(messages, sizes, 1), strict=True):
+        for chunk, payloads in zip(fragment, split_message(fragment, messages), strict=True):
             x, stored = self._view_chunk(chunk)
             mean = torch.zeros(x.shape[1:], dtype=stored.dtype, device=x.device)
             sent = {}
             for machine, payload in enumerate(payloads.to(x.device)):
-                difference = _decode_chunk(chunk, payload, stored.dtype).view_as(mean)
+                difference = chunk.decode(payload, stored.dtype).view_as(mean)
                 if machine in machines:
                     sent[machine] = difference.clone()
                 add_scaled_without_fma_(mean, difference, shares[machine])
             for weights, machine in zip(x, machines, strict=True):
                 weights.add_(mean - sent[machine])
-            self.progress += torch.linalg.vector_norm(mean).square().to(self.device)
-            stored.copy_(stored.to(x.device, non_blocking=True).add_(mean), non_blocking=True)
+            self._add_to_values(stored, mean)
+
+    def apply_mean(self, fragment: Fragment, replies: Tensor, sent: Tensor) -> None:
+        """Do as :meth:`apply`, given the owners' quantized means and the result of :meth:`encode`."""
+        by_chunk = zip(fragment, split_message(fragment, replies), split_message(fragment, sent), strict=True)
+        for chunk, reply, payloads in by_chunk:
+            x, stored = self._view_chunk(chunk)
+            mean = chunk.decode(reply.to(x.device), stored.dtype).view(x.shape[1:])
+            for weights, payload in zip(x, payloads.to(x.device), strict=True):
+                weights.add_(mean - chunk.decode(payload, stored.dtype).view_as(mean))
+            self._add_to_values(stored, mean)
+
+    def _add_to_values(self, stored: Tensor, mean: Tensor) -> None:
+        self.progress += torch.linalg.vector_norm(mean).square().to(self.device)
+        stored.copy_(stored.to(mean.device, non_blocking=True).add_(mean), non_blocking=True)
 
     def measure_squared_distance(self) -> float:
         """Return the largest squared distance of a local worker's weights from this model."""
@@ -138,6 +191,25 @@ class SharedModel:
         for difference in self._iterate_differences(self.list_chunks()):
             total += torch.linalg.vector_norm(difference, dim=(1, 2)).square().to(self.device)
         return float(total.max())
+
+    def measure_squared_size(self) -> float:
+        """Return the sum of the squares of the first local worker's matrices, without infinite ones."""
+        total = torch.zeros((), dtype=torch.float64, device=self.device)
+        for p, z in zip(self.params, self.values, strict=True):
+            if z.dim() > 1:  # a norm layer's ones would outweigh the matrices
+                norm = torch.linalg.vector_norm(view_with_worker_axis(p, self._transport)[0], dtype=z.dtype)
+                total += norm.square().nan_to_num(0.0, 0.0).to(self.device)
+        return float(total)
+
+    def is_close_on_all_machines(self, machines: int, gain: float) -> bool:
+        """Return whether this model lacks little of the differences and the residuals. Collective."""
+        distance = gain**2 * self.measure_squared_distance()  # this also waits for a GPU's writes
+        local = distance, self.residuals.measure_squared_norm(), float(self.progress)
+        of_worker = tuple(map(sum, zip(*self._transport.gather_in_shard_group(local), strict=True)))
+        distances, residuals, progress = zip(*self._transport.gather(of_worker), strict=True)
+        lacking = max(distances) + machines * sum(residuals)  # residuals do not cancel in a mean
+        # The owners' stretched signs make the progress look larger than it is.
+        return is_close_enough(lacking, min(progress) / (STRETCH**2 if any(residuals) else 1), machines)
 
     def find_unequal(self, places: Collection[int]) -> set[int]:
         """Return the places, among those given, of the parameters that do not hold the shown values."""
@@ -205,16 +277,6 @@ def view_chunk_of_weights(param: Tensor, chunk: Chunk, transport: Transport) -> 
     """Return a chunk's part of a parameter, ``[local workers, rows, ...]``."""
     x = view_with_worker_axis(param, transport)
     return x[:, None] if x.dim() == 1 else x.narrow(1, chunk.first_row, chunk.rows)
-
-
-def _encode_chunk(chunk: Chunk, differences: Tensor) -> Tensor:
-    return factors.encode(differences, chunk.rank) if chunk.rank else signs.encode(differences)
-
-
-def _decode_chunk(chunk: Chunk, payload: Tensor, dtype: torch.dtype) -> Tensor:
-    if chunk.rank:
-        return factors.decode(payload, chunk.rows, chunk.columns, chunk.rank, dtype)
-    return signs.decode(payload, chunk.rows, chunk.columns, dtype)
 
 
 def _move_to_host(values: Tensor | None, weights: Tensor) -> Tensor:

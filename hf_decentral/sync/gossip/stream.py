@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from copy import deepcopy
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -22,30 +22,23 @@ from hf_decentral.rounds import Round
 from hf_decentral.sync.gossip import consensus
 from hf_decentral.sync.gossip.averaging import build, is_stream
 from hf_decentral.sync.gossip.averaging.base import StreamSchedule, make_complex_parameters_error
-from hf_decentral.sync.gossip.averaging.stream import Fragment, Turns, group_chunks
-from hf_decentral.sync.gossip.bucket import BucketTransfer, ParameterBuckets, defer_interrupt
+from hf_decentral.sync.gossip.averaging.stream import Turns, plan_whole_round
+from hf_decentral.sync.gossip.bucket import BucketTransfer, ParameterBuckets
 from hf_decentral.sync.gossip.exchange import WeightExchange
+from hf_decentral.sync.gossip.fragments import FragmentQueue
 from hf_decentral.sync.gossip.local_weights import LocalWeights, load_local_weights
 from hf_decentral.sync.gossip.machines import MachineGroups
+from hf_decentral.sync.gossip.outer_step import OuterStep
 from hf_decentral.sync.gossip.shared_model import SharedModel, is_close_enough
 from hf_decentral.sync.gossip.step import GossipStep
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
 from hf_decentral.sync.replicas.parameters import get_params, to_local, view_with_worker_axis
 from hf_decentral.sync.transport import Transport
 from hf_decentral.sync.transport.processes import gather_from_all_processes
-from hf_decentral.sync.transport.stopwatch import Stopwatch
 from hf_decentral.utils.log import warn_once
 
 _MAX_CATCH_UP_ROUNDS = 4
 _CATCH_UP_BYTES = 1 << 23  # of all machines' messages at once, which a GPU must hold
-
-
-class _Message(NamedTuple):
-    """A fragment in flight."""
-
-    fragment: Fragment
-    payload: Tensor
-    transfer: BucketTransfer
 
 
 class Stream(WeightExchange):
@@ -65,19 +58,26 @@ class Stream(WeightExchange):
         self.schedule = schedule
         self.machines = MachineGroups(gossip.workers, gossip.plan.hosts)
         self.model: SharedModel | None = None
-        self._stopwatch: Stopwatch = Stopwatch()
+        self._in_flight: FragmentQueue = FragmentQueue(gossip, self.machines, schedule.delay)
+        self._outer: OuterStep = OuterStep(gossip.optimizer, gossip.transport, bool(self.machines.owners))
+        self._follows_stream = isinstance(previous, Stream)
         if isinstance(previous, Stream):  # only the schedule has changed
-            self._stopwatch = previous._stopwatch
+            self._in_flight.stopwatch = previous._in_flight.stopwatch
+            if previous.machines.owners == self.machines.owners:
+                self._outer = previous._outer
             self.can_show_until_next_step = previous.can_show_until_next_step
         self._gossip = gossip
         self._transport = gossip.transport
         self._slices = gossip.slices
         self._turns = Turns([], schedule)
-        self._in_flight: dict[int, _Message] = {}  # by the step after which each was encoded
         self._loaded: dict[str, Any] = {}  # from a checkpoint, until the parameters are known
         self._has_caught_up = False
         self._shown = ExitStack()  # ends the context of show_common_model()
         self._local: LocalWeights | None = None  # from show_until_next_step() to that step
+
+    @property
+    def _gain(self) -> float:
+        return self._outer.get_gain(self._gossip.step)
 
     @contextmanager
     def _use_params(self) -> Iterator[list[Tensor]]:
@@ -106,28 +106,29 @@ class Stream(WeightExchange):
             if self.model is not None:
                 self.model.edits.detect()
             elif len(self.machines) > 1:
+                self._outer.restart()
                 self._rebuild(params)
+            self._outer.before_update(self.model, self._gossip.step, self.schedule.period)
 
     def after_step(self) -> None:
         """Average inside the machine, apply what is due, and begin to send this step's fragment."""
         gossip = self._gossip
         gossip.step += 1
+        self._outer.after_update()
         params = [] if gossip.buckets is None else gossip.buckets.list_untied_params()
         with gossip.handle_peer_lost():
             self.machines.average_inside(params, self._transport, gossip.step)
             if self.model is not None:
-                self._take_turn(self.model, gossip.step, gossip.postponed)
+                self._take_turn(self.model, gossip.step)
 
-    def _take_turn(self, model: SharedModel, step: int, postponed: list[BucketTransfer] | None) -> None:
+    def _take_turn(self, model: SharedModel, step: int) -> None:
         self._has_caught_up = False
         model.preview = None
-        for sent in self._wait_for_due_messages(step):
-            self._apply(model, self._in_flight.pop(sent))
+        self._in_flight.advance(step)
         model.edits.record_weights()
         if fragment := self._turns.get_fragment(step):
-            self._in_flight[step] = self._send(fragment, model.encode(fragment), step, postponed is not None)
-            if postponed is not None:
-                postponed.append(self._in_flight[step].transfer)
+            payload = self._in_flight.encode(model, fragment, self._gain)
+            self._in_flight.send(model, fragment, payload, step, can_postpone=True)
 
     def peek_round(self) -> Round:
         """Return the round of all workers, which every step of a stream has."""
@@ -138,7 +139,7 @@ class Stream(WeightExchange):
     @property
     def transfers(self) -> dict[int, BucketTransfer]:
         """The transfers in flight, by the step after which each began."""
-        return {step: message.transfer for step, message in self._in_flight.items()}
+        return self._in_flight.transfers
 
     def wait(self) -> None:
         """Wait for all fragments in flight, without applying them."""
@@ -151,33 +152,13 @@ class Stream(WeightExchange):
         """Wait for the fragments that the next step applies."""
         self._gossip.start_postponed_exchange()
         with self._gossip.handle_peer_lost():
-            self._wait_for_due_messages(self._gossip.step + 1)
+            self._in_flight.wait_for_due(self._gossip.step + 1)
         self._slices.wait_for_processes()
 
     @property
     def late_seconds(self) -> float:
         """How long steps have waited for other machines' fragments."""
-        return self._stopwatch.seconds
-
-    def _wait_for_due_messages(self, step: int) -> list[int]:
-        """Wait for the messages that are applied once so many steps are taken, and return their steps."""
-        due = [sent for sent in self._in_flight if sent + self.schedule.delay <= step]
-        for sent in due:
-            with self._stopwatch.time_block():
-                self._in_flight[sent].transfer.wait()
-        return due
-
-    def _send(self, fragment: Fragment, payload: Tensor, step: int, is_held: bool = False) -> _Message:
-        received = payload.new_empty((len(payload), len(self.machines), payload.shape[1]))
-        exchange = self.machines.gather_messages(payload, received)
-        transfer = BucketTransfer(exchange, received, self._transport, step, 0, False, is_held)
-        return _Message(fragment, payload, transfer)
-
-    def _apply(self, model: SharedModel, message: _Message) -> None:
-        received = message.transfer.result()[0]
-        local = self.machines.list_local_machines(self._transport)
-        with defer_interrupt():
-            model.apply(message.fragment, received, self._slices.worker_shares or self.machines.shares, local)
+        return self._in_flight.stopwatch.seconds
 
     def discard(self) -> None:
         """Forget the fragments in flight. If all workers do, their content is sent at its next turn."""
@@ -213,13 +194,18 @@ class Stream(WeightExchange):
         """Continue from a model that all workers hold, instead of from their exact mean. Collective."""
         with self._slices.publish_on_exit(), self._use_params() as params:
             self.model = model
+            model.edits.detect()
             self._rebuild(params)
+            if params and not self._follows_stream:  # the optimizer has taken whole steps since that model
+                self.model.shorten_differences(self._gain)
 
-    def _adopt(self, model: SharedModel) -> None:
+    def _adopt(self, model: SharedModel, residuals: Mapping[str, Tensor]) -> None:
         self.model = model
+        local = [owner for _, owner in self.machines.list_local_owners(self._transport)]
+        model.allocate_residuals(self.machines.owners, local, residuals)
         model.pin_values()
-        self._stopwatch.on_gpu = model.device.type == "cuda"
-        self._turns = model.plan_turns(self.schedule)
+        self._in_flight.stopwatch.on_gpu = model.device.type == "cuda"
+        self._turns = model.plan_turns(self.schedule, self.machines.owners)
 
     def _rebuild(self, params: Sequence[Tensor]) -> None:
         """Make a shared model of these parameters. Those that it lacks start from their exact mean."""
@@ -238,9 +224,12 @@ class Stream(WeightExchange):
         self.model = None
         if params:
             model = SharedModel(params, self._transport, values)
+            residuals: dict[str, Tensor] = {}
             if old is not None:
                 model.progress.copy_(old.progress)
-            self._adopt(model)
+                if list(map(id, old.params)) == list(map(id, params)):  # otherwise rows change their owners
+                    residuals = old.residuals.tensors
+            self._adopt(model, residuals)
 
     # ---- the model of all workers ----
 
@@ -259,10 +248,7 @@ class Stream(WeightExchange):
         if self.model is None:
             return
         self.model.edits.detect()
-        for transfer in self.transfers.values():
-            transfer.start_if_postponed()
-        for step in list(self._in_flight):
-            self._apply(self.model, self._in_flight.pop(step))
+        self._in_flight.apply_all()
         self.model.edits.record_weights()
 
     def catch_up(self) -> None:
@@ -275,7 +261,7 @@ class Stream(WeightExchange):
                 return
             if model.preview is not None:
                 self._gossip.discard_exchange()  # the preview has their content
-                model.accept_preview()
+                model.accept_preview(self._gain)
             else:
                 self._apply_all_messages()
                 self._run_rounds(model)
@@ -296,6 +282,7 @@ class Stream(WeightExchange):
                 return
             if self._is_close_enough(model):
                 return
+            model.edits.detect()
             self.wait()
             for weights in map(to_local, model.params):
                 stack.callback(weights.copy_, weights.to("cpu", copy=True))
@@ -303,19 +290,16 @@ class Stream(WeightExchange):
             model.preview = copy.values
 
     def _run_rounds(self, model: SharedModel) -> None:
-        parts = group_chunks(model.list_chunks(), _CATCH_UP_BYTES // len(self.machines))
+        max_bytes = _CATCH_UP_BYTES // len(self.machines)
+        fragments = plan_whole_round(model.list_chunks(), self.machines.owners, max_bytes)
         for _ in range(_MAX_CATCH_UP_ROUNDS):
             if self._is_close_enough(model):
                 break
-            for part in parts:
-                self._apply(model, self._send(part, model.encode(part), self._gossip.step))
+            for fragment in fragments:
+                self._in_flight.exchange_now(model, fragment, self._gain)
 
     def _is_close_enough(self, model: SharedModel) -> bool:
-        shards = self._transport.gather_in_shard_group(
-            (model.measure_squared_distance(), float(model.progress))
-        )
-        distance, progress = map(sum, zip(*shards, strict=True))
-        return all(self._transport.gather(is_close_enough(distance, progress, len(self.machines))))
+        return model.is_close_on_all_machines(len(self.machines), self._gain)
 
     @contextmanager
     def show_common_model(self) -> Iterator[None]:
@@ -329,10 +313,11 @@ class Stream(WeightExchange):
             is_rebuilt = any(self._transport.gather_in_shard_group(self.model is not model))
         if is_rebuilt:
             self._slices.publish()
-        with closing(self._shown):  # which ends these contexts in the same way after an error
-            self._shown.enter_context(self._slices.restore_on_exit())
-            self._shown.enter_context(self.use_local_weights())
+        with closing(self._shown), ExitStack() as stack:  # closing ends the contexts alike after an error
+            stack.enter_context(self._slices.restore_on_exit())
+            stack.enter_context(self.use_local_weights())
             with self._use_params() as params:
+                self._shown.push(stack.pop_all())  # only now, since _use_params() may close it
                 for weights, shared in self._iterate_shared_values(params):
                     self._shown.callback(weights.copy_, weights.to("cpu", copy=True))
                     weights.copy_(shared)
@@ -405,7 +390,7 @@ class Stream(WeightExchange):
         if self.is_shown_model_changed():  # it cannot be compared
             return True
         with self.use_local_weights():
-            distance = self.model.measure_squared_distance()
+            distance = self._gain**2 * self.model.measure_squared_distance()
         return not is_close_enough(distance, float(self.model.progress), len(self.machines))
 
     def is_shown_model_changed(self) -> bool:
@@ -466,8 +451,11 @@ class Stream(WeightExchange):
     def _collect_state(self) -> dict[str, Any]:
         if self.model is None:
             return dict(self._loaded)
-        sent = {step: message.payload for step, message in self._in_flight.items()}
-        return {**self.model.state_dict(), "sent": sent, "has_caught_up": self._has_caught_up}
+        sent = self._in_flight.payloads
+        state = {**self.model.state_dict(), "sent": sent, "has_caught_up": self._has_caught_up}
+        if self.machines.owners:
+            state |= {"owners": self.machines.owners, "residuals": dict(self.model.residuals.tensors)}
+        return state | self._outer.state_dict(self.model)
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore a :meth:`state_dict`. With an empty one, the workers start from their exact mean."""
@@ -478,8 +466,9 @@ class Stream(WeightExchange):
         self._gossip.discard_exchange()
         self.model = self._local = None
         self._loaded = deepcopy(dict((state.get("states") or [{}])[0]))
-        if self._loaded and build(before).stream != self.schedule:
-            self._loaded["sent"] = {}  # fragments of another schedule; their content is sent at its next turn
+        saved_turns = build(before).stream, self._loaded.get("owners", 0)
+        if self._loaded and saved_turns != (self.schedule, self.machines.owners):
+            self._loaded["sent"] = {}  # these fragments are cut otherwise; their content has its next turn
         self.after_weights_load()  # the script may have loaded its model first
 
     def _restore(self, params: Sequence[Tensor]) -> None:
@@ -493,11 +482,11 @@ class Stream(WeightExchange):
         if any(self._transport.gather_in_shard_group(any(other != views[0] for other in views))):
             warn_once("The workers have loaded different shared models, so they start from their exact mean.")
             return
-        self._adopt(model)
+        self._adopt(model, state.get("residuals", {}))
+        self._outer.load_state_dict(state, model, self._gossip.step, self.schedule.period)
         self._has_caught_up = state["has_caught_up"]
         for step, payload in state["sent"].items():
-            fragment = self._turns.get_fragment(step)
-            self._in_flight[step] = self._send(fragment, payload.to(model.device), step)
+            self._in_flight.send(model, self._turns.get_fragment(step), payload.to(model.device), step)
 
 
 def find_differing(params: Sequence[Tensor], transport: Transport) -> list[Tensor]:

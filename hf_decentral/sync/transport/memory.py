@@ -45,6 +45,9 @@ class InMemoryTransport:
         is the former name of ``bucket``.
         """
         payload, bucket = request.payload, bucket if lane is None else lane
+        if request.get_range is not None:
+            self.sent_bytes += _count_range_bytes(request) / self.workers
+            return PendingExchange(request.round, lambda: None, partial(_gather_payloads, request))
         shards = self._shards.get(request.round.fingerprint) if self._shards else None
         copies = _cached_mean(count_model_copies_sent(request.round, request.is_point_to_point, shards))
         self.sent_bytes += copies * payload[0].numel() * payload.element_size()
@@ -134,8 +137,14 @@ class InMemoryTransport:
             out.mul_(weights[0])
 
 
+def _count_range_bytes(request: Send) -> int:
+    """Return the bytes that all workers send in a gather of ranges."""
+    pairs = ((j, i) for i in range(request.round.workers) for j in request.round.get_in_neighbours(i))
+    return sum(request.view_sent(sender, sender, receiver).nbytes for sender, receiver in pairs)
+
+
 def _gather_payloads(request: Send) -> Tensor:
-    into = cast(Tensor, request.into)
-    for slots, row in zip(into, request.round.rows, strict=True):
-        slots[: len(row)] = request.payload[[sender for sender, _ in row]]
-    return into
+    for receiver in range(request.round.workers):
+        for sender, slot in request.view_received(receiver, receiver).items():
+            slot.copy_(request.view_sent(sender, sender, receiver))
+    return cast(Tensor, request.into)

@@ -217,11 +217,11 @@ class ProcessTransport:
     def _start_gather(self, request: Send, peers: _RoundPeers, step: int, bucket: int) -> PendingExchange:
         """Start point-to-point messages that arrive side by side in ``request.into``."""
         me, payload, into = self.local[0], request.payload, cast(Tensor, request.into)
-        inbox = {j: slot for (j, _), slot in zip(request.round.rows[me], into[0], strict=False)}
+        inbox = request.view_received(0, me)
         if me in inbox:
-            inbox.pop(me).copy_(payload[0])
-        self._add_sent_bytes(len(peers.receivers) * payload.nbytes)
-        outbox = [(j, payload[0]) for j in peers.receivers]
+            inbox.pop(me).copy_(request.view_sent(0, me, me))
+        outbox = [(j, request.view_sent(0, me, j)) for j in peers.receivers]
+        self._add_sent_bytes(sum(box.nbytes for _, box in outbox))
         waits = self._start_sends_and_receives(step, bucket, 0, list(inbox.items()), outbox)
         arrive = cache(partial(self._wait_for_work, waits, step, payload))
         return PendingExchange(request.round, arrive, lambda: into)

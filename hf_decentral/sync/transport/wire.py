@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
 from torch import Tensor
 
@@ -43,11 +43,29 @@ class Send:
     gathers: bool = False
     # A receive buffer of this bucket that already holds the payload, so that an All-Reduce need not copy it.
     copied_to: Tensor | None = None
+    # With `gathers`: returns the range of its payload that a sender has for a receiver. A row of `into` is
+    # then flat, and begins with these ranges, one after the other.
+    get_range: Callable[[int, int], range] | None = None
 
     @property
     def is_point_to_point(self) -> bool:
         """Whether each receiver gets a message of its own, since no collective can sum them on the way."""
         return self.gathers or self.codec is not None
+
+    def view_sent(self, row: int, sender: int, receiver: int) -> Tensor:
+        """Return what a gather sends to a receiver, given the sender's row in the payload."""
+        if self.get_range is None:
+            return self.payload[row]
+        span = self.get_range(sender, receiver)
+        return self.payload[row, span.start : span.stop]
+
+    def view_received(self, row: int, receiver: int) -> dict[int, Tensor]:
+        """Return where a gather puts each sender's message, given the receiver's row in ``into``."""
+        senders, into = [sender for sender, _ in self.round.rows[receiver]], cast(Tensor, self.into)[row]
+        if self.get_range is None:
+            return dict(zip(senders, into, strict=False))
+        sizes = [len(self.get_range(sender, receiver)) for sender in senders]
+        return dict(zip(senders, into[: sum(sizes)].split_with_sizes(sizes), strict=True))
 
 
 class Transport(Protocol):

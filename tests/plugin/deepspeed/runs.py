@@ -51,7 +51,8 @@ def run_on_nodes(node_size, root, cases):
 
 
 def call_case(rank, folder, function, options):
-    size = dist.get_world_size() // 2
+    options = dict(options)
+    size = dist.get_world_size() // options.pop("nodes", 2)
     os.environ.update(GROUP_RANK=str(rank // size), LOCAL_RANK=str(rank % size), LOCAL_WORLD_SIZE=str(size))
     os.environ.update(DS_ACCELERATOR="cpu", MASTER_ADDR="127.0.0.1", MODEL=str(folder.parent / "model"))
     try:

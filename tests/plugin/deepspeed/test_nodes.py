@@ -51,7 +51,12 @@ def pairs(root):
 
 @pytest.fixture(scope="module")
 def triples(root):
-    return runs.run_on_nodes(3, root, STAGES)
+    three_nodes = runs.train_and_resume, {"stage": 2, "nodes": 3, **STREAM}
+    return runs.run_on_nodes(3, root, STAGES | {"three nodes": three_nodes})
+
+
+def test_three_nodes_stream_through_owners_and_resume_bitwise(triples):
+    assert_resumed_exactly(triples["three nodes"])
 
 
 @pytest.mark.parametrize("nodes", ["pairs", "triples"])

@@ -1,8 +1,6 @@
 """Streamed gossip: its rule against an oracle in float64, its shared model, and real processes."""
 
-import copy
 import math
-from collections import defaultdict
 
 import numpy as np
 import pytest
@@ -25,106 +23,19 @@ from hf_decentral.sync.gossip.averaging.stream import (
 from hf_decentral.sync.gossip.edits import EditDetector
 from hf_decentral.sync.transport import InMemoryTransport, pinned
 from tests.processes import run
-from tests.sync.cases import OPTIMIZERS, SHAPES, gradient, parameters
-from tests.sync.codecs.oracles import approximate_by_factors, approximate_by_signs
-
-LR = 0.05
-CLOSE_ENOUGH = math.sqrt(0.1)  # the shared model's distance from the mean, over the distance trained
-LARGER_SHAPES = ((70, 40), (40,), (24, 4, 15), ())  # with matrices that are worth factors
-GPT2_SHAPES = [(50257, 768), *[(768, 2304), (2304,), (768, 3072), (3072, 768), (768,)] * 12]
-WITH_FACTORS = {"averaging": "stream(5, 2, 2)", "shapes": LARGER_SHAPES}
-
-
-class Training:
-    """The workers of `hosts` in this process, or, with `worker`, one of them in its own."""
-
-    def __init__(
-        self, hosts, averaging="stream(3, 2)", optimizer=None, dtype=torch.float64, worker=None, shapes=SHAPES
-    ):
-        self.workers = range(len(hosts)) if worker is None else [worker]
-        self.is_stacked = worker is None
-        start = [p.expand(len(hosts), *p.shape) if self.is_stacked else p for p in parameters(dtype, shapes)]
-        self.model = torch.nn.ParameterList(p.clone() for p in start)
-        params = list(self.model)
-        self.optimizer = OPTIMIZERS[optimizer](params) if optimizer else torch.optim.SGD(params, lr=LR)
-        transport = InMemoryTransport(len(hosts)) if self.is_stacked else None
-        how = {"averaging": averaging, "hosts": hosts, "transport": transport, "model": self.model}
-        self.handle = gossip(decentralize(self.optimizer, "complete", **how))
-
-    def train(self, steps):
-        for step in range(self.handle.step, self.handle.step + steps):
-            for k, (p, rows) in enumerate(zip(self.model, self.weights(), strict=True)):
-                grads = [gradient(x, worker, step, k) for worker, x in zip(self.workers, rows, strict=True)]
-                p.grad = torch.stack(grads).view_as(p) if p.requires_grad else None
-            self.optimizer.step()
-        return self
-
-    def weights(self):
-        return [p.detach().clone() if self.is_stacked else p.detach()[None].clone() for p in self.model]
-
-    def evaluated(self):
-        with self.handle.averaged(self.model):
-            return self.weights()
-
-    def save(self):
-        return copy.deepcopy((self.model.state_dict(), self.optimizer.state_dict()))
-
-    def load(self, saved):
-        self.model.load_state_dict(saved[0])
-        self.optimizer.load_state_dict(saved[1])
-        return self
-
-
-def are_equal(first, second):
-    return all(torch.equal(a, b) for a, b in zip(first, second, strict=True))
-
-
-def distance(first, second):
-    return math.sqrt(sum(float((a - b).square().sum()) for a, b in zip(first, second, strict=True)))
-
-
-def means(weights):
-    return [x.mean(0) for x in weights]
-
-
-def quantize(d, rank):
-    return approximate_by_factors(d, rank) if rank else approximate_by_signs(d)
-
-
-def follow_rule(hosts, schedule, steps, shapes):
-    """Return each worker's weights and the shared model after SGD, by the formulas of the manual."""
-    machines = [[w for w, host in enumerate(hosts) if host == m] for m in dict.fromkeys(hosts)]
-    z = [p.numpy().reshape(math.prod(p.shape[:1]), -1).copy() for p in parameters(torch.float64, shapes)]
-    x = [np.stack([matrix] * len(hosts)) for matrix in z]
-    last = len(shapes) - 1  # parameters are sent in the order of the backward pass
-    turns = Turns(shapes[::-1], schedule)
-    in_flight = defaultdict(list)
-    for t in range(1, steps + 1):
-        for k, shape in enumerate(shapes):
-            for w, weights in enumerate(x[k]):
-                g = gradient(torch.from_numpy(weights).view(shape), w, t - 1, k)
-                weights -= LR * g.numpy().reshape(weights.shape)
-            for machine in machines:
-                x[k][machine] = x[k][machine].mean(0)
-        for k, rows, sent in in_flight.pop(t - schedule.delay, ()):
-            mean = sum(len(machine) / len(hosts) * q for machine, q in zip(machines, sent, strict=True))
-            z[k][rows] += mean
-            for machine, q in zip(machines, sent, strict=True):
-                x[k][machine, rows] += mean - q
-        for chunk in turns.get_fragment(t):
-            k, rows = last - chunk.parameter, slice(chunk.first_row, chunk.first_row + chunk.rows)
-            sent = [quantize(x[k][m[0], rows] - z[k][rows], chunk.rank) for m in machines]
-            in_flight[t].append((k, rows, sent))
-    return x, z
-
-
-def check_against_rule(hosts, schedule, shapes=SHAPES):
-    training = Training(hosts, format_stream(schedule), shapes=shapes).train(30)
-    x, z = follow_rule(hosts, schedule, 30, shapes)
-    for k, (weights, shared) in enumerate(zip(training.weights(), training.evaluated(), strict=True)):
-        np.testing.assert_allclose(weights.numpy().reshape(x[k].shape), x[k], rtol=0, atol=1e-12)
-        for worker in shared:
-            np.testing.assert_allclose(worker.numpy().reshape(z[k].shape), z[k], rtol=0, atol=1e-12)
+from tests.sync.cases import parameters
+from tests.sync.codecs.oracles import approximate_by_signs
+from tests.sync.gossip.streaming import (
+    CLOSE_ENOUGH,
+    GPT2_SHAPES,
+    LARGER_SHAPES,
+    WITH_FACTORS,
+    Training,
+    are_equal,
+    check_against_rule,
+    distance,
+    means,
+)
 
 
 @pytest.mark.parametrize(
@@ -135,7 +46,8 @@ def test_weights_and_shared_model_follow_the_rule(hosts, period, delay):
     check_against_rule(hosts, StreamSchedule(period, delay))
 
 
-@pytest.mark.parametrize("hosts", [(0, 1), (0, 1, 0, 2, 3)], ids=str)
+# Shares of powers of two: where signs cancel in an owner's mean, rounding must not decide the next sign.
+@pytest.mark.parametrize("hosts", [(0, 1), (0, 1, 0, 2, 3, 3, 3, 3)], ids=str)
 @pytest.mark.parametrize("schedule", [StreamSchedule(7, 2, 3), StreamSchedule(6, 4, 4)], ids=format_stream)
 def test_they_follow_it_with_factors(hosts, schedule):
     turns = Turns(LARGER_SHAPES, schedule)
@@ -355,7 +267,7 @@ def test_the_simulator_runs_it_with_few_bytes():
     assert streamed[-1].sent_bytes < exact[-1].sent_bytes / 5
 
 
-HOSTS = [(0, 1, 2, 3), (0, 0, 1, 1), (0, 1, 1, 1), (0, 0, 0, 0)]
+HOSTS = [(0, 1, 2, 3), (0, 0, 1, 1), (0, 1, 1, 1), (0, 0, 0, 0), (0, 1, 1, 2)]
 
 
 def train_save_and_end(hosts, worker=None):

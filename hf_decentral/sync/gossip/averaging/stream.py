@@ -16,6 +16,14 @@ fragment's next turn, so there is no separate residual. For the same reason a me
 discard loses nothing. CocktailSGD (Wang et al., ICML 2023) also sends parts of the difference from a shared
 model while it computes.
 
+From three machines on, every row has an *owner*, the only machine that receives the ``q_m``. It quantizes
+their mean again, keeps what that drops as a residual ``e``, and sends ``q`` to all::
+
+    s = e + sum_m w_m g_m q_m        q = Q(s)        e <- s - q
+
+So a machine sends less than two messages, however many machines there are. The gain ``g_m`` is 1, unless the
+machine takes shorter local steps; see ``sync/gossip/outer_step.py``.
+
 With an ``interval``, a matrix has its turn every so many steps, in as many bytes per step. ``Q`` then keeps
 only its leading directions. The machines' differences in those directions cost the most loss, so it pays to
 average them early. Vectors and thin matrices keep their one turn in a period.
@@ -26,8 +34,12 @@ This module says what is sent when. ``sync/gossip/stream.py`` sends it.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import chain, zip_longest
 from math import prod
 from typing import NamedTuple
+
+import torch
+from torch import Tensor
 
 from hf_decentral.errors import SettingsError, out_of_range_error
 from hf_decentral.rounds import Round
@@ -42,12 +54,16 @@ from hf_decentral.sync.gossip.averaging.base import (
 
 _MAX_CHUNK_ELEMENTS = 1 << 21  # bounds the temporaries on a GPU
 _MIN_RANK = 2  # below it, most of a payload would be the factors' units
+_MIN_ROWS_FOR_COLUMN_SCALES = 256  # with fewer, a cut would add over 6 % to an owner's part
+# Each of the two hops delays what its signs drop, and longer signs drop less. At 1.5 their error cost more.
+STRETCH = 1.25
 
 
 class Chunk(NamedTuple):
     """Consecutive rows of one parameter, which is seen as a matrix with its first axis as the rows.
 
-    It is sent as factors of its ``rank``, or as signs if that is 0.
+    It is sent as factors of its ``rank``, or as signs if that is 0. ``owner`` is the machine that
+    averages it, or None if each machine does.
     """
 
     parameter: int
@@ -55,23 +71,38 @@ class Chunk(NamedTuple):
     rows: int
     columns: int
     rank: int = 0
+    owner: int | None = None
+    has_column_scales: bool = True
 
     @property
     def payload_bytes(self) -> int:
         """The size of this chunk in a message."""
         if self.rank:
             return factors.count_payload_bytes(self.rows, self.columns, self.rank)
-        return signs.count_payload_bytes(self.rows, self.columns)
+        return signs.count_payload_bytes(self.rows, self.columns, self.has_column_scales)
+
+    def encode(self, matrices: Tensor) -> Tensor:
+        """Return the payloads ``[N, bytes]`` of matrices ``[N, rows, columns]``."""
+        if self.rank:
+            return factors.encode(matrices, self.rank)
+        return signs.encode(matrices, self.has_column_scales, 1.0 if self.owner is None else STRETCH)
+
+    def decode(self, payload: Tensor, dtype: torch.dtype) -> Tensor:
+        """Return the matrix ``[rows, columns]`` that one payload stands for."""
+        if self.rank:
+            return factors.decode(payload, self.rows, self.columns, self.rank, dtype)
+        return signs.decode(payload, self.rows, self.columns, dtype, self.has_column_scales)
 
 
 Fragment = list[Chunk]
-"""The chunks of one message."""
+"""The chunks that have their turn together, in the order of their owners."""
 
 
 def stream(period: int, delay: int, interval: int = 0) -> Averaging:
     """Return streamed gossip, which sends a machine's difference from a shared model in fragments.
 
-    A machine sends about ``1.1 / period`` bits per parameter and step to each other machine.
+    Each of two machines sends about ``1.1 / period`` bits per parameter and step, and each of more machines
+    less than twice that.
 
     Args:
         period: the steps in which every parameter is sent once.
@@ -113,23 +144,57 @@ def _check_no_other_delay(plan: GossipPlan) -> None:
 
 
 class Turns:
-    """The chunks that parameters of some shapes send after each step."""
+    """The chunks that parameters of some shapes send after each step; equally many bytes for each owner."""
 
-    def __init__(self, shapes: Sequence[Sequence[int]], schedule: StreamSchedule) -> None:
+    def __init__(self, shapes: Sequence[Sequence[int]], schedule: StreamSchedule, owners: int = 0) -> None:
+        self._rows = [prod(shape[:1]) for shape in shapes]
+        self._cycles: list[list[Fragment]] = []
+        for part in assign_owners(list_chunks(shapes), owners):
+            self._add_cycles(part, schedule)
+
+    def _add_cycles(self, chunks: Sequence[Chunk], schedule: StreamSchedule) -> None:
+        """Spread chunks over an interval's steps as factors, and the rest over a period's as signs."""
         share = schedule.interval / schedule.period
-        chunks = list_chunks(shapes)
         matrices = [chunk for chunk in chunks if _factorize(chunk, share).rank]
         others = [chunk for chunk in chunks if not _factorize(chunk, share).rank]
-        self._in_factors: list[Fragment] = []
+        in_factors: list[Fragment] = []
         for fragment in split_into_fragments(matrices, schedule.interval or 1):
             parts = [_factorize(chunk, share) for chunk in fragment]
-            self._in_factors.append([part for part in parts if part.rank])
+            in_factors.append([part for part in parts if part.rank])
             others += [part for part in parts if not part.rank]  # a few rows that a cut has left
-        self._in_signs = split_into_fragments(others, schedule.period)
+        in_signs = split_into_fragments(others, schedule.period)
+        self._cycles += [in_factors, [list(map(self._choose_scales, fragment)) for fragment in in_signs]]
+
+    def _choose_scales(self, chunk: Chunk) -> Chunk:
+        """Return the chunk, without column scales if it is a few rows that were cut out for an owner."""
+        is_thin = chunk.rows < min(_MIN_ROWS_FOR_COLUMN_SCALES, self._rows[chunk.parameter])
+        return chunk._replace(has_column_scales=chunk.owner is None or not is_thin)
 
     def get_fragment(self, step: int) -> Fragment:
         """Return what is sent once so many steps are taken."""
-        return self._in_factors[step % len(self._in_factors)] + self._in_signs[step % len(self._in_signs)]
+        return [chunk for cycle in self._cycles for chunk in cycle[step % len(cycle)]]
+
+
+def assign_owners(chunks: Sequence[Chunk], owners: int) -> list[Fragment]:
+    """Return each owner's equal part of the chunks; all as one part if there are no owners.
+
+    The parts do not depend on the schedule, so the residuals stay with their owners when that changes.
+    """
+    if not owners:
+        return [list(chunks)]
+    parts = split_into_fragments(chunks, owners)
+    return [[chunk._replace(owner=owner) for chunk in part] for owner, part in enumerate(parts)]
+
+
+def split_by_owner(fragment: Fragment, machines: int) -> list[Fragment]:
+    """Return the chunks of a fragment that each machine owns."""
+    return [[chunk for chunk in fragment if chunk.owner == machine] for machine in range(machines)]
+
+
+def plan_whole_round(chunks: Sequence[Chunk], owners: int, max_bytes: int) -> list[Fragment]:
+    """Return fragments that send every chunk once, with about ``max_bytes`` for each owner at most."""
+    by_owner = [group_chunks(part, max_bytes) for part in assign_owners(chunks, owners)]
+    return [list(chain(*parts)) for parts in zip_longest(*by_owner, fillvalue=())]
 
 
 def _factorize(chunk: Chunk, share: float) -> Chunk:
@@ -180,6 +245,11 @@ def group_chunks(chunks: Sequence[Chunk], max_bytes: int) -> list[Fragment]:
 def count_message_bytes(fragment: Sequence[Chunk]) -> int:
     """Return the size of a fragment's message."""
     return sum(chunk.payload_bytes for chunk in fragment)
+
+
+def split_message(fragment: Sequence[Chunk], message: Tensor) -> Sequence[Tensor]:
+    """Return each chunk's payload, given one or several messages with their bytes in the last axis."""
+    return message.split_with_sizes([chunk.payload_bytes for chunk in fragment], -1)
 
 
 def _iterate_chunks(shapes: Sequence[Sequence[int]]) -> Iterator[Chunk]:

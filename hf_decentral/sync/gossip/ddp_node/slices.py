@@ -172,4 +172,5 @@ class DDPSlices(WeightSlices):
         entries = filter(None, (self._division.find(same[0]) for same in tied))
         values = [entry.view_rows(z).clone() for entry, z in zip(entries, stream["values"], strict=True)]
         share = sum(map(torch.numel, values)) / sum(map(torch.numel, stream["values"]))
-        return {**stream, "values": values, "progress": share * stream["progress"], "sent": {}, "local": {}}
+        of_other_rows: dict[str, Any] = {"sent": {}, "local": {}, "residuals": {}}
+        return {**stream, "values": values, "progress": share * stream["progress"], **of_other_rows}

@@ -1,0 +1,202 @@
+"""Carry the fragments of streamed gossip from the step that encodes them to the step that applies them.
+
+Two machines exchange a fragment directly. On more machines it makes two hops. With a delay of three steps::
+
+    after step t:       each machine sends each owner its part of the fragment
+    after step t + 2:   each owner sends the mean of its part to all machines
+    after step t + 3:   all machines apply the means
+
+The second hop is the shorter one, since a step sends its replies before its new fragment.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from torch import Tensor
+
+from hf_decentral.sync.gossip import owners
+from hf_decentral.sync.gossip.averaging.base import Exchange
+from hf_decentral.sync.gossip.averaging.stream import Fragment, count_message_bytes, split_by_owner
+from hf_decentral.sync.gossip.bucket import BucketTransfer, defer_interrupt
+from hf_decentral.sync.gossip.machines import FRAGMENT_BUCKET, REPLY_BUCKET, MachineGroups
+from hf_decentral.sync.gossip.shared_model import SharedModel
+from hf_decentral.sync.gossip.step import GossipStep
+from hf_decentral.sync.transport.stopwatch import Stopwatch
+
+
+@dataclass
+class _Message:
+    """A fragment in flight.
+
+    Attributes:
+        payload: what the local workers have sent.
+        transfer: the present hop.
+        reply_step: the step after which the owners reply; None once the last hop has begun.
+        collected: what each local worker has received as an owner, once it has replied.
+    """
+
+    model: SharedModel
+    fragment: Fragment
+    payload: Tensor
+    transfer: BucketTransfer
+    reply_step: int | None = None
+    collected: Tensor | None = None
+
+
+class FragmentQueue:
+    """The fragments that one optimizer has in flight. All workers must call its methods in the same order.
+
+    Attributes:
+        stopwatch: times the steps' waits for other machines.
+    """
+
+    def __init__(self, gossip: GossipStep, machines: MachineGroups, delay: int) -> None:
+        self.stopwatch = Stopwatch()
+        self._gossip, self._machines, self._delay = gossip, machines, delay
+        self._transport = gossip.transport
+        self._shares = gossip.slices.worker_shares or machines.shares
+        self._messages: dict[int, _Message] = {}
+
+    @property
+    def transfers(self) -> dict[int, BucketTransfer]:
+        """The transfers in flight, by the step after which their fragment was encoded."""
+        return {step: message.transfer for step, message in self._messages.items()}
+
+    @property
+    def payloads(self) -> dict[int, Tensor]:
+        """What this process has sent, by the same steps. A resume gives them to :meth:`send` again."""
+        return {step: message.payload for step, message in self._messages.items()}
+
+    def encode(self, model: SharedModel, fragment: Fragment, gain: float) -> Tensor:
+        """Return each local worker's message for a fragment, ``[local workers, bytes]``."""
+        if not self._machines.owners:
+            return model.encode(fragment)
+        return owners.encode_parts(model, self._split(fragment), model.compute_gains(gain))
+
+    def send(
+        self, model: SharedModel, fragment: Fragment, payload: Tensor, step: int, can_postpone: bool = False
+    ) -> None:
+        """Begin to send a step's fragment, unless it can be postponed and ``postpone_exchange`` is active."""
+        message = self._messages[step] = self._prepare_message(model, fragment, payload, step)
+        self._start(message.transfer, can_postpone)
+
+    def wait_for_due(self, step: int) -> None:
+        """Wait for everything that :meth:`advance` needs once so many steps are taken."""
+        for sent, message in self._messages.items():
+            if sent + self._delay <= step:
+                with self.stopwatch.time_block():
+                    self._reply(message)  # only with a delay of one step, or after a resume
+                    message.transfer.wait()
+            elif _is_reply_due(message, step):
+                with self.stopwatch.time_block():
+                    message.transfer.wait()
+
+    def advance(self, step: int) -> None:
+        """Send the replies and apply the fragments that are due once so many steps are taken."""
+        self.wait_for_due(step)
+        for message in self._messages.values():
+            if _is_reply_due(message, step):
+                self._reply(message, can_postpone=True)
+        for sent in [sent for sent in self._messages if sent + self._delay <= step]:
+            self._apply(self._messages.pop(sent))
+
+    def apply_all(self) -> None:
+        """Apply all fragments in flight, whether they are due or not."""
+        for transfer in self.transfers.values():
+            transfer.start_if_postponed()
+        for message in self._messages.values():
+            self._reply(message)
+        for sent in list(self._messages):
+            self._apply(self._messages.pop(sent))
+
+    def exchange_now(self, model: SharedModel, fragment: Fragment, gain: float) -> None:
+        """Send a fragment, wait for it and apply it. All other transfers must have arrived."""
+        payload = self.encode(model, fragment, gain)
+        message = self._prepare_message(model, fragment, payload, self._gossip.step)
+        self._reply(message)
+        self._apply(message)
+
+    def clear(self) -> None:
+        """Forget the fragments in flight."""
+        self._messages.clear()
+
+    # ---- one fragment ----
+
+    def _prepare_message(
+        self, model: SharedModel, fragment: Fragment, payload: Tensor, step: int
+    ) -> _Message:
+        """Return a fragment's message, whose first hop has not started."""
+        machines, reply_step = self._machines, None
+        if machines.owners:
+            sizes = list(map(owners.count_part_bytes, self._split(fragment)))
+            largest = max((sizes[owner] for _, owner in self._list_local_owners()), default=0)
+            received = payload.new_empty((len(payload), len(machines) * largest))
+            exchange = machines.send_to_owners(payload, sizes, received)
+            reply_step = step + (self._delay + 1) // 2
+        else:
+            received = payload.new_empty((len(payload), len(machines), payload.shape[1]))
+            exchange = machines.gather_messages(payload, received)
+        transfer = self._prepare_transfer(exchange, received, step, FRAGMENT_BUCKET)
+        return _Message(model, fragment, payload, transfer, reply_step)
+
+    def _prepare_transfer(
+        self, exchange: Exchange, received: Tensor, step: int, bucket: int
+    ) -> BucketTransfer:
+        return BucketTransfer(exchange, received, self._transport, step, bucket, background=False, held=True)
+
+    def _start(self, transfer: BucketTransfer, can_postpone: bool) -> None:
+        if can_postpone and self._gossip.postponed is not None:
+            self._gossip.postponed.append(transfer)
+        else:
+            transfer.start_if_postponed()
+
+    def _reply(self, message: _Message, can_postpone: bool = False) -> None:
+        """Finish the hop to the owners and begin the hop back, unless the message is on its last hop."""
+        if message.reply_step is None:
+            return
+        collected = message.transfer.result()
+        parts = self._split(message.fragment)
+        sizes = list(map(count_message_bytes, parts))
+        replies = collected.new_empty((len(collected), max(sizes)))
+        for row, owner, messages in self._iterate_collected(parts, collected):
+            reply = owners.encode_reply(message.model, parts[owner], messages, self._shares)
+            replies[row, : len(reply)] = reply
+        received = collected.new_empty((len(collected), sum(sizes)))
+        exchange = self._machines.send_from_owners(replies, sizes, received)
+        message.transfer = self._prepare_transfer(exchange, received, message.reply_step, REPLY_BUCKET)
+        message.reply_step, message.collected = None, collected
+        self._start(message.transfer, can_postpone)
+
+    def _apply(self, message: _Message) -> None:
+        """Wait for a message's last hop, and update the shared model, the weights and the residuals."""
+        model, received = message.model, message.transfer.result()[0]
+        with defer_interrupt():
+            if message.collected is None:
+                local = self._machines.list_local_machines(self._transport)
+                model.apply(message.fragment, received, self._shares, local)
+                return
+            parts = self._split(message.fragment)
+            model.apply_mean(message.fragment, received, owners.remove_gains(parts, message.payload))
+            replies = received.split_with_sizes(list(map(count_message_bytes, parts)))
+            for _, owner, messages in self._iterate_collected(parts, message.collected):
+                owners.update_residuals(model, parts[owner], messages, self._shares, replies[owner])
+
+    def _split(self, fragment: Fragment) -> list[Fragment]:
+        return split_by_owner(fragment, len(self._machines))
+
+    def _list_local_owners(self) -> list[tuple[int, int]]:
+        return self._machines.list_local_owners(self._transport)
+
+    def _iterate_collected(
+        self, parts: list[Fragment], collected: Tensor
+    ) -> Iterator[tuple[int, int, Tensor]]:
+        """Yield each local owner's row, its machine, and the messages to it, ``[machines, bytes]``."""
+        for row, owner in self._list_local_owners():
+            if size := owners.count_part_bytes(parts[owner]):
+                yield row, owner, collected[row, : len(self._machines) * size].view(-1, size)
+
+
+def _is_reply_due(message: _Message, step: int) -> bool:
+    return message.reply_step is not None and message.reply_step <= step

@@ -1,0 +1,79 @@
+"""Average the parts of the shared model that this machine owns, on three or more machines.
+
+A message to an owner has each chunk's gain, and then the chunks' payloads. The owner's reply has only
+payloads. ``averaging/stream.py`` states the rule.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import torch
+from torch import Tensor
+
+from hf_decentral.sync.gossip.averaging.stream import Chunk, Fragment, count_message_bytes, split_message
+from hf_decentral.sync.gossip.shared_model import SharedModel
+
+_GAIN_DTYPE = torch.bfloat16
+
+
+def count_part_bytes(part: Fragment) -> int:
+    """Return the size of one machine's message to the owner of these chunks."""
+    return len(part) * _GAIN_DTYPE.itemsize + count_message_bytes(part)
+
+
+def encode_parts(model: SharedModel, parts: Sequence[Fragment], gains: Tensor) -> Tensor:
+    """Return each local worker's messages to all owners, one after the other, ``[local workers, bytes]``.
+
+    Args:
+        gains: for each parameter, the factor on this machine's difference in the mean.
+    """
+    blocks = []
+    for part in filter(None, parts):
+        payloads = model.encode(part)
+        header = torch.stack([gains[chunk.parameter] for chunk in part]).to(_GAIN_DTYPE).view(torch.uint8)
+        blocks += [header.expand(len(payloads), -1), payloads]
+    return torch.cat(blocks, 1)
+
+
+def remove_gains(parts: Sequence[Fragment], messages: Tensor) -> Tensor:
+    """Return the payloads in a result of :func:`encode_parts`."""
+    blocks = messages.split_with_sizes(list(map(count_part_bytes, parts)), 1)
+    return torch.cat([_split_header(part, block)[1] for part, block in zip(parts, blocks, strict=True)], 1)
+
+
+def encode_reply(model: SharedModel, part: Fragment, messages: Tensor, shares: Sequence[float]) -> Tensor:
+    """Return the quantized mean of the machines' ``messages``, ``[machines, bytes]``, plus the residuals.
+
+    It changes no state, so a fragment may still be discarded, or be sent again after a resume.
+    """
+    return torch.cat([chunk.encode(x[None])[0] for chunk, x in _iterate_sums(model, part, messages, shares)])
+
+
+def update_residuals(
+    model: SharedModel, part: Fragment, messages: Tensor, shares: Sequence[float], reply: Tensor
+) -> None:
+    """Keep what :func:`encode_reply` has dropped, for these chunks' next turn."""
+    # The sums are computed again: to keep them would take 32 times a message's memory on the GPU.
+    sums = _iterate_sums(model, part, messages, shares)
+    for (chunk, total), payload in zip(sums, split_message(part, reply), strict=True):
+        total.sub_(chunk.decode(payload, total.dtype))
+        model.residuals.view(chunk).copy_(total, non_blocking=True)
+
+
+def _split_header(part: Fragment, messages: Tensor) -> tuple[Tensor, Tensor]:
+    boundary = len(part) * _GAIN_DTYPE.itemsize
+    return messages[:, :boundary], messages[:, boundary:]
+
+
+def _iterate_sums(
+    model: SharedModel, part: Fragment, messages: Tensor, shares: Sequence[float]
+) -> Iterator[tuple[Chunk, Tensor]]:
+    """Yield each chunk with the sum of its residual and the machines' weighted differences."""
+    header, body = _split_header(part, messages)
+    by_chunk = zip(part, header.view(_GAIN_DTYPE).T, split_message(part, body), strict=True)
+    for chunk, gains, payloads in by_chunk:
+        total = model.residuals.view(chunk).to(messages.device, non_blocking=True, copy=True)
+        for payload, gain, share in zip(payloads, gains.to(total.dtype), shares, strict=True):
+            total.addcmul_(chunk.decode(payload, total.dtype), gain, value=share)
+        yield chunk, total

@@ -1,0 +1,223 @@
+"""Streamed gossip on three or more machines: the owners, their residuals, and AccumAdam's outer step."""
+
+import math
+
+import pytest
+import torch
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from hf_decentral import AccumAdamW
+from hf_decentral.sync.gossip.attach import restore_plan
+from hf_decentral.sync.gossip.averaging.base import StreamSchedule
+from hf_decentral.sync.gossip.averaging.stream import (
+    Turns,
+    assign_owners,
+    count_message_bytes,
+    list_chunks,
+    split_by_owner,
+)
+from hf_decentral.sync.gossip.shared_model import SharedModel
+from tests.sync.gossip.streaming import (
+    GPT2_SHAPES,
+    LARGER_SHAPES,
+    LR,
+    Training,
+    are_equal,
+    assert_follows,
+    distance,
+    follow_rule,
+    means,
+)
+
+FOUR = (0, 1, 2, 3)
+GAIN = 1.875
+EPS = 4.0  # so that a period changes the weights little, as in a fine-tune
+
+
+def without_moments(params):
+    """Return an AccumAdam whose direction is g / (|g| + EPS)."""
+    return AccumAdamW(params, LR, betas=(0.0, 0.0), eps=EPS, weight_decay=0.0)
+
+
+def make(averaging="stream(5, 3)", optimizer=without_moments, **how):
+    return Training(FOUR, averaging, optimizer, shapes=LARGER_SHAPES, **how)
+
+
+def use_ssh(monkeypatch):
+    monkeypatch.setattr("hf_decentral.sync.gossip.machines.is_tunnelled", lambda: True)
+
+
+def find_destination(training, gain=GAIN):
+    """Return the model at which the stream would arrive without further updates."""
+    model = training.handle.exchange.model
+    found = [z + gain * (x.detach().mean(0) - z) for x, z in zip(model.params, model.values, strict=True)]
+    for chunk in model.residuals.chunks:
+        rows = found[chunk.parameter].view(-1, chunk.columns).narrow(0, chunk.first_row, chunk.rows)
+        rows += model.residuals.view(chunk)
+    return found[::-1]
+
+
+def send_without_updates(training, steps):
+    training.optimizer.zero_grad()
+    for _ in range(steps):
+        training.optimizer.step()
+    return training
+
+
+def measure_scale(training):
+    """Return the length of a step over the learning rate's, from the elements that no fragment changes."""
+    before = training.weights()[0]
+    after, g = training.train(1).weights()[0], training.model[0].grad
+    return round(float(((before - after) * (g.abs() + EPS) / g).median()) / LR, 6)
+
+
+@pytest.mark.parametrize("owners", [4, 1], ids=["direct", "ssh"])
+def test_accumadam_takes_shorter_steps_and_their_mean_is_lengthened(owners, monkeypatch):
+    if owners == 1:
+        use_ssh(monkeypatch)
+    rule = FOUR, StreamSchedule(5, 3), 40, LARGER_SHAPES, owners
+    training = make().train(40)
+    assert_follows(training, *follow_rule(*rule, lambda g: g / (g.abs() + EPS) / GAIN, GAIN))
+    assert training.optimizer.param_groups[0]["lr"] == LR
+
+
+def test_accumadam_takes_whole_steps_on_two_machines_and_after_the_stream():
+    assert measure_scale(Training((0, 1), "stream(9, 3)", without_moments)) == 1
+    training = make().train(3)
+    training.handle.remove()
+    assert measure_scale(training) == 1
+
+
+@pytest.mark.parametrize("machines", [3, 4, 8, 16])
+def test_a_machine_sends_less_than_two_messages(machines):
+    two, more = (
+        Training(tuple(range(count)), "stream(4, 3)", shapes=[(256, 128)]).train(4) for count in (2, machines)
+    )
+    one_message, sent = (-each.handle.sent_bytes + each.train(4).handle.sent_bytes for each in (two, more))
+    assert one_message < sent < 2 * one_message
+
+
+@pytest.mark.parametrize("machines", [3, 4, 8])
+def test_the_owners_of_gpt2_get_equal_parts_in_every_step(machines):
+    even = count_message_bytes(list_chunks(GPT2_SHAPES)) / 40 / machines
+    turns = Turns(GPT2_SHAPES, StreamSchedule(40, 3), machines)
+    for step in range(40):
+        for part in split_by_owner(turns.get_fragment(step), machines):
+            assert 0.85 * even < count_message_bytes(part) < 1.1 * even
+
+
+@settings(max_examples=60, deadline=None, derandomize=True)
+@given(
+    st.lists(st.lists(st.integers(0, 40), max_size=3), min_size=1, max_size=5),
+    st.integers(1, 9),
+    st.integers(1, 8),
+)
+def test_a_period_sends_every_row_once_to_an_owner_that_no_schedule_changes(shapes, period, owners):
+    def list_rows(fragments):
+        chunks = [chunk for fragment in fragments for chunk in fragment]
+        return sorted((c.parameter, c.first_row + r, c.owner) for c in chunks for r in range(c.rows))
+
+    sent = list_rows(map(Turns(shapes, StreamSchedule(period, 1), owners).get_fragment, range(period)))
+    assert sent == list_rows(assign_owners(list_chunks(shapes), owners))
+    assert len(sent) == sum(math.prod(shape[:1]) for shape in shapes if math.prod(shape))
+
+
+def change_schedule(training):
+    shared = training.handle.exchange.release_model()
+    restore_plan(training.optimizer, "complete", "stream(4, 2)", hosts=FOUR)
+    training.handle.exchange.continue_from(shared)
+
+
+def accept_a_preview(training):
+    training.handle.exchange.preview_catch_up()
+    assert training.handle.exchange.model.preview is not None
+    training.handle.catch_up()
+
+
+EVENTS = {
+    "nothing": lambda training: None,
+    "discard": lambda training: training.handle.discard_exchange(),
+    "catch up": lambda training: training.handle.catch_up(),
+    "preview": accept_a_preview,
+    "another schedule": change_schedule,
+}
+
+
+@pytest.mark.parametrize("event", EVENTS)
+def test_no_progress_is_lost(event):
+    training = make().train(7)
+    destination = find_destination(training)
+    EVENTS[event](training)
+    assert distance(find_destination(training), destination) < 1e-12
+    lag = distance(means(training.evaluated()), destination)
+    assert distance(means(send_without_updates(training, 60).evaluated()), destination) < 0.1 * lag
+
+
+def test_the_whole_steps_before_auto_has_chosen_are_not_lengthened():
+    training = make("plain")
+    params = training.handle.wait_and_get_buckets().list_untied_params()
+    initial = SharedModel(params, training.handle.transport)
+    mean = means(training.train(4).weights())
+    restore_plan(training.optimizer, "complete", "stream(5, 3)", hosts=FOUR)
+    training.handle.exchange.continue_from(initial)
+    assert distance(find_destination(training), mean) < 1e-12
+
+
+def test_what_a_script_writes_is_not_lengthened_and_whole_steps_follow():
+    training = make().train(4)
+    training.model[0].data.fill_(100.0)
+    assert float(send_without_updates(training, 40).weights()[0].mean()) == pytest.approx(100, abs=0.5)
+    assert measure_scale(training) == measure_scale(make().load(training.save())) == 1
+
+
+def test_other_weights_beside_a_saved_optimizer_are_not_lengthened():
+    weights, optimizer = make().train(4).save()
+    weights["0"].fill_(100.0)
+    training = send_without_updates(make().load((weights, optimizer)), 60)
+    assert float(training.weights()[0].mean()) == pytest.approx(100, abs=0.5)
+
+
+def test_the_gain_returns_once_the_shared_model_has_followed_other_weights():
+    weights, optimizer = make().train(4).save()
+    weights["0"].mul_(1.01)
+    training = make().load((weights, optimizer))
+    assert measure_scale(training) == 1
+    assert measure_scale(training.train(30)) == round(1 / GAIN, 6)
+
+
+def test_whole_steps_follow_where_a_period_changes_the_weights_much():
+    training = make()
+    for p in training.model:
+        p.data.mul_(0.02)  # as before pre-training
+    assert measure_scale(training.train(14)) == round(1 / GAIN, 6)
+    assert measure_scale(training) == 1
+
+
+@pytest.mark.parametrize("stop", [1, 6])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("averaging", ["stream(2, 1)", "stream(5, 5)", "stream(6, 3, 3)"])
+def test_a_resume_is_exact_with_fragments_on_both_hops(stop, dtype, averaging):
+    whole, first, resumed = (make(averaging, "accumadamw", dtype=dtype) for _ in range(3))
+    resumed.train(1).load(first.train(stop).save())
+    assert are_equal(resumed.evaluated(), first.evaluated())
+    for training, steps in ((whole, 18), (resumed, 18 - stop)):
+        training.train(steps).handle.average_parameters()
+    assert are_equal(resumed.weights(), whole.weights())
+
+
+def test_a_run_with_direct_connections_resumes_through_ssh(monkeypatch):
+    whole = make().train(20)
+    saved, before = whole.save(), whole.evaluated()
+    use_ssh(monkeypatch)
+    resumed = make().load(saved)
+    assert are_equal(resumed.evaluated(), before)
+    assert are_equal(resumed.weights(), whole.weights())
+    destination = find_destination(resumed)
+    assert distance(find_destination(send_without_updates(resumed, 9)), destination) < 1e-12
+
+
+def test_nan_on_one_machine_reaches_all():
+    training = make(optimizer=None).train(2)
+    training.model[0].data[2, 5, 5] = math.nan
+    assert send_without_updates(training, 8).weights()[0][:, 5, 5].isnan().all()
