@@ -1,4 +1,4 @@
-"""Check on two or three virtual GPUs what streamed gossip holds there, and that its steps never stop the host."""
+"""Check on virtual GPUs what streamed gossip holds there, and that its steps never stop the host."""
 
 import gc
 import os

@@ -23,8 +23,8 @@ from hf_decentral.sync.gossip.shared_model import SharedModel
 from hf_decentral.sync.replicas.deferred import APPLIES_AVERAGES, RATE_FACTOR
 from hf_decentral.sync.transport import Transport
 
-# Exact in bfloat16. From 2 on, the shared model would diverge in directions where the machines converge.
-GAIN = 1.875
+# Exact in bfloat16. Towards 2, the shared model oscillates in directions where the machines have converged.
+GAIN = 1.625
 _MAX_CHANGE = 0.1  # of the matrices' norm in a period; benchmarks/RESULTS.md has runs on both sides
 _CHECK_EVERY = 16  # steps; a check makes the host wait for the GPU
 _PAUSE_PERIODS = 6  # after which the shared model has followed other weights

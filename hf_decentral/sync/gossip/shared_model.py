@@ -15,7 +15,6 @@ from hf_decentral.errors import checkpoint_mismatch_error
 from hf_decentral.sync.codecs.base import add_scaled_without_fma_
 from hf_decentral.sync.gossip.averaging.base import StreamSchedule
 from hf_decentral.sync.gossip.averaging.stream import (
-    STRETCH,
     Chunk,
     Fragment,
     Turns,
@@ -208,8 +207,7 @@ class SharedModel:
         of_worker = tuple(map(sum, zip(*self._transport.gather_in_shard_group(local), strict=True)))
         distances, residuals, progress = zip(*self._transport.gather(of_worker), strict=True)
         lacking = max(distances) + machines * sum(residuals)  # residuals do not cancel in a mean
-        # The owners' stretched signs make the progress look larger than it is.
-        return is_close_enough(lacking, min(progress) / (STRETCH**2 if any(residuals) else 1), machines)
+        return is_close_enough(lacking, min(progress), machines)
 
     def find_unequal(self, places: Collection[int]) -> set[int]:
         """Return the places, among those given, of the parameters that do not hold the shown values."""

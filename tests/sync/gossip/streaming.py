@@ -76,6 +76,16 @@ def means(weights):
     return [x.mean(0) for x in weights]
 
 
+def find_destination(training, gain=1.0):
+    """Return the mean and the owners' residuals, at which the stream would arrive without updates."""
+    model = training.handle.exchange.model
+    found = [z + gain * (x.detach().mean(0) - z) for x, z in zip(model.params, model.values, strict=True)]
+    for chunk in model.residuals.chunks:
+        rows = found[chunk.parameter].view(-1, chunk.columns).narrow(0, chunk.first_row, chunk.rows)
+        rows += model.residuals.view(chunk)
+    return found[::-1]
+
+
 def quantize(d, chunk, has_owners):
     if chunk.rank:
         return approximate_by_factors(d, chunk.rank)

@@ -34,6 +34,7 @@ from tests.sync.gossip.streaming import (
     are_equal,
     check_against_rule,
     distance,
+    find_destination,
     means,
 )
 
@@ -153,7 +154,7 @@ def test_an_evaluation_sends_nothing_and_does_not_change_training():
 @pytest.mark.parametrize("averaging", ["stream(25, 2)", "stream(25, 2, 10)"])
 def test_the_end_is_close_to_the_mean_and_is_the_model_last_evaluated(steps, hosts, averaging):
     training = Training(hosts, averaging, shapes=LARGER_SHAPES).train(steps)
-    mean = means(training.weights())
+    mean = find_destination(training)
     training.handle.catch_up()
     evaluated = training.evaluated()
     training.handle.average_parameters(training.model)

@@ -26,12 +26,13 @@ from tests.sync.gossip.streaming import (
     are_equal,
     assert_follows,
     distance,
+    find_destination,
     follow_rule,
     means,
 )
 
 FOUR = (0, 1, 2, 3)
-GAIN = 1.875
+GAIN = 1.625
 EPS = 4.0  # so that a period changes the weights little, as in a fine-tune
 
 
@@ -46,16 +47,6 @@ def make(averaging="stream(5, 3)", optimizer=without_moments, **how):
 
 def use_ssh(monkeypatch):
     monkeypatch.setattr("hf_decentral.sync.gossip.machines.is_tunnelled", lambda: True)
-
-
-def find_destination(training, gain=GAIN):
-    """Return the model at which the stream would arrive without further updates."""
-    model = training.handle.exchange.model
-    found = [z + gain * (x.detach().mean(0) - z) for x, z in zip(model.params, model.values, strict=True)]
-    for chunk in model.residuals.chunks:
-        rows = found[chunk.parameter].view(-1, chunk.columns).narrow(0, chunk.first_row, chunk.rows)
-        rows += model.residuals.view(chunk)
-    return found[::-1]
 
 
 def send_without_updates(training, steps):
@@ -147,9 +138,9 @@ EVENTS = {
 @pytest.mark.parametrize("event", EVENTS)
 def test_no_progress_is_lost(event):
     training = make().train(7)
-    destination = find_destination(training)
+    destination = find_destination(training, GAIN)
     EVENTS[event](training)
-    assert distance(find_destination(training), destination) < 1e-12
+    assert distance(find_destination(training, GAIN), destination) < 1e-12
     lag = distance(means(training.evaluated()), destination)
     assert distance(means(send_without_updates(training, 60).evaluated()), destination) < 0.1 * lag
 
@@ -161,7 +152,7 @@ def test_the_whole_steps_before_auto_has_chosen_are_not_lengthened():
     mean = means(training.train(4).weights())
     restore_plan(training.optimizer, "complete", "stream(5, 3)", hosts=FOUR)
     training.handle.exchange.continue_from(initial)
-    assert distance(find_destination(training), mean) < 1e-12
+    assert distance(find_destination(training, GAIN), mean) < 1e-12
 
 
 def test_what_a_script_writes_is_not_lengthened_and_whole_steps_follow():
@@ -213,8 +204,8 @@ def test_a_run_with_direct_connections_resumes_through_ssh(monkeypatch):
     resumed = make().load(saved)
     assert are_equal(resumed.evaluated(), before)
     assert are_equal(resumed.weights(), whole.weights())
-    destination = find_destination(resumed)
-    assert distance(find_destination(send_without_updates(resumed, 9)), destination) < 1e-12
+    destination = find_destination(resumed, GAIN)
+    assert distance(find_destination(send_without_updates(resumed, 9), GAIN), destination) < 1e-12
 
 
 def test_nan_on_one_machine_reaches_all():

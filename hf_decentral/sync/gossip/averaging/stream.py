@@ -56,7 +56,7 @@ _MAX_CHUNK_ELEMENTS = 1 << 21  # bounds the temporaries on a GPU
 _MIN_RANK = 2  # below it, most of a payload would be the factors' units
 _MIN_ROWS_FOR_COLUMN_SCALES = 256  # with fewer, a cut would add over 6 % to an owner's part
 # Each of the two hops delays what its signs drop, and longer signs drop less. At 1.5 their error cost more.
-STRETCH = 1.25
+_STRETCH = 1.25
 
 
 class Chunk(NamedTuple):
@@ -85,7 +85,7 @@ class Chunk(NamedTuple):
         """Return the payloads ``[N, bytes]`` of matrices ``[N, rows, columns]``."""
         if self.rank:
             return factors.encode(matrices, self.rank)
-        return signs.encode(matrices, self.has_column_scales, 1.0 if self.owner is None else STRETCH)
+        return signs.encode(matrices, self.has_column_scales, 1.0 if self.owner is None else _STRETCH)
 
     def decode(self, payload: Tensor, dtype: torch.dtype) -> Tensor:
         """Return the matrix ``[rows, columns]`` that one payload stands for."""
