@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from rich import box
 from rich.table import Table
 
-from hf_decentral.job.planner.plan_settings import PlanSettings
+from hf_decentral.job.planner.plan_settings import WARNING, PlanSettings
 from hf_decentral.job.planner.units import format_number
 from hf_decentral.sync.codecs.gradients.formats import AUTO_SUGGESTIONS
 from hf_decentral.utils import files
@@ -72,7 +72,8 @@ class PlanCommand(PlanSettings):
 
         measured = given if given.is_sharded else self._balance(given, notes)  # shards keep equal shares
         averagings = self.parse_list_flag("averaging")
-        topologies = ["allreduce"] if self.lengths else self.parse_list_flag("topology")
+        by_tokens = self.lengths and not given.is_sharded
+        topologies = ["allreduce"] if by_tokens else self.parse_list_flag("topology")
         make_plan = partial(
             plan,
             topologies=topologies,
@@ -92,7 +93,10 @@ class PlanCommand(PlanSettings):
         points = [] if self.png is None else predict_scaling(measured, topologies, averagings)
         console = files.make_console()
         show = partial(console.print, markup=False, soft_wrap=True)
+        warnings = [note for note in notes if note.startswith(WARNING)]
+        notes = [note for note in notes if note not in warnings]
         head = [
+            *(line for warning in warnings for line in (warning, "")),
             *plan_report.compare_with_one_machine(given, planned),
             *plan_report.describe_recommendation(given, planned),
         ]

@@ -13,7 +13,9 @@ from hf_decentral.job.planner.planning import choose_gossip, plan, recommend_gos
 from hf_decentral.plugin.report.format_bits import FormatBits
 from hf_decentral.plugin.report.gossip_advice import GossipOffer
 from hf_decentral.plugin.running_job import add_step_time, read_job
+from hf_decentral.sync.gossip import averaged, decentralize
 from hf_decentral.sync.handlers.state import Machines, RunState
+from hf_decentral.sync.transport import InMemoryTransport
 from hf_decentral.sync.transport.link_test import LinkBandwidth
 
 SHAPES = guess_transformer_shapes(20e6)
@@ -117,3 +119,37 @@ def test_the_lines_for_compression_are_printed_only_where_it_is_clearly_sooner()
     assert lines in recommend_gossip(describe_twice(4, bits=30)[1]).why
     assert "allreduce" not in recommend_gossip(describe_twice(4, bits=30, steps=10**6)[1]).why
     assert "allreduce" not in recommend_gossip(describe_twice(4, bits=0.25)[1]).why
+
+
+@pytest.mark.parametrize(
+    ("bits", "stream_ratio", "expected"), [(25, 1.02, "stream"), (25, 1.05, "bf16"), (100, 1.02, "plain")]
+)
+def test_a_near_tie_on_a_slow_link_keeps_the_checkpoint_after_a_failure(bits, stream_ratio, expected):
+    ratios = {"gossip+plain": 1.0, "gossip+bf16": 1.0, "gossip": stream_ratio}
+    chosen = recommend_gossip(replace(describe_twice(2, bits)[1], given_ratios=ratios))
+    assert chosen.codec.startswith(expected)
+    assert ("no checkpoint when a machine fails" in chosen.why) == (expected != "stream")
+
+
+def test_a_run_gives_the_ratio_that_the_plan_has_for_fine_tuning():
+    flags, running = describe_twice(4, bits=100)
+    [row] = [row for row in plan(flags, fine_tuning=True).rows if row.topology == "auto"]
+    assert f"in fine-tuning, about {row.steps_to_same_loss:.2f}" in recommend_gossip(running).why
+
+
+def test_where_no_gossip_fits_the_plan_shows_the_smallest_as_a_run_would_take_it():
+    assert choose_gossip(replace(describe_twice(2, bits=100)[1], spare_bytes=-1.0)).is_streamed
+
+
+def test_bf16_gossip_keeps_updates_below_its_resolution():
+    """``auto`` counts bf16 as plain gossip, also at the learning rates of fine-tuning."""
+    start = torch.linspace(1.0, 1.9, 64)
+    weights = torch.nn.Parameter(start.repeat(2, 1))
+    optimizer = decentralize(
+        torch.optim.SGD([weights], 2e-5), topology="aer", averaging="bf16", transport=InMemoryTransport(2)
+    )
+    for _ in range(100):
+        weights.grad = torch.tensor([[2.0], [0.0]]).repeat(1, 64)
+        optimizer.step()
+    with averaged(torch.nn.ParameterList([weights])):
+        torch.testing.assert_close(start - weights[0], torch.full((64,), 100 * 2e-5), rtol=0.01, atol=0)

@@ -102,7 +102,8 @@ class Job(ClusterProfile):
         share = size / gpus if is_sharded else size
         if (STATE_COPIES - 1) * share > gpu_bytes:  # not even AdamW fits, so memory decides nothing
             return replace(self, is_sharded=is_sharded, is_offloaded=is_sharded)
-        return replace(self, is_sharded=is_sharded, spare_bytes=gpu_bytes - STATE_COPIES * share)
+        spare = gpu_bytes - STATE_COPIES * share  # only with shards does All-Reduce need less than a stream
+        return replace(self, is_sharded=is_sharded, spare_bytes=spare if is_sharded else max(0.0, spare))
 
     def merge_nodes(self) -> Job:
         """Return the job with each node as one worker, whose GPUs each encode and average a slice."""

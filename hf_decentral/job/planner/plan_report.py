@@ -19,11 +19,7 @@ from hf_decentral.job.planner.planning import (
 from hf_decentral.job.planner.predict import Prediction
 from hf_decentral.job.planner.scaling import ScalingPoint
 from hf_decentral.job.planner.units import format_number
-from hf_decentral.sync.codecs.gradients.formats import (
-    get_caution,
-    is_gradient_only,
-    uses_adapter_format,
-)
+from hf_decentral.sync.codecs.gradients.formats import get_caution, is_gradient_only, uses_adapter_format
 from hf_decentral.utils import pictures
 
 MAX_ROWS = 5

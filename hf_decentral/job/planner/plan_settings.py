@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from hf_decentral.job.planner.job import Job
     from hf_decentral.job.planner.measured import ClusterProfile
 
+WARNING = "warning: "  # begins a note that is printed before the answer
 _MAX_MEMORY_BANDWIDTH = 8e12  # bytes/s; bounds the step time, as a step reads every parameter
 _GPU_GB = 80
 _MAX_PLANNED_SAMPLES = 16_384
@@ -238,7 +239,12 @@ class PlanSettings:
         if (needed := STATE_COPIES * job.work.parameter_bytes / 1e9) > size:
             cure = "all rows shard the model inside each machine" if job.is_sharded else "it may not fit"
             cure += ", and offload it, which these times leave out" * job.is_offloaded
-            notes.append(f"DDP needs {needed:,.4g} GB on each GPU, and --gpu-memory is {size:g}, so {cure}")
+            note = f"DDP needs {needed:,.4g} GB on each GPU, and --gpu-memory is {size:g}, so {cure}"
+            notes.append(note if job.is_sharded and not job.is_offloaded else WARNING + note)
+        if self.sharded and not job.is_sharded:
+            notes.append("--sharded is not used, since it needs a --workers-per-host of 2 or more")
+        if self.lengths and job.is_sharded:
+            notes.append("--lengths is not used, since the plan gives sharded workers equal shares")
         return job
 
     def _apply_job_flags(self, profile: ClusterProfile, measured: ClusterProfile | None) -> ClusterProfile:

@@ -7,7 +7,6 @@ import shlex
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Protocol
 
 from hf_decentral.errors import out_of_range_error
 from hf_decentral.job.config.strategy import ALLREDUCE, AUTO
@@ -22,19 +21,13 @@ from hf_decentral.job.planner.candidates import (
 )
 from hf_decentral.job.planner.job import Job
 from hf_decentral.job.planner.measured import ClusterProfile
-from hf_decentral.job.planner.predict import (
-    Prediction,
-    predict_candidate_performance,
-)
-from hf_decentral.job.planner.prices import (
-    GOSSIP,
-    find_given_ratio,
-    validate_steps_to_loss_ratios,
-)
+from hf_decentral.job.planner.predict import Prediction, predict_candidate_performance
+from hf_decentral.job.planner.prices import GOSSIP, find_given_ratio, validate_steps_to_loss_ratios
+from hf_decentral.job.planner.scaling import ScalingPoint
 from hf_decentral.job.planner.stream_costs import derive_conditions
 from hf_decentral.job.planner.units import format_number
 from hf_decentral.sync.chooser.ranking import CLEARLY_SOONER, Cost, rank_methods
-from hf_decentral.sync.chooser.ranking import TIE_RATIO as TIE_RATIO
+from hf_decentral.sync.chooser.ranking import TIE_RATIO as TIE_RATIO  # its released place
 from hf_decentral.sync.codecs.gradients.formats import (
     FORMATS,
     PLAIN,
@@ -48,6 +41,7 @@ from hf_decentral.utils.log import format_seconds, format_with_unit
 
 USUAL_TOPOLOGY = "aer"
 """The topology that ``auto`` takes between machines, unless it streams."""
+_LATE_SHARE = 0.01  # of a step; if plain gossip waits longer, the link counts as slow
 _BASELINE = CandidateStrategy(ALLREDUCE, PLAIN)
 
 
@@ -83,9 +77,13 @@ def pick_best_prediction(rows: Sequence[Prediction]) -> Prediction:
         coarse = coarseness.get(strip_arguments(row.codec), math.inf)
         return row.topology != ALLREDUCE, coarse, rounds, row.sent_bytes, row.step_seconds
 
+    return _pick_in_order(sorted(rows, key=preference))
+
+
+def _pick_in_order(rows: Sequence[Prediction]) -> Prediction:
     costs = {
         row: Cost(row.step_seconds, row.steps_to_same_loss, not row.missing_bytes, not row.mark)
-        for row in sorted(rows, key=preference)
+        for row in rows
     }
     return rank_methods(costs)[0]
 
@@ -99,21 +97,14 @@ def list_automatic_gossip(job: Job) -> list[CandidateStrategy]:
 
 def choose_gossip(job: Job) -> Prediction:
     """Return the prediction for the gossip that ``topology="auto"`` takes between this job's machines."""
+    job = replace(job, spare_bytes=max(0.0, job.spare_bytes))  # a job that runs at all can stream
     _, *rows = predict_candidate_performance(job, [_BASELINE, *list_automatic_gossip(job)], interval=False)
-    return pick_best_prediction(rows)
+    if rows[0].wire_seconds > _LATE_SHARE * rows[0].step_seconds:
+        rows.sort(key=lambda row: not row.is_streamed)  # it wins a tie, for its checkpoint after a failure
+    return _pick_in_order(rows)
 
 
-class _Configuration(Protocol):
-    """Anything that names a topology and an averaging method."""
-
-    @property
-    def topology(self) -> str: ...
-
-    @property
-    def codec(self) -> str: ...
-
-
-def format_method_name(prediction: _Configuration) -> str:
+def format_method_name(prediction: Prediction | Recommendation | ScalingPoint) -> str:
     """Return a configuration's readable name, such as ``"aer with int4"`` or ``"All-Reduce in 4 bits"``."""
     if prediction.topology == ALLREDUCE:
         return get_gradient_format_title(prediction.codec)
@@ -224,8 +215,14 @@ def _list_job_candidates(
 ) -> tuple[list[CandidateStrategy], dict[str, str]]:
     """Return the methods that a job can launch, and the reason for each requested one that it cannot."""
     nodes = job.merge_nodes()
-    if job.is_sharded:  # only whole nodes can gossip, and FSDP2 has no hook for bf16
-        compared, left_out = list_candidates(nodes, topologies or (), averagings)
+    if job.is_sharded:
+        names = topologies if averagings else topologies or ()  # by default, auto is the only gossip
+        compared, left_out = list_candidates(nodes, names, averagings)
+        if job.machines == 1:
+            asked = sorted({*(topologies or ()), *(averagings or ())} - {ALLREDUCE, PLAIN})
+            left_out |= dict.fromkeys(asked, "with a sharded model, it needs several machines")
+        elif "bf16" in (averagings or ()):
+            left_out["allreduce + bf16"] = "FSDP2 has no hook for it"
         compared[1:] = [each for each in compared if each.rounds is not None or is_quantized(each.averaging)]
     else:
         compared, left_out = list_candidates(job, topologies, averagings)
@@ -301,7 +298,12 @@ def recommend_gossip(job: Job) -> Recommendation:
             "step, overlapped with compute, and each matrix has its turn every "
             f"{schedule.steps_between_turns} steps. "
         )
+    else:
+        why += "This gossip writes no checkpoint when a machine fails, so save regularly. "
     why += f"Expect about {row.steps_to_same_loss:.2f} times the steps for All-Reduce's loss"
+    tuned = replace(job, is_fine_tuning=True).estimate_step_ratio(row.topology, row.codec)
+    if tuned < row.steps_to_same_loss:  # a run does not know whether its model is pretrained
+        why += f" in pre-training, which this estimate assumes (in fine-tuning, about {tuned:.2f})"
     reduced = predict_candidate_performance(job, _list_job_candidates(job, (), None)[0], interval=False)
     why += _suggest_all_reduce(row, reduced[1:] if job.is_sharded else reduced)  # plain shards over all nodes
     topology = stream.TOPOLOGY if schedule else USUAL_TOPOLOGY

@@ -6,10 +6,7 @@ import math
 from dataclasses import replace
 
 from hf_decentral.job.planner.assumed import count_workers_per_host
-from hf_decentral.job.planner.candidates import (
-    estimate_averaging_cost,
-    get_parameter_dtype,
-)
+from hf_decentral.job.planner.candidates import estimate_averaging_cost, get_parameter_dtype
 from hf_decentral.job.planner.codec_costs import guess_transformer_shapes
 from hf_decentral.job.planner.iteration import SyncMethodSpec
 from hf_decentral.job.planner.job import Job

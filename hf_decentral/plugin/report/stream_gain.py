@@ -5,9 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from hf_decentral.job.planner.job import Job
-from hf_decentral.job.planner.stream import (
-    estimate_catch_up_seconds,
-)
+from hf_decentral.job.planner.stream import estimate_catch_up_seconds
 from hf_decentral.job.planner.stream_costs import derive_conditions
 from hf_decentral.sync.chooser.step_ratios import estimate_stream_ratio
 
