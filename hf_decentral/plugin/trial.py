@@ -167,8 +167,8 @@ class StepTimingTrial:
             began = self._step_began
             self.restart_step_clock()
             self._durations.append(self._step_began - began)
-        if self.initial_weights is not None and self.handle.workers > 2:
-            self.initial_weights.edits.record_weights()  # a stream must not scale what the script writes
+        if self.initial_weights is not None and self.handle.workers > 2:  # so a stream may have a gain
+            self.initial_weights.edits.record_weights()  # which must not multiply what the script writes
         self._on_step(self)
 
 

@@ -3,6 +3,7 @@
 import os
 import shutil
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -105,6 +106,18 @@ def check_three_nodes(folder):
     assert trainer.plugin.handles[0].exchange.machines.owners == 3
     again = make(f"{folder}/again", shallow_model(0.1), **options)
     assert torch.equal(train(again, f"{folder}/whole/checkpoint-3"), final)
+
+    # Nothing is applied in three steps, so an export must add the gain to the workers' mean.
+    options |= {"averaging": "stream(8, 8)", "learning_rate": 1e-5, "save_strategy": "steps", "save_steps": 3}
+    train(make(f"{folder}/early", **options))
+    with patch("hf_decentral.sync.gossip.outer_step.GAIN", 1.0):
+        train(make(f"{folder}/whole_steps", **options))
+    if dist.get_rank() == 0:
+        moves = []
+        for name in ("early", "whole_steps"):
+            export_checkpoint(Path(folder, name, "checkpoint-3"), exported := Path(folder, name, "exported"))
+            moves.append(weights(runs.GPT2LMHeadModel.from_pretrained(exported)) - weights(shallow_model()))
+        assert torch.dist(*moves) < 0.05 * moves[1].norm()
 
 
 def check_an_edit_before_auto_streams_on_three_nodes(folder):

@@ -57,9 +57,19 @@ def catch_up_model_files(folder: Path, staged: Path, rename: Callable[[str], str
     progress = sum(stream["progress"] for stream in streams)
     if len(workers) < total and is_close_enough(distance, progress, total / len(workers)):
         return _UNCHANGED  # it has averaged out noise that a part of the workers still has
+    gain = _read_gain(workers)
+    if gain != 1 and len(workers) == total:  # of a part of the workers, it would also multiply the noise
+        for mean, old in pairs:
+            mean.add_((mean - old).nan_to_num_(0.0), alpha=gain - 1)  # inf - inf is NaN
     for path, weights in saved.items():
         _write_weights(weights | means[path], path)
     return f"Its model is the mean of {len(workers)} of the {total} workers, since the checkpoint's lags."
+
+
+def _read_gain(workers: list[list[State]]) -> float:
+    """Return the factor by which all streams would multiply the workers' differences."""
+    streams = (stream for worker in workers for process in worker for stream in _list_stream_states(process))
+    return min(1.0 if stream.get("edited") else float(stream.get("gain", 1.0)) for stream in streams)
 
 
 def _list_stream_states(process: State) -> list[State]:

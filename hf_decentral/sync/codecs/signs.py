@@ -32,18 +32,14 @@ def count_payload_bytes(rows: int, columns: int, has_column_scales: bool = True)
     return _SCALE_BYTES * (rows + columns * has_column_scales) + _count_padded_bits(rows * columns) // 8
 
 
-def encode(matrices: Tensor, has_column_scales: bool = True, max_stretch: float = 1.0) -> Tensor:
+def encode(matrices: Tensor, has_column_scales: bool = True) -> Tensor:
     """Return the payloads ``[N, bytes]`` of float32 or float64 matrices ``[N, rows, columns]``.
 
     An element that is not finite spreads to the scales, so that it reaches every receiver.
-
-    Args:
-        max_stretch: signs with the least error cover only about two thirds of a row, along that row. Its
-            scale grows by up to this factor to cover all of it.
     """
     size = prod(matrices.shape[1:])
     scratch = matrices.new_empty(matrices.shape)
-    scales = _fit_scales(matrices, scratch, has_column_scales, max_stretch).bfloat16()
+    scales = _fit_scales(matrices, scratch, has_column_scales).bfloat16()
     # A CPU vectorizes a comparison only if its result has the operands' dtype.
     is_positive = torch.ge(matrices, 0, out=scratch).flatten(1).bool()
     if padding := _count_padded_bits(size) - size:
@@ -64,20 +60,14 @@ def decode(
     return matrix.mul_(scales[rows:]) if has_column_scales else matrix
 
 
-def _fit_scales(matrices: Tensor, scratch: Tensor, has_column_scales: bool, max_stretch: float) -> Tensor:
+def _fit_scales(matrices: Tensor, scratch: Tensor, has_column_scales: bool) -> Tensor:
     """Return the scales of each matrix's rows and then of its columns, if those have any."""
-    # No sign is zero, so rows and columns of zeros get a scale of zero.
+    # No sign is zero, so only a scale of zero keeps a row or a column of zeros.
     if matrices.shape[2] == 1:  # most parameters are vectors, which need no fit
         rows = torch.threshold(matrices.flatten(1).abs(), SMALLEST_ROW, 0.0)
         return pad(rows, (0, int(has_column_scales)), value=1.0)
     with without_autocast(matrices):
-        rows, columns = fit_row_column_scales(matrices, scratch)  # leaves the absolute values in scratch
-        if not has_column_scales:
-            columns.fill_(1.0)
-        if max_stretch > 1:
-            squares = torch.linalg.vector_norm(matrices, dim=2, keepdim=True).square_()
-            covering = squares.div_((scratch @ columns.mT).clamp_(min=SMALLEST_ROW))
-            rows = covering.clamp_(rows, max_stretch * rows)
+        rows, columns = fit_row_column_scales(matrices, scratch)
     rows = torch.threshold(rows.flatten(1), SMALLEST_ROW, 0.0)
     if not has_column_scales:
         return rows

@@ -15,6 +15,9 @@ from hf_decentral.sync.gossip.averaging.stream import Chunk, Fragment, count_mes
 from hf_decentral.sync.gossip.shared_model import SharedModel
 
 _GAIN_DTYPE = torch.bfloat16
+# Of the residual, in each reply. Machines that converge within a period send again what the residual still
+# holds, so all of it would count twice, and the shared model would keep oscillating.
+_FEEDBACK = 0.5
 
 
 def count_part_bytes(part: Fragment) -> int:
@@ -43,11 +46,12 @@ def remove_gains(parts: Sequence[Fragment], messages: Tensor) -> Tensor:
 
 
 def encode_reply(model: SharedModel, part: Fragment, messages: Tensor, shares: Sequence[float]) -> Tensor:
-    """Return the quantized mean of the machines' ``messages``, ``[machines, bytes]``, plus the residuals.
+    """Return the quantized mean of the machines' ``messages``, ``[machines, bytes]``, with some residual.
 
     It changes no state, so a fragment may still be discarded, or be sent again after a resume.
     """
-    return torch.cat([chunk.encode(x[None])[0] for chunk, x in _iterate_sums(model, part, messages, shares)])
+    sums = _iterate_sums(model, part, messages, shares, _FEEDBACK)
+    return torch.cat([chunk.encode(total[None])[0] for chunk, total in sums])
 
 
 def update_residuals(
@@ -55,7 +59,7 @@ def update_residuals(
 ) -> None:
     """Keep what :func:`encode_reply` has dropped, for these chunks' next turn."""
     # The sums are computed again: to keep them would take 32 times a message's memory on the GPU.
-    sums = _iterate_sums(model, part, messages, shares)
+    sums = _iterate_sums(model, part, messages, shares, 1.0)
     for (chunk, total), payload in zip(sums, split_message(part, reply), strict=True):
         total.sub_(chunk.decode(payload, total.dtype))
         model.residuals.view(chunk).copy_(total, non_blocking=True)
@@ -67,13 +71,13 @@ def _split_header(part: Fragment, messages: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def _iterate_sums(
-    model: SharedModel, part: Fragment, messages: Tensor, shares: Sequence[float]
+    model: SharedModel, part: Fragment, messages: Tensor, shares: Sequence[float], feedback: float
 ) -> Iterator[tuple[Chunk, Tensor]]:
-    """Yield each chunk with the sum of its residual and the machines' weighted differences."""
+    """Yield each chunk with the machines' weighted differences, plus ``feedback`` times its residual."""
     header, body = _split_header(part, messages)
     by_chunk = zip(part, header.view(_GAIN_DTYPE).T, split_message(part, body), strict=True)
     for chunk, gains, payloads in by_chunk:
-        total = model.residuals.view(chunk).to(messages.device, non_blocking=True, copy=True)
+        total = model.residuals.view(chunk).to(messages.device, non_blocking=True) * feedback
         for payload, gain, share in zip(payloads, gains.to(total.dtype), shares, strict=True):
             total.addcmul_(chunk.decode(payload, total.dtype), gain, value=share)
         yield chunk, total

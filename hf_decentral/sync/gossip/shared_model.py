@@ -25,7 +25,8 @@ from hf_decentral.sync.gossip.averaging.stream import (
 from hf_decentral.sync.gossip.averaging.vectors import get_state_dtype
 from hf_decentral.sync.gossip.edits import EditDetector
 from hf_decentral.sync.gossip.residuals import Residuals
-from hf_decentral.sync.replicas.parameters import all_finite, view_with_worker_axis
+from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
+from hf_decentral.sync.replicas.parameters import all_finite, to_local, view_with_worker_axis
 from hf_decentral.sync.transport import Transport
 from hf_decentral.sync.transport.pinned import PinnedPool, has_free_host_memory
 from hf_decentral.utils.log import format_with_unit, warn_once
@@ -269,6 +270,14 @@ def is_close_enough(squared_distance: float, progress: float, machines: float) -
     More machines may each be further away: their differences are mostly noise, which cancels in their mean.
     """
     return not squared_distance > _CLOSE_ENOUGH * machines * progress  # no round would fix a NaN
+
+
+def find_differing(params: Sequence[Tensor], transport: Transport) -> list[Tensor]:
+    """Return the parameters that are not bitwise equal on all workers. Collective."""
+    if len(transport.local) > 1:
+        return [p for p in params if not torch.equal(p, p[:1].expand_as(p))]
+    checksums = transport.gather([compute_tensor_checksum(to_local(p)) for p in params])
+    return [p for p, *every in zip(params, *checksums, strict=True) if len(set(every)) > 1]
 
 
 def view_chunk_of_weights(param: Tensor, chunk: Chunk, transport: Transport) -> Tensor:

@@ -29,11 +29,10 @@ from hf_decentral.sync.gossip.fragments import FragmentQueue
 from hf_decentral.sync.gossip.local_weights import LocalWeights, load_local_weights
 from hf_decentral.sync.gossip.machines import MachineGroups
 from hf_decentral.sync.gossip.outer_step import OuterStep
-from hf_decentral.sync.gossip.shared_model import SharedModel, is_close_enough
+from hf_decentral.sync.gossip.shared_model import SharedModel, find_differing, is_close_enough
 from hf_decentral.sync.gossip.step import GossipStep
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
 from hf_decentral.sync.replicas.parameters import get_params, to_local, view_with_worker_axis
-from hf_decentral.sync.transport import Transport
 from hf_decentral.sync.transport.processes import gather_from_all_processes
 from hf_decentral.utils.log import warn_once
 
@@ -198,6 +197,8 @@ class Stream(WeightExchange):
             self._rebuild(params)
             if params and not self._follows_stream:  # the optimizer has taken whole steps since that model
                 self.model.shorten_differences(self._gain)
+            if params and self.machines.owners:
+                self.model.edits.record_weights()
 
     def _adopt(self, model: SharedModel, residuals: Mapping[str, Tensor]) -> None:
         self.model = model
@@ -454,7 +455,8 @@ class Stream(WeightExchange):
         sent = self._in_flight.payloads
         state = {**self.model.state_dict(), "sent": sent, "has_caught_up": self._has_caught_up}
         if self.machines.owners:
-            state |= {"owners": self.machines.owners, "residuals": dict(self.model.residuals.tensors)}
+            residuals = dict(self.model.residuals.tensors)
+            state |= {"owners": self.machines.owners, "residuals": residuals, "gain": self._gain}
         return state | self._outer.state_dict(self.model)
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -487,11 +489,3 @@ class Stream(WeightExchange):
         self._has_caught_up = state["has_caught_up"]
         for step, payload in state["sent"].items():
             self._in_flight.send(model, self._turns.get_fragment(step), payload.to(model.device), step)
-
-
-def find_differing(params: Sequence[Tensor], transport: Transport) -> list[Tensor]:
-    """Return the parameters that are not bitwise equal on all workers. Collective."""
-    if len(transport.local) > 1:
-        return [p for p in params if not torch.equal(p, p[:1].expand_as(p))]
-    checksums = transport.gather([compute_tensor_checksum(to_local(p)) for p in params])
-    return [p for p, *every in zip(params, *checksums, strict=True) if len(set(every)) > 1]

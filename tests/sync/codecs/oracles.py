@@ -10,12 +10,10 @@ def round_to_bfloat16(values):
     return torch.tensor(values).bfloat16().double().numpy()
 
 
-def approximate_by_signs(d, has_column_scales=True, max_stretch=1.0):
+def approximate_by_signs(d, has_column_scales=True):
     """Signs times the rows' mean magnitudes times the columns' mean ratios to those, both in bfloat16."""
     rows = np.abs(d).mean(1, keepdims=True)
     columns = (np.abs(d) / rows).mean(0, keepdims=True) if has_column_scales else np.ones_like(d[:1])
-    covering = np.square(d).sum(1, keepdims=True) / (np.abs(d) * columns).sum(1, keepdims=True)
-    rows = np.clip(covering, rows, max_stretch * rows)
     return np.where(d >= 0, 1.0, -1.0) * round_to_bfloat16(rows) * round_to_bfloat16(columns)
 
 

@@ -86,10 +86,10 @@ def find_destination(training, gain=1.0):
     return found[::-1]
 
 
-def quantize(d, chunk, has_owners):
+def quantize(d, chunk):
     if chunk.rank:
         return approximate_by_factors(d, chunk.rank)
-    return approximate_by_signs(d, chunk.has_column_scales, 1.25 if has_owners else 1.0)
+    return approximate_by_signs(d, chunk.has_column_scales)
 
 
 def follow_rule(hosts, schedule, steps, shapes, owners, direction=lambda g: g, gain=1.0):
@@ -111,15 +111,15 @@ def follow_rule(hosts, schedule, steps, shapes, owners, direction=lambda g: g, g
         for k, rows, chunk, sent in in_flight.pop(t - schedule.delay, ()):
             mean = sum(len(machine) / len(hosts) * q for machine, q in zip(machines, sent, strict=True))
             if owners:
-                residuals[k][rows] += gain * mean
-                mean = quantize(residuals[k][rows], chunk, owners)
-                residuals[k][rows] -= mean
+                exact = gain * mean
+                mean = quantize(exact + residuals[k][rows] / 2, chunk)
+                residuals[k][rows] += exact - mean
             z[k][rows] += mean
             for machine, q in zip(machines, sent, strict=True):
                 x[k][machine, rows] += mean - q
         for chunk in turns.get_fragment(t):
             k, rows = last - chunk.parameter, slice(chunk.first_row, chunk.first_row + chunk.rows)
-            sent = [quantize(x[k][m[0], rows] - z[k][rows], chunk, owners) for m in machines]
+            sent = [quantize(x[k][m[0], rows] - z[k][rows], chunk) for m in machines]
             in_flight[t].append((k, rows, chunk, sent))
     return x, z
 

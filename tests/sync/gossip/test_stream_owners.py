@@ -1,6 +1,7 @@
 """Streamed gossip on three or more machines: the owners, their residuals, and AccumAdam's outer step."""
 
 import math
+from functools import partial
 
 import pytest
 import torch
@@ -32,7 +33,7 @@ from tests.sync.gossip.streaming import (
 )
 
 FOUR = (0, 1, 2, 3)
-GAIN = 1.625
+GAIN = 1.5
 EPS = 4.0  # so that a period changes the weights little, as in a fine-tune
 
 
@@ -139,10 +140,10 @@ EVENTS = {
 def test_no_progress_is_lost(event):
     training = make().train(7)
     destination = find_destination(training, GAIN)
+    lag = distance(means(training.evaluated()), destination)
     EVENTS[event](training)
     assert distance(find_destination(training, GAIN), destination) < 1e-12
-    lag = distance(means(training.evaluated()), destination)
-    assert distance(means(send_without_updates(training, 60).evaluated()), destination) < 0.1 * lag
+    assert distance(means(send_without_updates(training, 150).evaluated()), destination) < 0.1 * lag
 
 
 def test_the_whole_steps_before_auto_has_chosen_are_not_lengthened():
@@ -206,6 +207,33 @@ def test_a_run_with_direct_connections_resumes_through_ssh(monkeypatch):
     assert are_equal(resumed.weights(), whole.weights())
     destination = find_destination(resumed, GAIN)
     assert distance(find_destination(send_without_updates(resumed, 9), GAIN), destination) < 1e-12
+
+
+@pytest.mark.parametrize(("kind", "limit"), [(torch.optim.AdamW, 0.05), (AccumAdamW, 0.2)])
+def test_the_shared_model_settles_where_the_machines_converge_within_a_period(kind, limit):
+    torch.manual_seed(0)
+    training = Training(FOUR, "stream(25, 3)", partial(kind, lr=0.002, weight_decay=0.0), shapes=[(32, 64)])
+    (x,) = training.model
+    error = 0.01 * torch.randn_like(x[0])
+    optimum = x[0].detach() + error
+    for _ in range(400):
+        x.grad = x.detach() - optimum + 0.01 * torch.randn_like(x)
+        training.optimizer.step()
+    assert (training.evaluated()[0][0] - optimum).square().sum() < limit * error.square().sum()
+
+
+def test_bf16_weights_take_the_steps_of_two_machines():
+    four, two = (Training(hosts, optimizer="accumadamw", dtype=torch.bfloat16) for hosts in (FOUR, (0, 1)))
+    assert are_equal([x[:2] for x in four.train(2).weights()], two.train(2).weights())
+
+
+def test_a_resume_is_exact_and_a_write_is_found_directly_after_a_change_of_the_schedule():
+    change_schedule(whole := make().train(7))
+    resumed = make("stream(4, 2)").load(whole.save())
+    assert are_equal(resumed.train(6).weights(), whole.train(6).weights())
+    change_schedule(whole)
+    whole.model[0].data.fill_(100.0)
+    assert float(send_without_updates(whole, 40).weights()[0].mean()) == pytest.approx(100, abs=0.5)
 
 
 def test_nan_on_one_machine_reaches_all():

@@ -19,10 +19,11 @@ model while it computes.
 From three machines on, every row has an *owner*, the only machine that receives the ``q_m``. It quantizes
 their mean again, keeps what that drops as a residual ``e``, and sends ``q`` to all::
 
-    s = e + sum_m w_m g_m q_m        q = Q(s)        e <- s - q
+    s = sum_m w_m g_m q_m        q = Q(s + e / 2)        e <- e + s - q
 
 So a machine sends less than two messages, however many machines there are. The gain ``g_m`` is 1, unless the
-machine takes shorter local steps; see ``sync/gossip/outer_step.py``.
+machine takes shorter local steps; see ``sync/gossip/outer_step.py``. What no exchange changes is now
+``z + e + sum_m w_m g_m (x_m - z)``.
 
 With an ``interval``, a matrix has its turn every so many steps, in as many bytes per step. ``Q`` then keeps
 only its leading directions. The machines' differences in those directions cost the most loss, so it pays to
@@ -55,8 +56,6 @@ from hf_decentral.sync.gossip.averaging.base import (
 _MAX_CHUNK_ELEMENTS = 1 << 21  # bounds the temporaries on a GPU
 _MIN_RANK = 2  # below it, most of a payload would be the factors' units
 _MIN_ROWS_FOR_COLUMN_SCALES = 256  # with fewer, a cut would add over 6 % to an owner's part
-# Each of the two hops delays what its signs drop, and longer signs drop less. At 1.5 their error cost more.
-_STRETCH = 1.25
 
 
 class Chunk(NamedTuple):
@@ -85,7 +84,7 @@ class Chunk(NamedTuple):
         """Return the payloads ``[N, bytes]`` of matrices ``[N, rows, columns]``."""
         if self.rank:
             return factors.encode(matrices, self.rank)
-        return signs.encode(matrices, self.has_column_scales, 1.0 if self.owner is None else _STRETCH)
+        return signs.encode(matrices, self.has_column_scales)
 
     def decode(self, payload: Tensor, dtype: torch.dtype) -> Tensor:
         """Return the matrix ``[rows, columns]`` that one payload stands for."""
