@@ -62,6 +62,7 @@ AUTO_JOBS = ((2, 0.05), (4, 2), (2, 8), (4, 16), (2, 25), (4, 40))
 """The machines of each job, and the bits that their links carry for a parameter and step."""
 STEP_SECONDS, LAYERS, WIDTH = 0.25, 4, 384
 _TIMED_SECONDS, _HOPELESS_STEPS = 3.0, 50
+_BURST_STEPS = 100  # in which a burst of the slowest link could hide a stream that sends too much
 
 
 @dataclass
@@ -304,6 +305,8 @@ def time_gossip(topology: str, averaging: str | None = None) -> tuple[dict[str, 
     # Two steps of aer include one exchange of each machine, which is enough if that takes long.
     transfer = 32 * LAYERS * WIDTH**2 / plugin.handler.state.get_link_rate()
     is_slow = not is_stream(plugin.averaging) and transfer > _TIMED_SECONDS
+    if transfer > _HOPELESS_STEPS * STEP_SECONDS:
+        time_steps(_BURST_STEPS)
     own = time_steps(2 if is_slow else round(_TIMED_SECONDS / STEP_SECONDS))
     seconds = sum(plugin.handler.gather(own)) / plugin.workers
     job = read_job(plugin.handler.state, plugin.handler.optimizers, range(plugin.workers))

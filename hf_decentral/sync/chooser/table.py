@@ -32,6 +32,7 @@ _SKETCH = "assumed from a prototype"
 _AUTHORS = "published in WangZesen/tiny-llm"
 _PLAN = "compare_quality.py --dataset TEXT --output_dir found --plan benchmarks/plans/"
 _TUNE = "step_ratios.py tune TEXT --conditions best"
+_MANY = f"{_TUNE} --batch 16 --rates 3e-4 --machines"
 _PRETRAIN = "step_ratios.py pretrain TEXT --conditions best --batch 32 --rates 5.6e-3"
 _ADAPTER = "adapter_loss.py TEXT --model MODEL --task TASK --rates RATES"
 
@@ -42,25 +43,26 @@ STEP_RATIOS = (
     StepRatio(ADAPTER_GRADIENTS, 1, 10, 1.15, _ADAPTER),
     StepRatio(ADAPTER_GRADIENTS, 1, 20, 1.04, _ADAPTER),
     StepRatio(PRETRAINING, 4, 1, 1.3, f"{_PLAN}short_runs.yaml"),
-    StepRatio(PRETRAINING, 8, 1, 1.4, _SKETCH),
+    StepRatio(PRETRAINING, 8, 1, 1.50, "assumed from fine-tuning"),
     StepRatio(PRETRAINING, 16, 1, 1.77, _SKETCH),
     StepRatio(PRETRAINING, 4, 20, 1.12, _AUTHORS),
     StepRatio(PRETRAINING, 8, 20, 1.23, f"{_PRETRAIN} --methods gossip --machines 8"),
+    StepRatio(PRETRAINING, 16, 20, 1.4, ASSUMED),
     StepRatio(PRETRAINING, 4, 80, 1.03, _AUTHORS),
+    StepRatio(PRETRAINING, 16, 80, 1.1, ASSUMED),
     StepRatio(PRETRAINING, 16, 2400, 1.0, "published in arXiv 2410.11998"),
     StepRatio(FINE_TUNING, 2, 0, 1.07, f"{_TUNE} --rates 2e-4 --methods gossip"),
-    StepRatio(FINE_TUNING, 4, 0, 1.07, f"{_TUNE} --rates 1.4e-4 --steps 100 --methods gossip --machines 4"),
-    StepRatio(FINE_TUNING, 8, 0, 1.18, f"{_TUNE} --rates 1.4e-4 --steps 100 --methods gossip --machines 8"),
+    StepRatio(FINE_TUNING, 4, 0, 1.25, f"{_MANY} 4 --methods gossip --seeds 0"),
+    StepRatio(FINE_TUNING, 8, 0, 1.50, f"{_MANY} 8 --methods gossip --seeds 0"),
     StepRatio(FINE_TUNING, 16, 0, 1.77, _SKETCH),
     StepRatio(ADAPTER_GOSSIP, 4, 16, 1.02, "gossip_loss.py TEXT --lora 16 --rates 2e-3"),
     StepRatio(OTHER_GOSSIP, 2, 0, 1.3, ASSUMED),
     StepRatio(STREAM, 2, 5, 1.15, f"{_TUNE} --rates 2e-4 --bits 0.25"),
     StepRatio(STREAM, 2, 25, 1.25, f"{_TUNE} --rates 2e-4"),
-    StepRatio(STREAM, 4, 2, 1.21, _SKETCH),
-    StepRatio(STREAM, 4, 8, 1.29, _SKETCH),
-    StepRatio(STREAM, 4, 37, 1.58, _SKETCH),
-    StepRatio(STREAM, 8, 2, 1.4, ASSUMED),
-    StepRatio(STREAM, 8, 43, 2.39, _SKETCH),
+    StepRatio(STREAM, 4, 8, 1.32, f"{_MANY} 4 --bits 0.25"),
+    StepRatio(STREAM, 4, 38, 1.74, f"{_MANY} 4"),
+    StepRatio(STREAM, 8, 9, 1.71, f"{_MANY} 8 --bits 0.25 --seeds 0"),
+    StepRatio(STREAM, 8, 44, 2.82, f"{_MANY} 8"),
 )
 
 # These assumptions extend the rows to other runs.

@@ -16,6 +16,7 @@ from hf_decentral.utils.launched import read_launch_info
 # Links pass the first tens of kB in a burst, so smaller messages would overstate the rate.
 _MIN_BYTES, _SMALL_MODEL_BYTES, _MAX_BYTES = 2**17, 2**20, 2**25
 _TARGET_SECONDS = 0.25
+_SLOW_SECONDS = 0.5
 _RELIABLE_SECONDS = 0.05  # a shorter transfer shows the overheads of the hosts more than the link
 
 
@@ -56,9 +57,10 @@ def measure_link_bandwidth(
             all_reduce_mean_(values)
             values[0].item()  # waits for an accelerator
             times.append(time.perf_counter() - began)
-        fastest = values.new_tensor([min(times)])
-        all_reduce_mean_(fastest)  # all members must choose the same next size
-        return float(fastest)
+        # A burst shortens the first transfer, and on a slow link by more than any jitter lengthens one.
+        seconds = values.new_tensor([times[-1] if min(times) > _SLOW_SECONDS else min(times)])
+        all_reduce_mean_(seconds)  # all members must choose the same next size
+        return float(seconds)
 
     latency = time_all_reduce(64 * group_size)
     size, largest = _MIN_BYTES, min(max(model_bytes, _SMALL_MODEL_BYTES), _MAX_BYTES)
