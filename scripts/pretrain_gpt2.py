@@ -6,6 +6,7 @@
 
 Writes metrics.jsonl, summary.json, checkpoints/ and model/ (the consensus; loads with from_pretrained) into
 --output_dir, which all hosts share. What is special about gossip here is the three calls marked with (*).
+The flags and their checks are in hf_decentral/tools/experiments/gpt2_flags.py.
 """
 
 from __future__ import annotations
@@ -25,37 +26,33 @@ from typing import Any
 
 import torch
 from accelerate import Accelerator
-from accelerate.utils import InitProcessGroupKwargs, PrecisionType, ProjectConfiguration, set_seed
+from accelerate.utils import InitProcessGroupKwargs, ProjectConfiguration, set_seed
 from tqdm import tqdm
 from transformers import GPT2LMHeadModel
 from transformers.optimization import get_cosine_with_min_lr_schedule_with_warmup
 
 from hf_decentral import DecentralizedPlugin
-from hf_decentral.errors import LeftBehind, exit_without_traceback, out_of_range_error, unknown_name_error
+from hf_decentral.errors import LeftBehind, exit_without_traceback, out_of_range_error
 from hf_decentral.tools.experiments import (
     RunFolder,
-    SettingFlags,
     ThroughputMeter,
     TrainingDuration,
     can_resume,
-    check_minimums,
     complete_summary,
     create_progress_bar,
     describe_preparation,
     estimate_consensus_distance,
     get_host_output_folder,
     get_hyperparameters,
-    get_optimizer_entry,
     get_settings_from_flags,
+    gpt2_flags,
     identity,
     is_quantized,
     keep_freed_memory,
     kept_flags,
     mark_unfinished,
-    option,
     parse_flags_and_recipe,
     pin_to_one_core,
-    read_run,
     restore_torch_reducer,
     should_use_cpu,
     tune_ddp,
@@ -65,63 +62,19 @@ from hf_decentral.tools.text import TextData, build_gpt2, copy_to_device, load_t
 
 
 @dataclass
-class Settings(SettingFlags):  # type: ignore[misc]
-    """The script's flags. Each may also be set in the --recipe; the command line takes precedence."""
+class Settings(gpt2_flags.Flags):
+    """The script's flags, which --help lists. In a copy, add a field here for a new flag or default."""
 
-    recipe: str | None = option("YAML file with defaults for all other flags.")
-    dataset: str | None = option("File, folder or Hub id (OWNER/NAME[:CONFIG]); default: a small text.")
-    dataset_revision: str | None = option(
-        "Commit, branch or tag on the Hub; default: the latest, which the run then keeps."
-    )
-    prepare_only: bool = option("Download and tokenize the data into the cache, then exit.", False)
-    text_column: str = option("Column, or JSON key, that holds the text.", "text")
-    streaming: bool = option("Tokenize while training, and keep no tokens on disk.", False)
-    validation_fraction: float = option("Share held out where the dataset has no validation split.", 0.05)
-    paper_protocol: bool = option("Draw validation documents and contexts' offsets at random.", False)
-    tokenizer: str = option("Hub name or folder, or bpe:SIZE to train one on the text.", "bpe:2048")
-    cache_dir: str | None = option("Where tokens are kept; default: in the Hugging Face cache.")
-    average_every: int = option("With gossip, steps between exact means of all workers; 0: none.", 0)
-    optim: str | None = option(
-        "adamw, adam, sgd, muon, accumadamw, ...; default: adamw; with gossip accumadamw or the algorithm's."
-    )
-    fused: bool = option("Under All-Reduce, use the fused kernel of adam or adamw.", True)
-    n_layer: int = option("Number of layers.", 4)
-    n_head: int = option("Number of attention heads.", 4)
-    n_embd: int = option("Hidden size.", 128)
-    block_size: int = option("Tokens in a context.", 64)
-    vocab_size: int | None = option("Rows of the embedding; default: the tokenizer's size.")
-    bias: bool = option("Train biases. Without, they are zero and stay zero.", True)
-    dropout: float = option("Dropout probability of all layers.", 0.0)
-    max_steps: int = option("Optimizer steps.", 200)
-    max_seconds: float | None = option("Train this long: --max_steps and --eval_every are scaled to fit.")
-    assumed_link: str = option("Bandwidth, as 50mbit, at which sent bytes use up --max_seconds.", "none")
-    batch_size: int = option("Contexts in a micro-batch of one worker.", 8)
-    gradient_accumulation_steps: int = option(
-        "Micro-batches in a step; default: 1, or as the global batch needs."
-    )
-    global_batch_size: int | None = option("Contexts in a step of all workers; makes --batch_size a maximum.")
-    lr: float = option("Highest learning rate.", 1e-3)
-    min_lr: float | None = option("Last learning rate; default: a tenth of --lr.")
-    warmup_steps: int = option("Steps in which the learning rate rises to --lr.", 20)
-    embedding_scale: float | None = option("Multiplies --lr for the embeddings; try the worker count.")
-    step_scale: float | None = option("Multiplies AccumAdam's steps, but not its weight decay; default: 1.")
-    weight_decay: float = option("Decay of matrices only; an L2 penalty under adam and accumadam.", 0.1)
-    beta1: float = option("First beta of Adam.", 0.9)
-    beta2: float = option("Second beta of Adam.", 0.98)
-    clip: float = option("Largest norm of a worker's gradient; 0: unlimited.", 1.0)
-    mixed_precision: str | None = option("no, bf16 or fp16; default: as launched.")
-    compile: bool = option("Compile the model with torch.compile.", False)
-    one_core: bool = option("Without GPUs, keep each worker on one core, for a fair comparison.", False)
-    seed: int = option("Seed of the weights, of dropout and of the order of the data.", 0)
-    output_dir: str = option("Folder for metrics, checkpoints and the model.", "runs/pretrain_gpt2")
-    baseline: str | None = option("Folder of a finished run: the summary says when its loss was reached.")
-    log_every: int = option("Steps between lines of metrics.jsonl.", 10)
-    eval_every: int = option("Steps between validations of the consensus; 0: only at the end.", 100)
-    eval_contexts: int = option("Validation contexts, over all workers; 0: all there are.", 512)
-    save_every: int = option("Steps between checkpoints; 0: only after SIGTERM or Ctrl-C.", 0)
-    resume: bool = option("Resume from the last complete checkpoint in --output_dir.", False)
-    auto_resume: bool = option("Resume if there is a checkpoint, else start; for jobs that restart.", False)
-    report_to: str = option("Comma-separated Accelerate trackers: tensorboard, wandb; or none.", "none")
+
+check_settings = gpt2_flags.check_settings
+split_batch = gpt2_flags.split_batch
+
+COUNTS = gpt2_flags.COUNTS  # for code that imports it from this script
+SIZES = gpt2_flags.SIZES
+TEXT = ("dataset", "text_column", "tokenizer", "streaming", "validation_fraction")
+FIXED = (*SIZES, *TEXT, "vocab_size", "bias", "optim", "seed")  # may not change on resume
+SCHEDULE = ("lr", "min_lr", "warmup_steps", "clip", "eval_every", "average_every")
+SAME = (*SCHEDULE, "seed", "batch_size", "gradient_accumulation_steps", "global_batch_size")  # on all hosts
 
 
 def build_model(s: Settings, tokenizer: Any) -> GPT2LMHeadModel:
@@ -132,74 +85,32 @@ def build_model(s: Settings, tokenizer: Any) -> GPT2LMHeadModel:
             "--vocab_size", vocabulary, f"{len(tokenizer)} (tokenizer) or more", "raise it"
         )
     return build_gpt2(
-        vocab_size=vocabulary, n_positions=s.block_size, n_layer=s.n_layer, n_head=s.n_head, n_embd=s.n_embd,
-        resid_pdrop=s.dropout, embd_pdrop=s.dropout, attn_pdrop=s.dropout,
-        bos_token_id=tokenizer.eos_token_id, eos_token_id=tokenizer.eos_token_id,
+        vocab_size=vocabulary,
+        n_positions=s.block_size,
+        n_layer=s.n_layer,
+        n_head=s.n_head,
+        n_embd=s.n_embd,
+        resid_pdrop=s.dropout,
+        embd_pdrop=s.dropout,
+        attn_pdrop=s.dropout,
+        bos_token_id=tokenizer.eos_token_id,
+        eos_token_id=tokenizer.eos_token_id,
         bias=s.bias,
-    )  # fmt: skip
-
-
-SIZES = ("n_layer", "n_head", "n_embd", "block_size")
-TEXT = ("dataset", "text_column", "tokenizer", "streaming", "validation_fraction")
-COUNTS = (*SIZES, "max_steps", "batch_size", "gradient_accumulation_steps", "log_every")  # 1 or more
-FIXED = (*SIZES, *TEXT, "vocab_size", "bias", "optim", "seed")  # may not change on resume
-SCHEDULE = ("lr", "min_lr", "warmup_steps", "clip", "eval_every", "average_every")
-SAME = (*SCHEDULE, "seed", "batch_size", "gradient_accumulation_steps", "global_batch_size")  # on all hosts
-
-
-def check_settings(s: Settings) -> None:
-    """Reject invalid settings before the data is downloaded and tokenized."""
-    check_minimums(s, 1, (*COUNTS, "global_batch_size"))
-    check_minimums(s, 0, ("warmup_steps", "eval_every", "eval_contexts", "save_every", "average_every"))
-    check_minimums(s, 0, ("lr", "min_lr", "weight_decay", "seed"))
-    for name in ("beta1", "beta2", "dropout"):
-        if not 0 <= getattr(s, name) < 1:
-            raise out_of_range_error(
-                f"--{name}", getattr(s, name), "0 to below 1", "correct the flag or the recipe"
-            )
-    for name in ("max_seconds", "embedding_scale", "step_scale"):
-        if (value := getattr(s, name)) is not None and not 0 < value < math.inf:
-            raise out_of_range_error(f"--{name}", value, "a number above 0", "correct it or leave it out")
-    if s.n_embd % s.n_head:
-        raise out_of_range_error(
-            "--n_embd", s.n_embd, f"a multiple of --n_head {s.n_head}", "change one of them"
-        )
-    if s.mixed_precision is not None and s.mixed_precision not in PrecisionType.list():
-        raise unknown_name_error("--mixed_precision", s.mixed_precision, PrecisionType.list())
-    if s.prepare_only and s.streaming:
-        raise out_of_range_error(
-            "--streaming", True, "tokens that --prepare_only can store", "leave one of them out"
-        )
-    if s.optim:
-        get_optimizer_entry(s.optim)
-    if s.baseline and not s.prepare_only:
-        read_run(Path(s.baseline))
-
-
-def split_batch(s: Settings, processes: int) -> tuple[Fraction, int]:
-    """Return the mean size of a micro-batch, and their number in a step of one process."""
-    total, given = s.global_batch_size, s.gradient_accumulation_steps
-    if total is None or given is not None:
-        if total is not None and total != (actual := s.batch_size * given * processes):
-            logging.warning("--gradient_accumulation_steps makes the global batch %d, not %d", actual, total)
-        return Fraction(s.batch_size), given or 1
-    count = math.ceil(total / (processes * s.batch_size))
-    if total < count * processes:
-        expected = f"at least one context in every micro-batch of the {processes} processes"
-        other = "start fewer processes" if total < processes else "--batch_size 2"
-        raise out_of_range_error(
-            "--global_batch_size", total, expected, f"give {count * processes}, or {other}"
-        )
-    return Fraction(total, count * processes), count
+    )
 
 
 def load_data(s: Settings) -> TextData:
     """Download and tokenize the text, unless the cache has it."""
     return load_text(
-        s.dataset, s.tokenizer, text_column=s.text_column, validation_fraction=s.validation_fraction,
-        streaming=s.streaming, cache_dir=s.cache_dir, paper_protocol=s.paper_protocol,
+        s.dataset,
+        s.tokenizer,
+        text_column=s.text_column,
+        validation_fraction=s.validation_fraction,
+        streaming=s.streaming,
+        cache_dir=s.cache_dir,
+        paper_protocol=s.paper_protocol,
         revision=s.dataset_revision,
-    )  # fmt: skip
+    )
 
 
 @dataclass
@@ -315,9 +226,21 @@ def build_run(s: Settings) -> Run:
         restore_torch_reducer(model)  # the baselines are torch's own DDP
     accelerator.init_trackers("logs", config={k: v for k, v in asdict(s).items() if v is not None})
     return Run(
-        s, accelerator, plugin, folder, model, optimizer, scheduler, batches, mean_batch, held_out,
-        data.tokenizer, ThroughputMeter(plugin), length, about,
-    )  # fmt: skip
+        s,
+        accelerator,
+        plugin,
+        folder,
+        model,
+        optimizer,
+        scheduler,
+        batches,
+        mean_batch,
+        held_out,
+        data.tokenizer,
+        ThroughputMeter(plugin),
+        length,
+        about,
+    )
 
 
 def train_step(run: Run) -> torch.Tensor:
@@ -473,13 +396,18 @@ def save_results(run: Run, line: dict[str, Any]) -> None:
         if not run.plugin.gossips and line and not line.get("waited_seconds"):
             line["waited_seconds"] = None  # torch's own All-Reduce does not measure it
         about = line | {
-            "task": "gpt2", "identity": run.identity,
-            "topology": run.plugin.topology, "averaging": run.plugin.averaging,
-            "optim": run.settings.optim, "workers": run.plugin.workers * count_live_hosts(run),
-            "steps": run.step, "step_seconds": run.meter.step_seconds or line.get("seconds", 0) / run.step,
+            "task": "gpt2",
+            "identity": run.identity,
+            "topology": run.plugin.topology,
+            "averaging": run.plugin.averaging,
+            "optim": run.settings.optim,
+            "workers": run.plugin.workers * count_live_hosts(run),
+            "steps": run.step,
+            "step_seconds": run.meter.step_seconds or line.get("seconds", 0) / run.step,
             "parameters": sum(parameter.numel() for parameter in run.model.parameters()),
-            "settings": asdict(run.settings), "hyperparameters": get_hyperparameters(run.optimizer),
-        }  # fmt: skip
+            "settings": asdict(run.settings),
+            "hyperparameters": get_hyperparameters(run.optimizer),
+        }
         if "val_loss" in line:  # else it was resumed beyond --max_steps
             run.folder.write_json("summary.json", about)
             print(complete_summary(run.folder, run.settings.baseline))
