@@ -194,7 +194,10 @@ class TopologyChooser:
                 )
 
     def _follow_loaded_state(self, optimizer: Optimizer, state: State) -> None:
-        """Restore the choice from an optimizer's state that the script loads by itself. Collective then."""
+        """Restore the chosen topology from an optimizer's state that the script loads by itself.
+
+        It acts only if the saved averaging differs from the present one, and is then collective.
+        """
         saved, handle = state.get(STATE_KEY, {}), find_gossip_handle(optimizer)
         if handle is None or saved.get("averaging", handle.plan.averaging) == handle.plan.averaging:
             return
@@ -246,7 +249,10 @@ class TopologyChooser:
                 self._set_chosen_topology(choice)
 
     def _keep_initial_weights(self, trial: StepTimingTrial) -> None:
-        """Copy the weights while they are equal: on a slow link their mean could take minutes. Collective."""
+        """Copy the weights while all workers' are equal, if the run may choose streamed gossip. Collective.
+
+        Streamed gossip can start from that copy; an exact mean could take minutes on a slow link.
+        """
         if self._allows_stream(trial):
             trial.initial_weights = stream_choice.copy_initial_weights(
                 trial.handle, self._state.get_link_rate()
@@ -274,7 +280,10 @@ class TopologyChooser:
     def _switch_to_choice(
         self, trial: StepTimingTrial, choice: AutoTopologyChoice, shared: SharedModel | None
     ) -> None:
-        """Switch an optimizer to a choice; a stream continues from ``shared`` without an exact mean."""
+        """Switch an optimizer to the chosen topology and averaging.
+
+        Streamed gossip continues from the model ``shared``, if given; else workers take their exact mean.
+        """
         continues = shared is not None and is_stream(choice.averaging)
         hosts = self._get_host_of_each_worker(trial)
         switch_topology(trial.handle, choice.topology, choice.averaging, hosts=hosts, average=not continues)
@@ -309,7 +318,10 @@ class TopologyChooser:
         self._set_chosen_topology(choose(trial))
 
     def _choose_from_run(self, trial: StepTimingTrial) -> AutoTopologyChoice:
-        """Return the first process's choice from whole steps and the run's link test. Collective."""
+        """Choose topology and averaging from the step times and the run's link test. Collective.
+
+        All processes return the first one's choice.
+        """
         transport, hosts = trial.handle.transport, self._get_host_of_each_worker(trial)
         if self._state.link is None:
             why = "the link was not measured"

@@ -29,7 +29,9 @@ from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install
 
 
 class CommonModel:
-    """Shows the common model in one Accelerator's models, and tells its handler when their training ends.
+    """Gives an Accelerator's models the weights common to all workers, for an evaluation or a save.
+
+    It also tells the handler when their training ends.
 
     Args:
         average_parameters: gives every worker the common model for good.
@@ -69,20 +71,23 @@ class CommonModel:
         self.record_use("evaluation")
 
     def prepare_save(self, kind: str) -> None:
-        """Give a save the workers' progress, unless it is a periodic one inside an epoch. Collective."""
+        """Catch up streamed gossip's shared model before a save, if training has ended. Collective.
+
+        If that is unknown, catch up a copy of it, except for a periodic save inside an epoch.
+        """
         is_periodic = self._calls.record_call(kind, self._step)
         self._handler.catch_up_if_ended(may_be_last=not is_periodic or self._is_between_epochs)
         self.record_use("save")
 
     def record_use(self, kind: Literal["evaluation", "save"]) -> None:
-        """Note whether this worker evaluates or saves a model that lacks much of the progress."""
+        """Record the step if this evaluation or save uses a shared model that lags far behind the worker."""
         if self._lacks_progress():
             self._lagging_uses[kind] = self._step
         elif kind == "evaluation":  # unlike a later save, which may write another file, it outdates the last
             self._lagging_uses.pop(kind, None)
 
     def warn_if_result_lags(self) -> None:
-        """Warn at the end of a script that has used such a model after its last step."""
+        """Warn if the script's final evaluation, save or weights were those of a lagging shared model."""
         kinds = [kind for kind, step in self._lagging_uses.items() if step == self._step]
         if kinds or (self._hook is not None and self._lacks_progress()):
             what = f"last {' and '.join(kinds)} used" if kinds else "model has ended as"
@@ -133,7 +138,7 @@ class CommonModel:
         self._show(may_be_last=not is_periodic)
 
     def before_optimizer_step(self, optimizer: Optimizer) -> None:
-        """Note that training continues, and in which mode of the model."""
+        """Record that training continues, and whether the models are in evaluation mode at this step."""
         if optimizer in self._handler.optimizers:
             self._calls.record_step(self._step)
             self.trains_in_eval_mode = not any(model.training for model in self._handler.models)
@@ -165,7 +170,7 @@ class CommonModel:
         return False if self._step < planned else None
 
     def _watch_forward_passes(self) -> None:
-        """Restore the local weights before the next pass that trains."""
+        """Install a hook that restores the local weights before the next forward pass that trains."""
         trained = filter(self._handler.exchanges_parameters, self._handler.models)
         modules = {id(module) for model in trained for module in model.modules()}
         restore = weakref.WeakMethod(self._restore_if_training)

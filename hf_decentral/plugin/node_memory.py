@@ -50,7 +50,7 @@ class Footprint:
     offloaded: Collection[Part] = ()
 
     def count_node_bytes(self, parts: Iterable[Part], gpus: int) -> int:
-        """Return the bytes of some parts on a whole node."""
+        """Return the bytes that ``parts``, such as weights and gradients, take on a node of ``gpus`` GPUs."""
         state = self.master_bytes + self.copies * (self.master_bytes or self.weight_bytes)
         gradients = self.trained * self.weight_bytes
         sizes = {
@@ -86,7 +86,7 @@ def count_state_copies(optimizer: Optimizer | None, settings: Settings) -> int:
     """Return how many values the optimizer and gossip keep for a parameter, counting only what is known."""
     moments = 2 if isinstance(optimizer, Adam | AccumAdam) else 0
     has_window = isinstance(optimizer, AccumAdam) and all(g["accum"] != 1 for g in optimizer.param_groups)
-    # auto takes plain gossip only if that fits, and a stream keeps its copy on the host.
+    # auto takes plain gossip only if that fits, and streamed gossip keeps its shared model on the host.
     may_stream = settings.has_auto_topology and not settings.is_explicitly_set("averaging")
     is_plain = settings.strategy.uses_gossip and settings.averaging == PLAIN and not may_stream
     return moments + has_window + 2 * is_plain
@@ -126,7 +126,7 @@ def check_model_fits_node(
 
 
 def _describe_shortage(footprint: Footprint, parts: Collection[Part], gpus: int, capacity: Capacity) -> str:
-    """Return what some parts need and what this node has, or ``""`` if they fit."""
+    """Return a phrase with the memory that ``parts`` need and that this node has; ``""`` if they fit."""
     on_host = {part for part in parts if capacity.gpu is None or part in footprint.offloaded}
     gpu = footprint.count_node_bytes(set(parts) - on_host, gpus) / gpus
     if capacity.gpu and gpu > capacity.gpu:

@@ -46,7 +46,10 @@ def read_job(state: RunState, optimizers: Sequence[Optimizer], hosts: Sequence[i
 
 
 def add_step_time(job: Job, seconds: float) -> Job:
-    """Return a job whose step computes for so long, split into its parts as ``plan`` splits it."""
+    """Return the job with a step that computes for ``seconds``.
+
+    That time is divided among the passes and the update as ``plan`` divides it.
+    """
     figures = NominalClusterSpec(job.work.parameter_bytes / job.gpus_per_worker, step_seconds=seconds)
     gpu = build_nominal_cluster_profile(figures)
     work = replace(job.work, local_seconds=gpu.work.local_seconds, combine_seconds=gpu.work.combine_seconds)

@@ -1,4 +1,4 @@
-"""Measure what ``topology="auto"`` needs to weigh streamed gossip, and review a running stream."""
+"""Measure what ``topology="auto"`` needs to weigh streamed gossip, and review its schedule later."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def allows_stream(settings: Settings, trial: StepTimingTrial, spans_machines: bo
 
 
 def copy_initial_weights(handle: Gossip, link: float | None) -> SharedModel | None:
-    """Return the present weights as a shared model, from which a stream can start. Collective.
+    """Return the present weights as a shared model, from which streamed gossip can start. Collective.
 
     Returns None if the workers' weights differ, a host lacks the memory, or the ``link`` is fast.
     """
@@ -106,7 +106,7 @@ def measure_job(
 
 
 def add_codec_times(job: Job, trial: StepTimingTrial) -> Job:
-    """Return the job with the measured times of bf16 and of the stream, for assumed ones. Collective."""
+    """Time the codecs of bf16 and of streamed gossip, and return the job with those times. Collective."""
     transport, device = trial.handle.transport, trial.handle.exchanged_slices[0].device
     model = trial.initial_weights or SharedModel(trial.handle.exchanged_slices, transport)
     conditions = _add_quantizing_times(derive_conditions(job), model, transport)
@@ -122,14 +122,17 @@ def add_codec_times(job: Job, trial: StepTimingTrial) -> Job:
 def _add_quantizing_times(
     conditions: StreamConditions, model: SharedModel, transport: Transport
 ) -> StreamConditions:
-    """Add the slowest process's time for one turn of all parameters, as signs and as factors. Collective."""
+    """Return ``conditions`` with the time to encode and decode all parameters once. Collective.
+
+    It is the slowest process's time, for signs and for low-rank factors.
+    """
     local = [_time_turn(model, schedule, conditions) for schedule in _TIMED_SCHEDULES]
     signs, factors = map(max, zip(*gather_from_all_processes(transport, local), strict=True))
     return replace(conditions, quantizing_seconds=signs, factorizing_seconds=factors)
 
 
 def _time_turn(model: SharedModel, schedule: StreamSchedule, conditions: StreamConditions) -> float:
-    """Estimate the time for one turn of all parameters from the turn's largest fragment."""
+    """Estimate the time to encode and decode all parameters once, by encoding the largest fragment."""
     steps = schedule.steps_between_turns
     fragment = max(map(model.plan_turns(schedule).get_fragment, range(steps)), key=count_message_bytes)
     seconds = []
@@ -159,7 +162,9 @@ class StreamReview:
     def record_step(
         self, handle: Gossip, stream: Stream, trials: Sequence[StepTimingTrial]
     ) -> AutoTopologyChoice | None:
-        """Note the end of a step, and return a new choice if one is due. Collective at some steps.
+        """Record a step's duration and wait. Collective at the steps that review the schedule.
+
+        Return a choice with the new schedule if a review has changed it, else None.
 
         Args:
             trials: all optimizers, which share the link.
@@ -195,7 +200,10 @@ class StreamReview:
         return AutoTopologyChoice(TOPOLOGY, format_stream(schedule), why)
 
     def _gather_pace(self, handle: Gossip, stream: Stream) -> stream_review.Pace:
-        """Return the pace of the slowest machine, which waits only for the link. Collective."""
+        """Return the smallest waiting share and the longest busy time of all machines. Collective.
+
+        The slowest machine waits for no other, so its waiting is due to the link.
+        """
         pace = stream_review.summarize_steps(*zip(*self._steps, strict=True))
         receives = stream.machines.is_first_worker(handle.worker) and any(
             map(torch.numel, handle.exchanged_slices)

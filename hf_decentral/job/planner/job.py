@@ -65,7 +65,7 @@ class Job(ClusterProfile):
 
     @property
     def training(self) -> step_ratios.Training:
-        """What the step ratios depend on."""
+        """The facts of this job that step ratios depend on, such as its length and its optimizer."""
         parameters = self.work.parameter_bytes / get_parameter_dtype(self).itemsize
         tokens = self.steps * (self.step_tokens or ASSUMED_GPU_TOKENS * self.workers * self.gpus_per_worker)
         return step_ratios.Training(
@@ -96,13 +96,16 @@ class Job(ClusterProfile):
         return max(0.0, buffers - self.spare_bytes)
 
     def fit_memory(self, gpu_bytes: float) -> Job:
-        """Return the job on GPUs of this size: sharded if DDP would not fit, and offloaded if need be."""
+        """Return the job on GPUs with ``gpu_bytes`` of memory each, with their spare memory filled in.
+
+        The model is sharded if DDP would not fit, and offloaded if its shards would not fit either.
+        """
         size, gpus = self.work.parameter_bytes, min(count_workers_per_host(self))
         is_sharded = gpus > 1 and (self.is_sharded or STATE_COPIES * size > gpu_bytes)
         share = size / gpus if is_sharded else size
         if (STATE_COPIES - 1) * share > gpu_bytes:  # not even AdamW fits, so memory decides nothing
             return replace(self, is_sharded=is_sharded, is_offloaded=is_sharded)
-        spare = gpu_bytes - STATE_COPIES * share  # only with shards does All-Reduce need less than a stream
+        spare = gpu_bytes - STATE_COPIES * share  # only sharded All-Reduce needs less than streamed gossip
         return replace(self, is_sharded=is_sharded, spare_bytes=spare if is_sharded else max(0.0, spare))
 
     def merge_nodes(self) -> Job:
@@ -125,7 +128,10 @@ class Job(ClusterProfile):
 
 
 def count_gossip_copies(averaging: str) -> int:
-    """Return the copies of the weights that gossip keeps on a worker's GPUs. A stream's is on the host."""
+    """Return how many copies of the weights gossip keeps on a worker's GPUs.
+
+    Streamed gossip keeps none there, since its shared model is in the host's memory.
+    """
     if is_stream(averaging):
         return 0
     return 2 if averaging == PLAIN else 4  # a codec adds its residual and its messages

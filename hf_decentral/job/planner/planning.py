@@ -40,7 +40,7 @@ from hf_decentral.topology.hierarchical import aer
 from hf_decentral.utils.log import format_seconds, format_with_unit
 
 USUAL_TOPOLOGY = "aer"
-"""The topology that ``auto`` takes between machines, unless it streams."""
+"""The topology that ``auto`` takes between machines, unless it takes streamed gossip."""
 _LATE_SHARE = 0.01  # of a step; if plain gossip waits longer, the link counts as slow
 _BASELINE = CandidateStrategy(ALLREDUCE, PLAIN)
 
@@ -97,7 +97,7 @@ def list_automatic_gossip(job: Job) -> list[CandidateStrategy]:
 
 def choose_gossip(job: Job) -> Prediction:
     """Return the prediction for the gossip that ``topology="auto"`` takes between this job's machines."""
-    job = replace(job, spare_bytes=max(0.0, job.spare_bytes))  # a job that runs at all can stream
+    job = replace(job, spare_bytes=max(0.0, job.spare_bytes))  # streamed gossip fits any job that runs
     _, *rows = predict_candidate_performance(job, [_BASELINE, *list_automatic_gossip(job)], interval=False)
     if rows[0].wire_seconds > _LATE_SHARE * rows[0].step_seconds:
         rows.sort(key=lambda row: not row.is_streamed)  # it wins a tie, for its checkpoint after a failure
@@ -283,7 +283,10 @@ def recommend_strategy(
 
 
 def recommend_gossip(job: Job) -> Recommendation:
-    """Return what ``topology="auto"`` takes between machines, with its reason and any sooner All-Reduce."""
+    """Return the gossip that ``topology="auto"`` takes between machines, with an explanation.
+
+    The explanation also names an All-Reduce format, if one would reach the loss clearly sooner.
+    """
     row, conditions = choose_gossip(job), derive_conditions(job)
     why = (
         f"the weights would need {format_seconds(8 * conditions.model_bytes / conditions.bandwidth)} at "
@@ -311,7 +314,10 @@ def recommend_gossip(job: Job) -> Recommendation:
 
 
 def _suggest_all_reduce(chosen: Prediction, reduced: Sequence[Prediction]) -> str:
-    """Return the settings of the best All-Reduce, if that reaches the loss clearly sooner than a choice."""
+    """Return advice to launch the best All-Reduce among the predictions in ``reduced``.
+
+    The text is empty unless that All-Reduce reaches the loss clearly sooner than ``chosen``.
+    """
     best = pick_best_prediction([chosen, *reduced])
     share = best.loss_adjusted_step_seconds / chosen.loss_adjusted_step_seconds
     if share > CLEARLY_SOONER:
@@ -363,7 +369,7 @@ def _find_gossip_break_even(
 
 
 def _make_recommendation(job: Job, predictions: Sequence[Prediction]) -> Recommendation:
-    """Explain the method that ranks first, against plain All-Reduce."""
+    """Return the recommendation of the method that ranks first, compared with plain All-Reduce."""
     baseline, *others = predictions
     row = pick_best_prediction(predictions)
     if job.workers == 1:

@@ -25,11 +25,11 @@ _CATCH_UP_ROUNDS = 1.0  # that a typical run ends with
 
 @dataclass(frozen=True)
 class StreamConditions:
-    """What decides how machines can gossip. All sizes are those of one machine.
+    """The figures from which streamed gossip's schedule is chosen. Sizes are those of one machine.
 
     Attributes:
         model_bytes: the trained parameters.
-        payload_bytes: all of them in the stream's format.
+        payload_bytes: all of them in streamed gossip's format.
         bandwidth: the bits per second that a machine can send, and receive at the same time.
         step_seconds: a step's time without communication.
         quantizing_seconds: the busiest machine's time to encode and decode one turn of all parameters.
@@ -60,7 +60,10 @@ class StreamConditions:
         return 8 * self.period_bytes / self.bandwidth
 
     def estimate_turn_seconds(self, encoding: float, decoding: float) -> float:
-        """Return the busiest machine's time for a turn, from the seconds to encode and decode one message."""
+        """Return the busiest machine's time to encode and decode all messages of one turn.
+
+        ``encoding`` and ``decoding`` are the seconds for one machine's message.
+        """
         if self.machines <= 2:
             return encoding + self.machines * decoding
         if self.is_relayed:
@@ -69,12 +72,12 @@ class StreamConditions:
 
 
 def count_model_payload_bytes(shapes: Sequence[Sequence[int]]) -> int:
-    """Return the size of parameters with these shapes in the stream's format."""
+    """Return the bytes that streamed gossip needs to send parameters of these shapes once, as signs."""
     return count_message_bytes(list_chunks(shapes))
 
 
 def compute_least_period(conditions: StreamConditions) -> float:
-    """Return the steps that the link, and the encoding, need for one turn of all parameters."""
+    """Return the fewest steps in which all parameters can be sent once, given link and encoding times."""
     return max(
         _MIN_DELAY,
         conditions.period_transfer_seconds / (_LINK_SHARE * conditions.step_seconds),
@@ -96,7 +99,10 @@ def fit_stream(conditions: StreamConditions) -> StreamSchedule:
 
 
 def add_interval(period: int, delay: int, shortest: float = 0.0) -> StreamSchedule:
-    """Return the schedule with several turns of a matrix in a period, if there is room for them."""
+    """Return a schedule that sends each matrix several times in a period, as low-rank factors.
+
+    Its interval is at least ``shortest`` steps, or 0 (signs only) if too few turns would fit a period.
+    """
     # Still more turns gained nothing in our runs, since their ranks are then very low.
     interval = ceil(max(2 * sqrt(period), delay, shortest))
     return StreamSchedule(period, delay, interval if _MIN_TURNS * interval <= period else 0)
@@ -115,5 +121,5 @@ def find_schedule(topology: str, averaging: str) -> StreamSchedule | None:
 
 
 def estimate_catch_up_seconds(conditions: StreamConditions, steps: int) -> float:
-    """Return each step's share of the wait at the end of a run; 0 if its length is unknown."""
+    """Return the time of the shared model's final catch-up, divided by ``steps``; 0 if those are unknown."""
     return _CATCH_UP_ROUNDS * conditions.period_transfer_seconds / steps if steps else 0.0

@@ -22,11 +22,11 @@ from hf_decentral.sync.gossip.averaging.base import StreamSchedule
 from hf_decentral.sync.transport.processes import compute_ring_traffic_factor
 from hf_decentral.topology.static import complete
 
-_SIMILAR_CODEC = "int4"  # a calibration times it, but not the stream's
+_SIMILAR_CODEC = "int4"  # stands in for streamed gossip's codec, which a calibration does not time
 
 
 def derive_conditions(profile: ClusterProfile) -> StreamConditions:
-    """Return the conditions that a run on this cluster would measure."""
+    """Estimate the sizes, link and times from which a run on this cluster would schedule streamed gossip."""
     job = Job.from_profile(profile)
     cluster, work = job.cluster, job.work
     numel = work.parameter_bytes / get_parameter_dtype(profile).itemsize
@@ -48,7 +48,7 @@ def derive_conditions(profile: ClusterProfile) -> StreamConditions:
 
 
 def build_stream_method(profile: ClusterProfile, schedule: StreamSchedule) -> SyncMethodSpec:
-    """Describe a stream for the step simulation."""
+    """Describe streamed gossip with this schedule as a method that the step simulation can time."""
     conditions, workers = derive_conditions(profile), profile.workers
     # The simulation has a message from every worker to every other; a machine's link carries this many.
     messages = max(1, conditions.machines - 1) * (workers / conditions.machines) ** 2
@@ -57,7 +57,10 @@ def build_stream_method(profile: ClusterProfile, schedule: StreamSchedule) -> Sy
 
 
 def add_stream_waits(job: Job, schedule: StreamSchedule) -> Job:
-    """Add to a step what no compute overlaps: encoding, the mean inside a machine, and the run's end."""
+    """Return the job with a step that includes the costs of streamed gossip that no compute overlaps.
+
+    Those are encoding, averaging inside a machine, and a share of the catch-up at the run's end.
+    """
     work, cluster, conditions = job.work, job.cluster, derive_conditions(job)
     copies = compute_ring_traffic_factor(max(count_workers_per_host(job)))
     seconds = 8 * copies * work.parameter_bytes / (parse_bit_rate(cluster.inside) or math.inf)

@@ -1,4 +1,4 @@
-"""Fit a running stream to its link again, after a lasting change of the bandwidth or of the step time.
+"""Refit streamed gossip's schedule during a run, after a lasting change of bandwidth or step time.
 
 Waiting alone is no measure of the link: an outage or a paused machine also makes steps wait, and a link that
 has become faster does not show at all. So a review times messages on the link as it is now.
@@ -34,12 +34,15 @@ class Pace(NamedTuple):
 
 
 def is_review_due(step: int, changed_at: int | None) -> bool:
-    """Return whether a stream is reviewed after a step, given the step of a review's last change."""
+    """Return whether streamed gossip's schedule is reviewed after ``step``.
+
+    ``changed_at`` is the step at which a review last changed the schedule, or None.
+    """
     return step in _EARLY_REVIEWS or step % _REVIEW_EVERY == 0 or step - REVIEWED_STEPS == changed_at
 
 
 def summarize_steps(durations: Sequence[float], waits: Sequence[float]) -> Pace:
-    """Return the pace of some steps. It takes medians, so that a few long steps do not count."""
+    """Return the waiting share and busy time of a typical step. Medians keep a few long steps out."""
     blocks = [slice(first, first + _BLOCK_STEPS) for first in range(0, len(durations), _BLOCK_STEPS)]
     busy = median(duration - waited for duration, waited in zip(durations, waits, strict=True))
     share = median_low(sum(waits[block]) / sum(durations[block]) for block in blocks)
@@ -49,7 +52,7 @@ def summarize_steps(durations: Sequence[float], waits: Sequence[float]) -> Pace:
 def review_schedule(
     schedule: StreamSchedule, conditions: StreamConditions, waiting_share: float, time_exchange: TimeExchange
 ) -> StreamSchedule:
-    """Return the schedule for the link as it is now; the given one unless that clearly does not fit.
+    """Return a schedule fitted to the present link, or ``schedule`` unless that clearly no longer fits.
 
     Args:
         conditions: the model and the present step time. Their link is measured here.
@@ -77,7 +80,10 @@ def review_schedule(
 def _measure_link(
     conditions: StreamConditions, period: float, shortest: float, time_exchange: TimeExchange
 ) -> StreamConditions:
-    """Time a fragment of this period, and larger ones for as long as they arrive too soon to tell."""
+    """Return ``conditions`` with a measured bandwidth and round trip.
+
+    It times a message of one fragment at ``period``, then larger ones while they arrive too soon to tell.
+    """
     latency = time_exchange(0.0)
     if latency > conditions.step_seconds / 2:  # an outage here would make the link seem fast
         latency = min(latency, time_exchange(0.0))

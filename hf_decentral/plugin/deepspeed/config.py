@@ -153,7 +153,7 @@ def fit_config_to_node(config: Config) -> Config:
 
 
 def keep_optimizer(config: Config, name: str) -> None:
-    """Remove from a config what would replace the optimizer of this name by one of DeepSpeed's."""
+    """Edit a config so that DeepSpeed keeps the script's optimizer, ``name``, and builds no other."""
     check_optimizer_name(name)
     config["zero_force_ds_cpu_optimizer"] = False
     if block := config.pop("optimizer", None):

@@ -20,7 +20,7 @@ def average_before_steps(
     """Make each step of an engine use the mean of all nodes' gradients. Collective."""
     names = {p: name for name, p in engine.module.named_parameters()}
     shapes = {names[part.param]: get_whole_shape(part.param) for part, _ in partition.list_masters()}
-    # The handler compares and repairs these, and not the model's copies of them.
+    # The handler compares and repairs the master weights, and not the model's copies of them.
     reducer = handler.prepare_slices(nn.ParameterList(optimizer.local_slices))
     reducer._prepare_slices(shapes, sum(rows.numel() for rows in optimizer.local_slices), engine.device)
 

@@ -16,7 +16,10 @@ _SHARDED_BY_STAGE: tuple[Part, ...] = ("optimizer", "gradients", "weights")  # e
 
 
 def compute_footprint(model: nn.Module, config: Mapping[str, Any], copies: int) -> Footprint:
-    """Return a model's footprint under a DeepSpeed config, with ``copies`` further values for a parameter."""
+    """Return a model's memory needs under a DeepSpeed config.
+
+    ``copies`` is how many values the optimizer and gossip keep for each trainable parameter.
+    """
     zero = config.get("zero_optimization", {})
     sharded = _SHARDED_BY_STAGE[: zero.get("stage", 0)]
     offloads: dict[Part, str] = {

@@ -106,7 +106,10 @@ def choose_groups(config: configs.Config, settings: Settings) -> None:
 
 @cache
 def _create_groups(world: object, hosts: Hosts, timeout: float) -> NodeGroups:
-    """Return the same groups for as long as ``world`` is the default group: parameters keep theirs."""
+    """Create the process groups inside and between the nodes, once for each default group ``world``.
+
+    They are cached because a ZeRO-3 parameter keeps the group that partitioned it.
+    """
     nodes = find_nodes(hosts)
     if len(nodes) == 1:
         raise make_zero_refusal(
@@ -172,7 +175,10 @@ def _compute_checksums(params: list[Any]) -> list[int]:
 
 
 def _send_edits_to_nodes(groups: NodeGroups, original: Method, context: Any, *error: Any) -> None:
-    """End ``GatheredParameters``. Its callers write on one rank of the world, and ZeRO reads each node's."""
+    """Exit ``GatheredParameters``, and send the weights edited inside it to the other nodes.
+
+    Its callers write on one rank of the whole run, but ZeRO broadcasts only inside each node.
+    """
     is_writable = context.enabled and context.src_rank is not None and not any(error)
     params = [p for p in context.params if p.ds_process_group is groups.inside] if is_writable else []
     before = _compute_checksums(params)
@@ -182,7 +188,10 @@ def _send_edits_to_nodes(groups: NodeGroups, original: Method, context: Any, *er
 
 
 def _send_first_nodes_values(groups: NodeGroups, params: list[Any], before: list[int]) -> None:
-    """Make parameters equal on all nodes, but not trained ones that still have the checksums ``before``."""
+    """Give all nodes the first node's values of the parameters that differ between them.
+
+    A trained parameter is skipped if its checksums ``before`` show that the script has only read it.
+    """
     size = groups.inside.size()
     gathered = messages.gather(list(zip(before, _compute_checksums(params), strict=True)))
     sent, was_read = {}, False

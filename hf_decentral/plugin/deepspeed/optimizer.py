@@ -57,7 +57,10 @@ class ZeroOptimizer(Optimizer):
         return [buffer for buffer in self._buffers if buffer.group == group]
 
     def _follow_param_groups(self) -> None:
-        """Show the model's parameters with the hyperparameters that the scheduler keeps changing."""
+        """Build param groups that list the model's parameters, with the flat optimizer's hyperparameters.
+
+        Those are not copied, so a scheduler's changes show in both optimizers.
+        """
         self.param_groups = []
         for k, group in enumerate(self.flat_optimizer.param_groups):
             params = [part.param for buffer in self._list_buffers(k) for part in buffer.parts]
@@ -111,7 +114,7 @@ class ZeroOptimizer(Optimizer):
             self._load_engine_state(saved)
 
     def _flatten_state(self, state: State) -> State:
-        """Return a state by parameter as one by flat buffer."""
+        """Convert an optimizer state with an entry for each parameter to one for each of ZeRO's buffers."""
         saved = [group for group in state["param_groups"] if group["params"]]  # as DeepSpeed does
         if [len(group["params"]) for group in saved] != [len(group["params"]) for group in self.param_groups]:
             raise make_layout_error("the optimizer's param groups")
@@ -150,7 +153,7 @@ def _is_elementwise(buffer: FlatBuffer, entry: State) -> bool:
 
 
 def _split_entry(buffer: FlatBuffer, entry: State) -> list[State]:
-    """Return a buffer's optimizer state as that of each of its parameters."""
+    """Split a flat buffer's optimizer state into one entry for each of its parameters."""
     return [
         {name: encode_part(part, part.view_in(x)) if _is_moment(x) else x for name, x in entry.items()}
         for part in buffer.parts

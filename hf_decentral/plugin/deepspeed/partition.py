@@ -33,18 +33,19 @@ class Part(NamedTuple):
     offset: int = 0
 
     def view_in(self, flat: Tensor) -> Tensor:
-        """Return these elements of a flat buffer of master weights, gradients or moments."""
+        """Return a view of this part in a flat buffer of master weights, gradients or moments."""
         return flat.data[self.offset : self.offset + self.size]
 
     def view_in_model(self) -> Tensor:
-        """Return these elements of the weights that the model computes with."""
+        """Return a view of this part in the weights that the model computes with."""
         is_partitioned = hasattr(self.param, "ds_tensor")
         values: Tensor = self.param.ds_tensor if is_partitioned else self.param.data.view(-1)[self.start :]
         return values.data[: self.size]
 
     def split_into_rows(self, values: Tensor) -> dict[str, Tensor]:
-        """Return views of this part's values by a suffix for their name: whole rows, and two broken ones.
+        """Split this part's flat values into views of its whole rows and of a partial row at each end.
 
+        The keys are suffixes for the parameter's name.
         The codecs scale and factorize matrices, and would send a flat tensor almost uncompressed.
         """
         row_shape = get_whole_shape(self.param)[1:]
@@ -159,7 +160,10 @@ class Partition:
         return found
 
     def record_changed_gradients(self, gradients: list[tuple[Part, Tensor]]) -> None:
-        """Update the norms that ZeRO took before it offloaded the gradients, and by which it clips."""
+        """Recompute ZeRO's norms of offloaded gradients, after the nodes have averaged those gradients.
+
+        ZeRO clips by these norms, which it took before offloading.
+        """
         for part, gradient in gradients if self._is_offloaded else ():
             norm = torch.linalg.vector_norm(gradient, dtype=torch.float64)
             self._zero.norm_for_param_grads[self._zero.get_param_id(part.param)] = norm

@@ -73,7 +73,10 @@ class MasterSlices(WeightSlices):
             self._is_in_step = False
 
     def refresh(self) -> None:
-        """Follow buffers that ZeRO has moved, and take up weights that the script has put in the model."""
+        """Point the slices at ZeRO's buffers again, if those have moved.
+
+        Outside a step, also copy the script's edits of the model into the master weights.
+        """
         if self._addresses != self._list_addresses():  # as after engine.offload_states()
             self._addresses = self._list_addresses()
             for part, master in self._partition.list_masters():
@@ -84,7 +87,7 @@ class MasterSlices(WeightSlices):
             self._take_up_edits()
 
     def _take_up_edits(self) -> None:
-        """Copy what the script has written to the masters, or the next :meth:`publish` would undo it."""
+        """Copy the script's edits of the model to the master weights, or :meth:`publish` would undo them."""
         before, self._model_checksums = self._model_checksums, self._compute_model_checksums()
         for k, (part, master) in enumerate(self._partition.list_masters()):
             if before is None or before[k] != self._model_checksums[k]:
@@ -112,7 +115,7 @@ class MasterSlices(WeightSlices):
                 self.refresh()
 
     def after_step(self, has_averaged: bool) -> None:
-        """Publish what gossip has written since ZeRO's step copied the masters."""
+        """Copy the master weights to the model again, if gossip has changed them since ZeRO's step."""
         if has_averaged:
             self.publish()
 
@@ -124,7 +127,7 @@ class MasterSlices(WeightSlices):
 
 
 def encode_part(part: Part, values: Tensor) -> State:
-    """Return a part's weights or moments as a worker's file holds them."""
+    """Return a part's weights or moments as a shard for a checkpoint, with its place in the parameter."""
     return flat_shards.encode_shard(values, get_whole_shape(part.param), part.start)
 
 

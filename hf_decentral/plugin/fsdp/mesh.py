@@ -35,7 +35,7 @@ def shard_inside_nodes(accelerator: Accelerator, settings: Settings) -> None:
 
 
 def check_launched_nodes(settings: Settings, processes: int) -> None:
-    """Check the nodes without a message, if the launcher's variables show every process all their sizes."""
+    """Check the nodes' sizes without communicating, if the settings or the launcher's variables give them."""
     nodes, local = (int(os.environ.get(name) or 0) for name in ("GROUP_WORLD_SIZE", "LOCAL_WORLD_SIZE"))
     if hosts := resolve_hosts_setting_for_training(settings.hosts, processes):
         check_node_sizes([len(ranks) for ranks in find_nodes(hosts)])

@@ -23,11 +23,14 @@ from hf_decentral.utils.patching import temporarily_set_attributes
 
 
 class Fsdp1Preparation:
-    """Lifts Accelerate's rule for FSDP2, that a call of ``prepare`` takes one model with its optimizer."""
+    """Lets an FSDP1 script prepare models and optimizers separately, or several at once.
+
+    Under FSDP2, Accelerate wants one model with its optimizer in each call of ``prepare``.
+    """
 
     def __init__(self, accelerator: Accelerator, handler: SyncHandler) -> None:
         self._accelerator, self._handler = accelerator, handler
-        # By the parameter that each has replaced, for as long as an optimizer holds that one.
+        # Maps each original parameter to its shard, for as long as an optimizer holds the original.
         self._shards: MutableMapping[Tensor, Tensor] = WeakIdKeyDictionary()
         add_step_listener(self)
 

@@ -39,12 +39,12 @@ class SummonedParameters:
             (layer, name, p) for layer in layers for name, p in layer._parameters.items() if is_dtensor(p)
         ]
         self._whole: dict[Tensor, nn.Parameter] = {}  # by shard
-        self._unedited: dict[Tensor, Tensor] = {}  # the values of the shards that a pass needed edited
+        self._unedited: dict[Tensor, Tensor] = {}  # shards' values before _begin_pass() wrote edits to them
         self._depth = 0
 
     @torch.no_grad()
     def gather(self, is_receiver: bool, to_cpu: bool, with_grads: bool) -> None:
-        """Make the whole copies. Collective inside a node."""
+        """Gather each sharded parameter whole; only a receiver keeps it. Collective inside a node."""
         for shard in dict.fromkeys(shard for *_, shard in self._slots):
             values = gather_tensor(shard)
             whole = nn.Parameter(values.cpu() if to_cpu else values, shard.requires_grad)
@@ -78,7 +78,7 @@ class SummonedParameters:
 
     @torch.no_grad()
     def _begin_pass(self, *_: Any) -> None:
-        """Hand the layers back to FSDP2, with the script's edits, such as a merged adapter."""
+        """Put the shards back for a forward pass, with the script's edits, such as a merged adapter."""
         self._depth += 1
         if self._depth == 1:
             self._set_parameters({})

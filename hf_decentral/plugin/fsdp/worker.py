@@ -76,7 +76,7 @@ class ShardedWorker:
 @contextmanager
 def _accumulate_in_shards(original: Method, model: Any) -> Iterator[None]:
     """Postpone only the exchange between nodes. Accelerate would keep whole gradients on every GPU."""
-    with original(model):  # its end turns both on
+    with original(model):  # its exit turns both flags below on again
         model.set_requires_gradient_sync(True)
         model.set_requires_all_reduce(False)
         yield

@@ -18,7 +18,7 @@ Method = TypeVar("Method")
 
 
 class Cost(NamedTuple):
-    """What a method costs a job, and whether the job can take it."""
+    """A method's step time and step ratio in one job, and whether it fits the memory and trains well."""
 
     step_seconds: float
     step_ratio: float

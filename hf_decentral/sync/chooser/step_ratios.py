@@ -1,4 +1,7 @@
-"""Estimate a method's step ratio in one run, from the rows of ``table.py``."""
+"""Estimate a method's step ratio in one run, from the rows of ``table.py``.
+
+The step ratio is the steps that the method needs for All-Reduce's loss, over All-Reduce's steps.
+"""
 
 from __future__ import annotations
 

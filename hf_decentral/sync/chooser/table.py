@@ -18,7 +18,10 @@ STREAM = "streamed gossip, by period"
 
 
 class StepRatio(NamedTuple):
-    """One row. Its ``source`` is a command in ``benchmarks/``, or begins with "assumed" or "published"."""
+    """A method's step ratio for a number of optimizers and a ``setting``, such as a period.
+
+    Its ``source`` is a command in ``benchmarks/``, or begins with "assumed" or "published".
+    """
 
     method: str
     optimizers: int
@@ -66,8 +69,8 @@ STEP_RATIOS = (
 # These assumptions extend the rows to other runs.
 OTHER_OPTIMIZER_FACTOR = 1.25  # on gossip's further steps, without AccumAdam
 SKIPPED_ROUNDS_COST = 0.1  # added for a schedule `every(...)`
-LEAST_STREAM_COST = 0.05  # by which a stream's ratio exceeds plain gossip's
-FURTHER_PERIODS = 0.7  # the least that a stream on two machines needs; it grows with log2(machines) squared
+LEAST_STREAM_COST = 0.05  # by which streamed gossip's ratio exceeds plain gossip's
+FURTHER_PERIODS = 0.7  # the fewest extra periods that streamed gossip needs, times log2(machines) squared
 UNKNOWN_ADAPTER_FACTOR = 1.5  # on LoRA's ratio
 ADAPTER_RUN_STEPS = 60  # the length of the runs behind ADAPTER_GRADIENTS
 ADAPTER_DELAY_STEPS = 0.5  # which a shorter run loses to its last residual

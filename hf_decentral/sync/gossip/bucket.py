@@ -41,7 +41,7 @@ class BucketTransfer:
         x: the values to average, ``[local workers, elements]``; only read until :meth:`result`.
         step: the optimizer step that this exchange belongs to.
         index: the bucket's position among the optimizer's buckets.
-        background: run the generator on a thread or side stream, overlapped with compute.
+        background: run the generator on a thread or a side CUDA stream, overlapped with compute.
         held: send nothing until :meth:`start_if_postponed` or :meth:`wait` is called.
     """
 
@@ -99,8 +99,9 @@ class BucketTransfer:
             received = self._start_send(cast("Send", request)).result()
 
     def wait_for_unscaled_sum(self) -> UnscaledSum | None:
-        """Wait for a plain exchange, and return its average in parts, in place of :meth:`result`; None if the
-        transport has no such parts.
+        """Wait for a plain exchange, and return the sum and the weight that make up its average.
+
+        It replaces :meth:`result`, and returns None if the transport offers no such sum.
         """
         self.wait()
         return None if self._pending is None else self._pending.wait_for_unscaled_sum()
@@ -188,7 +189,7 @@ class Bucket:
 
     @property
     def can_defer_average(self) -> bool:
-        """Whether an optimizer can apply the average, which it does for each finite parameter by itself."""
+        """Whether the optimizer's step can apply this bucket's average: no parameter is tied or infinite."""
         return not self._has_infinities and all(len(same) == 1 for same in self.tied)
 
     @property

@@ -1,5 +1,6 @@
-"""Leave a step's averaging, and the copy for the next exchange, to an optimizer that can do them as it
-updates. The weights are the same as if the engine had done both.
+"""Let an optimizer apply gossip's average, and fill the next send buffer, as part of its update.
+
+The weights are the same as if the bucket exchange had done both.
 """
 
 from __future__ import annotations
@@ -21,13 +22,13 @@ _PLAIN = Averaging()
 
 
 def can_defer(plan: GossipPlan) -> bool:
-    """Return whether the optimizer's update directly follows a plain average."""
+    """Return whether a plan lets the optimizer apply the average: a plain one, due just before the update."""
     is_plain = plan.method == _PLAIN and not plan.others
     return is_plain and plan.order is Order.AWC and not plan.extra_delay_steps
 
 
 class AverageDeferral:
-    """Collects the averages that arrive before one step of an optimizer, and hands them over."""
+    """Collects the buckets' averages before one optimizer step, for that step to apply as it updates."""
 
     def __init__(self) -> None:
         self._averages: dict[int, DeferredAverage] = {}  # by the parameter's id; the optimizer empties it
@@ -75,6 +76,6 @@ class AverageDeferral:
         return bucket in self._copied_to
 
     def exchange_copies(self, bucket: Bucket, round: Round) -> Exchange:
-        """Return the plain exchange of such a bucket."""
+        """Run the plain exchange of a bucket whose send buffer the optimizer's step has already filled."""
         average: Tensor = yield Send(round, bucket.x, into=bucket.x, copied_to=self._copied_to[bucket])
         return average

@@ -22,7 +22,9 @@ _ROUNDING = 1e-4
 
 
 class EditDetector:
-    """Compares norms of the parameters. A write through ``.data`` would not change their version counters.
+    """Finds the parameters that a script has written between two steps, by comparing their norms.
+
+    Version counters would miss a write through ``.data``.
 
     Args:
         dtype: that of the norms, at least as wide as every parameter's.
@@ -35,7 +37,7 @@ class EditDetector:
         self._is_edited = torch.zeros(len(params), dtype=torch.bool, device=device)
 
     def record_weights(self) -> None:
-        """Note the weights as a step has left them."""
+        """Record the parameters' norms after a step, for :meth:`detect` to compare with."""
         self._norms = self._compute_norms()
 
     def detect(self) -> None:
@@ -44,11 +46,11 @@ class EditDetector:
             self._is_edited |= (self._compute_norms() != self._norms).any(1)
 
     def mark(self, places: list[int]) -> None:
-        """Mark parameters as edited, by their places."""
+        """Mark the parameters with these indices as edited by the script."""
         self._is_edited[places] = True
 
     def list_edited(self) -> list[int]:
-        """Return the places of the parameters that anything but a step has ever changed on this process."""
+        """Return the indices of the parameters that anything but a step has ever changed on this process."""
         return [k for k, is_edited in enumerate(self._is_edited.tolist()) if is_edited]
 
     @property

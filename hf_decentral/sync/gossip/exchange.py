@@ -2,7 +2,8 @@
 
 There are two exchanges: ``bucket_exchange.py`` sends all weights in a round, and ``stream.py`` a fragment in
 each step. Both have a *common model*, which is equal on all workers. For buckets that is the workers' mean.
-For the stream it is the shared model, which every worker holds already, but which lags behind the training.
+For streamed gossip it is the shared model, which every worker holds already, but which lags behind training.
+To *show* the common model is to put it into the parameters, as for an evaluation or a save.
 """
 
 # ruff: noqa: B027
@@ -117,7 +118,7 @@ class WeightExchange(ABC):
         """Give the parameters the common model, for a script that does not say how long it needs it."""
         self.end_training()
 
-    # ---- while that model is shown (none communicates) ----
+    # ---- while the common model is shown (none communicates) ----
 
     @property
     def is_showing(self) -> bool:
@@ -125,10 +126,10 @@ class WeightExchange(ABC):
         return False
 
     def restore_local_weights(self) -> None:
-        """Stop showing a common model that this worker holds."""
+        """Give the parameters this worker's local weights back, if they hold its copy of the common model."""
 
     def use_local_weights(self) -> AbstractContextManager[None]:
-        """Return a context that interrupts :meth:`show_until_next_step`."""
+        """Return a context in which the local weights replace the model of :meth:`show_until_next_step`."""
         return nullcontext()
 
     def lacks_progress(self) -> bool:

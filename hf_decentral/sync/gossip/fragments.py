@@ -66,7 +66,10 @@ class FragmentQueue:
 
     @property
     def payloads(self) -> dict[int, Tensor]:
-        """What this process has sent, by the same steps. A resume gives them to :meth:`send` again."""
+        """This process's payloads in flight, by the step after which each was encoded.
+
+        A resumed run passes them to :meth:`send` again.
+        """
         return {step: message.payload for step, message in self._messages.items()}
 
     def encode(self, model: SharedModel, fragment: Fragment, gain: float) -> Tensor:
@@ -83,7 +86,7 @@ class FragmentQueue:
         self._start(message.transfer, can_postpone)
 
     def wait_for_due(self, step: int) -> None:
-        """Wait for everything that :meth:`advance` needs once so many steps are taken."""
+        """Wait for the transfers that :meth:`advance` needs after optimizer step ``step``."""
         for sent, message in self._messages.items():
             if sent + self._delay <= step:
                 with self.stopwatch.time_block():
@@ -94,7 +97,7 @@ class FragmentQueue:
                     message.transfer.wait()
 
     def advance(self, step: int) -> None:
-        """Send the replies and apply the fragments that are due once so many steps are taken."""
+        """Send the owners' replies, and apply the fragments, that are due after optimizer step ``step``."""
         self.wait_for_due(step)
         for message in self._messages.values():
             if _is_reply_due(message, step):
@@ -153,7 +156,10 @@ class FragmentQueue:
             transfer.start_if_postponed()
 
     def _reply(self, message: _Message, can_postpone: bool = False) -> None:
-        """Finish the hop to the owners and begin the hop back, unless the message is on its last hop."""
+        """Wait for a fragment to reach its owners, and start sending their means to all machines.
+
+        It does nothing if the fragment is already on its last hop.
+        """
         if message.reply_step is None:
             return
         collected = message.transfer.result()

@@ -178,7 +178,7 @@ class Gossip(GossipStep):
 
     @property
     def exchanged_slices(self) -> list[Tensor]:
-        """The parts of those parameters that this process sends."""
+        """The parts of :attr:`exchanged_params` that this process sends."""
         if self._is_alone:
             return []
         return self.list_trainable_slices() if self.buckets is None else self.buckets.params
@@ -215,7 +215,7 @@ class Gossip(GossipStep):
 
     @contextmanager
     def use_local_weights(self) -> Iterator[None]:
-        """Return a context in which a model that shows a lagging common one has its local weights.
+        """Return a context in which the local weights replace streamed gossip's shared model, if shown.
 
         Collective inside the worker.
         """

@@ -16,7 +16,7 @@ SavedWeights = dict[int, tuple[int, Tensor]]
 
 
 class LocalWeights:
-    """One worker's weights between two steps. No method communicates.
+    """Keeps a worker's local weights while its parameters hold the shared model. No method communicates.
 
     Args:
         skipped: the places of the parameters that never get the shared model's values.
@@ -44,7 +44,7 @@ class LocalWeights:
         self.is_set_aside = True
 
     def find_written(self) -> set[int]:
-        """Return the places of the parameters in which the script has changed the shared model's values."""
+        """Return the indices of the parameters that the script has changed since :meth:`set_aside`."""
         now = {k: to_local(self._model.params[k]) for k in self._kept}
         alike = {
             k for k, x in now.items() if (x.shape, x.dtype) == (self._kept[k].shape, self._kept[k].dtype)
@@ -57,7 +57,7 @@ class LocalWeights:
     def restore(self) -> None:
         """Put the local weights back, except where the script has written others.
 
-        Those stay aside too, since the script may undo its change, as after saving a moving average.
+        There the local weights stay aside, since the script may undo its change, as after saving an EMA.
         """
         for k in self._kept.keys() - self.find_written():
             # Through `.data`, since a forward pass may have begun, and autograd would refuse its backward.
@@ -65,7 +65,7 @@ class LocalWeights:
         self.is_set_aside = False
 
     def accept_writes(self) -> None:
-        """Drop the local weights that :meth:`restore` has left aside."""
+        """Keep the weights that the script has written, and drop the local weights that they replace."""
         self.was_written = bool(self._kept)
         self.is_replaced = self.was_written and (
             self.has_loaded or len(self._kept) == sum(bool(z.numel()) for z in self._model.values)
@@ -80,7 +80,7 @@ class LocalWeights:
 
 @torch.no_grad()
 def load_local_weights(saved: SavedWeights, params: Sequence[Tensor]) -> None:
-    """Give their local weights to the parameters that hold the model of the same checkpoint."""
+    """Copy saved local weights into the parameters that hold the shared model of the same checkpoint."""
     for k, (checksum, weights) in saved.items():
         if k < len(params) and compute_tensor_checksum(params[k]) == checksum:
             to_local(params[k]).copy_(weights)

@@ -87,7 +87,7 @@ class MachineGroups:
     ) -> Exchange:
         """Send each machine's message across each link once.
 
-        The first workers pass on what they have received when the result is asked for.
+        A machine's first worker forwards the messages to its other workers when the result is asked for.
         """
         arrived = received if self._inside.is_idle else torch.empty_like(received)
         yield Send(self._across, message, into=arrived, gathers=True, get_range=get_range)
@@ -96,7 +96,7 @@ class MachineGroups:
         return received
 
     def time_exchange(self, nbytes: int, device: torch.device, transport: Transport, step: int) -> float:
-        """Return the seconds that the links need for one step of a stream with fragments of ``nbytes``.
+        """Time the messages of one step of streamed gossip with fragments of ``nbytes``; return the seconds.
 
         Collective. With owners, such a step sends one fragment's first hop and another's second.
         """

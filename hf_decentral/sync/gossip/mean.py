@@ -14,7 +14,10 @@ from hf_decentral.sync.transport.spare import SpareTransport
 
 
 class MeanCache:
-    """The latest mean of each bucket, which one step's evaluation, checkpoint and end share."""
+    """Caches each bucket's mean over the workers.
+
+    An evaluation, a checkpoint and the end of training at the same step then send the weights only once.
+    """
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
@@ -31,7 +34,7 @@ class MeanCache:
         for bucket, *states in zip(local, *gathered, strict=not is_spare):
             checksums = [checksum for checksum, _ in states]
             if len(checksums) == self._transport.workers and len(set(checksums)) == 1:
-                # As inside averaged(), after which the kept mean is needed again.
+                # All workers are equal, as inside averaged(). Keep the cached mean for after that context.
                 means[bucket] = bucket.flatten_params().cpu()
                 continue
             if not all(is_kept for _, is_kept in states) or self._means[bucket][0] != checksums:
@@ -41,8 +44,9 @@ class MeanCache:
 
 
 def rounds_keep_mean(plan: GossipPlan) -> bool:
-    """Return whether a round only mixes weights, plain or compressed, so that their mean needs no round.
+    """Return whether the plan's rounds only mix weights, plain or compressed.
 
+    The workers' mean can then be taken without applying the pending round.
     Other methods also train in their rounds, for example with an outer optimizer.
     """
     return all(

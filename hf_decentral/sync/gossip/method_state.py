@@ -107,7 +107,10 @@ class PerBucketAveragingStates:
                 )
 
     def _choose_offloaded_states(self, plans: Sequence[GossipPlan], buckets: ParameterBuckets) -> None:
-        """Mark the states that a GPU leaves in pinned memory. Those of a simulation stay on the GPU."""
+        """Mark the averaging states to keep in pinned host memory instead of on the GPU, if they fit there.
+
+        A simulation's states stay on the GPU.
+        """
         chosen, nbytes = [], 0
         for plan, bucket, state in zip(plans, buckets, self.states, strict=True):
             if plan.method.offloads and bucket.x.device.type == "cuda" and len(self._workers) == 1:

@@ -1,4 +1,4 @@
-"""Shorten AccumAdam's local steps and lengthen the machines' mean, when three or more of them stream.
+"""Shorten AccumAdam's local steps and scale up their mean, in streamed gossip on three or more machines.
 
 Each of many machines has a small batch, so whole steps take it far from the others, where its gradients say
 little about the shared model. Dividing the steps by a *gain* keeps the machines closer, and multiplying their
@@ -32,11 +32,14 @@ from hf_decentral.utils.log import print_notice_once
 GAIN = 1.5
 _MAX_CHANGE = 0.1  # of the matrices' norm in a period; benchmarks/RESULTS.md has runs on both sides
 _CHECK_EVERY = 16  # steps; a check makes the host wait for the GPU
-_PAUSE_PERIODS = 6  # after which the shared model has followed other weights
+_PAUSE_PERIODS = 6  # without a gain, in which the shared model catches up with loaded weights
 
 
 class OuterStep:
-    """Decides the gain on one optimizer's differences, and divides its learning rate by it."""
+    """Decides the gain, the factor on a machine's differences from the shared model.
+
+    It divides the optimizer's learning rate by the same factor.
+    """
 
     def __init__(self, optimizer: Optimizer, transport: Transport, has_owners: bool) -> None:
         self._optimizer: Optimizer = getattr(optimizer, "flat_optimizer", optimizer)
@@ -49,15 +52,18 @@ class OuterStep:
         self._periods = 0.0  # in which the shared model has made its progress
 
     def restart(self) -> None:
-        """Forget the past, since the stream starts from a new shared model."""
+        """Reset the gain's pause and the count of periods, since gossip starts from a new shared model."""
         self._paused_until, self._periods = 0, 0.0
 
     def get_gain(self, step: int) -> float:
-        """Return the factor on this machine's differences once so many steps are taken."""
+        """Return the factor on this machine's differences from the shared model after step ``step``."""
         return GAIN if self._applies and step >= self._paused_until else 1.0
 
     def before_update(self, model: SharedModel | None, step: int, period: int) -> None:
-        """Give the optimizer the factor for its next update. Collective inside the node at some steps."""
+        """Divide the learning rate of the optimizer's next update by the gain.
+
+        Every few steps it checks whether to give up the gain, which is collective inside the node.
+        """
         if not self._applies:
             return
         self._periods += 1 / period
@@ -68,7 +74,7 @@ class OuterStep:
         vars(self._optimizer)[RATE_FACTOR] = 1 / self.get_gain(step)
 
     def after_update(self) -> None:
-        """Remove the factor, since the optimizer may leave the stream before its next step."""
+        """Remove the learning rate's factor, since streamed gossip may end before the next step."""
         vars(self._optimizer).pop(RATE_FACTOR, None)
 
     def _find_reason_for_whole_steps(self, model: SharedModel | None) -> str:
@@ -82,14 +88,17 @@ class OuterStep:
         return "the weights change quickly" if change > _MAX_CHANGE**2 * size else ""
 
     def state_dict(self, model: SharedModel) -> dict[str, Any]:
-        """Return what decides the gain, and the norms of the local weights that this state belongs to."""
+        """Return the gain's pause, the count of periods, and norms that identify the local weights."""
         if not self._applies:
             return {}
         norms = model.edits.copy_norms()
         return {"paused_until": self._paused_until, "periods": self._periods, "norms": norms}
 
     def load_state_dict(self, state: Mapping[str, Any], model: SharedModel, step: int, period: int) -> None:
-        """Restore a state. Pause the gain if the weights are not those saved. Collective inside the node."""
+        """Restore the gain's state, and pause the gain if the weights are not those saved with it.
+
+        Collective inside the node.
+        """
         if not self._applies:
             return
         model.edits.record_weights()

@@ -15,8 +15,8 @@ from hf_decentral.sync.gossip.averaging.stream import Chunk, Fragment, count_mes
 from hf_decentral.sync.gossip.shared_model import SharedModel
 
 _GAIN_DTYPE = torch.bfloat16
-# Of the residual, in each reply. Machines that converge within a period send again what the residual still
-# holds, so all of it would count twice, and the shared model would keep oscillating.
+# The share of the residual that each reply includes. Machines that converge within a period send again what
+# the residual still holds, so the whole residual would count twice, and the shared model would oscillate.
 _FEEDBACK = 0.5
 
 
@@ -40,14 +40,15 @@ def encode_parts(model: SharedModel, parts: Sequence[Fragment], gains: Tensor) -
 
 
 def remove_gains(parts: Sequence[Fragment], messages: Tensor) -> Tensor:
-    """Return the payloads in a result of :func:`encode_parts`."""
+    """Return the messages of :func:`encode_parts` without the gains that precede each owner's payloads."""
     blocks = messages.split_with_sizes(list(map(count_part_bytes, parts)), 1)
     return torch.cat([_split_header(part, block)[1] for part, block in zip(parts, blocks, strict=True)], 1)
 
 
 def encode_reply(model: SharedModel, part: Fragment, messages: Tensor, shares: Sequence[float]) -> Tensor:
-    """Return the quantized mean of the machines' ``messages``, ``[machines, bytes]``, with some residual.
+    """Return an owner's reply: the quantized sum of the machines' mean and a share of the residual.
 
+    ``messages`` is ``[machines, bytes]``.
     It changes no state, so a fragment may still be discarded, or be sent again after a resume.
     """
     sums = _iterate_sums(model, part, messages, shares, _FEEDBACK)
@@ -57,7 +58,7 @@ def encode_reply(model: SharedModel, part: Fragment, messages: Tensor, shares: S
 def update_residuals(
     model: SharedModel, part: Fragment, messages: Tensor, shares: Sequence[float], reply: Tensor
 ) -> None:
-    """Keep what :func:`encode_reply` has dropped, for these chunks' next turn."""
+    """Store the quantization error of an owner's ``reply`` as the residual for these chunks' next turn."""
     # The sums are computed again: to keep them would take 32 times a message's memory on the GPU.
     sums = _iterate_sums(model, part, messages, shares, 1.0)
     for (chunk, total), payload in zip(sums, split_message(part, reply), strict=True):

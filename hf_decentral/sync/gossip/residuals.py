@@ -1,4 +1,4 @@
-"""Hold what an owner's quantized means have dropped under streamed gossip, in the host's memory."""
+"""Hold the quantization errors of an owner's means under streamed gossip, in the host's memory."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from hf_decentral.sync.gossip.averaging.stream import Chunk
 
 
 class Residuals:
-    """A matrix for each chunk that this process owns; none on two machines.
+    """The residual matrix of each chunk that this process owns. Two machines have no owners, and so none.
 
     Args:
         values: the shared model's, whose dtypes the residuals take.

@@ -36,7 +36,7 @@ _CLOSE_ENOUGH = 0.05
 
 
 class SharedModel:
-    """The shared values of some parameters, in at least float32.
+    """Streamed gossip's copy of the parameters that is equal on all workers, in at least float32.
 
     Args:
         values: those of an earlier or a saved model, by the place of their parameter; they are not copied.
@@ -69,7 +69,7 @@ class SharedModel:
 
     @property
     def shown_values(self) -> list[Tensor]:
-        """The values for an evaluation or a save."""
+        """The values that an evaluation or a save gets: the preview, if any, else the shared values."""
         return self.preview or self.values
 
     def clone(self) -> SharedModel:
@@ -83,7 +83,10 @@ class SharedModel:
         return model
 
     def accept_preview(self, gain: float) -> None:
-        """Replace the values by those of the preview, and give the weights what the gain has added."""
+        """Make the preview, a copy that has caught up, the shared model.
+
+        The local weights move too, by the part of that change that is due to ``gain``.
+        """
         if gain != 1:
             self.edits.detect()
             edited = set(self.edits.list_edited())
@@ -104,7 +107,10 @@ class SharedModel:
             x.sub_(difference.view(x.shape), alpha=1 - 1 / gain)
 
     def allocate_residuals(self, owners: int, local: Sequence[int], earlier: Mapping[str, Tensor]) -> None:
-        """Make the residuals of the ``local`` ones among so many owners, from ``earlier`` where those fit."""
+        """Allocate a residual for each chunk that this process owns, reusing those in ``earlier`` that fit.
+
+        ``owners`` is the number of owners, and ``local`` lists those in this process.
+        """
         parts = assign_owners(self.list_chunks(), owners)
         self.residuals = Residuals([chunk for owner in local for chunk in parts[owner]], self.values, earlier)
 
@@ -128,11 +134,11 @@ class SharedModel:
             tensors[key] = pool.copy(tensors[key])
 
     def list_chunks(self) -> list[Chunk]:
-        """Return all rows of these parameters."""
+        """Return chunks that cover all rows of the parameters."""
         return list_chunks([z.shape for z in self.values])
 
     def plan_turns(self, schedule: StreamSchedule, owners: int = 0) -> Turns:
-        """Return when these parameters are sent under a schedule."""
+        """Return the timetable that says which chunks of the parameters are sent after each step."""
         if schedule.interval and self.device.type == "cuda":
             torch.cuda.empty_cache()  # factors need cuSOLVER, whose handles take memory outside torch's cache
         return Turns([z.shape for z in self.values], schedule, owners)
@@ -151,7 +157,9 @@ class SharedModel:
     def apply(
         self, fragment: Fragment, messages: Tensor, shares: Sequence[float], machines: Sequence[int]
     ) -> None:
-        """Add the machines' mean difference to this model, and put it in place of their own in the weights.
+        """Add the machines' mean difference for a fragment to the shared model.
+
+        Each local worker's weights gain that mean, and lose the difference that its machine has sent.
 
         Args:
             messages: each machine's result of :meth:`encode`, ``[machines, bytes]``.
@@ -172,7 +180,10 @@ class SharedModel:
             self._add_to_values(stored, mean)
 
     def apply_mean(self, fragment: Fragment, replies: Tensor, sent: Tensor) -> None:
-        """Do as :meth:`apply`, given the owners' quantized means and the result of :meth:`encode`."""
+        """Update the shared model and the weights as :meth:`apply` does, from the owners' quantized means.
+
+        ``replies`` has those means, and ``sent`` is this process's result of :meth:`encode`.
+        """
         by_chunk = zip(fragment, split_message(fragment, replies), split_message(fragment, sent), strict=True)
         for chunk, reply, payloads in by_chunk:
             x, stored = self._view_chunk(chunk)
@@ -202,7 +213,10 @@ class SharedModel:
         return float(total)
 
     def is_close_on_all_machines(self, machines: int, gain: float) -> bool:
-        """Return whether this model lacks little of the differences and the residuals. Collective."""
+        """Return whether the shared model is near enough to all workers to stop catching up. Collective.
+
+        The owners' residuals count towards the distance.
+        """
         distance = gain**2 * self.measure_squared_distance()  # this also waits for a GPU's writes
         local = distance, self.residuals.measure_squared_norm(), float(self.progress)
         of_worker = tuple(map(sum, zip(*self._transport.gather_in_shard_group(local), strict=True)))
@@ -211,7 +225,7 @@ class SharedModel:
         return is_close_enough(lacking, min(progress), machines)
 
     def find_unequal(self, places: Collection[int]) -> set[int]:
-        """Return the places, among those given, of the parameters that do not hold the shown values."""
+        """Return the indices, among ``places``, of the parameters that differ from :attr:`shown_values`."""
         unequal = set()
         for chunk in self.list_chunks():
             if chunk.parameter in places:
@@ -239,7 +253,7 @@ class SharedModel:
     # ---- checkpoints ----
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the values, and what decides how they are evaluated."""
+        """Return the shared values, their progress, and the indices of the edited parameters."""
         edited = self.edits.list_edited()  # this call also waits for a GPU's writes to the values
         return {"values": list(self.values), "progress": float(self.progress), "edited": edited}
 
@@ -247,7 +261,7 @@ class SharedModel:
     def from_state_dict(
         cls, params: Sequence[Tensor], transport: Transport, state: Mapping[str, Any]
     ) -> SharedModel:
-        """Return the model of :meth:`state_dict`.
+        """Rebuild the shared model of ``params`` from a saved :meth:`state_dict`.
 
         Raises:
             MismatchError: it belongs to other parameters.
@@ -265,8 +279,9 @@ class SharedModel:
 
 
 def is_close_enough(squared_distance: float, progress: float, machines: float) -> bool:
-    """Return whether a shared model lacks little of one machine's training, given its own progress.
+    """Return whether a machine's squared distance from the shared model is small beside its ``progress``.
 
+    That is how far the shared model has moved in training; see :class:`SharedModel`.
     More machines may each be further away: their differences are mostly noise, which cancels in their mean.
     """
     return not squared_distance > _CLOSE_ENOUGH * machines * progress  # no round would fix a NaN

@@ -58,10 +58,13 @@ class WeightSlices:
         return describe_parameters(self.list_model_params(slices), get_name)
 
     def refresh(self) -> None:
-        """Make the slices show the present weights, before gossip reads or writes them."""
+        """Bring the slices up to date with the model's weights, before gossip reads or writes them."""
 
     def has_hidden_differences(self, transport: Transport) -> bool:
-        """Return whether the workers' slices differ, if their models may not show that. Collective."""
+        """Return whether the workers' slices differ, where comparing models could miss that. Collective.
+
+        ZeRO's master weights, for example, may be more precise than the model's.
+        """
         return False
 
     # ---- from the slices to the model ----
@@ -71,7 +74,10 @@ class WeightSlices:
 
     @contextmanager
     def publish_on_exit(self) -> Iterator[None]:
-        """Return a context that ends with :meth:`publish`, but not after an error, which others may lack."""
+        """Return a context that calls :meth:`publish` at its end, unless an error was raised.
+
+        That call is collective, and the error may be this process's alone.
+        """
         yield
         self.publish()
 

@@ -1,4 +1,4 @@
-"""Tell the engine that a signal is stopping the run, so that it starts no needless transfer."""
+"""Tell gossip that a signal is stopping the run, so that it starts no needless transfer."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def is_saving_after_signal() -> bool:
 
 @contextmanager
 def saving_final_checkpoint() -> Iterator[None]:
-    """Return a context that tells the engine that the last checkpoint after a stop signal is being saved."""
+    """Return a context that tells gossip that the last checkpoint after a stop signal is being saved."""
     global _saving
     _saving = True
     try:

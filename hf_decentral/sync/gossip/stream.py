@@ -80,7 +80,10 @@ class Stream(WeightExchange):
 
     @contextmanager
     def _use_params(self) -> Iterator[list[Tensor]]:
-        """Return the context of a collective call, which gives the exchanged parameters."""
+        """Return a context that yields the exchanged parameters, with gradients turned off. Collective.
+
+        It first restores the local weights, and any state loaded from a checkpoint.
+        """
         self._gossip.reshard()
         with torch.inference_mode(False), torch.no_grad(), self._gossip.handle_peer_lost():
             if self._local is not None:
@@ -92,7 +95,7 @@ class Stream(WeightExchange):
     # ---- a step ----
 
     def before_step(self) -> None:
-        """Make sure that there is a shared model of the current parameters."""
+        """Restore the local weights, create the shared model if there is none, and set the update's gain."""
         self._gossip.start_postponed_exchange()
         with self._use_params() as params:
             if self._local is not None and not self.can_show_until_next_step:
@@ -110,7 +113,7 @@ class Stream(WeightExchange):
             self._outer.before_update(self.model, self._gossip.step, self.schedule.period)
 
     def after_step(self) -> None:
-        """Average inside the machine, apply what is due, and begin to send this step's fragment."""
+        """Average the weights inside the machine, apply the due fragments, and start sending the next."""
         gossip = self._gossip
         gossip.step += 1
         self._outer.after_update()
@@ -130,7 +133,7 @@ class Stream(WeightExchange):
             self._in_flight.send(model, fragment, payload, step, can_postpone=True)
 
     def peek_round(self) -> Round:
-        """Return the round of all workers, which every step of a stream has."""
+        """Return the current step's round, which under streamed gossip always includes all workers."""
         return self._gossip.plan.topology(self._gossip.step)
 
     # ---- messages in flight ----
@@ -166,11 +169,11 @@ class Stream(WeightExchange):
     # ---- changed parameters ----
 
     def get_buckets(self) -> ParameterBuckets:
-        """Return the buckets of the current parameters, of which a stream uses only the order and ties."""
+        """Return the current parameters' buckets, of which streamed gossip uses only the order and ties."""
         return self._gossip.rebuild_buckets_if_stale()
 
     def adopt_buckets(self, buckets: ParameterBuckets, replaces_others: bool) -> None:
-        """Fit the shared model to other parameters.
+        """Rebuild the shared model for the parameters of new buckets.
 
         Raises:
             SettingsError: they are complex.
@@ -181,7 +184,10 @@ class Stream(WeightExchange):
             self._rebuild(buckets.list_untied_params())
 
     def after_weights_load(self) -> None:
-        """Keep a loaded model from being overwritten, unless it belongs to a state with local weights."""
+        """Record that the script has loaded weights, so that those set aside do not overwrite them.
+
+        If they are the shared model of a loaded checkpoint, put that checkpoint's local weights in place.
+        """
         if self._local is not None and self._local.is_set_aside:
             self._local.has_loaded = True
         load_local_weights(self._loaded.get("local", {}), self._list_optimized())
@@ -209,7 +215,10 @@ class Stream(WeightExchange):
         self._turns = model.plan_turns(self.schedule, self.machines.owners)
 
     def _rebuild(self, params: Sequence[Tensor]) -> None:
-        """Make a shared model of these parameters. Those that it lacks start from their exact mean."""
+        """Build the shared model of ``params``, keeping the previous model's values where it can.
+
+        New, resized and edited parameters start from the workers' exact mean.
+        """
         known: dict[int, Tensor] = {}
         if (old := self.model) is not None:
             edited = self._gather_edited(old)
@@ -305,7 +314,7 @@ class Stream(WeightExchange):
     @contextmanager
     def show_common_model(self) -> Iterator[None]:
         """Return a context in which the parameters hold the shared model, and get their values back after."""
-        # They hold it already, or what the script has made of it.
+        # The parameters already hold the shared model, or the script's edits of it.
         if self._gossip.is_suspended or self._is_changed_on_any_worker():
             yield
             return
@@ -326,7 +335,10 @@ class Stream(WeightExchange):
             yield
 
     def show_until_next_step(self) -> None:
-        """Give the parameters the shared model. Those that the script writes get their mean, for good."""
+        """Put the shared model into the parameters until the next step, and set the local weights aside.
+
+        Parameters that the script edits get the workers' exact mean instead, and keep it.
+        """
         if self._local is not None and all(gather_from_all_processes(self._transport, self.is_showing)):
             return
         self.rewrites += 1
@@ -353,7 +365,7 @@ class Stream(WeightExchange):
 
     @contextmanager
     def use_local_weights(self) -> Iterator[None]:
-        """Return a context that interrupts :meth:`show_until_next_step`."""
+        """Return a context in which the local weights replace the model of :meth:`show_until_next_step`."""
         model, local = self.model, self._local if self.is_showing else None
         if local is not None:
             self._gossip.reshard()
@@ -399,7 +411,10 @@ class Stream(WeightExchange):
         return self._local is not None and self.is_showing and bool(self._local.find_written())
 
     def _is_changed_on_any_worker(self) -> bool:
-        """Return whether a script holds other weights than those shown, which must stay. Collective."""
+        """Return whether the script has overwritten the shown shared model on any worker. Collective.
+
+        Callers must then leave the weights as they are.
+        """
         return self._local is not None and any(
             gather_from_all_processes(self._transport, self.is_shown_model_changed())
         )
@@ -442,7 +457,7 @@ class Stream(WeightExchange):
     def state_dict(self, is_for_all_workers: bool) -> dict[str, Any]:
         """Return the shared model and this worker's fragments in flight.
 
-        A state for all workers has neither, since the stream starts again from its one model.
+        A state for all workers has neither, since gossip then restarts from the saved weights.
         """
         state = {} if is_for_all_workers else self._collect_state()
         if state and self._local is not None and self.is_showing:
@@ -470,11 +485,11 @@ class Stream(WeightExchange):
         self._loaded = deepcopy(dict((state.get("states") or [{}])[0]))
         saved_turns = build(before).stream, self._loaded.get("owners", 0)
         if self._loaded and saved_turns != (self.schedule, self.machines.owners):
-            self._loaded["sent"] = {}  # these fragments are cut otherwise; their content has its next turn
+            self._loaded["sent"] = {}  # cut for another schedule; their rows are sent at their next turn
         self.after_weights_load()  # the script may have loaded its model first
 
     def _restore(self, params: Sequence[Tensor]) -> None:
-        """Take up a loaded state, and send again what was in flight when it was saved."""
+        """Build the shared model from a loaded checkpoint, if any, and resend its fragments in flight."""
         state, self._loaded = self._loaded, {}
         if not state or len(self.machines) == 1:
             return

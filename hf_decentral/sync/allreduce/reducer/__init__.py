@@ -9,5 +9,5 @@ reducer::
     synchronizer.py   decides when gradients are averaged (roll_call.py, targets.py)
     averager.py       averages them, overlapped with the backward pass (arrivals.py, buckets.py, usage.py)
     guard.py          stops a model that has kept torch's reducer, if that would miss gradients
-    sharded.py        stops a model under FSDP2, if that would
+    sharded.py        stops a model under FSDP2, if its processes use different parameters
 """

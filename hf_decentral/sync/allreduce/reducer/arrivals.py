@@ -1,8 +1,8 @@
-"""Follow the gradients of a backward pass, and tell when a bucket is complete.
+"""Track which gradients a backward pass has computed, and send each bucket once it is complete.
 
 Autograd knows which parameters a pass will reach, except inside reentrant checkpoints, which run nested
-passes. Those are expected to deliver as many parts of a gradient as they have at most before. A part that
-arrives after its bucket was sent is *late*, and is kept apart.
+passes. Each nested pass may add a *part* to a gradient, and a bucket waits for the most parts seen in any
+earlier pass. A part that arrives after its bucket was sent is *late*, and is kept separately.
 
 Autograd has a thread for each device, so the hooks of a parameter on the CPU or on a second GPU run beside
 the others. They all hold one lock, also while they send, so that no bucket overtakes another.
@@ -32,7 +32,9 @@ from hf_decentral.sync.allreduce.reducer.buckets import Bucket
 
 @dataclass
 class Arrivals:
-    """What one backward pass has delivered, by the ``id`` of the parameters.
+    """The gradients that one backward pass has computed, by the ``id`` of their parameters.
+
+    A gradient arrives in several *parts* if the nested passes of reentrant checkpoints add to it.
 
     Attributes:
         has_begun: whether the pass has come to any parameter.
@@ -48,7 +50,7 @@ class Arrivals:
 
 
 class ArrivalHooks:
-    """Hooks on the nodes that accumulate the gradients of some buckets. They stay between the passes."""
+    """Hooks on the autograd nodes that accumulate the buckets' gradients, kept from pass to pass."""
 
     def __init__(self, buckets: Sequence[Bucket]) -> None:
         self._buckets = buckets
@@ -63,7 +65,7 @@ class ArrivalHooks:
     def watch(
         self, losses: Sequence[Tensor], send: Callable[[Bucket], None] | None, nested: Mapping[int, int]
     ) -> Iterator[Arrivals]:
-        """Return the context of one pass.
+        """Return a context for one backward pass, which records its gradients and sends complete buckets.
 
         Args:
             send: starts to average a bucket; None if none may be sent during the pass.
@@ -107,7 +109,9 @@ class ArrivalHooks:
 
 
 class _BucketTracker:
-    """Counts the arrivals of the current pass, and sends its buckets. Between passes it holds nothing.
+    """Counts the gradients that arrive in a backward pass, and sends each bucket once it is complete.
+
+    Between passes it holds no tensors.
 
     Attributes:
         outer_pass: autograd's number for the pass, once that has begun at a loss.
@@ -134,7 +138,10 @@ class _BucketTracker:
         self._send = None
 
     def begin_arrival(self, index: int, param: Tensor, _: object) -> None:
-        """Hold a bucket back while autograd adds a part to it, or set the part apart if it is late."""
+        """Keep bucket ``index`` from being sent while autograd adds to a parameter's gradient.
+
+        If it was sent already, mark the parameter as late, so that ``grad`` collects only the new parts.
+        """
         if (arrivals := self._arrivals) is None or not param.requires_grad:
             return
         with self.lock:
@@ -144,7 +151,7 @@ class _BucketTracker:
                 param.grad = None  # the bucket has the earlier parts, and may share their memory
 
     def record_arrival(self, index: int, param: Tensor, _: object, parts: Sequence[Tensor | None]) -> None:
-        """Count a part that autograd has added, and send the buckets that it completes."""
+        """Record that autograd has added to a parameter's gradient, and send the buckets now complete."""
         if (arrivals := self._arrivals) is None or not param.requires_grad:
             return
         key = id(param)
@@ -154,7 +161,7 @@ class _BucketTracker:
             if parts[0] is not None:
                 arrivals.reached.pop(key, None)
                 arrivals.reached[key] = param
-            if self.outer_pass is None:  # the pass began at no tensor, so nothing is known of it
+            if self.outer_pass is None:  # no loss's hook has run, so the expected gradients are unknown
                 return
             if torch._C._current_graph_task_id() != self.outer_pass:
                 arrivals.nested[key] = arrivals.nested.get(key, 0) + 1
@@ -170,7 +177,7 @@ class _BucketTracker:
                 self._send_complete_buckets()
 
     def _send_complete_buckets(self) -> None:
-        # The last bucket stays until the pass has ended, since a hook may wait there for all others.
+        # The last bucket is sent after the pass, since its communication hook may wait for all buckets.
         while self._send and self._sent < len(self._buckets) - 1:
             if self.missing[self._sent] or self._adding[self._sent]:
                 return

@@ -3,7 +3,7 @@
 Every worker sends all buckets in the same order, each as soon as it is complete. So it does not matter which
 parameters a worker has used. With the last bucket go a few flags: which parameters have a gradient, and
 whether the buckets have missed anything. If they have on any worker, all exchange their gradients again.
-That leaves what is already equal as it is, and later passes expect what this one has missed.
+That leaves averaged gradients as they are, and later passes wait for the gradients that this one missed.
 
 The flags carry the number of the step, so that gradients of different steps never reach an optimizer.
 """
@@ -30,7 +30,10 @@ from hf_decentral.sync.transport.interception import leave_collectives_to_torch
 
 
 class _Usage(NamedTuple):
-    """The unused parameters, and whether any worker had a new or late gradient."""
+    """What the workers' flags say about a backward pass.
+
+    Whether any had a newly trained parameter or a late gradient, and the ids of parameters that none used.
+    """
 
     has_new: bool
     has_late: bool
@@ -43,8 +46,8 @@ class BucketAverager:
     Attributes:
         parameters: those whose gradients are averaged.
         group: the process group of the plain All-Reduce.
-        has_averaged: whether the first pass is over. That one does not overlap, since it shows what is
-            trained and what reentrant checkpoints deliver.
+        has_averaged: whether the first backward pass is over. That pass sends no bucket early, since it
+            shows which parameters are trained, and which gradients come from reentrant checkpoints.
         is_applied: whether an optimizer has stepped since the last exchange.
     """
 
@@ -63,14 +66,14 @@ class BucketAverager:
         self._build_buckets()
 
     def free_first_buckets(self) -> None:
-        """Free the first pass's buckets before the next pass, even if gradients are still views of them."""
+        """Move the gradients into the reordered buckets, so that the first pass's buckets can be freed."""
         if self._is_reordered:
             self._is_reordered = False
             move_gradients_into(self._buckets)
 
     @contextmanager
     def watch(self, losses: Sequence[Tensor], overlaps: bool) -> Iterator[Arrivals]:
-        """Follow a backward pass.
+        """Return a context for one backward pass, which yields the record of the gradients that arrive.
 
         Args:
             overlaps: whether to send complete buckets. Then :meth:`finish` must follow if a gradient arrives.
@@ -84,13 +87,13 @@ class BucketAverager:
             raise
 
     def finish(self, arrivals: Arrivals, is_presumed: bool) -> None:
-        """Average all that has not been sent, and write the means into the gradients. Collective.
+        """Send the remaining buckets, and replace the gradients by the workers' means. Collective.
 
         Args:
             is_presumed: whether this worker only presumes that the others average at this point too.
 
         Raises:
-            MismatchError: they are in different steps.
+            MismatchError: the workers are in different steps.
         """
         late = arrivals.late
         if [param for param in arrivals.reached.values() if param.grad is None]:
@@ -114,7 +117,7 @@ class BucketAverager:
         self.is_applied = False
 
     def record_step(self) -> None:
-        """Count a step, unless another optimizer has already applied the last means."""
+        """Count an optimizer step, unless another optimizer has already applied the same mean gradients."""
         self._step += not self.is_applied
         self.is_applied = True
 

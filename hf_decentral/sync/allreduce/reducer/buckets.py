@@ -78,7 +78,7 @@ class Bucket:
         return [part.view(p.shape) for part, p in zip(parts, self._params, strict=True)]
 
     def free_gradient(self, param: Tensor) -> None:
-        """Move a new gradient into the buffer at once, whose memory it is to share."""
+        """Replace a parameter's gradient by a view of its copy in the buffer, which frees the original."""
         view = self._view_of[id(param)]
         if param.grad is not None and param.grad is not view:
             param.grad = view.copy_(param.grad.detach())
@@ -99,7 +99,7 @@ class Bucket:
 
     @torch.no_grad()
     def write_means(self, mean: Tensor, unused: Container[int], late: Container[int]) -> None:
-        """Replace the gradients by a hook's result.
+        """Replace this bucket's gradients by ``mean``, their flat average over the workers.
 
         Args:
             unused: the ids of the parameters without a gradient on any worker. Optimizers must skip them.
@@ -142,7 +142,9 @@ def move_gradients_into(buckets: Sequence[Bucket]) -> None:
 
 
 class BucketLayout(NamedTuple):
-    """Divides parameters among buckets as DDP does, since a ring's rounding depends on a value's place.
+    """Divides parameters among buckets as DDP does, so that the means are rounded as under DDP.
+
+    A ring All-Reduce sums an element in an order that depends on its position in the bucket.
 
     Attributes:
         limits: the bytes at which the first buckets are closed; the last limit holds for all others.
@@ -156,13 +158,13 @@ class BucketLayout(NamedTuple):
 
     @classmethod
     def from_ddp(cls, model: DistributedDataParallel) -> BucketLayout:
-        """Return the layout that a wrapper's arguments ask for."""
+        """Return the bucket layout that a DDP wrapper's arguments ask for."""
         first = [c10d._DEFAULT_FIRST_BUCKET_BYTES] if model.bucket_bytes_cap_default else []
         limits = getattr(model, "bucket_bytes_cap_list", None) or [*first, model.bucket_bytes_cap]
         return cls(limits, not model.find_unused_parameters, model.gradient_as_bucket_view, model.device)
 
     def build_first_buckets(self, params: Sequence[Tensor]) -> list[Bucket]:
-        """Return the buckets for parameters in the model's order, of which the last are sent first."""
+        """Return the buckets to use until the gradients' order is known; the last parameters go first."""
         limits = [sys.maxsize] if self.follows_arrivals else self.limits
         groups, _ = c10d._compute_bucket_assignment_by_size(list(params), limits)
         return self._build(params, groups[::-1])

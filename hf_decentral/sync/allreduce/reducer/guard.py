@@ -18,7 +18,9 @@ from hf_decentral.sync.replicas.parameters import get_params
 
 
 class ReducerGuard:
-    """Watches one wrapper for the two ways to train past torch's reducer.
+    """Detects gradients that torch's reducer does not average in one DDP wrapper.
+
+    That happens if the script calls the inner model, or unfreezes a parameter after wrapping.
 
     Attributes:
         is_wrapper_used: whether the script has run a forward pass with gradients through the wrapper.
@@ -28,10 +30,12 @@ class ReducerGuard:
         named = model.module.named_parameters()
         self._params = {name: p for name, p in named if name not in model.parameters_to_ignore}
         self._frozen = {name for name, p in self._params.items() if not p.requires_grad}
-        self.is_wrapper_used = bool(model._use_python_reducer)  # which needs no forward pass
+        self.is_wrapper_used = bool(model._use_python_reducer)  # that reducer needs no forward pass
 
     def check_step(self, optimizer: Optimizer, gather: Callable[[Any], list[Any]]) -> None:
-        """Compare the gradients that the reducer has not seen, once: the script may have averaged them.
+        """Check that the gradients that torch's reducer has missed are equal on all workers.
+
+        They may be, if the script averages them itself. Each parameter is checked only once.
 
         Raises:
             ParameterError: they differ between the workers.

@@ -23,10 +23,10 @@ class Run(Protocol):
         """Whether the script has ever given this run an optimizer."""
 
     def has_optimizer(self, optimizer: Optimizer) -> bool:
-        """Return whether the script has given this run an optimizer, so that all workers step it."""
+        """Return whether the script has given ``optimizer`` to this run, so that all workers step it."""
 
     def gather(self, value: Any) -> list[Any]:
-        """Return a value of each worker. Collective."""
+        """Return every worker's ``value``, in the order of the workers. Collective."""
 
     def translate_errors(self) -> AbstractContextManager[None]:
         """Return a context in which a broken connection raises an error that names the worker."""
@@ -47,7 +47,7 @@ class Run(Protocol):
         """Return the parameters of the run's optimizers and models."""
 
     def find_outside_weights(self, module: nn.Module) -> Mapping[str, Tensor]:
-        """Return, by name, the weights outside all wrapped models that are averaged with this one's."""
+        """Return, by name, the weights that belong to no wrapped model but are averaged with ``module``."""
 
     def set_averaged_parameters(self, module: nn.Module, params: Mapping[str, Tensor]) -> None:
         """Prepare the model's communication hook for buckets of these parameters. Collective."""

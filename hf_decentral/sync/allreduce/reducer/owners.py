@@ -25,7 +25,10 @@ _wrappers: WeakSet[DistributedDataParallel] = WeakSet()
 
 
 class _KeptWrappers(WeakKeyDictionary[object, DistributedDataParallel]):
-    """Wrappers that live as long as both the module that has this attribute, and their key."""
+    """Keeps DDP wrappers alive, as an attribute of a module.
+
+    Each wrapper is held for as long as both that module and its key, such as an optimizer, exist.
+    """
 
     def __reduce__(self) -> tuple[Any, ...]:
         return bool, ()  # a copy of the module keeps none
@@ -54,7 +57,7 @@ def set_owner(wrapper: DistributedDataParallel, owner: GradientSynchronizer) -> 
 
 
 def retire_owners(module: nn.Module) -> list[tuple[DistributedDataParallel, GradientSynchronizer]]:
-    """Retire the owners that have no parameters outside this module; return them and their wrappers."""
+    """Retire each synchronizer whose parameters all belong to ``module``; return it with its wrapper."""
     params = set(map(id, module.parameters()))
     retired = [pair for pair in _list_owners() if params.issuperset(map(id, pair[1].module.parameters()))]
     for _, owner in retired:
@@ -70,7 +73,7 @@ def remove_owner(wrapper: DistributedDataParallel) -> bool:
 
 
 def keep_with_model(wrapper: DistributedDataParallel, users: Iterable[object]) -> None:
-    """Keep a wrapper alive while the script has both its model, and one of the objects that train it."""
+    """Keep a DDP wrapper alive while its model and one of ``users``, the objects that train it, exist."""
     for user in users:
         _keep_wrapper(wrapper.module, user, wrapper)
 

@@ -12,7 +12,7 @@ from hf_decentral.sync.replicas.handshake import check_same_on_all_workers
 class AveragedParameters:
     """The parameters of a model that any worker has trained so far.
 
-    One that is frozen again stays, so a script that alternates between parts of its model pays only once.
+    A parameter stays after it is frozen, so alternating between parts of a model rebuilds buckets only once.
 
     Attributes:
         agreed: the averaged parameters by name, the same on all workers.
@@ -27,7 +27,7 @@ class AveragedParameters:
         self._outside: dict[str, Tensor] = {}
 
     def list_trainable(self) -> list[Tensor]:
-        """Return the parameters that this worker trains now, agreed or not."""
+        """Return the parameters that require gradients on this worker, also those not yet in ``agreed``."""
         # Walking a large model takes milliseconds, and a new parameter matters only once it is optimized.
         optimized = list(self._run.list_optimized())
         if list(map(id, optimized)) != list(map(id, self._optimized)):
@@ -40,7 +40,7 @@ class AveragedParameters:
         return not set(map(id, self.list_trainable())) <= set(map(id, self.agreed.values()))
 
     def agree_on_new(self) -> None:
-        """Add the parameters that any worker trains. Collective.
+        """Add to ``agreed`` every parameter that any worker now trains. Collective.
 
         Raises:
             MismatchError: only some workers have one of them.
@@ -57,7 +57,7 @@ class AveragedParameters:
 
     def _find_candidates(self) -> None:
         self._outside.update(self._run.find_outside_weights(self._module))  # kept after free_memory()
-        # The first are sent last, which suits weights of which we do not know when their gradient arrives.
+        # Weights outside the model come first and so are sent last: their gradients may arrive at any time.
         self.candidates = {**self._outside, **self._list_model_parameters()}
 
     def _list_model_parameters(self) -> dict[str, Tensor]:

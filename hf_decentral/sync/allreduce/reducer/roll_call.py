@@ -14,7 +14,9 @@ _serial = count()
 
 
 class RollCall:
-    """One question to the workers of a group. All must create their roll calls in the same order.
+    """A single check, through the store, of whether all workers of a group reach the same point.
+
+    All workers must create these objects in the same order, since their keys are numbered.
 
     Args:
         timeout: how long the other workers wait for this one; None if that is long.
@@ -26,7 +28,10 @@ class RollCall:
         self._seconds = min(GRACE_SECONDS, timeout.total_seconds() / 4) if timeout else GRACE_SECONDS
 
     def are_all_present(self) -> bool:
-        """Return whether all workers call this in time. The first answer holds for those that are late."""
+        """Return whether all workers call this method within the grace period.
+
+        The first result is stored, so a worker that comes late gets the same one.
+        """
         store = dist.distributed_c10d._get_default_store()
         is_last = store.add(f"{self._key}/present", 1) == self._workers
         deadline = time.monotonic() + self._seconds

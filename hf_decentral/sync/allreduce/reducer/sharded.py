@@ -1,4 +1,7 @@
-"""Name the habits of scripts for one GPU that FSDP2 cannot follow, before they lead to a wrong step."""
+"""Raise clear errors for what a script for one GPU may do, but FSDP2 cannot.
+
+That is using other parameters on each process, or calling a layer outside the model's ``forward``.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,10 @@ class ShardedUsageCheck:
     def check_pass(
         self, models: Sequence[nn.Module], loss: Tensor, ends_step: bool, gather: Callable[[Any], list[Any]]
     ) -> None:
-        """Compare the processes before a backward pass. Collective."""
+        """Check, before a backward pass, that all processes' losses use the same parameters. Collective.
+
+        The parameters are collected over a step's passes, and compared in the pass that ends the step.
+        """
         reached, names = find_parameters_in_graph([loss]), []
         self._used |= reached
         if ends_step:
@@ -48,7 +54,7 @@ class ShardedUsageCheck:
 
 @contextmanager
 def explain_call_of_sharded_layer() -> Iterator[None]:
-    """Give the cause of torch's error for a layer whose weights FSDP2 has not gathered."""
+    """Return a context that explains torch's error for a layer whose weights FSDP2 has not gathered."""
     try:
         yield
     except RuntimeError as error:

@@ -4,7 +4,7 @@ Averaging is collective, so it needs a place that all workers reach. A backward 
 
 1. It follows a forward pass through the wrapper outside ``no_sync()``, as under DDP.
 2. It is the ``accelerator.backward()`` that ends a step, with the model in training mode. The first time that
-   this is a step's only pass, a roll call shows whether all workers run it.
+   this is a step's only pass, a check through the store (the *roll call*) shows whether all workers run it.
 3. It trains the model of a loop that uses neither of the two, and has been seen to bypass the wrapper.
 
 Any other pass may be one worker's alone, as for a saliency map. Its gradients are averaged only if the script
@@ -57,7 +57,7 @@ class GradientSynchronizer:
     Attributes:
         module: the model inside the wrapper.
         averager: exchanges the gradients.
-        runs: those that train these parameters: the one that made the wrapper, and any that it replaced.
+        runs: the runs that train these parameters: the one that made the wrapper, and any that it replaced.
         later_sharers: the synchronizers of later wrappers that have some of these parameters too.
         is_retired: whether something else synchronizes the parameters now.
         is_enabled: False inside ``no_sync()``.
@@ -96,7 +96,7 @@ class GradientSynchronizer:
             add_unscale_listener(self)
 
     def retire(self) -> None:
-        """Leave the parameters alone, unless the script goes back to this wrapper or its Accelerator."""
+        """Stop averaging and free the buckets until the script uses this wrapper or its Accelerator again."""
         self.is_retired = True
         self._postponed_by = None
         self.forget_forward()
@@ -110,7 +110,10 @@ class GradientSynchronizer:
         self._has_other_model_trained = False
 
     def record_forward(self) -> None:
-        """Note a forward pass with gradients through the wrapper."""
+        """Record a forward pass with gradients through the DDP wrapper.
+
+        Outside ``no_sync()``, it means that all workers will run the next backward pass.
+        """
         # Gossip lets one process evaluate with gradients, also where its node shares a wrapper.
         if self._is_inside_node and self._steps_in_training_mode and not self.module.training:
             return
@@ -130,7 +133,7 @@ class GradientSynchronizer:
 
     @contextmanager
     def declare_backward(self, ends_step: bool, is_only_model: bool) -> Iterator[None]:
-        """Return the context of ``accelerator.backward()``.
+        """Return a context that marks a backward pass as a call of ``accelerator.backward()``.
 
         Args:
             is_only_model: whether the loss must be this model's, even if it reaches no parameter here.
@@ -145,7 +148,7 @@ class GradientSynchronizer:
 
     @contextmanager
     def watch_backward(self, losses: Sequence[Tensor]) -> Iterator[None]:
-        """Average the gradients of a backward pass, or note that they are still local."""
+        """Return a context for a backward pass, which averages its gradients or marks them as local."""
         if self.is_retired:
             yield
             return
@@ -193,7 +196,10 @@ class GradientSynchronizer:
         return _Pass.PRESUMED if is_bypassing_loop else _Pass.LOCAL
 
     def _call_roll(self) -> bool:
-        """Return whether all workers have run this pass, and expect the same of the next such passes."""
+        """Return whether all workers have run this ``accelerator.backward()`` on the unwrapped model.
+
+        The result is kept, and decides whether later passes of that kind are averaged.
+        """
         with self._run.translate_errors():
             are_all_present = self._roll_call.are_all_present()
         self._pass_past_wrapper = _Pass.PRESUMED if are_all_present else _Pass.LOCAL
@@ -218,7 +224,10 @@ class GradientSynchronizer:
             self._has_other_model_trained = True
 
     def _join_or_postpone(self, losses: Sequence[Tensor]) -> bool:
-        """Return whether to average now, although this worker's pass has reached no parameter."""
+        """Return whether to average now, although this worker's pass reached none of the model's parameters.
+
+        If the pass trained other weights, the exchange may be postponed to the model's own pass.
+        """
         if not self._may_others_average():
             return False
         if self._is_pass_announced:
@@ -232,14 +241,17 @@ class GradientSynchronizer:
         return False
 
     def _may_others_average(self) -> bool:
-        """Return whether other workers may average in a pass that has reached no parameter here."""
+        """Return whether other workers may average in a backward pass that gave this one no gradient."""
         if self._ends_step and self._has_accumulated and self._list_with_gradients():
             return True  # only earlier micro-batches have used this model
         trains_inner_model = self.averager.has_averaged and not self._is_wrapper_used
         return self._is_only_model and (self._follows_forward or trains_inner_model)
 
     def _find_settled_shared_parameters(self) -> set[int]:
-        """Return the ids of the parameters that a later owner has dealt with; its pass ends first."""
+        """Return the ids of the parameters whose gradients a later wrapper's synchronizer has dealt with.
+
+        That wrapper shares parameters with this one, and finishes each backward pass first.
+        """
         settled = [
             other for other in self.later_sharers if not (other.has_local_gradients or other.is_retired)
         ]
@@ -248,10 +260,10 @@ class GradientSynchronizer:
     # ---- uses of the gradients ----
 
     def average_local_gradients(self, is_for_step: bool = False) -> bool:
-        """Average what passes have left local, before it is used; return whether there was any.
+        """Average the gradients that are still local, before their use; return whether it averaged.
 
         Args:
-            is_for_step: whether this model's optimizer uses it. Clipping may concern other weights.
+            is_for_step: whether this model's optimizer will apply them. Clipping may concern other weights.
         """
         is_used = is_for_step or (
             self._postponed_by is Target.PREPARED and not self._trains_after_other_model
@@ -267,7 +279,10 @@ class GradientSynchronizer:
         return True
 
     def before_unscale(self, optimizer: Optimizer) -> None:
-        """Average what is still local, so that all workers find the same overflows and keep one scale."""
+        """Average the gradients that are still local, before ``GradScaler`` unscales them.
+
+        All workers then find the same overflows, and keep the same loss scale.
+        """
         if self._is_trained_by(optimizer) and self._is_on_all_workers(optimizer):
             self.average_local_gradients(is_for_step=True)
 
@@ -313,7 +328,10 @@ class GradientSynchronizer:
         return not local.isdisjoint(map(id, get_params(optimizer)))
 
     def _may_have_local_gradients(self) -> bool:
-        """Return whether a pass has left some, or the step has had a forward pass but no backward pass."""
+        """Return whether some gradients may still need averaging.
+
+        A backward pass may have left them local, or the script may have assigned them after a forward pass.
+        """
         if self.is_retired or not self.is_enabled:
             return False
         is_local = self.has_local_gradients or (self._is_new_step and self._has_forward_in_step)
@@ -330,7 +348,7 @@ class GradientSynchronizer:
             self.averager.finish(arrivals, is_presumed)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return bool, ()  # a copy of the wrapper has none, and gets torch's reducer
+        return bool, ()  # a copy of the wrapper has no synchronizer, and gets torch's reducer
 
 
 class _GradientSnapshot:

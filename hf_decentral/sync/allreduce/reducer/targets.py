@@ -25,7 +25,7 @@ class Target(Enum):
 
 
 def find_target(losses: Sequence[Tensor], module: nn.Module, run: Run) -> Target:
-    """Return which kind of tensors these losses were computed from."""
+    """Return which kind of tensors a backward pass from ``losses`` gives gradients to."""
     leaves = find_leaves_in_graph(losses)
     if not any(isinstance(leaf, nn.Parameter) for leaf in leaves) and (
         all(leaf.numel() == 1 for leaf in leaves) or not any(loss.any() for loss in losses)

@@ -1,4 +1,4 @@
-"""Tell all workers what each has found in a pass, while the last gradients are in flight."""
+"""Exchange the workers' step numbers and used-parameter flags, while the last gradients are in flight."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class UsageExchange:
     """Exchanges the workers' step numbers and flags. They stay on the CPU, so nobody waits for a GPU.
 
     Args:
-        gather: takes over if gloo cannot connect. NCCL does not block the host, so that overlaps too.
+        gather: sends the flags if gloo cannot connect. NCCL does not block the host, so they still overlap.
         timeout: how long to wait for another worker; by default as long as the group does.
     """
 
@@ -39,7 +39,7 @@ class UsageExchange:
         self._channel = Channel(Link(gloo, gloo.options._timeout), next(_first_tags)) if gloo else None
 
     def start(self, step: int, flags: Sequence[bool]) -> Callable[[], tuple[list[int], list[bool]]]:
-        """Send this worker's message. Collective.
+        """Start sending this worker's step number and flags to all others. Collective.
 
         Returns:
             A function that waits for each worker's step, and for the logical or of their flags.

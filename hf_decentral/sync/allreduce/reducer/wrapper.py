@@ -42,12 +42,15 @@ _NEED_TORCH_REDUCER = (
 
 
 def attach_synchronizer(model: DistributedDataParallel, run: Run) -> None:
-    """Take over a new wrapper's gradients, unless it needs torch's reducer; forward its attributes."""
+    """Give a new DDP wrapper a synchronizer in place of torch's reducer, unless it needs that reducer.
+
+    In both cases, the model's attributes become available on the wrapper.
+    """
     _patch_class()
     if model.static_graph or name_feature_of_torch_reducer(model.module):
         retire_owners(model.module)
     else:
-        # DDP's other code needs a reducer. One for a single number frees the buckets, and never runs.
+        # DDP's other code needs a reducer. One for a dummy tensor frees the buckets, and never runs.
         _replace_reducer(model, [torch.zeros(1, device=model.device, requires_grad=True)])
         set_owner(model, GradientSynchronizer(model, run))
     if hasattr(model.module, "dim"):  # DDP no longer uses its attribute of that name
@@ -56,7 +59,7 @@ def attach_synchronizer(model: DistributedDataParallel, run: Run) -> None:
 
 
 class TransparentWrapper(DistributedDataParallel):
-    """A wrapper that passes for its model, for runs that must equal the script on one GPU.
+    """A DDP wrapper that looks like its model, for runs that must equal the script on one GPU.
 
     Its names have no ``module.`` in front, ``isinstance`` accepts both classes, and a copy is the model's.
     """
@@ -109,7 +112,10 @@ class TransparentWrapper(DistributedDataParallel):
         return not find_synchronizer(self) and bool(super().will_sync_module_buffers())  # type: ignore[no-untyped-call]
 
     def broadcast_buffers_of_step(self) -> None:
-        """Broadcast the buffers before a step's passes, which call the model unequally often. Collective."""
+        """Broadcast the model's buffers once, before a step's forward passes. Collective.
+
+        DDP does it in a forward pass, but the workers may run different numbers of those.
+        """
         vars(self)["require_forward_param_sync"] = True
         if super().will_sync_module_buffers():  # type: ignore[no-untyped-call]
             self._sync_buffers()  # type: ignore[no-untyped-call]
@@ -170,7 +176,7 @@ def _get_attribute(original: _Method, model: Any, name: str) -> Any:
 def _set_attribute(original: _Method, model: Any, name: str, value: Any) -> None:
     if name == "require_backward_grad_sync" and (synchronizer := find_synchronizer(model)):
         synchronizer.set_enabled(value)
-    # So Accelerate's trigger_sync_in_backward() says that the last forward pass was not local after all.
+    # Accelerate's trigger_sync_in_backward() sets this flag to have a pass from no_sync() averaged after all.
     is_triggered = name == "require_forward_param_sync" and value and not model.require_forward_param_sync
     if is_triggered and (synchronizer := find_synchronizer(model)) and synchronizer.is_enabled:
         synchronizer.expect_all_workers()

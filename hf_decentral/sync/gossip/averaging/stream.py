@@ -143,7 +143,10 @@ def _check_no_other_delay(plan: GossipPlan) -> None:
 
 
 class Turns:
-    """The chunks that parameters of some shapes send after each step; equally many bytes for each owner."""
+    """The timetable of streamed gossip: which chunks of the parameters are sent after each step.
+
+    Every owner gets about equally many bytes.
+    """
 
     def __init__(self, shapes: Sequence[Sequence[int]], schedule: StreamSchedule, owners: int = 0) -> None:
         self._rows = [prod(shape[:1]) for shape in shapes]
@@ -152,7 +155,10 @@ class Turns:
             self._add_cycles(part, schedule)
 
     def _add_cycles(self, chunks: Sequence[Chunk], schedule: StreamSchedule) -> None:
-        """Spread chunks over an interval's steps as factors, and the rest over a period's as signs."""
+        """Add two repeating sequences of fragments that together send these chunks.
+
+        One sends matrices as low-rank factors in every interval, the other the rest as signs in every period.
+        """
         share = schedule.interval / schedule.period
         matrices = [chunk for chunk in chunks if _factorize(chunk, share).rank]
         others = [chunk for chunk in chunks if not _factorize(chunk, share).rank]
@@ -170,7 +176,7 @@ class Turns:
         return chunk._replace(has_column_scales=chunk.owner is None or not is_thin)
 
     def get_fragment(self, step: int) -> Fragment:
-        """Return what is sent once so many steps are taken."""
+        """Return the chunks that are sent after optimizer step ``step``."""
         return [chunk for cycle in self._cycles for chunk in cycle[step % len(cycle)]]
 
 
@@ -197,7 +203,10 @@ def plan_whole_round(chunks: Sequence[Chunk], owners: int, max_bytes: int) -> li
 
 
 def _factorize(chunk: Chunk, share: float) -> Chunk:
-    """Return the chunk with the rank that takes a share of its signs' bytes; unchanged if that is too low."""
+    """Return the chunk with the rank at which its factors take ``share`` of the bytes of its signs.
+
+    If that rank is below ``_MIN_RANK``, the chunk is returned unchanged.
+    """
     rank = factors.choose_rank(chunk.rows, chunk.columns, share * chunk.payload_bytes)
     return chunk._replace(rank=rank) if rank >= _MIN_RANK else chunk
 

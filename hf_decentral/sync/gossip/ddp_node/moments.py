@@ -85,7 +85,7 @@ class SlicedMoments:
     # ---- a step ----
 
     def before_optimizer_step(self, optimizer: Optimizer) -> None:
-        """Move this object's hooks next to the update, so that no other hook sees the slices."""
+        """Reorder the step hooks so that ours run right around the update, and no other sees the slices."""
         if optimizer is self._optimizer and self._hooks:
             optimizer._optimizer_step_pre_hooks.move_to_end(self._enter.id)  # type: ignore[attr-defined]
             optimizer._optimizer_step_post_hooks.move_to_end(self._leave.id, last=False)  # type: ignore[attr-defined]

@@ -34,7 +34,7 @@ class SlicedParameter:
         self.set_cuts(cuts)
 
     def set_cuts(self, cuts: Sequence[int]) -> None:
-        """Divide the parameter, in its present shape, at these rows."""
+        """Divide the parameter among the processes; ``cuts`` has each slice's first row and the row count."""
         self._ranges = list(pairwise(cuts))
         self._rows = cuts[-1]
         self.shape = self.whole.shape
@@ -46,7 +46,7 @@ class SlicedParameter:
         return self._ranges[self._place]
 
     def refresh(self) -> None:
-        """Follow a parameter that has got other memory, as by ``model.half()``."""
+        """Rebuild the slices' views if the parameter has new memory, as after ``model.half()``."""
         if (self.whole.data_ptr(), self.whole.dtype) != self._memory:
             self._view_slices()
 
@@ -86,7 +86,10 @@ class RowDivision:
         return self._by_id.get(id(tensor))
 
     def update(self, trained: Sequence[Tensor]) -> None:
-        """Divide new and resized parameters. The others keep their rows, and so their moments stay put."""
+        """Divide new and resized parameters among the processes.
+
+        The other parameters keep their division, so that their moments need not move.
+        """
         new = [p for p in trained if id(p) not in self._by_id]
         new += [entry.whole for entry in self._params if entry.shape != entry.whole.shape]
         for p, cuts in zip(new, compute_cuts(new, self._senders), strict=True):

@@ -67,7 +67,7 @@ class DDPSlices(WeightSlices):
         return [entry.whole if (entry := self._division.find(part)) else part for part in slices]
 
     def refresh(self) -> None:
-        """Follow parameters that were added, resized or moved."""
+        """Update the slices of parameters that were added, resized or moved to other memory."""
         self._division.update(get_trainable_params(self._optimizer))
 
     def list_rows(self, place: int) -> list[Tensor]:
@@ -105,7 +105,7 @@ class DDPSlices(WeightSlices):
                     p.data.copy_(values)
 
     def wait_for_processes(self) -> None:
-        """Wait for the node's processes. A GPU waits on its stream, as it does for another node's message."""
+        """Wait for the node's other processes. On a GPU, the CUDA stream waits and the host does not."""
         device = get_params(self._optimizer)[0].device
         self._node.add_up(torch.zeros(1, device=device), device)
 
@@ -120,20 +120,23 @@ class DDPSlices(WeightSlices):
             self.publish()
 
     def after_step(self, has_averaged: bool) -> None:
-        """Make the node's weights equal again, and let go of the gradients."""
+        """Drop the slices' gradients, and exchange the changed rows among the node's processes."""
         for entry in self._division:
             entry.local.grad = None
         if has_averaged or self.moments is not None:
             self.publish()
 
     def set_aside(self) -> None:
-        """Copy the other processes' rows to the host, since one process alone may need them back."""
+        """Copy the other processes' rows to the host, so that :meth:`restore` needs no communication."""
         self._aside = [rows.to("cpu", copy=True) for rows in self._list_foreign_rows()]
         self._shown_checksums = []
 
     @torch.no_grad()
     def restore(self) -> None:
-        """Put those rows back, except where the script has written others. It does not communicate."""
+        """Put back the rows that :meth:`set_aside` copied, unless the script has overwritten them since.
+
+        It does not communicate.
+        """
         aside, self._aside = self._aside or [], None
         self.refresh()
         for rows, kept, shown in zip(self._list_foreign_rows(), aside, self._shown_checksums, strict=False):
@@ -157,7 +160,7 @@ class DDPSlices(WeightSlices):
         return drop_state_of_slices(state)
 
     def _slice_stream(self, stream: Mapping[str, Any]) -> dict[str, Any]:
-        """Return this process's part of a stream that was saved with a whole shared model.
+        """Return this process's rows of a state of streamed gossip that has the whole shared model.
 
         The fragments in flight are left out. Their content is sent at its next turn.
         """
