@@ -1,4 +1,4 @@
-"""Measure the steps that a gradient format needs for All-Reduce's loss in a LoRA fine-tune (docs/results.md).
+"""Measure the steps that a gradient format needs for All-Reduce's loss in a LoRA fine-tune (RESULTS.md).
 
     python benchmarks/adapter_loss.py TEXT --model distilbert/distilgpt2 --rates 1e-3 2e-3 4e-3
 

@@ -1,4 +1,4 @@
-"""Processor time of the quantized All-Reduce's own work, on one thread: the figures of docs/results.md.
+"""Processor time of the quantized All-Reduce's own work, on one thread: the figures of RESULTS.md.
 
 python benchmarks/quantizer_cost.py [HOSTS [FORMAT ...]] [--lora RANK]
 """

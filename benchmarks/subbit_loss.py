@@ -1,4 +1,4 @@
-"""Compare the validation loss of gradient formats, on hosts simulated in one process (docs/results.md).
+"""Compare the validation loss of gradient formats, on hosts simulated in one process (RESULTS.md).
 
     python benchmarks/subbit_loss.py TEXT --formats plain "subbit(32)" --rates 1e-4 --seeds 0 1 2
 

@@ -16,7 +16,7 @@ ACCUMADAM_NAMES = ("accumadam", "accumadamw")
 HORIZONS = ("windows", "steps")
 """What the betas of AccumAdam may count."""
 LONG_RUN_STEPS = 10_000
-"""The length from which windows are the better horizon. docs/algorithms/accumadam.md has the runs."""
+"""The length from which windows are the better horizon. benchmarks/RESULTS.md has the runs."""
 STEP_SCALE = "step_scale"
 """The key of a param group that shortens AccumAdam's steps. A group without it takes whole steps."""
 DECOUPLED = "decoupled_weight_decay"
