@@ -37,7 +37,7 @@ _LONG_TRANSFER = 1.0  # seconds
 _ONE_MACHINE = "one machine has no slow link, so it cannot gain over DDP; that takes several machines"
 _HOW_ESTIMATED = (
     "estimated from this run's computing and the link's bandwidth, with and without overlap. To measure it, "
-    "run with --topology allreduce and your usual optimizer, and compare the losses too"
+    "run the script without this package and with its usual optimizer, and compare the losses too"
 )
 
 
