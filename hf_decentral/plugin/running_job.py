@@ -15,7 +15,7 @@ from hf_decentral.job.planner.units import serialize_rate
 from hf_decentral.optimizers.accum_adam import AccumAdam
 from hf_decentral.sync.handlers.state import RunState
 from hf_decentral.sync.replicas.parameters import get_trainable_params, get_trainable_shards, get_whole_shape
-from hf_decentral.utils.launched import read_launch_info
+from hf_decentral.sync.transport.tunnel import is_tunnelled
 
 # A run does not count its micro-batches, so it suggests All-Reduce only if that wins without overlap.
 _FORWARD_SHARE = 0.99
@@ -41,7 +41,7 @@ def read_job(state: RunState, optimizers: Sequence[Optimizer], hosts: Sequence[i
         has_accumadam=all(issubclass(kind, AccumAdam) for kind in state.optimizer_types),
         gpus_per_worker=processes // len(hosts),
         is_sharded=shards > 1,
-        is_relayed=bool(read_launch_info().tunnel_port),
+        is_relayed=is_tunnelled(),
     )
 
 

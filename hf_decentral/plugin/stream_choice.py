@@ -38,7 +38,7 @@ from hf_decentral.sync.transport import Transport
 from hf_decentral.sync.transport.pinned import has_free_host_memory
 from hf_decentral.sync.transport.processes import gather_from_all_processes
 from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
-from hf_decentral.utils.launched import read_launch_info
+from hf_decentral.sync.transport.tunnel import is_tunnelled
 
 # A typical schedule with signs, and one with factors. One fragment of each is encoded to time it.
 _TIMED_SCHEDULES = StreamSchedule(16, 2), StreamSchedule(48, 2, 16)
@@ -185,7 +185,7 @@ class StreamReview:
         payload = count_model_payload_bytes([p.shape for p in local])
         # Sizes are in units of each process's payload, so that all reach the same schedule.
         conditions = StreamConditions(len(stream.machines), 0.0, 1.0, 1.0, 0.0, pace.busy_seconds)
-        conditions = replace(conditions, is_relayed=bool(read_launch_info().tunnel_port))
+        conditions = replace(conditions, is_relayed=is_tunnelled())
         conditions = _add_quantizing_times(conditions, stream.model, handle.transport)
         time_exchange = partial(_time_exchange, handle, stream, stream.model.device, payload)
         schedule = stream_review.review_schedule(

@@ -121,10 +121,10 @@ class GossipHooks:
             )
         saved, plan = state.get(STATE_KEY, {}), self._gossip.plan
         is_one_machine = len(group_by_host(self._gossip.workers, plan.hosts)) == 1
-        if is_one_machine and plan.method.stream is None and is_stream(saved.get("averaging", "")):
-            saved = {**saved, "averaging": plan.averaging, "states": None}  # one machine shares no model
-        if is_one_machine and (saved.get("averaging"), plan.averaging) == ("bf16", "plain"):
-            saved = {**saved, "averaging": plan.averaging, "states": None}  # auto takes bf16 between machines
+        leaves_stream = plan.method.stream is None and is_stream(saved.get("averaging", ""))
+        leaves_bf16 = (saved.get("averaging"), plan.averaging) == ("bf16", "plain")
+        if is_one_machine and (leaves_stream or leaves_bf16):  # auto takes both only between machines
+            saved = {**saved, "averaging": plan.averaging, "states": None}
         self._gossip.load_state_dict(saved)
 
     @_disable_dynamo

@@ -79,7 +79,8 @@ class OuterStep:
 
     def _find_reason_for_whole_steps(self, model: SharedModel | None) -> str:
         local = 0, 0.0, 0.0
-        if model is not None:
+        # Once the gain has ended there is nothing to measure, but the node's other processes may gather.
+        if model is not None and self._paused_until != sys.maxsize:
             squared_change = float(model.progress) / self._periods
             local = len(model.edits.list_edited()), squared_change, model.measure_squared_size()
         edited, change, size = map(sum, zip(*self._transport.gather_in_shard_group(local), strict=True))
