@@ -29,6 +29,8 @@ FLAG_OR_VARIABLE = re.compile(
 )
 METAVARS = {bool: "", int: "N", float: "NUMBER", str: "TEXT"}
 
+# A command that shares many flags with an earlier one, and that command.
+SHARES_FLAGS_WITH = {"bench": "calibrate"}
 # The page that explains each setting, relative to docs/settings.md.
 SETTING_GUIDES = {
     "topology": "[Topologies](topologies.md)",
@@ -129,17 +131,30 @@ def describe_flag(field: Field[Any], hint: Any) -> str:
     return wrap(f"`{spell_flag(field, hint)}`: {text}", "- ")
 
 
-def describe_command(name: str, callback: Any) -> Iterator[str]:
+def describe_flags(command: Any) -> set[str]:
+    hints = get_type_hints(command)
+    shown = [field for field in fields(command) if field.metadata and not field.metadata.get("hidden")]
+    return {describe_flag(field, hints[field.name]) for field in shown}
+
+
+def describe_command(name: str, callbacks: dict[str, Any]) -> Iterator[str]:
     """Yield the section of one command, with its flags in the groups of its help."""
+    callback, earlier = callbacks[name], SHARES_FLAGS_WITH.get(name)
+    described = describe_flags(callbacks[earlier].command_class) if earlier else set()
     command, hints = callback.command_class, get_type_hints(callback.command_class)
     panels: dict[str, list[str]] = {"Arguments": [], "Options": []}
-    arguments = []
+    arguments, shared = [], []
     for field in filter(lambda field: field.metadata, fields(command)):
         if field.metadata.get("positional"):
-            panels["Arguments"].append(describe_flag(field, hints[field.name]))
             word = spell_flag(field, hints[field.name])
+            if word != "ID":  # the page's introduction explains it
+                panels["Arguments"].append(describe_flag(field, hints[field.name]))
             arguments.append(word if field.default is MISSING or word.startswith("[") else f"[{word}]")
-        elif not field.metadata.get("hidden"):
+        elif field.metadata.get("hidden"):
+            continue
+        elif describe_flag(field, hints[field.name]) in described:
+            shared.append(f"`{spell_flag(field, hints[field.name]).split()[0]}`")
+        else:
             panel = field.metadata.get("rich_help_panel", "Options")
             panels.setdefault(panel, []).append(describe_flag(field, hints[field.name]))
     yield f"## {name}"
@@ -148,6 +163,8 @@ def describe_command(name: str, callback: Any) -> Iterator[str]:
     for title, items in panels.items():
         if items:
             yield from (f"**{to_markdown(title)}**", "\n".join(items))
+    if shared:
+        yield wrap(f"It also takes these flags of [{earlier}](#{earlier}): {', '.join(shared)}.")
 
 
 def build_commands_page() -> str:
@@ -169,9 +186,10 @@ def build_commands_page() -> str:
     introduction = (
         "This page has the `--help` text of every command. Flags take hyphens or underscores, so "
         "`--output-dir` and `--output_dir` are the same. `--version`, given without a command, prints the "
-        "versions of this package and its libraries. [The glossary](../glossary.md) explains the terms."
+        "versions of this package and its libraries. `ID` is a run's id, as `hf-decentral status` lists it. "
+        "[The glossary](../glossary.md) explains the terms."
     )
-    sections = [block for name in list_names(VERBS) for block in describe_command(name, commands[name])]
+    sections = [block for name in list_names(VERBS) for block in describe_command(name, commands)]
     return join_blocks("Commands", wrap(introduction), "\n".join(index), *sections)
 
 
@@ -201,27 +219,25 @@ def build_settings_page() -> str:
 
 def build_variables_page() -> str:
     from hf_decentral.job.config import variables
-    from hf_decentral.job.config.settings import NAMES
 
-    def list_meanings(table: dict[str, str]) -> str:
-        return "\n".join(wrap(f"`{name}`: {meaning}", "- ") for name, meaning in table.items())
-
-    settings = [f"| `{variables.get_setting_variable(name)}` | `{name}` |" for name in sorted(NAMES)]
     return join_blocks(
         "Environment variables",
         "Put a variable before the command, as in `HF_DECENTRAL_RESUME=auto hf-decentral launch train.py`.",
         "## Public variables",
-        list_meanings(variables.PUBLIC),
+        "\n".join(wrap(f"`{name}`: {meaning}", "- ") for name, meaning in variables.PUBLIC.items()),
         "## Variables of the settings",
         wrap(
-            "Every [setting](../settings.md) has a public variable, as in `DECENTRAL_AVERAGING=int4`. An "
+            "Every [setting](../settings.md) has a public variable: `DECENTRAL_` and its name in capitals, "
+            f"such as `{variables.get_setting_variable('comm_timeout')}` for `comm_timeout`. An "
             "argument in the script overrides it, and an empty value counts as not given. An unknown name "
             "that begins with `DECENTRAL_` is an error."
         ),
-        "\n".join(["| Variable | Setting |", "|---|---|", *settings]),
         "## Internal variables",
-        "The package sets these for its own processes. Do not set or read them: any release may change them.",
-        list_meanings(variables.INTERNAL),
+        wrap(
+            "The package sets further variables for its own processes, which "
+            "`hf_decentral/job/config/variables.py` describes. Do not set or read them: any release may "
+            "change them."
+        ),
     )
 
 
