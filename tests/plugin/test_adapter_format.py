@@ -96,15 +96,6 @@ def train_variants(rank, hosts, variants):
     return torch.cat(results)
 
 
-@pytest.mark.processes
-@pytest.mark.parametrize(
-    ("hosts", "variants"), [((0, 1), list(VARIANTS)), ((0, 1, 2), ["dora"]), ((0, 0, 1, 1), ["mixed ranks"])]
-)
-def test_all_kinds_of_adapters_learn_and_replicas_stay_equal(hosts, variants):
-    first, *others = run(len(hosts), train_variants, hosts, variants)
-    assert all(torch.equal(first, own) for own in others)
-
-
 def train_on_the_idle_link(rank, hosts):
     """Return the weights, and the mean gradients of a step with those that the simulator has for it."""
     model = DistributedDataParallel(make_model())
@@ -113,29 +104,45 @@ def train_on_the_idle_link(rank, hosts):
     stacked = {name: p.new_empty(len(hosts), *p.shape) for name, p in trained.items()}
     simulator = SimulatedAllReduce("subbit-idle", stacked.items())
     optimizer = torch.optim.AdamW(trained.values(), 2e-3)
+    is_simulated = len(set(hosts)) == len(hosts)  # the simulator has one worker on each host
     for step in range(4):
-        for worker in range(len(hosts)):
-            loss = model.module(**runs.Rows()[worker :: len(hosts)]).loss
-            torch._foreach_copy_(
-                [own[worker] for own in stacked.values()], torch.autograd.grad(loss, [*trained.values()])
-            )
-        simulator.reduce_(stacked)
+        if is_simulated:
+            for worker in range(len(hosts)):
+                loss = model.module(**runs.Rows()[worker :: len(hosts)]).loss
+                gradients = torch.autograd.grad(loss, [*trained.values()])
+                torch._foreach_copy_([own[worker] for own in stacked.values()], gradients)
+            simulator.reduce_(stacked)
         if (rank + step) % 2:  # the others send it with the backward pass
             reducer.send_residuals()
         optimizer.zero_grad()
         model(**runs.Rows()[rank :: len(hosts)]).loss.backward()
-        assert len(set(hosts)) < len(hosts) or all(
-            p.grad.equal(stacked[name][0]) for name, p in trained.items()
-        )
+        assert not is_simulated or all(p.grad.equal(stacked[name][0]) for name, p in trained.items())
         optimizer.step()
     return join_trained(model)
 
 
+def train_on_hosts(rank, hosts, variants):
+    return {"variants": train_variants(rank, hosts, variants), "idle": train_on_the_idle_link(rank, hosts)}
+
+
+@pytest.fixture(
+    scope="module",
+    params=[((0, 1), list(VARIANTS)), ((0, 1, 2), ["dora"]), ((0, 0, 1, 1), ["mixed ranks"])],
+    ids=["two hosts", "three hosts", "two hosts of two"],
+)
+def replicas(request):
+    hosts, variants = request.param
+    return run(len(hosts), train_on_hosts, hosts, variants, timeout=240)
+
+
 @pytest.mark.processes
-@pytest.mark.parametrize("hosts", [(0, 1), (0, 1, 2), (0, 0, 1, 1)])
-def test_the_idle_link_gives_the_simulators_means_whenever_a_worker_starts_it(hosts):
-    first, *others = run(len(hosts), train_on_the_idle_link, hosts)
-    assert all(torch.equal(first, own) for own in others)
+def test_all_kinds_of_adapters_learn_and_replicas_stay_equal(replicas):
+    assert all(torch.equal(replicas[0]["variants"], own["variants"]) for own in replicas[1:])
+
+
+@pytest.mark.processes
+def test_the_idle_link_gives_the_simulators_means_whenever_a_worker_starts_it(replicas):
+    assert all(torch.equal(replicas[0]["idle"], own["idle"]) for own in replicas[1:])
 
 
 def train_in_eight_bits(rank, folder):

@@ -78,6 +78,7 @@ LINKS = {
 def choose_on_links(rank, hosts, kinds):
     now, choices = 0.0, []
     step_model.read_clock_after_device_sync = lambda device: now
+    gradients = [noise(step, len(hosts), SIDE, SIDE) for step in range(6)]
     for kind in kinds:
         mean, average = make_caller(kind, "auto", hosts)
         for conditions in LINKS:
@@ -86,8 +87,7 @@ def choose_on_links(rank, hosts, kinds):
             with redirect_stderr(io.StringIO()) as output:
                 for step, computing in enumerate((9e4, 3e4, 1e3, 1e3, 6e4, 1e3)):  # compiling, evaluating
                     now += computing / (1 if rank == 1 else 10)
-                    gradients = noise(step, len(hosts), SIDE, SIDE)
-                    error += average(gradients[rank]) - gradients.mean(0)
+                    error += average(gradients[step][rank]) - gradients[step].mean(0)
             assert mean.averaging != "plain" or error.abs().max() < 1e-4  # the residuals have arrived
             if rank == 0:
                 (line,) = output.getvalue().splitlines()

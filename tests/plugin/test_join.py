@@ -1,5 +1,6 @@
 """A worker may run no pass under torch's Join, or one alone, while the others train as under stock DDP."""
 
+import gc
 import os
 
 import pytest
@@ -22,6 +23,7 @@ MODES = [None, *(PLAIN | {"averaging": name} for name in ("int4", "auto", "bf16"
 
 def train(rank, settings, steps, searches):
     """Return how the weights have moved."""
+    gc.collect()  # releases the process groups of earlier runs, whose threads poll
     ddp = DistributedDataParallelKwargs(bucket_cap_mb=0.01, find_unused_parameters=searches)
     own = accelerator(kwargs_handlers=[ddp])
     if settings != "stock":

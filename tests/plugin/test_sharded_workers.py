@@ -16,8 +16,9 @@ from tests.plugin.sharded_accelerator import accelerator
 from tests.processes import outcomes, run
 
 pytestmark = pytest.mark.processes
+# Few distinct shapes, since DTensor is slow the first time it meets each.
 CONFIG = GPT2Config(
-    vocab_size=60, n_embd=16, n_layer=2, n_head=2, n_positions=16, bos_token_id=0, eos_token_id=0,
+    vocab_size=60, n_embd=16, n_inner=16, n_layer=2, n_head=2, n_positions=16, bos_token_id=0, eos_token_id=0,
     resid_pdrop=0.0, embd_pdrop=0.0, attn_pdrop=0.0,
 )  # fmt: skip
 
@@ -39,7 +40,8 @@ class Loop:
         self.accelerator = accelerator(2, devices)
         self.plugin = DecentralizedPlugin(topology, **settings).attach(self.accelerator)
         torch.manual_seed(rank)  # the workers begin with worker 0's weights all the same
-        model = GPT2LMHeadModel(GPT2Config.from_dict(CONFIG.to_dict() | {"n_embd": width, "n_layer": layers}))
+        sizes = {"n_embd": width, "n_inner": width, "n_layer": layers}
+        model = GPT2LMHeadModel(GPT2Config.from_dict(CONFIG.to_dict() | sizes))
         optimizer = self.plugin.optimizer(model, "adamw", lr=1e-2, weight_decay=0.0)
         self.model, self.optimizer = self.accelerator.prepare(model, optimizer)
         self.step = 0

@@ -1,4 +1,4 @@
-"""Every head of the table gives DDP's gradient when split, and nothing else is split unless declared."""
+"""Each kind of listed head gives DDP's gradient when split, and nothing else is split unless declared."""
 
 from functools import partial, partialmethod, wraps
 
@@ -13,50 +13,13 @@ from hf_decentral.job.balance.shares import LossReduction
 from hf_decentral.trainer.known_loss import TrainerLoss
 from hf_decentral.trainer.trainers import DecentralizedTrainerMixin
 from tests import processes
+from tests.job.balance.heads import TWO_STEPS, TYPICAL_HEADS, check_split, compare_head, make_rows
 from tests.job.balance.tiny_models import build, build_with_peft, make_texts, make_tokenizer, peft, trl
-from tests.job.balance.trainers import SHORT, assert_equals_stock, make_trainer, train
+from tests.job.balance.trainers import SHORT, assert_equals_stock, make_trainer
 from tests.trainer import runs
 
-TWO_STEPS = {"max_steps": 2, "max_grad_norm": 1e9, "train_sampling_strategy": "sequential"}
-
-
-def make_rows(name):
-    """Return two steps' rows. The slow worker's last two have few targets in one, and none in the other."""
-    rows = []
-    for k, targets in enumerate([6, 0, 3, 4, 6, 5, 2, 0, 3, 6, 2, 0, 5, 3, 0, 0]):
-        ids = torch.arange(1, 7) + k
-        labels = torch.where(
-            torch.arange(6) < targets, ids % 2 if "Classif" in name or "Choice" in name else ids, -100
-        )
-        inputs = {"input_ids": torch.stack([ids, ids + 5]) if "Choice" in name else ids}
-        if "Whisper" in name:
-            inputs = {"input_features": ids.repeat(2, 1).sin()}
-        rows.append({**inputs, "labels": labels[0] if "Sequence" in name or "Choice" in name else labels})
-    return rows
-
-
-def check_split(folder, model, data, name, collator=None, **more):
-    trainers = [make_trainer(folder, model, data, TWO_STEPS | more, balance=b) for b in (None, "3,1")]
-    start, passes = runs.weights(trainers[0].model), []
-    trainers[1].model.register_forward_pre_hook(lambda module, _: passes.append(module.training))
-    for trainer in trainers:
-        trainer.data_collator = collator or trainer.data_collator
-    (expected, logs, _), (found, own_logs, _) = map(train, trainers)
-    tolerance = 2e-2 if more.get("bf16") else 1e-4
-    assert (found - expected).norm() < tolerance * (expected - start).norm(), name
-    assert torch.allclose(own_logs, logs, rtol=tolerance), name
-    # No pass but those of training: in evaluation mode, fused losses build all logits.
-    assert passes == [True] * 2 * (2 - torch.distributed.get_rank()), name
-
-
-def compare_head(folder, name, *adapter):
-    model = partial(build_with_peft if adapter else build, name, *adapter)
-    # The gradients of a sample's choices nearly cancel, which leaves mostly bf16's rounding.
-    check_split(folder, model, partial(make_rows, name), (name, *adapter), bf16="Choice" not in name)
-
-
 CASES = [
-    *((name,) for name in HEADS),
+    *((name,) for name in TYPICAL_HEADS),
     *(("LlamaForCausalLM", method, "CAUSAL_LM") for method in PEFT_METHODS),
     *(
         ("T5ForConditionalGeneration", method, "SEQ_2_SEQ_LM")
@@ -66,7 +29,7 @@ CASES = [
 ]
 
 
-def test_every_listed_head_and_adapter_gives_ddps_gradient(tmp_path):
+def test_each_kind_of_head_and_every_adapter_gives_ddps_gradient(tmp_path):
     processes.run(2, compare_listed, str(tmp_path), timeout=300)
 
 

@@ -105,7 +105,9 @@ def build(folder, lora=False, sharded=False, block=False, reference=False, seed=
         take_processors_for_accelerators()
     torch.manual_seed(seed)
     sizes = {"vocab_size": 33, "n_positions": runs.LENGTH, "n_embd": 96, "n_layer": 1, "n_head": 2}
-    if not (lora or sharded or block):  # as many weights in fewer tensors, which are quicker
+    if sharded or block:  # DTensor is slow the first time it meets each shape
+        sizes["n_inner"] = 96
+    elif not lora:  # as many weights in fewer tensors, which are quicker
         sizes |= {"vocab_size": 1201, "n_layer": 0}
     model = GPT2LMHeadModel(GPT2Config(**sizes, bos_token_id=0, eos_token_id=0))
     model.transformer.wpe.requires_grad_(False)

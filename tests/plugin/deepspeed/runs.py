@@ -5,6 +5,7 @@ import logging
 import os
 import traceback
 from contextlib import contextmanager
+from functools import cache
 from logging.handlers import BufferingHandler
 from pathlib import Path
 
@@ -73,6 +74,15 @@ def get_node():
     return int(os.environ["GROUP_RANK"])
 
 
+@cache
+def import_deepspeed():
+    """Import it, and hide its modules from the garbage collections of each run."""
+    import deepspeed
+
+    gc.freeze()
+    return deepspeed
+
+
 def start_again(stage):
     """Forget the last run's Accelerator, as a new process would."""
     AcceleratorState._reset_state(True)
@@ -81,8 +91,7 @@ def start_again(stage):
     os.environ.pop("ACCELERATE_USE_DEEPSPEED", None)
     gc.collect()
     if stage:
-        import deepspeed
-
+        deepspeed = import_deepspeed()
         deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # stock runs would compile it
         deepspeed.init_distributed("gloo", auto_mpi_discovery=False)
 

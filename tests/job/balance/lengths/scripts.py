@@ -19,6 +19,7 @@ ARGUMENTS = {
     "gradient_accumulation_steps": 4, "max_steps": 4, "optim": "sgd", "learning_rate": 0.2, "bf16": False,
     "logging_steps": 1, "include_num_input_tokens_seen": "all", "gradient_checkpointing": False,
 }  # fmt: skip
+SHARED = {"topology": "allreduce", "same_batch": True, "balance": "speed"}
 TIMES = ("train_runtime", "train_tokens_per_second")
 build = partial(build, max_position_embeddings=256)
 
@@ -34,6 +35,10 @@ def label_texts(label):
     return [{**text, "labels": label(k, text["input_ids"])} for k, text in enumerate(make_texts())]
 
 
+CLASSES = partial(label_texts, lambda k, ids: k % 2)
+TAGS = partial(label_texts, lambda k, ids: [token % 2 for token in ids])
+
+
 def make_pairs():
     texts = [" ".join(f"w{token}" for token in text["input_ids"]) for text in make_texts()]
     return [{"prompt": "w1 w2", "chosen": f" {text}", "rejected": f" w3 {text[:30]}"} for text in texts]
@@ -42,6 +47,16 @@ def make_pairs():
 def pad_texts(side="right", **options):
     tokenizer = make_tokenizer(padding_side=side)
     return transformers.DataCollatorForLanguageModeling(tokenizer, **{"mlm": False} | options)
+
+
+def pad_classes(token="w0", **options):
+    tokenizer = make_tokenizer()
+    tokenizer.pad_token = token
+    return transformers.DataCollatorWithPadding(tokenizer, **options)
+
+
+def pad_labels(**options):
+    return transformers.DataCollatorForSeq2Seq(make_tokenizer(), **options)
 
 
 class Script(NamedTuple):
@@ -109,3 +124,15 @@ def assert_same_run(found, expected):
 
 def count_tokens(*results):
     return sum(torch.Size(shape).numel() for run in results for shape in run["shapes"])
+
+
+def check_heads_ignore_padding(rank, folder, names):
+    for name in names:
+        if any(word in name for word in ("Choice", "Generation", "Marian")):  # these keep their padding
+            continue
+        data, pad = (CLASSES, pad_classes) if "Sequence" in name else (TAGS, pad_labels)
+        collator = partial(pad, padding="max_length", max_length=210)
+        script = Script(partial(build, name), data, collator, {"max_steps": 1})
+        expected, found = (train(script.make_trainer(folder, settings)) for settings in (None, SHARED))
+        assert count_tokens(found) < count_tokens(expected), name
+        assert (found["change"] - expected["change"]).norm() < 2e-4 * expected["change"].norm(), name

@@ -9,38 +9,30 @@ import transformers
 from datasets import Dataset
 
 from hf_decentral.job.balance import token_sharing
-from hf_decentral.job.balance.heads import HEADS
 from tests import processes
 from tests.job.balance.fallbacks import record_fallback_warnings
 from tests.job.balance.faults import Faults
+from tests.job.balance.heads import TYPICAL_HEADS
 from tests.job.balance.lengths import scripts
 from tests.job.balance.lengths.scripts import (
+    CLASSES,
+    SHARED,
+    TAGS,
     Script,
     assert_same_run,
     build,
     count_tokens,
     label_texts,
+    pad_classes,
+    pad_labels,
     pad_texts,
     train,
 )
-from tests.job.balance.tiny_models import build_with_peft, make_tokenizer
+from tests.job.balance.tiny_models import build_with_peft
 from tests.job.elastic import hosts
 
 pytestmark = pytest.mark.processes
-SHARED = {"topology": "allreduce", "same_batch": True, "balance": "speed"}
 LORA, GPT2 = partial(build, "LlamaForCausalLM", lora=True), partial(build, "GPT2LMHeadModel")
-CLASSES = partial(label_texts, lambda k, ids: k % 2)
-TAGS = partial(label_texts, lambda k, ids: [token % 2 for token in ids])
-
-
-def pad_classes(token="w0", **options):
-    tokenizer = make_tokenizer()
-    tokenizer.pad_token = token
-    return transformers.DataCollatorWithPadding(tokenizer, **options)
-
-
-def pad_labels(**options):
-    return transformers.DataCollatorForSeq2Seq(make_tokenizer(), **options)
 
 
 def add_positions():
@@ -197,20 +189,8 @@ def test_one_and_two_workers_take_the_scripts_steps(tmp_path, subtests):
         assert count_tokens(*equal) == count_tokens(*alone["causal"])
 
 
-def compare_heads(rank, folder):
-    for name in HEADS:
-        if any(word in name for word in ("Choice", "Generation", "Marian")):  # these keep their padding
-            continue
-        data, pad = (CLASSES, pad_classes) if "Sequence" in name else (TAGS, pad_labels)
-        collator = partial(pad, padding="max_length", max_length=210)
-        script = Script(partial(build, name), data, collator, {"max_steps": 1})
-        expected, found = (train(script.make_trainer(folder, settings)) for settings in (None, SHARED))
-        assert count_tokens(found) < count_tokens(expected), name
-        assert (found["change"] - expected["change"]).norm() < 2e-4 * expected["change"].norm(), name
-
-
-def test_every_listed_head_ignores_its_padding(tmp_path):
-    processes.run(1, compare_heads, str(tmp_path), timeout=280)
+def test_each_kind_of_head_ignores_its_padding(tmp_path):
+    processes.run(1, scripts.check_heads_ignore_padding, str(tmp_path), TYPICAL_HEADS, timeout=280)
 
 
 def compare_with_ddp(rank, folder):

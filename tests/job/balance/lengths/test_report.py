@@ -18,11 +18,12 @@ from hf_decentral.sync.handlers.token_totals import TokenTotals
 from tests import processes
 from tests.job.balance.cases import Clock
 from tests.job.balance.fallbacks import record_fallback_warnings
-from tests.job.balance.lengths.scripts import Script, make_texts, pad_texts, train
+from tests.job.balance.lengths.scripts import Script, build, make_texts, pad_texts, train
 
 SHARED = {"topology": "allreduce", "same_batch": True, "balance": "speed", "hosts": "1,1"}
 IN_ORDER = {"max_steps": 20, "train_sampling_strategy": "sequential"}
 TEXTS = partial(make_texts, 160)
+MODEL = partial(build, "LlamaForCausalLM", num_hidden_layers=0)  # only the tokens move the clock
 
 
 def sort_each_step():
@@ -53,9 +54,7 @@ def check_speeds(rank, folder):
     take_warnings = record_fallback_warnings("not by tokens")
 
     def run(data=TEXTS, collator=pad_texts, slowdown=1, **settings):
-        trainer = Script(data=data, collator=collator, arguments=IN_ORDER).make_trainer(
-            folder, SHARED | settings
-        )
+        trainer = Script(MODEL, data, collator, IN_ORDER).make_trainer(folder, SHARED | settings)
         return train(trainer, on_pass=lambda tokens: advance(slowdown**rank * (tokens + 32)))
 
     for balance in "speed", "equal":
