@@ -227,28 +227,35 @@ def train_sharded(rank, folder, replicas, shards, ours):
     return train(make_trainer(folder, runs.model, partial(runs.Rows, 16), script, ours))
 
 
-@needs_fsdp_on_cpus
-@pytest.mark.processes
-def test_sharded_workers_take_the_steps_of_one_sharded_worker(tmp_path):
-    expected = processes.run(2, train_sharded, str(tmp_path), 1, 2, None)[0]
-    for run in processes.run(4, train_sharded, str(tmp_path), 2, 2, {"averaging": "int8"}):
-        assert_same_run(run, expected)
+@pytest.fixture(scope="module")
+def sharded(tmp_path_factory):
+    """Return each rank's run by name. Two launches: DTensor's first operations in a process are slow."""
+    folder = str(tmp_path_factory.mktemp("sharded"))
+    one = {"stock": (folder, 1, 2, None), "one worker": (folder, 1, 2, {})}
+    two = {"int8": (folder, 2, 2, {"averaging": "int8"}), "gossip": (folder, 2, 2, {"topology": "complete"})}
+    return processes.run_cases(2, train_sharded, one) | processes.run_cases(4, train_sharded, two)
 
 
 @needs_fsdp_on_cpus
 @pytest.mark.processes
-def test_sharded_workers_that_gossip_keep_the_schedule_of_one(tmp_path):
-    expected = processes.run(2, train_sharded, str(tmp_path), 1, 2, None)[0]["logs"]
-    found = processes.run(4, train_sharded, str(tmp_path), 2, 2, {"topology": "complete"})[0]["logs"]
+def test_sharded_workers_take_the_steps_of_one_sharded_worker(sharded):
+    for run in sharded["int8"]:
+        assert_same_run(run, sharded["stock"][0])
+
+
+@needs_fsdp_on_cpus
+@pytest.mark.processes
+def test_sharded_workers_that_gossip_keep_the_schedule_of_one(sharded):
+    expected, found = sharded["stock"][0]["logs"], sharded["gossip"][0]["logs"]
     torch.testing.assert_close(found[:, [0, 1, 2, 5]], expected[:, [0, 1, 2, 5]])
     torch.testing.assert_close(found[:, 3], expected[:, 3], rtol=0.05, atol=0)
 
 
 @needs_fsdp_on_cpus
 @pytest.mark.processes
-def test_one_model_that_is_sharded_over_all_takes_the_steps_of_one_process(tmp_path):
+def test_one_model_that_is_sharded_over_all_takes_the_steps_of_one_process(sharded, tmp_path):
     (expected,) = processes.run(1, train_sharded, str(tmp_path), 1, 1, None)
-    for run in processes.run(2, train_sharded, str(tmp_path), 1, 2, {}):
+    for run in sharded["one worker"]:
         assert_same_run(run, expected)
 
 

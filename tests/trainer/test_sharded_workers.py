@@ -6,9 +6,11 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import torch
+from accelerate import ParallelismConfig
 from safetensors.torch import load_file
 from torch import Tensor
 from torch.distributed.tensor import DTensor
@@ -32,8 +34,20 @@ def trained(rank: int, folder: str, resume: bool, how: dict[str, Any]) -> dict[s
     return {"weights": weights(run.model), "loss": loss, "logs": run.state.log_history}
 
 
+_build_mesh = ParallelismConfig.build_device_mesh
+_meshes: dict[tuple[int, int], Any] = {}
+
+
+def _build_mesh_once(config: ParallelismConfig, device_type: str) -> Any:
+    """Nothing destroys a mesh's process groups, and each keeps a thread that polls."""
+    if (shape := (config.dp_replicate_size, config.dp_shard_size)) not in _meshes:
+        _meshes[shape] = _build_mesh(config, device_type)
+    return _meshes[shape]
+
+
 def _call(rank: int, function: Callable[..., Any], *args: Any) -> Any:
-    return function(rank, *args)
+    with patch.object(ParallelismConfig, "build_device_mesh", _build_mesh_once):
+        return function(rank, *args)
 
 
 @pytest.fixture(scope="module")
