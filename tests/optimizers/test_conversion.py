@@ -104,6 +104,7 @@ def test_the_steps_after_a_switch_are_as_long_as_if_the_method_had_always_run(wo
             build(window if method.gossips else {}, 400, (0.9, 0.999)) for _ in range(method.workers or 1)
         ]
 
+    continued, switched = [], []
     for saved, current in (methods, methods[::-1]):
         old, new = start(saved), start(current)
         _, norm = train_on_noise(old, 96, workers, clip, generator)
@@ -111,8 +112,9 @@ def test_the_steps_after_a_switch_are_as_long_as_if_the_method_had_always_run(wo
         (mean,) = average_states(states[:1], [[[state]] for state in states])
         for optimizer in new:
             load(optimizer, mean, Switch(saved, current, clip / norm).compute_noise(0))
-        expected, _ = train_on_noise(start(current), 120, workers, clip, generator)
-        assert train_on_noise(new, 24, workers, clip, generator)[0] == pytest.approx(expected, rel=0.2)
+        continued.append(train_on_noise(old, 24, workers, clip, generator)[0])
+        switched.append(train_on_noise(new, 24, workers, clip, generator)[0])
+    assert switched == pytest.approx(continued[::-1], rel=0.2)
 
 
 def test_workers_that_have_skipped_steps_count_with_their_own_correction():
