@@ -19,6 +19,11 @@ static int count_gpus() {  // at each call, since a fork may see other GPUs than
   string visible = getenv("CUDA_VISIBLE_DEVICES") ?: "0,1,2,3";
   return started && isdigit(visible[0]) ? 1 + std::ranges::count(visible, ',') : 0;
 }
+static bool is_foreign(int index) {  // neither the worker's GPU nor the spare one, of several that are visible
+  const char* own = getenv("HF_DECENTRAL_GPU") ? "0" : getenv("LOCAL_RANK");
+  string name = std::to_string(index);
+  return own && name != own && name != (getenv("VIRTUAL_GPU_SPARE") ?: "") && count_gpus() != 1;
+}
 static void note(const char* kind, const string& what) {
   if (python) {
     py::gil_scoped_acquire gil;
@@ -252,7 +257,7 @@ static IValue each(const IValue& v, const std::function<Tensor(const Tensor&)>& 
   for (size_t k = 0; k < list.size(); k++) list.set(k, each(list.get(k), f));
   return list;
 }
-static bool among(const string& name, const string& names) {
+static bool among(const string& name, std::string_view names) {
   return names.find(" " + name + " ") != string::npos;
 }
 static void direct(const OperatorHandle& op, Stack* stack) {
@@ -354,7 +359,10 @@ static void kernel(const OperatorHandle& op, Stack* stack) {
   if (name.starts_with("empty") || std::ranges::none_of(uses, [](auto& use) { return use.first.numel(); }))
     return;
   launch(name, uses, stream_now);
-  while (kernels--) note("kernel", name + " " + type + " cuda:" + std::to_string(device->index()));
+  while (kernels--) {
+    if (is_foreign(device->index())) note("foreign", device->str());
+    note("kernel", name + " " + type);
+  }
   if (waits || among(name,
                      " _local_scalar_dense equal nonzero masked_select _unique2 unique_dim "
                      "unique_consecutive bincount repeat_interleave _linalg_eigh _linalg_svd "))

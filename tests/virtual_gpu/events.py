@@ -7,6 +7,7 @@ import os
 import statistics
 import sys
 from collections import Counter
+from functools import cache
 from pathlib import Path
 
 from tests.virtual_gpu.build import TORCH
@@ -17,18 +18,18 @@ steps: list[Counter[str]] = [Counter()]
 _printed: set[str] = set()
 
 
+@cache
+def _shorten_path(file: str) -> str | None:
+    """Return the last parts of a file's path, or None for torch's files."""
+    return None if file.startswith(str(TORCH)) else "/".join(file.split("/")[-3:])
+
+
 def note(kind: str, what: str) -> None:
     """Count an event under the innermost line outside torch, and print each finding once."""
     frame = sys._getframe().f_back
-    while frame and frame.f_code.co_filename.startswith((str(TORCH), __file__)):
+    while frame and not (file := _shorten_path(frame.f_code.co_filename)):
         frame = frame.f_back
-    where = f"{'/'.join(frame.f_code.co_filename.split('/')[-3:])}:{frame.f_lineno}" if frame else "autograd"
-    if kind == "kernel":
-        what, index = what.rsplit(" cuda:")
-        sees_one_gpu = os.environ.get("CUDA_VISIBLE_DEVICES", "").isdigit()
-        expected = "0" if "HF_DECENTRAL_GPU" in os.environ else os.environ.get("LOCAL_RANK", index)
-        if index not in (expected, os.environ.get("VIRTUAL_GPU_SPARE")) and not sees_one_gpu:
-            note("foreign", f"cuda:{index}")
+    where = f"{file}:{frame.f_lineno}" if frame else "autograd"
     key = f"{kind}|{what}|{where}"
     steps[-1][key] += 1
     if kind in FINDINGS and key not in _printed:
