@@ -36,7 +36,8 @@ def test_hosts_with_unequal_token_counts_get_the_whole_batchs_gradient(model):
 
 
 def test_cocktail_moves_replicas_to_their_mean_and_loses_none_of_it(model):
-    replicas = [deepcopy(model).double() for _ in range(3)]
+    part = torch.nn.ModuleDict({"shared": model.shared, "norm": model.encoder.final_layer_norm})
+    replicas = [deepcopy(part).double() for _ in range(3)]
     network = importlib.import_module("cocktail_sgd").CocktailExchange(replicas)
     weights = [replica.shared.weight.detach() for replica in replicas]
     for own in weights:

@@ -15,7 +15,7 @@ import torch
 from hf_decentral.cli.doctor import DoctorCommand
 from hf_decentral.errors import SettingsError
 from hf_decentral.optimizers import accum_kernel
-from hf_decentral.tools.bench import doctor
+from hf_decentral.tools.bench import doctor, update_check
 from hf_decentral.tools.bench.doctor import CheckResult
 from tests.warm import PYTHON
 
@@ -224,6 +224,7 @@ def test_the_tested_versions_are_those_that_pip_installs():
 
 def test_accumadam_is_timed_and_compiled_on_a_cpu_only_if_asked(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    monkeypatch.setattr(update_check, "_ELEMENTS", accum_kernel.MIN_ELEMENTS)
     monkeypatch.setattr(accum_kernel, "failures", {torch.device("cpu"): "no compiler"})
     monkeypatch.setattr(accum_kernel, "_compile_kernels", accum_kernel._compile_kernels.__wrapped__)
     check = only(doctor.check_accumadam({}, compile_kernels=True))

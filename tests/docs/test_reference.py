@@ -35,7 +35,7 @@ def test_the_table_has_exactly_the_variables_that_the_package_uses():
     settings = set(map(variables.get_setting_variable, NAMES))
     missing = (used | make_settings_environment({}).keys()) - listed - settings - {DIGEST_FILE}
     assert not missing, "list these in hf_decentral/job/config/variables.py"
-    assert not [name for name in listed if not re.search(rf"\b{name}\b", elsewhere)]
+    assert not listed.difference(re.findall(r"\w+", elsewhere))
     assert not variables.PUBLIC.keys() & variables.INTERNAL.keys()
 
 

@@ -4,6 +4,7 @@ import ast
 import inspect
 import logging
 from contextlib import ExitStack, contextmanager
+from fnmatch import fnmatch
 from functools import partial
 from logging.handlers import BufferingHandler
 from unittest.mock import Mock, patch
@@ -107,10 +108,9 @@ def list_assignments():
         if isinstance(node.ctx, ast.Store) and ast.unparse(node.value).startswith("vars("):
             yield place, ast.unparse(node.value.args[0]), read_name(node.slice)
     for place, node in places(INSIDE, ast.Call):
-        function = ast.unparse(node.func)
-        if function == "setattr":
+        if getattr(node.func, "id", "") == "setattr":
             yield place, ast.unparse(node.args[0]), read_name(node.args[1])
-        elif function.startswith("vars(") and function.endswith(").update"):
+        elif getattr(node.func, "attr", "") == "update" and fnmatch(ast.unparse(node.func), "vars(*).update"):
             yield place, ast.unparse(node.func.value.args[0]), "<any>"
 
 
