@@ -61,7 +61,10 @@ def mount_empty_disk(pid, folder, options="defaults"):
 
 
 class Image:
-    """A home folder, and a PATH with a Python that has neither pip nor any package."""
+    """A home folder, and a PATH with a Python that has neither pip nor any package.
+
+    Install pip unless its absence matters: the one that ``--setup`` sends is compiled anew for each call.
+    """
 
     def __init__(self, folder, index):
         self.home, self.bin, self.index = folder / "home", folder / "system/bin", index

@@ -192,6 +192,7 @@ def test_each_failure_names_its_cause_and_leaves_nothing(two, index, tmp_path):
 
     (links := tmp_path / "links").symlink_to(tmp_path / "alpha")
     image = images.Image(tmp_path, links)
+    image.install(image.python, *index.glob("pip-*.whl"))
     image.rent(two)
     (two.folders[0] / "train.py").touch()
     (two.folders[0] / "data.bin").write_bytes(bytes(2_000_000))
