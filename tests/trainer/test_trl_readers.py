@@ -3,7 +3,8 @@
 import importlib.util
 import logging
 import sys
-from functools import cache
+from contextlib import nullcontext
+from functools import cache, wraps
 from unittest.mock import patch
 
 import pytest
@@ -95,6 +96,7 @@ def copy_dpo_trainer():
     return module.DPOTrainer
 
 
+read_after_step = read_in_callback("on_step_end")
 STEP_EVENTS = "on_step_begin", "on_pre_optimizer_step", "on_step_end", "on_epoch_end", "on_save"
 FREE_EVENTS = "on_train_begin", "on_log", "on_evaluate", "on_train_end"
 SAVES = {"save_strategy": "steps", "save_steps": 2}
@@ -105,10 +107,10 @@ CASES = {
     "token budget": ("SFT", stop_at_tokens, {"max_steps": 12}, None, "Budget.on_step_end()"),
     "after an exchange": ("DPO", read_in_callback(*FREE_EVENTS), EVALUATES, None, None),
     "steps": ("DPO", read_in_callback(*STEP_EVENTS), SAVES, None, "once a step"),
-    "steps, one rank": ("DPO", read_in_callback("on_step_end"), {"ranks": [1]}, 3, "Reader.on_step_end()"),
-    "steps, balanced": ("DPO", read_in_callback("on_step_end"), {"balance": "7,1"}, 3, "once a step"),
-    "steps, one host": ("DPO", read_in_callback("on_step_end"), {"hosts": "1"}, 3, None),
-    "steps, GRPO": ("GRPO", read_in_callback("on_step_end"), {}, None, "once a step"),
+    "steps, one rank": ("DPO", read_after_step, {"ranks": [1]}, 3, "Reader.on_step_end()"),
+    "steps, balanced": ("DPO", read_after_step, {"balance": "7,1"}, 3, "once a step"),
+    "steps, one host": ("DPO", read_after_step, {"hosts": "1"}, 3, None),
+    "steps, GRPO": ("GRPO", read_after_step, {}, None, "once a step"),
     "passes, one rank, plain": (
         "DPO",
         read_in_callback("on_substep_end"),
@@ -143,8 +145,28 @@ OTHERS = {
 }
 
 
+tokenized, stock_runs = {}, {}
+
+
+def tokenize_once(name):
+    """Return a context in which this trainer reuses its tokenized data, which no case's options change."""
+    if not (stock := getattr(kind := getattr(trl, f"{name}Trainer"), "_prepare_dataset", None)):
+        return nullcontext()
+
+    @wraps(stock)
+    def prepare(trainer, dataset, *args, **kwargs):
+        if (key := (kind, len(dataset))) not in tokenized:
+            tokenized[key] = stock(trainer, dataset, *args, **kwargs)
+        return tokenized[key]
+
+    return patch.object(kind, "_prepare_dataset", prepare)
+
+
 def observe(rank, folder, name, prepare, balance, ranks=(0, 1), is_copy=False, predicts=False, **options):
-    with patch.object(trl, "DPOTrainer", copy_dpo_trainer() if is_copy else trl.DPOTrainer):
+    with (
+        patch.object(trl, "DPOTrainer", copy_dpo_trainer() if is_copy else trl.DPOTrainer),
+        tokenize_once(name),
+    ):
         trainer = make_trainer(folder, name, balance, **RARE_LOGS | options)
     trainer.seen = []
     if prepare and rank in ranks:
@@ -175,9 +197,11 @@ def compare(rank, folder, case):
     name, prepare, options = (CASES | OTHERS)[case][:3]
     options = dict(options)
     balance, version = options.pop("balance", "equal"), options.pop("versions", [trl.__version__] * 2)[rank]
-    stock = observe(rank, folder, name, prepare, None, **options)
+    stock_options = {option: value for option, value in options.items() if option != "hosts"}
+    if (key := (name, prepare, repr(stock_options))) not in stock_runs:
+        stock_runs[key] = observe(rank, folder, name, prepare, None, **stock_options)
     with patch.object(sys.modules["trl"], "__version__", version):
-        return stock, observe(rank, folder, name, prepare, balance, **options)
+        return stock_runs[key], observe(rank, folder, name, prepare, balance, **options)
 
 
 def evaluate_alone(rank, folder):
