@@ -25,6 +25,7 @@ from hf_decentral.plugin.outside_weights import (
     make_outside_weights_error,
     select_outside_weights,
 )
+from hf_decentral.sync.allreduce.reducer.join import NodeJoin
 from hf_decentral.sync.allreduce.reducer.owners import (
     find_synchronizer,
     keep_with_model,
@@ -69,6 +70,7 @@ class GradientSyncPatches:
         self._is_freed = False
         self._outside = OutsideWeights(handler, self._shares_batch)
         self._sharded_usage = ShardedUsageCheck()
+        self._join: NodeJoin | None = None
         install_wrappers(
             accelerator,
             self._prepare,
@@ -145,7 +147,9 @@ class GradientSyncPatches:
         is_compiled = accelerator.state.dynamo_plugin.backend != DynamoBackend.NO
 
         def set_up(wrapper: DistributedDataParallel) -> None:
-            attach_synchronizer(wrapper, self)
+            if self._handler.node is not None and self._join is None:
+                self._join = NodeJoin(self._handler.node)
+            attach_synchronizer(wrapper, self, self._join)
             self._add_wrapper(wrapper)
             synchronizer = find_synchronizer(wrapper)
             if synchronizer and len(self._wrappers) > 1 and self._handler.config.workers > 1:
@@ -259,7 +263,8 @@ class GradientSyncPatches:
             if self._handler.node is not None:
                 logger.warning(
                     "This node's processes could not average their gradients. If none of them has failed, "
-                    "they may run different numbers of backward passes. That needs gossip_between=gpus."
+                    "one may have run fewer backward passes, and then called a collective before its step. "
+                    "That needs gossip_between=gpus."
                 )
             raise
 

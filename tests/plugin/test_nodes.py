@@ -1,4 +1,4 @@
-"""An Accelerate loop under DDP whose nodes are one worker each. All cases share one launch."""
+"""An Accelerate loop under DDP whose nodes are one worker each."""
 
 import copy
 import io
@@ -14,7 +14,7 @@ from torch import nn
 from hf_decentral import AccumAdamW, DecentralizedPlugin
 from hf_decentral.sync.gossip.mean import MeanCache
 from hf_decentral.sync.gossip.slices import ROWS
-from tests.processes import run_cases
+from tests.processes import run
 from tests.streamed import forbid_exact_means, record_warnings
 from tests.trainer.runs import weights
 
@@ -164,6 +164,61 @@ def check_habits_that_gossip_allows(folder):
     assert layers[0] is layer and len(layers) == 1 and prepared is teacher
 
 
+def train_with_passes(count_passes, clip, is_summed=False, hosts="2,2", **method):
+    """Run ``count_passes(step, rank)`` backward passes in each step, or one on the sum of their losses."""
+    loop, rank = Loop(hosts=hosts, comm_timeout=60, **method), dist.get_rank()
+    for step in range(STEPS):
+        losses = (loop.model(step + STEPS * k, 1 + rank) for k in range(count_passes(step, rank)))
+        for loss in [sum(losses, 0 * loop.model(0, 1))] if is_summed else losses:
+            loop.accelerator.backward(loss)
+        if is_summed or count_passes(step, rank):
+            clip(loop.accelerator).clip_grad_norm_(loop.model.parameters(), 1.0)
+        loop.optimizer.step()
+        loop.optimizer.zero_grad()
+        loop.check_equal(loop.node)
+    return loop.finish()
+
+
+def check_different_numbers_of_backward_passes(folder):
+    up_to_two = (lambda step, rank: (step + rank) % 3, lambda accelerator: accelerator)
+    skips_with_torchs_clipping = (lambda step, rank: (step + rank) % 2, lambda _: nn.utils)
+    with record_warnings() as warnings:
+        for script in (up_to_two, skips_with_torchs_clipping):
+            for method in (PLAIN, STREAM):
+                expected = train_with_passes(*script, is_summed=True, **method)
+                torch.testing.assert_close(train_with_passes(*script, **method), expected, rtol=0, atol=1e-7)
+        train_with_passes(*up_to_two, hosts="3,1", **STREAM)
+    assert dist.get_rank() or any("different numbers of backward passes" in text for text in warnings)
+
+
+def train_with_two_optimizers(steps_during_backward, **method):
+    accelerator, net = Accelerator(cpu=True), Net()
+    plugin = DecentralizedPlugin(hosts="2,2", **method).attach(accelerator)
+    rest = torch.optim.Adam([p for p in net.parameters() if p is not net.transposed], 0.02)
+    model, early, rest = accelerator.prepare(net, torch.optim.Adam([net.transposed], 0.02), rest)
+
+    def update(optimizer):
+        optimizer.step()
+        optimizer.zero_grad()
+
+    if steps_during_backward:
+        net.transposed.register_post_accumulate_grad_hook(lambda _: update(early))
+    for step in range(STEPS):
+        accelerator.backward(model(step, dist.get_rank()))
+        if not steps_during_backward:
+            update(early)
+        update(rest)
+    plugin.average_parameters()
+    return weights(net)
+
+
+def check_an_optimizer_steps_during_the_backward_pass(folder):
+    os.environ.update(LOCAL_WORLD_SIZE="4", MASTER_ADDR="127.0.0.1")
+    for method in (PLAIN, STREAM):
+        expected = train_with_two_optimizers(False, **method)
+        torch.testing.assert_close(train_with_two_optimizers(True, **method), expected, rtol=0, atol=1e-12)
+
+
 def check_errors_leave_the_weights_as_they_were(folder):
     for method, waits in ((PLAIN, False), (STREAM, False), (STREAM, True)):
         final = Loop(hosts="3,1", **method).train().finish()
@@ -212,6 +267,6 @@ def call(rank, function, folder):
     return function(folder)
 
 
-def test_a_loop_on_equal_and_unequal_nodes(tmp_path):
-    checks = {name: (f, str(tmp_path / name)) for name, f in globals().items() if name.startswith("check_")}
-    assert len(run_cases(4, call, checks)) == 10
+@pytest.mark.parametrize("check", [f for name, f in list(globals().items()) if name.startswith("check_")])
+def test_a_loop_on_equal_and_unequal_nodes(check, tmp_path):
+    run(4, call, check, str(tmp_path / "saved"))

@@ -25,7 +25,6 @@ from enum import Enum, auto
 from typing import Any
 from weakref import WeakSet
 
-import torch.distributed as dist
 from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
@@ -42,7 +41,7 @@ from hf_decentral.sync.replicas.steps import is_nested_step
 from hf_decentral.utils.log import warn_once
 
 
-class _Pass(Enum):
+class PassKind(Enum):
     """What is known about whether all workers run a backward pass."""
 
     CERTAIN = auto()
@@ -73,12 +72,10 @@ class GradientSynchronizer:
         self.later_sharers: WeakSet[GradientSynchronizer] = WeakSet()
         self.is_retired = False
         self.is_enabled = True
-        self._is_inside_node = model.process_group is not dist.group.WORLD
         # What the script has done so far:
-        self._steps_in_training_mode = self.module.training
         self._is_wrapper_used = self.bypasses_wrapper = self._uses_accelerator = False
         self._may_assign_gradients = True  # until a backward pass writes them
-        self._pass_past_wrapper = _Pass.UNKNOWN  # of an accelerator.backward() that is a step's only pass
+        self._pass_past_wrapper = PassKind.UNKNOWN  # of an accelerator.backward() that is a step's only pass
         # In this step:
         self.has_local_gradients = self._is_new_step = True
         self._follows_forward = self._follows_local_forward = self._has_accumulated = False
@@ -114,9 +111,6 @@ class GradientSynchronizer:
 
         Outside ``no_sync()``, it means that all workers will run the next backward pass.
         """
-        # Gossip lets one process evaluate with gradients, also where its node shares a wrapper.
-        if self._is_inside_node and self._steps_in_training_mode and not self.module.training:
-            return
         self.is_retired = False
         self._is_wrapper_used = True
         self._follows_forward |= self.is_enabled
@@ -170,30 +164,30 @@ class GradientSynchronizer:
         self, losses: Sequence[Tensor], snapshot: _GradientSnapshot
     ) -> Iterator[None]:
         kind = self._classify_pass()
-        self._is_in_backward = kind is not _Pass.LOCAL
-        watch = self.averager.watch(losses, overlaps=kind is not _Pass.UNKNOWN)
+        self._is_in_backward = kind is not PassKind.LOCAL
+        watch = self.averager.watch(losses, overlaps=kind is not PassKind.UNKNOWN)
         try:
-            with nullcontext() if kind is _Pass.LOCAL else watch as arrivals:
+            with nullcontext() if kind is PassKind.LOCAL else watch as arrivals:
                 yield
         finally:
             self._is_in_backward = self._follows_local_forward = False
         self._record_micro_batch(snapshot)
         is_due = arrivals and (arrivals.has_begun or snapshot.has_changed() or self._join_or_postpone(losses))
-        if arrivals and is_due and (kind is not _Pass.UNKNOWN or self._call_roll()):
+        if arrivals and is_due and (kind is not PassKind.UNKNOWN or self._call_roll()):
             self._may_assign_gradients = False
-            self._finish_pass(arrivals, is_presumed=kind is not _Pass.CERTAIN)
+            self._finish_pass(arrivals, is_presumed=kind is not PassKind.CERTAIN)
         else:
             self.has_local_gradients |= snapshot.has_changed(ignored=self._find_settled_shared_parameters())
 
-    def _classify_pass(self) -> _Pass:
+    def _classify_pass(self) -> PassKind:
         if self._follows_forward:
-            return _Pass.CERTAIN
+            return PassKind.CERTAIN
         if self._follows_local_forward or not self.module.training:
-            return _Pass.LOCAL
+            return PassKind.LOCAL
         if self._ends_step:
-            return _Pass.PRESUMED if self._has_accumulated else self._pass_past_wrapper
+            return PassKind.PRESUMED if self._has_accumulated else self._pass_past_wrapper
         is_bypassing_loop = self.bypasses_wrapper and not (self._is_wrapper_used or self._uses_accelerator)
-        return _Pass.PRESUMED if is_bypassing_loop else _Pass.LOCAL
+        return PassKind.PRESUMED if is_bypassing_loop else PassKind.LOCAL
 
     def _call_roll(self) -> bool:
         """Return whether all workers have run this ``accelerator.backward()`` on the unwrapped model.
@@ -202,7 +196,7 @@ class GradientSynchronizer:
         """
         with self._run.translate_errors():
             are_all_present = self._roll_call.are_all_present()
-        self._pass_past_wrapper = _Pass.PRESUMED if are_all_present else _Pass.LOCAL
+        self._pass_past_wrapper = PassKind.PRESUMED if are_all_present else PassKind.LOCAL
         if not are_all_present:
             warn_once(
                 "Not all workers joined an accelerator.backward() on the unwrapped model, so its gradients "
@@ -272,8 +266,8 @@ class GradientSynchronizer:
         if not (is_due or (self._may_have_local_gradients() and self._list_with_gradients())):
             return False
         self.bypasses_wrapper = True
-        if self._pass_past_wrapper is _Pass.LOCAL:  # a worker was only late for the roll call
-            self._pass_past_wrapper = _Pass.PRESUMED
+        if self._pass_past_wrapper is PassKind.LOCAL:  # a worker was only late for the roll call
+            self._pass_past_wrapper = PassKind.PRESUMED
         with run_callbacks_at_end():
             self._finish_pass(Arrivals(), is_presumed=True)
         return True
@@ -290,7 +284,6 @@ class GradientSynchronizer:
         """Check that the gradients that an optimizer is about to apply are averaged, and count the step."""
         if self._is_trained_by(optimizer):
             self._check_step(optimizer)
-            self._steps_in_training_mode = self.module.training
         # Any later gradients are new.
         self.has_local_gradients |= self._may_assign_gradients
         self._is_new_step, self._has_forward_in_step = True, False

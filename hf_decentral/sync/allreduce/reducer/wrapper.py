@@ -18,6 +18,8 @@ from torch._compile import _disable_dynamo
 from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral.sync.allreduce.reducer.interface import Run
+from hf_decentral.sync.allreduce.reducer.join import NodeJoin
+from hf_decentral.sync.allreduce.reducer.node import NodeSynchronizer
 from hf_decentral.sync.allreduce.reducer.owners import (
     find_synchronizer,
     remove_owner,
@@ -41,10 +43,13 @@ _NEED_TORCH_REDUCER = (
 )  # fmt: skip
 
 
-def attach_synchronizer(model: DistributedDataParallel, run: Run) -> None:
+def attach_synchronizer(model: DistributedDataParallel, run: Run, join: NodeJoin | None = None) -> None:
     """Give a new DDP wrapper a synchronizer in place of torch's reducer, unless it needs that reducer.
 
     In both cases, the model's attributes become available on the wrapper.
+
+    Args:
+        join: connects the processes of a node, if the wrapper averages only among those.
     """
     _patch_class()
     if model.static_graph or name_feature_of_torch_reducer(model.module):
@@ -52,7 +57,7 @@ def attach_synchronizer(model: DistributedDataParallel, run: Run) -> None:
     else:
         # DDP's other code needs a reducer. One for a dummy tensor frees the buckets, and never runs.
         _replace_reducer(model, [torch.zeros(1, device=model.device, requires_grad=True)])
-        set_owner(model, GradientSynchronizer(model, run))
+        set_owner(model, NodeSynchronizer(model, run, join) if join else GradientSynchronizer(model, run))
     if hasattr(model.module, "dim"):  # DDP no longer uses its attribute of that name
         del model.dim
     vars(model)[_FORWARDS] = True
