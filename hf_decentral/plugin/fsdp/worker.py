@@ -33,9 +33,9 @@ class ShardedWorker:
         self._accelerator, self._handler, self._settings = accelerator, handler, settings
         self.fsdp1 = Fsdp1Preparation(accelerator, handler) if was_fsdp1(accelerator) else None
         # Whole gradients let a step's passes use different parameters. same_batch promises that, and
-        # compression on a declared mesh remains the way to have it.
+        # a job with a declared mesh accumulates as it does under stock Accelerate.
         is_declared = not isinstance(accelerator.parallelism_config, NodeParallelism)
-        if not settings.same_batch and (handler.replicas_differ or not is_declared):
+        if not (settings.same_batch or is_declared):
             install_wrappers(accelerator, _accumulate_in_shards)
 
     def prepare(self, original: Method, *args: Any, **kwargs: Any) -> Any:

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed as dist
-from accelerate import Accelerator
+from accelerate import Accelerator, ParallelismConfig
 from torch.distributed.fsdp import FullStateDictConfig, StateDictType
 from torch.distributed.fsdp import FullyShardedDataParallel as Fsdp1
 
@@ -90,6 +90,26 @@ def accumulate(how):
         return *found, torch.cat([p.grad.full_tensor().flatten() for p in model.parameters()])
 
 
+def use_parameters_in_turn_on_a_declared_mesh():
+    """Return the gradients of two passes, in each of which a node's processes use different parameters."""
+
+    class Experts(torch.nn.ParameterList):
+        __call__ = torch.nn.Module.__call__
+
+        def forward(self, expert):
+            return (1 + expert) * self[expert].sum()
+
+    with jobs.launch(FSDP_AUTO_WRAP_POLICY="NO_WRAP"):
+        mesh = ParallelismConfig(dp_replicate_size=2, dp_shard_size=2)
+        accelerator, model = Accelerator(cpu=True, parallelism_config=mesh), Experts(torch.ones(2, 4))
+        DecentralizedPlugin("ring").attach(accelerator)
+        model, _ = accelerator.prepare(model, torch.optim.SGD(model.parameters()))
+        with accelerator.no_sync(model):
+            accelerator.backward(model(dist.get_rank() % 2))
+        accelerator.backward(model(1 - dist.get_rank() % 2))
+        return [p.grad.full_tensor().tolist() for p in model.parameters()]
+
+
 def collect_refusals(folder):
     messages = {}
     for name, variables in {"one node": {"GROUP_WORLD_SIZE": 1}, "one GPU": {"GROUP_WORLD_SIZE": 4}}.items():
@@ -139,6 +159,7 @@ def sharded(tmp_path_factory):
     cases |= {order: (read_loop_mean, 1, order) for order in ORDERS}
     cases |= {"gossip": (accumulate, {"topology": "ring"}), "int4": (accumulate, jobs.INT4)}
     cases |= {"by hand": (save_by_hand, str(folder)), "refusals": (collect_refusals, str(folder))}
+    cases["declared mesh"] = (use_parameters_in_turn_on_a_declared_mesh,)
     cases |= {kind: (collect_warnings_on_separate_disks, str(folder), kind) for kind in ("FULL", "SHARDED")}
     return run_cases(4, jobs.call, cases)
 
@@ -166,6 +187,10 @@ def test_a_final_model_is_promised_only_if_it_is_saved(sharded):
     for files in ("FULL", "SHARDED"):
         assert "do not share" in (text := sharded[files][0])
         assert ("final model is saved" in text) == ("writes no weights" not in text) == (files == "FULL")
+
+
+def test_on_a_declared_mesh_the_passes_of_a_step_may_use_different_parameters(sharded):
+    assert sharded["declared mesh"] == [[[1.0] * 4, [2.0] * 4]] * 4
 
 
 def test_accumulation_keeps_shards_and_stays_inside_the_node(sharded):
