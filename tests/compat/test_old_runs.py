@@ -31,6 +31,9 @@ STEPS_AFTER_RESUME = {
     "stream_2x2": [[8, 9, 10]],
     "stream_bf16": [[8, 9, 10]],
     "auto_stream": [[14, 15, 16, 17]],
+    "nodes_plain": [[8, 9, 10]],
+    "nodes_stream": [[8, 9, 10]],
+    "nodes_owners": [[12, 13, 14]],
 }
 ARCHIVES = sorted(
     path
