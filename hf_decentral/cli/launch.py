@@ -134,7 +134,7 @@ class LaunchCommand:
         **_SETTINGS_PANEL,
     )
     optim: str = option(
-        "A Trainer's optimizer, if the script has no such flag.", "", metavar="NAME", **_SETTINGS_PANEL
+        "The script's optimizer. accumadam also turns on gossip.", "", metavar="NAME", **_SETTINGS_PANEL
     )
     set: list[str] | None = option(
         "Any other setting, such as look_ahead=0.", metavar="NAME=VALUE", **_SETTINGS_PANEL

@@ -48,7 +48,7 @@ class PlanCommand(PlanSettings):
 
     Decentralized configurations need more steps for All-Reduce's loss. For the paper's method, their number
     follows from --fine-tuning, and from the tokens per parameter that --steps and --step-tokens give.
-    --prices replaces the measured step ratios with custom ones. The most specific name wins: aer+int4, aer,
+    --prices replaces the built-in step ratios with custom ones. The most specific name wins: aer+int4, aer,
     gossip+int4, gossip.
 
     The recommendation leaves out topologies on which workers drift more than 10 steps apart. Rows within 3 %

@@ -3,7 +3,7 @@
 #
 #   hf-decentral reproduce gpt2 --size medium --data my/texts --link 150mbit --seconds 600
 #
-# Both sides were tuned in runs of 500 steps with seed 7, on 24 MB of English prose; see docs/results.md.
+# Both sides were tuned in runs of 500 steps with seed 7, on 24 MB of English prose; see benchmarks/RESULTS.md.
 tokenizer: bpe:2048
 n_layer: 4
 n_head: 4

@@ -10,7 +10,7 @@
 # from two days after the paper, whose appendix was not compared with them. Two things are uncertain:
 # - AccumAdam had a window of 6 and a learning rate of 1.2e-3 in their commits of three months earlier.
 # - Their files for All-Reduce and DAdam stop after 4 epochs. Figure 7 and the earlier commits have 24.
-# docs/reproducing.md lists what still differs; the paper's BLEU and METEOR are the tokenized ones.
+# benchmarks/RESULTS.md lists what still differs; the paper's BLEU and METEOR are the tokenized ones.
 former_recipe: former/transformer_base_paper.yaml
 
 dataset_name: wmt/wmt14

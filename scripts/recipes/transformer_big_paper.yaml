@@ -8,7 +8,7 @@
 #
 # Source: the authors' files in WangZesen/accum-adam-nips2024, commit 77e43c8, transformer/config. They date
 # from two days after the paper, whose appendix was not compared with them. Their 32,000 tokens are word
-# pieces, and these are a byte-level BPE. docs/reproducing.md lists what else differs.
+# pieces, and these are a byte-level BPE. benchmarks/RESULTS.md lists what else differs.
 dataset_name: wmt/wmt14
 dataset_config_name: fr-en
 source_lang: en

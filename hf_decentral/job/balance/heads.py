@@ -45,7 +45,7 @@ _DECODER_CLASSIFIERS = {
 }
 _ENCODER_DECODERS = ("T5", "MT5", "Bart", "Pegasus", "M2M100", "Whisper")
 # By class, not by suffix: BartForCausalLM has another divisor, and MixtralForCausalLM a second term.
-# tests/job/balance/test_heads.py compares every entry with DDP.
+# tests/job/balance/compare_heads.py compares every entry with DDP.
 HEADS = {
     **dict.fromkeys(_CAUSAL_HEADS, Divisor.NUM_ITEMS),
     **{

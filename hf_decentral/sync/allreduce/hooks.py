@@ -9,6 +9,14 @@ and each process then reduces its shard with the processes that hold the same sh
     mesh = init_device_mesh("cuda", (workers, devices), mesh_dim_names=("replicate", "shard"))
     fully_shard(model, mesh=mesh["shard"])
     QuantizedAllReduce("int4", mesh=mesh["replicate"]).attach(model)
+
+Communication in one backward pass:
+
+1. DDP passes each bucket to ``reduce``; FSDP2 a module's shards to ``_reduce_fsdp_gradients``.
+2. ``HostMean`` sends each fixed chunk of them as soon as it is complete, and backward continues.
+3. Each chunk takes one or two all-to-alls between hosts, and two more inside hosts of several workers;
+   see ``reduction.py``. They overlap with each other and with encoding, on threads or CUDA streams.
+4. DDP's last bucket, or each module under FSDP2, waits for all chunks. The means are written in place.
 """
 
 from __future__ import annotations
@@ -56,14 +64,6 @@ _SMALLEST_COMPILED_BUCKET = 1 << 20
 
 class QuantizedAllReduce:
     """Averages a model's gradients over the workers, quantized between hosts. Creating one is collective.
-
-    Communication in one backward pass:
-
-    1. DDP passes each bucket to :meth:`reduce`; FSDP2 a module's shards to ``_reduce_fsdp_gradients``.
-    2. ``HostMean`` sends each fixed chunk of them as soon as it is complete, and backward continues.
-    3. Each chunk takes one or two all-to-alls between hosts, and two more inside hosts of several workers;
-       see ``reduction.py``. They overlap with each other and with encoding, on threads or CUDA streams.
-    4. DDP's last bucket, or each module under FSDP2, waits for all chunks. The means are written in place.
 
     Args:
         code: a quantized format, such as ``"int8"``, ``"int4"`` or ``"int1"``; or ``"auto"``.

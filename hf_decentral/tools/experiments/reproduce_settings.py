@@ -56,7 +56,7 @@ class ReproduceSettings:
     recipe: Path | None = option("A custom recipe, instead of the size's.")
     steps: int | None = option("Optimizer steps of each run; default: the size's.")
     seconds: float | None = option("Instead of equal steps, train each run this long (gpt2 only).")
-    set: list[str] | None = option("A script flag for one variant, as aer:lr=1e-3; repeatable.")
+    set: list[str] | None = option("A script flag for one variant, as aer:lr=1e-3.")
     workers: int | None = option("Workers over all hosts; default: the size's.")
     hosts: int | None = option("Real machines; default: 1, and 4 for --size paper.")
     link: str = option(
