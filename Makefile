@@ -17,7 +17,7 @@ BIN    := $(VENV)/bin
 BASIC  := $(VENV)/basic
 READY  := $(VENV)/ready
 # Tests side by side, more than there are cores: many of them wait for workers.
-LANES  ?= 5
+LANES  ?= 4
 # A test's own timeout is an exception, which a deadlock in C or a waiting `finally` outlasts. This later one
 # prints every thread's stack and ends the lane, so that the test fails by name instead of stalling the run.
 PYTEST := $(BIN)/python -m pytest -o faulthandler_timeout=1000 -o faulthandler_exit_on_timeout=true
@@ -27,7 +27,7 @@ export TOKENIZERS_PARALLELISM ?= false
 # Hundreds of processes import the package: the first one compiles it for all.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo docs test test-all lint types pytest versions oldest newest clients soak slurm install clean
+.PHONY: demo docs test test-all lint types collect virtual-gpu pytest versions oldest newest clients soak slurm install clean
 
 demo: $(BASIC)
 	$(BIN)/hf-decentral demo --output_dir runs/demo --json runs/demo/demo.json $(ARGS)
@@ -41,7 +41,8 @@ docs: install
 test: lint
 	$(MAKE) --no-print-directory --jobs 2 types pytest TIER='-m "not slow"'
 
-test-all: docs lint
+test-all: lint
+	$(MAKE) --no-print-directory --jobs 2 virtual-gpu collect docs
 	$(MAKE) --no-print-directory --jobs 2 types pytest TIER='-m "not alone"'
 	$(PYTEST) -m alone $(shell grep -rl --include='test_*.py' pytest.mark.alone tests)
 
@@ -52,6 +53,14 @@ lint: install
 # Side by side, since mypy alone would leave a core idle.
 types: install
 	$(BIN)/mypy
+
+# Compiles the tests once, which every lane would otherwise do at the same time.
+collect: install
+	$(PYTEST) --collect-only -qq > $(VENV)/collected || { cat $(VENV)/collected; false; }
+
+# On busy cores, this build could outlast a test's timeout. Where it fails, the tests that need it say why.
+virtual-gpu: install
+	-$(BIN)/python -c 'from tests.virtual_gpu.build import build_extension; build_extension()' 2>/dev/null
 
 pytest: install
 	$(PYTEST) -n $(LANES) --dist worksteal --durations 30 $(TIER) $(ARGS)
@@ -68,7 +77,8 @@ clients: WANTED = transformers accelerate peft trl sentence-transformers scipy d
 # Not side by side: the tests of a file share their launches.
 clients: LANES = 0
 clients: TESTS = tests/clients/compare_trainers.py tests/clients/compare_tasks.py tests/clients/compare_habits.py \
-	tests/trainer/compare_sentence_transformers.py tests/plugin/deepspeed/compare_features.py tests/plugin/fsdp/compare_jobs.py
+	tests/trainer/compare_sentence_transformers.py tests/plugin/deepspeed/compare_features.py tests/plugin/fsdp/compare_jobs.py \
+	tests/job/balance/compare_heads.py
 
 versions:
 	$(MAKE) --no-print-directory --keep-going oldest newest

@@ -12,12 +12,14 @@ from itertools import groupby
 
 import pytest
 
-from tests import warm
+from tests import heap, warm
 
 # These support modules assert. Registered, their failures show the values, as those of a test module do.
 pytest.register_assert_rewrite(
     "tests.cli.plan_command",
     "tests.cli.reproduce_command",
+    "tests.job.balance.heads",
+    "tests.job.balance.lengths.scripts",
     "tests.job.balance.trainers",
     "tests.launch.listeners",
     "tests.launch.rescue",
@@ -61,6 +63,7 @@ def pytest_collection() -> Iterator[None]:
             warm.skip_needless_deepspeed_import()
         gc.freeze()
         gc.enable()
+        heap.use_huge_pages()
 
 
 def order_for_lanes(items: list[pytest.Item], lanes: int) -> list[pytest.Item]:

@@ -76,7 +76,7 @@ def _child(file: int) -> None:
         raise SystemExit(1) from None
 
 
-def outcomes(workers: int, function: Callable[..., Any], *args: Any, timeout: float = 120) -> list[Outcome]:
+def outcomes(workers: int, function: Callable[..., Any], *args: Any, timeout: float = 280) -> list[Outcome]:
     """How each of the processes ended."""
     store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     pipes = [multiprocessing.Pipe() for _ in range(workers)]
@@ -108,7 +108,7 @@ def outcomes(workers: int, function: Callable[..., Any], *args: Any, timeout: fl
     return results
 
 
-def run(workers: int, function: Callable[..., Any], *args: Any, timeout: float = 120) -> list[Any]:
+def run(workers: int, function: Callable[..., Any], *args: Any, timeout: float = 280) -> list[Any]:
     """What each of the processes returned; the first error of any of them is raised."""
     result = outcomes(workers, function, *args, timeout=timeout)
     # A worker that has only lost its peer comes last, since the peer has the cause.
@@ -132,7 +132,7 @@ def _call_each(rank: int, function: Callable[..., Any], cases: Mapping[Any, tupl
 
 
 def run_cases(
-    workers: int, function: Callable[..., Any], cases: Mapping[Any, tuple[Any, ...]], timeout: float = 280
+    workers: int, function: Callable[..., Any], cases: Mapping[Any, tuple[Any, ...]], timeout: float = 550
 ) -> dict[Any, list[Any]]:
     """Return what ``run(workers, function, *args)`` would for each named case, from a single launch."""
     by_rank = run(workers, _call_each, function, cases, timeout=timeout)

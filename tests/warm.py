@@ -43,6 +43,7 @@ import weakref
 from contextlib import suppress
 from functools import cache
 from importlib.machinery import SourceFileLoader
+from itertools import takewhile
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import Any
@@ -51,6 +52,8 @@ import psutil
 
 from hf_decentral import startup
 from hf_decentral.utils import network
+from hf_decentral.utils.patching import Overlay
+from tests import heap
 
 ROOT = Path(__file__).resolve().parents[1]
 FOLDER = Path(os.environ.get("WARM_FOLDER") or tempfile.mkdtemp(prefix="warm"))
@@ -97,6 +100,7 @@ NO_MATTER = (
     "PYTHONHASHSEED",  # all forks hash alike
 )  # fmt: skip
 ALWAYS = "--always-fork"  # a first word that skips the comparison with a new process
+FEW_GROUPS = 6
 FORWARDED = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2")
 
 # Imports nothing that is slow. Signals wait until there is somebody to pass them on to.
@@ -302,6 +306,37 @@ def skip_needless_deepspeed_import() -> None:
     other.is_deepspeed_available = lambda: sys.modules.get("deepspeed") is not None
 
 
+def _hide_preloaded_modules_from_comparison() -> None:
+    """Have machines look for a script's modules only among those that their fork has imported.
+
+    The server has imported none of them, and to touch its modules would copy 30 MB into each fork.
+    """
+    comparison: Any = importlib.import_module("hf_decentral.plugin.comparison")
+    last = next(reversed(sys.modules))
+
+    def copy() -> dict[str, ModuleType | None]:
+        names = list(takewhile(last.__ne__, reversed(sys.modules)))
+        return {name: sys.modules.get(name) for name in ("__main__", *reversed(names))}
+
+    comparison.sys = Overlay(sys, modules=SimpleNamespace(copy=copy))
+
+
+def _release_groups_promptly() -> None:
+    """Collect garbage before unused process groups are destroyed, once a fork has many.
+
+    Each group has a thread that polls, and a shared launch may train dozens of times.
+    """
+    groups: Any = importlib.import_module("hf_decentral.sync.transport.groups")
+
+    def destroy(gather: Any) -> None:
+        if len(groups._owned) > FEW_GROUPS:
+            gc.collect()
+        groups.destroy_unused_groups(gather)
+
+    for caller in ("transport.processes", "handlers.all_reduce"):
+        vars(importlib.import_module(f"hf_decentral.sync.{caller}"))["destroy_unused_groups"] = destroy
+
+
 def _preload() -> None:
     """Import what most forks need, and build the tables that they would each build."""
     for module in MODULES:
@@ -317,6 +352,7 @@ def _preload() -> None:
     with suppress(ImportError):  # a thousand regular expressions, for saving or loading any model
         importlib.import_module("transformers.conversion_mapping").get_checkpoint_conversion_mapping("gpt2")
     _cache_package_metadata()
+    _release_groups_promptly()
     # Accelerate parses a package's metadata each time it asks whether the package is installed.
     importlib.metadata.metadata = cache(importlib.metadata.metadata)
     imports: Any = importlib.import_module("accelerate.utils.imports")
@@ -547,11 +583,14 @@ if __name__ == "__main__":
     import numpy as np
 
     _show_families()
+    _hide_preloaded_modules_from_comparison()
     gc.collect()
     gc.freeze()  # or the first search for garbage would copy all pages
     gc.enable()
     for finalizer in weakref.finalize._registry.values():  # type: ignore[attr-defined]
         finalizer.atexit = False  # to take torch's operators apart takes a tenth of a second
+    heap.fill_gaps()
+    heap.use_huge_pages()
     arguments = _become(*_Server(int(sys.argv[1])).serve())
     code: Any = 0
     try:

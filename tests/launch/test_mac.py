@@ -144,6 +144,7 @@ def test_a_mac_launches_follows_stops_and_cleans_a_run(tmp_path):
 
     with Machines(tmp_path, 2, "50mbit") as machines:
         local, remote, image = machines.folders[0], tmp_path / "it's $new", images.Image(tmp_path, index)
+        image.install(image.python, "pip")
         image.rent(machines)
         remote.mkdir()
         (remote / ".hold3").touch()

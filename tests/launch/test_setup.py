@@ -147,7 +147,7 @@ def test_an_interrupted_setup_resumes_on_the_torch_of_an_activated_environment(t
         if not wheel.name.startswith(("torch-", "loguru-")):
             (tmp_path / "fewer" / wheel.name).symlink_to(wheel)
     image = images.Image(tmp_path, index)
-    image.install(conda := image.add_python(tmp_path / "conda"), "torch")
+    image.install(conda := image.add_python(tmp_path / "conda"), "torch", "pip")
     image.add_to_bashrc(f"export PATH={conda.parent}:$PATH")
     image.add_to_bashrc("export HF_HOME=~/workspace")
     image.rent(two, PIP_FIND_LINKS=str(tmp_path / "fewer"))

@@ -16,7 +16,7 @@ from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.launch.settings import add_hash_seed, make_settings_environment
 from tests.script_patches.hub import TOKEN, serve_hub
 from tests.scripts.launches import accelerate, environment, torchrun
-from tests.warm import PYTHON
+from tests.warm import ALWAYS, PYTHON
 
 DRAWS = """
 import json, os, pickle, random, shutil, sys
@@ -147,7 +147,8 @@ def two(tmp_path_factory):
         variables = {"HF_ENDPOINT": hub.url, "HF_HUB_OFFLINE": "0", "HF_HUB_DISABLE_XET": "1", "HF_TOKEN": ""}
         variables |= {"HF_HOME": str(folder / "cache"), "NO_PROXY": "127.0.0.1", "DECENTRAL_SAME_BATCH": "1"}
         source = DRAWS + TRAINS + UPLOADS + WRITES + BRANCHES + LACKS_A_FILE
-        result = run(folder, torchrun(2), source, **variables)
+        launcher = [PYTHON, ALWAYS, *torchrun(2)[1:]]  # only the workers read these variables
+        result = run(folder, launcher, source, **variables)
     assert result.status == 0, result.output
     result.commits = hub.commits
     return result

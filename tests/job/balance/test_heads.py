@@ -18,6 +18,7 @@ from tests.job.balance.tiny_models import build, build_with_peft, make_texts, ma
 from tests.job.balance.trainers import SHORT, assert_equals_stock, make_trainer
 from tests.trainer import runs
 
+pytestmark = pytest.mark.processes
 CASES = [
     *((name,) for name in TYPICAL_HEADS),
     *(("LlamaForCausalLM", method, "CAUSAL_LM") for method in PEFT_METHODS),

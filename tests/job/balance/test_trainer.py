@@ -14,6 +14,7 @@ from tests.job.balance.fallbacks import record_fallback_warnings
 from tests.job.balance.trainers import TWICE, InOrder, assert_equals_stock, make_trainer, train
 from tests.trainer import runs
 
+pytestmark = pytest.mark.processes
 BY_ROW = {"accelerator_config": {"dispatch_batches": False}}
 PROCESSES, SEARCH = {"dataloader_num_workers": 1}, {"ddp_find_unused_parameters": True}
 TOKENS_SEEN = {"include_num_input_tokens_seen": "all"}
