@@ -145,5 +145,5 @@ def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> None:
             results.append(f"{report.nodeid}: {reason}")
     if results:
         reporter.write_line("\nskipped although CI must run it:\n  " + "\n  ".join(results), red=True)
-    if results or not reporter.stats.get("passed"):
+    if results or not (reporter.stats.get("passed") or session.config.option.collectonly):
         session.exitstatus = exitstatus or pytest.ExitCode.TESTS_FAILED
