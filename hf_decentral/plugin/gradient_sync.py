@@ -89,6 +89,15 @@ class GradientSyncPatches:
         wrappers = _list_alive(refs) if self._handler.config.workers > 1 else []
         return list(dict.fromkeys(filter(None, map(find_synchronizer, wrappers))))
 
+    def _open_join(self) -> NodeJoin | None:
+        """Return the join of a new wrapper's training; None unless the node is one worker. Collective."""
+        if self._join is not None and self._is_freed:
+            self._join.close()
+            self._join = None
+        if self._join is None and self._handler.node is not None:
+            self._join = NodeJoin(self._handler.node)
+        return self._join
+
     def _add_wrapper(self, wrapper: DistributedDataParallel) -> None:
         """Add a wrapper to the training, and drop those that it has replaced."""
         if self._is_freed:
@@ -147,9 +156,7 @@ class GradientSyncPatches:
         is_compiled = accelerator.state.dynamo_plugin.backend != DynamoBackend.NO
 
         def set_up(wrapper: DistributedDataParallel) -> None:
-            if self._handler.node is not None and self._join is None:
-                self._join = NodeJoin(self._handler.node)
-            attach_synchronizer(wrapper, self, self._join)
+            attach_synchronizer(wrapper, self, self._open_join())
             self._add_wrapper(wrapper)
             synchronizer = find_synchronizer(wrapper)
             if synchronizer and len(self._wrappers) > 1 and self._handler.config.workers > 1:

@@ -1,6 +1,7 @@
 """An Accelerate loop under DDP whose nodes are one worker each."""
 
 import copy
+import gc
 import io
 import os
 from contextlib import redirect_stderr, suppress
@@ -12,6 +13,7 @@ from accelerate import Accelerator
 from torch import nn
 
 from hf_decentral import AccumAdamW, DecentralizedPlugin
+from hf_decentral.errors import MismatchError
 from hf_decentral.sync.gossip.mean import MeanCache
 from hf_decentral.sync.gossip.slices import ROWS
 from tests.processes import run
@@ -158,6 +160,8 @@ def check_habits_that_gossip_allows(folder):
     if dist.get_rank() == 0:  # as for a saliency map
         loop.model.eval()(0, 0).backward()
         loop.model.train().zero_grad()
+        loop.accelerator.clip_grad_norm_(nn.Linear(2, 2).parameters(), 1.0)
+    dist.barrier()
     assert torch.equal(loop.train(3).finish(), final)
     layer, teacher = nn.Linear(2, 2), Net().requires_grad_(False)
     layers, prepared = loop.accelerator.prepare(nn.Sequential(layer), teacher)
@@ -217,6 +221,24 @@ def check_an_optimizer_steps_during_the_backward_pass(folder):
     for method in (PLAIN, STREAM):
         expected = train_with_two_optimizers(False, **method)
         torch.testing.assert_close(train_with_two_optimizers(True, **method), expected, rtol=0, atol=1e-12)
+
+
+def check_different_updates_during_the_backward_pass_are_refused(folder):
+    loop = Loop(net := Net(), **PLAIN)
+    net.scale.register_post_accumulate_grad_hook(lambda _: loop.optimizer.step())
+    with pytest.raises(MismatchError, match="gossip_between=gpus"):
+        loop.accelerator.backward(loop.model(0, dist.get_rank() % 2))
+
+
+def check_an_earlier_model_may_outlive_its_training_on_one_process(folder):
+    loop = Loop(**PLAIN).train(stop=2)
+    earlier = [loop.model] * (dist.get_rank() % 2)
+    (net := Net()).body = loop.model.body
+    loop.model, loop.optimizer = loop.accelerator.free_memory(loop.model, loop.optimizer)
+    loop.model, loop.optimizer = loop.accelerator.prepare(net, make_optimizer(net))
+    gc.collect()
+    loop.train().finish()
+    assert all(model.body is net.body for model in earlier)
 
 
 def check_errors_leave_the_weights_as_they_were(folder):

@@ -12,6 +12,7 @@ from itertools import count
 from typing import Protocol
 from weakref import WeakValueDictionary
 
+from hf_decentral.errors import MismatchError
 from hf_decentral.sync.allreduce.reducer.usage import UsageExchange
 from hf_decentral.sync.transport import messages
 from hf_decentral.sync.transport.link.core import find_gloo_backend
@@ -21,6 +22,7 @@ from hf_decentral.utils.log import warn_once
 # The exchange of a model is announced by the model's number, from 2 on. The highest announcement comes first.
 STEP = 0
 CLIPPING = 1
+STEP_IN_BACKWARD = 1 << 32  # plus a checksum of the names of the parameters that it updates
 
 
 class Joinable(Protocol):
@@ -44,6 +46,11 @@ class NodeJoin:
         self._models: WeakValueDictionary[int, Joinable] = WeakValueDictionary()
         self._numbers = count(CLIPPING + 1)
         self._joined: set[int] = set()  # the models whose last exchange followed no pass of this process
+        self._is_closed = False
+
+    def close(self) -> None:
+        """Ignore further announcements, since each process frees a finished model at another time."""
+        self._is_closed = True
 
     def add_model(self, model: Joinable) -> int:
         """Return the number that announces a model's exchanges. All processes add models in one order."""
@@ -55,12 +62,23 @@ class NodeJoin:
         """Join the other processes' exchanges until it is the turn of ``action``. Collective.
 
         Args:
-            action: a model's number, ``CLIPPING`` or ``STEP``.
+            action: a model's number, or one of this module's constants.
+
+        Raises:
+            MismatchError: the processes update different parameters during their backward passes.
         """
+        if self._is_closed:
+            return
         while True:
             wait = self._announcements.start(action, [bool(self._joined)])
             actions, (has_any_joined,) = wait()
             first = max(actions)
+            if first >= STEP_IN_BACKWARD and len(set(actions)) > 1:
+                raise MismatchError(
+                    "this node's processes update different parameters during their backward passes",
+                    "they share their optimizers, and so must step the same ones in the same order",
+                    "step after the backward pass, or set gossip_between=gpus",
+                )
             if first == action:
                 break
             if first > CLIPPING:
@@ -79,5 +97,6 @@ class NodeJoin:
         self._joined.clear()
         warn_once(
             "This node's processes ran different numbers of backward passes in a step, and the gradients of "
-            "all were averaged. Put a pass that is not for training inside accelerator.no_sync(model)."
+            "all were averaged. Put a pass that is not for training inside accelerator.no_sync(model). "
+            "Clip with accelerator.clip_grad_norm_() on all processes, since only that waits for all passes."
         )

@@ -6,6 +6,7 @@ and an optimizer may step during the backward pass.
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
@@ -17,7 +18,7 @@ from torch.optim import Optimizer
 
 from hf_decentral.sync.allreduce.reducer.arrivals import Arrivals
 from hf_decentral.sync.allreduce.reducer.interface import Run
-from hf_decentral.sync.allreduce.reducer.join import CLIPPING, STEP, NodeJoin
+from hf_decentral.sync.allreduce.reducer.join import CLIPPING, STEP, STEP_IN_BACKWARD, NodeJoin
 from hf_decentral.sync.allreduce.reducer.synchronizer import GradientSynchronizer, PassKind
 from hf_decentral.sync.replicas.backward import run_callbacks_at_end
 from hf_decentral.sync.replicas.parameters import get_params
@@ -45,7 +46,9 @@ class NodeSynchronizer(GradientSynchronizer):
     def average_local_gradients(self, is_for_step: bool = False) -> bool:
         """Average the gradients that are still local, and those of the other processes' further passes."""
         has_averaged = super().average_local_gradients(is_for_step)
-        if self.is_enabled and not self.is_retired and self._run.averages_gradients(self.module):
+        is_active = self.is_enabled and not self.is_retired and self._run.averages_gradients(self.module)
+        # Between two steps, one process alone may clip other weights.
+        if is_active and (is_for_step or not self.averager.is_applied):
             self._announce(STEP if is_for_step else CLIPPING)
         return has_averaged
 
@@ -92,7 +95,8 @@ class NodeSynchronizer(GradientSynchronizer):
     def _check_step(self, optimizer: Optimizer) -> None:
         self._steps_in_training_mode = self.module.training
         # Only the first pass sends no bucket early, which would race with the update.
-        if self._is_pass_running and (self._steps_during_backward or not self.averager.has_averaged):
+        may_step = self._steps_during_backward or not self.averager.has_averaged
+        if self._is_pass_running and self.is_enabled and may_step:
             self._steps_during_backward = True
             self._average_gradients_of(optimizer)
         else:
@@ -101,8 +105,11 @@ class NodeSynchronizer(GradientSynchronizer):
     @torch.no_grad()
     def _average_gradients_of(self, optimizer: Optimizer) -> None:
         group = self.averager.group
+        gradients = {p: p.grad for p in get_params(optimizer) if p.grad is not None}
+        names = [name for name, p in self.averager.parameters.agreed.items() if p in gradients]
+        self._announce(STEP_IN_BACKWARD + zlib.crc32(repr(names).encode()))
         with self._run.translate_errors():
-            for gradient in (p.grad for p in get_params(optimizer) if p.grad is not None):
+            for gradient in gradients.values():
                 share = gradient.contiguous() / group.size()
                 dist.all_reduce(share, group=group)
                 gradient.copy_(share)
