@@ -101,6 +101,7 @@ NO_MATTER = (
 )  # fmt: skip
 ALWAYS = "--always-fork"  # a first word that skips the comparison with a new process
 FEW_GROUPS = 6
+RECENT_GROUPS = 12
 FORWARDED = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2")
 
 # Imports nothing that is slow. Signals wait until there is somebody to pass them on to.
@@ -321,6 +322,18 @@ def _hide_preloaded_modules_from_comparison() -> None:
     comparison.sys = Overlay(sys, modules=SimpleNamespace(copy=copy))
 
 
+def _slow_down_polling() -> None:
+    """Let the threads of older gloo groups sleep longer, if there are many. A message still wakes them.
+
+    DeepSpeed and device meshes keep the groups of earlier trainings, and each wakes 100 times a second.
+    """
+    with suppress(OSError):  # a thread has ended, or this user is not root
+        threads = Path("/proc/self/task").iterdir()  # oldest first
+        loops = [thread for thread in threads if (thread / "comm").read_text() == "gloo_tcp_loop\n"]
+        for thread in loops[:-RECENT_GROUPS]:
+            Path("/proc", thread.name, "timerslack_ns").write_text(str(10**8))
+
+
 def _release_groups_promptly() -> None:
     """Collect garbage before unused process groups are destroyed, once a fork has many.
 
@@ -332,6 +345,7 @@ def _release_groups_promptly() -> None:
         if len(groups._owned) > FEW_GROUPS:
             gc.collect()
         groups.destroy_unused_groups(gather)
+        _slow_down_polling()
 
     for caller in ("transport.processes", "handlers.all_reduce"):
         vars(importlib.import_module(f"hf_decentral.sync.{caller}"))["destroy_unused_groups"] = destroy

@@ -67,7 +67,7 @@ def kill_other_and_read(machines, first, other):
 
 
 def test_a_machine_fails_in_an_evaluation_a_step_and_the_catch_up_and_the_other_ends_alone(tmp_path):
-    with Machines(tmp_path, rate="500kbit") as two:  # auto takes the stream even where steps are slow
+    with Machines(tmp_path, rate="150kbit") as two:  # auto takes the stream even where steps are slow
         alpha, beta = two.folders
         two.write("train.py", SCRIPT)
         for name in ("eval-13", "forward-15", "catch_up-20"):

@@ -101,7 +101,10 @@ def use_parameters_in_turn_on_a_declared_mesh():
 
     with jobs.launch(FSDP_AUTO_WRAP_POLICY="NO_WRAP"):
         mesh = ParallelismConfig(dp_replicate_size=2, dp_shard_size=2)
-        accelerator, model = Accelerator(cpu=True, parallelism_config=mesh), Experts(torch.ones(2, 4))
+        accelerator, model = (
+            Accelerator(cpu=True, parallelism_config=mesh),
+            Experts([torch.ones(4), torch.ones(4)]),
+        )
         DecentralizedPlugin("ring").attach(accelerator)
         model, _ = accelerator.prepare(model, torch.optim.SGD(model.parameters()))
         with accelerator.no_sync(model):
