@@ -18,6 +18,7 @@ from hf_decentral.errors import CheckpointError
 from hf_decentral.job.checkpoint import edits, mean_state, replicas, workers
 from hf_decentral.job.checkpoint import folder as layout
 from hf_decentral.job.checkpoint.clipping import read_headroom
+from hf_decentral.job.checkpoint.flat_shards import ENGINE_KEY
 from hf_decentral.job.checkpoint.folder import TRAINER_STATE, WORKER, UnusableCheckpointError, read_manifest
 from hf_decentral.job.checkpoint.lagging_model import catch_up_model_files
 from hf_decentral.job.checkpoint.shards import place_shards, read_state
@@ -215,7 +216,7 @@ def _convert_for_stock(state: State, switch: Switch, fused: bool | None) -> Stat
     groups = [{"amsgrad": False, "fused": fused} for _ in state["param_groups"]]
     if conversion.changes_kind(state, groups) or (noise != 1 and conversion.is_convertible(state)):
         state = conversion.convert_state(state, groups, noise)
-    return {name: value for name, value in state.items() if name != STATE_KEY}
+    return {name: value for name, value in state.items() if name not in (STATE_KEY, ENGINE_KEY)}
 
 
 def _write_loop_state(folder: Path, staged: Path, state: State) -> None:

@@ -15,6 +15,8 @@ from torch import Tensor, nn
 State = dict[str, Any]
 SHARD = "decentral_shard"
 _START = "start"
+ENGINE_KEY = "deepspeed_engine"
+"""The key of DeepSpeed's counters, loss scale and schedule in an optimizer's saved state."""
 
 
 class FlatWeights(Protocol):

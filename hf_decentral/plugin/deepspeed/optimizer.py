@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from hf_decentral.job.checkpoint.flat_shards import State
+from hf_decentral.job.checkpoint.flat_shards import ENGINE_KEY, State
 from hf_decentral.plugin.deepspeed.partition import FlatBuffer, Partition
 from hf_decentral.plugin.deepspeed.weights import (
     MasterSlices,
@@ -22,7 +22,7 @@ from hf_decentral.plugin.deepspeed.weights import (
 from hf_decentral.sync.gossip.registry import find_gossip_handle
 from hf_decentral.sync.replicas.parameters import get_params
 
-_ENGINE, _FLAT = "deepspeed_engine", "deepspeed_flat_state"  # keys of the saved state
+_FLAT = "deepspeed_flat_state"  # a key of the saved state
 _COUNTERS = ("global_steps", "global_samples", "skipped_steps")
 _LOSS_SCALE = ("cur_scale", "cur_iter", "last_overflow_iter", "cur_hysteresis")
 
@@ -87,7 +87,7 @@ class ZeroOptimizer(Optimizer):
         groups = [
             {**group, "params": [next(indices) for _ in group["params"]]} for group in self.param_groups
         ]
-        state: State = {"state": {}, "param_groups": groups, _ENGINE: self._read_engine_state()}
+        state: State = {"state": {}, "param_groups": groups, ENGINE_KEY: self._read_engine_state()}
         entries = [self.flat_optimizer.state.get(buffer.weights, {}) for buffer in self._buffers]
         if all(map(_is_elementwise, self._buffers, entries)):
             split = (entry for parts in map(_split_entry, self._buffers, entries) for entry in parts)
@@ -110,7 +110,7 @@ class ZeroOptimizer(Optimizer):
         self.flat_optimizer.load_state_dict({key: state[key] for key in ("state", "param_groups")})
         for group, params in zip(self.flat_optimizer.param_groups, before, strict=True):
             group["params"] = params
-        if saved := state.get(_ENGINE):
+        if saved := state.get(ENGINE_KEY):
             self._load_engine_state(saved)
 
     def _flatten_state(self, state: State) -> State:
