@@ -195,6 +195,16 @@ def write_program(folder: Path, server: str = "tests.warm") -> str:
     return str(program)
 
 
+def start_server(folder: Path, server: str) -> str:
+    """Write a program as :func:`write_program` does, start its server here, and return the program's path.
+
+    A server that was first needed inside an emulated machine would be killed with that machine.
+    """
+    program = write_program(folder, server)
+    subprocess.run([program, "-c", ""], check=True)
+    return program
+
+
 class Fork:
     """``python -c code`` as a fork of the server, without the cost of starting ``PYTHON``.
 
@@ -434,12 +444,15 @@ def _as_new(words: list[str], folder: str, environment: dict[str, str]) -> bool:
 
 
 def _received(line: socket.socket) -> tuple[Any, list[int]]:
-    """What a program asks for, and its files."""
+    """Return a program's request and its files. The request is None if the program was killed meanwhile."""
     size, files, _, _ = socket.recv_fds(line, 8, 250)
     request = b""
-    while size and len(request) < int.from_bytes(size, "little"):
-        request += line.recv(1 << 20)
-    return marshal.loads(request), files
+    while len(request) < int.from_bytes(size, "little") and (part := line.recv(1 << 20)):
+        request += part
+    try:
+        return marshal.loads(request), files
+    except EOFError:
+        return None, files
 
 
 class _Server:
@@ -476,6 +489,10 @@ class _Server:
         with socket.socket(fileno=os.dup(0)) as listener:
             line, _ = listener.accept()
         request, files = _received(line)
+        if request is None:
+            for file in (*files, line.detach()):
+                os.close(file)
+            return None
         _, words, folder, environment, *_ = request
         process = 0
         environment = {os.fsdecode(name): os.fsdecode(value) for name, value in environment.items()}

@@ -42,14 +42,14 @@ def without_hub_kernels():
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory):
-    python = warm.write_program(warm.FOLDER / f"habits-{os.getpid()}", "tests.clients.server")
+    python = warm.start_server(warm.FOLDER / f"habits-{os.getpid()}", "tests.clients.server")
     return partial(run_script, downloads=write_downloads(tmp_path_factory.mktemp("downloads")), python=python)
 
 
 @pytest.fixture(scope="module")
 def run_on_gpus(tmp_path_factory):
     build_extension()
-    python = warm.write_program(warm.FOLDER / f"habits-gpu-{os.getpid()}", "tests.virtual_gpu.server")
+    python = warm.start_server(warm.FOLDER / f"habits-gpu-{os.getpid()}", "tests.virtual_gpu.server")
     downloads = write_downloads(tmp_path_factory.mktemp("downloads"))
     return partial(run_script_on_gpus, downloads=downloads, python=python)
 

@@ -1,6 +1,5 @@
 """Streamed gossip in a loop: its settings, the choice and review by ``auto``, and overflows."""
 
-import time
 from types import SimpleNamespace
 from unittest.mock import patch
 
@@ -11,6 +10,7 @@ from torch import nn
 from hf_decentral.errors import SettingsError
 from hf_decentral.job.config.sources import default_to_all_reduce, default_to_auto_topology, resolve_settings
 from hf_decentral.job.planner.stream import count_model_payload_bytes, format_stream
+from hf_decentral.plugin import trial
 from hf_decentral.plugin.elastic import make_elastic_handler
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.plugin.sync_config import build_sync_config
@@ -105,17 +105,19 @@ def _train_two_models_of_an_unmodified_loop(rank):
 
 
 def _evaluate_slowly_after_each_step(rank):
-    """The weights need 0.03 s, which the evaluations would seem to hide."""
-    for link, is_streamed in ((8 * 4 * 41 * 40 / 0.03, True), (FAST, False)):
-        with launched(link):
+    """On a modelled clock, a step takes 1 s and the weights 30 s, which evaluations would seem to hide."""
+    elapsed = []
+    for link, topology in ((8 * 4 * 41 * 40 / 30, "complete"), (FAST, "aer")):
+        with launched(link), patch.object(trial, "read_clock_after_device_sync", lambda _: sum(elapsed)):
             plugin = DecentralizedPlugin(hosts="1,1")
             plugin.settings = default_to_auto_topology(plugin.settings)
             pairs = _prepare(plugin)
             for _ in range(TRIAL_STEPS):
+                elapsed.append(1)
                 _step(plugin, pairs)
                 with plugin.averaged(pairs[0][0]):
-                    time.sleep(0.04 * is_streamed)
-        assert plugin.topology == ("complete" if is_streamed else "aer")
+                    elapsed.append(40)
+        assert plugin.topology == topology
 
 
 @forbid_exact_means()

@@ -27,7 +27,7 @@ TRAIN = "worker.py train --max_steps 6 --learning_rate 1e-2 --per_device_train_b
 @pytest.fixture(scope="module")
 def python(tmp_path_factory):
     build_extension()
-    return warm.write_program(
+    return warm.start_server(
         warm.FOLDER / f"{tmp_path_factory.mktemp('gpu').name}-{os.getpid()}", "tests.virtual_gpu.server"
     )
 
