@@ -19,7 +19,7 @@ from hf_decentral.plugin.trial import TRIAL_STEPS
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
 from tests.fixtures.write_runs import run_script
 from tests.processes import run_cases
-from tests.streamed import FAST, forbid_exact_means, launched, record_warnings
+from tests.streamed import FAST, forbid_exact_means, launched, record_warnings, skip_warm_up
 from tests.trainer import runs
 from tests.trainer.runs import Rows, shallow_model, weights
 from tests.trainer.signals import Signal
@@ -99,6 +99,7 @@ def check_resumes(folder):
         assert torch.equal(train(again, f"{folder}/{number}/checkpoint-3"), final), method
 
 
+@skip_warm_up
 def check_three_nodes(folder):
     options = STREAM | {"hosts": {4: "1,2,1", 6: "2,2,2"}[dist.get_world_size()]}
     with forbid_exact_means():
@@ -128,7 +129,7 @@ def check_an_edit_before_auto_streams_on_three_nodes(folder):
             elif state.global_step > 2:
                 assert float(model.transformer.ln_f.bias.detach().mean()) == pytest.approx(5, abs=0.3)
 
-    with launched(1e4, (1, 2, 1)):
+    with launched(1e4, (1, 2, 1)), skip_warm_up:
         options = {"topology": "auto", "hosts": "1,2,1", "max_steps": TRIAL_STEPS + 2}
         train(trainer := make(folder, callbacks=[Edit()], **options))
     assert trainer.plugin.averaging.startswith("stream(")

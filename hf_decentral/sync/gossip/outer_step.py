@@ -6,6 +6,9 @@ differences by it lets the shared model move as far as before. DiLoCo calls it t
 Other optimizers keep whole steps: on small batches theirs are shorter than AccumAdam's already. So do 16-bit
 weights, in which shorter steps would round away.
 
+A run begins with whole steps. Its first gradients point the same way on all machines, so shorter steps would
+only delay that progress until the messages have arrived.
+
 A machine returns to whole steps for good in two cases. Messages carry their gain, so machines need not agree.
 
 - Its script writes weights. The gain must only multiply what the optimizer has added.
@@ -32,6 +35,7 @@ from hf_decentral.utils.log import print_notice_once
 GAIN = 1.5
 _MAX_CHANGE = 0.1  # of the matrices' norm in a period; benchmarks/RESULTS.md has runs on both sides
 _CHECK_EVERY = 16  # steps; a check makes the host wait for the GPU
+_WARM_UP_PERIODS = 2  # without a gain, at the start of a run
 _PAUSE_PERIODS = 6  # without a gain, in which the shared model catches up with loaded weights
 
 
@@ -57,7 +61,8 @@ class OuterStep:
 
     def get_gain(self, step: int) -> float:
         """Return the factor on this machine's differences from the shared model after step ``step``."""
-        return GAIN if self._applies and step >= self._paused_until else 1.0
+        is_warmed_up = round(self._periods, 6) > _WARM_UP_PERIODS  # a sum of fractions has rounding errors
+        return GAIN if self._applies and is_warmed_up and step >= self._paused_until else 1.0
 
     def before_update(self, model: SharedModel | None, step: int, period: int) -> None:
         """Divide the learning rate of the optimizer's next update by the gain.

@@ -99,13 +99,6 @@ class SharedModel:
         torch._foreach_copy_(self.values, self.shown_values)
         self.preview = None
 
-    def shorten_differences(self, gain: float) -> None:
-        """Divide the weights' differences from this model by the gain that will multiply them."""
-        chunks = self.list_chunks() if gain != 1 else []
-        for chunk, difference in zip(chunks, self._iterate_differences(chunks), strict=True):
-            x, _ = self._view_chunk(chunk)
-            x.sub_(difference.view(x.shape), alpha=1 - 1 / gain)
-
     def allocate_residuals(self, owners: int, local: Sequence[int], earlier: Mapping[str, Tensor]) -> None:
         """Allocate a residual for each chunk that this process owns, reusing those in ``earlier`` that fit.
 

@@ -59,7 +59,6 @@ class Stream(WeightExchange):
         self.model: SharedModel | None = None
         self._in_flight: FragmentQueue = FragmentQueue(gossip, self.machines, schedule.delay)
         self._outer: OuterStep = OuterStep(gossip.optimizer, gossip.transport, bool(self.machines.owners))
-        self._follows_stream = isinstance(previous, Stream)
         if isinstance(previous, Stream):  # only the schedule has changed
             self._in_flight.stopwatch = previous._in_flight.stopwatch
             if previous.machines.owners == self.machines.owners:
@@ -201,8 +200,6 @@ class Stream(WeightExchange):
             self.model = model
             model.edits.detect()
             self._rebuild(params)
-            if params and not self._follows_stream:  # the optimizer has taken whole steps since that model
-                self.model.shorten_differences(self._gain)
             if params and self.machines.owners:
                 self.model.edits.record_weights()
 

@@ -101,17 +101,18 @@ def follow_rule(hosts, schedule, steps, shapes, owners, direction=lambda g: g, g
     last = len(shapes) - 1  # parameters are sent in the order of the backward pass
     turns = Turns(shapes[::-1], schedule, owners)
     in_flight = defaultdict(list)
+    gains = [1.0] * (2 * schedule.period + 1) + [gain] * steps  # by step, counted from 1
     for t in range(1, steps + 1):
         for k, shape in enumerate(shapes):
             for w, weights in enumerate(x[k]):
                 g = gradient(torch.from_numpy(weights).view(shape), w, t - 1, k)
-                weights -= LR * direction(g).numpy().reshape(weights.shape)
+                weights -= LR / gains[t] * direction(g).numpy().reshape(weights.shape)
             for machine in machines:
                 x[k][machine] = x[k][machine].mean(0)
         for k, rows, chunk, sent in in_flight.pop(t - schedule.delay, ()):
             mean = sum(len(machine) / len(hosts) * q for machine, q in zip(machines, sent, strict=True))
             if owners:
-                exact = gain * mean
+                exact = gains[t - schedule.delay] * mean
                 mean = quantize(exact + residuals[k][rows] / 2, chunk)
                 residuals[k][rows] += exact - mean
             z[k][rows] += mean

@@ -19,6 +19,7 @@ from hf_decentral.sync.gossip.averaging.stream import (
     split_by_owner,
 )
 from hf_decentral.sync.gossip.shared_model import SharedModel
+from tests.streamed import skip_warm_up
 from tests.sync.gossip.streaming import (
     GPT2_SHAPES,
     LARGER_SHAPES,
@@ -34,6 +35,7 @@ from tests.sync.gossip.streaming import (
 
 FOUR = (0, 1, 2, 3)
 GAIN = 1.5
+WARM_UP = 10  # steps, which are two periods
 EPS = 4.0  # so that a period changes the weights little, as in a fine-tune
 
 
@@ -70,10 +72,11 @@ def test_accumadam_takes_shorter_steps_and_their_mean_is_lengthened(owners, monk
         use_ssh(monkeypatch)
     rule = FOUR, StreamSchedule(5, 3), 40, LARGER_SHAPES, owners
     training = make().train(40)
-    assert_follows(training, *follow_rule(*rule, lambda g: g / (g.abs() + EPS) / GAIN, GAIN))
+    assert_follows(training, *follow_rule(*rule, lambda g: g / (g.abs() + EPS), GAIN))
     assert training.optimizer.param_groups[0]["lr"] == LR
 
 
+@skip_warm_up
 def test_accumadam_takes_whole_steps_on_two_machines_and_after_the_stream():
     assert measure_scale(Training((0, 1), "stream(9, 3)", without_moments)) == 1
     training = make().train(3)
@@ -138,12 +141,17 @@ EVENTS = {
 
 @pytest.mark.parametrize("event", EVENTS)
 def test_no_progress_is_lost(event):
-    training = make().train(7)
+    training = send_without_updates(make(), WARM_UP).train(7)
     destination = find_destination(training, GAIN)
     lag = distance(means(training.evaluated()), destination)
     EVENTS[event](training)
     assert distance(find_destination(training, GAIN), destination) < 1e-12
     assert distance(means(send_without_updates(training, 150).evaluated()), destination) < 0.1 * lag
+
+
+def test_a_run_takes_whole_steps_for_two_periods_also_across_a_resume():
+    training = make().load(make().train(WARM_UP - 1).save())
+    assert [measure_scale(training), measure_scale(training)] == [1, round(1 / GAIN, 6)]
 
 
 def test_the_whole_steps_before_auto_has_chosen_are_not_lengthened():
@@ -153,25 +161,25 @@ def test_the_whole_steps_before_auto_has_chosen_are_not_lengthened():
     mean = means(training.train(4).weights())
     restore_plan(training.optimizer, "complete", "stream(5, 3)", hosts=FOUR)
     training.handle.exchange.continue_from(initial)
-    assert distance(find_destination(training, GAIN), mean) < 1e-12
+    assert distance(find_destination(send_without_updates(training, WARM_UP), 1.0), mean) < 1e-12
 
 
 def test_what_a_script_writes_is_not_lengthened_and_whole_steps_follow():
-    training = make().train(4)
+    training = make().train(WARM_UP + 4)
     training.model[0].data.fill_(100.0)
     assert float(send_without_updates(training, 40).weights()[0].mean()) == pytest.approx(100, abs=0.5)
     assert measure_scale(training) == measure_scale(make().load(training.save())) == 1
 
 
 def test_other_weights_beside_a_saved_optimizer_are_not_lengthened():
-    weights, optimizer = make().train(4).save()
+    weights, optimizer = make().train(WARM_UP + 4).save()
     weights["0"].fill_(100.0)
     training = send_without_updates(make().load((weights, optimizer)), 60)
     assert float(training.weights()[0].mean()) == pytest.approx(100, abs=0.5)
 
 
 def test_the_gain_returns_once_the_shared_model_has_followed_other_weights():
-    weights, optimizer = make().train(4).save()
+    weights, optimizer = make().train(WARM_UP + 4).save()
     weights["0"].mul_(1.01)
     training = make().load((weights, optimizer))
     assert measure_scale(training) == 1
@@ -186,7 +194,7 @@ def test_whole_steps_follow_where_a_period_changes_the_weights_much():
     assert measure_scale(training) == 1
 
 
-@pytest.mark.parametrize("stop", [1, 6])
+@pytest.mark.parametrize("stop", [1, 6, 14])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("averaging", ["stream(2, 1)", "stream(5, 5)", "stream(6, 3, 3)"])
 def test_a_resume_is_exact_with_fragments_on_both_hops(stop, dtype, averaging):
@@ -222,13 +230,14 @@ def test_the_shared_model_settles_where_the_machines_converge_within_a_period(ki
     assert (training.evaluated()[0][0] - optimum).square().sum() < limit * error.square().sum()
 
 
+@skip_warm_up
 def test_bf16_weights_take_the_steps_of_two_machines():
     four, two = (Training(hosts, optimizer="accumadamw", dtype=torch.bfloat16) for hosts in (FOUR, (0, 1)))
     assert are_equal([x[:2] for x in four.train(2).weights()], two.train(2).weights())
 
 
 def test_a_resume_is_exact_and_a_write_is_found_directly_after_a_change_of_the_schedule():
-    change_schedule(whole := make().train(7))
+    change_schedule(whole := make().train(WARM_UP + 7))
     resumed = make("stream(4, 2)").load(whole.save())
     assert are_equal(resumed.train(6).weights(), whole.train(6).weights())
     change_schedule(whole)
