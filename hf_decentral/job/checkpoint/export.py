@@ -18,7 +18,7 @@ from hf_decentral.errors import CheckpointError
 from hf_decentral.job.checkpoint import edits, mean_state, replicas, workers
 from hf_decentral.job.checkpoint import folder as layout
 from hf_decentral.job.checkpoint.clipping import read_headroom
-from hf_decentral.job.checkpoint.flat_shards import ENGINE_KEY
+from hf_decentral.job.checkpoint.flat_shards import ENGINE_KEY, FLAT_STATE_KEY
 from hf_decentral.job.checkpoint.folder import TRAINER_STATE, WORKER, UnusableCheckpointError, read_manifest
 from hf_decentral.job.checkpoint.lagging_model import catch_up_model_files
 from hf_decentral.job.checkpoint.shards import place_shards, read_state
@@ -164,6 +164,8 @@ def _write_training_state(folder: Path, staged: Path, max_grad_norm: float | Non
     state, note = _read_training_state(folder)
     if not state:
         return [note]
+    if any(FLAT_STATE_KEY in saved for saved in state["optimizers"]):
+        return ["No optimizer state was converted, since its moments fit only the buffers of ZeRO."]
     switch = Switch(Method.read(folder), Method(), read_headroom(folder, max_grad_norm))
     # A fused AdamW under a loss scale fails on a state that does not say so.
     fused = True if is_trainer or state.get("scaler") else None

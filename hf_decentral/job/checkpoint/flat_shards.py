@@ -17,6 +17,8 @@ SHARD = "decentral_shard"
 _START = "start"
 ENGINE_KEY = "deepspeed_engine"
 """The key of DeepSpeed's counters, loss scale and schedule in an optimizer's saved state."""
+FLAT_STATE_KEY = "deepspeed_flat_state"
+"""The key of moments that cannot be split by parameter. They fit only the process that saved them."""
 
 
 class FlatWeights(Protocol):

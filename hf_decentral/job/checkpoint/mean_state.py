@@ -13,6 +13,7 @@ import torch
 from accelerate import Accelerator
 from torch import Tensor
 
+from hf_decentral.job.checkpoint.flat_shards import FLAT_STATE_KEY
 from hf_decentral.job.checkpoint.folder import (
     WORKER,
     compute_checksum,
@@ -70,7 +71,7 @@ def can_average(state: State) -> bool:
                 return False
             if isinstance(tensor, SavedShard) and any(tensor.placements[:-1]):
                 return False
-    return "param_groups" in state
+    return "param_groups" in state and FLAT_STATE_KEY not in state
 
 
 def _describe_entry(entry: State) -> _Entry:
@@ -118,7 +119,8 @@ def average_states(
                     name: value if name == "step" else place(number, index, value)
                     for name, value in entry.items()
                 }
-        means.append(state | {"state": entries})
+        kept = {name: value for name, value in state.items() if name != FLAT_STATE_KEY}
+        means.append(kept | {"state": entries})
     return means
 
 

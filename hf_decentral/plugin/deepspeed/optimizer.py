@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from hf_decentral.job.checkpoint.flat_shards import ENGINE_KEY, State
+from hf_decentral.job.checkpoint.flat_shards import ENGINE_KEY, FLAT_STATE_KEY, State
 from hf_decentral.plugin.deepspeed.partition import FlatBuffer, Partition
 from hf_decentral.plugin.deepspeed.weights import (
     MasterSlices,
@@ -22,7 +22,6 @@ from hf_decentral.plugin.deepspeed.weights import (
 from hf_decentral.sync.gossip.registry import find_gossip_handle
 from hf_decentral.sync.replicas.parameters import get_params
 
-_FLAT = "deepspeed_flat_state"  # a key of the saved state
 _COUNTERS = ("global_steps", "global_samples", "skipped_steps")
 _LOSS_SCALE = ("cur_scale", "cur_iter", "last_overflow_iter", "cur_hysteresis")
 
@@ -93,7 +92,7 @@ class ZeroOptimizer(Optimizer):
             split = (entry for parts in map(_split_entry, self._buffers, entries) for entry in parts)
             state["state"] = {index: entry for index, entry in enumerate(split) if entry}
         else:  # as for 8-bit moments, whose blocks ignore the parameters' borders
-            state[_FLAT] = dict(enumerate(entries))
+            state[FLAT_STATE_KEY] = {"parts": self._describe_parts(), "entries": entries}
         for hook in self._optimizer_state_dict_post_hooks.values():
             state = hook(self, state) or state
         return state
@@ -125,8 +124,16 @@ class ZeroOptimizer(Optimizer):
             group | {"params": [next(indices) for _ in self._list_buffers(k)]}
             for k, group in enumerate(saved)
         ]
-        flat = state.get(_FLAT) or {index: entry for index, entry in enumerate(joined) if entry}
+        if unsplit := state.get(FLAT_STATE_KEY):
+            if unsplit.get("parts") != self._describe_parts():
+                raise make_layout_error("the optimizer's moments")
+            joined = unsplit["entries"]
+        flat = {index: entry for index, entry in enumerate(joined) if entry}
         return state | {"state": flat, "param_groups": groups}
+
+    def _describe_parts(self) -> list[list[tuple[int, int, int]]]:
+        """Return which elements of the parameters each of this process's buffers holds."""
+        return [[(part.start, part.size, part.offset) for part in buffer.parts] for buffer in self._buffers]
 
     def _read_engine_state(self) -> State:
         engine, scaler = self._engine, vars(self._zero.loss_scaler)

@@ -5,6 +5,7 @@ import json
 import pytest
 from transformers import MixtralConfig
 
+from hf_decentral.job.checkpoint.export import export_checkpoint
 from tests.plugin.deepspeed import launches, runs, scenarios
 from tests.plugin.deepspeed.runs import INT4, OFFLOAD, STREAM, assert_close, assert_resumed_exactly
 
@@ -112,6 +113,17 @@ def test_a_checkpoint_resumes_on_other_processes_and_stages(launch):
     assert_close(
         launch(scenarios.resume_from_export, stage=2, checkpoint=launch.checkpoint)[0], expected, 1e-5
     )
+
+
+def test_8_bit_moments_resume_on_the_same_nodes_and_are_never_called_a_mean(launch, root, tmp_path):
+    options = {"stage": 2, "optim": "adamw_bnb_8bit", "suffix": " wide"}
+    assert_resumed_exactly(launch(runs.train_and_resume, **options))
+    warnings = launch(scenarios.resume_and_list_warnings, 1, checkpoint=launch.checkpoint, **options)[0]
+    assert "with new moments" in warnings
+    launch(scenarios.refuse_other_stage, checkpoint=launch.checkpoint, **options | {"stage": 3})
+    notes = export_checkpoint(root / launch.checkpoint, tmp_path / "exported")
+    assert "No optimizer state was converted" in notes[-1]
+    assert not (tmp_path / "exported/optimizer.pt").exists()
 
 
 def test_stage_2_saves_by_hand_and_keeps_an_edit(launch):

@@ -61,6 +61,12 @@ def resume_from_export(folder, checkpoint, **options):
     return train(folder, folder / "exported", **options)
 
 
+def resume_and_list_warnings(folder, checkpoint, **options):
+    with runs.record_warnings() as read_warnings:
+        train(folder, checkpoint, **options)
+    return read_warnings()
+
+
 def overflow_on_one_node(folder, **options):
     """Return the skipped steps, the schedule's steps, the loss scale and the weights, which resume too."""
     import deepspeed
@@ -208,9 +214,9 @@ def refuse_before_loading(folder):
             runs.make_arguments(folder, 3, **options)
 
 
-def refuse_other_stage(folder, checkpoint):
+def refuse_other_stage(folder, checkpoint, stage=2, **options):
     with pytest.raises(CheckpointError, match="other slices"):
-        train(folder, checkpoint, stage=2)
+        train(folder, checkpoint, stage=stage, **options)
 
 
 def count_sent_bytes(folder, **options):
