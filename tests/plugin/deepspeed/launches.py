@@ -3,7 +3,7 @@
 import os
 import socket
 import subprocess
-import sys
+from importlib import metadata
 from pathlib import Path
 
 from safetensors.torch import load_file
@@ -48,7 +48,9 @@ def find_free_port():
 
 def launch(folder, model, words, **variables):
     """Run a launcher, and return its output after checking that it has saved a whole, trained model."""
-    runner = f'#!/bin/sh\nexec {warm.PYTHON} {Path(sys.executable).with_name("deepspeed")} "$@"\n'
+    # Under `make versions`, DeepSpeed is installed beside another interpreter than this one.
+    program = next(file for file in metadata.files("deepspeed") if file.name == "deepspeed").locate()
+    runner = f'#!/bin/sh\nexec {warm.PYTHON} {program} "$@"\n'
     (folder / "bin").mkdir()
     for name, text in {"pdsh": PDSH, "ssh": "#!/bin/sh\n", "deepspeed": runner}.items():
         (folder / "bin" / name).write_text(text)
