@@ -164,8 +164,6 @@ def _write_training_state(folder: Path, staged: Path, max_grad_norm: float | Non
     state, note = _read_training_state(folder)
     if not state:
         return [note]
-    if any(FLAT_STATE_KEY in saved for saved in state["optimizers"]):
-        return ["No optimizer state was converted, since its moments fit only the buffers of ZeRO."]
     switch = Switch(Method.read(folder), Method(), read_headroom(folder, max_grad_norm))
     # A fused AdamW under a loss scale fails on a state that does not say so.
     fused = True if is_trainer or state.get("scaler") else None
@@ -197,6 +195,8 @@ def _read_training_state(folder: Path) -> tuple[State, str]:
     files = {} if edits.list_changed_state_files(folder) else mean_state.list_replica_files(folder)
     states = (read_state(paths[0], mmap=True) for paths in files.values())
     state = next((state for state in states if "optimizers" in state), {})
+    if any(FLAT_STATE_KEY in saved for saved in state.get("optimizers", ())):
+        return state, "Its optimizer starts with new moments, since the saved ones fit only ZeRO's buffers."
     if state and manifest["topology"] == Method().topology and len(files[min(files)]) == 1:
         return state, f"{one}."
     if found := list(filter(None, map(mean_state.read_replica, files.values()))):
@@ -218,7 +218,8 @@ def _convert_for_stock(state: State, switch: Switch, fused: bool | None) -> Stat
     groups = [{"amsgrad": False, "fused": fused} for _ in state["param_groups"]]
     if conversion.changes_kind(state, groups) or (noise != 1 and conversion.is_convertible(state)):
         state = conversion.convert_state(state, groups, noise)
-    return {name: value for name, value in state.items() if name not in (STATE_KEY, ENGINE_KEY)}
+    dropped = STATE_KEY, ENGINE_KEY, FLAT_STATE_KEY
+    return {name: value for name, value in state.items() if name not in dropped}
 
 
 def _write_loop_state(folder: Path, staged: Path, state: State) -> None:

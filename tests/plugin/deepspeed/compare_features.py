@@ -122,8 +122,8 @@ def test_8_bit_moments_resume_on_the_same_nodes_and_are_never_called_a_mean(laun
     assert "with new moments" in warnings
     launch(scenarios.refuse_other_stage, checkpoint=launch.checkpoint, **options | {"stage": 3})
     notes = export_checkpoint(root / launch.checkpoint, tmp_path / "exported")
-    assert "No optimizer state was converted" in notes[-1]
-    assert not (tmp_path / "exported/optimizer.pt").exists()
+    assert "with new moments" in notes[-1]
+    launch(runs.train, checkpoint=tmp_path / "exported", **options | {"stage": 3})
 
 
 def test_stage_2_saves_by_hand_and_keeps_an_edit(launch):
