@@ -61,9 +61,9 @@ STEP_RATIOS = (
     StepRatio(STREAM, 2, 5, 1.15, f"{_TUNE} --rates 2e-4 --bits 0.25"),
     StepRatio(STREAM, 2, 25, 1.25, f"{_TUNE} --rates 2e-4"),
     StepRatio(STREAM, 4, 8, 1.32, f"{_MANY} 4 --bits 0.25"),
-    StepRatio(STREAM, 4, 38, 1.74, f"{_MANY} 4"),
+    StepRatio(STREAM, 4, 38, 1.96, f"{_MANY} 4 --seeds 0 1"),
     StepRatio(STREAM, 8, 9, 1.71, f"{_MANY} 8 --bits 0.25 --seeds 0"),
-    StepRatio(STREAM, 8, 44, 2.82, f"{_MANY} 8"),
+    StepRatio(STREAM, 8, 44, 3.40, f"{_MANY} 8 --seeds 0"),
 )
 
 # These assumptions extend the rows to other runs.

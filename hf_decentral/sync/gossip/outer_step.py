@@ -7,7 +7,8 @@ Other optimizers keep whole steps: on small batches theirs are shorter than Accu
 weights, in which shorter steps would round away.
 
 A run begins with whole steps. Its first gradients point the same way on all machines, so shorter steps would
-only delay that progress until the messages have arrived.
+only delay that progress until the messages have arrived. When the gain begins, it also multiplies the whole
+steps that are not yet sent, about one period's.
 
 A machine returns to whole steps for good in two cases. Messages carry their gain, so machines need not agree.
 
@@ -52,8 +53,8 @@ class OuterStep:
         is_accumadam = getattr(type(self._optimizer).step, APPLIES_AVERAGES, False)
         has_half = any(p.requires_grad and p.dtype in HALF_DTYPES for p in get_params(self._optimizer))
         self._applies = has_owners and is_accumadam and not has_half
-        self._paused_until = 0  # the step from which there is a gain
-        self._periods = 0.0  # in which the shared model has made its progress
+        self._paused_until = 0  # there is no gain before this step
+        self._periods = 0.0  # since the shared model was created
 
     def restart(self) -> None:
         """Reset the gain's pause and the count of periods, since gossip starts from a new shared model."""

@@ -17,6 +17,7 @@ from hf_decentral.job.checkpoint.export import export_checkpoint
 from hf_decentral.utils.method_wrappers import DECLARATIONS, TrainerLayer
 from tests.plugin.deepspeed import runs
 from tests.plugin.deepspeed.runs import SAVES, assert_close, make_trainer, read_weights, train
+from tests.streamed import skip_warm_up
 from tests.trainer.signals import SignalAt
 
 
@@ -59,6 +60,11 @@ def resume_from_export(folder, checkpoint, **options):
         export_checkpoint(folder.parent / checkpoint, folder / "exported", max_grad_norm=0.3)
     dist.barrier()
     return train(folder, folder / "exported", **options)
+
+
+@skip_warm_up
+def train_and_resume_with_gain(folder, **options):
+    return runs.train_and_resume(folder, **options)
 
 
 def resume_and_list_warnings(folder, checkpoint, **options):

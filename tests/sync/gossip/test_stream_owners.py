@@ -154,7 +154,7 @@ def test_a_run_takes_whole_steps_for_two_periods_also_across_a_resume():
     assert [measure_scale(training), measure_scale(training)] == [1, round(1 / GAIN, 6)]
 
 
-def test_the_whole_steps_before_auto_has_chosen_are_not_lengthened():
+def test_the_whole_steps_before_auto_has_chosen_are_sent_without_a_gain_for_two_periods():
     training = make("plain")
     params = training.handle.wait_and_get_buckets().list_untied_params()
     initial = SharedModel(params, training.handle.transport)
