@@ -193,9 +193,9 @@ def train_with_foreign_config(folder):
         return train(folder, stage=3, zero=zero, config=config), read_warnings()
 
 
-def use_stock_deepspeed(folder, **options):
+def use_stock_deepspeed(folder):
     """Return the weights of a stock run, after checking that the nodes refuse its checkpoint and model."""
-    trainer = make_trainer(folder, 3, topology="allreduce", optim="adamw_torch", **SAVES, **options)
+    trainer = make_trainer(folder, 3, topology="allreduce", optim="adamw_torch", **SAVES)
     trainer.train()
     assert trainer.deepspeed.dp_world_size == dist.get_world_size()
     weights, spread = read_weights(trainer.model), runs.load_model()

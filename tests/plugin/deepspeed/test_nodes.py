@@ -7,11 +7,10 @@ from safetensors.torch import load_file
 from hf_decentral.job.checkpoint.export import export_checkpoint
 from tests.plugin.deepspeed import runs, scenarios
 from tests.plugin.deepspeed.runs import INT4, OFFLOAD, STREAM, assert_close, assert_resumed_exactly
+from tests.versions import needs_exact_losses
 
 pytestmark = pytest.mark.processes
 STAGES = {f"stage {stage}": (runs.train_and_resume, {"stage": stage}) for stage in (1, 2, 3)}
-# The stock Trainer of transformers 5.3 scales accumulated gradients differently under DDP and DeepSpeed.
-ONE_PASS = {"gradient_accumulation_steps": 1}
 RESUMED = {
     "stream": (runs.train_and_resume, {"stage": 3, "bf16": True, **STREAM}),
     "int4": (runs.train_and_resume, {"stage": 2, "has_own_disk": True, **INT4}),
@@ -24,7 +23,6 @@ def unsharded(root):
     cases = {
         "gossip": (runs.train, {"stage": 0, **runs.SAVES}),
         "allreduce": (runs.train, {"stage": 0, **INT4, "averaging": "plain"}),
-        "one pass": (runs.train, {"stage": 0, **INT4, "averaging": "plain", **ONE_PASS}),
         "loop": (runs.run_loop, {"stage": 0}),
         "stream bytes": (scenarios.count_sent_bytes, {"stage": 0, **STREAM}),
     }
@@ -45,7 +43,7 @@ def pairs(root):
         "config": (scenarios.train_with_foreign_config, {}),
         "int4 bytes": (scenarios.count_sent_bytes, {"stage": 3, **INT4}),
         "stream bytes": (scenarios.count_sent_bytes, {"stage": 2, **STREAM}),
-        "stock": (scenarios.use_stock_deepspeed, ONE_PASS),
+        "stock": (scenarios.use_stock_deepspeed, {}),
         "refusals": (scenarios.refuse_before_loading, {}),
         "signal": (scenarios.stop_by_signal, {"stage": 2, "zero": OFFLOAD | {"round_robin_gradients": True}}),
     }
@@ -148,8 +146,9 @@ def test_all_processes_refuse_before_the_model_loads(pairs):
     assert pairs["refusals"] == [None] * 4
 
 
+@needs_exact_losses
 def test_stock_deepspeed_still_trains_as_ddp(pairs, unsharded):
-    assert_close(pairs["stock"][0], unsharded["one pass"], 1e-5)
+    assert_close(pairs["stock"][0], unsharded["allreduce"], 1e-5)
 
 
 @pytest.mark.parametrize("name", ["signal on 2", "stage 3 on 2"])
