@@ -195,13 +195,18 @@ def write_program(folder: Path, server: str = "tests.warm") -> str:
     return str(program)
 
 
-def start_server(folder: Path, server: str) -> str:
-    """Write a program as :func:`write_program` does, start its server here, and return the program's path.
+def ensure_server(program: str = PYTHON) -> None:
+    """Start the server of a program like ``PYTHON`` from this process, and wait until it serves.
 
-    A server that was first needed inside an emulated machine would be killed with that machine.
+    A server that was first needed by a launch or inside an emulated machine would be killed with it.
     """
+    subprocess.run([program, "-IS", "-c", ""], check=True)  # with these flags, the server forks nothing
+
+
+def start_server(folder: Path, server: str) -> str:
+    """Write a program as :func:`write_program` does, start its server, and return the program's path."""
     program = write_program(folder, server)
-    subprocess.run([program, "-c", ""], check=True)
+    ensure_server(program)
     return program
 
 
@@ -213,7 +218,7 @@ class Fork:
 
     def __init__(self, code: str, environment: dict[str, str], files: list[int]) -> None:
         if not (FOLDER / "socket").exists():
-            subprocess.run([PYTHON, "-IS", "-c", ""], check=True)  # starts the server
+            ensure_server()
         self._line = socket.socket(socket.AF_UNIX)
         self._line.connect(str(FOLDER / "socket"))
         files = [0, 1, 2, *files]

@@ -94,8 +94,7 @@ class Machines:
         self._stack = ExitStack()
 
     def __enter__(self) -> Machines:
-        # The server of warm interpreters must not be born inside a machine.
-        subprocess.run([self.python, "-c", ""], check=True)
+        warm.ensure_server(self.python)
         with ExitStack() as stack:
             stack.enter_context(self.network)
             stack.callback(self._kill_all)

@@ -279,7 +279,7 @@ ERRORS = {
 @pytest.mark.processes
 def test_a_workers_error_is_judged_by_its_class_whatever_it_prints(tmp_path, monkeypatch):
     monkeypatch.setattr("sys.executable", warm.PYTHON)
-    subprocess.run([warm.PYTHON, "-c", ""], check=True)  # or its server would be killed with the workers
+    warm.ensure_server()
     (script := tmp_path / "failing.py").write_text(FAILING)
     ranks = [{"RANK": str(k), "LOCAL_RANK": str(k), "ERROR": error} for k, error in enumerate(ERRORS)]
     workers = LocalWorkerProcesses(ranks, ["hf_decentral.run", str(script)], {})
