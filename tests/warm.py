@@ -77,6 +77,8 @@ OPTIONAL_MODULES = (
     "torch._inductor.cudagraph_trees", "torch.distributed.tensor.experimental", "torch.distributed.optim",
     "matplotlib.figure", "matplotlib.backends.backend_agg", "transformers.hf_argparser", "rich._emoji_codes",
     "typer._click.decorators", "hf_decentral.cli.launch", "hf_decentral.launch.job.control",
+    "transformers.models.llama.modeling_llama", "transformers.models.bert.modeling_bert",
+    "transformers.models.t5.modeling_t5", "sympy.tensor.tensor",
 )  # fmt: skip
 # The package imports the modules of these on demand, which each fork would do again.
 PACKAGES = (
@@ -390,8 +392,12 @@ def _preload() -> None:
     # torchrun names its rendezvous events with inspect.stack(), which searches all modules for each frame.
     rendezvous: Any = importlib.import_module("torch.distributed.elastic.rendezvous.dynamic_rendezvous")
     rendezvous.get_method_name = lambda depth=2: sys._getframe(depth).f_code.co_name
-    for device in ("cuda", "xpu"):  # torch.manual_seed formats the stack for each, in case seeding it fails
+    # torch.manual_seed formats the stack for each kind of device, in case seeding it fails.
+    for device in ("cuda", "xpu", "mtia"):
         vars(importlib.import_module(f"torch.{device}"))["traceback"] = SimpleNamespace(format_stack=list)
+    # DTensor creates a FakeTensorMode for each new operation and shape, and each records the stack.
+    fake: Any = importlib.import_module("torch._subclasses.fake_tensor")
+    fake.traceback = Overlay(fake.traceback, extract_stack=list)
     inspect.stack()  # maps all modules to their files once, for other callers
 
 
