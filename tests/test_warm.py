@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -16,7 +17,7 @@ import pytest
 from tests.conftest import order_for_lanes
 from tests.processes import run
 from tests.scripts.launches import environment
-from tests.warm import PYTHON
+from tests.warm import FOLDER, PYTHON, ensure_server
 
 SCRIPT = """
 import atexit, sys, tempfile
@@ -88,6 +89,16 @@ def test_a_signal_ends_the_fork(number: signal.Signals) -> None:
         os.kill(process.pid, number)
         assert process.wait(20) == -number
         assert not psutil.wait_procs([fork], timeout=10)[1]
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("sent", [b"", (100).to_bytes(8, "little")], ids=["nothing", "only the length"])
+def test_the_server_outlives_a_program_that_is_killed_during_its_request(tmp_path: Path, sent: bytes) -> None:
+    ensure_server()
+    with socket.socket(socket.AF_UNIX) as line:
+        line.connect(str(FOLDER / "socket"))
+        line.sendall(sent)
+    assert ended(PYTHON, ["-c", "import sys; print('torch' in sys.modules)"], tmp_path)[1] == "True\n"
 
 
 def stuck(rank):
