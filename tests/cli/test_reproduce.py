@@ -175,6 +175,7 @@ def test_a_checkpoint_is_resumed_only_with_its_own_settings(file, flags, message
     assert "--resume" not in reproduce(f"{same} --overwrite {flags}") and not checkpoint.exists()
 
 
+@pytest.mark.processes
 def test_translation_is_trained_compared_and_resumed():
     same = (
         "translation --workers 2 --steps 2 --variants allreduce,aer --output-dir out -- --max_samples 16 "
@@ -210,6 +211,7 @@ def test_without_iproute2_the_runs_fall_back_to_loopback(monkeypatch):
 
 
 @pytest.mark.quick
+@pytest.mark.processes
 def test_equal_seconds_give_more_steps_to_the_method_that_sends_less(monkeypatch):
     monkeypatch.setattr(shutil, "which", lambda *args, **kwargs: None)
     # At this computed rate a step's bytes take minutes, so the speed of this machine does not matter.
@@ -234,6 +236,7 @@ def test_an_edited_recipe_from_init_is_not_ignored_silently():
     assert "is not used" not in reproduce(f"gpt2 --dry-run --recipe {recipe}")
 
 
+@pytest.mark.processes
 def test_a_failure_does_not_quote_an_earlier_attempt():
     log = Path("log.txt")
     log.write_text("old cause\nfailed (exitcode: 1)\n")

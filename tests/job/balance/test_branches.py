@@ -2,6 +2,7 @@
 
 from functools import partial
 
+import pytest
 import torch
 from transformers import Qwen2VLConfig, Qwen2VLForConditionalGeneration
 
@@ -52,5 +53,6 @@ def compare(rank, folder):
         assert rank or metrics["sync_share_0"] == 7 / 8
 
 
+@pytest.mark.processes
 def test_text_rows_skip_the_vision_tower(tmp_path):
     processes.run(2, compare, str(tmp_path), timeout=100)

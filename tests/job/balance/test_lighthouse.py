@@ -2,6 +2,7 @@
 
 import os
 
+import pytest
 import torch
 from accelerate import DataLoaderConfiguration
 from torch.utils.data import DataLoader
@@ -58,6 +59,7 @@ def with_faults(rank, store, folder):
     return trained, looped, trainer.model.batches
 
 
+@pytest.mark.processes
 def test_weights_are_ddps_through_a_killed_and_a_returning_host(tmp_path):
     (expected, logs), looped = processes.run(3, with_ddp, str(tmp_path / "stock"))[0]
     first, killed, _, returned = hosts.run(4, with_faults, str(tmp_path))
@@ -78,6 +80,7 @@ def gossip_with_unequal_shares(rank, store, folder):
     return list(map(len, trainer.model.batches)), take_warnings()
 
 
+@pytest.mark.processes
 def test_gossip_keeps_equal_shares_and_says_so(tmp_path):
     for rows, (warning,) in hosts.run(3, gossip_with_unequal_shares, str(tmp_path)):
         assert rows == [4, 4] and "lighthouse" in warning

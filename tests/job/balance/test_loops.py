@@ -131,5 +131,6 @@ def run_scenarios(rank):
     the_call_alone_measures_speeds(rank)
 
 
+@pytest.mark.processes
 def test_balanced_loops():
     processes.run(2, run_scenarios)

@@ -1,5 +1,6 @@
 """Weights that the optimizer trains outside the model, as a loss's classifier, see the rows of stock DDP."""
 
+import pytest
 import torch
 
 from tests import processes
@@ -30,5 +31,6 @@ def compare_with_stock(rank, folder):
     assert rank or "outside the model" in take_warnings()[0]
 
 
+@pytest.mark.processes
 def test_weights_outside_the_model_keep_equal_shares(tmp_path):
     processes.run(2, compare_with_stock, str(tmp_path))

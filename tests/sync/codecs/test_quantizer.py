@@ -42,6 +42,7 @@ def test_every_row_and_column_keeps_its_precision_and_zeros_stay(bits, error):
 
 @pytest.mark.skipif(not shutil.which("g++"), reason="torch.compile needs a C++ compiler")
 @pytest.mark.timeout(900)  # an empty compiler cache on busy cores
+@pytest.mark.slow
 def test_compiled_kernels_run_on_another_thread_and_return_the_eager_bits(monkeypatch):
     # Inductor would first compile a trial program for each of the processor's instruction sets.
     monkeypatch.setattr("torch._inductor.config.cpp.vec_isa_ok", True)

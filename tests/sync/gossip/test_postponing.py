@@ -59,12 +59,14 @@ def results():
 
 
 @pytest.mark.parametrize("number", range(len(SETTINGS)), ids=[str(each) for each in SETTINGS])
+@pytest.mark.processes
 def test_weights_and_means_are_the_same_bit_for_bit(results, number):
     for worker in results:
         (plain, _), (postponed, _) = worker[number]
         assert torch.equal(plain, postponed)
 
 
+@pytest.mark.processes
 def test_parameters_are_sent_on_exit_even_after_an_evaluation(results):
     (_, plain), (_, postponed) = results[0][0]
     assert plain == [0] * 9
