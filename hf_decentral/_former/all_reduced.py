@@ -9,7 +9,7 @@ from typing import Any
 import torch.distributed as dist
 
 from hf_decentral.job.config.strategy import split_topology_and_switch_step
-from hf_decentral.plugin.wrapping import build_ddp_kwargs
+from hf_decentral.plugin.ddp_backend import build_ddp_kwargs
 from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 from hf_decentral.sync.handlers.base import SyncConfig

@@ -38,7 +38,7 @@ from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.speeds import assign_speeds_to_workers, parse_speeds
 from hf_decentral.job.config.values import EQUAL, SPEED
-from hf_decentral.plugin import launch
+from hf_decentral.plugin.backend import NodeBackend
 from hf_decentral.plugin.global_batch import refuse_same_batch_in_loop
 from hf_decentral.plugin.lifecycle import RunLifecycle
 from hf_decentral.plugin.membership import Membership
@@ -60,6 +60,7 @@ class Plugin(Protocol):
     """What balancing uses of the DecentralizedPlugin, which imports this module."""
 
     settings: Settings
+    backend: NodeBackend
 
     @property
     def accelerator(self) -> Accelerator:
@@ -100,7 +101,6 @@ def create_batch_balancer(
     """
     settings, accelerator, handler = plugin.settings, plugin.accelerator, plugin.handler
     check_run_can_share_rows(plugin, list(handler.models), settings.same_batch)
-    is_sharded = bool(launch.get_sharding_backend_name(accelerator))
     membership = Membership.from_settings(settings)
     plugin.lifecycle.comparison.compare_loaders(accelerator._dataloaders, gather)
     if handler.state.has_other_data:
@@ -116,9 +116,10 @@ def create_batch_balancer(
         raise CannotBalanceError("the workers have different losses, or different values of balance_loss")
     if not settings.same_batch:
         _announce_split_rule(plugin, script.rule, accumulation, membership)
-    elif is_sharded or settings.balance == EQUAL:
+    elif settings.balance == EQUAL:
         speeds = [1.0] * len(hosts)
-    if is_sharded:
+    if plugin.backend.sharding:
+        speeds = [1.0] * len(hosts)
         script = script._replace(rule=SplitRule(script.rule.limits._replace(lockstep=True)))
         if settings.balance != EQUAL:
             plugin.handler.state.warn_of_equal_shares(FALLS_BACK[BALANCE]["sharding"])
@@ -134,8 +135,7 @@ def create_batch_balancer(
 def check_run_can_share_rows(plugin: Plugin, models: Sequence[nn.Module], same_batch: bool) -> None:
     """Raise CannotBalanceError if the run's sharding, topology or compilation needs equal shares."""
     settings, accelerator = plugin.settings, plugin.accelerator
-    is_sharded = bool(launch.get_sharding_backend_name(accelerator))
-    if is_sharded and not (same_batch and _shards_only_by_fsdp2(accelerator)):
+    if not plugin.backend.can_share_samples(same_batch):
         raise CannotBalanceError(FALLS_BACK[BALANCE]["sharding"])
     if Membership.from_settings(settings).can_change and plugin.gossips:
         raise CannotBalanceError(FALLS_BACK[BALANCE]["elastic gossip"])
@@ -153,11 +153,6 @@ def check_run_can_share_rows(plugin: Plugin, models: Sequence[nn.Module], same_b
 def count_processes_of_worker(plugin: Plugin) -> int:
     """Return the number of processes that hold one replica of the model, each of which reads a batch."""
     return plugin.processes // plugin.workers
-
-
-def _shards_only_by_fsdp2(accelerator: Accelerator) -> bool:
-    config = getattr(accelerator, "parallelism_config", None)
-    return bool(accelerator.is_fsdp2) and (config is None or config.non_data_parallel_size == 1)
 
 
 def warn_of_whole_micro_batches(rule: SplitRule) -> None:

@@ -11,7 +11,6 @@ from torch.utils.data import DataLoader
 
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.values import EQUAL
-from hf_decentral.plugin.launch import get_replica_mesh
 from hf_decentral.plugin.membership import Membership
 from hf_decentral.sync.handlers.state import RunState
 from hf_decentral.utils.combinations import BALANCE, FALLS_BACK, SAME_BATCH, make_refusal
@@ -78,7 +77,9 @@ def get_batch_size(loader: object) -> int | None:
     return size if isinstance(size, int) else None  # an own sampler may have one for each length
 
 
-def describe_loop_batch(accelerator: Accelerator, settings: Settings, prepared: Iterable[object]) -> str:
+def describe_loop_batch(
+    accelerator: Accelerator, settings: Settings, prepared: Iterable[object], replicas: int
+) -> str:
     """Return the sentence on a loop's global batch, or an empty string if no loader tells it yet.
 
     Args:
@@ -87,10 +88,10 @@ def describe_loop_batch(accelerator: Accelerator, settings: Settings, prepared: 
     loaders = (item for item in (*accelerator._dataloaders, *prepared) if isinstance(item, DataLoader))
     if not (size := get_batch_size(next(loaders, None))):
         return ""
-    config, axis = getattr(accelerator, "parallelism_config", None), get_replica_mesh(accelerator)
+    config = accelerator.parallelism_config
     # While plugin.shard() prepares a loader, the Accelerator counts the processes of all launches.
     readers = config.dp_replicate_size * config.dp_shard_size if config else PartialState().num_processes
-    workers = readers if axis is None else int(axis.size())
+    workers = min(readers, replicas)
     readers = count_readers(accelerator, settings, readers, is_shared=False)
     factors = BatchFactors(size, accelerator.gradient_accumulation_steps, readers)
     batch = describe_global_batch(settings, factors, workers, can_keep=False)

@@ -19,7 +19,7 @@ from torch.optim import Optimizer
 from hf_decentral.errors import PeerLost
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.optimizers.conversion import warn_if_state_is_unconverted
-from hf_decentral.plugin.launch import get_sharding_backend_name
+from hf_decentral.plugin.backend import NodeBackend
 from hf_decentral.plugin.outside_weights import (
     OutsideWeights,
     make_outside_weights_error,
@@ -58,7 +58,9 @@ class GradientSyncPatches:
     Nothing that is collective may depend on whether the model of an earlier training still exists.
     """
 
-    def __init__(self, accelerator: Accelerator, handler: SyncHandler, settings: Settings) -> None:
+    def __init__(
+        self, accelerator: Accelerator, handler: SyncHandler, settings: Settings, backend: NodeBackend
+    ) -> None:
         # Weak, since a wrapper that the script keeps must not keep the Accelerator's other objects alive.
         self._find_accelerator = weakref.ref(accelerator)
         self._handler, self._settings = handler, settings
@@ -67,7 +69,7 @@ class GradientSyncPatches:
         self._earlier_wrappers: list[_WrapperRef] = []
         self._freed_optimizers: list[weakref.ref[Optimizer]] = []
         self._resumed: list[DistributedDataParallel] = []  # held until free_memory(), as prepared ones are
-        self._is_freed = False
+        self._is_freed, self._is_sharded = False, bool(backend.sharding)
         self._outside = OutsideWeights(handler, self._shares_batch)
         self._sharded_usage = ShardedUsageCheck()
         self._join: NodeJoin | None = None
@@ -133,7 +135,7 @@ class GradientSyncPatches:
         outside = select_outside_weights(optimized, models) if self._shares_batch else {}
         if outside and self._accelerator.is_fsdp2:
             raise make_outside_weights_error(outside)
-        if not self._handler.wraps_in_ddp or get_sharding_backend_name(self._accelerator):
+        if not self._handler.wraps_in_ddp or self._is_sharded:
             for model in models:  # these models get no new wrapper to replace an earlier one
                 retire_owners(model)
         prepared = original(*args, **kwargs)

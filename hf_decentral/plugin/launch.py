@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from accelerate import Accelerator
 from accelerate.state import AcceleratorState
-from accelerate.utils import DDPCommunicationHookType, DistributedType
+from accelerate.utils import DDPCommunicationHookType
 
 from hf_decentral.errors import LaunchError
 from hf_decentral.utils.combinations import NOT_STOCK, make_refusal
@@ -17,18 +17,9 @@ from hf_decentral.utils.launched import GPU_VARIABLE
 from hf_decentral.utils.log import warn_once
 
 if TYPE_CHECKING:
-    from torch.distributed.device_mesh import DeviceMesh
-
     from hf_decentral.job.config.settings import Settings
     from hf_decentral.plugin.deepspeed.nodes import NodeGroups
 
-_WHOLE = (
-    DistributedType.NO,
-    DistributedType.MULTI_CPU,
-    DistributedType.MULTI_GPU,
-    DistributedType.MULTI_XPU,
-    DistributedType.MULTI_NPU,
-)
 logger = logging.getLogger(__name__)
 
 
@@ -82,21 +73,6 @@ def check_world_size(accelerator: Accelerator) -> None:
         warn_once(f"NCCL fails if processes share a GPU, and {shortage}")
 
 
-def saves_only_shards(accelerator: Accelerator) -> bool:
-    """Return whether FSDP has SHARDED_STATE_DICT, with which ``Trainer.save_model`` writes no weights."""
-    fsdp = getattr(accelerator.state, "fsdp_plugin", None)
-    return "SHARDED" in str(getattr(fsdp, "state_dict_type", ""))
-
-
-def get_sharding_backend_name(accelerator: Accelerator) -> str:
-    """Return the name of what shards the parameters, such as ``"FSDP"``; empty if nothing does."""
-    if accelerator.distributed_type not in _WHOLE:
-        return str(accelerator.distributed_type.value)
-    if getattr(accelerator, "parallelism_config", None) is not None:
-        return "parallelism_config"
-    return ""
-
-
 def choose_zero_groups(deepspeed_plugin: Any, settings: Settings) -> None:
     """Keep ZeRO inside each node, if the run has DeepSpeed, and gossips or compresses. Collective then."""
     if deepspeed_plugin is not None:
@@ -132,35 +108,7 @@ def keep_optimizer_under_deepspeed(name: str, is_built_by_script: bool = True) -
         config.warn_if_optimizer_is_replaced(plugin.deepspeed_config, name)
 
 
-def count_workers(processes: int) -> int:
-    """Return how many replicas of the model the processes train: one each, unless a library shards them."""
-    if groups := find_zero_groups():
-        return groups.axis.size()
-    state = AcceleratorState()
-    declared = state.parallelism_config if state.is_fsdp2 else None
-    return int(declared.dp_replicate_size) if declared and declared.dp_replicate_enabled else processes
-
-
-def get_replica_mesh(accelerator: Accelerator) -> DeviceMesh | None:
-    """Return the ``dp_replicate`` device mesh if FSDP2 or ZeRO shards each model replica; else None."""
-    if groups := find_zero_groups():
-        return groups.axis
-    config = getattr(accelerator, "parallelism_config", None)
-    if config is None or not accelerator.is_fsdp2 or not config.dp_replicate_enabled:
-        return None
-    axis: DeviceMesh = accelerator.torch_device_mesh["dp_replicate"]
-    return axis
-
-
 def check_device_type_supported(accelerator: Accelerator) -> None:
     """Raise LaunchError if several workers use devices other than CPU or CUDA, where they would hang."""
     if accelerator.num_processes > 1 and accelerator.device.type not in ("cpu", "cuda"):
         raise make_refusal(NOT_STOCK, "other devices", f"the workers train on {accelerator.device.type!r}")
-
-
-def check_sharding_supported(accelerator: Accelerator) -> None:
-    """Check that every worker holds a whole model, on one device or sharded by FSDP2 or ZeRO."""
-    kind = get_sharding_backend_name(accelerator)
-    if kind and get_replica_mesh(accelerator) is None:
-        given = f"{kind} shares one model among all {accelerator.num_processes} processes"
-        raise make_refusal(NOT_STOCK, "sharding across all processes", given)

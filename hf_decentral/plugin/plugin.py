@@ -34,19 +34,20 @@ from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.job.config.strategy import AUTO, NODES, SyncStrategy
 from hf_decentral.optimizers import table
 from hf_decentral.plugin import launch
+from hf_decentral.plugin.backend_choice import choose_backend
 from hf_decentral.plugin.gradient_sync import GradientSyncPatches
 from hf_decentral.plugin.lifecycle import RunLifecycle
 from hf_decentral.plugin.loop_mixin import TrainingLoopHelpersMixin
 from hf_decentral.plugin.objects import gather_objects
 from hf_decentral.plugin.sync_config import build_sync_config, check_workers_agree, gossips_between_nodes
 from hf_decentral.plugin.wrapping import AcceleratorPatches
-from hf_decentral.sync.codecs.gradients.formats import PLAIN, is_quantized
+from hf_decentral.sync.codecs.gradients.formats import PLAIN
 from hf_decentral.sync.gossip.registry import STATE_KEY
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 from hf_decentral.sync.handlers.base import SyncConfig, SyncHandler, gather_from_all_ranks
 from hf_decentral.sync.replicas.presence import announce_worker
 from hf_decentral.topology.base import Topology
-from hf_decentral.utils.combinations import BETWEEN_NODES, ELASTIC, FSDP2, make_refusal
+from hf_decentral.utils.combinations import BETWEEN_NODES, ELASTIC, make_refusal
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.method_wrappers import install_wrappers
 from hf_decentral.utils.patch_list import check_patched_names
@@ -56,7 +57,6 @@ if TYPE_CHECKING:
 
     from hf_decentral.job.elastic.handler import ElasticHandler
     from hf_decentral.plugin.auto import TopologyChooser
-    from hf_decentral.plugin.fsdp.worker import ShardedWorker
     from hf_decentral.sync.gossip import Gossip
     from hf_decentral.sync.handlers.gossip import GossipHandler
 
@@ -78,7 +78,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
     Attributes:
         settings: the resolved settings.
         auto: the chooser for ``topology="auto"``, set by :meth:`attach`; None for other topologies.
-        axis: the device mesh dimension across model replicas; None unless FSDP2 shards each replica.
+        axis: the device mesh dimension across model replicas; None unless FSDP or ZeRO shards each.
         progress: the counter of steps completed in :meth:`steps`, which is saved in checkpoints.
         lifecycle: what fills in ``handler.state`` and checks the run, set by :meth:`attach`.
         report: the printer of the run's startup message and final report, set by :meth:`attach`.
@@ -109,7 +109,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
 
         Raises:
             LaunchError: it is attached twice or after ``prepare``; or the Accelerator shards other than by
-                FSDP inside equal nodes, or sees only one of several processes.
+                FSDP or ZeRO inside equal nodes, or sees only one of several processes.
             SettingsError: ``hosts`` does not match the number of workers.
         """
         if not isinstance(accelerator, Accelerator):
@@ -136,44 +136,19 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         check_patched_names()
         launch.check_world_size(accelerator)
         announce_worker()
-        self._shard_fsdp_inside_nodes(accelerator)
-        launch.choose_zero_groups(
-            launch.find_deepspeed_plugin(), replace(self.settings, topology=self.topology)
-        )
-        self.axis = launch.get_replica_mesh(accelerator)
-        self.lifecycle = self._make_lifecycle(accelerator)
+        run = replace(self.settings, topology=self.topology)
+        self.backend = choose_backend(accelerator, run, self.check_agreement)
+        self.backend.check_settings(run)
+        self.axis = self.backend.axis
+        self.lifecycle = self._make_lifecycle(accelerator, run)
         self._handler = self.lifecycle.handler
         if not self._handler.uses_stock_all_reduce:
             launch.check_device_type_supported(accelerator)
-        if not self._handler.uses_stock_all_reduce or self.settings.look_ahead:
-            launch.check_sharding_supported(accelerator)
-        self._check_fsdp_settings()
+        self.stock_files = self.backend.files_class(accelerator, self._handler)
         self._accelerator = accelerator
         setattr(accelerator, _PLUGIN, self)
         self._patch_accelerator(accelerator)
         return self
-
-    def _shard_fsdp_inside_nodes(self, accelerator: Accelerator) -> None:
-        """Take the mesh from the hosts, if FSDP has none and the nodes gossip or compress. Collective."""
-        is_fsdp = launch.get_sharding_backend_name(accelerator) == "FSDP" and dist.is_initialized()
-        if not is_fsdp or accelerator.parallelism_config:
-            return
-        if (
-            self.gossips or self.averaging != PLAIN or self.settings.look_ahead
-        ) and not self.settings.lighthouse:
-            from hf_decentral.plugin.fsdp.mesh import shard_inside_nodes  # FSDP is slow to import
-
-            self.check_agreement()  # a node with other settings would build no mesh, or another
-            shard_inside_nodes(accelerator, self.settings)
-
-    def _adapt_to_fsdp(self, accelerator: Accelerator) -> ShardedWorker | None:
-        if self.axis is None or not accelerator.is_fsdp2:
-            return None
-        from hf_decentral.plugin.fsdp.conversion import was_fsdp1
-        from hf_decentral.plugin.fsdp.worker import ShardedWorker
-
-        is_stock = self._handler.uses_stock_all_reduce and not was_fsdp1(accelerator)
-        return None if is_stock else ShardedWorker(accelerator, self._handler, self.settings)
 
     def _patch_accelerator(self, accelerator: Accelerator) -> None:
         self.report = self.lifecycle.report
@@ -186,18 +161,21 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
             self.auto.on_choice = self._handler.tally.reset  # the first steps only measure
             self.auto.read_waited_seconds = self._handler.read_all_waited_seconds
             cast("GossipHandler", self._handler).around_mean = self.auto.avoid_slow_mean
-        GradientSyncPatches(accelerator, self._handler, self.settings)
-        if groups := launch.find_zero_groups():
-            from hf_decentral.plugin.deepspeed.preparing import ZeroPatches
-
-            ZeroPatches(accelerator, self._handler, groups, self.settings)
+        GradientSyncPatches(accelerator, self._handler, self.settings, self.backend)
         model_saver.attach(accelerator)
-        fsdp = self._adapt_to_fsdp(accelerator)  # first, since it repairs optimizers before they gossip
+        self.backend.connect(
+            self._handler, self.settings
+        )  # first: it may repair optimizers before they gossip
         patches = AcceleratorPatches(
-            accelerator, self.lifecycle, self.average_parameters, self.check_agreement, self.auto, fsdp
+            accelerator,
+            self.lifecycle,
+            self.average_parameters,
+            self.check_agreement,
+            self.auto,
+            self.backend,
         )
         self._common_model = patches.common_model
-        if self.axis is not None or not launch.get_sharding_backend_name(accelerator):
+        if not self.backend.stock_sharding:
             install_wrappers(
                 accelerator, self._save_loop_state, self._load_loop_state, self._clip_and_record_norm
             )
@@ -206,15 +184,12 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
             asked_for = self._topology_object is not None or self.settings.is_explicitly_set("topology")
             launch.warn_of_ineffective_settings(accelerator, self.topology if asked_for else None)
 
-    def _make_lifecycle(self, accelerator: Accelerator) -> RunLifecycle:
+    def _make_lifecycle(self, accelerator: Accelerator, run: Settings) -> RunLifecycle:
         """Return what starts this run, with the handler that synchronizes its workers."""
-        run, processes = replace(self.settings, topology=self.topology), accelerator.num_processes
-        config = build_sync_config(self.settings, processes, launch.count_workers(processes), self.axis)
+        config = build_sync_config(self.settings, accelerator.num_processes, self.backend.workers, self.axis)
         if run.lighthouse:
             from hf_decentral.plugin import elastic
 
-            if sharding := launch.get_sharding_backend_name(accelerator):
-                raise elastic.make_elastic_refusal("sharding", sharding)
             if run.gossip_between == NODES:
                 raise make_refusal(BETWEEN_NODES, ELASTIC)
             if self._topology_object:
@@ -267,16 +242,6 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         forced |= dict.fromkeys(("algorithm", "period", "delay", "cluster", "look_ahead"))
         self.settings = replace(self.settings, sources=tuple(sources.items()), **forced)
         self._topology_object = None
-
-    def _check_fsdp_settings(self) -> None:
-        """Refuse settings that workers sharded by FSDP2 do not support."""
-        if self.axis is None:
-            return
-        measures_cluster = self.settings.cluster is not None or self.settings.write_cluster is not None
-        if measures_cluster or self._strategy.switch_step is not None:
-            raise make_refusal(FSDP2, "a changing topology", f"FSDP2 was given topology={self.topology!r}")
-        if self._handler.reduces_gradients and self.averaging != PLAIN and not is_quantized(self.averaging):
-            raise make_refusal(FSDP2, "All-Reduce in bf16", f"FSDP2 was given averaging={self.averaging!r}")
 
     def _get_gossip_options(self) -> dict[str, Any]:
         run = self.settings

@@ -18,7 +18,7 @@ from hf_decentral.sync.handlers.base import SyncConfig
 from hf_decentral.sync.replicas.handshake import check_same_on_all_workers
 from hf_decentral.sync.replicas.presence import check_all_workers_present
 from hf_decentral.sync.transport.places import get_hostname_and_node_rank
-from hf_decentral.utils.combinations import BETWEEN_GPUS, BETWEEN_NODES, make_refusal
+from hf_decentral.utils.combinations import BETWEEN_NODES, make_refusal
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
@@ -43,8 +43,6 @@ def gossips_between_nodes(run: Settings, is_named: bool, config: SyncConfig) -> 
     Raises:
         SettingsError: the setting ``gossip_between`` asks for what this run cannot do.
     """
-    if config.mesh is not None and run.gossip_between == GPUS:
-        raise make_refusal(BETWEEN_GPUS, "sharding")
     if config.mesh is not None or config.workers == 1 or run.gossip_between == GPUS:
         return False
     obstacles = {
@@ -65,8 +63,13 @@ def _resolve_comm_timeout(run: Settings) -> float:
     drops_silent_hosts = Membership.from_settings(run).can_change
     if run.is_explicitly_set("comm_timeout") or drops_silent_hosts or not dist.is_initialized():
         return run.comm_timeout
+    return max(run.comm_timeout, read_default_group_timeout())
+
+
+def read_default_group_timeout() -> float:
+    """Return the seconds that the script's process group waits, or 0 if its backend does not tell."""
     group = dist.distributed_c10d._get_default_group()
-    timeouts = [run.comm_timeout]
+    timeouts = [0.0]
     for device in group._device_types:
         with suppress(AttributeError, RuntimeError):  # a backend without options, such as MPI
             timeouts.append(group._get_backend(device).options._timeout.total_seconds())

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import replace
+from collections.abc import Callable
+from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -13,39 +12,26 @@ import torch
 import torch.distributed as dist
 from accelerate import Accelerator
 from accelerate.optimizer import AcceleratedOptimizer
-from accelerate.utils import (
-    DDPCommunicationHookType,
-    DistributedDataParallelKwargs,
-    DynamoBackend,
-    is_compiled_module,
-)
 from accelerate.utils.operations import ConvertOutputsToFp32
 from torch import nn
 from torch._compile import _disable_dynamo
-from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from hf_decentral.errors import ParameterError
 from hf_decentral.job.checkpoint.snapshot import clone_state_dict, get_full_state_dict
-from hf_decentral.plugin.launch import get_sharding_backend_name
+from hf_decentral.plugin.backend import NodeBackend
 from hf_decentral.plugin.lifecycle import RunLifecycle
-from hf_decentral.sync.codecs.gradients.formats import is_quantized
 from hf_decentral.sync.gossip.registry import find_gossip_handle
-from hf_decentral.sync.handlers.all_reduce import AllReduceHandler, may_span_multiple_hosts
-from hf_decentral.sync.handlers.base import SyncHandler
-from hf_decentral.sync.replicas.initial_weights import replace_ddp_broadcast
 from hf_decentral.sync.replicas.parameters import count_trained_bytes, find_trained_models
 from hf_decentral.sync.replicas.step_listeners import add_step_listener
 from hf_decentral.sync.replicas.steps import is_nested_step
-from hf_decentral.utils.combinations import COMPRESSION, GOSSIP, make_refusal
+from hf_decentral.utils.combinations import GOSSIP, make_refusal
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
 
 if TYPE_CHECKING:
     from hf_decentral.plugin.auto import TopologyChooser
     from hf_decentral.plugin.common_model import CommonModel
-    from hf_decentral.plugin.fsdp.worker import ShardedWorker
-    from hf_decentral.sync.transport.nodes import Node
 
 
 class HandlerPatches:
@@ -90,7 +76,6 @@ class AcceleratorPatches:
         average_parameters: a function that replaces each worker's parameters by the mean of all workers.
         check_agreement: a function that raises unless all workers have the same settings.
         auto: the chooser for ``topology="auto"``; None for other topologies.
-        fsdp: prepares the models of workers that FSDP2 shards; None for others, and for stock FSDP.
 
     Attributes:
         common_model: gives the models equal weights; None where they always have them.
@@ -103,20 +88,20 @@ class AcceleratorPatches:
         average_parameters: Callable[[], None],
         check_agreement: Callable[[], None],
         auto: TopologyChooser | None,
-        fsdp: ShardedWorker | None = None,
+        backend: NodeBackend,
     ) -> None:
         handler = lifecycle.handler
         self._accelerator, self._handler = accelerator, handler
         self._average_parameters, self._check_agreement = average_parameters, check_agreement
         self._auto, self._lifecycle = auto, lifecycle
-        self._fsdp = fsdp
+        self._backend = backend
         self._depth = 0
         self._new_models: list[nn.Module] = []
         self._average = True
         HandlerPatches(accelerator, lifecycle)
         install_wrappers(accelerator, self._prepare, self._prepare_model, self._prepare_optimizer)
         install_wrappers(accelerator, self._free_memory, self._end_training)
-        if handler.config.mesh is not None or not get_sharding_backend_name(accelerator):
+        if not backend.stock_sharding:
             install_wrappers(accelerator, self._get_state_dict, self._save_model)
         self.common_model: CommonModel | None = None
         if handler.replicas_differ:
@@ -136,13 +121,7 @@ class AcceleratorPatches:
             )
         self._depth += 1
         try:
-            sharded = has_model and self._handler.config.mesh is not None and self._accelerator.is_fsdp2
-            with (
-                send_only_differing_weights(self._accelerator),
-                self._shard_fsdp_within_replica() if sharded else nullcontext(),
-            ):
-                prepare = partial(self._fsdp.prepare, original) if self._fsdp else original
-                result = prepare(*args, **kwargs)
+            result = self._backend.prepare(original, *args, **kwargs)
         finally:
             self._depth -= 1
         self._register_prepared_objects()
@@ -152,22 +131,7 @@ class AcceleratorPatches:
 
     def _check_settings_and_start_run(self, model: nn.Module) -> None:
         self._check_agreement()
-        sharding = get_sharding_backend_name(self._accelerator) if self._handler.config.mesh is None else ""
-        self._lifecycle.start(model, self._accelerator.device, sharding)
-
-    @contextmanager
-    def _shard_fsdp_within_replica(self) -> Iterator[None]:
-        """Make FSDP2 shard each replica over its own devices only, inside this context. Collective."""
-        accelerator = self._accelerator
-        policy = accelerator.state.fsdp_plugin.mixed_precision_policy
-        if not self._handler.replaces_fsdp_all_reduce(getattr(policy, "reduce_dtype", None)):
-            yield
-            return
-        prepared = len(accelerator._models)
-        with hide_replica_axis(accelerator):
-            yield
-        for model in accelerator._models[prepared:]:
-            self._handler.prepare_fsdp(model)
+        self._lifecycle.start(model, self._accelerator.device, self._backend.stock_sharding)
 
     @wraps_method(AcceleratorLayer.PLUGIN, "prepare_optimizer")
     def _prepare_optimizer(self, original: Method, *args: Any, **kwargs: Any) -> Any:
@@ -183,45 +147,26 @@ class AcceleratorPatches:
         device_placement: bool | None = None,
         evaluation_mode: bool = False,
     ) -> Any:
-        accelerator, handler = self._accelerator, self._handler
-        if not evaluation_mode and not self._depth:
-            if self._fsdp and self._fsdp.fsdp1:  # for FSDP2, only prepare() shards
-                return accelerator.prepare(model)
-            self._check_settings_and_start_run(model)
-        wraps = handler.wraps_in_ddp and not evaluation_mode
-        if handler.node is not None and not any(p.requires_grad for p in model.parameters()):
-            wraps = False  # DDP refuses a frozen model, such as a teacher
-        compiles = accelerator.state.dynamo_plugin.backend != DynamoBackend.NO
-        needs_wrapper = (wraps and handler.config.workers > 1) or (compiles and not is_compiled_module(model))
-        if needs_wrapper and not evaluation_mode and not get_sharding_backend_name(accelerator):
-            self._clear_already_prepared_flag(model)
-        if accelerator.native_amp and not getattr(model, "_is_accelerate_prepared", False):
-            _remove_autocast_wrapper(model)
-        script_kwargs = accelerator.ddp_handler  # only now: a user's Trainer may set one after attach()
-        if wraps and handler.node is not None:
-            accelerator.ddp_handler = build_node_ddp_kwargs(handler.node, script_kwargs)
-        elif wraps and not handler.uses_stock_all_reduce:
-            accelerator.ddp_handler = build_ddp_kwargs(handler, script_kwargs, model)
-        try:
-            # evaluation_mode skips only DDP: device placement, autocast and compilation stay.
-            with replace_ddp_broadcast():
-                prepared = original(model, device_placement=device_placement, evaluation_mode=not wraps)
-        finally:
-            accelerator.ddp_handler = script_kwargs
-        if not evaluation_mode:
+        prepare = partial(self._prepare_with_one_autocast, original)
+        if evaluation_mode:
+            prepared = prepare(model, device_placement=device_placement, evaluation_mode=True)
+        else:
+            if not self._depth:
+                self._check_settings_and_start_run(model)
+            prepared = self._backend.prepare_model(prepare, model, device_placement=device_placement)
             self._new_models.append(prepared)
             # Loops written for DDP call no_sync().
-            if not handler.uses_stock_all_reduce and not hasattr(prepared, "no_sync"):
+            if not self._handler.uses_stock_all_reduce and not hasattr(prepared, "no_sync"):
                 prepared.no_sync = nullcontext
         self._register_prepared_objects()
         return prepared
 
-    def _clear_already_prepared_flag(self, model: nn.Module) -> None:
-        """Clear the "already prepared" mark of an evaluated model, so that it gets DDP and torch.compile."""
-        if any(isinstance(module, DistributedDataParallel) for module in (model, *model.modules())):
-            return
-        if vars(model).pop("_is_accelerate_prepared", False) and model in self._accelerator._models:
-            self._accelerator._models.remove(model)
+    def _prepare_with_one_autocast(self, original: Method, model: nn.Module, **options: Any) -> Any:
+        """Undo the autocast of an earlier ``prepare``, unless the script has wrapped ``forward`` since."""
+        adds_autocast = self._accelerator.native_amp and not getattr(model, "_is_accelerate_prepared", False)
+        if adds_autocast and isinstance(getattr(model.forward, "__wrapped__", None), ConvertOutputsToFp32):
+            model.forward = getattr(model, "_original_forward", model.forward)
+        return original(model, **options)
 
     def _register_prepared_objects(self) -> None:
         """Register newly prepared models and optimizers with the synchronization handler. Collective."""
@@ -349,85 +294,3 @@ def warn_if_custom_method_is_skipped(accelerator: Accelerator, name: str) -> Non
             f"The script has replaced Accelerator.{name}(), but the plugin uses its own version. Put that "
             "code around the call, or into a hook such as accelerator.register_save_state_pre_hook()."
         )
-
-
-def _remove_autocast_wrapper(model: nn.Module) -> None:
-    """Undo the autocast of an earlier ``prepare``, unless the script has wrapped ``forward`` since."""
-    if isinstance(getattr(model.forward, "__wrapped__", None), ConvertOutputsToFp32):
-        model.forward = getattr(model, "_original_forward", model.forward)
-
-
-@contextmanager
-def hide_replica_axis(accelerator: Accelerator) -> Iterator[None]:
-    """Return a context in which Accelerate gives FSDP2 only the mesh inside a worker."""
-    config = accelerator.parallelism_config
-    kind = type(config)
-    config.__class__ = type(kind.__name__, (kind,), {"fsdp_dim_names": ("dp_shard_cp",)})
-    try:
-        yield
-    finally:
-        config.__class__ = kind
-
-
-def send_only_differing_weights(accelerator: Accelerator) -> AbstractContextManager[None]:
-    """Return a context in which ``accelerator.prepare`` sends no weights that all workers have."""
-    if not accelerator.is_fsdp2:
-        return replace_ddp_broadcast()
-    from hf_decentral.plugin.sharded_start import replace_fsdp_broadcast  # DTensor is slow to import
-
-    return replace_fsdp_broadcast(accelerator)
-
-
-def choose_ddp_bucket_cap_mb(handler: SyncHandler, model: nn.Module) -> float | None:
-    """Return a default DDP ``bucket_cap_mb`` for this model, or None to keep torch's. Collective."""
-    config, between_hosts = handler.config, isinstance(handler, AllReduceHandler)
-    if handler.uses_stock_all_reduce or (
-        not may_span_multiple_hosts(handler.find_worker_hosts())
-        if between_hosts
-        else config.averaging == "plain"
-    ):
-        return None
-    from hf_decentral.sync.allreduce.buckets import suggest_bucket_mb  # plain All-Reduce loads no codec
-
-    # Torch's own buckets overlap little with backward. Unless quantized, each costs a collective, and
-    # torch.compile needs 1 MB.
-    floor = 0 if between_hosts and is_quantized(config.averaging) else 1
-    return max(floor, min(config.bucket_mb, suggest_bucket_mb(model)))
-
-
-def build_ddp_kwargs(
-    handler: SyncHandler, ddp_kwargs: DistributedDataParallelKwargs | None, model: nn.Module
-) -> DistributedDataParallelKwargs:
-    """Return the user's DDP arguments, extended so that ``handler`` installs its communication hook."""
-    averaging = handler.config.averaging
-    size = choose_ddp_bucket_cap_mb(handler, model)
-    ddp_kwargs = ddp_kwargs or DistributedDataParallelKwargs()
-    if size is not None and "bucket_cap_mb" not in ddp_kwargs.to_kwargs():
-        ddp_kwargs = replace(ddp_kwargs, bucket_cap_mb=size)
-    if ddp_kwargs.comm_hook != DDPCommunicationHookType.NO:
-        given = f"averaging={averaging!r} was given with comm_hook={ddp_kwargs.comm_hook.value}"
-        raise make_refusal(COMPRESSION, "comm_hook", given)
-
-    class Hooked(DistributedDataParallelKwargs):  # type: ignore[misc]
-        def register_comm_hook(self, model: DistributedDataParallel) -> None:
-            handler.prepare_ddp(model)
-
-    return Hooked(**vars(ddp_kwargs))
-
-
-def build_node_ddp_kwargs(
-    node: Node, ddp_kwargs: DistributedDataParallelKwargs | None
-) -> DistributedDataParallelKwargs:
-    """Return the user's DDP arguments for a wrapper that averages exact gradients inside a node."""
-
-    class InsideNode(DistributedDataParallelKwargs):  # type: ignore[misc]
-        def to_kwargs(self) -> dict[str, Any]:
-            return {**super().to_kwargs(), "process_group": node.group}
-
-        def register_comm_hook(self, model: DistributedDataParallel) -> None:
-            model.broadcast_buffers = False  # under gossip, a forward pass waits for no other process
-
-    # Under gossip a pass may differ from the last one. The buckets then also stay in one order, so that a
-    # resumed run rounds its sums alike.
-    fixed = {"static_graph": False, "find_unused_parameters": True}
-    return InsideNode(**vars(ddp_kwargs or DistributedDataParallelKwargs()) | fixed)

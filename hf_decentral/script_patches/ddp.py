@@ -22,10 +22,10 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from hf_decentral.job.checkpoint.disks import elect_one_writer_per_disk
 from hf_decentral.job.config.sources import default_to_all_reduce, resolve_settings
 from hf_decentral.optimizers.conversion import warn_if_state_is_unconverted
+from hf_decentral.plugin.ddp_backend import choose_ddp_bucket_cap_mb
 from hf_decentral.plugin.global_batch import refuse_same_batch_in_loop
 from hf_decentral.plugin.lifecycle import RunLifecycle
 from hf_decentral.plugin.sync_config import build_sync_config, check_workers_agree
-from hf_decentral.plugin.wrapping import choose_ddp_bucket_cap_mb
 from hf_decentral.script_patches.flags import DecentralFlagExtractor
 from hf_decentral.script_patches.methods import Method, wrap_method
 from hf_decentral.sync.allreduce.reducer.owners import retire_owners

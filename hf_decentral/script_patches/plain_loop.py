@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -16,11 +17,11 @@ from hf_decentral.job.checkpoint.directory import ACCELERATE_PREFIX, CheckpointD
 from hf_decentral.job.checkpoint.disks import elect_one_writer_per_disk, warn_if_disks_not_shared
 from hf_decentral.job.checkpoint.model_saves import model_saver
 from hf_decentral.job.config.settings import Settings
-from hf_decentral.plugin import launch
+from hf_decentral.plugin.backend_choice import choose_backend
 from hf_decentral.plugin.gradient_sync import GradientSyncPatches
 from hf_decentral.plugin.lifecycle import RunLifecycle
 from hf_decentral.plugin.sync_config import build_sync_config
-from hf_decentral.plugin.wrapping import HandlerPatches, send_only_differing_weights
+from hf_decentral.plugin.wrapping import HandlerPatches
 from hf_decentral.script_patches.loop import GRACE_SECONDS
 from hf_decentral.script_patches.rendezvous import AllRanksCallDetector
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
@@ -43,10 +44,11 @@ class PlainDDPLoopPatches:
         self._accelerator = accelerator
         self._handler = AllReduceHandler(build_sync_config(settings, processes))
         self._lifecycle = RunLifecycle(self._handler, settings, accelerator)
-        self._unsharded = not launch.get_sharding_backend_name(accelerator)
+        self._backend = choose_backend(accelerator, replace(settings, look_ahead=None), lambda: None)
+        self._unsharded = not self._backend.sharding
         if settings.look_ahead and not self._unsharded:
             warn_once("look_ahead is not used: a sharded model in plain All-Reduce is left to Accelerate.")
-        GradientSyncPatches(accelerator, self._handler, settings)
+        GradientSyncPatches(accelerator, self._handler, settings, self._backend)
         HandlerPatches(accelerator, self._lifecycle)
         self._rendezvous: AllRanksCallDetector | None = None
         if processes > 1 and self._unsharded:
@@ -63,7 +65,7 @@ class PlainDDPLoopPatches:
         accelerator, handler = self._accelerator, self._handler
         known = len(handler.models)
         self._lifecycle.report.state_loop_batch(accelerator, args)
-        with send_only_differing_weights(accelerator):
+        with self._backend.send_only_differing_weights():
             prepared = original(*args, **kwargs)
         items = prepared if isinstance(prepared, tuple) else (prepared,)
         for model in (item for item in items if isinstance(item, nn.Module)):
@@ -72,9 +74,7 @@ class PlainDDPLoopPatches:
             if (
                 wrapped or accelerator.num_processes == 1 or not self._unsharded
             ) and model not in handler.models:
-                self._lifecycle.start(
-                    model, accelerator.device, launch.get_sharding_backend_name(accelerator)
-                )
+                self._lifecycle.start(model, accelerator.device, self._backend.sharding)
                 handler.prepare_model(model)
         if len(handler.models) > known:
             self._lifecycle.check_prepared(accelerator)

@@ -20,8 +20,9 @@ from hf_decentral.job.config.options import option
 from hf_decentral.job.config.settings import SettingFlags, Settings, get_settings_from_flags
 from hf_decentral.job.config.sources import default_to_all_reduce, default_to_auto_topology, resolve_settings
 from hf_decentral.optimizers import ACCUMADAM_NAMES, DECOUPLED, choose_horizon, table
+from hf_decentral.plugin.backend import needs_nodes
 from hf_decentral.plugin.devices import should_use_cpu
-from hf_decentral.plugin.launch import choose_zero_groups, saves_only_shards
+from hf_decentral.plugin.launch import choose_zero_groups
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.utils.log import warn_once
 
@@ -119,7 +120,7 @@ def _check_fsdp_nodes(args: Any) -> None:
     if args.parallelism_config or parse_flag_from_env("ACCELERATE_USE_PARALLELISM_CONFIG"):
         return
     run = resolve_training_settings(args)
-    if (run.strategy.uses_gossip or run.averaging != Settings.averaging) and not run.lighthouse:
+    if needs_nodes(run):
         from hf_decentral.plugin.fsdp.mesh import check_launched_nodes  # FSDP is slow to import
 
         check_launched_nodes(run, args.world_size)
@@ -260,7 +261,7 @@ def warn_of_all_reduce_or_fsdp_fallback(plugin: DecentralizedPlugin, args: Train
             "average with neighbours",
             _get_optimizer_name(args.optim),
         )
-    if plugin.axis is not None and saves_only_shards(plugin.accelerator) and args.process_index == 0:
+    if plugin.axis is not None and not plugin.stock_files.has_model_file and args.process_index == 0:
         logger.warning(
             "with fsdp_state_dict_type SHARDED_STATE_DICT, save_model() writes no weights, and checkpoints "
             "have no model.safetensors; FULL_STATE_DICT writes them. To get a model from a checkpoint, copy "

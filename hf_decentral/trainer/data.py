@@ -12,7 +12,6 @@ from typing import Any, cast
 
 import torch
 import torch.distributed as dist
-from accelerate import Accelerator
 from torch.utils.data import IterableDataset
 from transformers import TrainerState
 from transformers.trainer import TRAINER_STATE_NAME, Trainer
@@ -26,9 +25,9 @@ from hf_decentral.plugin.global_batch import (
     describe_global_batch,
     get_batch_size,
 )
+from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.sync.replicas.handshake import check_same_on_all_workers
 from hf_decentral.sync.replicas.hyperparameters import describe_training
-from hf_decentral.sync.transport.nodes import Node
 from hf_decentral.trainer.compared_arguments import describe_arguments
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.upstream import is_overridden
@@ -114,12 +113,11 @@ def state_global_batch(trainer: PluginTrainer, loader: object) -> None:
     plugin.report.state_batch(f"Global batch: {batch}.")
 
 
-def average_token_count_over_shards(
-    token_count: torch.Tensor, accelerator: Accelerator, node: Node | None = None
-) -> torch.Tensor:
-    """Average a token count over a sharded replica's processes, or a DDP node's. All of them must call it."""
-    group = node.group if node else accelerator.torch_device_mesh["dp_shard_cp"].get_group()
-    total = token_count.to(accelerator.device, torch.float32, copy=True)
+def average_token_count_in_worker(token_count: torch.Tensor, plugin: DecentralizedPlugin) -> torch.Tensor:
+    """Average a token count over a worker's processes. All of them must call it."""
+    if (group := plugin.backend.get_worker_group()) is None:
+        return token_count
+    total = token_count.to(plugin.accelerator.device, torch.float32, copy=True)
     dist.all_reduce(total, group=group)
     return total / dist.get_world_size(group)
 

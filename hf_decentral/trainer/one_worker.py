@@ -20,7 +20,6 @@ from hf_decentral.job.balance.lengths.inputs import PaddingRule, build_inputs, c
 from hf_decentral.job.balance.lengths.plan import BatchLengths, SampleGroup, group_without_more_passes
 from hf_decentral.job.balance.order import CannotBalanceError
 from hf_decentral.job.balance.shares import LossReduction
-from hf_decentral.plugin.launch import get_sharding_backend_name
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.known_loss import TrainerLoss
 from hf_decentral.trainer.own_code import name_own_callback
@@ -32,7 +31,7 @@ from hf_decentral.utils.patching import temporarily_set_attributes
 
 def create_regrouping(trainer: PluginTrainer) -> OneWorkerRegrouping | None:
     """Return the regrouping of a ``train()``, or None if the script may depend on its micro-batches."""
-    if trainer.args.n_gpu > 1 or get_sharding_backend_name(trainer.accelerator):
+    if trainer.args.n_gpu > 1 or trainer.plugin.backend.sharding:
         return None
     if name_own_callback(trainer, "on_substep_end"):
         return None

@@ -31,7 +31,6 @@ from hf_decentral.plugin.balance import (
     warn_of_whole_micro_batches,
 )
 from hf_decentral.plugin.global_batch import get_batch_size
-from hf_decentral.plugin.launch import get_sharding_backend_name
 from hf_decentral.plugin.membership import Membership
 from hf_decentral.sync.allreduce.reducer.wrapper import name_feature_of_torch_reducer
 from hf_decentral.sync.replicas.parameters import find_fsdp_modules, reshard_fsdp_modules
@@ -137,7 +136,7 @@ def _check_all_weights_are_averaged(trainer: PluginTrainer) -> None:
     if plugin.handler.replicas_differ or not (count := count_weights_outside_model(trainer)):
         return
     obstacles = (
-        get_sharding_backend_name(trainer.accelerator),
+        trainer.plugin.backend.sharding,
         plugin.elastic and ELASTIC,
         name_feature_of_torch_reducer(trainer.model),
     )

@@ -17,6 +17,7 @@ from transformers import Seq2SeqTrainer, Trainer, TrainingArguments
 from transformers.trainer_utils import has_length
 
 from hf_decentral.job.checkpoint.disks import Gather
+from hf_decentral.job.checkpoint.source import Source
 from hf_decentral.job.checkpoint.workers import warn_if_replicas_differ
 from hf_decentral.job.config.values import EQUAL
 from hf_decentral.optimizers import table
@@ -279,9 +280,8 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         batches, items = get(epoch_iterator, num_batches, *args, **kwargs)
         if self._token_counts:
             self._worker_metrics.record_tokens(self._token_counts)
-        own_loss, node = self.plugin.handler.replicas_differ, self.plugin.handler.node
-        if (node or (own_loss and self.plugin.axis is not None)) and isinstance(items, torch.Tensor):
-            items = data.average_token_count_over_shards(items, self.accelerator, node)
+        if self.plugin.handler.replicas_differ and isinstance(items, torch.Tensor):
+            items = data.average_token_count_in_worker(items, self.plugin)
         return batches, items
 
     def _get_num_items_in_batch(self, batch_samples: list[Any], device: torch.device) -> Any:
@@ -477,7 +477,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
 
     @_skip_override_under_plain_ddp
     def _load_scaler(self, checkpoint: str | None) -> None:
-        if checkpoint is None or not saving.has_per_worker_states(self.plugin, Path(checkpoint)):
+        if checkpoint is None or self._decentral_loader.source is not Source.WORKER_STATES:
             super()._load_scaler(checkpoint)  # else each worker has loaded its own
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from hf_decentral.errors import DataError, DecentralizedError, LaunchError, SettingsError
+from hf_decentral.errors import CheckpointError, DataError, DecentralizedError, LaunchError, SettingsError
 from hf_decentral.utils.files import get_docs_page_path
 
 
@@ -19,7 +19,8 @@ class Conflict(NamedTuple):
 ELASTIC, GOSSIP, FSDP2, NOT_STOCK = "--elastic", "gossip", "FSDP2", "gossip or compression"
 BALANCE, SAME_BATCH, COMPRESSION = "balance", "--same-batch", "compression"
 BETWEEN_NODES, BETWEEN_GPUS = "gossip_between=nodes", "gossip_between=gpus"
-SAVE_ON_LOSS = "save on failure"
+ZERO = "ZeRO"
+SAVE_ON_LOSS, EDITED_FILES = "save on failure", "an edited checkpoint"
 _DIVIDE = "and divide gradient_accumulation_steps or the batch size by the number of workers"
 _USE_STOCK = "leave it to Accelerate: topology='allreduce', plain averaging, no look_ahead"
 
@@ -80,6 +81,14 @@ REFUSED = {
             "FSDP itself sends gradients in bf16 with mixed_precision='bf16'",
             "choose 'plain', or a quantized format such as 'int8'",
         ),
+        "an unsharded optimizer's checkpoint": Conflict(
+            "FSDP2 resumes only an optimizer that FSDP has saved", error=CheckpointError
+        ),
+    },
+    ZERO: {
+        "a stock checkpoint": Conflict(
+            "stock DeepSpeed and FSDP spread an optimizer over all processes", error=CheckpointError
+        ),
     },
     NOT_STOCK: {
         "sharding across all processes": Conflict(
@@ -133,6 +142,7 @@ FALLS_BACK = {
         "gossip that is neither streamed nor --elastic": "under this gossip a checkpoint needs every worker",
         "other sharding than FSDP2 in a machine": "a sharded model's checkpoint needs every worker",
     },
+    EDITED_FILES: {"sharding": "sharded workers take weights, optimizer and schedule from their own files"},
 }
 
 

@@ -39,7 +39,6 @@ class TrainerLayer(IntEnum):
 class AcceleratorLayer(IntEnum):
     """The features that wrap an Accelerator's methods, from the innermost to the outermost."""
 
-    DEEPSPEED = auto()  # it lists the optimizer that PLUGIN registers
     GRADIENT_SYNC = auto()  # it extends the DDP options that PLUGIN sets
     MODEL_SAVES = auto()
     HANDLER = auto()

@@ -115,7 +115,7 @@ PATCHES = {
         Patch("trainer", "gather gather_for_metrics reduce pad_across_processes", _LATENCY),
     ],
     "accelerate": [
-        Patch("plugin.wrapping", "ParallelismConfig.fsdp_dim_names", "HSDP's All-Reduce can be replaced"),
+        Patch("plugin.fsdp", "ParallelismConfig.fsdp_dim_names", "HSDP's All-Reduce can be replaced"),
         Patch("plugin.sharded_start", "accelerator.fsdp2_prepare_model", _EQUAL),
         Patch("plugin.sharded_start", "utils.fsdp_utils.fsdp2_load_full_state_dict", _EQUAL),
         Patch(

@@ -42,6 +42,7 @@ from hf_decentral.utils.launched import FOLDER_VARIABLE
 from hf_decentral.utils.patching import Overlay
 from tests.job.balance.fallbacks import record_fallback_warnings
 from tests.matrix import CELLS, DDP, LOOP, PAGE, TRAINER, UNMODIFIED, find_conflict, update_tables
+from tests.plugin.backends.behaviours import EXCEPTIONS
 from tests.processes import run_cases
 from tests.sharding import take_processors_for_accelerators
 from tests.trainer.runs import settings
@@ -163,7 +164,7 @@ OTHER_ROWS = {
     (GOSSIP, "join_uneven_inputs()"): ((LOOP,), {"after": lambda own: own.join_uneven_inputs([])}),
     (FSDP2, "a changing topology"): ((LOOP, GOSSIP), {"TOPOLOGY": "then(ring, 1, allreduce)"}),
     (FSDP2, "All-Reduce in bf16"): ((LOOP,), {"AVERAGING": "bf16"}),
-    (NOT_STOCK, "sharding across all processes"): ((LOOP, FSDP2), {"replicas": 1}),
+    (NOT_STOCK, "sharding across all processes"): ((LOOP, FSDP2), {"replicas": 1, "tp_size": 2}),
     (NOT_STOCK, "distributed_config"): ((TRAINER,), {"is_distributed": True}),
     (NOT_STOCK, "other devices"): ((LOOP,), {"before": claim_another_device}),
     (COMPRESSION, "comm_hook"): ((LOOP,), with_ddp(comm_hook=DDPCommunicationHookType.FP16)),
@@ -221,7 +222,8 @@ def visit(rank, name, folder):
     settings(folder)
     net, replicas = Net(), options.pop("replicas", 2)
     net.is_distributed_loading_by_transformers = options.pop("is_distributed", False)
-    mesh = FSDP2 in cell and ParallelismConfig(dp_replicate_size=replicas, dp_shard_size=4 // replicas)
+    tp_size = options.pop("tp_size", 1)
+    mesh = FSDP2 in cell and ParallelismConfig(replicas, 4 // replicas // tp_size, tp_size)
     if SAVE_ON_LOSS in cell and ELASTIC not in cell:
         machine = rank // 2 if mesh else 0
         os.environ.update({FOLDER_VARIABLE: f"{folder}/{machine}", "GROUP_RANK": str(machine)})
@@ -288,7 +290,7 @@ def test_a_run_does_what_the_table_says(outcomes, name):
 
 def test_every_row_has_a_case():
     rows = {(feature, other) for feature, others in (REFUSED | FALLS_BACK).items() for other in others}
-    assert {row for *_, row in CASES.values() if row} == rows
+    assert {row for *_, row in CASES.values() if row} | {*EXCEPTIONS.values()} == rows
 
 
 def test_the_manual_has_the_tables_of_the_code():

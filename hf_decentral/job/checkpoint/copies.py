@@ -26,7 +26,6 @@ from hf_decentral.job.checkpoint.folder import (
     read_manifest,
 )
 from hf_decentral.job.checkpoint.missing import is_local_file, list_missing_files
-from hf_decentral.job.checkpoint.model_saves import SHARDING
 from hf_decentral.job.checkpoint.position import read_position, read_state_entry
 from hf_decentral.job.checkpoint.rollback import find_deleted_checkpoints
 from hf_decentral.job.checkpoint.transfer import FileSource, is_sendable, send_checkpoint_files
@@ -113,13 +112,6 @@ def _select_one_save(copies: Sequence[_LocalCopy]) -> dict[int, _LocalCopy]:
     return {rank: copy for rank, copy in held.items() if copy.manifest.get("token") in tokens}
 
 
-def _is_foreign(plugin: CheckpointablePlugin, held: dict[int, _LocalCopy]) -> bool:
-    """Return whether a checkpoint is in a sharding library's format, which is loaded by unpickling."""
-    if plugin.accelerator.distributed_type == "DEEPSPEED" and plugin.handler.config.mesh is not None:
-        return not held[min(held)].manifest  # nodes under ZeRO write only workers' files
-    return plugin.accelerator.distributed_type in SHARDING and SHARDS not in held[min(held)].manifest
-
-
 def _lacks_worker_files(held: dict[int, _LocalCopy]) -> bool:
     """Return whether some workers' files, but not all, are on none of the disks."""
     saved = range(get_saved_world_size(held[min(held)].manifest)[1])
@@ -154,7 +146,8 @@ def find_latest_checkpoint(
                 )
             continue
         held = _select_one_save(gather(_LocalCopy.read(folder)))
-        if held and not (common and (_lacks_worker_files(held) or _is_foreign(plugin, held))):
+        can_send = held and plugin.stock_files.can_send(held[min(held)].manifest)
+        if held and (not common or (can_send and not _lacks_worker_files(held))):
             return folder
     return common
 
@@ -175,7 +168,7 @@ def share_checkpoint(plugin: CheckpointablePlugin, folder: Path, compares: bool 
     if not held:
         return
     manifest, lacking = held[min(held)].manifest, [rank for rank in ranks if rank not in held]
-    if _is_foreign(plugin, held):
+    if not plugin.stock_files.can_send(manifest):
         if lacking:
             raise _make_copy_by_hand_error(folder, lacking, list(held), gather(get_machine()))
         return

@@ -5,12 +5,11 @@ In a file, such a range is a shard (see ``shards.py``) with ``"placements": [{"s
 
 from __future__ import annotations
 
-import weakref
-from collections.abc import Collection, Sequence
-from typing import Any, Protocol
+from collections.abc import Sequence
+from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 State = dict[str, Any]
 SHARD = "decentral_shard"
@@ -19,34 +18,6 @@ ENGINE_KEY = "deepspeed_engine"
 """The key of DeepSpeed's counters, loss scale and schedule in an optimizer's saved state."""
 FLAT_STATE_KEY = "deepspeed_flat_state"
 """The key of moments that cannot be split by parameter. They fit only the process that saved them."""
-
-
-class FlatWeights(Protocol):
-    """Reads and writes a model's weights in place of ``state_dict()`` and ``load_state_dict()``."""
-
-    def get_local_state(self) -> State:
-        """Return the model's state, with this process's shards in place of the sharded parameters."""
-
-    def gather_state(self, is_receiver: bool, names: Collection[str] | None) -> State:
-        """Return the whole weights, as ``snapshot.get_full_state_dict`` does."""
-
-    def load_sharded(self, state: State) -> set[str]:
-        """Load the sharded parameters from shards or whole tensors, and return all their names."""
-
-
-# Not on the model, which a script may copy or pickle.
-_registered: weakref.WeakKeyDictionary[nn.Module, weakref.ref[FlatWeights]] = weakref.WeakKeyDictionary()
-
-
-def register_flat_weights(model: nn.Module, weights: FlatWeights, owner: object) -> None:
-    """Make checkpoints reach a model's weights through ``weights``, for as long as ``owner`` exists."""
-    vars(owner)["_hf_decentral_weights"] = weights
-    _registered[model] = weakref.ref(weights)
-
-
-def find_flat_weights(model: nn.Module) -> FlatWeights | None:
-    """Return what was registered for a model, or None."""
-    return _registered[model]() if model in _registered else None
 
 
 def encode_shard(values: Tensor, shape: Sequence[int], start: int) -> State:

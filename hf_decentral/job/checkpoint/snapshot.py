@@ -3,28 +3,65 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from copy import copy, deepcopy
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary, ref
 
 import numpy as np
 import torch
 from accelerate import Accelerator
 from safetensors.torch import load_file
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from hf_decentral.job.checkpoint.flat_shards import find_flat_weights
 from hf_decentral.sync.gossip.registry import STATE_KEY
 from hf_decentral.sync.replicas.local_tensors import is_worker_local
-from hf_decentral.sync.replicas.parameters import get_whole_shape, is_dtensor, to_local
+from hf_decentral.sync.replicas.parameters import get_script_optimizer, get_whole_shape, is_dtensor, to_local
 from hf_decentral.utils.shard_reads import read_local_state
 
 if TYPE_CHECKING:
     from hf_decentral.sync.gossip.handle import Gossip
 
 State = dict[str, Any]
+# Not on the model, which a script may copy or pickle.
+_registered: WeakKeyDictionary[nn.Module, ref[ModelWeights]] = WeakKeyDictionary()
+
+
+class ModelWeights:
+    """Reads and writes a model's weights. A library that keeps them outside the model has a subclass."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self._model = model
+
+    @classmethod
+    def find(cls, model: nn.Module) -> ModelWeights:
+        """Return what was registered for a model, or else the default."""
+        return (model in _registered and _registered[model]()) or cls(model)
+
+    def register(self, owner: object) -> None:
+        """Make checkpoints reach the model's weights through this object, for as long as ``owner`` exists."""
+        vars(owner)["_hf_decentral_weights"] = self
+        _registered[self._model] = ref(self)
+
+    def get_local_state(self) -> State:
+        """Return what this process holds of the model's state."""
+        return read_local_state(self._model)
+
+    def gather_state(self, is_receiver: bool, names: Collection[str] | None) -> State:
+        """Return the full weights, as :func:`get_full_state_dict` does."""
+        if any(map(is_dtensor, (state := self._read_state(names)).values())):
+            return gather_tensors(self._read_state(names, keep_vars=True), is_receiver, gather_tensor)
+        return state
+
+    def _read_state(self, names: Collection[str] | None, **options: bool) -> State:
+        state = read_local_state(self._model, **options)
+        return state if names is None else {name: item for name, item in state.items() if name in names}
+
+    def load_outside_model(self, state: State) -> set[str]:
+        """Load the weights that ``load_state_dict()`` cannot reach, and return all their names."""
+        return set()
 
 
 def get_models(accelerator: Accelerator) -> list[nn.Module]:
@@ -43,10 +80,7 @@ def build_compatibility_fingerprint(accelerator: Accelerator) -> dict[str, str]:
             if isinstance(tensor, torch.Tensor):
                 fingerprint[f"{name} of model {k}"] = f"{list(get_whole_shape(tensor))} of {tensor.dtype}"
     for kind, objects in (
-        (
-            "optimizer",
-            [vars(o.optimizer).get("flat_optimizer", o.optimizer) for o in accelerator._optimizers],
-        ),
+        ("optimizer", [get_script_optimizer(o.optimizer) for o in accelerator._optimizers]),
         ("scheduler", [getattr(s, "scheduler", s) for s in accelerator._schedulers]),
         ("registered object", accelerator._custom_objects),
     ):
@@ -58,14 +92,9 @@ def build_compatibility_fingerprint(accelerator: Accelerator) -> dict[str, str]:
 def get_model_and_optimizer_states(accelerator: Accelerator) -> State:
     """Return the state dicts of models and optimizers, which differ between workers only under gossip."""
     return {
-        "models": [get_local_state_dict(m) for m in get_models(accelerator)],
+        "models": [ModelWeights.find(m).get_local_state() for m in get_models(accelerator)],
         "optimizers": [o.state_dict() for o in accelerator._optimizers],
     }
-
-
-def get_local_state_dict(model: nn.Module) -> State:
-    """Return what this process holds of a model's state."""
-    return flat.get_local_state() if (flat := find_flat_weights(model)) else read_local_state(model)
 
 
 def list_frozen_parameter_keys(model: nn.Module, local_tensors: Iterable[torch.Tensor] = ()) -> set[str]:
@@ -93,24 +122,28 @@ def get_full_state_dict(model: nn.Module, is_receiver: bool, names: Collection[s
     For a sharded model, all processes that hold its shards must call this, and those that pass
     ``is_receiver=False`` get an empty dict. ``names`` selects a subset of the keys.
     """
-    if flat := find_flat_weights(model):
-        return flat.gather_state(is_receiver, names)
-    state: State = read_local_state(model)
-    if names is not None:
-        state = {name: item for name, item in state.items() if name in names}
-    if not any(map(is_dtensor, state.values())):
-        return state
-    whole: State = {}
-    tied: dict[tuple[int, torch.Size], torch.Tensor] = {}  # keyed by the address of the local shard
-    for name, item in state.items():  # one at a time, since the full model may not fit on a device
-        tensor = item.full_tensor() if is_dtensor(item) else item
-        if is_receiver and isinstance(tensor, torch.Tensor):
-            part = to_local(item)
-            place = part.data_ptr() or id(item), item.shape
-            whole[name] = tied.setdefault(place, tensor.cpu())
-        elif is_receiver:
-            whole[name] = tensor
-    return whole
+    return ModelWeights.find(model).gather_state(is_receiver, names)
+
+
+def gather_tensor(tensor: Tensor) -> Tensor:
+    """Return the whole of a tensor that may be sharded, and offloaded. Collective inside a node."""
+    if not is_dtensor(tensor):
+        return tensor.detach()
+    on_device: Any = tensor.to(tensor.device_mesh.device_type)
+    whole: Tensor = on_device.full_tensor()
+    return whole.detach()
+
+
+@torch.no_grad()
+def gather_tensors(state: State, is_receiver: bool, gather: Callable[[Tensor], Tensor]) -> State:
+    """Replace a state's tensors by whole copies on the CPU, one at a time. Tied ones stay tied."""
+    copies = {}
+    for tensor in dict.fromkeys(filter(torch.is_tensor, state.values())):
+        whole = gather(tensor)
+        if is_receiver:
+            copies[id(tensor)] = whole.to("cpu", copy=True)
+    state.update({name: copies.get(id(item), item) for name, item in state.items()})
+    return state if is_receiver else {}
 
 
 def clone_state_dict(state: State) -> State:
@@ -195,18 +228,20 @@ def load_weights_strict(model: nn.Module, state_dict: State) -> None:
 
     Of tied weights, only one needs to be present.
     """
-    missing, own_values = load_weights_non_strict(model, state_dict), read_local_state(model)
-    loaded = {to_local(own_values[name]).data_ptr() for name in state_dict if name in own_values}
-    if find_flat_weights(model):
-        loaded.discard(0)  # the address of every parameter that ZeRO-3 has emptied
-    if absent := [n for n in missing if to_local(own_values[n]).data_ptr() not in loaded]:
+    missing, present = load_weights_non_strict(model, state_dict), read_local_state(model, keep_vars=True)
+
+    def identify(name: str) -> int:
+        return to_local(present[name]).data_ptr() or id(present[name])  # an empty shard has no address
+
+    loaded = set(map(identify, state_dict.keys() & present.keys()))
+    if absent := [name for name in missing if identify(name) not in loaded]:
         raise KeyError(f"missing weights {absent}")
 
 
 def load_weights_non_strict(model: nn.Module, state_dict: State) -> list[str]:
     """Load weights into a model that may be sharded, and return the keys that ``state_dict`` lacks."""
     own, values = read_local_state(model), copy(state_dict)  # a copy keeps the modules' versions
-    loaded = flat.load_sharded(values) if (flat := find_flat_weights(model)) else set()
+    loaded = ModelWeights.find(model).load_outside_model(values)
     for name in loaded:
         values.pop(name, None)
     values.update({name: shard_like_dtensor(own.get(name), value) for name, value in values.items()})

@@ -30,7 +30,6 @@ from hf_decentral.job.checkpoint import clipping, replicas, snapshot
 from hf_decentral.job.checkpoint.directory import ACCELERATE_PREFIX, CheckpointDir
 from hf_decentral.job.checkpoint.disks import warn_if_disks_not_shared
 from hf_decentral.job.checkpoint.folder import (
-    MANIFEST,
     RECEIVED,
     WORKER,
     CheckpointWriter,
@@ -44,6 +43,7 @@ from hf_decentral.job.checkpoint.folder import (
 )
 from hf_decentral.job.checkpoint.rescue import report_loop_checkpoint
 from hf_decentral.job.checkpoint.snapshot import State
+from hf_decentral.job.checkpoint.source import Source, choose_source, is_accelerate_checkpoint
 from hf_decentral.job.checkpoint.workers import (
     CUSTOM_OBJECTS,
     CheckpointablePlugin,
@@ -215,7 +215,7 @@ def load_state(
     folder = _find_and_share_checkpoint(plugin, input_dir)
     switch = Switch.read(folder, plugin, clipping.restore_headroom(plugin.accelerator, folder))
     with convert_loaded_states(plugin.accelerator._optimizers, switch):
-        if all(plugin.handler.gather(_is_accelerate_checkpoint(folder))):
+        if choose_source(plugin, folder, is_loop=True) is Source.STOCK_FILES:
             _load_accelerate_checkpoint(plugin, folder, load_model_kwargs)
         else:
             _load_worker_files(plugin, folder)
@@ -251,7 +251,7 @@ def _find_and_share_checkpoint(
         directory = _get_checkpoint_dir(plugin)
         directory.restore_backups(accelerator.process_index, plugin.handler.gather)
         latest = copies.find_latest_checkpoint(
-            plugin, directory, lambda f: is_checkpoint_complete(f) or _is_accelerate_checkpoint(f)
+            plugin, directory, lambda f: is_checkpoint_complete(f) or is_accelerate_checkpoint(f)
         )
         # Without one, loading the newest folder reports what it lacks.
         folder = latest or directory.get_checkpoint_path(max(directory.list_all_checkpoints(), default=0))
@@ -268,25 +268,15 @@ def _find_and_share_checkpoint(
     return folder
 
 
-def _is_accelerate_checkpoint(folder: Path) -> bool:
-    """Return whether stock Accelerate wrote this checkpoint."""
-    return not (folder / MANIFEST).exists() and any(folder.glob("random_states_*.pkl"))
-
-
 def _load_accelerate_checkpoint(plugin: CheckpointablePlugin, folder: Path, options: dict[str, Any]) -> None:
     """Load a checkpoint of stock Accelerate on every worker. Collective."""
-    from hf_decentral.job.checkpoint.switch import load_sharded_adam_states
-
-    def load() -> None:
-        with load_sharded_adam_states(plugin.accelerator._optimizers, folder), keep_state_dict_sharded():
-            Accelerator.load_state(plugin.accelerator, str(folder), **options)
-
-    if plugin.accelerator.is_fsdp2 and not plugin.handler.uses_stock_all_reduce:
-        from hf_decentral.job.checkpoint import stock_fsdp
-
-        stock_fsdp.check_stock_checkpoint(plugin, folder)
-        stock_fsdp.check_saved_groups(plugin, folder)
-    run_on_all_ranks(plugin.handler.gather, load, describe_partly_loaded_checkpoint(folder))
+    load = partial(Accelerator.load_state, plugin.accelerator, str(folder), **options)
+    plugin.stock_files.check_checkpoint(folder)
+    with (
+        plugin.stock_files.adapt_optimizers(plugin.accelerator._optimizers, folder),
+        keep_state_dict_sharded(),
+    ):
+        run_on_all_ranks(plugin.handler.gather, load, describe_partly_loaded_checkpoint(folder))
     plugin.progress.load_state_dict({})
     plugin.handler.load_state_dict(())
     for handle in plugin.handler.handles:

@@ -3,31 +3,24 @@
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import torch
 from accelerate.optimizer import AcceleratedOptimizer
-from torch.optim import Adam, AdamW, Optimizer
+from torch.optim import Adam, Optimizer
 
-from hf_decentral.job.checkpoint.edits import FSDP_OPTIMIZER
 from hf_decentral.job.checkpoint.folder import list_ranks_by_worker, read_manifest
 from hf_decentral.job.checkpoint.snapshot import State
 from hf_decentral.job.checkpoint.workers import CheckpointablePlugin
 from hf_decentral.job.config.strategy import ALLREDUCE, SyncStrategy
-from hf_decentral.optimizers import DECOUPLED, STEP_SCALE, conversion, describe_window
+from hf_decentral.optimizers import conversion, describe_window
 from hf_decentral.optimizers.accum_adam import AccumAdam
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.gossip.registry import STATE_KEY, find_gossip_handle
-from hf_decentral.sync.replicas.parameters import get_params, is_dtensor
+from hf_decentral.sync.replicas.parameters import get_script_optimizer
 from hf_decentral.utils.log import warn_once
-from hf_decentral.utils.patching import temporarily_set_attributes
-
-_OPTIONAL_KEYS = (DECOUPLED, STEP_SCALE)  # of AccumAdam's param groups
-_INDEXED_GROUP_KEY = re.compile(rb"param_groups\.\d+\.(\w+)")
 
 
 class Method(NamedTuple):
@@ -100,7 +93,7 @@ class Switch(NamedTuple):
         return converted
 
     def _convert_moments(self, optimizer: Optimizer, state: State) -> State:
-        optimizer = getattr(optimizer, "flat_optimizer", optimizer)  # the one inside ZeRO
+        optimizer = get_script_optimizer(optimizer)
         groups = optimizer.param_groups
         # torch reports another number of groups.
         if not isinstance(optimizer, Adam | AccumAdam) or len(groups) != len(state["param_groups"]):
@@ -144,64 +137,3 @@ def convert_loaded_states(optimizers: Sequence[Any], switch: Switch) -> Iterator
             if hasattr(optimizer, "_optimizer_load_state_dict_pre_hooks"):  # some wrappers have no hooks
                 stack.enter_context(optimizer.register_load_state_dict_pre_hook(switch.convert, prepend=True))
         yield
-
-
-@contextmanager
-def load_sharded_adam_states(optimizers: Sequence[Any], folder: Path) -> Iterator[None]:
-    """Return a context in which each AccumAdam has the form of the FSDP files that it is to load.
-
-    FSDP reads only the entries that the optimizer already has, and demands each of them.
-    """
-    with ExitStack() as stack:
-        for index, prepared in enumerate(optimizers):
-            optimizer = getattr(prepared, "optimizer", None)
-            if not isinstance(optimizer, AccumAdam):
-                continue
-            is_fsdp2 = any(map(is_dtensor, get_params(optimizer)))
-            saved = _read_group_keys(folder, index, is_fsdp2)
-            for group in optimizer.param_groups if STEP_SCALE in saved else ():
-                group.setdefault(STEP_SCALE, 1.0)
-            if "accum" in saved:
-                stack.enter_context(_hide_unsaved_keys(optimizer, saved))
-            elif "amsgrad" in saved and is_fsdp2:
-                stack.enter_context(temporarily_set_attributes(prepared, optimizer=_make_stand_in(optimizer)))
-        yield
-
-
-@contextmanager
-def _hide_unsaved_keys(optimizer: AccumAdam, saved: set[str]) -> Iterator[None]:
-    """Return a context without the optional group keys that the files lack, so that the saved run decides."""
-    unsaved = [key for key in _OPTIONAL_KEYS if key not in saved]
-    hidden = [
-        (group, key, group.pop(key)) for group in optimizer.param_groups for key in unsaved if key in group
-    ]
-    try:
-        yield
-    finally:
-        for group, key, value in hidden:  # still in use only if no state was loaded
-            group[key] = value
-
-
-def _make_stand_in(optimizer: AccumAdam) -> AdamW:
-    """Return an AdamW for the same parameters, which passes on the state that it loads."""
-    groups = [
-        {name: value for name, value in group.items() if name not in ("accum", "horizon", STEP_SCALE)}
-        for group in optimizer.param_groups
-    ]
-    stand_in = AdamW(groups)
-    for param in get_params(optimizer):
-        if param.requires_grad:  # without a state, FSDP would take a step to create one
-            moments = {name: torch.zeros_like(param) for name in ("exp_avg", "exp_avg_sq")}
-            stand_in.state[param] = {"step": torch.tensor(0.0), **moments}
-    stand_in.register_load_state_dict_post_hook(lambda loaded: optimizer.load_state_dict(loaded.state_dict()))
-    return stand_in
-
-
-def _read_group_keys(folder: Path, index: int, is_fsdp2: bool) -> set[str]:
-    """Return the keys of the param groups in an optimizer's FSDP files; none if it loads a whole state."""
-    if (path := folder / f"optimizer_{index}" / ".metadata").is_file():
-        return {key.decode() for key in _INDEXED_GROUP_KEY.findall(path.read_bytes())}  # without unpickling
-    path = folder / (f"optimizer_{index}.bin" if index else FSDP_OPTIMIZER)
-    if not is_fsdp2 or not path.is_file():
-        return set()
-    return set().union(*torch.load(path, "cpu", weights_only=True, mmap=True)["param_groups"])

@@ -26,6 +26,7 @@ from hf_decentral.job.checkpoint.folder import (
 )
 from hf_decentral.job.checkpoint.progress import CompletedStepCounter
 from hf_decentral.job.checkpoint.snapshot import State
+from hf_decentral.job.checkpoint.stock_files import StockFiles
 from hf_decentral.job.config.strategy import ALLREDUCE, SyncStrategy
 from hf_decentral.sync.codecs.gradients.formats import (
     ADAPTER_CHOICES,
@@ -53,6 +54,7 @@ class CheckpointablePlugin(Protocol):
     """The attributes and methods of ``DecentralizedPlugin`` that saving and loading checkpoints need."""
 
     progress: CompletedStepCounter
+    stock_files: StockFiles
 
     @property
     def accelerator(self) -> Accelerator:

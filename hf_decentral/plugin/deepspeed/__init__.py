@@ -6,10 +6,10 @@ partition.py      where ZeRO keeps this process's weights and gradients
 weights.py        those weights, for gossip and for checkpoints
 optimizer.py      ZeRO's whole step as a torch optimizer, and its state by parameter
 gradients.py      quantized All-Reduce of the nodes' gradients
-model_files.py    loads what save_pretrained() has written
+model_files.py    loads a Trainer's model files and optimizer.pt
 engine_files.py   the engine's own save_checkpoint() and load_checkpoint()
 memory.py         what the job keeps in a node's memory
-preparing.py      connects these to an Accelerator
+backend.py        connects these to an Accelerator
 
 DeepSpeed is optional, so only functions import it.
 """

@@ -10,9 +10,10 @@ from pathlib import Path
 from typing import Any
 
 from hf_decentral.errors import CheckpointError
-from hf_decentral.job.checkpoint.stock_fsdp import describe_restart
+from hf_decentral.job.checkpoint.stock_files import describe_restart
 from hf_decentral.plugin.deepspeed.nodes import NodeGroups
 from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.utils.combinations import REFUSED, ZERO
 
 _LAYOUT, _LATEST = "nodes.txt", "latest"
 
@@ -20,8 +21,8 @@ _LAYOUT, _LATEST = "nodes.txt", "latest"
 def make_stock_checkpoint_error(folder: Path) -> CheckpointError:
     """Return the error for a checkpoint whose optimizer state the nodes cannot read."""
     return CheckpointError(
-        f"{folder} has no optimizer state for these nodes; stock DeepSpeed spreads one over all processes",
-        "expected a checkpoint of a run in which each node was a worker",
+        f"{folder} has no optimizer state for these nodes",
+        REFUSED[ZERO]["a stock checkpoint"].reason,
         describe_restart(folder),
     )
 

@@ -1,22 +1,77 @@
-"""Read the files of ``save_pretrained`` under the names that the parameters have in a model under ZeRO."""
+"""Load a Trainer's model files and ``optimizer.pt`` into ZeRO's buffers."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import torch
 from safetensors.torch import load_file
 
 from hf_decentral.job.checkpoint import snapshot
+from hf_decentral.job.checkpoint.edits import OPTIMIZER_FILES
+from hf_decentral.job.checkpoint.folder import SHARDS, read_manifest, run_on_all_ranks
 from hf_decentral.job.checkpoint.snapshot import State
+from hf_decentral.job.checkpoint.stock_files import StockFiles
+from hf_decentral.job.checkpoint.workers import describe_partly_loaded_checkpoint, list_saved_ranks
+from hf_decentral.plugin.deepspeed.engine_files import make_stock_checkpoint_error
+from hf_decentral.utils.log import warn_once
+
+_OPTIMIZER, _SCHEDULER = OPTIMIZER_FILES[:2]
 
 
-def load_model_files(model: Any, folder: Path) -> None:
-    """Load a saved model or adapter into ZeRO's master weights. Collective inside the node."""
-    if getattr(model, "peft_config", None):
-        snapshot.load_weights_non_strict(model, _read_adapters(model, folder))
-    else:
-        snapshot.load_weights_strict(model, _read_model(model, folder))
+class ZeroFiles(StockFiles):
+    """Loads an unsharded Trainer's files, which the nodes write in place of DeepSpeed's."""
+
+    follows_edits = False
+
+    def needs_worker_files(self, has_several_disks: bool) -> bool:
+        """Return True, since only those files have the master weights."""
+        return True
+
+    def can_send(self, manifest: dict[str, Any]) -> bool:
+        """Return whether this package, and not stock DeepSpeed, wrote a checkpoint."""
+        return bool(manifest)
+
+    def check_checkpoint(self, folder: Path) -> None:
+        """Refuse a checkpoint whose optimizer state is in another library's files. Collective."""
+        manifest = read_manifest(folder)
+        is_readable = bool(list_saved_ranks(folder)) or (folder / _OPTIMIZER).is_file()
+        has_only_weights = bool(manifest) and SHARDS not in manifest and not any(folder.glob("optimizer*"))
+        if not all(self._handler.gather(is_readable or has_only_weights)):
+            raise make_stock_checkpoint_error(folder)
+
+    def load_model(
+        self, folder: Path, model: Any, load_stock: Callable[[], None], has_several_disks: bool
+    ) -> None:
+        """Load a saved model or adapter into ZeRO's master weights. Collective."""
+
+        def load() -> None:
+            if getattr(model, "peft_config", None):
+                snapshot.load_weights_non_strict(model, _read_adapters(model, folder))
+            else:
+                snapshot.load_weights_strict(model, _read_model(model, folder))
+
+        run_on_all_ranks(self._handler.gather, load, describe_partly_loaded_checkpoint(folder))
+
+    def get_saved_optimizer(self, optimizer: Any) -> Any:
+        """Return the optimizer that has ZeRO's state by parameter."""
+        return self._accelerator._optimizers[0]
+
+    def load_optimizer(self, folder: Path, scheduler: Any, load_stock: Callable[[], None]) -> None:
+        """Load this process's part of an unsharded optimizer's state, and the schedule. Collective."""
+
+        def load() -> None:
+            for name, target in {_OPTIMIZER: self._accelerator._optimizers[0], _SCHEDULER: scheduler}.items():
+                target.load_state_dict(torch.load(folder / name, "cpu", weights_only=True, mmap=True))
+
+        if all(self._handler.gather((folder / _OPTIMIZER).is_file() and (folder / _SCHEDULER).is_file())):
+            run_on_all_ranks(self._handler.gather, load, describe_partly_loaded_checkpoint(folder))
+        else:
+            warn_once(
+                f"{folder} lacks {_OPTIMIZER} or {_SCHEDULER}, so the moments and the schedule restart."
+            )
 
 
 def _read_model(model: Any, folder: Path) -> State:

@@ -14,14 +14,15 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from accelerate import PartialState
+from packaging.specifiers import SpecifierSet
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 
 from hf_decentral.job.config.settings import Settings
+from hf_decentral.plugin.backend import BETWEEN, INSIDE, check_node_sizes, needs_nodes
 from hf_decentral.plugin.deepspeed import config as configs
 from hf_decentral.plugin.deepspeed.config import make_zero_refusal
 from hf_decentral.plugin.sync_config import build_sync_config
-from hf_decentral.sync.codecs.gradients.formats import PLAIN
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
 from hf_decentral.sync.replicas.handshake import check_same_on_all_workers
 from hf_decentral.sync.replicas.initial_weights import get_named_tensors, synchronize_over_group
@@ -35,8 +36,7 @@ from hf_decentral.utils.log import warn_once
 
 Method = Callable[..., Any]
 IS_TRAINED = "_hf_decentral_is_trained"  # an attribute of the parameters that may differ between the nodes
-_TESTED_VERSION = "0.20"  # as in pyproject.toml
-_BETWEEN, _INSIDE = "dp_replicate", "dp_shard_cp"  # as Accelerate names them for FSDP2
+_VERSIONS = ">=0.16,<0.21"  # as in pyproject.toml
 
 
 class NodeGroups:
@@ -46,7 +46,6 @@ class NodeGroups:
         inside: the processes of this node.
         between: those that hold this process's slice, one on each node.
         mesh: both as a device mesh.
-        axis: its dimension across the nodes.
         mpu: the object from which DeepSpeed reads its groups.
     """
 
@@ -60,9 +59,8 @@ class NodeGroups:
             [self.between, self.inside],
             PartialState().device.type,
             torch.tensor(nodes),
-            mesh_dim_names=(_BETWEEN, _INSIDE),
+            mesh_dim_names=(BETWEEN, INSIDE),
         )
-        self.axis = self.mesh[_BETWEEN]
         self.mpu = SimpleNamespace(
             get_data_parallel_group=lambda: self.inside,
             get_data_parallel_rank=self.inside.rank,
@@ -93,8 +91,7 @@ def choose_groups(config: configs.Config, settings: Settings) -> None:
     if _active is not None and groups.mpu is _active.mpu:
         groups.mpu = None  # each engine leaves its own there
     _active = None
-    is_stock = not settings.strategy.uses_gossip and settings.averaging == PLAIN
-    if is_stock or settings.lighthouse or not dist.is_initialized():  # the plugin refuses the last two
+    if not needs_nodes(settings) or not dist.is_initialized():  # the plugin refuses the latter
         return
     configs.check_settings(settings)
     configs.check_config(config)
@@ -111,18 +108,7 @@ def _create_groups(world: object, hosts: Hosts, timeout: float) -> NodeGroups:
     They are cached because a ZeRO-3 parameter keeps the group that partitioned it.
     """
     nodes = find_nodes(hosts)
-    if len(nodes) == 1:
-        raise make_zero_refusal(
-            f"DEEPSPEED shares one model among all {len(nodes[0])} processes, which are on one node",
-            "under ZeRO a node is one worker, so gossip and compression need several",
-            "start the job on several nodes, or divide this one with `decentral_hosts: 2`",
-        )
-    if len(set(sizes := list(map(len, nodes)))) > 1:
-        raise make_zero_refusal(
-            f"the nodes have {', '.join(map(str, sizes))} processes",
-            "expected equally many, since each sends its slice of ZeRO to one process of another node",
-            f"start {min(sizes)} on each, as with `num_processes: {min(sizes) * len(sizes)}`",
-        )
+    check_node_sizes("DeepSpeed", list(map(len, nodes)), smallest=1)
     return NodeGroups(nodes, timedelta(seconds=timeout))
 
 
@@ -130,10 +116,10 @@ def _create_groups(world: object, hosts: Hosts, timeout: float) -> NodeGroups:
 def _patch_deepspeed() -> None:
     import deepspeed
 
-    if not deepspeed.__version__.startswith(f"{_TESTED_VERSION}."):
+    if not SpecifierSet(_VERSIONS).contains(deepspeed.__version__, prereleases=True):
         warn_once(
-            f"DeepSpeed {deepspeed.__version__} is installed, but the nodes read ZeRO's buffers as version "
-            f"{_TESTED_VERSION} lays them out. To get that, run: pip install 'deepspeed=={_TESTED_VERSION}.*'"
+            f"DeepSpeed {deepspeed.__version__} is installed, and may store ZeRO's buffers differently than "
+            f"the nodes expect. For a tested version, run: pip install 'deepspeed{_VERSIONS}'"
         )
     _wrap_while_active(deepspeed.zero.Init, "__init__", _partition_inside_node)
     _wrap_while_active(deepspeed.zero.GatheredParameters, "__exit__", _send_edits_to_nodes)

@@ -8,10 +8,11 @@ from itertools import count
 from typing import Any, cast
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
 
-from hf_decentral.job.checkpoint.flat_shards import ENGINE_KEY, FLAT_STATE_KEY, State
+from hf_decentral.job.checkpoint.flat_shards import ENGINE_KEY, FLAT_STATE_KEY, SHARD, State
 from hf_decentral.plugin.deepspeed.partition import FlatBuffer, Partition
 from hf_decentral.plugin.deepspeed.weights import (
     MasterSlices,
@@ -19,8 +20,10 @@ from hf_decentral.plugin.deepspeed.weights import (
     find_saved_part,
     make_layout_error,
 )
-from hf_decentral.sync.gossip.registry import find_gossip_handle
+from hf_decentral.sync.gossip.registry import STATE_KEY, find_gossip_handle
 from hf_decentral.sync.replicas.parameters import get_params
+from hf_decentral.sync.transport import messages
+from hf_decentral.utils.log import warn_once
 
 _COUNTERS = ("global_steps", "global_samples", "skipped_steps")
 _LOSS_SCALE = ("cur_scale", "cur_iter", "last_overflow_iter", "cur_hysteresis")
@@ -95,6 +98,26 @@ class ZeroOptimizer(Optimizer):
             state[FLAT_STATE_KEY] = {"parts": self._describe_parts(), "entries": entries}
         for hook in self._optimizer_state_dict_post_hooks.values():
             state = hook(self, state) or state
+        return state
+
+    def gather_state_dict(self, is_receiver: bool) -> State:
+        """Return an unsharded optimizer's state; only a receiver gets moments. Collective in the node."""
+        state, group = self.state_dict(), self._engine.data_parallel_group
+        if any(messages.gather(bool(state.pop(FLAT_STATE_KEY, None)), group)):
+            warn_once(
+                "Checkpoints lack this optimizer's moments, which need `--save_workers true` under ZeRO."
+            )
+            state["state"] = {}
+        if rounds := state.get(STATE_KEY):
+            rounds["states"] = None  # they fit only this process's slices
+        parts = [part for buffer in self._buffers for part in buffer.parts]
+        for index, entry in state["state"].items():
+            for name in [name for name, value in entry.items() if isinstance(value, dict)]:
+                values, part = entry[name][SHARD], parts[index]
+                full = values.new_zeros(entry[name]["shape"], device=self._engine.device)
+                full.view(-1)[part.start : part.start + part.size] = values
+                dist.all_reduce(full, group=group)
+                entry[name] = full.cpu() if is_receiver else None
         return state
 
     def load_state_dict(self, state_dict: State) -> None:

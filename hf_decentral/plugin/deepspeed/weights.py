@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from hf_decentral.errors import CheckpointError
 from hf_decentral.job.checkpoint import flat_shards
 from hf_decentral.job.checkpoint.flat_shards import State
+from hf_decentral.job.checkpoint.snapshot import ModelWeights, gather_tensors
 from hf_decentral.plugin.deepspeed.config import make_zero_refusal
 from hf_decentral.plugin.deepspeed.partition import Part, Partition, find_stored_part
 from hf_decentral.sync.gossip.registry import list_gossip_handles
@@ -145,29 +146,22 @@ def make_layout_error(subject: str) -> CheckpointError:
     )
 
 
-def gather_whole_state(model: nn.Module, is_receiver: bool, names: Collection[str] | None) -> State:
-    """Return a model's weights on the CPU. Under ZeRO-3 that is collective, and only receivers get them."""
+def _gather_partitioned(tensor: Tensor) -> Tensor:
     import deepspeed
 
-    is_receiver = is_receiver or not any(hasattr(p, "ds_tensor") for p in model.parameters())
-    state = {n: item for n, item in model.state_dict(keep_vars=True).items() if names is None or n in names}
-    copies: dict[int, Tensor] = {}
-    for tensor in dict.fromkeys(filter(torch.is_tensor, state.values())):  # tied weights stay tied
-        with deepspeed.zero.GatheredParameters(tensor):
-            if is_receiver:
-                copies[id(tensor)] = tensor.detach().to("cpu", copy=True)
-    return {name: copies.get(id(item), item) for name, item in state.items()} if is_receiver else {}
+    with deepspeed.zero.GatheredParameters(tensor):
+        return tensor.detach()
 
 
-class ZeroWeights:
-    """Reads and writes one engine's weights for checkpoints; see ``flat_shards.FlatWeights``.
+class ZeroWeights(ModelWeights):
+    """Reads and writes one engine's weights for checkpoints.
 
     Attributes:
         trained: the optimizer's partition and slices; None if the engine only evaluates.
     """
 
     def __init__(self, model: nn.Module, node: Any) -> None:
-        self._model = model
+        super().__init__(model)
         self._node = node
         self.trained: tuple[Partition, MasterSlices] | None = None
 
@@ -188,10 +182,11 @@ class ZeroWeights:
         return self._model.state_dict() | shards
 
     def gather_state(self, is_receiver: bool, names: Collection[str] | None) -> State:
-        """Return the whole weights on the CPU."""
-        return gather_whole_state(self._model, is_receiver, names)
+        """Return the full weights on the CPU. Under ZeRO-3 that is collective, and only for receivers."""
+        is_receiver = is_receiver or not any(hasattr(p, "ds_tensor") for p in self._model.parameters())
+        return gather_tensors(self._read_state(names, keep_vars=True), is_receiver, _gather_partitioned)
 
-    def load_sharded(self, state: State) -> set[str]:
+    def load_outside_model(self, state: State) -> set[str]:
         """Load the sharded parameters of a state, and return all their names. Collective inside the node."""
         stored = self._find_stored()
         saved = {

@@ -12,22 +12,13 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from hf_decentral.job.checkpoint.snapshot import shard_like_dtensor
+from hf_decentral.job.checkpoint.snapshot import gather_tensor, shard_like_dtensor
 from hf_decentral.sync.replicas.parameters import (
     find_fsdp_modules,
     is_dtensor,
     reshard_fsdp_modules,
     to_local,
 )
-
-
-def gather_tensor(tensor: Tensor) -> Tensor:
-    """Return the whole of a tensor that may be sharded, and offloaded. Collective inside a node."""
-    if not is_dtensor(tensor):
-        return tensor.detach()
-    on_device: Any = tensor.to(tensor.device_mesh.device_type)
-    whole: Tensor = on_device.full_tensor()
-    return whole.detach()
 
 
 class SummonedParameters:

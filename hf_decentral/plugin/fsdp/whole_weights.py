@@ -18,9 +18,9 @@ from torch import nn
 from torch.distributed.fsdp import FullyShardedDataParallel, StateDictSettings, StateDictType
 
 from hf_decentral.errors import CheckpointError
-from hf_decentral.job.checkpoint.snapshot import State, clone_state_dict
-from hf_decentral.job.checkpoint.stock_fsdp import shard_loaded_weights
-from hf_decentral.plugin.fsdp.summoning import SummonedParameters, gather_tensor
+from hf_decentral.job.checkpoint.snapshot import State, clone_state_dict, gather_tensor, gather_tensors
+from hf_decentral.plugin.fsdp.files import shard_loaded_weights
+from hf_decentral.plugin.fsdp.summoning import SummonedParameters
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.replicas.parameters import find_fsdp_modules, reshard_fsdp_modules
 from hf_decentral.utils.method_wrappers import Method
@@ -79,7 +79,7 @@ class WholeWeights:
             if kind != StateDictType.FULL_STATE_DICT:
                 return clone_state_dict(read())
             is_receiver = dist.get_rank() == 0 or not getattr(config, "rank0_only", False)
-            return _gather_state(read(keep_vars=True), is_receiver)
+            return gather_tensors(read(keep_vars=True), is_receiver, gather_tensor)
 
     def set_state_dict_type(
         self,
@@ -124,18 +124,6 @@ class WholeWeights:
         for child in module.children():
             if recurse or type(child).__name__.removeprefix("FSDP") not in self._layers:
                 yield from self._list_layers(child, recurse)
-
-
-@torch.no_grad()
-def _gather_state(state: State, is_receiver: bool) -> State:
-    """Replace a state's tensors by whole copies on the CPU, one at a time. Tied ones stay tied."""
-    copies = {}
-    for tensor in dict.fromkeys(filter(torch.is_tensor, state.values())):
-        whole = gather_tensor(tensor)
-        if is_receiver:
-            copies[id(tensor)] = whole.to("cpu", copy=True)
-    state.update({name: copies.get(id(item), item) for name, item in state.items()})
-    return state if is_receiver else {}
 
 
 def _refuse_optimizer_read(name: str, *_: Any, **__: Any) -> NoReturn:

@@ -134,8 +134,10 @@ class RunReport:
 
     def state_loop_batch(self, accelerator: Accelerator, prepared: Iterable[object]) -> None:
         """State a loop's global batch, once the script prepares its first loader."""
-        if not self._state.has_trainer and not self._batch:
-            self.state_batch(describe_loop_batch(accelerator, self._settings, prepared))
+        if not self._state.has_trainer and not self._batch and (handler := self._handler()):
+            self.state_batch(
+                describe_loop_batch(accelerator, self._settings, prepared, handler.config.workers)
+            )
 
     def state_loop_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
         """Name a loop's optimizer once it gossips. The startup message may precede the optimizer."""

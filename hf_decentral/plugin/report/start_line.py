@@ -11,6 +11,7 @@ from hf_decentral.job.config.strategy import ALLREDUCE, AUTO, SyncStrategy
 from hf_decentral.optimizers import describe_window
 from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT, PLAIN
 from hf_decentral.sync.handlers.base import describe_workers
+from hf_decentral.sync.replicas.parameters import get_script_optimizer
 from hf_decentral.utils.log import PREFIX
 
 _IN_THE_SENTENCE = ("topology", "averaging", "lighthouse", "slot", "slots")
@@ -55,7 +56,7 @@ def describe_loop_optimizer(optimizer: Optimizer) -> str:
     """Return an optimizer's name, with the window and the horizon of each kind of group that has them."""
     groups = (group for group in optimizer.param_groups if "accum" in group and "horizon" in group)
     windows = dict.fromkeys(f"{describe_window(group)} and horizon={group['horizon']}" for group in groups)
-    name = type(getattr(optimizer, "flat_optimizer", optimizer)).__name__  # the one inside ZeRO
+    name = type(get_script_optimizer(optimizer)).__name__
     return f"{name} with {', or '.join(windows)}" if windows else name
 
 

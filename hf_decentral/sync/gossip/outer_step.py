@@ -27,7 +27,7 @@ from torch.optim import Optimizer
 
 from hf_decentral.sync.gossip.shared_model import SharedModel
 from hf_decentral.sync.replicas.deferred import APPLIES_AVERAGES, RATE_FACTOR
-from hf_decentral.sync.replicas.parameters import get_params
+from hf_decentral.sync.replicas.parameters import get_params, get_script_optimizer
 from hf_decentral.sync.transport import Transport
 from hf_decentral.sync.transport.combine import HALF_DTYPES
 from hf_decentral.utils.log import print_notice_once
@@ -47,7 +47,7 @@ class OuterStep:
     """
 
     def __init__(self, optimizer: Optimizer, transport: Transport, has_owners: bool) -> None:
-        self._optimizer: Optimizer = getattr(optimizer, "flat_optimizer", optimizer)
+        self._optimizer = get_script_optimizer(optimizer)
         self._transport = transport
         # A subclass with a custom step may move the weights in further ways.
         is_accumadam = getattr(type(self._optimizer).step, APPLIES_AVERAGES, False)

@@ -25,7 +25,11 @@ from hf_decentral.sync.gossip.averaging.rules import mark_ddp_ignored_tensors
 from hf_decentral.sync.handlers.state import RunState
 from hf_decentral.sync.handlers.tally import StepStatistics, TrafficCounters
 from hf_decentral.sync.replicas import replicas
-from hf_decentral.sync.replicas.parameters import find_trained_models, get_trainable_shards
+from hf_decentral.sync.replicas.parameters import (
+    find_trained_models,
+    get_script_optimizer,
+    get_trainable_shards,
+)
 from hf_decentral.sync.transport import ProcessTransport, find_host_of_each_worker, messages
 from hf_decentral.sync.transport.lost import (
     WorkerStatusStore,
@@ -178,7 +182,7 @@ class SyncHandler:
         _expose_inner_step_hooks(optimizer)
         self._step_hooks += self.tally.watch_optimizer(optimizer, self.read_traffic_counters)
         self.optimizers.append(optimizer)
-        self.state.optimizer_types = [type(vars(o).get("flat_optimizer", o)) for o in self.optimizers]
+        self.state.optimizer_types = [type(get_script_optimizer(o)) for o in self.optimizers]
         self._step_hooks.append(configure_look_ahead(optimizer, models, self))
         self._clear_offsets = zero_look_ahead_offsets
 

@@ -84,6 +84,11 @@ def reshard_fsdp_modules(modules: Iterable[FSDPModule]) -> None:
         module.reshard()
 
 
+def get_script_optimizer(optimizer: Optimizer) -> Optimizer:
+    """Return the optimizer that the script has built. Under ZeRO, the package sees a stand-in for it."""
+    return cast(Optimizer, vars(optimizer).get("flat_optimizer", optimizer))
+
+
 def get_params(optimizer: Optimizer) -> list[Tensor]:
     """Return the parameters of all groups of an optimizer."""
     return [p for group in optimizer.param_groups for p in group["params"]]

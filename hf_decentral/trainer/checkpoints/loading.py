@@ -2,30 +2,31 @@
 
 from __future__ import annotations
 
-import logging
 import shutil
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
-from accelerate.utils import is_peft_model
-from transformers import Trainer
-
-from hf_decentral.errors import CheckpointError, SettingsError
-from hf_decentral.job.checkpoint import copies, snapshot
+from hf_decentral.errors import SettingsError
+from hf_decentral.job.checkpoint import copies
 from hf_decentral.job.checkpoint.clipping import read_headroom
 from hf_decentral.job.checkpoint.disks import Gather
-from hf_decentral.job.checkpoint.edits import OPTIMIZER_FILES, has_lost_optimizer, list_changed_state_files
+from hf_decentral.job.checkpoint.edits import OPTIMIZER_FILES
 from hf_decentral.job.checkpoint.folder import (
-    SURVIVOR,
     has_rescued_shards,
     lacks_averaged_weights,
     read_manifest,
 )
 from hf_decentral.job.checkpoint.position import read_position
 from hf_decentral.job.checkpoint.rescue import CALL_VARIABLE, RESUME_VARIABLE
-from hf_decentral.job.checkpoint.workers import has_differing_replicas, has_same_world_size
+from hf_decentral.job.checkpoint.source import Source, choose_source
+from hf_decentral.job.checkpoint.workers import (
+    can_resume_exactly,
+    has_same_world_size,
+    list_saved_ranks,
+)
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.gossip.registry import STATE_KEY
 from hf_decentral.trainer.checkpoints import calls, earlier_runs, resuming, saving, unsaved_parameters
@@ -35,9 +36,7 @@ from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.method_wrappers import Method, TrainerLayer, wraps_method
 from hf_decentral.utils.patching import temporarily_set_attributes
 from hf_decentral.utils.shard_reads import keep_state_dict_sharded
-from hf_decentral.utils.wrappers import unwrap_compiled
 
-logger = logging.getLogger(__name__)
 resume_observers: list[Callable[[calls.TrainCall, Gather], None]] = []
 """Each is called on all workers before a ``train()`` loads its checkpoint."""
 
@@ -48,6 +47,7 @@ class CheckpointLoader:
     def __init__(self, trainer: PluginTrainer, checkpoints: TrainerCheckpoints) -> None:
         self._trainer, self._checkpoints = trainer, checkpoints
         self._localize: Callable[[Any], Any] = lambda request: request
+        self.source = Source.STOCK_FILES  # of the latest resume
 
     def restrict_to_host(self, localize: Callable[[Any], Any]) -> None:
         """Make checkpoints this host's own, where ``localize`` turns a request into one for this host."""
@@ -79,8 +79,9 @@ class CheckpointLoader:
                     f"{checkpoint} was saved by a later train() than the one that loads it. To resume each "
                     f"call from its own checkpoint, put {RESUME_VARIABLE}=auto before the command."
                 )
-            if self._has_sharded_workers:
-                self._check_fsdp_can_load(checkpoint)
+            if checkpoint:
+                plugin.stock_files.check_checkpoint(Path(checkpoint))
+            self._check_best_model_loads()
             if trainer.args.process_index == 0:
                 earlier_runs.warn_of_other_runs(Path(folder), checkpoint, call.position.call)
                 earlier_runs.warn_if_adapter_changed(trainer.model, checkpoint)
@@ -92,25 +93,12 @@ class CheckpointLoader:
             for repeated in output.glob(calls.REPEATED_PREFIX + "[0-9a-f]" * 8):
                 shutil.rmtree(repeated, ignore_errors=True)
 
-    @property
-    def _has_sharded_workers(self) -> bool:
-        return self._trainer.accelerator.is_fsdp2 and not self._trainer.plugin.handler.uses_stock_all_reduce
-
-    def _check_fsdp_can_load(self, checkpoint: str | None) -> None:
-        """Refuse now what sharded workers would fail to load, at the start or at the end. Collective."""
-        from hf_decentral.job.checkpoint.stock_fsdp import check_stock_checkpoint
-
+    def _check_best_model_loads(self) -> None:
         trainer = self._trainer
-        if checkpoint:
-            check_stock_checkpoint(trainer.plugin, Path(checkpoint))
-        kind = trainer.accelerator.state.fsdp_plugin.state_dict_type.name
-        if (
-            trainer.args.load_best_model_at_end
-            and self._checkpoints.has_several_disks
-            and kind != "FULL_STATE_DICT"
-        ):
+        lacks_model = self._checkpoints.has_several_disks and not trainer.plugin.stock_files.has_model_file
+        if trainer.args.load_best_model_at_end and lacks_model:
             raise SettingsError(
-                f"load_best_model_at_end was given with {kind}, on nodes that share no disk",
+                "load_best_model_at_end was given with SHARDED_STATE_DICT, on nodes that share no disk",
                 "each node needs all of the best model, but would have only some of its files",
                 "write `fsdp_state_dict_type: FULL_STATE_DICT` under fsdp_config",
             )
@@ -129,9 +117,9 @@ class CheckpointLoader:
     def share_best_checkpoint(self) -> None:
         """Give each disk all files of the checkpoint that the end of training loads. Collective."""
         trainer = self._trainer
-        if self._checkpoints.has_several_disks and trainer.args.load_best_model_at_end:
+        if self._checkpoints.has_copies and trainer.args.load_best_model_at_end:
             best = trainer.state.best_model_checkpoint
-            if all(trainer.plugin.handler.gather(best)) and not trainer.is_fsdp_enabled:
+            if all(trainer.plugin.handler.gather(best)):
                 copies.share_checkpoint(trainer.plugin, Path(str(best)), self._checkpoints.is_writer)
 
     @wraps_method(TrainerLayer.CHECKPOINTS, "_load_from_checkpoint")
@@ -166,120 +154,56 @@ class CheckpointLoader:
         load_shards(self._trainer, folder, part)
 
     def load_model(self, original: Method, checkpoint: str, model: Any) -> None:
-        """Load a checkpoint's weights, converting between full and FSDP-sharded ones if necessary."""
-        trainer, folder, whole = self._trainer, Path(checkpoint), None
-        scattered = trainer.is_fsdp_enabled and self._checkpoints.has_several_disks  # no disk has all files
-        if scattered or saving.is_fsdp_sharded_checkpoint(folder) != trainer.is_fsdp_enabled:
-            whole = saving.read_full_weights(folder)
-        if scattered and not whole and saving.has_state_files_for_world_size(trainer.plugin, folder):
-            return  # the weights come with the optimizer's state
-        if whole:
-            plain = trainer.accelerator.unwrap_model(model or trainer.model, keep_torch_compile=False)
-            snapshot.load_weights_strict(plain, whole)
-        else:
-            with keep_state_dict_sharded():
-                if not self._load_fsdp1_adapter(folder):
-                    original(checkpoint, model)
-
-    def _load_fsdp1_adapter(self, folder: Path) -> bool:
-        """Load an adapter that FSDP1 has saved into FSDP2, and return whether there was one. Collective."""
-        trainer = self._trainer
-        model = unwrap_compiled(trainer.model)
-        if not (trainer.accelerator.is_fsdp2 and is_peft_model(model)):
-            return False
-        from hf_decentral.job.checkpoint import stock_fsdp
-
-        state = stock_fsdp.read_fsdp1_adapter(folder, model)
-        if len(set(trainer.plugin.handler.gather(bool(state)))) > 1:
-            raise CheckpointError(
-                f"only some nodes have the adapter that FSDP1 has saved in {folder}",
-                "each node loads the whole adapter",
-                "copy that folder from the first node to the others",
-            )
-        if state:
-            stock_fsdp.load_adapter(model, state)
-        return bool(state)
+        """Load the weights from a checkpoint's stock files."""
+        plugin, folder, has_several_disks = (
+            self._trainer.plugin,
+            Path(checkpoint),
+            self._checkpoints.has_several_disks,
+        )
+        is_exact = list_saved_ranks(folder) and can_resume_exactly(plugin, read_manifest(folder))
+        is_partial = has_several_disks and plugin.stock_files.is_scattered
+        if is_exact and is_partial and not any(folder.glob("model*.safetensors")):
+            return  # the weights come with the workers' files
+        plain = plugin.accelerator.unwrap_model(model or self._trainer.model, keep_torch_compile=False)
+        plugin.stock_files.load_model(folder, plain, partial(original, checkpoint, model), has_several_disks)
 
     def load_optimizer(self, original: Method, checkpoint: str) -> None:
-        """Load optimizer and scheduler state from per-worker files, or else the Trainer's standard ones."""
-        trainer, plugin, folder = self._trainer, self._trainer.plugin, Path(checkpoint)
-        with (
-            saving.check_loaded_optimizer_type(trainer.optimizer, plugin.settings.algorithm, checkpoint),
-            self._convert_state(folder),
-        ):
-            if has_rescued_shards(folder):
-                with self._keep_chosen_stream(folder):
-                    self._load_shards(folder, "optimizer")
-                saving.load_residuals(plugin, folder)  # for the format that auto chose
-            elif saving.can_average_worker_states(plugin, folder):
-                self._load_worker_states(original, folder)
-            elif self._checkpoints.is_stock and not lacks_averaged_weights(folder):
-                self._load_stock_optimizer(original, folder)
-            elif saving.has_per_worker_states(plugin, folder):
-                self._load_worker_states(original, folder)
-            else:
-                manifest = read_manifest(folder)
-                if has_differing_replicas(manifest) and SURVIVOR not in manifest:
-                    logger.warning(
-                        "%s holds no workers' states: all resume from its weights and optimizer", checkpoint
-                    )
-                self._load_stock_optimizer(original, folder)
-                saving.load_residuals(plugin, folder)
-        unsaved_parameters.load(trainer.optimizer, folder)
-
-    def _convert_state(self, folder: Path) -> AbstractContextManager[None]:
-        """Return a context in which the optimizer converts another method's state. Collective."""
+        """Load the optimizer and the schedule, converting the state of another method. Collective."""
         from hf_decentral.job.checkpoint import switch  # it loads AccumAdam
 
-        trainer, plugin = self._trainer, self._trainer.plugin
+        trainer, plugin, folder = self._trainer, self._trainer.plugin, Path(checkpoint)
+        optimizer = plugin.stock_files.get_saved_optimizer(trainer.optimizer)
+        self.source = choose_source(plugin, folder, is_stock=self._checkpoints.is_stock)
+        if self.source is not Source.WORKER_STATES:  # whose loading says more
+            resuming.warn_if_world_size_changed(plugin, folder)
         # Each disk has its own log, and all must convert alike.
         headroom = plugin.handler.gather(read_headroom(folder, trainer.args.max_grad_norm))[0]
-        return switch.convert_loaded_states([trainer.optimizer], switch.Switch.read(folder, plugin, headroom))
+        with (
+            saving.check_loaded_optimizer_type(optimizer, plugin.settings.algorithm, checkpoint),
+            switch.convert_loaded_states([optimizer], switch.Switch.read(folder, plugin, headroom)),
+        ):
+            if self.source is Source.WORKER_STATES:
+                saving.load_worker_states(plugin, folder, trainer.lr_scheduler)
+            elif self.source is Source.WORKER_WEIGHTS:
+                saving.load_worker_weights(plugin, folder)
+            else:
+                with self._keep_chosen_stream(folder):
+                    self._load_common_optimizer(original, folder)
+                if self.source is Source.RESCUED_SHARDS or not self._checkpoints.is_stock:
+                    saving.load_residuals(plugin, folder)  # also for the format that auto chose
+        unsaved_parameters.load(trainer.optimizer, folder)
 
-    def _load_worker_states(self, original: Method, folder: Path) -> None:
-        """Load each worker's state, unless that would undo a change to the first disk's files. Collective."""
-        trainer, plugin = self._trainer, self._trainer.plugin
-        changed = plugin.handler.gather(trainer.args.process_index == 0 and list_changed_state_files(folder))[
-            0
-        ]
-        if not changed:
-            saving.load_worker_states(plugin, folder, trainer.lr_scheduler)
-        elif trainer.is_fsdp_enabled and plugin.handler.gather(has_lost_optimizer(folder))[0]:
-            saving.load_worker_weights(plugin, folder)
-        elif trainer.is_fsdp_enabled:  # it has no other way to load every replica's shards
-            warn_once(
-                f"The changes to {', '.join(changed)} in {folder} have no effect: sharded workers take "
-                "weights, optimizer and schedule from their own files. To start from the weights alone, load "
-                "them with from_pretrained(), and start a new run."
-            )
-            saving.load_worker_states(plugin, folder, trainer.lr_scheduler)
-        else:
-            warn_once(
-                f"{folder} has changed since its save ({', '.join(changed)}). So all workers resume from "
-                "the stock files that it has now, and not from their own states."
-            )
-            self._load_stock_optimizer(original, folder)
-            Trainer._load_scaler(cast(Trainer, trainer), str(folder))
-            saving.load_residuals(plugin, folder)
-
-    def _load_stock_optimizer(self, original: Method, folder: Path) -> None:
-        """Load the optimizer's state on all workers, or on none if a disk's copy was deleted. Collective."""
+    def _load_common_optimizer(self, original: Method, folder: Path) -> None:
+        """Load one optimizer state on all workers, or on none if a disk's copy was deleted. Collective."""
+        trainer, files = self._trainer, self._trainer.plugin.stock_files
         has_files = all((folder / name).is_file() for name in OPTIMIZER_FILES[:2])
-        is_compared = self._checkpoints.has_several_disks and not self._trainer.is_fsdp_enabled
-        if is_compared and len(set(self._trainer.plugin.handler.gather(has_files))) > 1:
+        if self.source is Source.RESCUED_SHARDS:
+            self._load_shards(folder, "optimizer")
+        elif self._checkpoints.has_copies and len(set(trainer.plugin.handler.gather(has_files))) > 1:
             warn_once(f"{folder} has no optimizer state on one machine, so all resume without it.")
         else:
-            from hf_decentral.job.checkpoint.switch import load_sharded_adam_states
-
-            if self._has_sharded_workers:
-                from hf_decentral.job.checkpoint.stock_fsdp import check_saved_groups
-
-                check_saved_groups(self._trainer.plugin, folder)
-            with (
-                self._keep_chosen_stream(folder),
-                load_sharded_adam_states([self._trainer.optimizer], folder),
-            ):
-                original(str(folder))
+            with files.adapt_optimizers([trainer.optimizer], folder):
+                files.load_optimizer(folder, trainer.lr_scheduler, partial(original, str(folder)))
 
     @contextmanager
     def _keep_chosen_stream(self, folder: Path) -> Iterator[None]:

@@ -39,7 +39,6 @@ from hf_decentral.job.checkpoint.position import ScriptPosition
 from hf_decentral.job.checkpoint.rescue import RescueFolder, WorkerSaveStatus
 from hf_decentral.job.checkpoint.workers import describe_run, has_finite_weights
 from hf_decentral.job.config.strategy import is_auto_topology
-from hf_decentral.plugin.launch import get_sharding_backend_name
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.sync.codecs.gradients.formats import PLAIN
 from hf_decentral.sync.gossip.averaging import is_stream
@@ -86,8 +85,8 @@ class LastStepRescuer:
         self._ranks_seeded_alike = [
             k for k, (_, seed, _) in enumerate(gathered) if seed == torch.initial_seed()
         ]
-        self._pids, self._is_sharded = _list_replica_processes(trainer), trainer.plugin.axis is not None
-        obstacle = _find_obstacle(trainer, bool(self._pids))
+        self._is_sharded = bool(trainer.plugin.backend.sharding)
+        obstacle = _find_obstacle(trainer, _has_local_replica(trainer))
         # Until this call has a checkpoint, the run resumes from an earlier call's.
         last = folder.read_statuses().get(os.getpid(), WorkerSaveStatus())
         if awaited := call.awaited:
@@ -261,8 +260,7 @@ class LastStepRescuer:
                     is_saved = self._status.step > 0 and self._status.call == self._call.number
                     self._report(problem="no step was complete", is_rescued=is_saved)
                 else:
-                    if (node := self._trainer.plugin.handler.node) is not None:
-                        self._pids = [self._all_pids[rank] for rank in node.ranks]
+                    self._pids = [self._all_pids[k] for k in self._trainer.plugin.backend.list_rescue_ranks()]
                     rank = self._pids.index(os.getpid())
                     with (
                         nullcontext() if rank else self._folder.exclude_other_workers(),
@@ -299,7 +297,7 @@ class LastStepRescuer:
         target = self._checkpoints.get_folder(None)
         if self._report_partial(target.with_name(PARTIAL_PREFIX + target.name)):  # by another worker here
             return
-        if self._is_sharded or trainer.plugin.handler.node:
+        if len(self._pids) > 1:
             self._folder.request.touch()  # the others may be waiting for this process in a collective
             params = get_params(trainer.optimizer)
             is_finite = all_finite([to_local(p) for p in params if p.requires_grad])
@@ -400,15 +398,11 @@ def _list_skipped_methods(trainer: PluginTrainer) -> list[str]:
     return skipped
 
 
-def _list_replica_processes(trainer: PluginTrainer) -> list[int]:
-    """Return the ids of the processes that hold this replica, or none if they cannot save it. Collective."""
-    axis, accelerator = trainer.plugin.axis, trainer.accelerator
-    if axis is None or not accelerator.is_fsdp2 or accelerator.parallelism_config.tp_enabled:
-        by_transformers = getattr(trainer, "is_distributed_loading_by_transformers", False)
-        return [] if by_transformers or get_sharding_backend_name(accelerator) else [os.getpid()]
-    gathered = trainer.plugin.handler.gather((axis.get_local_rank(), get_machine(), os.getpid()))
-    held = [(machine, pid) for replica, machine, pid in gathered if replica == axis.get_local_rank()]
-    return [pid for _, pid in held] if len(dict(held)) == 1 else []
+def _has_local_replica(trainer: PluginTrainer) -> bool:
+    """Return whether the processes that can save this replica are all on this machine. Collective."""
+    machines = trainer.plugin.handler.gather(get_machine())
+    holders = {machines[rank] for rank in trainer.plugin.backend.list_rescue_ranks()}
+    return len(holders) == 1 and not getattr(trainer, "is_distributed_loading_by_transformers", False)
 
 
 def _find_obstacle(trainer: PluginTrainer, has_replica: bool) -> str:

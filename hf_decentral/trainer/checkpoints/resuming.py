@@ -38,7 +38,7 @@ from hf_decentral.job.checkpoint.rollback import find_deleted_checkpoints
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.sync.handlers.base import describe_workers
 from hf_decentral.sync.replicas.machines import get_machine, name_ranks
-from hf_decentral.trainer.checkpoints.saving import RESUME_LATEST, WORLD_SIZE_FILE, has_per_worker_states
+from hf_decentral.trainer.checkpoints.saving import RESUME_LATEST, WORLD_SIZE_FILE
 from hf_decentral.utils.combinations import SAME_BATCH
 from hf_decentral.utils.log import print_status, warn_once
 
@@ -112,7 +112,6 @@ def resolve_checkpoint(
                 f"Worker {survivor} saved it after a machine failure. All workers resume from that one's "
                 "weights and optimizer state, without what the others had not sent yet."
             )
-    _warn_if_world_size_changed(plugin, folder, is_plain_ddp)
     return str(folder)
 
 
@@ -182,13 +181,10 @@ def _read_pickled_process_count(folder: Path) -> int:
     return 0
 
 
-def _warn_if_world_size_changed(plugin: DecentralizedPlugin, folder: Path, is_plain_ddp: bool) -> None:
-    """Warn of another number of processes, unless loading the workers' own files will. Collective."""
+def warn_if_world_size_changed(plugin: DecentralizedPlugin, folder: Path) -> None:
+    """Warn if another number of processes loads a checkpoint's stock files. Collective."""
     saved, now = max(plugin.handler.gather(_count_saved_processes(folder))), plugin.accelerator.num_processes
-    warns_later = lacks_averaged_weights(folder) or (
-        not is_plain_ddp and has_per_worker_states(plugin, folder)
-    )
-    if saved not in (0, now) and plugin.accelerator.is_main_process and not warns_later:
+    if saved not in (0, now) and plugin.accelerator.is_main_process:
         batch = (
             "The global batch and the position in the data change with that, unless the batch size or "
             "gradient_accumulation_steps makes up for it."

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from transformers.trainer import FSDP_MODEL_NAME, OPTIMIZER_NAME
+from transformers.trainer import OPTIMIZER_NAME
 from transformers.trainer_utils import sort_checkpoints
 
 from hf_decentral.errors import CheckpointError
@@ -48,7 +48,6 @@ from hf_decentral.job.checkpoint.snapshot import State
 from hf_decentral.job.checkpoint.snapshot import read_full_weights as read_full_weights
 from hf_decentral.job.config.strategy import ALLREDUCE
 from hf_decentral.optimizers import ACCUMADAM_NAMES
-from hf_decentral.plugin.launch import find_zero_groups, get_sharding_backend_name
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.sync.replicas.parameters import get_whole_shape
 from hf_decentral.utils.shard_reads import read_local_state
@@ -97,8 +96,7 @@ def write_worker_state(
     That is its model replica under gossip, or its quantization residuals under All-Reduce. If the hosts share
     no disk, FSDP's shards are written too.
     """
-    needs_shards = find_zero_groups() or (several_disks and plugin.axis is not None)
-    if plugin.handler.replicas_differ or needs_shards:
+    if plugin.stock_files.needs_worker_files(several_disks):
         checkpoint.write_worker_file(plugin, folder, collect_worker_state(plugin, scheduler, local_tensors))
     else:
         save_residuals(plugin, folder)
@@ -179,35 +177,6 @@ def has_optimizer_state(plugin: DecentralizedPlugin, args: Any) -> bool:
     return not args.save_only_model or (is_gossip and getattr(args, "save_workers", True))
 
 
-def has_per_worker_states(plugin: DecentralizedPlugin, folder: Path) -> bool:
-    """Return whether each worker resumes from its own state file, not from the Trainer's standard files."""
-    if plugin.handler.replicas_differ or lacks_averaged_weights(folder):
-        return bool(checkpoint.list_saved_ranks(folder))
-    return read_manifest(folder).get("topology") == plugin.topology and has_state_files_for_world_size(
-        plugin, folder
-    )
-
-
-def can_average_worker_states(plugin: DecentralizedPlugin, folder: Path) -> bool:
-    """Return whether gossip saved a checkpoint, and every rank has a worker's file of it. Collective."""
-    path = folder / WORKER.format(checkpoint.choose_rank_to_load_from(plugin, folder))
-    has_file = checkpoint.has_differing_replicas(read_manifest(folder)) and path.is_file()
-    is_foreign = get_sharding_backend_name(plugin.accelerator) and not plugin.accelerator.is_fsdp2
-    return all(plugin.handler.gather(has_file)) and not is_foreign
-
-
-def has_state_files_for_world_size(plugin: DecentralizedPlugin, folder: Path) -> bool:
-    """Return whether a checkpoint has per-worker state files, saved by as many processes as this run has."""
-    return bool(checkpoint.list_saved_ranks(folder)) and checkpoint.has_same_world_size(
-        plugin, read_manifest(folder)
-    )
-
-
-def is_fsdp_sharded_checkpoint(folder: Path) -> bool:
-    """Return whether a checkpoint holds its weights in the stock Trainer's FSDP format."""
-    return any(folder.glob(f"{FSDP_MODEL_NAME}*"))
-
-
 def list_checkpoints(output: Path) -> dict[int, Path]:
     """Return a Trainer's checkpoint folders by step, oldest first, including incomplete ones."""
     return CheckpointDir(output, TRAINER_PREFIX).list_all_checkpoints()
@@ -246,7 +215,9 @@ def load_worker_states(plugin: DecentralizedPlugin, folder: Path, scheduler: Any
             snapshot.load_model_and_optimizer_states(accelerator, plugin.handles, state)
         else:
             models = snapshot.get_models(accelerator)
-            consensus = [snapshot.clone_state_dict(snapshot.get_local_state_dict(m)) for m in models]
+            consensus = [
+                snapshot.clone_state_dict(snapshot.ModelWeights.find(m).get_local_state()) for m in models
+            ]
             snapshot.load_shared_weights_and_optimizers(accelerator, plugin.handles, consensus, state)
         scheduler.load_state_dict(state["scheduler"])
         if accelerator.scaler is not None and state["scaler"]:
@@ -260,14 +231,16 @@ def load_worker_states(plugin: DecentralizedPlugin, folder: Path, scheduler: Any
 
 
 def load_worker_weights(plugin: DecentralizedPlugin, folder: Path) -> None:
-    """Load each worker's replica without its optimizer, unless the world size has changed. Collective."""
+    """Load the mean of the workers' replicas, if the workers are the same, and no optimizer. Collective."""
 
     def load() -> None:
-        if has_state_files_for_world_size(plugin, folder):
+        if checkpoint.can_resume_exactly(plugin, read_manifest(folder)):
             state = checkpoint.read_worker_file(plugin, folder)
             snapshot.load_model_states(plugin.accelerator, plugin.handles, state)
 
     run_on_all_ranks(plugin.handler.gather, load, checkpoint.describe_partly_loaded_checkpoint(folder))
+    for handle in plugin.handles:
+        handle.average_parameters()
 
 
 def must_keep_adam(folder: Path, optim: str) -> bool:

@@ -15,7 +15,8 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from hf_decentral.errors import CheckpointError
-from hf_decentral.sync.replicas.parameters import get_params, is_dtensor
+from hf_decentral.job.checkpoint.snapshot import shard_like_dtensor
+from hf_decentral.sync.replicas.parameters import get_params
 
 FILE = "decentral_parameters.safetensors"  # by each parameter's place in the optimizer
 
@@ -57,8 +58,4 @@ def load(optimizer: Optimizer | None, folder: Path) -> None:
                 "expected the parameters of the run that saved it, in the same order",
                 "resume with that run's script, or from a scheduled checkpoint",
             )
-        if is_dtensor(param):
-            from torch.distributed.tensor import distribute_tensor
-
-            values = distribute_tensor(values, param.device_mesh, param.placements)
-        param.copy_(values)
+        param.copy_(shard_like_dtensor(param, values))

@@ -27,7 +27,6 @@ from hf_decentral.job.checkpoint.model_saves import (
     suspend_model_saver,
 )
 from hf_decentral.job.checkpoint.position import ScriptPosition
-from hf_decentral.plugin.launch import get_sharding_backend_name, saves_only_shards
 from hf_decentral.sync.replicas.machines import get_machine
 from hf_decentral.trainer.checkpoints import saving
 from hf_decentral.trainer.interface import PluginTrainer
@@ -127,6 +126,11 @@ class TrainerCheckpoints:
         """Whether more than one rank writes the shared files."""
         return len(self._writers or ()) > 1
 
+    @property
+    def has_copies(self) -> bool:
+        """Whether several disks each get all the shared files."""
+        return self.has_several_disks and not self._trainer.plugin.stock_files.is_scattered
+
     def get_folder(self, trial: Any) -> Path:
         """Return the checkpoint of the current step."""
         directory = CheckpointDir(self._trainer._get_output_dir(trial), TRAINER_PREFIX)
@@ -135,7 +139,7 @@ class TrainerCheckpoints:
     def _name_foreign_writer(self) -> str | None:
         """Return the sharding library that writes this run's checkpoints by itself, if any."""
         is_stock = self._trainer.plugin.handler.uses_stock_all_reduce
-        return get_sharding_backend_name(self._trainer.accelerator) if is_stock else None
+        return self._trainer.plugin.backend.sharding if is_stock else None
 
     def save(self, request: SaveRequest, write: Callable[[], None]) -> SaveOutcome:
         """Save the current step with ``write``, which calls a ``_save_checkpoint``. Collective.
@@ -333,7 +337,7 @@ class TrainerCheckpoints:
     def compare_disks(self, folder: Path) -> set[str]:
         """Return a new checkpoint's files on all disks, and note in each copy what it lacks. Collective."""
         files = missing.gather_shared_files(folder, self.stock_files, self._trainer.plugin.handler.gather)
-        if self.has_several_disks and self.is_writer and not self._trainer.is_fsdp_enabled:
+        if self.has_copies and self.is_writer:
             lacking = missing.note_missing_files(folder, files)
             if lacking and not self._has_warned_of_missing:
                 self._has_warned_of_missing = True
@@ -475,7 +479,7 @@ class TrainerCheckpoints:
             one_suffices = workers.has_identical_replicas(handler)
             model = self._trainer.model  # None between the trials of a search
             is_everywhere = args.save_on_each_node or model is None or model_saver.can_save(model, folder)
-            saves_model = not saves_only_shards(self._trainer.accelerator)
+            saves_model = self._trainer.plugin.stock_files.has_model_file
             disks.warn_if_disks_not_shared(folder, len(writers), is_everywhere, one_suffices, saves_model)
         elif args.process_index == 0 and len(writers) > 1:
             logger.warning(

@@ -20,7 +20,6 @@ from accelerate.utils import honor_type
 from torch import Tensor
 
 from hf_decentral.job.balance.heads import STOCK, is_defined_in, is_method_defined_in
-from hf_decentral.plugin.launch import get_sharding_backend_name
 from hf_decentral.sync.replicas.machines import get_machine
 from hf_decentral.trainer import data
 from hf_decentral.trainer.evaluation.limits import (
@@ -102,14 +101,14 @@ def _has_stock_gather(trainer: PluginTrainer) -> bool:
 
 def _is_loop_known_to_gather(trainer: PluginTrainer, loader: Any) -> bool:
     """Return whether the stock loop communicates; an own ``prediction_step`` may return nothing to gather."""
-    is_sharded = bool(get_sharding_backend_name(trainer.accelerator))
+    is_sharded = bool(trainer.plugin.backend.sharding)
     is_stock_step = is_method_defined_in(trainer, "prediction_step", ("trl.",))
     return is_sharded or is_stock_step or isinstance(loader, DataLoaderDispatcher)
 
 
 def _create_rounds(trainer: PluginTrainer, loader: Any) -> SharedRounds | None:
     """Agree on how far to depart from the stock loop; return None for not at all. Collective."""
-    if get_sharding_backend_name(trainer.accelerator):
+    if trainer.plugin.backend.sharding:
         if not trainer._is_plain_ddp:
             data.gather_and_compare_eval_data(trainer, loader, None)
         return None

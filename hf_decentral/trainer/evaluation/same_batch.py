@@ -14,12 +14,11 @@ from typing import Any
 
 from accelerate import Accelerator
 from accelerate.utils import recursively_apply
-from torch import nn
 
 from hf_decentral.job.balance.collectives import watch_collectives
 from hf_decentral.job.balance.heads import is_method_defined_in
-from hf_decentral.plugin.launch import get_sharding_backend_name
 from hf_decentral.sync.replicas.machines import get_machine
+from hf_decentral.sync.replicas.parameters import find_fsdp_modules, reshard_fsdp_modules
 from hf_decentral.trainer import data
 from hf_decentral.trainer.evaluation import limits
 from hf_decentral.trainer.evaluation.pacing import Pacer
@@ -70,8 +69,8 @@ def evaluate_as_one_process(
     local = _LocalCollectives(trainer.accelerator, Pacer(trainer) if passes is None else None)
     with _hide_other_workers(trainer, local):
         output = loop(loader) if passes is None else passes.run(loop)
-    if trainer.accelerator.is_fsdp2 and trainer.is_in_train:
-        _reshard(trainer.model)
+    if trainer.is_in_train:  # without a backward pass, FSDP2's root keeps gathered parameters
+        reshard_fsdp_modules(find_fsdp_modules(trainer.model))
     saved_seconds = 0.0 if passes is None else passes.estimate_saved_seconds()
     trainer.plugin.report.record_evaluation(time.perf_counter() - began + saved_seconds)
     if local.was_called:
@@ -79,20 +78,11 @@ def evaluate_as_one_process(
     return output
 
 
-def _reshard(model: nn.Module) -> None:
-    """Give the model the optimizer's parameters again; without backward, its root keeps gathered copies."""
-    from torch.distributed.fsdp import FSDPModule
-
-    for module in model.modules():
-        if isinstance(module, FSDPModule):
-            module.reshard()
-
-
 def _agree_on_shared_passes(
     trainer: PluginTrainer, loader: UnshardedLoader, is_declared: bool
 ) -> SharedPasses | None:
     """Return None if every worker must compute every batch. Collective."""
-    is_sharded = bool(get_sharding_backend_name(trainer.accelerator))
+    is_sharded = bool(trainer.plugin.backend.sharding)
     cause = limits.explain_side_effects(trainer, is_declared)
     report = get_machine(), cause, None if cause or is_sharded else limits.describe_replica(trainer)
     machines, causes, replicas = zip(*data.gather_and_compare_eval_data(trainer, loader, report), strict=True)
@@ -142,7 +132,7 @@ def _hide_other_workers(trainer: PluginTrainer, local: _LocalCollectives) -> Ite
     ):
         if trainer._deferred_metrics is not None:
             stack.enter_context(trainer._deferred_metrics.keep_local())
-        if not get_sharding_backend_name(accelerator):
+        if not trainer.plugin.backend.sharding:
             watch = watch_collectives(_warn_of_collective)
             if _has_loop_of_sentence_transformers(trainer):
                 watch = temporarily_set_attributes(trainer, prediction_step=watch(step))

@@ -21,7 +21,6 @@ from torch import Tensor
 
 from hf_decentral.job.balance.collectives import PassInterrupted, count_backend_calls, watch_collectives
 from hf_decentral.job.balance.fingerprint import compute_rows_checksum
-from hf_decentral.plugin.launch import get_sharding_backend_name
 from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
 from hf_decentral.trainer.evaluation import rounds, stored_data
 from hf_decentral.trainer.evaluation.pacing import Pacer
@@ -69,7 +68,7 @@ class SharedPasses:
         self._trainer, self._loader, self._local_workers = trainer, loader, local_workers
         self._rank, self._workers = trainer.accelerator.process_index, trainer.accelerator.num_processes
         self._device, self._preprocess = trainer.args.device, trainer.preprocess_logits_for_metrics
-        self._is_sharded = bool(get_sharding_backend_name(trainer.accelerator))
+        self._is_sharded = bool(trainer.plugin.backend.sharding)
         self._patches, self._costs = ExitStack(), Costs()
         self._obstacle = ""  # what this worker has seen that ends the sharing
         self._shared_batches, self._sharing_seconds = 0, 0.0

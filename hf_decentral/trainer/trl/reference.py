@@ -7,7 +7,6 @@ unloaded under ``cpu_ram_efficient_loading``.
 from __future__ import annotations
 
 import sys
-from contextlib import nullcontext
 from copy import copy
 from functools import partial
 from typing import Any, cast
@@ -17,7 +16,6 @@ from accelerate import Accelerator
 from torch import nn
 
 from hf_decentral.plugin.plugin import _PLUGIN
-from hf_decentral.plugin.wrapping import hide_replica_axis, send_only_differing_weights
 from hf_decentral.utils.method_wrappers import Method
 from hf_decentral.utils.patching import temporarily_set_attributes
 
@@ -33,7 +31,7 @@ def shard_reference_by_layer(trainer_class: type) -> None:
 
 def _prepare_reference(original: Method, model: nn.Module, accelerator: Accelerator) -> Any:
     plugin = getattr(accelerator, _PLUGIN, None)
-    if plugin is not None and plugin.axis is not None and not plugin.handler.uses_stock_all_reduce:
+    if plugin is not None and not plugin.handler.uses_stock_all_reduce:
         from hf_decentral.plugin.fsdp import conversion  # FSDP is slow to import
 
         # A copy of the settings, since a teacher may have other layers than the trained model.
@@ -45,14 +43,10 @@ def _prepare_reference(original: Method, model: nn.Module, accelerator: Accelera
         )
         if conversion.was_fsdp1(accelerator):
             conversion.convert_wrap_policy(fsdp, model)
-        # sync_ref_model needs the mesh of the trained model.
-        is_inside = plugin.handler.replaces_fsdp_all_reduce(
-            getattr(fsdp.mixed_precision_policy, "reduce_dtype", None)
-        )
         with (
             temporarily_set_attributes(accelerator.state, fsdp_plugin=fsdp),
-            send_only_differing_weights(accelerator),
-            hide_replica_axis(accelerator) if is_inside else nullcontext(),
+            plugin.backend.send_only_differing_weights(),
+            plugin.backend.shard_inside_replica(),  # sync_ref_model needs the mesh of the trained model
         ):
             # Frozen, or Accelerate would keep it in fp32.
             model = accelerate.accelerator.fsdp2_prepare_model(accelerator, model.requires_grad_(False))

@@ -213,7 +213,7 @@ def use_stock_deepspeed(folder):
 def refuse_before_loading(folder):
     for options, text in (
         ({"hosts": "3,1"}, "3, 1 processes"),
-        ({"hosts": "1"}, "on one node"),
+        ({"hosts": "1"}, "of a single node"),
         ({"zero": {"offload_param": {"device": "nvme"}}}, "offload_param_device: cpu"),
     ):
         with pytest.raises(LaunchError, match=text):

@@ -1,4 +1,4 @@
-"""Connect each engine that an Accelerator prepares to the run's handler."""
+"""The backend of ZeRO inside each node. It connects each prepared engine to the run's handler."""
 
 from __future__ import annotations
 
@@ -9,40 +9,36 @@ from accelerate.optimizer import AcceleratedOptimizer
 from torch import nn
 from torch.optim import Optimizer
 
-from hf_decentral.job.checkpoint import flat_shards
-from hf_decentral.job.config.settings import Settings
 from hf_decentral.plugin import node_memory
+from hf_decentral.plugin.backend import BETWEEN, NodeBackend
 from hf_decentral.plugin.deepspeed import config as configs
 from hf_decentral.plugin.deepspeed import memory
 from hf_decentral.plugin.deepspeed.engine_files import EngineFiles
 from hf_decentral.plugin.deepspeed.gradients import average_before_steps
+from hf_decentral.plugin.deepspeed.model_files import ZeroFiles
 from hf_decentral.plugin.deepspeed.nodes import IS_TRAINED, NodeGroups
 from hf_decentral.plugin.deepspeed.optimizer import ZeroOptimizer
 from hf_decentral.plugin.deepspeed.partition import Partition
 from hf_decentral.plugin.deepspeed.weights import MasterSlices, ZeroWeights
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
-from hf_decentral.sync.handlers.base import SyncHandler
-from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
+from hf_decentral.utils.method_wrappers import Method
 
 
-class ZeroPatches:
+class ZeroBackend(NodeBackend):
     """Lists a :class:`ZeroOptimizer` among an Accelerator's optimizers, where the plugin then finds it.
 
     The script keeps the engine and the optimizer that Accelerate returns.
     """
 
-    def __init__(
-        self, accelerator: Accelerator, handler: SyncHandler, groups: NodeGroups, settings: Settings
-    ) -> None:
-        self._settings = settings
-        self._accelerator = accelerator
-        self._handler = handler
+    files_class = ZeroFiles
+
+    def __init__(self, accelerator: Accelerator, groups: NodeGroups) -> None:
+        super().__init__(accelerator, "DEEPSPEED", groups.mesh[BETWEEN])
         self._groups = groups
         accelerator.state.device_mesh = groups.mesh
-        install_wrappers(accelerator, self._prepare)
 
-    @wraps_method(AcceleratorLayer.DEEPSPEED, "prepare")
-    def _prepare(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+    def prepare(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        """Run the Accelerator's ``prepare``, which makes an engine of each model. Collective."""
         accelerator = self._accelerator
         config = accelerator.state.deepspeed_plugin.deepspeed_config
         for item in args:
@@ -69,7 +65,7 @@ class ZeroPatches:
 
     def _connect_engine(self, engine: Any) -> None:
         weights = ZeroWeights(engine.module, self._groups.inside)
-        flat_shards.register_flat_weights(engine.module, weights, owner=engine)
+        weights.register(owner=engine)
         EngineFiles(engine, self._groups, self._handler)
         if not isinstance(engine.basic_optimizer, Optimizer):  # it only evaluates
             return

@@ -1,0 +1,83 @@
+"""Decide which of a checkpoint's files a resume loads, for Trainers and loops under every library."""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from pathlib import Path
+
+from hf_decentral.job.checkpoint import edits, workers
+from hf_decentral.job.checkpoint.folder import (
+    MANIFEST,
+    SURVIVOR,
+    WORKER,
+    has_rescued_shards,
+    lacks_averaged_weights,
+    read_manifest,
+)
+from hf_decentral.job.checkpoint.workers import CheckpointablePlugin
+from hf_decentral.utils.combinations import EDITED_FILES, FALLS_BACK
+from hf_decentral.utils.log import warn_once
+
+
+class Source(Enum):
+    """Where the training state comes from."""
+
+    STOCK_FILES = auto()
+    WORKER_STATES = auto()
+    WORKER_WEIGHTS = auto()  # without the optimizer and the schedule, whose stock files were deleted
+    RESCUED_SHARDS = auto()
+
+
+def choose_source(
+    plugin: CheckpointablePlugin, folder: Path, *, is_loop: bool = False, is_stock: bool = False
+) -> Source:
+    """Return what all workers load from a checkpoint, and warn if that loses anything. Collective.
+
+    Args:
+        is_loop: whether ``load_state`` asks, and not a Trainer.
+        is_stock: whether this run would save only stock files.
+    """
+    gather, manifest = plugin.handler.gather, read_manifest(folder)
+    if is_loop:
+        return Source.STOCK_FILES if all(gather(is_accelerate_checkpoint(folder))) else Source.WORKER_STATES
+    if has_rescued_shards(folder):
+        return Source.RESCUED_SHARDS
+    if not _prefers_worker_files(plugin, folder, is_stock):
+        if workers.has_differing_replicas(manifest) and SURVIVOR not in manifest and not is_stock:
+            warn_once(f"{folder} holds no workers' states: all resume from its stock files.")
+        return Source.STOCK_FILES
+    # The workers' files would undo a change to the stock files. The first disk decides.
+    changed = edits.list_changed_state_files(folder) if plugin.accelerator.is_main_process else []
+    changed, has_lost_optimizer = gather((changed, edits.has_lost_optimizer(folder)))[0]
+    if not changed:
+        return Source.WORKER_STATES
+    given = f"{folder} has changed since its save ({', '.join(changed)})."
+    if plugin.stock_files.follows_edits:
+        warn_once(f"{given} So all workers resume from the stock files that it has now.")
+        return Source.STOCK_FILES
+    if not has_lost_optimizer or any(map(edits.holds_weights, changed)):
+        warn_once(
+            f"{given} Edits have no effect: {FALLS_BACK[EDITED_FILES]['sharding']}. To start from the "
+            "weights alone, load them with from_pretrained(), and start a new run."
+        )
+    return Source.WORKER_WEIGHTS if has_lost_optimizer else Source.WORKER_STATES
+
+
+def _prefers_worker_files(plugin: CheckpointablePlugin, folder: Path, is_stock: bool) -> bool:
+    """Return whether the workers' files hold more for this run than the stock files. Collective."""
+    manifest, files = read_manifest(folder), plugin.stock_files
+    path = folder / WORKER.format(workers.choose_rank_to_load_from(plugin, folder))
+    has_optimizer = any(name.startswith(files.optimizer_names) for name in manifest.get("files", ()))
+    has_other_moments = workers.has_differing_replicas(manifest) or not has_optimizer
+    if all(plugin.handler.gather(has_other_moments and path.is_file())) and files.reads_worker_files:
+        return True
+    is_same_run = manifest.get("topology") == plugin.topology and workers.has_same_world_size(
+        plugin, manifest
+    )
+    has_local_state = not is_stock and (plugin.handler.replicas_differ or is_same_run)
+    return bool(workers.list_saved_ranks(folder)) and (has_local_state or lacks_averaged_weights(folder))
+
+
+def is_accelerate_checkpoint(folder: Path) -> bool:
+    """Return whether stock Accelerate wrote this checkpoint."""
+    return not (folder / MANIFEST).exists() and any(folder.glob("random_states_*.pkl"))

@@ -1,0 +1,92 @@
+"""The part of a node's backend that knows the library's checkpoint files, as opposed to the workers'."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from pathlib import Path
+from typing import Any
+
+from accelerate import Accelerator
+
+from hf_decentral.job.checkpoint import snapshot
+from hf_decentral.job.checkpoint.folder import SHARDS
+from hf_decentral.job.checkpoint.model_saves import SHARDING
+from hf_decentral.sync.handlers.base import SyncHandler
+
+FSDP_MODEL = "pytorch_model_fsdp"
+
+
+class StockFiles:
+    """Loads the files of an unsharded model. An argument ``load_stock`` runs the stock Trainer's loader.
+
+    Attributes:
+        optimizer_names: how the paths of a Trainer's optimizer files begin.
+        reads_worker_files: whether the run can load the workers' files instead.
+        follows_edits: whether edited stock files can replace the workers' files.
+        is_scattered: whether each node writes only some of the files.
+    """
+
+    optimizer_names: tuple[str, ...] = ("optimizer.pt",)
+    reads_worker_files = follows_edits = True
+    is_scattered = False
+
+    def __init__(self, accelerator: Accelerator, handler: SyncHandler) -> None:
+        self._accelerator, self._handler = accelerator, handler
+
+    @property
+    def has_model_file(self) -> bool:
+        """Whether a save writes a model for ``from_pretrained``."""
+        return True
+
+    def needs_worker_files(self, has_several_disks: bool) -> bool:
+        """Return whether the stock files alone do not resume this run exactly."""
+        return self._handler.replicas_differ or (has_several_disks and self.is_scattered)
+
+    def can_send(self, manifest: dict[str, Any]) -> bool:
+        """Return whether another machine may get a checkpoint. Sharding libraries unpickle their files."""
+        return self._accelerator.distributed_type not in SHARDING or SHARDS in manifest
+
+    def check_checkpoint(self, folder: Path) -> None:
+        """Refuse a checkpoint of which the run would miss a part. Collective."""
+
+    def load_model(
+        self, folder: Path, model: Any, load_stock: Callable[[], None], has_several_disks: bool
+    ) -> None:
+        """Load a Trainer's model or adapter. Collective."""
+        if any(folder.glob(f"{FSDP_MODEL}*")) and (weights := snapshot.read_full_weights(folder)):
+            snapshot.load_weights_strict(model, weights)  # the stock Trainer refuses such a folder
+        else:
+            load_stock()
+
+    def get_saved_optimizer(self, optimizer: Any) -> Any:
+        """Return the object that saves and loads the state of a Trainer's optimizer."""
+        return optimizer
+
+    def adapt_optimizers(self, optimizers: Sequence[Any], folder: Path) -> AbstractContextManager[None]:
+        """Return a context in which the stock loader can fill these optimizers. Collective."""
+        return nullcontext()
+
+    def load_optimizer(self, folder: Path, scheduler: Any, load_stock: Callable[[], None]) -> None:
+        """Load a Trainer's optimizer and schedule, or neither if a file is missing. Collective."""
+        load_stock()
+
+
+class ForeignFiles(StockFiles):
+    """Leaves the loading to a library that shards one model over all processes."""
+
+    reads_worker_files = False
+
+
+def describe_restart(folder: Path) -> str:
+    """Return the way to start a new run from a checkpoint's weights."""
+    way = f'`from_pretrained("{folder}")`'
+    if (folder / "adapter_config.json").is_file():
+        way = f'`PeftModel.from_pretrained(model, "{folder}", is_trainable=True)`'
+    elif (folder / "zero_to_fp32.py").is_file() and not any(folder.glob("model*.safetensors")):
+        way = f"`python {folder}/zero_to_fp32.py {folder} {folder} --safe_serialization` and then {way}"
+    elif (shards := folder / f"{FSDP_MODEL}_0").is_dir():
+        way = f"`accelerate merge-weights {shards} {folder}`, the model's config.json there, and then {way}"
+    elif (path := folder / f"{FSDP_MODEL}.bin").is_file() and not (folder / "config.json").is_file():
+        way = f'`model.load_state_dict(torch.load("{path}"))`'
+    return f"start a new run from its weights, with {way}"

@@ -1,0 +1,129 @@
+"""The backend of processes that each hold the full model: one alone, or several under DDP."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from accelerate.utils import (
+    DDPCommunicationHookType,
+    DistributedDataParallelKwargs,
+    DynamoBackend,
+    is_compiled_module,
+)
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from hf_decentral.job.checkpoint.stock_files import StockFiles
+from hf_decentral.job.config.settings import Settings
+from hf_decentral.plugin.backend import NodeBackend
+from hf_decentral.sync.codecs.gradients.formats import is_quantized
+from hf_decentral.sync.handlers.all_reduce import AllReduceHandler, may_span_multiple_hosts
+from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.sync.replicas.initial_weights import replace_ddp_broadcast
+from hf_decentral.utils.combinations import COMPRESSION, make_refusal
+from hf_decentral.utils.method_wrappers import Method
+from hf_decentral.utils.patching import temporarily_set_attributes
+
+if TYPE_CHECKING:
+    from hf_decentral.sync.transport.nodes import Node
+
+
+class DDPBackend(NodeBackend):
+    """Wraps models in DDP over all processes, inside a node that gossips as one worker, or not at all."""
+
+    files_class = StockFiles
+
+    def check_settings(self, settings: Settings) -> None:
+        """Accept all settings."""
+
+    def prepare_model(self, original: Method, model: nn.Module, **options: Any) -> Any:
+        """Prepare a model for training, with the DDP wrapper that the handler needs. Collective."""
+        accelerator, handler = self._accelerator, self._handler
+        wraps = handler.wraps_in_ddp
+        ddp_kwargs = accelerator.ddp_handler  # only now: a user's Trainer may set one after attach()
+        if handler.node is not None:
+            wraps = any(p.requires_grad for p in model.parameters())  # DDP refuses a frozen model
+            ddp_kwargs = _build_node_ddp_kwargs(handler.node, ddp_kwargs)
+        elif wraps and not handler.uses_stock_all_reduce:
+            ddp_kwargs = build_ddp_kwargs(handler, ddp_kwargs, model)
+        compiles = accelerator.state.dynamo_plugin.backend != DynamoBackend.NO
+        if (wraps and self.workers > 1) or (compiles and not is_compiled_module(model)):
+            self._clear_already_prepared_flag(model)
+        with temporarily_set_attributes(accelerator, ddp_handler=ddp_kwargs), replace_ddp_broadcast():
+            return original(model, evaluation_mode=not wraps, **options)
+
+    def _clear_already_prepared_flag(self, model: nn.Module) -> None:
+        """Clear the "already prepared" mark of an evaluated model, so that it gets DDP and torch.compile."""
+        if any(isinstance(module, DistributedDataParallel) for module in (model, *model.modules())):
+            return
+        if vars(model).pop("_is_accelerate_prepared", False) and model in self._accelerator._models:
+            self._accelerator._models.remove(model)
+
+    def get_worker_group(self) -> Any:
+        """Return the node's process group, if the node is one worker."""
+        return self._handler.node and self._handler.node.group
+
+    def list_rescue_ranks(self) -> Sequence[int]:
+        """Return this rank, or those of a node that is one worker."""
+        return self._handler.node.ranks if self._handler.node else [self._accelerator.process_index]
+
+    def can_share_samples(self, same_batch: bool) -> bool:
+        """Return True, since a pass needs no other process."""
+        return True
+
+
+def choose_ddp_bucket_cap_mb(handler: SyncHandler, model: nn.Module) -> float | None:
+    """Return a default DDP ``bucket_cap_mb`` for this model, or None to keep torch's. Collective."""
+    config, between_hosts = handler.config, isinstance(handler, AllReduceHandler)
+    if handler.uses_stock_all_reduce or (
+        not may_span_multiple_hosts(handler.find_worker_hosts())
+        if between_hosts
+        else config.averaging == "plain"
+    ):
+        return None
+    from hf_decentral.sync.allreduce.buckets import suggest_bucket_mb  # plain All-Reduce loads no codec
+
+    # Torch's own buckets overlap little with backward. Unless quantized, each costs a collective, and
+    # torch.compile needs 1 MB.
+    floor = 0 if between_hosts and is_quantized(config.averaging) else 1
+    return max(floor, min(config.bucket_mb, suggest_bucket_mb(model)))
+
+
+def build_ddp_kwargs(
+    handler: SyncHandler, ddp_kwargs: DistributedDataParallelKwargs | None, model: nn.Module
+) -> DistributedDataParallelKwargs:
+    """Return the user's DDP arguments, extended so that ``handler`` installs its communication hook."""
+    averaging = handler.config.averaging
+    size = choose_ddp_bucket_cap_mb(handler, model)
+    ddp_kwargs = ddp_kwargs or DistributedDataParallelKwargs()
+    if size is not None and "bucket_cap_mb" not in ddp_kwargs.to_kwargs():
+        ddp_kwargs = replace(ddp_kwargs, bucket_cap_mb=size)
+    if ddp_kwargs.comm_hook != DDPCommunicationHookType.NO:
+        given = f"averaging={averaging!r} was given with comm_hook={ddp_kwargs.comm_hook.value}"
+        raise make_refusal(COMPRESSION, "comm_hook", given)
+
+    class Hooked(DistributedDataParallelKwargs):  # type: ignore[misc]
+        def register_comm_hook(self, model: DistributedDataParallel) -> None:
+            handler.prepare_ddp(model)
+
+    return Hooked(**vars(ddp_kwargs))
+
+
+def _build_node_ddp_kwargs(
+    node: Node, ddp_kwargs: DistributedDataParallelKwargs | None
+) -> DistributedDataParallelKwargs:
+    """Return the user's DDP arguments for a wrapper that averages exact gradients inside a node."""
+
+    class InsideNode(DistributedDataParallelKwargs):  # type: ignore[misc]
+        def to_kwargs(self) -> dict[str, Any]:
+            return {**super().to_kwargs(), "process_group": node.group}
+
+        def register_comm_hook(self, model: DistributedDataParallel) -> None:
+            model.broadcast_buffers = False  # under gossip, a forward pass waits for no other process
+
+    # Under gossip a pass may differ from the last one. The buckets then also stay in one order, so that a
+    # resumed run rounds its sums alike.
+    fixed = {"static_graph": False, "find_unused_parameters": True}
+    return InsideNode(**vars(ddp_kwargs or DistributedDataParallelKwargs()) | fixed)

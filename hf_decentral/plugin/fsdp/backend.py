@@ -1,0 +1,105 @@
+"""The backend of FSDP: stock, or FSDP2 inside each replica of a device mesh."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any
+
+from accelerate import Accelerator
+from torch import nn
+
+from hf_decentral.job.config.settings import Settings
+from hf_decentral.plugin.backend import BETWEEN, INSIDE, NodeBackend
+from hf_decentral.plugin.fsdp.conversion import was_fsdp1
+from hf_decentral.plugin.fsdp.files import FsdpFiles
+from hf_decentral.plugin.fsdp.worker import ShardedWorker
+from hf_decentral.plugin.sharded_start import replace_fsdp_broadcast
+from hf_decentral.sync.codecs.gradients.formats import PLAIN, is_quantized
+from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.utils.combinations import FSDP2, make_refusal
+from hf_decentral.utils.method_wrappers import Method
+
+
+class FsdpBackend(NodeBackend):
+    """Leaves the exchange between a mesh's replicas to the handler. Without replicas, FSDP is stock."""
+
+    files_class = FsdpFiles
+    _worker: ShardedWorker | None = None
+
+    def __init__(self, accelerator: Accelerator) -> None:
+        config = self._parallelism = accelerator.parallelism_config
+        has_replicas = accelerator.is_fsdp2 and config and config.dp_replicate_enabled
+        super().__init__(
+            accelerator, "FSDP", accelerator.torch_device_mesh[BETWEEN] if has_replicas else None
+        )
+
+    def check_settings(self, settings: Settings) -> None:
+        """Refuse settings that need full models."""
+        super().check_settings(settings)
+        strategy, averaging = settings.strategy, settings.averaging
+        if self.axis is not None and (
+            settings.cluster or settings.write_cluster or strategy.switch_step is not None
+        ):
+            raise make_refusal(
+                FSDP2, "a changing topology", f"FSDP2 was given topology={settings.topology!r}"
+            )
+        if not strategy.uses_gossip and averaging != PLAIN and not is_quantized(averaging):
+            raise make_refusal(FSDP2, "All-Reduce in bf16", f"FSDP2 was given averaging={averaging!r}")
+
+    def connect(self, handler: SyncHandler, settings: Settings) -> None:
+        """Take the run's handler, and adapt the Accelerator unless the run is stock."""
+        super().connect(handler, settings)
+        if not handler.uses_stock_all_reduce or was_fsdp1(self._accelerator):
+            self._worker = ShardedWorker(self._accelerator, handler, settings)
+
+    def send_only_differing_weights(self) -> AbstractContextManager[None]:
+        """Return a context in which FSDP2 sends no weights that all replicas have."""
+        return replace_fsdp_broadcast(self._accelerator) if self._accelerator.is_fsdp2 else nullcontext()
+
+    def prepare(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        """Run the Accelerator's ``prepare``, which shards the models. Collective."""
+        has_model = any(isinstance(item, nn.Module) for item in args)
+        with self.send_only_differing_weights(), self.shard_inside_replica() if has_model else nullcontext():
+            return (
+                self._worker.prepare(original, *args, **kwargs) if self._worker else original(*args, **kwargs)
+            )
+
+    @contextmanager
+    def shard_inside_replica(self) -> Iterator[None]:
+        """Return a context that hides other replicas from FSDP2, if the handler joins them. Collective."""
+        accelerator, config = self._accelerator, self._parallelism
+        policy = getattr(accelerator.state.fsdp_plugin, "mixed_precision_policy", None)
+        if self.axis is None or not self._handler.replaces_fsdp_all_reduce(
+            getattr(policy, "reduce_dtype", None)
+        ):
+            yield
+            return
+        kind, known = type(config), len(accelerator._models)
+        config.__class__ = type(kind.__name__, (kind,), {"fsdp_dim_names": (INSIDE,)})
+        try:
+            yield
+        finally:
+            config.__class__ = kind
+        for model in accelerator._models[known:]:
+            self._handler.prepare_fsdp(model)
+
+    def prepare_model(self, original: Method, model: nn.Module, **options: Any) -> Any:
+        """Shard an FSDP1 script's model too, which for FSDP2 only ``prepare`` does. Collective."""
+        if was_fsdp1(self._accelerator):
+            return self._accelerator.prepare(model)
+        return super().prepare_model(original, model, **options)
+
+    def list_rescue_ranks(self) -> Sequence[int]:
+        """Return the ranks of this replica, if only FSDP2 shards it."""
+        if self.axis is None or self._parallelism.tp_enabled:
+            return ()
+        ranks: list[int] = (
+            self._accelerator.torch_device_mesh.mesh[self.axis.get_local_rank()].flatten().tolist()
+        )
+        return ranks
+
+    def can_share_samples(self, same_batch: bool) -> bool:
+        """Return whether the shares are equal, and only FSDP2 shards the model."""
+        is_data_parallel = self._parallelism is None or self._parallelism.non_data_parallel_size == 1
+        return same_batch and self._accelerator.is_fsdp2 and is_data_parallel

@@ -1,0 +1,244 @@
+"""Load the checkpoint files of FSDP1 and FSDP2, and refuse those of which a node would miss a part."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from pathlib import Path
+from typing import Any
+
+import torch
+from accelerate import Accelerator
+from accelerate.utils import is_peft_model
+from torch import nn
+from torch.distributed.checkpoint.state_dict_loader import load as load_shards
+from torch.optim import AdamW
+
+from hf_decentral.errors import CheckpointError
+from hf_decentral.job.checkpoint import snapshot
+from hf_decentral.job.checkpoint.edits import FSDP_OPTIMIZER
+from hf_decentral.job.checkpoint.folder import read_manifest
+from hf_decentral.job.checkpoint.snapshot import State, shard_like_dtensor
+from hf_decentral.job.checkpoint.stock_files import FSDP_MODEL, StockFiles, describe_restart
+from hf_decentral.optimizers import DECOUPLED, STEP_SCALE
+from hf_decentral.optimizers.accum_adam import AccumAdam
+from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.sync.replicas.parameters import get_params, is_dtensor
+from hf_decentral.utils.combinations import FSDP2, REFUSED
+from hf_decentral.utils.patching import temporarily_set_attributes
+from hf_decentral.utils.shard_reads import keep_state_dict_sharded
+
+_OPTIONAL_KEYS = (DECOUPLED, STEP_SCALE)  # of AccumAdam's param groups
+_INDEXED_GROUP_KEY = re.compile(rb"param_groups\.\d+\.(\w+)")
+_FULL, _SHARDED = "FULL_STATE_DICT", "SHARDED_STATE_DICT"
+
+
+class FsdpFiles(StockFiles):
+    """Loads FSDP's full or sharded state dicts."""
+
+    optimizer_names = FSDP_OPTIMIZER, "optimizer_0/"
+    follows_edits, is_scattered = False, True
+
+    def __init__(self, accelerator: Accelerator, handler: SyncHandler) -> None:
+        super().__init__(accelerator, handler)
+        self.reads_worker_files = accelerator.is_fsdp2
+
+    @property
+    def has_model_file(self) -> bool:
+        """Whether the state dict is a full one."""
+        return self._get_kind() != _SHARDED
+
+    def _get_kind(self) -> str:
+        return str(self._accelerator.state.fsdp_plugin.state_dict_type.name)
+
+    def check_checkpoint(self, folder: Path) -> None:
+        """Refuse a stock checkpoint of which a node would miss a part. Collective."""
+        if not self._handler.uses_stock_all_reduce:
+            self._refuse_any(None if read_manifest(folder) else _find_obstacle(folder, self._get_kind()))
+
+    def _refuse_any(self, obstacle: tuple[str, str, str] | None) -> None:
+        for given, expected, advice in filter(None, self._handler.gather(obstacle)):
+            raise CheckpointError(given, expected, advice)
+
+    def load_model(
+        self, folder: Path, model: Any, load_stock: Callable[[], None], has_several_disks: bool
+    ) -> None:
+        """Load FSDP's files, or the full model if this disk lacks some of them. Collective."""
+        lacks_files = has_several_disks or not any(folder.glob(f"{FSDP_MODEL}*"))
+        if lacks_files and (weights := snapshot.read_full_weights(folder)):
+            snapshot.load_weights_strict(model, weights)
+            return
+        if has_several_disks and not self.has_model_file:
+            self._refuse_any(_find_obstacle(folder, _SHARDED))
+        with keep_state_dict_sharded():
+            if not (is_peft_model(model) and self._load_fsdp1_adapter(folder, model)):
+                load_stock()
+
+    def _load_fsdp1_adapter(self, folder: Path, model: Any) -> bool:
+        """Load an adapter that FSDP1 has saved into FSDP2, and return whether there was one. Collective."""
+        from peft import set_peft_model_state_dict
+
+        state = _read_fsdp1_adapter(folder, model)
+        if len(set(self._handler.gather(bool(state)))) > 1:
+            raise CheckpointError(
+                f"only some nodes have the adapter that FSDP1 has saved in {folder}",
+                "each node loads the whole adapter",
+                "copy that folder from the first node to the others",
+            )
+        if state:
+            with model.register_load_state_dict_pre_hook(shard_loaded_weights):
+                set_peft_model_state_dict(model, state, adapter_name=model.active_adapter)
+        return bool(state)
+
+    def adapt_optimizers(self, optimizers: Sequence[Any], folder: Path) -> AbstractContextManager[None]:
+        """Return a context in which AccumAdam loads FSDP's files, also those of Adam. Collective."""
+        if not self._handler.uses_stock_all_reduce:
+            self._check_saved_groups(folder)
+        return _match_saved_entries(optimizers, folder)
+
+    def _check_saved_groups(self, folder: Path) -> None:
+        """Refuse a stock optimizer whose groups FSDP1 has merged, as it would lose settings. Collective."""
+        if not (optimizers := self._accelerator._optimizers):
+            return
+        is_reader = self._accelerator.is_main_process and not read_manifest(folder)
+        saved = self._handler.gather(_read_group_sizes(folder) if is_reader else [])[0]
+        sizes = [len(group["params"]) for group in optimizers[0].param_groups]
+        if saved and list(map(bool, saved)) != list(map(bool, sizes)):
+            raise CheckpointError(
+                f"the optimizer in {folder} has groups of {saved} parameters, and this job's has {sizes}",
+                "expected the same groups, which FSDP1 keeps only with fsdp_use_orig_params",
+                describe_restart(folder),
+            )
+
+
+def _find_obstacle(folder: Path, kind: str) -> tuple[str, str, str] | None:
+    """Return the three parts of the error for this disk's copy, if there is one."""
+    has_shards = (folder / f"{FSDP_MODEL}_0").is_dir()
+    saved = _SHARDED if has_shards else _FULL if (folder / f"{FSDP_MODEL}.bin").is_file() else ""
+    expected, restart = REFUSED[FSDP2]["an unsharded optimizer's checkpoint"].reason, describe_restart(folder)
+    if any(folder.glob("*/*_model_states.pt")) or any(folder.glob("*/*_optim_states.pt")):
+        return f"{folder} was saved by DeepSpeed", expected, f"resume with DeepSpeed; or {restart}"
+    if not saved and any((folder / name).is_file() for name in ("optimizer.pt", FSDP_OPTIMIZER)):
+        return (
+            f"{folder} has no full or sharded state dict of FSDP",
+            expected,
+            f"resume as it was saved; or {restart}",
+        )
+    if saved and saved != kind:
+        advice = f"write `fsdp_state_dict_type: {saved}` under fsdp_config"
+        return f"{folder} was saved as {saved}", f"this job reads {kind}", advice
+    if has_shards and (missing := _list_missing_shards(folder)):
+        advice = "copy the folder's files from every node to every other"
+        return f"{folder} lacks {missing[0]} on a node", "each node loads the whole model", advice
+    if saved and not _has_weights(folder, has_shards):
+        advice = "start a new run; with some versions of PEFT, stock FSDP1 saves an empty adapter"
+        return f"FSDP has written no weights to {folder}", "expected a model or an adapter", advice
+    return None
+
+
+def _has_weights(folder: Path, has_shards: bool) -> bool:
+    if has_shards:
+        return b".distcp" in (folder / f"{FSDP_MODEL}_0/.metadata").read_bytes()
+    return bool(torch.load(folder / f"{FSDP_MODEL}.bin", "cpu", weights_only=True, mmap=True))
+
+
+def _read_group_sizes(folder: Path) -> list[int]:
+    if (index := folder / "optimizer_0/.metadata").is_file():
+        count = len(set(re.findall(rb"param_groups\.(\d+)\.params", index.read_bytes())))
+        names: State = {f"optimizer.param_groups.{number}.params": [] for number in range(count)}
+        load_shards(names, checkpoint_id=index.parent, no_dist=True)
+        return list(map(len, names.values()))
+    if not (path := folder / FSDP_OPTIMIZER).is_file():
+        return []
+    return [
+        len(group["params"])
+        for group in torch.load(path, "cpu", weights_only=True, mmap=True)["param_groups"]
+    ]
+
+
+def _list_missing_shards(folder: Path) -> list[str]:
+    missing = []
+    for part in filter(Path.is_dir, (folder / f"{FSDP_MODEL}_0", folder / "optimizer_0")):
+        index = part / ".metadata"  # searched without unpickling
+        names = re.findall(rb"__\d+_\d+\.distcp", index.read_bytes()) if index.is_file() else [b".metadata"]
+        missing += [f"{part.name}/{name}" for name in map(bytes.decode, names) if not (part / name).is_file()]
+    return missing
+
+
+def _read_fsdp1_adapter(folder: Path, model: Any) -> State:
+    """Return an adapter that FSDP1 has saved under PEFT's names, which FSDP2 would skip without a word."""
+    path = folder / f"{FSDP_MODEL}.bin"
+    if read_manifest(folder) or not path.is_file():
+        return {}
+    state: State = torch.load(path, "cpu", weights_only=True)
+    has_own_names = state.keys() <= model.state_dict(keep_vars=True).keys()
+    return {} if has_own_names or any(map(is_dtensor, state.values())) else state
+
+
+def shard_loaded_weights(module: nn.Module, state: State, prefix: str, *_: Any) -> None:
+    """Shard the whole tensors that a sharded model is about to load. It is a pre-hook of loading."""
+    if not prefix:  # else a parent has done so
+        own: State = module.state_dict(destination={})
+        state.update({name: shard_like_dtensor(own.get(name), value) for name, value in state.items()})
+
+
+@contextmanager
+def _match_saved_entries(optimizers: Sequence[Any], folder: Path) -> Iterator[None]:
+    """Return a context in which each AccumAdam has the form of the FSDP files that it is to load.
+
+    FSDP reads only the entries that the optimizer already has, and demands each of them.
+    """
+    with ExitStack() as stack:
+        for index, prepared in enumerate(optimizers):
+            optimizer = getattr(prepared, "optimizer", None)
+            if not isinstance(optimizer, AccumAdam):
+                continue
+            is_fsdp2 = any(map(is_dtensor, get_params(optimizer)))
+            saved = _read_group_keys(folder, index, is_fsdp2)
+            for group in optimizer.param_groups if STEP_SCALE in saved else ():
+                group.setdefault(STEP_SCALE, 1.0)
+            if "accum" in saved:
+                stack.enter_context(_hide_unsaved_keys(optimizer, saved))
+            elif "amsgrad" in saved and is_fsdp2:
+                stack.enter_context(temporarily_set_attributes(prepared, optimizer=_make_stand_in(optimizer)))
+        yield
+
+
+@contextmanager
+def _hide_unsaved_keys(optimizer: AccumAdam, saved: set[str]) -> Iterator[None]:
+    """Return a context without the optional group keys that the files lack, so that the saved run decides."""
+    unsaved = [key for key in _OPTIONAL_KEYS if key not in saved]
+    hidden = [
+        (group, key, group.pop(key)) for group in optimizer.param_groups for key in unsaved if key in group
+    ]
+    try:
+        yield
+    finally:
+        for group, key, value in hidden:  # still in use only if no state was loaded
+            group[key] = value
+
+
+def _make_stand_in(optimizer: AccumAdam) -> AdamW:
+    """Return an AdamW for the same parameters, which passes on the state that it loads."""
+    groups = [
+        {name: value for name, value in group.items() if name not in ("accum", "horizon", STEP_SCALE)}
+        for group in optimizer.param_groups
+    ]
+    stand_in = AdamW(groups)
+    for param in get_params(optimizer):
+        if param.requires_grad:  # without a state, FSDP would take a step to create one
+            moments = {name: torch.zeros_like(param) for name in ("exp_avg", "exp_avg_sq")}
+            stand_in.state[param] = {"step": torch.tensor(0.0), **moments}
+    stand_in.register_load_state_dict_post_hook(lambda loaded: optimizer.load_state_dict(loaded.state_dict()))
+    return stand_in
+
+
+def _read_group_keys(folder: Path, index: int, is_fsdp2: bool) -> set[str]:
+    """Return the keys of the param groups in an optimizer's FSDP files; none if it loads a whole state."""
+    if (path := folder / f"optimizer_{index}" / ".metadata").is_file():
+        return {key.decode() for key in _INDEXED_GROUP_KEY.findall(path.read_bytes())}  # without unpickling
+    path = folder / (f"optimizer_{index}.bin" if index else FSDP_OPTIMIZER)
+    if not is_fsdp2 or not path.is_file():
+        return set()
+    return set().union(*torch.load(path, "cpu", weights_only=True, mmap=True)["param_groups"])

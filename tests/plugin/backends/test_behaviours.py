@@ -1,0 +1,48 @@
+"""Under every library, a node behaves as an unsharded worker, or as the table of combinations says."""
+
+import pytest
+
+from hf_decentral.utils.combinations import FALLS_BACK, REFUSED
+from tests.plugin.backends import jobs
+from tests.plugin.backends.behaviours import BEHAVIOURS, EXCEPTIONS, run_behaviours
+from tests.plugin.deepspeed import runs
+from tests.processes import run
+from tests.versions import needs_fsdp_on_cpus
+
+pytestmark = pytest.mark.processes
+LIBRARIES = ["DDP", "ZeRO-2", "ZeRO-3", *(pytest.param(f"FSDP{k}", marks=needs_fsdp_on_cpus) for k in (1, 2))]
+
+
+@pytest.fixture(scope="module")
+def root(tmp_path_factory):
+    root = tmp_path_factory.mktemp("behaviours")
+    runs.write_model(root / "model")
+    options = {"library": jobs.UNSHARDED, "nodes": 3, **runs.SAVES}
+    run(3, runs.call_case, root / "three workers", jobs.train, options)
+    return root
+
+
+@pytest.fixture(scope="module")
+def unsharded(root):
+    results = run_behaviours(root, jobs.UNSHARDED, node_size=1)
+    expected = {name: results[f"{jobs.UNSHARDED} {name}"][0][0] for name in BEHAVIOURS}
+    assert not expected["machine failure"].any()
+    return expected
+
+
+@pytest.mark.parametrize("library", LIBRARIES)
+def test_a_node_behaves_as_an_unsharded_worker(root, unsharded, library, subtests):
+    results = run_behaviours(root, library, node_size=2)
+    for name in BEHAVIOURS:
+        with subtests.test(name):
+            values, warnings = zip(*results[f"{library} {name}"], strict=True)
+            feature, other = EXCEPTIONS.get((library[:4], name), (None, None))
+            if feature in REFUSED:
+                assert all(REFUSED[feature][other].reason[1:] in error for error in values)
+            elif name == "edited file" and feature:
+                assert FALLS_BACK[feature][other] in warnings[0]
+                runs.assert_close(values, [unsharded["resume"]] * 4, 1e-5)
+            elif feature:
+                assert set(values) == {FALLS_BACK[feature][other]}
+            else:
+                runs.assert_close(values, [unsharded[name]] * 4, 1e-5)

@@ -1,0 +1,113 @@
+"""How the backends form nodes, and which files they resume from when the job changes."""
+
+import re
+from datetime import timedelta
+
+import pytest
+import torch
+from accelerate import ParallelismConfig
+from torch.distributed.distributed_c10d import _set_pg_timeout
+
+from hf_decentral.errors import CheckpointError, LaunchError
+from tests.plugin.backends import jobs
+from tests.plugin.deepspeed import runs
+from tests.versions import needs_fsdp_on_cpus
+
+pytestmark = [pytest.mark.processes, needs_fsdp_on_cpus]
+
+
+def train_on_flat_mesh(folder):
+    mesh = ParallelismConfig(dp_replicate_size=1, dp_shard_size=4)
+    return jobs.train(folder, "FSDP2", parallelism_config=mesh), jobs.train(folder, "FSDP2")
+
+
+def read_mesh_timeouts(folder):
+    """Return how long the mesh's groups wait, in a job whose default group has ``--ddp_timeout 7200``."""
+    _set_pg_timeout(timedelta(seconds=7200))  # the tests make that group before the arguments
+    with jobs.open_trainer(folder, "FSDP2") as trainer:
+        groups = trainer.plugin.axis.get_group(), trainer.plugin.backend.get_worker_group()
+    _set_pg_timeout(timedelta(seconds=60))
+    return {group._get_backend(torch.device("cpu")).options._timeout.total_seconds() for group in groups}
+
+
+def count_steps_in_moments(folder, saving, resuming, has_own_disk=False):
+    """Return the optimizer's step counts after a resume, which are lower if it has lost its state."""
+    folder = runs.enter_own_disk(folder) if has_own_disk else folder
+    jobs.train(folder, **saving, **runs.SAVES)
+    with jobs.open_trainer(folder, **saving | resuming) as trainer:
+        trainer.train(str(folder / "checkpoint-2"))
+        state = trainer.accelerator._optimizers[0].state_dict()["state"]
+    return {int(entry["step"]) for entry in state.values()}
+
+
+def leave_gossip_with_scattered_shards(folder):
+    folder, options = (
+        runs.enter_own_disk(folder),
+        {"variables": {"FSDP_STATE_DICT_TYPE": "SHARDED_STATE_DICT"}},
+    )
+    jobs.train(folder, "FSDP2", **runs.SAVES, **options)
+    with pytest.raises(CheckpointError) as caught:
+        jobs.train(folder, "FSDP2", folder / "checkpoint-2", **runs.INT4, **options)
+    return str(caught.value)
+
+
+SCHEDULER = {
+    "scheduler": {"type": "WarmupLR", "params": {"warmup_max_lr": "auto", "warmup_num_steps": "auto"}}
+}
+WITHOUT_WORKERS = {"library": "ZeRO-2", "save_workers": False}
+RESUMES = {
+    "compressed ZeRO as DDP": {
+        "saving": {"library": "ZeRO-2", **runs.INT4},
+        "resuming": {"library": jobs.UNSHARDED},
+    },
+    "a stream on two disks": {
+        "saving": WITHOUT_WORKERS | runs.STREAM | {"bf16": True},
+        "resuming": {},
+        "has_own_disk": True,
+    },
+    "DeepSpeed's schedule, and another stage": {
+        "saving": WITHOUT_WORKERS | {"config": SCHEDULER},
+        "resuming": {"library": "ZeRO-3"},
+    },
+}
+
+
+@pytest.fixture(scope="module")
+def results(tmp_path_factory):
+    root = tmp_path_factory.mktemp("setup")
+    runs.write_model(root / "model")
+    cases = {"flat": (train_on_flat_mesh, {}), "timeouts": (read_mesh_timeouts, {})}
+    cases["scattered"] = leave_gossip_with_scattered_shards, {}
+    return runs.run_on_nodes(
+        2, root, cases | {name: (count_steps_in_moments, row) for name, row in RESUMES.items()}
+    )
+
+
+def test_a_mesh_that_only_shards_trains_as_no_mesh(results):
+    runs.assert_close(*results["flat"][0])
+
+
+def test_the_mesh_waits_as_long_as_the_stock_job(results):
+    assert results["timeouts"] == [{7200}] * 4
+
+
+@pytest.mark.parametrize("name", RESUMES)
+def test_a_resume_keeps_the_moments(results, name):
+    assert results[name] == [{runs.STEPS}] * 4
+
+
+def test_a_resume_that_finds_no_full_weights_is_refused(results):
+    assert all("from every node to every other" in error for error in results["scattered"])
+
+
+def split_two_processes_as_advised(folder):
+    with pytest.raises(LaunchError, match="2 processes of a single node") as caught:
+        jobs.train(folder, "ZeRO-2", variables={"DECENTRAL_HOSTS": 2})
+    advised = dict(re.findall(r"(DECENTRAL_HOSTS)=([\d,]+)", str(caught.value)))
+    return jobs.train(folder, "ZeRO-2", variables=advised), jobs.train(folder, jobs.UNSHARDED)
+
+
+def test_the_advice_for_zero_on_two_processes_works(tmp_path):
+    runs.write_model(tmp_path / "model")
+    results = runs.run_on_nodes(1, tmp_path, {"advice": (split_two_processes_as_advised, {})})
+    runs.assert_close(*results["advice"][0], 1e-5)
