@@ -36,10 +36,12 @@ class NodeBackend:
         stock_sharding: the same, but empty also if each worker has a full replica.
         axis: the device mesh dimension across sharded replicas, if there are several.
         workers: the number of replicas. Without an ``axis``, each process counts as one.
+        has_full_weights: whether one process can read the model without the others.
         files_class: reads the library's checkpoint files.
     """
 
     files_class: type[StockFiles] = ForeignFiles
+    has_full_weights = False
 
     def __init__(self, accelerator: Accelerator, sharding: str = "", axis: DeviceMesh | None = None) -> None:
         self._accelerator = accelerator

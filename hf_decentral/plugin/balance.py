@@ -8,7 +8,6 @@ from itertools import count
 from typing import Any, NoReturn, Protocol
 
 import torch
-from accelerate import Accelerator
 from accelerate.data_loader import DataLoaderShard
 from accelerate.utils import send_to_device
 from torch import Tensor, nn
@@ -35,6 +34,7 @@ from hf_decentral.job.balance.order import CannotBalanceError, iterate_in_chunks
 from hf_decentral.job.balance.reader import GlobalBatch, GlobalBatchReader, join_rounds
 from hf_decentral.job.balance.shares import LossReduction
 from hf_decentral.job.checkpoint.disks import Gather
+from hf_decentral.job.checkpoint.workers import CheckpointablePlugin
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.speeds import assign_speeds_to_workers, parse_speeds
 from hf_decentral.job.config.values import EQUAL, SPEED
@@ -42,7 +42,6 @@ from hf_decentral.plugin.backend import NodeBackend
 from hf_decentral.plugin.global_batch import refuse_same_batch_in_loop
 from hf_decentral.plugin.lifecycle import RunLifecycle
 from hf_decentral.plugin.membership import Membership
-from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.utils.combinations import BALANCE, FALLS_BACK, SAME_BATCH, make_refusal
 from hf_decentral.utils.log import warn_for_all_machines
 from hf_decentral.utils.patching import temporarily_set_attributes
@@ -56,19 +55,11 @@ _ASSUMED_MEAN = (
 )
 
 
-class Plugin(Protocol):
+class Plugin(CheckpointablePlugin, Protocol):
     """What balancing uses of the DecentralizedPlugin, which imports this module."""
 
     settings: Settings
     backend: NodeBackend
-
-    @property
-    def accelerator(self) -> Accelerator:
-        """The Accelerator that it is attached to."""
-
-    @property
-    def handler(self) -> SyncHandler:
-        """What synchronizes the workers."""
 
     @property
     def lifecycle(self) -> RunLifecycle:

@@ -34,6 +34,7 @@ class DDPBackend(NodeBackend):
     """Wraps models in DDP over all processes, inside a node that gossips as one worker, or not at all."""
 
     files_class = StockFiles
+    has_full_weights = True
 
     def check_settings(self, settings: Settings) -> None:
         """Accept all settings."""

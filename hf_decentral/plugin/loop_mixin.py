@@ -14,11 +14,10 @@ from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, wraps_method
 
 if TYPE_CHECKING:
-    from hf_decentral.job.checkpoint.workers import CheckpointablePlugin
     from hf_decentral.plugin.balance import Plugin as BalancingPlugin
     from hf_decentral.plugin.common_model import CommonModel
 
-    class Plugin(BalancingPlugin, CheckpointablePlugin, Protocol):
+    class Plugin(BalancingPlugin, Protocol):
         """What these methods use of the DecentralizedPlugin, which imports this module."""
 
         _shard_was_called: bool

@@ -26,7 +26,6 @@ from torch import nn
 
 from hf_decentral.job.checkpoint.folder import MANIFEST
 from hf_decentral.plugin.common_model import CommonModel
-from hf_decentral.plugin.launch import find_deepspeed_plugin
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.script_patches.followers import WeightCopyTracker
 from hf_decentral.script_patches.passes import LoaderIteration
@@ -76,8 +75,7 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
         install_wrappers(accelerator, self._load_state, self._free_memory)
         if self.workers == 1:
             return self
-        # With FSDP and ZeRO-3 these calls are collective in stock Accelerate too.
-        if self.axis is None or getattr(find_deepspeed_plugin(), "zero_stage", None) in (1, 2):
+        if self.backend.has_full_weights:  # else these calls are collective in stock Accelerate too
             UnmodifiedScriptPlugin._attached += 1
             grace = min(GRACE_SECONDS, self.settings.comm_timeout / 4)
             self._rendezvous = AllRanksCallDetector(f"loop {self._attached}", grace)

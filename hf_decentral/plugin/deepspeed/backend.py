@@ -35,6 +35,7 @@ class ZeroBackend(NodeBackend):
     def __init__(self, accelerator: Accelerator, groups: NodeGroups) -> None:
         super().__init__(accelerator, "DEEPSPEED", groups.mesh[BETWEEN])
         self._groups = groups
+        self.has_full_weights = accelerator.state.deepspeed_plugin.zero_stage in (1, 2)
         accelerator.state.device_mesh = groups.mesh
 
     def prepare(self, original: Method, *args: Any, **kwargs: Any) -> Any:

@@ -28,7 +28,7 @@ class FsdpBackend(NodeBackend):
     _worker: ShardedWorker | None = None
 
     def __init__(self, accelerator: Accelerator) -> None:
-        config = self._parallelism = accelerator.parallelism_config
+        config = accelerator.parallelism_config
         has_replicas = accelerator.is_fsdp2 and config and config.dp_replicate_enabled
         super().__init__(
             accelerator, "FSDP", accelerator.torch_device_mesh[BETWEEN] if has_replicas else None
@@ -68,7 +68,7 @@ class FsdpBackend(NodeBackend):
     @contextmanager
     def shard_inside_replica(self) -> Iterator[None]:
         """Return a context that hides other replicas from FSDP2, if the handler joins them. Collective."""
-        accelerator, config = self._accelerator, self._parallelism
+        accelerator, config = self._accelerator, self._accelerator.parallelism_config
         policy = getattr(accelerator.state.fsdp_plugin, "mixed_precision_policy", None)
         if self.axis is None or not self._handler.replaces_fsdp_all_reduce(
             getattr(policy, "reduce_dtype", None)
@@ -92,7 +92,7 @@ class FsdpBackend(NodeBackend):
 
     def list_rescue_ranks(self) -> Sequence[int]:
         """Return the ranks of this replica, if only FSDP2 shards it."""
-        if self.axis is None or self._parallelism.tp_enabled:
+        if self.axis is None or self._accelerator.parallelism_config.tp_enabled:
             return ()
         ranks: list[int] = (
             self._accelerator.torch_device_mesh.mesh[self.axis.get_local_rank()].flatten().tolist()
@@ -101,5 +101,6 @@ class FsdpBackend(NodeBackend):
 
     def can_share_samples(self, same_batch: bool) -> bool:
         """Return whether the shares are equal, and only FSDP2 shards the model."""
-        is_data_parallel = self._parallelism is None or self._parallelism.non_data_parallel_size == 1
+        config = self._accelerator.parallelism_config
+        is_data_parallel = config is None or config.non_data_parallel_size == 1
         return same_batch and self._accelerator.is_fsdp2 and is_data_parallel

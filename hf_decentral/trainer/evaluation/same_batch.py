@@ -82,11 +82,10 @@ def _agree_on_shared_passes(
     trainer: PluginTrainer, loader: UnshardedLoader, is_declared: bool
 ) -> SharedPasses | None:
     """Return None if every worker must compute every batch. Collective."""
-    is_sharded = bool(trainer.plugin.backend.sharding)
     cause = limits.explain_side_effects(trainer, is_declared)
-    report = get_machine(), cause, None if cause or is_sharded else limits.describe_replica(trainer)
+    report = get_machine(), cause, None if cause else limits.describe_replica(trainer)
     machines, causes, replicas = zip(*data.gather_and_compare_eval_data(trainer, loader, report), strict=True)
-    if cause := max(causes) or ("" if is_sharded else limits.explain_different_replicas(replicas)):
+    if cause := max(causes) or limits.explain_different_replicas(replicas):
         warn_of_repeated_passes(cause)
         return None
     hosts = trainer.plugin.handler.config.hosts or machines
