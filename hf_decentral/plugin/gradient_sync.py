@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import logging
 import weakref
-from collections.abc import Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from collections.abc import Mapping
+from contextlib import AbstractContextManager, ExitStack
 from datetime import timedelta
 from typing import Any, TypeVar
 
@@ -16,7 +15,6 @@ from torch._compile import _disable_dynamo
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from hf_decentral.errors import PeerLost
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.optimizers.conversion import warn_if_state_is_unconverted
 from hf_decentral.plugin.backend import NodeBackend
@@ -45,7 +43,6 @@ from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install
 from hf_decentral.utils.patching import Overlay, temporarily_set_attributes
 from hf_decentral.utils.wrappers import unwrap_compiled
 
-logger = logging.getLogger(__name__)
 _T = TypeVar("_T")
 _LAYER = AcceleratorLayer.GRADIENT_SYNC
 _WrapperRef = weakref.ref[DistributedDataParallel]
@@ -262,20 +259,9 @@ class GradientSyncPatches:
         """Return a value of each process with which gradients are averaged. Collective."""
         return (self._handler.node or self._handler).gather(value)
 
-    @contextmanager
-    def translate_errors(self) -> Iterator[None]:
+    def translate_errors(self) -> AbstractContextManager[None]:
         """Return a context in which a broken connection raises an error that names the worker."""
-        try:
-            with self._handler.translate_errors():
-                yield
-        except PeerLost:
-            if self._handler.node is not None:
-                logger.warning(
-                    "This node's processes could not average their gradients. If none of them has failed, "
-                    "one may have run fewer backward passes, and then called a collective before its step. "
-                    "That needs gossip_between=gpus."
-                )
-            raise
+        return self._handler.translate_errors()
 
     def time_wait(self) -> AbstractContextManager[None]:
         """Return a context whose duration the report counts as waiting."""

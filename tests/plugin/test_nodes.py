@@ -4,12 +4,13 @@ import copy
 import gc
 import io
 import os
-from contextlib import redirect_stderr, suppress
+from contextlib import nullcontext, redirect_stderr, suppress
+from itertools import cycle
 
 import pytest
 import torch
 import torch.distributed as dist
-from accelerate import Accelerator
+from accelerate import Accelerator, DistributedDataParallelKwargs
 from torch import nn
 
 from hf_decentral import AccumAdamW, DecentralizedPlugin
@@ -168,15 +169,17 @@ def check_habits_that_gossip_allows(folder):
     assert layers[0] is layer and len(layers) == 1 and prepared is teacher
 
 
-def train_with_passes(count_passes, clip, is_summed=False, hosts="2,2", **method):
+def train_with_passes(count_passes, clip, is_summed=False, hosts="2,2", meet=lambda loop: None, **method):
     """Run ``count_passes(step, rank)`` backward passes in each step, or one on the sum of their losses."""
     loop, rank = Loop(hosts=hosts, comm_timeout=60, **method), dist.get_rank()
     for step in range(STEPS):
         losses = (loop.model(step + STEPS * k, 1 + rank) for k in range(count_passes(step, rank)))
         for loss in [sum(losses, 0 * loop.model(0, 1))] if is_summed else losses:
             loop.accelerator.backward(loss)
+        meet(loop)
         if is_summed or count_passes(step, rank):
             clip(loop.accelerator).clip_grad_norm_(loop.model.parameters(), 1.0)
+        meet(loop)
         loop.optimizer.step()
         loop.optimizer.zero_grad()
         loop.check_equal(loop.node)
@@ -195,39 +198,110 @@ def check_different_numbers_of_backward_passes(folder):
     assert dist.get_rank() or any("different numbers of backward passes" in text for text in warnings)
 
 
-def train_with_two_optimizers(steps_during_backward, **method):
-    accelerator, net = Accelerator(cpu=True), Net()
-    plugin = DecentralizedPlugin(hosts="2,2", **method).attach(accelerator)
-    rest = torch.optim.Adam([p for p in net.parameters() if p is not net.transposed], 0.02)
-    model, early, rest = accelerator.prepare(net, torch.optim.Adam([net.transposed], 0.02), rest)
+def check_collectives_between_unequal_passes_and_the_step(folder):
+    script = (lambda step, rank: (step + rank) % 3, lambda accelerator: accelerator)
+    side_group = dist.new_group()
 
-    def update(optimizer):
-        optimizer.step()
-        optimizer.zero_grad()
+    @torch.inference_mode()
+    def gather_ranks(loop):
+        assert loop.accelerator.gather(torch.tensor([dist.get_rank()])).tolist() == [0, 1, 2, 3]
 
-    if steps_during_backward:
-        net.transposed.register_post_accumulate_grad_hook(lambda _: update(early))
+    def meet_in_other_ways(loop):
+        next(ways)(loop)
+
+    ways = cycle(
+        [
+            lambda loop: loop.plugin.gather(0),
+            lambda _: dist.all_gather_object([None] * 4, 0),
+            lambda _: dist.barrier(side_group, async_op=True).wait(),
+        ]
+    )
+    for method, meet in ((PLAIN, meet_in_other_ways), (STREAM, gather_ranks)):
+        expected = train_with_passes(*script, is_summed=True, **method)
+        torch.testing.assert_close(
+            train_with_passes(*script, meet=meet, **method), expected, rtol=0, atol=1e-7
+        )
+
+
+def check_a_collective_on_either_side_of_the_step_is_refused(folder):
+    loop = Loop(**PLAIN)
+    loop.accelerator.backward(loop.model(0, 0))
+    with pytest.raises(MismatchError, match="gossip_between=gpus"):
+        dist.barrier() if dist.get_rank() % 2 else loop.optimizer.step()
+
+
+def check_an_extra_pass_before_a_gather_trains_as_the_stock_job(folder):
+    def train(accelerator, model, optimizer, is_stock):
+        place = dist.get_rank() % 2
+        for step in range(STEPS):
+            if place:
+                with accelerator.no_sync(model) if is_stock else nullcontext():
+                    accelerator.backward(model(STEPS + step, 0))
+            accelerator.gather((loss := model(step, place)).detach())
+            accelerator.backward(loss)
+            nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+            optimizer.step()
+            optimizer.zero_grad()
+        return weights(model)
+
+    loop = Loop(comm_timeout=60, **PLAIN)
+    found = train(loop.accelerator, loop.model, loop.optimizer, is_stock=False)
+    unused = DistributedDataParallelKwargs(find_unused_parameters=True)
+    stock, net = Accelerator(cpu=True, kwargs_handlers=[unused]), Net()
+    expected = train(stock, *stock.prepare(net, make_optimizer(net)), is_stock=True)
+    torch.testing.assert_close(found, expected, rtol=0, atol=1e-12)
+
+
+def train_with_two_optimizers(hooked_steps=(), shares_memory=False, is_twin=False, **method):
+    """Update some weights during the backward passes of ``hooked_steps``. No method means the stock job."""
+    ddp = DistributedDataParallelKwargs(
+        bucket_cap_mb=1e-5, gradient_as_bucket_view=shares_memory, find_unused_parameters=not method
+    )
+    accelerator, net = Accelerator(cpu=True, kwargs_handlers=[ddp]), Net()
+    plugin = method and DecentralizedPlugin(hosts="2,2", **method).attach(accelerator)
+    groups = [net.transposed, net.rare.bias], [net.scale, net.rare.weight, *net.body.parameters()]
+    model, early, rest = accelerator.prepare(net, *(torch.optim.Adam(group, 0.02) for group in groups))
+
+    def update(optimizer, is_due=True):
+        if is_due:
+            optimizer.step()
+            optimizer.zero_grad()
+
+    net.transposed.register_post_accumulate_grad_hook(lambda _: update(early, step in hooked_steps))
     for step in range(STEPS):
-        accelerator.backward(model(step, dist.get_rank()))
-        if not steps_during_backward:
-            update(early)
+        accelerator.backward(model(step, dist.get_rank() % (2 if is_twin else 4)))
+        update(early, step not in hooked_steps)
         update(rest)
-    plugin.average_parameters()
+    if plugin:
+        plugin.average_parameters()
     return weights(net)
 
 
 def check_an_optimizer_steps_during_the_backward_pass(folder):
     os.environ.update(LOCAL_WORLD_SIZE="4", MASTER_ADDR="127.0.0.1")
-    for method in (PLAIN, STREAM):
-        expected = train_with_two_optimizers(False, **method)
-        torch.testing.assert_close(train_with_two_optimizers(True, **method), expected, rtol=0, atol=1e-12)
+    twin = {"is_twin": True}
+    always, late = (range(STEPS), False), (range(2, STEPS), False)
+    for method, oracle, cases in (
+        (PLAIN | twin, twin, [late, ((2, 4), True)]),
+        (PLAIN, PLAIN, [always]),
+        (STREAM, STREAM, [always, late]),
+    ):
+        expected = train_with_two_optimizers(**oracle)
+        for steps, shares_memory in cases:
+            found = train_with_two_optimizers(steps, shares_memory, **method)
+            torch.testing.assert_close(found, expected, rtol=0, atol=1e-12)
 
 
 def check_different_updates_during_the_backward_pass_are_refused(folder):
-    loop = Loop(net := Net(), **PLAIN)
-    net.scale.register_post_accumulate_grad_hook(lambda _: loop.optimizer.step())
-    with pytest.raises(MismatchError, match="gossip_between=gpus"):
+    def take_step(loop):
         loop.accelerator.backward(loop.model(0, dist.get_rank() % 2))
+        loop.optimizer.step()
+
+    for steps in (0, 2):
+        loop = Loop(net := Net(), **PLAIN).train(stop=steps)
+        net.rare.bias.register_post_accumulate_grad_hook(lambda _, loop=loop: loop.optimizer.step())
+        with pytest.raises(MismatchError, match="gossip_between=gpus"):
+            take_step(loop)
 
 
 def check_an_earlier_model_may_outlive_its_training_on_one_process(folder):

@@ -10,6 +10,7 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
+from hf_decentral.sync.allreduce.reducer.join import announce_collective
 from hf_decentral.sync.allreduce.reducer.wrapper import name_feature_of_torch_reducer
 from hf_decentral.sync.gossip.ddp_node.moments import is_elementwise
 from hf_decentral.sync.gossip.ddp_node.slices import DDPSlices
@@ -41,6 +42,13 @@ class NodeGossipHandler(GossipHandler):
             return
         self.node = Node(nodes, self.config.comm_timeout)
         self.state.nodes = nodes
+
+    def gather(self, value: Any) -> list[Any]:
+        """Gather a value from every process, once this node's backward passes are over. Collective."""
+        if self.node is not None:
+            with self.translate_errors():
+                announce_collective("gather")
+        return super().gather(value)
 
     def averages_gradients_of(self, module: nn.Module) -> bool:
         """Return whether this node has other processes. Alone, a process needs no memory for buckets."""

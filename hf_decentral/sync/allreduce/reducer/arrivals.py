@@ -82,6 +82,13 @@ class ArrivalHooks:
             self._tracker.end_pass()
             _remove_hooks(hooks)
 
+    def end_early(self) -> Arrivals:
+        """Ignore the rest of the running pass, and return what has arrived so far."""
+        with self._tracker.lock:
+            arrivals = self._tracker._arrivals or Arrivals()
+            self._tracker.end_pass()
+        return arrivals
+
     def _hook_accumulator(self, index: int, param: Tensor) -> None:
         with torch.enable_grad():
             view: Any = param.view_as(param)

@@ -86,6 +86,10 @@ class BucketAverager:
             self._in_flight = []
             raise
 
+    def stop_watching(self) -> Arrivals:
+        """Send no further bucket in the running pass, and return its arrivals for :meth:`finish`."""
+        return self._arrival_hooks.end_early()
+
     def finish(self, arrivals: Arrivals, is_presumed: bool) -> None:
         """Send the remaining buckets, and replace the gradients by the workers' means. Collective.
 

@@ -1,28 +1,42 @@
 """Let the processes of a node run different numbers of backward passes in a step.
 
-Each process announces what it does next: average a model's gradients, clip them, or apply them. A process
-that has finished its passes takes part in the others' further exchanges, as under torch's ``Join``. It
-contributes the mean so far, so the last exchange gives the mean of all passes.
+Each process announces what it does next: average a model's gradients, clip them, apply them, or call a
+collective of all processes. A process that has finished its passes takes part in the others' further
+exchanges, as under torch's ``Join``. It contributes the mean so far, so the last exchange gives the mean of
+all passes.
 """
 
 from __future__ import annotations
 
+import threading
+from datetime import timedelta
 from functools import partial
 from itertools import count
-from typing import Protocol
-from weakref import WeakValueDictionary
+from typing import Any, Protocol
+from weakref import WeakKeyDictionary, WeakValueDictionary
+
+import torch
+import torch.distributed as dist
 
 from hf_decentral.errors import MismatchError
-from hf_decentral.sync.allreduce.reducer.usage import UsageExchange
-from hf_decentral.sync.transport import messages
+from hf_decentral.sync.allreduce.reducer.usage import UsageExchange, read_timeout
+from hf_decentral.sync.transport import interception, messages
 from hf_decentral.sync.transport.link.core import find_gloo_backend
 from hf_decentral.sync.transport.nodes import Node
 from hf_decentral.utils.log import warn_once
 
-# The exchange of a model is announced by the model's number, from 2 on. The highest announcement comes first.
+# The exchange of a model is announced by the model's number, from 3 on. The highest announcement comes first.
 STEP = 0
-CLIPPING = 1
+COLLECTIVE = 1
+CLIPPING = 2
 STEP_IN_BACKWARD = 1 << 32  # plus a checksum of the names of the parameters that it updates
+_UNEQUAL_PASSES = (
+    "This node's processes ran different numbers of backward passes in a step, and the gradients of "
+    "all were averaged. Put a pass that is not for training inside accelerator.no_sync(model). "
+    "Clip with accelerator.clip_grad_norm_() on all processes, since only that waits for all passes."
+)
+# By default group. The reference is strong, since all processes must stop announcing at the same point.
+_latest_joins: WeakKeyDictionary[Any, NodeJoin] = WeakKeyDictionary()
 
 
 class Joinable(Protocol):
@@ -47,6 +61,7 @@ class NodeJoin:
         self._numbers = count(CLIPPING + 1)
         self._joined: set[int] = set()  # the models whose last exchange followed no pass of this process
         self._is_closed = False
+        self._node, self._thread = node, threading.get_ident()
 
     def close(self) -> None:
         """Ignore further announcements, since each process frees a finished model at another time."""
@@ -58,19 +73,32 @@ class NodeJoin:
         self._models[number] = model
         return number
 
-    def announce(self, action: int) -> None:
+    def announce_collective(self, group: dist.ProcessGroup | None = None) -> None:
+        """Join the others' remaining exchanges before a collective, if its group has all processes."""
+        # On a single node, the groups of the exchanges themselves have all processes too.
+        is_for_all = (
+            group is None
+            or group is dist.group.WORLD
+            or group.size() == dist.get_world_size() > len(self._node.ranks)
+        )
+        is_in_script = threading.get_ident() == self._thread and torch._C._current_graph_task_id() == -1
+        if is_for_all and is_in_script:
+            self.announce(COLLECTIVE, None if group is None else read_timeout(group))
+
+    def announce(self, action: int, timeout: timedelta | None = None) -> None:
         """Join the other processes' exchanges until it is the turn of ``action``. Collective.
 
         Args:
             action: a model's number, or one of this module's constants.
+            timeout: how long to wait for the others; by default ``comm_timeout``.
 
         Raises:
-            MismatchError: the processes update different parameters during their backward passes.
+            MismatchError: the processes step their optimizers at different points.
         """
         if self._is_closed:
             return
         while True:
-            wait = self._announcements.start(action, [bool(self._joined)])
+            wait = self._announcements.start(action, [bool(self._joined)], timeout)
             actions, (has_any_joined,) = wait()
             first = max(actions)
             if first >= STEP_IN_BACKWARD and len(set(actions)) > 1:
@@ -79,12 +107,20 @@ class NodeJoin:
                     "they share their optimizers, and so must step the same ones in the same order",
                     "step after the backward pass, or set gossip_between=gpus",
                 )
+            if first == COLLECTIVE and STEP in actions:
+                raise MismatchError(
+                    "one of this node's processes calls a collective while another steps its optimizer",
+                    "they take each step together, and so must do both in the same order",
+                    "call the collective at the same point on all processes, or set gossip_between=gpus",
+                )
             if first == action:
                 break
             if first > CLIPPING:
                 self._models[first].join_exchange()
                 self._joined.add(first)
         self._joined.discard(action)
+        if has_any_joined:
+            warn_once(_UNEQUAL_PASSES)
         if action == STEP and has_any_joined:
             self._share_clipped_gradients()
 
@@ -95,8 +131,20 @@ class NodeJoin:
             source = next(place for place, numbers in enumerate(joined) if number not in numbers)
             self._models[number].broadcast_gradients(source)
         self._joined.clear()
-        warn_once(
-            "This node's processes ran different numbers of backward passes in a step, and the gradients of "
-            "all were averaged. Put a pass that is not for training inside accelerator.no_sync(model). "
-            "Clip with accelerator.clip_grad_norm_() on all processes, since only that waits for all passes."
-        )
+
+
+def announce_collectives_to(join: NodeJoin | None) -> None:
+    """Make a new model's join the one that sees later collectives; None if that model has no join."""
+    _latest_joins.clear()
+    if join is not None:
+        _latest_joins[dist.group.WORLD] = join
+        interception.wrap_process_group_methods()
+        if announce_collective not in interception.waiting_observers:
+            interception.waiting_observers.append(announce_collective)
+
+
+def announce_collective(name: str, group: dist.ProcessGroup | None = None) -> None:
+    """Announce a call to the latest join. Without a group, it is one of this package for all processes."""
+    # A monitored barrier must keep its own deadline.
+    if dist.group.WORLD in _latest_joins and not name.startswith(("send", "recv", "monitored")):
+        _latest_joins[dist.group.WORLD].announce_collective(group)

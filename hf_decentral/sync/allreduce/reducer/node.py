@@ -9,6 +9,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from itertools import compress
 
 import torch
 import torch.distributed as dist
@@ -63,8 +64,10 @@ class NodeSynchronizer(GradientSynchronizer):
 
     def join_exchange(self) -> None:
         """Take part in the exchange that follows another process's backward pass."""
-        self.averager.free_first_buckets()
-        with run_callbacks_at_end():
+        # A collective may lie between this process's forward and backward pass.
+        pending = {"_follows_forward": self._follows_forward, "_has_accumulated": self._has_accumulated}
+        with temporarily_set_attributes(self, **pending), torch.inference_mode(False), run_callbacks_at_end():
+            self.averager.free_first_buckets()
             super()._finish_pass(Arrivals(), is_presumed=False)
 
     def broadcast_gradients(self, source: int) -> None:
@@ -94,9 +97,10 @@ class NodeSynchronizer(GradientSynchronizer):
 
     def _check_step(self, optimizer: Optimizer) -> None:
         self._steps_in_training_mode = self.module.training
-        # Only the first pass sends no bucket early, which would race with the update.
-        may_step = self._steps_during_backward or not self.averager.has_averaged
-        if self._is_pass_running and self.is_enabled and may_step:
+        if self._is_pass_running and self.is_enabled:
+            if self._is_in_backward and self.averager.has_averaged and not self._steps_during_backward:
+                # Buckets in flight would race with the update. An early mean leaves the node's sum as it is.
+                self._finish_pass(self.averager.stop_watching(), is_presumed=False)
             self._steps_during_backward = True
             self._average_gradients_of(optimizer)
         else:
@@ -105,11 +109,13 @@ class NodeSynchronizer(GradientSynchronizer):
     @torch.no_grad()
     def _average_gradients_of(self, optimizer: Optimizer) -> None:
         group = self.averager.group
-        gradients = {p: p.grad for p in get_params(optimizer) if p.grad is not None}
-        names = [name for name, p in self.averager.parameters.agreed.items() if p in gradients]
+        params = dict.fromkeys(get_params(optimizer))
+        names = [name for name, p in self.averager.parameters.agreed.items() if p in params]
         self._announce(STEP_IN_BACKWARD + zlib.crc32(repr(names).encode()))
         with self._run.translate_errors():
-            for gradient in gradients.values():
+            used = zip(*self._run.gather([p.grad is not None for p in params]), strict=True)
+            for p in compress(params, map(any, used)):
+                gradient = p.grad = torch.zeros_like(p) if p.grad is None else p.grad
                 share = gradient.contiguous() / group.size()
                 dist.all_reduce(share, group=group)
                 gradient.copy_(share)

@@ -38,8 +38,13 @@ class UsageExchange:
         gloo = find_gloo_backend(group) or _open_gloo_beside(group)
         self._channel = Channel(Link(gloo, gloo.options._timeout), next(_first_tags)) if gloo else None
 
-    def start(self, step: int, flags: Sequence[bool]) -> Callable[[], tuple[list[int], list[bool]]]:
+    def start(
+        self, step: int, flags: Sequence[bool], timeout: timedelta | None = None
+    ) -> Callable[[], tuple[list[int], list[bool]]]:
         """Start sending this worker's step number and flags to all others. Collective.
+
+        Args:
+            timeout: replaces the usual one for this exchange.
 
         Returns:
             A function that waits for each worker's step, and for the logical or of their flags.
@@ -53,7 +58,7 @@ class UsageExchange:
         transfer = self._channel.start(received.items(), product(received, [local]), recurs=True)
 
         def wait() -> tuple[list[int], list[bool]]:
-            transfer.wait(self._timeout)
+            transfer.wait(timeout or self._timeout)
             return _combine_usage_messages(
                 [received.get(rank, local) for rank in range(link.size)], len(flags)
             )
@@ -61,13 +66,18 @@ class UsageExchange:
         return wait
 
 
+def read_timeout(group: dist.ProcessGroup) -> timedelta | None:
+    """Return how long a group's collectives wait, if its backend says so."""
+    backend = find_gloo_backend(group) or group._get_backend(group._device_types[0])
+    return getattr(getattr(backend, "options", None), "_timeout", None)
+
+
 def _open_gloo_beside(group: dist.ProcessGroup) -> Any:
     """Return a gloo backend with the ranks and deadline of NCCL's default group, or None. Collective."""
     if group is not dist.group.WORLD or group.size() == 1:
         return None
     if group not in _gloo_groups:
-        options = getattr(group._get_backend(group._device_types[0]), "options", None)
-        timeout = getattr(options, "_timeout", None)
+        timeout = read_timeout(group)
         can_connect = get_backend_string_with_gloo() is not None
         _gloo_groups[group] = dist.new_group(backend="gloo", timeout=timeout) if can_connect else None
     return _gloo_groups[group] and find_gloo_backend(_gloo_groups[group])

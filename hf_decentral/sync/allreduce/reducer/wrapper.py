@@ -18,7 +18,7 @@ from torch._compile import _disable_dynamo
 from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral.sync.allreduce.reducer.interface import Run
-from hf_decentral.sync.allreduce.reducer.join import NodeJoin
+from hf_decentral.sync.allreduce.reducer.join import NodeJoin, announce_collectives_to
 from hf_decentral.sync.allreduce.reducer.node import NodeSynchronizer
 from hf_decentral.sync.allreduce.reducer.owners import (
     find_synchronizer,
@@ -52,6 +52,7 @@ def attach_synchronizer(model: DistributedDataParallel, run: Run, join: NodeJoin
         join: connects the processes of a node, if the wrapper averages only among those.
     """
     _patch_class()
+    announce_collectives_to(join)
     if model.static_graph or name_feature_of_torch_reducer(model.module):
         retire_owners(model.module)
     else:
