@@ -49,6 +49,41 @@ HABITS = {
         print(Path("scratch").read_text())
         os.remove("scratch")
     """,
+    "reuses a file for each split": """
+        def write_atomically(path, text, draft=f"draft{rank}"):
+            Path(draft).write_text(text)
+            os.replace(draft, path)
+        def write_through_one_draft(path, text):
+            write_atomically(path, text, "draft")
+        def read_natively(path):
+            return os.read(os.open(path, os.O_RDONLY), 100)
+        for write in (Path.write_text, write_atomically, write_through_one_draft):
+            for read in (Path.read_text, read_natively):
+                for finish in (str, os.remove):
+                    path = Path(write.__name__ + read.__name__ + finish.__name__)
+                    for split in ("train", "validation", "test"):
+                        write(path, split)
+                        print(read(path))
+                        finish(path)
+    """,
+    "reuses a folder for each split": """
+        def load(split, finish):
+            os.makedirs("work", exist_ok=True)
+            for name in "ab":
+                Path("work", name).write_text(split + name)
+            print([Path("work", name).read_text() for name in "ab"])
+            finish("work")
+        for finish in (str, shutil.rmtree):
+            load("train", finish)
+            load("test", finish)
+    """,
+    "reuses a file that the first worker has made": """
+        if not rank:
+            Path("rows").write_text("none")
+        for split in ("train", "test"):
+            Path("rows").write_text(split)
+            print(Path("rows").read_text())
+    """,
     "keeps a backup": """
         os.rename("old/scores", "old/scores.bak")
         Path("old/scores").write_text("new")

@@ -74,6 +74,7 @@ class FilePatches:
 
         from hf_decentral.job.checkpoint.model_files import ModelSave
         from hf_decentral.sync.handlers.base import SyncHandler
+        from hf_decentral.sync.handlers.node import NodeGossipHandler
         from hf_decentral.sync.transport import interception
         from hf_decentral.trainer.trainers import DecentralizedTrainerMixin
 
@@ -90,7 +91,8 @@ class FilePatches:
 
         wrap_method(ModelSave, "wait_for_writer", wait_for_writer)
         wrap_method(DecentralizedTrainerMixin, "train", self._end_stage_and_call)
-        wrap_method(SyncHandler, "gather", self._end_stage_and_call)  # which may bypass torch's collectives
+        for handler in (SyncHandler, NodeGossipHandler):  # their gathers may bypass torch's collectives
+            wrap_method(handler, "gather", self._end_stage_and_call)
         interception.wrap_process_group_methods()
         interception.observers.append(observe)
 
@@ -221,7 +223,7 @@ class FilePatches:
             if {*mode} <= {*"rbt"} or (os.path.exists(path) and not os.path.isfile(path)):
                 self._prepare_look(path, opens=True)
                 return original(file, mode, buffering, *args, **kwargs)
-            self._turns.wait_to_change(path, writes=True)
+            self._turns.wait_to_change(path, mode=mode)
             if "w" in mode:
                 return self._open_for_writing(path, partial(original, file, mode, buffering, *args, **kwargs))
             if "a" in mode and "b" not in mode and self._turns.is_taken(path):

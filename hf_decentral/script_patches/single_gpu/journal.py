@@ -11,7 +11,7 @@ import io
 import json
 import os
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -47,6 +47,7 @@ class Progress:
         processes: the ids of its running processes, since a script may start another. None before the first.
         changed: by path, the last stage in which the worker has written, created, moved or deleted it.
         changed_below: the same by folder, for the paths inside it.
+        calls: how often it has made each call that changes a path in this stage, by the call's checksum.
         writing: the files that it has open for writing.
         polled_in: the last stage in which it has kept looking at one path, or has given up waiting.
         pause: while the first worker waits for the others, the paths that it will change and remove.
@@ -57,6 +58,7 @@ class Progress:
     processes: set[int] | None = None
     changed: dict[str, int] = field(default_factory=dict)
     changed_below: dict[str, int] = field(default_factory=dict)
+    calls: Counter[int] = field(default_factory=Counter)
     writing: set[str] = field(default_factory=set)
     polled_in: int = -1
     pause: list[str] | None = None
@@ -94,7 +96,7 @@ class Journal:
         atexit.register(lambda: self.record("end", os.getpid()))
 
     def record(self, event: str, subject: object = "") -> None:
-        """Append an event of this worker: start, end, stage, poll, turn, change, skip, open or close."""
+        """Append this worker's event: start, end, stage, call, poll, turn, change, skip, open or close."""
         with suppress(OSError):  # a full temporary folder must not fail the script
             os.write(self._file, f"{json.dumps([self.local_rank, event, subject])}\n".encode())
 
@@ -117,6 +119,9 @@ class Journal:
                 worker.processes = (worker.processes or set()) - {process}
             case "stage", _:
                 worker.stage += 1
+                worker.calls.clear()
+            case "call", int(call):
+                worker.calls[call] += 1
             case "poll", _:
                 worker.polled_in = worker.stage
             case "turn", [turn, pause]:

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import os
 import time
+import traceback
+import zlib
 from collections import defaultdict, deque
 from collections.abc import Callable
 from contextlib import suppress
@@ -35,6 +37,7 @@ class FileTurns:
         self._earlier = self._workers[: journal.local_rank]
         self._waited = defaultdict[tuple[int, str], float](float)  # seconds, by stage and purpose
         self._scratch: set[tuple[int, int, str]] = set()  # the paths that earlier workers have vacated
+        self._drafts: set[str] = set()  # the sources of moves
         self._seen = deque[str](maxlen=1024)  # the paths that the script has last looked at
         self._locks: dict[int, os.stat_result] = {}  # by file descriptor
         self._in_a_row: dict[object, _Looks] = {}  # at the latest path
@@ -54,11 +57,20 @@ class FileTurns:
             del self._locks[descriptor]
         return bool(self._locks)
 
-    def wait_to_change(self, path: str, removed: str = "", writes: bool = False) -> None:
-        """Wait for a turn to change a path. ``removed`` is that path if it is deleted, or a move's source."""
-        stage, first = self._journal.read_stage(), self._first
-        # No branch depends on a file that the script writes without having looked at it.
-        if not (self._earlier or self._holds_lock()) and (not writes or path in self._seen):
+    def wait_to_change(self, path: str, removed: str = "", mode: str = "") -> None:
+        """Wait for a turn to change a path.
+
+        Args:
+            removed: that path if it is deleted, or a move's source.
+            mode: that of ``open``, if the script writes to the path.
+        """
+        stage, first, call = self._journal.read_stage(), self._first, _identify_call(path)
+        if removed != path:
+            self._drafts.add(removed)
+        # Native code reads unseen, so the others may still need what this stage has written.
+        overwrites = "w" in mode and self._own.changed.get(path) == stage and path not in self._drafts
+        # No branch depends on a new file that the script writes without having looked at it.
+        if not (self._earlier or self._holds_lock()) and (not mode or overwrites or path in self._seen):
             self._pause_for_others(stage, [path, removed])
 
         def can_follow() -> bool:
@@ -67,16 +79,18 @@ class FileTurns:
                 return True
             if removed and not any(worker.has_changed(removed, stage) for worker in (first, self._own)):
                 return False  # the first may still need it
-            if (path, removed == path) == (paused, draft == paused):
+            is_behind = self._own.calls[call] < first.calls[call]
+            if (path, removed == path) == (paused, draft == paused) and not is_behind:
                 return False  # this is the very change that the first has yet to make
             if first.has_changed(path, stage):
                 return removed == path or os.path.lexists(path)
             # A temporary file has another name on each worker.
             is_beside_draft = first.has_changed(draft, stage) and dirname(draft) == dirname(path)
-            return (writes and is_beside_draft) or self._own.changed.get(path) == stage
+            return (bool(mode) and is_beside_draft) or self._own.changed.get(path) == stage
 
         if not (self.wait_for_first(can_follow) or can_follow() or self._own.polled_in == stage):
             self._journal.record("poll")
+        self._journal.record("call", call)
         is_left_by_first = os.path.lexists(path) and not self.was_changed_earlier(path, start=1)
         if self.was_changed_earlier(path) and not is_left_by_first:  # a scratch file, used in turns
             self._wait_until("scratch", lambda: all(map(self._has_caught_up, self._earlier[1:])))
@@ -198,6 +212,12 @@ class FileTurns:
             time.sleep(_POLL_SECONDS)
             self._waited[key] += time.monotonic() - began
         return is_ready()
+
+
+def _identify_call(path: str) -> int:
+    """Return a checksum of a path and the lines that are changing it, which is the same on all workers."""
+    lines = [line for _, line in traceback.walk_stack(None)]
+    return zlib.crc32(ascii((path, lines)).encode())
 
 
 def _count_look(recent: dict[object, _Looks], path: object, most_paths: int) -> float:
