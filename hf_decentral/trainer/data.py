@@ -185,7 +185,9 @@ class EndOfDataSynchronizer:
         self.trained = False
 
     def take_batches(self, iterator: Iterator[Any], num_batches: int) -> list[Any]:
-        """Return the batches of one step, or an empty list once any worker has too few. Collective.
+        """Return the batches of one step, or an empty list once any worker has run out. Collective.
+
+        An incomplete last step that all workers share is kept. The Trainer adds its gradients to the next.
 
         Raises:
             DataError: on every worker, if one has too few batches for the run's first step.
@@ -194,7 +196,7 @@ class EndOfDataSynchronizer:
             return []
         batches = list(islice(iterator, num_batches))
         counts = self._gather(len(batches))
-        if min(counts) == num_batches:
+        if min(counts) == num_batches or (self.trained and min(counts) == max(counts) > 0):
             self.trained = True
             return batches
         if not self.trained and max(counts) > 0:

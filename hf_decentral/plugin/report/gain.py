@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from hf_decentral.plugin.report.fastest import WORTHWHILE, Baselines
 from hf_decentral.sync.handlers.job_clock import JobTimes
 from hf_decentral.sync.handlers.token_totals import TokenTotals
+from hf_decentral.sync.transport.script_totals import script_collectives
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.log import format_seconds
 
@@ -26,6 +27,16 @@ _PARTS = {
         "the machines wait for each other's weights only once, so a longer job gains more",
     ),
 }
+_DISPATCH = (
+    "sending batches",
+    "worker 0 reads the data for all, so set dispatch_batches to false in the Trainer's accelerator_config "
+    "or in Accelerate's DataLoaderConfiguration",
+)
+
+
+def _get_name_and_advice(part: str) -> tuple[str, str]:
+    is_dispatch = script_collectives.dispatch_seconds > script_collectives.seconds / 2
+    return _DISPATCH if part == "collectives" and is_dispatch else _PARTS[part]
 
 
 def describe_gain(
@@ -94,7 +105,7 @@ def describe_doubt(has_timed_waits: bool, tokens: TokenTotals) -> str:
 
 def describe_parts(times: JobTimes) -> str:
     """List the parts that took a noticeable share of the time."""
-    shares = {name: times.spent[part] / sum(times.spent.values()) for part, (name, _) in _PARTS.items()}
+    shares = {_get_name_and_advice(part)[0]: times.spent[part] / sum(times.spent.values()) for part in _PARTS}
     return ", ".join(f"{name} {share:.0%}" for name, share in shares.items() if share > 0.005)
 
 
@@ -111,7 +122,7 @@ def explain_small_gain(times: JobTimes, waits: list[tuple[float, str]]) -> str:
     part = max(shortfall, key=shortfall.__getitem__)
     if part == "computing":
         return f"the other machines take over little of a step's work; {_ACCUMULATE}, or a faster machine"
-    name, advice = _PARTS[part]
+    name, advice = _get_name_and_advice(part)
     causes = {"waiting": waits, "collectives": waits[:1]}.get(part)
     if causes and max(causes)[0] > times.spent[part] / 2:
         advice = max(causes)[1]

@@ -9,6 +9,7 @@ class CollectiveTotals:
 
     count: int = 0
     seconds: float = 0.0
+    dispatch_seconds: float = 0.0  # the part in which Accelerate has broadcast batches
 
 
 script_collectives = CollectiveTotals()

@@ -10,6 +10,7 @@ import inspect
 import pickle
 import threading
 import time
+import traceback
 from collections.abc import Callable
 from functools import cache, partial, reduce, wraps
 from typing import Any
@@ -74,7 +75,9 @@ class _SmallCollectives:
             if work is not None:
                 work.wait()
             script_collectives.count += 1
-            script_collectives.seconds += time.perf_counter() - began
+            script_collectives.seconds += (seconds := time.perf_counter() - began)
+            if name.startswith("broadcast") and _is_called_by_dispatcher():
+                script_collectives.dispatch_seconds += seconds
         return work
 
     def close(self) -> None:
@@ -146,6 +149,13 @@ class _SmallCollectives:
             for index, item in enumerate(item for message in received for item in pickle.loads(message)):
                 objects[index] = pickle.loads(item)
         return bool(received)
+
+
+def _is_called_by_dispatcher() -> bool:
+    """Return whether Accelerate's loader is sending the batches that rank 0 has read."""
+    frames = (frame for frame, _ in traceback.walk_stack(None))
+    loader = next((f for f in frames if f.f_globals.get("__name__") == "accelerate.data_loader"), None)
+    return loader is not None and type(loader.f_locals.get("self")).__name__ == "DataLoaderDispatcher"
 
 
 def _list_tensors(nested: Any) -> list[Tensor]:
