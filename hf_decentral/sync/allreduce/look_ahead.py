@@ -332,7 +332,9 @@ def _is_measured_adam(optimizer: Optimizer) -> bool:
 
 
 def _list_states_with_offsets(optimizer: Optimizer) -> list[dict[str, Tensor]]:
-    return [state for state in optimizer.state.values() if isinstance(state, dict) and OFFSET in state]
+    # On a DDP node, values() would fetch the other processes' moments.
+    list_states = getattr(optimizer.state, "list_held_values", optimizer.state.values)
+    return [state for state in list_states() if isinstance(state, dict) and OFFSET in state]
 
 
 def zero_look_ahead_offsets(optimizers: list[Optimizer], params: list[Tensor]) -> bool:
