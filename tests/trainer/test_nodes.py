@@ -2,6 +2,7 @@
 
 import os
 import shutil
+from copy import deepcopy
 from pathlib import Path
 from unittest.mock import patch
 
@@ -16,6 +17,7 @@ from hf_decentral.errors import CheckpointError, SettingsError
 from hf_decentral.job.checkpoint.export import export_checkpoint
 from hf_decentral.job.checkpoint.preemption import Preempted
 from hf_decentral.plugin.trial import TRIAL_STEPS
+from hf_decentral.sync.gossip.ddp_node.peer_memory import PeerMemory
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
 from tests.fixtures.write_runs import run_script
 from tests.processes import run_cases
@@ -56,7 +58,8 @@ def make(folder, model=None, callbacks=(), **changed):
 
 def train(trainer, checkpoint=None):
     """Train, and return the weights with which all processes have ended."""
-    trainer.train(checkpoint)
+    with patch.object(PeerMemory, "read", side_effect=AssertionError("only a script may end the slicing")):
+        trainer.train(checkpoint)
     first, *others = trainer.plugin.gather(weights(trainer.model).float())
     assert all(torch.equal(first, other) for other in others) and first.isfinite().all()
     return first
@@ -82,7 +85,9 @@ def measure_state(folder):
     class Count(TrainerCallback):
         def on_step_end(self, args, state, control, optimizer, **kwargs):
             self.shared = sum(z.numel() for z in trainer.plugin.handles[0].exchange.model.values)
-            self.moments = sum(entry["exp_avg"].numel() for entry in optimizer.state.values())
+            sliced = getattr(trainer.plugin.handles[0].slices, "moments", None)
+            held = sliced.get_local() if sliced else optimizer.state
+            self.moments = sum(entry["exp_avg"].numel() for entry in held.values())
 
     model = runs.model(n_layer=0, n_embd=1024)
     train(trainer := make(folder, model, [count := Count()], **STREAM | SAVES))
@@ -140,11 +145,16 @@ def check_stock_files_are_whole(folder):
     saved = torch.load(f"{folder}/checkpoint-3/optimizer.pt")["state"]
     params = [p for group in trainer.optimizer.param_groups for p in group["params"]]
     assert [entry["exp_avg"].shape for entry in saved.values()] == [p.shape for p in params]
-    with record_warnings() as warnings:
-        first = trainer.plugin.gather(trainer.optimizer.state_dict())[0]
-    assert dist.get_rank() or any("slice of its node's moments" in text for text in warnings)
+    with trainer.plugin.handles[0].slices.moments.use_whole(None):
+        sliced = deepcopy(trainer.optimizer.state_dict())  # as a script of 0.5.0 has saved it
     with pytest.raises(CheckpointError, match="another process's slice"):
-        trainer.optimizer.load_state_dict(first)
+        trainer.optimizer.load_state_dict(trainer.plugin.gather(sliced)[0])
+    full = deepcopy(trainer.optimizer.state_dict())
+    assert [entry["exp_avg"].shape for entry in full["state"].values()] == [p.shape for p in params]
+    for loaded in (full, sliced, full):
+        trainer.optimizer.state.clear()
+        trainer.optimizer.load_state_dict(deepcopy(loaded))
+        torch.testing.assert_close(trainer.optimizer.state_dict()["state"], full["state"], rtol=0, atol=0)
     train(make(f"{folder}/ddp", optim="adamw_torch", topology="allreduce", **SAVES), f"{folder}/checkpoint-3")
     with record_warnings() as warnings:
         train(make(f"{folder}/back", **STREAM, max_steps=8), f"{folder}/ddp/checkpoint-6")

@@ -51,6 +51,9 @@ def measure_peak(settings):
     trainer.train()
     peak = max(torch.cuda.max_memory_allocated(), *(step["peak"] for step in events.steps[first_step:]))
     largest = torch.tensor((peak - before) / sum(p.numel() for p in model.parameters())).cuda()
+    if dist.get_rank() == 0:  # while the others wait in a collective
+        moments = [trainer.optimizer.state[p]["exp_avg"] for p in model.parameters()]
+        assert all(x.is_cuda and x.shape == (128, 128) for x in moments)
     dist.all_reduce(largest, dist.ReduceOp.MAX)
     return float(largest)
 

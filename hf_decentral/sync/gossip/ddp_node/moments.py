@@ -2,12 +2,17 @@
 
 The optimizer holds the slices only while its ``step`` computes. Everything else, such as clipping, a
 scheduler or a script's hook, sees the model's parameters.
+
+A script that uses ``optimizer.state`` gets full moments, even on one process alone. After the next update all
+processes of that node keep them in full, so that further reads cost nothing.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from operator import attrgetter
 from typing import Any
 
@@ -18,6 +23,8 @@ from torch._compile import _disable_dynamo
 from torch.optim import Adam, AdamW, Optimizer
 
 from hf_decentral.errors import CheckpointError
+from hf_decentral.sync.gossip.ddp_node.lazy_state import LazyState
+from hf_decentral.sync.gossip.ddp_node.peer_memory import PeerMemory
 from hf_decentral.sync.gossip.ddp_node.rows import RowDivision, SlicedParameter
 from hf_decentral.sync.replicas.deferred import APPLIES_AVERAGES
 from hf_decentral.sync.replicas.parameters import get_params, get_trainable_params
@@ -40,26 +47,38 @@ def is_elementwise(optimizer: Optimizer) -> bool:
 
 
 class SlicedMoments:
-    """Makes one optimizer update only this process's rows."""
+    """Makes one optimizer update only this process's rows. Creating it is collective in the node.
 
-    def __init__(self, optimizer: Optimizer, division: RowDivision, node: Node) -> None:
-        self._optimizer, self._division, self._node = optimizer, division, node
+    Attributes:
+        is_sliced: False once the optimizer has full moments again.
+    """
+
+    def __init__(self, optimizer: Optimizer, division: RowDivision, node: Node, peers: PeerMemory) -> None:
+        self._optimizer, self._division, self._node, self._peers = optimizer, division, node, peers
+        self.is_sliced = True
         self._whole: Moments | None = None
-        self._is_saving = False
-        self._set_state(self._slice_moments(self.get_local()))
+        self._is_saving = self._is_updating = self._has_moments = self._was_used = False
+        self._lazy = LazyState(dict)
+        self._rows: defaultdict[Tensor, Any] = defaultdict(dict)
+        self._visible = optimizer.state  # what the script sees, while the optimizer works on the rows
+        optimizer.state = self._read_rows()
+        self._end_change()
         self._enter = optimizer.register_step_pre_hook(self._use_slices)
-        self._leave = optimizer.register_step_post_hook(self._use_parameters)
+        self._leave = optimizer.register_step_post_hook(self._end_change)
         self._hooks = [
             self._enter,
             self._leave,
+            optimizer.register_state_dict_pre_hook(self._begin_saved_state),
             optimizer.register_state_dict_post_hook(self._complete_saved_state),
             optimizer.register_load_state_dict_pre_hook(self._slice_loaded_state),
+            optimizer.register_load_state_dict_post_hook(self._end_change, prepend=True),
         ]
         add_step_listener(self)
 
     def remove(self) -> None:
         """Make the optimizer update whole parameters again. Collective inside the node."""
-        self._set_state(join_moments(self._gather_parts(receives=True)))
+        if self.is_sliced:
+            self._keep_full_moments(self._read_rows())
         while self._hooks:
             self._hooks.pop().remove()
 
@@ -71,16 +90,100 @@ class SlicedMoments:
 
     def get_local(self) -> Moments:
         """Return the moments of this process's rows."""
-        self._use_parameters()  # after an error inside the step
-        state = self._optimizer.state
-        return {k: state[entry.whole] for k, entry in self._iterate_sliced() if state.get(entry.whole)}
+        return self._number_moments(self._read_rows())
 
-    def _set_state(self, moments: Moments) -> None:
-        for index, entry in self._iterate_sliced():
-            p, values = entry.whole, moments.get(index, {})
-            self._optimizer.state.pop(p, None)
+    def _number_moments(self, state: dict[Tensor, Any]) -> Moments:
+        return {
+            k: {name: x for name, x in values.items() if name == _STEP or _has_rows(name, x, entry.local)}
+            for k, entry in self._iterate_sliced()
+            if _STEP in (values := state.get(entry.whole, {}))
+        }
+
+    def _read_rows(self) -> defaultdict[Tensor, Any]:
+        """Return the optimizer's state for this process's rows, with what the script has changed in it."""
+        if self._is_updating:  # after an error inside the step
+            self._replace_params(attrgetter("whole"))
+            self._optimizer.state, self._is_updating = self._visible, False
+        if not self._is_visible_full():
+            return self._rows
+        params, state = get_params(self._optimizer), self._optimizer.state
+        sliced = self._slice_moments({k: state[p] for k, p in enumerate(params) if p in state})
+        return defaultdict(dict, {params[k]: values for k, values in sliced.items()})
+
+    # ---- a script's use of the state ----
+
+    def _is_visible_full(self) -> bool:
+        return self._optimizer.state is not self._lazy or self._lazy.fetch is None
+
+    def _begin_change(self) -> None:
+        """Wait until no process is reading the moments, and learn whether any has. Collective in the node."""
+        self._was_used = any(self._node.gather(self._has_moments and self._is_visible_full()))
+        self._visible = self._optimizer.state
+
+    @_disable_dynamo
+    def _end_change(self, *_: Any) -> None:
+        """Take the rows from the optimizer after a step or a load, and offer them. Collective in the node."""
+        if not self.is_sliced:
+            return
+        optimizer = self._optimizer
+        self._replace_params(attrgetter("whole"))
+        self._rows, self._is_updating = optimizer.state, False
+        if self._was_used:
+            warn_once(
+                "The script uses the optimizer's state, so each GPU now keeps full moments, as under DDP."
+            )
+            optimizer.state = self._visible
+            self._keep_full_moments(self._rows)
+            return
+        params, local = get_params(optimizer), self._number_moments(self._rows)
+        steps_on_device = [k for k, values in local.items() if not values[_STEP].is_cpu]
+        self._peers.offer((local, steps_on_device), params[0].device)
+        self._has_moments = any(self._node.gather(bool(local)))
+        dict.clear(self._lazy)
+        self._lazy.rows = self._rows
+        self._lazy.fetch = (
+            partial(self._fetch_full_state, params) if self._has_moments or self._rows else None
+        )
+        optimizer.state = self._visible = self._lazy
+
+    @torch.inference_mode(False)
+    def _fetch_full_state(self, params: list[Tensor]) -> dict[Tensor, Any]:
+        """Return the state with all processes' rows. The others need not call anything."""
+        offers = list(self._peers.read()) if self._has_moments else []
+        if None in offers:
+            raise CheckpointError(
+                f"rank {self._node.ranks[offers.index(None)]} has ended without leaving its moments",
+                "the optimizer's state needs the slices of all processes of this node",
+                "read it before that process ends, or set gossip_between=gpus",
+            )
+        state = dict(self._rows)
+        steps_on_device = {k for _, indices in offers for k in indices}
+        for k, values in join_moments([moments for moments, _ in offers]).items():
+            state.pop(p := params[k], None)  # for the parameters' order
+            state[p] = {
+                name: x.to("cpu" if name == _STEP and k not in steps_on_device else p.device, copy=True)
+                for name, x in values.items()
+            }
+        return state
+
+    def _keep_full_moments(self, rows: dict[Tensor, Any]) -> None:
+        """Stop slicing, and put all processes' rows into the optimizer's state. Collective in the node."""
+        full = join_moments(self._gather_parts(self._number_moments(rows), receives=True))
+        self.is_sliced, self._lazy.fetch = False, None
+        self._peers.close()
+        state, params = self._optimizer.state, get_params(self._optimizer)
+        unsliced = {p: values for p, values in rows.items() if self._division.find(p) is None}
+        known = dict(state)
+        for outdated in (state, rows, self._rows):
+            outdated.clear()
+        for k, values in full.items():
+            kept = state[params[k]] = known.get(params[k], {})
             for name, x in values.items():
-                self._optimizer.state[p][name] = x if name == _STEP else x.to(p.device)
+                if name in kept and kept[name].shape == x.shape:  # the script may hold this tensor
+                    kept[name].copy_(x)
+                else:
+                    kept[name] = x if name == _STEP else x.to(params[k].device)
+        state.update(unsliced)
 
     # ---- a step ----
 
@@ -92,12 +195,13 @@ class SlicedMoments:
 
     @_disable_dynamo
     def _use_slices(self, *_: Any) -> None:
+        if not self.is_sliced:
+            return
+        rows = self._read_rows()
+        self._begin_change()
+        self._optimizer.state, self._is_updating = rows, True
         self._division.slice_gradients()  # a hook may have replaced them
         self._replace_params(attrgetter("local"))
-
-    @_disable_dynamo
-    def _use_parameters(self, *_: Any) -> None:
-        self._replace_params(attrgetter("whole"))
 
     def _replace_params(self, choose: Callable[[SlicedParameter], Tensor]) -> None:
         state = self._optimizer.state
@@ -114,7 +218,7 @@ class SlicedMoments:
     def gather(self) -> Iterator[None]:
         """Return a context in which the node's first process saves whole moments. Collective in the node."""
         is_first = self._node.place == 0
-        parts = self._gather_parts(receives=is_first)
+        parts = self._gather_parts(self.get_local(), receives=is_first)
         with self.use_whole(join_moments(parts) if is_first else None):
             yield
 
@@ -124,9 +228,9 @@ class SlicedMoments:
         with temporarily_set_attributes(self, _whole=moments, _is_saving=True):
             yield
 
-    def _gather_parts(self, receives: bool) -> list[Moments]:
+    def _gather_parts(self, local: Moments, receives: bool) -> list[Moments]:
         """Return each process's moments on the CPU, one tensor at a time, so that no GPU holds all."""
-        local, entries = self.get_local(), dict(self._iterate_sliced())
+        entries = dict(self._iterate_sliced())
         outline = {k: (list(state), state[_STEP].cpu(), state[_STEP].is_cpu) for k, state in local.items()}
         parts: list[Moments] = []
         for place, held in enumerate(self._node.gather(outline)):
@@ -147,17 +251,23 @@ class SlicedMoments:
     def _list_ranges(self) -> list[list[int]]:
         return [list(entry.local_range) for _, entry in self._iterate_sliced()]
 
-    def _complete_saved_state(self, _: Optimizer, saved: dict[str, Any]) -> dict[str, Any]:
+    def _begin_saved_state(self, optimizer: Optimizer) -> None:
+        if self._is_saving:  # a checkpoint must not count as the script's use
+            rows = self._read_rows()
+            self._visible, optimizer.state = optimizer.state, rows
+
+    def _complete_saved_state(self, optimizer: Optimizer, saved: dict[str, Any]) -> dict[str, Any]:
+        if not self._is_saving:
+            return saved
+        optimizer.state = self._visible
         if self._whole is not None:
             return saved | {"state": dict(sorted((saved["state"] | self._whole).items()))}
-        if saved["state"] and not self._is_saving:
-            warn_once(
-                "optimizer.state_dict() has only this process's slice of its node's moments. The Trainer's "
-                "checkpoints have them whole. To keep whole moments on each GPU, set gossip_between=gpus."
-            )
         return saved | {SLICED: self._list_ranges()}
 
     def _slice_loaded_state(self, _: Optimizer, saved: dict[str, Any]) -> dict[str, Any]:
+        if SLICED not in saved and not self.is_sliced:
+            return saved
+        self._begin_change()
         if SLICED not in saved:
             return saved | {"state": self._slice_moments(saved["state"])}
         if any(self._node.gather(saved[SLICED] != self._list_ranges())):
@@ -166,6 +276,8 @@ class SlicedMoments:
                 "expected whole moments, or those that this process has saved on the same nodes",
                 "resume from a checkpoint of the Trainer, or save and load one file for each process",
             )
+        self._was_used |= not self.is_sliced  # the slices are then joined again after the load
+        self.is_sliced = True
         return saved
 
     def _slice_moments(self, whole: Moments) -> Moments:
@@ -174,8 +286,16 @@ class SlicedMoments:
             state = sliced.pop(index, None)
             if state and entry.local.numel():
                 # Copies, since a view would keep the whole tensor alive.
-                sliced[index] = {n: x if n == _STEP else entry.view_rows(x).clone() for n, x in state.items()}
+                sliced[index] = {
+                    n: entry.view_rows(x).clone() if _has_rows(n, x, entry.whole) else x
+                    for n, x in state.items()
+                }
         return sliced
+
+
+def _has_rows(name: str, value: object, like: Tensor) -> bool:
+    """Return whether an entry of a parameter's state is a moment. A script may add others."""
+    return name != _STEP and isinstance(value, Tensor) and value.shape == like.shape
 
 
 def join_moments(parts: Sequence[Moments]) -> Moments:

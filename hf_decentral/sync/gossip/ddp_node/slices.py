@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.gossip.bucket import split_into_buckets
 from hf_decentral.sync.gossip.ddp_node.moments import SlicedMoments
+from hf_decentral.sync.gossip.ddp_node.peer_memory import open_peer_memory
 from hf_decentral.sync.gossip.ddp_node.rows import RowDivision
 from hf_decentral.sync.gossip.slices import ROWS, WeightSlices, drop_state_of_slices
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
@@ -31,9 +32,6 @@ class DDPSlices(WeightSlices):
     Args:
         replica_transport: joins all processes of the run.
         slices_moments: whether each process updates only its rows. Otherwise all take the same whole step.
-
-    Attributes:
-        moments: the optimizer's sliced state; None if that is whole.
     """
 
     def __init__(
@@ -41,19 +39,30 @@ class DDPSlices(WeightSlices):
     ) -> None:
         sizes = list(map(len, node.all_ranks))
         self.replica_transport = replica_transport
-        self.updates_slices = slices_moments
         self.worker_shares = [size / sum(sizes) for size in sizes]
         self._optimizer, self._node = optimizer, node
         self._division = RowDivision(min(sizes), len(node.ranks), node.place)
         self._aside: list[Tensor] | None = None  # the local weights of the other processes' rows
         self._shown_checksums: list[int] = []
-        self.moments = SlicedMoments(optimizer, self._division, node) if slices_moments else None
+        self._is_step_sliced = False
+        peers = open_peer_memory(node) if slices_moments else None
+        self._moments = SlicedMoments(optimizer, self._division, node, peers) if peers else None
+
+    @property
+    def moments(self) -> SlicedMoments | None:
+        """The optimizer's sliced state; None if each process has all of it."""
+        return self._moments if self._moments and self._moments.is_sliced else None
+
+    @property
+    def updates_slices(self) -> bool:  # type: ignore[override]
+        """Whether the optimizer's next step works on the slices."""
+        return self.moments is not None
 
     def detach(self, optimizer: Optimizer) -> None:
         """Give an optimizer that stops gossiping its whole moments back. Collective inside the node."""
         super().detach(optimizer)
-        if self.moments is not None:
-            self.moments.remove()
+        if self._moments is not None:
+            self._moments.remove()
 
     # ---- which tensors are sent ----
 
@@ -112,6 +121,7 @@ class DDPSlices(WeightSlices):
     def before_step(self) -> None:
         """Give each slice its rows of the gradient."""
         self.refresh()
+        self._is_step_sliced = self.updates_slices
         self._division.slice_gradients()
 
     def before_update(self, has_averaged: bool) -> None:
@@ -123,7 +133,7 @@ class DDPSlices(WeightSlices):
         """Drop the slices' gradients, and exchange the changed rows among the node's processes."""
         for entry in self._division:
             entry.local.grad = None
-        if has_averaged or self.moments is not None:
+        if has_averaged or self._is_step_sliced:
             self.publish()
 
     def set_aside(self) -> None:
