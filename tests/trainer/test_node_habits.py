@@ -150,7 +150,7 @@ def report_and_read_after_a_kill(rank, folder):
     reports = []
     for communicate in (
         lambda: list(trainer.get_train_dataloader()),
-        lambda: dist.broadcast(torch.ones(1), 0),
+        lambda: trainer.accelerator.gather(torch.ones(1)),
     ):
         script_collectives.seconds = script_collectives.dispatch_seconds = 0.0
         communicate()

@@ -47,7 +47,7 @@ class Progress:
         processes: the ids of its running processes, since a script may start another. None before the first.
         changed: by path, the last stage in which the worker has written, created, moved or deleted it.
         changed_below: the same by folder, for the paths inside it.
-        calls: how often it has made each call that changes a path in this stage, by the call's checksum.
+        calls: how often it has written, deleted or read back each path in this stage, by a checksum.
         writing: the files that it has open for writing.
         polled_in: the last stage in which it has kept looking at one path, or has given up waiting.
         pause: while the first worker waits for the others, the paths that it will change and remove.

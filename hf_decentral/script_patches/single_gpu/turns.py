@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import time
-import traceback
 import zlib
 from collections import defaultdict, deque
 from collections.abc import Callable
@@ -64,7 +63,8 @@ class FileTurns:
             removed: that path if it is deleted, or a move's source.
             mode: that of ``open``, if the script writes to the path.
         """
-        stage, first, call = self._journal.read_stage(), self._first, _identify_call(path)
+        stage, first = self._journal.read_stage(), self._first
+        call = _identify_call("delete" if removed == path else "write", path)
         if removed != path:
             self._drafts.add(removed)
         # Native code reads unseen, so the others may still need what this stage has written.
@@ -124,9 +124,17 @@ class FileTurns:
             folders = (first.pause[0], dirname(first.pause[0])) if opens and first.pause else ()
             return dirname(path) in folders and not os.path.exists(path)
 
+        def is_early() -> bool:  # if the first has had a write of its own, the count of writes misleads
+            is_rewritten = first.pause is not None and first.pause[0] == path != first.pause[1]
+            has_written = self._own.calls[_identify_call("write", path)] > 0
+            return opens and is_rewritten and has_written and self._own.calls[read] >= first.calls[read]
+
+        read = _identify_call("read", path)
         if self._earlier and (first.has_affected(path, stage) or path in first.writing or is_coming()):
-            self.wait_for_first(lambda: not is_coming())
+            self.wait_for_first(lambda: not (is_coming() or is_early()))
             self.wait_until_closed(path, since=0.0, writer=first)
+        if opens and first.changed.get(path) == stage:
+            self._journal.record("call", read)
         for worker in [] if self._earlier else self._others:
             if worker.polled_in == stage and worker.has_affected(path, stage):
                 self._wait_until("read", partial(worker.has_finished, stage))
@@ -214,10 +222,9 @@ class FileTurns:
         return is_ready()
 
 
-def _identify_call(path: str) -> int:
-    """Return a checksum of a path and the lines that are changing it, which is the same on all workers."""
-    lines = [line for _, line in traceback.walk_stack(None)]
-    return zlib.crc32(ascii((path, lines)).encode())
+def _identify_call(kind: str, path: str) -> int:
+    """Return a checksum, which keeps the journal shorter than the path would."""
+    return zlib.crc32(os.fsencode(kind + path))
 
 
 def _count_look(recent: dict[object, _Looks], path: object, most_paths: int) -> float:

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import inspect
 import pickle
+import sys
 import threading
 import time
-import traceback
 from collections.abc import Callable
 from functools import cache, partial, reduce, wraps
 from typing import Any
@@ -76,7 +76,7 @@ class _SmallCollectives:
                 work.wait()
             script_collectives.count += 1
             script_collectives.seconds += (seconds := time.perf_counter() - began)
-            if name.startswith("broadcast") and _is_called_by_dispatcher():
+            if name.startswith("broadcast") and _is_dispatching_batches():
                 script_collectives.dispatch_seconds += seconds
         return work
 
@@ -151,11 +151,11 @@ class _SmallCollectives:
         return bool(received)
 
 
-def _is_called_by_dispatcher() -> bool:
-    """Return whether Accelerate's loader is sending the batches that rank 0 has read."""
-    frames = (frame for frame, _ in traceback.walk_stack(None))
-    loader = next((f for f in frames if f.f_globals.get("__name__") == "accelerate.data_loader"), None)
-    return loader is not None and type(loader.f_locals.get("self")).__name__ == "DataLoaderDispatcher"
+def _is_dispatching_batches() -> bool:
+    """Return whether the script iterates over a loader of Accelerate that broadcasts rank 0's batches."""
+    if (loaders := sys.modules.get("accelerate.data_loader")) is None:
+        return False
+    return isinstance(loaders.GradientState().active_dataloader, loaders.DataLoaderDispatcher)
 
 
 def _list_tensors(nested: Any) -> list[Tensor]:
