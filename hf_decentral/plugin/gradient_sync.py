@@ -38,7 +38,6 @@ from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.replicas.parameters import get_params
 from hf_decentral.sync.replicas.step_listeners import add_step_listener
 from hf_decentral.sync.transport import messages
-from hf_decentral.sync.transport.groups import create_ring_group
 from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
 from hf_decentral.utils.patching import Overlay, temporarily_set_attributes
 from hf_decentral.utils.wrappers import unwrap_compiled
@@ -93,8 +92,7 @@ class GradientSyncPatches:
         if self._join is not None and self._is_freed:
             self._join.close()
             self._join = None
-        if self._join is None and self._handler.node is not None:
-            self._join = NodeJoin(self._handler.node)
+        self._join = self._join or self._handler.open_join()
         return self._join
 
     def _add_wrapper(self, wrapper: DistributedDataParallel) -> None:
@@ -160,9 +158,7 @@ class GradientSyncPatches:
             synchronizer = find_synchronizer(wrapper)
             if synchronizer and len(self._wrappers) > 1 and self._handler.config.workers > 1:
                 # Workers that use different parameters may send two models' buckets in different orders.
-                node, timeout = self._handler.node, self._handler.config.comm_timeout
-                group = create_ring_group(wrapper, timeout) if node is None else node.create_group(wrapper)
-                synchronizer.averager.group = group
+                synchronizer.averager.group = self._handler.create_gradient_group(wrapper)
             options.register_comm_hook(wrapper)
             # Scripts for one GPU or for gossip expect no wrapper, except that of a compiled model.
             if (self._settings.same_batch or self._handler.node) and synchronizer and not is_compiled:
@@ -257,7 +253,7 @@ class GradientSyncPatches:
 
     def gather(self, value: Any) -> list[Any]:
         """Return a value of each process with which gradients are averaged. Collective."""
-        return (self._handler.node or self._handler).gather(value)
+        return self._handler.gather_in_gradient_group(value)
 
     def translate_errors(self) -> AbstractContextManager[None]:
         """Return a context in which a broken connection raises an error that names the worker."""

@@ -31,6 +31,7 @@ from hf_decentral.sync.replicas.parameters import (
     get_trainable_shards,
 )
 from hf_decentral.sync.transport import ProcessTransport, find_host_of_each_worker, messages
+from hf_decentral.sync.transport.groups import create_ring_group
 from hf_decentral.sync.transport.lost import (
     WorkerStatusStore,
     is_connection_error,
@@ -51,6 +52,7 @@ if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
 
     from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
+    from hf_decentral.sync.allreduce.reducer.join import NodeJoin
     from hf_decentral.sync.gossip.handle import Gossip
     from hf_decentral.sync.transport.nodes import Node
 
@@ -162,6 +164,18 @@ class SyncHandler:
 
     def join_node(self, model: nn.Module) -> None:
         """Set :attr:`node`, once the machines are known and before the first model is wrapped."""
+
+    def open_join(self) -> NodeJoin | None:
+        """Return what lets a new training's processes run unequal backward passes, if they may."""
+        return None
+
+    def create_gradient_group(self, model: DistributedDataParallel) -> Any:
+        """Return a new group of the processes that average a model's gradients."""
+        return create_ring_group(model, self.config.comm_timeout)
+
+    def gather_in_gradient_group(self, value: Any) -> list[Any]:
+        """Return a value of each process with which this one averages gradients."""
+        return self.gather(value)
 
     def prepare_ddp(self, model: DistributedDataParallel) -> None:
         """Set up gradient communication for a model that was just wrapped in DDP."""

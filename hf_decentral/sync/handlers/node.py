@@ -7,10 +7,11 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from torch import nn
+from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
-from hf_decentral.sync.allreduce.reducer.join import announce_collective
+from hf_decentral.sync.allreduce.reducer.join import NodeJoin, announce_collective
 from hf_decentral.sync.allreduce.reducer.wrapper import name_feature_of_torch_reducer
 from hf_decentral.sync.gossip.ddp_node.moments import is_elementwise
 from hf_decentral.sync.gossip.ddp_node.slices import DDPSlices
@@ -42,6 +43,18 @@ class NodeGossipHandler(GossipHandler):
             return
         self.node = Node(nodes, self.config.comm_timeout)
         self.state.nodes = nodes
+
+    def open_join(self) -> NodeJoin | None:
+        """Return a join of this node's processes. Collective."""
+        return NodeJoin(self.node) if self.node else None
+
+    def create_gradient_group(self, model: DistributedDataParallel) -> Any:
+        """Return a new group of this node. Collective."""
+        return self.node.create_group(model) if self.node else super().create_gradient_group(model)
+
+    def gather_in_gradient_group(self, value: Any) -> list[Any]:
+        """Return a value of each process of this node. Collective among them."""
+        return (self.node or self).gather(value)
 
     def gather(self, value: Any) -> list[Any]:
         """Gather a value from every process, once this node's backward passes are over. Collective."""
