@@ -50,10 +50,11 @@ def convert_wrap_policy(fsdp: Any, model: nn.Module) -> None:
     """Turn FSDP1's wrap policy into the names of a model's layers.
 
     For FSDP2, Accelerate ignores a policy's arguments and any custom policy, such as PEFT's, so a GPU would
-    gather the whole model. Its policy by size takes lists of layers, which FSDP2 refuses.
+    gather the whole model. Its policy by size takes lists of layers, which FSDP2 refuses. It cannot
+    checkpoint activations without a policy.
     """
     policy = fsdp.auto_wrap_policy
-    if policy is None or policy is transformer_auto_wrap_policy:
+    if (policy is None and not fsdp.activation_checkpointing) or policy is transformer_auto_wrap_policy:
         return
     present = {type(module).__name__ for module in model.modules()}
     names = present & {

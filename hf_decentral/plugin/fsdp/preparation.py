@@ -3,23 +3,34 @@
 from __future__ import annotations
 
 from collections.abc import MutableMapping
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
 from accelerate import Accelerator
 from accelerate.utils import DynamoBackend
 from torch import Tensor, nn
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import CheckpointWrapper
 from torch.optim import Optimizer
 from torch.utils.weak import WeakIdKeyDictionary
 
 from hf_decentral.errors import ParameterError
+from hf_decentral.job.checkpoint.snapshot import shard_like_dtensor
 from hf_decentral.plugin.fsdp.conversion import convert_wrap_policy
+from hf_decentral.plugin.fsdp.summoning import gather_tensor
 from hf_decentral.plugin.fsdp.whole_weights import WholeWeights
 from hf_decentral.sync.handlers.base import SyncHandler
-from hf_decentral.sync.replicas.parameters import find_fsdp_modules, is_dtensor, reshard_fsdp_modules
+from hf_decentral.sync.replicas.parameters import (
+    find_fsdp_modules,
+    get_params,
+    is_dtensor,
+    reshard_fsdp_modules,
+)
 from hf_decentral.sync.replicas.step_listeners import add_step_listener
-from hf_decentral.utils.method_wrappers import Method
+from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
 from hf_decentral.utils.patching import temporarily_set_attributes
+
+_Slots = list[tuple[nn.Module, str, Tensor]]  # a layer, and the name and value of one of its parameters
 
 
 class Fsdp1Preparation:
@@ -33,6 +44,7 @@ class Fsdp1Preparation:
         # Maps each original parameter to its shard, for as long as an optimizer holds the original.
         self._shards: MutableMapping[Tensor, Tensor] = WeakIdKeyDictionary()
         add_step_listener(self)
+        install_wrappers(accelerator, _gather_clipped_norm)
 
     def prepare(self, original: Method, *args: Any, device_placement: list[Any] | None = None) -> Any:
         """Prepare the models, then the optimizers, and then the rest by ``original``."""
@@ -56,6 +68,13 @@ class Fsdp1Preparation:
     def _replace_parameters(self, optimizer: Optimizer) -> None:
         for group in optimizer.param_groups:
             group["params"][:] = [self._shards.get(param, param) for param in group["params"]]
+        for param in filter(self._shards.__contains__, list(optimizer.state)):  # Adagrad starts with a state
+            shard = self._shards[param]
+            state = optimizer.state[shard] = optimizer.state.pop(param)
+            for name, value in state.items():
+                if isinstance(value, Tensor) and value.shape == shard.shape:
+                    state[name] = shard_like_dtensor(shard, value).to(shard)
+        _check_optimizer_takes_shards(optimizer)
 
     def _shard(self, model: nn.Module) -> nn.Module:
         accelerator = self._accelerator
@@ -64,12 +83,22 @@ class Fsdp1Preparation:
             if model not in accelerator._models:
                 accelerator._models.append(model)
             return model
-        slots = [
+        slots: _Slots = [
             (layer, *named) for layer in model.modules() for named in layer.named_parameters(recurse=False)
         ]
         convert_wrap_policy(accelerator.state.fsdp_plugin, model)
         self._add_autocast(model)
-        prepared: nn.Module = accelerator._prepare_fsdp2(model)[0]
+        layers = set(model.modules())
+        with _keep_weights_tied(model, slots):
+            prepared: nn.Module = accelerator._prepare_fsdp2(model)[0]
+        # Under FSDP2, Accelerate would recompute activations with other dropout masks.
+        for added in set(model.modules()) - layers:
+            if isinstance(added, CheckpointWrapper):
+                added.checkpoint_fn = partial(added.checkpoint_fn, preserve_rng_state=True)
+        # An encoder's head may read the embedding's weight, which FSDP1 keeps gathered.
+        for unit in find_fsdp_modules(model):
+            if isinstance(unit, nn.Embedding) and not getattr(model, "can_generate", lambda: False)():
+                unit.set_reshard_after_forward(False)
         for layer, name, whole in slots:
             self._record_shard(whole, layer, name)
         WholeWeights(
@@ -98,11 +127,51 @@ class Fsdp1Preparation:
             raise ParameterError(
                 f"sharding has untied {type(layer).__name__}.{name} from a layer that shared it",
                 "FSDP2 keeps a weight tied inside one wrapped layer, or outside all of them",
-                "wrap neither layer, and give the model a tie_weights() method that ties them",
+                "leave both layers out of fsdp_transformer_layer_cls_to_wrap",
             )
 
 
+def _keep_weights_tied(model: nn.Module, slots: _Slots) -> AbstractContextManager[None]:
+    """Return a context in which Accelerate shards a model without untying its weights."""
+    tie_declared = getattr(model, "tie_weights", lambda: None)
+
+    def tie_all() -> None:  # Accelerate calls this after it has replaced the parameters
+        tie_declared()
+        replaced: dict[Tensor, Tensor] = {}
+        for layer, name, param in slots:
+            setattr(layer, name, replaced.setdefault(param, getattr(layer, name)))
+
+    # Accelerate makes units of the embeddings. FSDP1 leaves them in the root, as T5's and BERT's ties need.
+    getters = [name for name in ("get_input_embeddings", "get_output_embeddings") if hasattr(model, name)]
+    try:
+        embeddings = nn.ModuleList(getattr(model, name)() for name in getters)
+        layers, params = set(embeddings.modules()), set(embeddings.parameters())
+        stay_in_root = any(param in params and layer not in layers for layer, _, param in slots)
+    except (NotImplementedError, AttributeError, TypeError):  # it has no such layers, as in speech models
+        stay_in_root = True
+    hidden = dict.fromkeys(getters if stay_in_root else (), lambda: None)
+    return temporarily_set_attributes(model, tie_weights=tie_all, **hidden)
+
+
+def _check_optimizer_takes_shards(optimizer: Optimizer) -> None:
+    """Refuse the optimizers that work on FSDP1's flat shards, but fail on those of FSDP2."""
+    kinds = {f"{kind.__module__}.{kind.__name__}" for kind in type(optimizer).__mro__}
+    axes = max((p.ndim for p in get_params(optimizer) if is_dtensor(p) and p.requires_grad), default=0)
+    is_factored = axes > 1 and "transformers.optimization.Adafactor" in kinds
+    if is_factored or (axes and "bitsandbytes.optim.optimizer.Optimizer8bit" in kinds):
+        raise ParameterError(
+            f"this FSDP1 job trains with {type(optimizer).__module__}.{type(optimizer).__name__}",
+            "each node runs the job by FSDP2, whose shards that optimizer cannot update",
+            "give a Trainer `--optim accumadamw` under gossip, or else `--optim adamw_torch`; "
+            "in a loop, build torch.optim.AdamW",
+        )
+
+
+@wraps_method(AcceleratorLayer.HANDLER, "clip_grad_norm_")
+def _gather_clipped_norm(original: Method, *args: Any, **kwargs: Any) -> Tensor:
+    """Clip, and return the norm as a plain tensor, which a script can pass to a collective."""
+    return gather_tensor(original(*args, **kwargs))
+
+
 def _clip_gradients(model: nn.Module, max_norm: float, norm_type: float = 2.0) -> Tensor:
-    norm: Any = nn.utils.clip_grad_norm_(model.parameters(), max_norm, norm_type)
-    whole: Tensor = norm.full_tensor() if is_dtensor(norm) else norm
-    return whole
+    return gather_tensor(nn.utils.clip_grad_norm_(model.parameters(), max_norm, norm_type))

@@ -76,6 +76,7 @@ class SummonedParameters:
             for shard, edited in self.list_edits():
                 self._unedited.setdefault(shard, shard.clone())
                 shard.copy_(edited)
+            self._units[0].unshard()  # the root, which PEFT's generate() does not call
 
     def _end_pass(self, *_: Any) -> None:
         self._depth -= 1
