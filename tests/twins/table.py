@@ -14,7 +14,7 @@ ddp    frozen-tower     adamw_torch  lora dropout
 fsdp1  decoder          adamw_torch  fsdp-checkpointing lora dropout unused
 fsdp1  encoder-decoder  adamw_torch  fsdp-checkpointing dropout
 fsdp1  tied-encoder     sgd          checkpointing accumulation
-fsdp1  experts          adamw_torch  reentrant unused
+fsdp1  experts          adagrad      reentrant unused
 fsdp1  frozen-tower     adamw_torch  fsdp-checkpointing accumulation unused
 fsdp2  decoder          adamw_torch  reentrant accumulation unused
 fsdp2  encoder-decoder  adamw_torch  lora

@@ -11,18 +11,13 @@ from tests.twins.table import HABITS, JOBS
 from tests.versions import needs_fsdp_on_cpus
 
 
-def is_known_fault(job):
-    return job.library == "fsdp1" or (job.library == "fsdp2" and {"unused", "accumulation"} <= {*job.habits})
-
-
 @pytest.mark.processes
 @needs_fsdp_on_cpus
 @pytest.mark.parametrize("library", runs.LIBRARIES)
 def test_gossip_ends_with_the_weights_of_the_stock_job(library, tmp_path, subtests):
     if library in runs.ZERO_STAGES and not find_spec("deepspeed"):
         pytest.skip("needs the extra deepspeed")
-    jobs = [job for job in JOBS if job.library == library and not is_known_fault(job)]
-    jobs = jobs or [runs.Job(library, "decoder", ("accumulation", "dropout"))]
+    jobs = [job for job in JOBS if job.library == library]
     # One test for each launch, since every lane of xdist would repeat a shared fixture.
     results = runs.run_on_nodes({job: (runs.train_twins, tmp_path, job) for job in jobs})
     for job in jobs:

@@ -17,6 +17,7 @@ from hf_decentral.plugin import node_memory
 from hf_decentral.plugin.fsdp.conversion import was_fsdp1
 from hf_decentral.plugin.fsdp.mesh import NodeParallelism
 from hf_decentral.plugin.fsdp.preparation import Fsdp1Preparation
+from hf_decentral.plugin.fsdp.unused import UnusedParameters
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.replicas.parameters import get_params
 from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
@@ -37,6 +38,7 @@ class ShardedWorker:
         is_declared = not isinstance(accelerator.parallelism_config, NodeParallelism)
         if not (settings.same_batch or is_declared):
             install_wrappers(accelerator, _accumulate_in_shards)
+            self._unused = UnusedParameters(accelerator, handler)
 
     def prepare(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         """Check that the models fit a node, and run the Accelerator's ``prepare``. Collective."""

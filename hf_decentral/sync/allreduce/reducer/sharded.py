@@ -37,19 +37,26 @@ class ShardedUsageCheck:
         reached, names = find_parameters_in_graph([loss]), []
         self._used |= reached
         if ends_step:
-            names = [name for name, param in _list_gathered_parameters(models) if param in self._used]
+            names = [name for name, param in list_gathered_parameters(models) if param in self._used]
             self._used = set()
         # A pass that reaches no parameter at all skips FSDP2's collectives.
-        if len(set(gather((zlib.crc32(repr(names).encode()), bool(reached))))) == 1:
-            return
-        every = list(map(set, gather(names)))
-        differing = set.union(*every) - set.intersection(*every)
-        subject = repr(min(differing)) if differing else "the model"
-        raise ParameterError(
-            f"only some workers' losses depend on {subject} in this step",
-            "under FSDP2 all workers must use the same parameters",
-            "use them for every batch, if need be with a weight of zero; or train without FSDP2",
-        )
+        check_same_parameters(names, gather, "train without FSDP2", bool(reached))
+
+
+def check_same_parameters(
+    names: list[str], gather: Callable[[Any], list[Any]], alternative: str, reaches_model: bool = True
+) -> None:
+    """Raise a ParameterError unless all processes give the same names of used parameters. Collective."""
+    if len(set(gather((zlib.crc32(repr(names).encode()), reaches_model)))) == 1:
+        return
+    every = list(map(set, gather(names)))
+    differing = set.union(*every) - set.intersection(*every)
+    subject = repr(min(differing)) if differing else "the model"
+    raise ParameterError(
+        f"only some workers' losses depend on {subject} in this step",
+        "under FSDP2 all workers must use the same parameters",
+        f"use them for every batch, if need be with a weight of zero; or {alternative}",
+    )
 
 
 @contextmanager
@@ -67,11 +74,17 @@ def explain_call_of_sharded_layer() -> Iterator[None]:
         ) from error
 
 
-def _list_gathered_parameters(models: Sequence[nn.Module]) -> Iterator[tuple[str, Tensor | None]]:
+def list_fsdp_groups(model: nn.Module) -> list[Any]:
+    """Return the groups of parameters that FSDP2 reduces together, unless it sends zeros for them."""
+    states: dict[Any, None] = dict.fromkeys(module._get_fsdp_state() for module in find_fsdp_modules(model))
+    groups = (
+        g for state in states for g in getattr(state, "_fsdp_param_groups", None) or [state._fsdp_param_group]
+    )
+    return [group for group in groups if group and not getattr(group, "reduce_scatter_unused_params", False)]
+
+
+def list_gathered_parameters(models: Sequence[nn.Module]) -> Iterator[tuple[str, Tensor | None]]:
     """Yield the whole parameters that autograd sees, which FSDP2 keeps apart from the model's shards."""
-    for module in (module for model in models for module in find_fsdp_modules(model)):
-        state: Any = module._get_fsdp_state()
-        for group in filter(None, getattr(state, "_fsdp_param_groups", None) or [state._fsdp_param_group]):
-            if not getattr(group, "reduce_scatter_unused_params", False):  # with which FSDP2 sends zeros
-                for param in group.fsdp_params:
-                    yield param._param_fqn, getattr(param, "_unsharded_param", None)
+    for group in (group for model in models for group in list_fsdp_groups(model)):
+        for param in group.fsdp_params:
+            yield param._param_fqn, getattr(param, "_unsharded_param", None)
