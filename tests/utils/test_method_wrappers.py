@@ -246,11 +246,12 @@ def use_all_features(rank, folder):
 
 def use_sharded_workers(rank):
     called = []
-    with jobs.launch():
+    with jobs.launch(1):
         accelerator, model = Accelerator(cpu=True), jobs.build_model()
         UnmodifiedScriptPlugin("ring").attach(accelerator)
         model, _ = accelerator.prepare(model, torch.optim.SGD(model.parameters()))
         with patch_class(called, accelerator), accelerator.no_sync(model):
+            accelerator.clip_grad_norm_(model.parameters(), 1.0)
             return set(called)
 
 
