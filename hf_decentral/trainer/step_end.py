@@ -19,7 +19,7 @@ from hf_decentral.trainer import losses
 from hf_decentral.trainer.checkpoints.stopping import TrainerStops
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.lockstep import SyncedCallbackHandler
-from hf_decentral.trainer.upstream import StockTrainer, is_overridden
+from hf_decentral.trainer.upstream import is_overridden
 from hf_decentral.utils.method_wrappers import (
     Method,
     TrainerLayer,
@@ -75,7 +75,7 @@ class StepEnd:
                 view: Any = Overlay(
                     trainer, _evaluate=self._evaluate, _save_checkpoint=self._save_on_all_workers
                 )
-                StockTrainer._maybe_log_save_evaluate(view, tr_loss, *args, **kwargs)
+                type(trainer)._maybe_log_save_evaluate(view, tr_loss, *args, **kwargs)
             else:
                 original(tr_loss, *args, **kwargs)
         if stops.saves > saves:

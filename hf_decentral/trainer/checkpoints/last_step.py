@@ -31,6 +31,7 @@ from hf_decentral.sync.transport import interception
 from hf_decentral.trainer.checkpoints import unsaved_parameters
 from hf_decentral.trainer.checkpoints.writer import TrainerCheckpoints
 from hf_decentral.trainer.interface import PluginTrainer
+from hf_decentral.trainer.upstream import StockTrainer
 from hf_decentral.utils.patching import Overlay
 
 logger = logging.getLogger(__name__)
@@ -116,7 +117,7 @@ def write_model_and_optimizer(trainer: PluginTrainer, folder: Path) -> None:
                 getattr(type(trainer), name)(alone, str(folder))
         except _CollectiveRefused:
             logger.warning("The Trainer's own %s() communicates, so the stock one saves this step.", name)
-            getattr(ours, name)(alone, str(folder))
+            getattr(ours, name, getattr(StockTrainer, name))(alone, str(folder))
     unsaved_parameters.write(trainer.optimizer, folder)
 
 
