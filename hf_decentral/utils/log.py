@@ -22,25 +22,33 @@ def clear_progress_bars() -> AbstractContextManager[None]:
 
 
 def print_status(line: str) -> None:
-    """Print a status line for the user: through ``logging`` if INFO is enabled, and otherwise on standard
-    error.
-    """
+    """Log a status line at INFO, and print it on standard error if the log would not show it."""
     with clear_progress_bars():
-        if _logs_status():
-            logger.info(line)
-        else:
+        logger.info(line)
+        if not _logs_status():
             sys.stderr.write(f"{line}\n")
 
 
 def print_startup_message(line: str) -> None:
     """Print a run's startup message. In a script's log on the console, it stands between two rules."""
-    streams = [getattr(handler, "stream", None) for handler in logging.getLogger().handlers]
-    is_in_script_log = _logs_status() and (sys.stdout in streams or sys.stderr in streams)
+    is_in_script_log = _logs_status() and any(map(_is_console, logging.getLogger().handlers))
     print_status(f"\n{_RULE}\n{line}\n{_RULE}" if is_in_script_log else line)
 
 
+def _is_console(handler: logging.Handler) -> bool:
+    return getattr(handler, "stream", None) in (sys.stdout, sys.stderr)
+
+
 def _logs_status() -> bool:
-    return logger.isEnabledFor(logging.INFO) and logger.hasHandlers()
+    """Return whether our INFO messages are logged, and no level or filter keeps them off the console."""
+    record = logger.makeRecord(logger.name, logging.INFO, __file__, 0, PREFIX, (), None)
+    if not (logger.isEnabledFor(logging.INFO) and logger.hasHandlers() and logger.filter(record)):
+        return False
+    handlers = logging.getLogger().handlers
+    # A console's stream may be wrapped, so any handler that has no file may be one.
+    shown = [handler for handler in handlers if not isinstance(handler, logging.FileHandler)] or handlers
+    accepting = [handler for handler in shown if handler.level <= logging.INFO and handler.filter(record)]
+    return accepting == shown or any(map(_is_console, accepting))
 
 
 @cache
