@@ -12,6 +12,9 @@ from hf_decentral.utils.log import warn_once
 Config = dict[str, Any]
 ZERO = "zero_optimization"
 _GATHERS_ON_SAVE = "stage3_gather_16bit_weights_on_model_save"
+# DeepSpeed also takes these names for it, but only one of the three.
+_GATHER_ALIASES = ("gather_16bit_weights_on_model_save", "stage3_gather_fp16_weights_on_model_save")
+_OFFLOAD_ALIASES = {"cpu_offload": "offload_optimizer", "cpu_offload_param": "offload_param"}
 _USE_STOCK = "for stock DeepSpeed, write `decentral_topology: allreduce` and `decentral_averaging: plain`"
 
 # These group the world's ranks, and spare traffic between nodes that no longer exists.
@@ -45,8 +48,15 @@ def make_zero_refusal(given: str, reason: str, advice: str) -> LaunchError:
     return LaunchError(given, reason, f"{advice}; {_USE_STOCK}")
 
 
+def resolve_aliases(config: Config) -> Config:
+    """Return a copy of a config for reading, in which entries with older names also have today's."""
+    zero = config.get(ZERO) or {}
+    offloads = {new: {"device": "cpu"} for old, new in _OFFLOAD_ALIASES.items() if zero.get(old)}
+    return {"bf16": config.get("bfloat16", {})} | config | {ZERO: offloads | zero}
+
+
 def _read_entry(config: Config, path: str) -> Any:
-    entry: Any = config
+    entry: Any = resolve_aliases(config)
     for key in path.split("."):
         entry = entry.get(key) if isinstance(entry, dict) else None
     return entry
@@ -148,6 +158,7 @@ def fit_config_to_node(config: Config) -> Config:
     if dropped := [key for key in _DROPPED if _is_turned_on(zero.pop(key, None))]:
         warn_once(f"DeepSpeed's {', '.join(dropped)} is not used, since ZeRO stays inside each node.")
     if zero.get("stage") == 3:
+        zero = {key: value for key, value in zero.items() if key not in _GATHER_ALIASES}
         zero[_GATHERS_ON_SAVE] = True  # every checkpoint has a whole model
     return {key: value for key, value in config.items() if key != "train_batch_size"} | {ZERO: zero}
 

@@ -23,11 +23,34 @@ WIDE_GRADIENTS = {"bf16": {"enabled": True}, "data_types": {"grad_accum_dtype": 
         (make_config(3, {"offload_optimizer": {"device": "nvme"}}), "offload_optimizer_device: cpu"),
         (make_config(3, {"offload_optimizer": {"device": "cpu", "ratio": 0.3}}), "ratio 0.3"),
         (make_config(1, config=WIDE_GRADIENTS), "grad_accum_dtype"),
+        (
+            {
+                "zero_optimization": {"stage": 1},
+                "bfloat16": {"enabled": True},
+                "data_types": WIDE_GRADIENTS["data_types"],
+            },
+            "grad_accum_dtype",
+        ),
     ],
 )
 def test_a_config_is_refused_with_its_entry(config, text):
     with pytest.raises(LaunchError, match=f"(?s){text}.*decentral_topology: allreduce"):
         configs.check_config(config)
+
+
+@pytest.mark.parametrize("prefix", ["gather_16bit", "stage3_gather_16bit", "stage3_gather_fp16"])
+def test_gathering_on_save_has_one_name(prefix):
+    fitted = configs.fit_config_to_node(
+        {configs.ZERO: {"stage": 3, f"{prefix}_weights_on_model_save": False}}
+    )
+    assert fitted[configs.ZERO] == {"stage": 3, "stage3_gather_16bit_weights_on_model_save": True}
+
+
+def test_older_names_of_offloading_are_read():
+    zero = configs.resolve_aliases(make_config(3, {"cpu_offload": True, "cpu_offload_param": False}))[
+        configs.ZERO
+    ]
+    assert zero["offload_optimizer"] == {"device": "cpu"} and "offload_param" not in zero
 
 
 def test_parallelism_of_size_one_is_accepted():
