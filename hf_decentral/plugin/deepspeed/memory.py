@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from hf_decentral.plugin.deepspeed.config import resolve_aliases
 from hf_decentral.plugin.node_memory import Footprint, Part
 from hf_decentral.sync.replicas.parameters import get_whole_shape
 
@@ -20,6 +21,7 @@ def compute_footprint(model: nn.Module, config: Mapping[str, Any], copies: int) 
 
     ``copies`` is how many values the optimizer and gossip keep for each trainable parameter.
     """
+    config = resolve_aliases(dict(config))
     zero = config.get("zero_optimization", {})
     sharded = _SHARDED_BY_STAGE[: zero.get("stage", 0)]
     offloads: dict[Part, str] = {
