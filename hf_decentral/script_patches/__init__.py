@@ -24,7 +24,6 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache, partial
-from importlib import import_module
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from threading import Event
@@ -38,19 +37,12 @@ from hf_decentral.script_patches.lookup import check_script_exists, find_runnabl
 from hf_decentral.script_patches.methods import Method, wrap_method
 from hf_decentral.script_patches.outputs import declare_saved_paths
 from hf_decentral.script_patches.process_groups import patch_process_groups
+from hf_decentral.script_patches.trainer_classes import patch_trainer_classes
 from hf_decentral.startup import WorkerMarker, find_optim_flag, mark_as_training_process, mark_worker
 
 if TYPE_CHECKING:
     from hf_decentral.script_patches.patches import ScriptPatches
     from hf_decentral.script_patches.single_gpu.script import SingleGpuPatches
-
-# The modules of transformers from which scripts import these names.
-_REPLACED_CLASSES = {
-    "trainer": ("Trainer", "TrainingArguments"),
-    "trainer_seq2seq": ("Seq2SeqTrainer", "Trainer"),
-    "training_args": ("TrainingArguments",),
-    "training_args_seq2seq": ("Seq2SeqTrainingArguments", "TrainingArguments"),
-}
 
 
 def log_to_stderr() -> None:
@@ -61,22 +53,6 @@ def log_to_stderr() -> None:
     handler.addFilter(lambda record: not logging.getLogger().handlers)
     ours.addHandler(handler)
     ours.setLevel(logging.INFO)
-
-
-def patch_trainer_classes() -> None:
-    """Replace transformers' Trainer and TrainingArguments classes with the decentralized ones, in this
-    process.
-    """
-    ours = import_module("hf_decentral.trainer")
-    for home, names in _REPLACED_CLASSES.items():
-        module = import_module(f"transformers.{home}")
-        for name in names:
-            setattr(module, name, getattr(ours, f"Decentralized{name}"))
-    # Last, because importing a Trainer can replace sys.modules["transformers"]. A later replacement finds
-    # the names in the modules above.
-    package = sys.modules["transformers"]
-    for name in {name for names in _REPLACED_CLASSES.values() for name in names}:
-        setattr(package, name, getattr(ours, f"Decentralized{name}"))
 
 
 def _parse_args_allowing_decentral_flags(

@@ -13,14 +13,18 @@ The main modules::
     trl/           adapts TRL's trainers
 """
 
+# ruff: noqa: E402
 from __future__ import annotations
+
+from hf_decentral.utils.patch_list import check_patched_names, check_trainer_version
+
+check_trainer_version()  # the imports below would fail without saying why
 
 from hf_decentral.trainer.arguments import (
     DecentralizedSeq2SeqTrainingArguments,
     DecentralizedTrainingArguments,
 )
 from hf_decentral.trainer.trainers import DecentralizedSeq2SeqTrainer, DecentralizedTrainer
-from hf_decentral.utils.patch_list import check_patched_names
 
 check_patched_names()
 

@@ -22,7 +22,7 @@ from hf_decentral.job.checkpoint.workers import warn_if_replicas_differ
 from hf_decentral.job.config.values import EQUAL
 from hf_decentral.optimizers import table
 from hf_decentral.plugin.launch import find_zero_groups, keep_optimizer_under_deepspeed
-from hf_decentral.plugin.plugin import DecentralizedPlugin
+from hf_decentral.plugin.plugin import _PLUGIN, DecentralizedPlugin
 from hf_decentral.trainer import arguments, data, lockstep, losses, upstream
 from hf_decentral.trainer.checkpoints import saving
 from hf_decentral.trainer.checkpoints.calls import TrainCall
@@ -82,6 +82,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
             from hf_decentral.trainer.trl import patches as trl_patches
 
             trl_patches.patch_before_init(cast("TrlTrainer", self))
+        install_wrappers(self, self._attach_plugin_if_skipped)
         super().__init__(*args, **kwargs)
         if not self._is_plain_ddp:
             upstream.check_accelerate_prepares_model(self)
@@ -152,6 +153,17 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
     def create_accelerator_and_postprocess(self) -> None:
         """Create the Accelerator and attach the plugin to it."""
         super().create_accelerator_and_postprocess()
+        self._attach_decentral_plugin()
+
+    @wraps_method(TrainerLayer.PLUGIN, "create_accelerator_and_postprocess")
+    def _attach_plugin_if_skipped(self, create: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Attach the plugin to an Accelerator that a subclass or a patch has created by itself."""
+        result = create(*args, **kwargs)
+        if not hasattr(self.accelerator, _PLUGIN):
+            self._attach_decentral_plugin()
+        return result
+
+    def _attach_decentral_plugin(self) -> None:
         arguments.set_optim_from_algorithm(self.args)  # stock arguments have not done so
         self.plugin = arguments.make_plugin(self.args).attach(self.accelerator)
         if self.plugin.handler.replicas_differ and self.args.n_gpu > 1:
@@ -210,9 +222,15 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         )
 
     def _init_training_state(
-        self, max_steps: int, per_epoch: int, epochs: int, checkpoint: str | None, trial: Any
+        self,
+        max_steps: int,
+        num_update_steps_per_epoch: int,
+        num_train_epochs: int,
+        resume_from_checkpoint: str | None,
+        trial: Any,
     ) -> tuple[int, int]:
         """Initialize the Trainer's state; on data of unknown length, resume in the checkpoint's epoch."""
+        per_epoch, epochs, checkpoint = num_update_steps_per_epoch, num_train_epochs, resume_from_checkpoint
         place = super()._init_training_state(max_steps, per_epoch, epochs, checkpoint, trial)
         if self.args.max_steps <= 0:
             data.warn_if_epoch_length_changed(self.state, per_epoch)

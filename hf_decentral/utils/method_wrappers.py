@@ -20,6 +20,7 @@ _Wrapper = TypeVar("_Wrapper", bound=Method)
 class TrainerLayer(IntEnum):
     """The features that wrap a Trainer's methods, from the innermost to the outermost."""
 
+    PLUGIN = auto()
     CALIBRATION = auto()
     DEEPSPEED = auto()
     TRL_METHODS = auto()  # these call the class's function with a stand-in for the Trainer

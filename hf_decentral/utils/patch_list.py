@@ -124,7 +124,7 @@ PATCHES = {
         Patch("script_patches.patches", "data_loader.DataLoaderDispatcher.__iter__", _SCRIPTS),
     ],
     "transformers.trainer:Trainer": [
-        Patch("trainer", "create_accelerator_and_postprocess train _run_epoch log", _PLUGINS, "raise"),
+        Patch("trainer", "train _run_epoch log", _PLUGINS, "raise"),
         Patch("trainer", "_init_training_state _prepare_for_training _finalize_training", _PLUGINS, "raise"),
         Patch("trainer", "get_optimizer_cls_and_kwargs create_optimizer _evaluate", _PLUGINS, "raise"),
         Patch("trainer", "set_initial_training_values _get_dataloader", _UNEVEN, "raise"),
@@ -196,6 +196,7 @@ PATCHES = {
         Patch("script_patches.outputs", "PeftModel.save_pretrained", _OUTPUTS, "ignore"),
     ],
     "deepspeed": [
+        # script_patches also wraps the first two.
         Patch(
             "plugin.deepspeed", "initialize zero.Init.__init__ zero.GatheredParameters.__exit__", _NODE_GROUP
         ),
@@ -255,12 +256,31 @@ def list_patches() -> Iterator[tuple[str, Patch]]:
             yield "transformers.trainer:Trainer", patch._replace(if_missing="raise")
 
 
+def is_trainer_supported() -> bool:
+    """Return whether transformers is new enough for our Trainer. A loop also runs with an older one."""
+    import transformers
+
+    return tuple(map(int, transformers.__version__.split(".")[:2])) >= (5, 3)  # as in pyproject.toml
+
+
+def check_trainer_version() -> None:
+    """Raise a LaunchError if transformers is too old for our Trainer."""
+    if not is_trainer_supported():
+        raise LaunchError(
+            f"transformers {sys.modules['transformers'].__version__} is installed",
+            "a Trainer needs 5.3 or newer to use hf-decentral, although an Accelerate loop does not",
+            "run `pip install 'transformers>=5.3'`, and check that it still takes the script's arguments",
+        )
+
+
 def check_patched_names() -> None:
     """Warn of each name that an imported library lacks; raise if our Trainer is loaded and needs it."""
     for owner, patch in list_patches():
         module, _, kind = owner.partition(":")
         if patch.if_missing == "ignore" or sys.modules.get(module) is None:
             continue
+        if module == "transformers.trainer" and not is_trainer_supported():
+            continue  # only a loop can run
         for name in patch.names.split():
             try:
                 attrgetter(f"{kind}.{name}" if kind else name)(sys.modules[module])

@@ -194,7 +194,8 @@ def use_search(called, folder):
     args = DecentralizedTrainingArguments(**runs.settings(folder, max_steps=1, topology="ring"))
     data = {"train_dataset": runs.Rows(), "eval_dataset": runs.Rows(2)}
     trainer = DecentralizedTrainer(args=args, model_init=lambda: runs.shallow_model(), **data)
-    trainer.hyperparameter_search(lambda trial: {"seed": 1}, n_trials=1, backend="optuna")
+    with patch_class(called, trainer, ["create_accelerator_and_postprocess"]):
+        trainer.hyperparameter_search(lambda trial: {"seed": 1}, n_trials=1, backend="optuna")
     with patch_class(called, trainer.accelerator):
         trainer.accelerator.clear()
 

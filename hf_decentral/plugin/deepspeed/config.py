@@ -160,6 +160,7 @@ def fit_config_to_node(config: Config) -> Config:
     if zero.get("stage") == 3:
         zero = {key: value for key, value in zero.items() if key not in _GATHER_ALIASES}
         zero[_GATHERS_ON_SAVE] = True  # every checkpoint has a whole model
+    config = {"train_micro_batch_size_per_gpu": 1} | config  # DeepSpeed needs a size, but loads no data here
     return {key: value for key, value in config.items() if key != "train_batch_size"} | {ZERO: zero}
 
 

@@ -5,7 +5,7 @@ import torch
 from safetensors.torch import load_file
 
 from hf_decentral.job.checkpoint.export import export_checkpoint
-from tests.plugin.deepspeed import runs, scenarios
+from tests.plugin.deepspeed import runs, scenarios, unmodified
 from tests.plugin.deepspeed.runs import INT4, OFFLOAD, STREAM, assert_close, assert_resumed_exactly
 from tests.versions import needs_exact_losses
 
@@ -46,6 +46,7 @@ def pairs(root):
         "stock": (scenarios.use_stock_deepspeed, {}),
         "refusals": (scenarios.refuse_before_loading, {}),
         "signal": (scenarios.stop_by_signal, {"stage": 2, "zero": OFFLOAD | {"round_robin_gradients": True}}),
+        "unmodified": (unmodified.run_scripts, {}),  # last, since its patches stay
     }
     return runs.run_on_nodes(2, root, STAGES | RESUMED | cases)
 
@@ -54,6 +55,15 @@ def pairs(root):
 def triples(root):
     three_nodes = scenarios.train_and_resume_with_gain, {"stage": 2, "nodes": 3, **STREAM}
     return runs.run_on_nodes(3, root, STAGES | {"three nodes": three_nodes})
+
+
+def test_a_model_may_load_before_the_arguments(pairs):
+    assert_close(pairs["unmodified"][0]["early"], pairs["stage 3"][0][0], 0)
+
+
+def test_accumadam_replaces_the_optimizer_that_a_loop_leaves_to_the_config(pairs):
+    for result in pairs["unmodified"]:
+        torch.testing.assert_close(result["dummy"], result["own"], rtol=0, atol=0)
 
 
 def test_three_nodes_stream_through_owners_and_resume_bitwise(triples):

@@ -1,0 +1,113 @@
+"""Put our Trainer in the stock one's place, so that code which inspects or edits it finds the stock one.
+
+ms-swift reads the signatures of its methods. Axolotl and Unsloth edit their source and compile it again.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from argparse import ArgumentParser
+from functools import update_wrapper, wraps
+from importlib import import_module
+from typing import Any
+
+from hf_decentral.script_patches.deferred import call_after_import
+from hf_decentral.script_patches.methods import Method, wrap_method
+from hf_decentral.startup import find_optim_flag
+from hf_decentral.utils.patch_list import check_trainer_version, is_trainer_supported
+
+# The modules of transformers from which scripts import these names.
+_REPLACED_CLASSES = {
+    "trainer": ("Trainer", "TrainingArguments"),
+    "trainer_seq2seq": ("Seq2SeqTrainer", "Trainer"),
+    "training_args": ("TrainingArguments",),
+    "training_args_seq2seq": ("Seq2SeqTrainingArguments", "TrainingArguments"),
+}
+
+
+def patch_trainer_classes() -> None:
+    """Replace transformers' Trainers and their arguments by the decentralized ones, in this process."""
+    if not is_trainer_supported():
+        call_after_import("transformers.trainer", _refuse_trainers)
+        wrap_method(ArgumentParser, "parse_known_args", _refuse_optim_flag)
+        return
+    ours = import_module("hf_decentral.trainer")
+    mixin, stock = ours.DecentralizedTrainer.__bases__
+    _copy_class_location(ours.DecentralizedTrainer, stock)
+    _copy_class_location(ours.DecentralizedSeq2SeqTrainer, ours.DecentralizedSeq2SeqTrainer.__bases__[0])
+    _expose_stock_methods(mixin, stock)
+    for home, names in _REPLACED_CLASSES.items():
+        module = import_module(f"transformers.{home}")
+        for name in names:
+            setattr(module, name, getattr(ours, f"Decentralized{name}"))
+    # Last, because importing a Trainer can replace sys.modules["transformers"]. A later replacement finds
+    # the names in the modules above.
+    package = sys.modules["transformers"]
+    for name in {name for names in _REPLACED_CLASSES.values() for name in names}:
+        setattr(package, name, getattr(ours, f"Decentralized{name}"))
+
+
+def _refuse_trainers() -> None:
+    stock = sys.modules["transformers.trainer"].Trainer
+    wrap_method(stock, "create_accelerator_and_postprocess", lambda *_: check_trainer_version())
+
+
+def _refuse_optim_flag(original: Method, parser: ArgumentParser, *args: Any, **kwargs: Any) -> Any:
+    """Name the version as the cause where the stock arguments would call AccumAdam an invalid choice."""
+    choices = getattr(parser._option_string_actions.get("--optim"), "choices", None) or ()
+    if "adamw_torch" in choices and find_optim_flag(sys.argv).lower().startswith("accumadam"):
+        check_trainer_version()
+    return original(parser, *args, **kwargs)
+
+
+def _copy_class_location(ours: type, stock: type) -> None:
+    """Copy the attributes by which ``inspect`` finds a class's module and source, and pickle the class."""
+    for name in ("__module__", "__qualname__", "__firstlineno__"):
+        if hasattr(stock, name):  # the last one is new in Python 3.13
+            setattr(ours, name, getattr(stock, name))
+
+
+def _expose_stock_methods(mixin: Any, stock: type) -> None:
+    """Give our overrides the stock signatures and source, and keep them around edits of that source."""
+    names = [name for name in vars(mixin) if inspect.isfunction(getattr(stock, name, None))]
+    for name in names:
+        update_wrapper(getattr(mixin, name), getattr(stock, name))
+
+    # A metaclass would see each edit at once, but conflict with that of a subclass's other bases.
+    @wraps(mixin.__init__)
+    def create(kind: type, /, *args: Any, **kwargs: Any) -> Any:
+        for owner in kind.__mro__[: kind.__mro__.index(mixin)]:
+            for name in vars(owner).keys() & names:
+                if _is_recompiled(getattr(owner, name), getattr(mixin, name)):
+                    _restore_override(owner, name, mixin, stock)
+        return super(mixin, kind).__new__(kind)
+
+    mixin.__new__ = staticmethod(create)
+
+
+def _is_recompiled(method: object, original: Method) -> bool:
+    """Return whether a method was compiled from a string, with the original's header and docstring."""
+    if not inspect.isfunction(method) or hasattr(method, "__wrapped__"):
+        return False
+    return inspect.getfile(method).startswith("<") and _read_header(method) == _read_header(original)
+
+
+def _read_header(method: Method) -> list[str]:
+    return [*inspect.signature(method).parameters, *method.__annotations__, *(method.__doc__ or "").split()]
+
+
+def _restore_override(owner: type, name: str, mixin: type, stock: type) -> None:
+    """Replace a recompiled method by our override, which then calls it in place of the stock method."""
+    edited = vars(owner)[name]
+
+    @wraps(edited)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        unedited = inspect.getattr_static(stock, name)
+        setattr(stock, name, edited)  # only meanwhile, since the script may undo its patch
+        try:
+            return getattr(mixin, name)(*args, **kwargs)
+        finally:
+            setattr(stock, name, unedited)
+
+    setattr(owner, name, staticmethod(call) if isinstance(edited, staticmethod) else call)
