@@ -32,6 +32,7 @@ from hf_decentral.trainer.compared_arguments import describe_arguments
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.upstream import is_overridden
 from hf_decentral.utils.combinations import SAME_BATCH
+from hf_decentral.utils.log import warn_once
 
 logger = logging.getLogger(__name__)
 TRAINING_DATA = "the training data"
@@ -178,8 +179,10 @@ class EndOfDataSynchronizer:
     ``trained`` is True once a step was taken, in this run or in the one that it resumes.
     """
 
-    def __init__(self, gather: Gather) -> None:
+    def __init__(self, gather: Gather, args: Any) -> None:
         self._gather = gather
+        schedule = args.eval_strategy if args.save_strategy == "best" else args.save_strategy
+        self._saves_after_epochs = schedule == "epoch"
         self._exhausted: Any = None
         self._warned = False
         self.trained = False
@@ -187,7 +190,8 @@ class EndOfDataSynchronizer:
     def take_batches(self, iterator: Iterator[Any], num_batches: int) -> list[Any]:
         """Return the batches of one step, or an empty list once any worker has run out. Collective.
 
-        An incomplete last step that all workers share is kept. The Trainer adds its gradients to the next.
+        An incomplete last step that all workers share is kept, unless a checkpoint would follow it. The
+        Trainer adds its gradients to the next step's.
 
         Raises:
             DataError: on every worker, if one has too few batches for the run's first step.
@@ -196,7 +200,8 @@ class EndOfDataSynchronizer:
             return []
         batches = list(islice(iterator, num_batches))
         counts = self._gather(len(batches))
-        if min(counts) == num_batches or (self.trained and min(counts) == max(counts) > 0):
+        is_shared = self.trained and min(counts) == max(counts) > 0
+        if min(counts) == num_batches or (is_shared and not self._saves_after_epochs):
             self.trained = True
             return batches
         if not self.trained and max(counts) > 0:
@@ -205,6 +210,12 @@ class EndOfDataSynchronizer:
                 f"the data of workers {', '.join(map(str, workers))} ended after {min(counts)} batches",
                 f"one step takes {num_batches} of each worker (gradient_accumulation_steps)",
                 "give each more data, or lower gradient_accumulation_steps or per_device_train_batch_size",
+            )
+        if is_shared:
+            warn_once(
+                f"An epoch's last step has only {len(batches)} of {num_batches} batches. They are left out, "
+                "since a checkpoint in the middle of a step could not resume exactly. To train on them, as "
+                "the stock Trainer does, set save_strategy=steps."
             )
         if len(batches) > min(counts) and not self._warned:
             self._warned = True

@@ -448,7 +448,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
             self._residuals.store(self.plugin.handler, None if checkpoint else self.optimizer)
             self._consensus.mark_synchronized(None)
             self._stream_end = data.EndOfDataSynchronizer(
-                self._make_desync_detecting_gather("the next batches of the data")
+                self._make_desync_detecting_gather("the next batches of the data"), self.args
             )
         # The base class would train a model that an evaluation has compiled as it is, without DDP.
         if not self._is_plain_ddp or getattr(self.model_wrapped, "_orig_mod", None) is self.model:

@@ -22,6 +22,7 @@ from hf_decentral.sync.handlers.job_clock import JobTimes
 from hf_decentral.sync.transport.script_totals import script_collectives
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
 from tests.processes import outcomes, run_cases
+from tests.streamed import record_warnings
 from tests.trainer import runs
 from tests.trainer.runs import weights
 
@@ -132,6 +133,20 @@ def check_an_epochs_incomplete_step_is_trained_on(folder):
             "accelerator_config": {"dispatch_batches": dispatches},
         }
         assert_close(weights(train(folder, **NODES | options).model), weights(train(folder, **options).model))
+
+
+def check_a_resume_at_an_incomplete_step_is_exact(folder):
+    # The residuals of quantization change in each pass, also in one that no step follows.
+    options = {"topology": "allreduce", "averaging": "int4", "hosts": "2,2", "gradient_accumulation_steps": 3}
+    for strategy in ("steps", "epoch"):
+        options |= {"save_strategy": strategy, "save_steps": 1, "max_steps": 2}
+        with record_warnings() as warnings:
+            final = weights(train(f"{folder}/{strategy}", **options).model)
+        assert dist.get_rank() or any("only 2 of 3 batches" in text for text in warnings) == (
+            strategy == "epoch"
+        )
+        resumed = train(f"{folder}/{strategy}", checkpoint=f"{folder}/{strategy}/checkpoint-1", **options)
+        assert torch.equal(weights(resumed.model), final), strategy
 
 
 def call(rank, function, folder):
