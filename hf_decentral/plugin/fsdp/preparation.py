@@ -15,9 +15,8 @@ from torch.optim import Optimizer
 from torch.utils.weak import WeakIdKeyDictionary
 
 from hf_decentral.errors import ParameterError
-from hf_decentral.job.checkpoint.snapshot import shard_like_dtensor
+from hf_decentral.job.checkpoint.snapshot import gather_tensor, shard_like_dtensor
 from hf_decentral.plugin.fsdp.conversion import convert_wrap_policy
-from hf_decentral.plugin.fsdp.summoning import gather_tensor
 from hf_decentral.plugin.fsdp.whole_weights import WholeWeights
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.replicas.parameters import (
