@@ -23,6 +23,9 @@ _check_sizes = partial(check_node_sizes, "FSDP", smallest=2)
 class NodeParallelism(ParallelismConfig):  # type: ignore[misc]
     """A mesh that was taken from the hosts, and not declared by the job."""
 
+    # The Trainer reads these of any mesh, but Accelerate 1.11 lacks them.
+    sp_backend, sp_size = None, 1
+
 
 def is_flat(config: ParallelismConfig | None) -> bool:
     """Return whether a job declares no mesh, or one that only shards over all processes, as no mesh does."""
