@@ -133,6 +133,19 @@ def check_clipped_norm(variables):
     torch.testing.assert_close(clip_deberta(runs.GOSSIP, variables), clip_deberta(None, variables))
 
 
+def check_clipping_of_offloaded_shards():
+    """Take the path of a job with only NCCL, to which the shards of CPU processes look offloaded."""
+    results = []
+    for settings in (None, runs.GOSSIP):
+        with jobs.launch(1, FSDP_TRANSFORMER_CLS_TO_WRAP="Block"), pytest.MonkeyPatch.context() as patch:
+            torch.manual_seed(0)
+            accelerator, _, model, _ = prepare(Branches(), settings)
+            accelerator.backward(model(torch.ones(4, 8), 1))
+            patch.setattr(dist, "get_backend_config", lambda: "cuda:nccl")
+            results.append([accelerator.clip_grad_norm_(model.parameters(), 0.1), model.clip_grad_norm_(1)])
+    assert_close(*results, 1e-6)
+
+
 def check_generation_of_a_summoned_adapter():
     job = runs.Job("fsdp1", "encoder-decoder", ("lora",))
     inputs = {"input_ids": torch.arange(3, 9)[None], "max_new_tokens": 2}
@@ -173,6 +186,7 @@ def test_fsdp_jobs_behave_as_the_stock_ones(tmp_path, subtests):
         (check_repeated_layer_is_sent_once,),
         (check_clipped_norm, {}),
         (check_clipped_norm, {"FSDP_AUTO_WRAP_POLICY": "NO_WRAP", "FSDP_ACTIVATION_CHECKPOINTING": True}),
+        (check_clipping_of_offloaded_shards,),
         (check_generation_of_a_summoned_adapter,),
         (check_refused_optimizers, tmp_path),
     ]

@@ -7,6 +7,8 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
+import torch
+import torch.distributed as dist
 from accelerate import Accelerator
 from accelerate.utils import DynamoBackend
 from torch import Tensor, nn
@@ -24,6 +26,7 @@ from hf_decentral.sync.replicas.parameters import (
     get_params,
     is_dtensor,
     reshard_fsdp_modules,
+    to_local,
 )
 from hf_decentral.sync.replicas.step_listeners import add_step_listener
 from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
@@ -43,7 +46,7 @@ class Fsdp1Preparation:
         # Maps each original parameter to its shard, for as long as an optimizer holds the original.
         self._shards: MutableMapping[Tensor, Tensor] = WeakIdKeyDictionary()
         add_step_listener(self)
-        install_wrappers(accelerator, _gather_clipped_norm)
+        install_wrappers(accelerator, partial(_clip_with_accelerator, accelerator))
 
     def prepare(self, original: Method, *args: Any, device_placement: list[Any] | None = None) -> Any:
         """Prepare the models, then the optimizers, and then the rest by ``original``."""
@@ -167,10 +170,29 @@ def _check_optimizer_takes_shards(optimizer: Optimizer) -> None:
 
 
 @wraps_method(AcceleratorLayer.HANDLER, "clip_grad_norm_")
-def _gather_clipped_norm(original: Method, *args: Any, **kwargs: Any) -> Tensor:
-    """Clip, and return the norm as a plain tensor, which a script can pass to a collective."""
-    return gather_tensor(original(*args, **kwargs))
+def _clip_with_accelerator(accelerator: Accelerator, original: Method, *args: Any, **kwargs: Any) -> Tensor:
+    return _clip(original, accelerator.unscale_gradients, *args, **kwargs)
 
 
 def _clip_gradients(model: nn.Module, max_norm: float, norm_type: float = 2.0) -> Tensor:
-    return gather_tensor(nn.utils.clip_grad_norm_(model.parameters(), max_norm, norm_type))
+    return _clip(nn.utils.clip_grad_norm_, lambda: None, model.parameters(), max_norm, norm_type)
+
+
+def _clip(
+    original: Method, unscale: Method, parameters: Any, max_norm: float, norm_type: float = 2
+) -> Tensor:
+    """Clip, and return the norm as a plain tensor, which a script can pass to a collective."""
+    params = list(parameters)
+    gradients: list[Any] = [p.grad for p in params if p.grad is not None]
+    offloaded = [g for g in gradients if is_dtensor(g) and g.is_cpu]
+    if not offloaded or "cpu" in dist.get_backend_config():
+        return gather_tensor(original(params, max_norm, norm_type))
+    # NCCL cannot reduce the norms of offloaded shards.
+    unscale()
+    mesh = offloaded[0].device_mesh
+    local = nn.utils.get_total_norm([to_local(g) for g in offloaded if to_local(g).numel()], norm_type)
+    norms = list(torch.empty(mesh.size(-1), device=mesh.device_type))
+    dist.all_gather(norms, local.to(norms[0]), mesh.get_group(mesh.ndim - 1))
+    norm = nn.utils.get_total_norm([*norms, *(g for g in gradients if not is_dtensor(g))], norm_type)
+    nn.utils.clip_grads_with_norm_(params, max_norm, norm)
+    return norm
