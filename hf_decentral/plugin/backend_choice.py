@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
 from accelerate import Accelerator
-from accelerate.utils import DistributedType
+from accelerate.state import AcceleratorState
+from accelerate.utils import DistributedType, parse_flag_from_env
 
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.plugin.backend import NodeBackend, needs_nodes
 from hf_decentral.plugin.ddp_backend import DDPBackend
-from hf_decentral.plugin.launch import choose_zero_groups, find_deepspeed_plugin, find_zero_groups
+
+if TYPE_CHECKING:
+    from hf_decentral.plugin.deepspeed.nodes import NodeGroups
 
 _UNSHARDED = ("NO", "MULTI_CPU", "MULTI_GPU", "MULTI_XPU", "MULTI_NPU")
 
@@ -43,3 +47,51 @@ def choose_backend(
     if accelerator.parallelism_config is not None:
         return NodeBackend(accelerator, "parallelism_config")
     return DDPBackend(accelerator)
+
+
+def prepare_for_loading(args: Any, settings: Settings) -> None:
+    """Check the nodes before a Trainer's script loads its model, which ZeRO-3 shards at once. Collective."""
+    choose_zero_groups(getattr(args, "deepspeed_plugin", None), settings)
+    kind = getattr(getattr(args, "distributed_state", None), "distributed_type", None)
+    if kind != DistributedType.MULTI_GPU or not (args.fsdp or parse_flag_from_env("ACCELERATE_USE_FSDP")):
+        return  # Accelerate ignores FSDP on CPUs, and on one GPU
+    has_mesh = args.parallelism_config or parse_flag_from_env("ACCELERATE_USE_PARALLELISM_CONFIG")
+    if needs_nodes(settings) and not has_mesh:
+        from hf_decentral.plugin.fsdp.mesh import check_launched_nodes
+
+        check_launched_nodes(settings, args.world_size)
+
+
+def choose_zero_groups(deepspeed_plugin: Any, settings: Settings) -> None:
+    """Keep ZeRO inside each node, if the run has DeepSpeed, and gossips or compresses. Collective then."""
+    if deepspeed_plugin is not None:
+        from hf_decentral.plugin.deepspeed.nodes import choose_groups
+
+        choose_groups(deepspeed_plugin.deepspeed_config, settings)
+
+
+def find_deepspeed_plugin() -> Any:
+    """Return the ``DeepSpeedPlugin`` that Accelerate now uses, or None."""
+    has_any = AcceleratorState._shared_state.get("deepspeed_plugins")
+    return AcceleratorState().deepspeed_plugin if has_any else None
+
+
+def find_zero_groups() -> NodeGroups | None:
+    """Return the process groups of a DeepSpeed run whose nodes are workers; None in any other run."""
+    if find_deepspeed_plugin() is None:
+        return None
+    from hf_decentral.plugin.deepspeed.nodes import get_node_groups
+
+    return get_node_groups()
+
+
+def keep_optimizer_under_deepspeed(name: str, is_built_by_script: bool = True) -> None:
+    """Stop DeepSpeed from replacing the optimizer that ``--optim`` names, or warn that it will."""
+    if (plugin := find_deepspeed_plugin()) is None:
+        return
+    from hf_decentral.plugin.deepspeed import config
+
+    if find_zero_groups() and is_built_by_script:
+        config.keep_optimizer(plugin.deepspeed_config, name)
+    else:
+        config.warn_if_optimizer_is_replaced(plugin.deepspeed_config, name)

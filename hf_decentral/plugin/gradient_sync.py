@@ -30,14 +30,12 @@ from hf_decentral.sync.allreduce.reducer.owners import (
     retire_owners,
     stop_keeping,
 )
-from hf_decentral.sync.allreduce.reducer.sharded import ShardedUsageCheck
 from hf_decentral.sync.allreduce.reducer.synchronizer import GradientSynchronizer
 from hf_decentral.sync.allreduce.reducer.wrapper import TransparentWrapper, attach_synchronizer
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.replicas.parameters import get_params
 from hf_decentral.sync.replicas.step_listeners import add_step_listener
-from hf_decentral.sync.transport import messages
 from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
 from hf_decentral.utils.patching import Overlay, temporarily_set_attributes
 from hf_decentral.utils.wrappers import unwrap_compiled
@@ -67,7 +65,6 @@ class GradientSyncPatches:
         self._resumed: list[DistributedDataParallel] = []  # held until free_memory(), as prepared ones are
         self._is_freed, self._is_sharded = False, bool(backend.sharding)
         self._outside = OutsideWeights(handler, self._shares_batch)
-        self._sharded_usage = ShardedUsageCheck()
         self._join: NodeJoin | None = None
         install_wrappers(
             accelerator,
@@ -128,7 +125,7 @@ class GradientSyncPatches:
         models = [item for item in (*args, *self._accelerator._models) if isinstance(item, nn.Module)]
         optimized = [p for item in args if isinstance(item, Optimizer) for p in get_params(item)]
         outside = select_outside_weights(optimized, models) if self._shares_batch else {}
-        if outside and self._accelerator.is_fsdp2:
+        if outside and self._is_sharded:
             raise make_outside_weights_error(outside)
         if not self._handler.wraps_in_ddp or self._is_sharded:
             for model in models:  # these models get no new wrapper to replace an earlier one
@@ -175,9 +172,6 @@ class GradientSyncPatches:
     @_disable_dynamo
     def _backward(self, original: Method, loss: Tensor, **kwargs: Any) -> None:
         ends_step = self._accelerator.sync_gradients
-        if self._shares_batch and self._accelerator.is_fsdp2:
-            models = self._accelerator._models
-            self._sharded_usage.check_pass(models, loss, ends_step, self._gather_from_sharing_processes)
         latest = self._list_synchronizers(self._wrappers)
         for synchronizer in latest:
             synchronizer.is_retired = False  # the script may return to this Accelerator after gossip
@@ -186,12 +180,6 @@ class GradientSyncPatches:
                 is_only_model = len(self._wrappers) == 1 and synchronizer in latest
                 stack.enter_context(synchronizer.declare_backward(ends_step, is_only_model))
             original(loss, **kwargs)
-
-    def _gather_from_sharing_processes(self, value: Any) -> list[Any]:
-        """Gather from the processes that exchange gradients, which under gossip are those of one worker."""
-        if not self._handler.replicas_differ:
-            return self.gather(value)
-        return messages.gather(value, self._accelerator.torch_device_mesh["dp_shard_cp"].get_group())
 
     @wraps_method(_LAYER, "unscale_gradients")
     @_disable_dynamo
@@ -212,7 +200,6 @@ class GradientSyncPatches:
         self._resumed = []
         self._is_freed = True
         self._outside = OutsideWeights(self._handler, self._shares_batch)
-        self._sharded_usage = ShardedUsageCheck()
         return original(*objects)
 
     # ---- optimizers ----

@@ -4,21 +4,15 @@ from __future__ import annotations
 
 import logging
 import os
-from typing import TYPE_CHECKING, Any
 
 import torch
 from accelerate import Accelerator
-from accelerate.state import AcceleratorState
 from accelerate.utils import DDPCommunicationHookType
 
 from hf_decentral.errors import LaunchError
 from hf_decentral.utils.combinations import NOT_STOCK, make_refusal
 from hf_decentral.utils.launched import GPU_VARIABLE
 from hf_decentral.utils.log import warn_once
-
-if TYPE_CHECKING:
-    from hf_decentral.job.config.settings import Settings
-    from hf_decentral.plugin.deepspeed.nodes import NodeGroups
 
 logger = logging.getLogger(__name__)
 
@@ -71,41 +65,6 @@ def check_world_size(accelerator: Accelerator) -> None:
     # Not an error: each process may have been given its own CUDA_VISIBLE_DEVICES.
     if accelerator.device.type != "cpu" and (shortage := describe_gpu_oversubscription()):
         warn_once(f"NCCL fails if processes share a GPU, and {shortage}")
-
-
-def choose_zero_groups(deepspeed_plugin: Any, settings: Settings) -> None:
-    """Keep ZeRO inside each node, if the run has DeepSpeed, and gossips or compresses. Collective then."""
-    if deepspeed_plugin is not None:
-        from hf_decentral.plugin.deepspeed.nodes import choose_groups
-
-        choose_groups(deepspeed_plugin.deepspeed_config, settings)
-
-
-def find_deepspeed_plugin() -> Any:
-    """Return the ``DeepSpeedPlugin`` that Accelerate now uses, or None."""
-    has_any = AcceleratorState._shared_state.get("deepspeed_plugins")
-    return AcceleratorState().deepspeed_plugin if has_any else None
-
-
-def find_zero_groups() -> NodeGroups | None:
-    """Return the process groups of a DeepSpeed run whose nodes are workers; None in any other run."""
-    if find_deepspeed_plugin() is None:
-        return None
-    from hf_decentral.plugin.deepspeed.nodes import get_node_groups
-
-    return get_node_groups()
-
-
-def keep_optimizer_under_deepspeed(name: str, is_built_by_script: bool = True) -> None:
-    """Stop DeepSpeed from replacing the optimizer that ``--optim`` names, or warn that it will."""
-    if (plugin := find_deepspeed_plugin()) is None:
-        return
-    from hf_decentral.plugin.deepspeed import config
-
-    if find_zero_groups() and is_built_by_script:
-        config.keep_optimizer(plugin.deepspeed_config, name)
-    else:
-        config.warn_if_optimizer_is_replaced(plugin.deepspeed_config, name)
 
 
 def check_device_type_supported(accelerator: Accelerator) -> None:

@@ -66,30 +66,6 @@ def convert_to_accumadam(
     )
 
 
-def has_adam_section(config: dict[str, Any]) -> bool:
-    """Return whether a DeepSpeed config has Adam or AdamW as its optimizer."""
-    return str(config.get("optimizer", {}).get("type")).lower() in ("adam", "adamw")
-
-
-def initialize_with_accumadam(
-    initialize: Callable[..., Any], convert: Callable[[Optimizer], None], **kwargs: Any
-) -> Any:
-    """Call ``deepspeed.initialize`` with AccumAdam in place of the Adam that it would build from its config.
-
-    Only at this call has Accelerate filled in the config's "auto" values from a ``DummyOptim``.
-    """
-    config = kwargs["config_params"] | {"zero_allow_untested_optimizer": True}
-    config["zero_force_ds_cpu_optimizer"] = False
-    section = config.pop("optimizer")
-    given = section.get("params", {})
-    values = {} if given.get("torch_adam") else {"weight_decay": 0.0}  # the default of DeepSpeed's kernels
-    values |= {name: given[name] for name in given.keys() & {"lr", "betas", "eps", "weight_decay", "amsgrad"}}
-    kind: Any = AdamW if section["type"].lower() == "adamw" or given.get("adam_w_mode", True) else Adam
-    optimizer = kind(kwargs.pop("model_parameters") or kwargs["model"].parameters(), **values)
-    convert(optimizer)
-    return initialize(**kwargs | {"config_params": config, "optimizer": optimizer})
-
-
 def _convert_adam_state(
     topology: str, count_workers: Callable[[], int], optimizer: Optimizer, state: dict[str, Any]
 ) -> dict[str, Any]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import mmap
 import os
-import sys
 import threading
 import weakref
 from collections import Counter
@@ -18,8 +17,6 @@ import torch.distributed as dist
 from accelerate import Accelerator, PartialState
 from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
 from accelerate.optimizer import AcceleratedOptimizer
-from accelerate.utils import parse_flag_from_env
-from accelerate.utils.deepspeed import DummyOptim
 from torch import nn
 from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
@@ -41,16 +38,12 @@ from hf_decentral.plugin.global_batch import refuse_same_batch_in_loop
 from hf_decentral.plugin.plugin import _PLUGIN
 from hf_decentral.plugin.report import finish_reports
 from hf_decentral.script_patches.ddp import DDPPatches
-from hf_decentral.script_patches.deferred import call_after_import
 from hf_decentral.script_patches.flags import DecentralFlagExtractor
 from hf_decentral.script_patches.loop import UnmodifiedScriptPlugin
 from hf_decentral.script_patches.methods import Method, wrap_method
-from hf_decentral.script_patches.optimizer import (
-    convert_to_accumadam,
-    has_adam_section,
-    initialize_with_accumadam,
-)
+from hf_decentral.script_patches.optimizer import convert_to_accumadam
 from hf_decentral.script_patches.plain_loop import PlainDDPLoopPatches
+from hf_decentral.script_patches.zero import EarlyZeroGroups, keep_accumadam
 from hf_decentral.startup import mark_as_training_process
 from hf_decentral.sync.codecs.gradients.formats import PLAIN
 from hf_decentral.sync.gossip.registry import list_gossip_handles
@@ -58,7 +51,6 @@ from hf_decentral.sync.handlers.base import make_loop_not_fault_tolerant_error
 from hf_decentral.sync.replicas.parameters import get_params
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.patch_list import is_trainer_supported
-from hf_decentral.utils.patching import temporarily_set_attributes
 from hf_decentral.utils.progress_file import ProgressFile
 
 _Converter = Callable[..., None]  # makes an optimizer AccumAdam
@@ -80,7 +72,6 @@ class ScriptPatches:
         self._latest: UnmodifiedScriptPlugin | None = None
         self._checked = False
         self._has_training_args = False
-        self._has_partitioned = False
         self._trained_in: int | None = None  # a process id
         self._child_finished = mmap.mmap(-1, 1)  # a flag that forks share
         read_raw_settings_with_sources()  # a bad launch file fails before the script loads its data
@@ -88,9 +79,8 @@ class ScriptPatches:
             from hf_decentral.trainer.arguments import DecentralizedArguments
 
             wrap_method(DecentralizedArguments, "__post_init__", self._init_training_args)
-        call_after_import("deepspeed", self._watch_partitioning)
+        EarlyZeroGroups(self._resolve_launch_settings, lambda: self._has_training_args)
         wrap_method(PartialState, "__init__", _init_partial_state)
-        wrap_method(Accelerator, "__init__", self._init_accelerator)
         for name in ("prepare", "prepare_model", "prepare_optimizer"):
             wrap_method(Accelerator, name, self._attach_plugin_and_prepare)
         for loader in (DataLoaderShard, DataLoaderDispatcher):
@@ -145,38 +135,10 @@ class ScriptPatches:
         args.algorithm = args.algorithm or flags.get("algorithm")  # it selects the default optimizer
         original(args)
 
-    def _init_accelerator(
-        self, original: Method, accelerator: Accelerator, *args: Any, **kwargs: Any
-    ) -> None:
-        """Choose ZeRO's groups at once, since a loop loads its model before the plugin is attached."""
-        original(accelerator, *args, **kwargs)
-        if not self._has_training_args and (deepspeed := launch.find_deepspeed_plugin()):
-            launch.choose_zero_groups(deepspeed, self._resolve_launch_settings())
-
     def _resolve_launch_settings(self) -> Settings:
         converts = self._flags.export_flags().get("optim", "").lower() in ACCUMADAM_NAMES
         choose_default = default_to_auto_topology if converts else default_to_all_reduce
         return choose_default(resolve_settings({}))
-
-    def _watch_partitioning(self) -> None:
-        wrap_method(sys.modules["deepspeed"].zero.Init, "__init__", self._start_partitioning)
-
-    def _start_partitioning(self, original: Method, *args: Any, **kwargs: Any) -> None:
-        """Choose ZeRO's groups if a model loads before any arguments or Accelerator exist, as in Axolotl."""
-        is_early = not (self._has_partitioned or self._has_training_args or launch.find_deepspeed_plugin())
-        self._has_partitioned = True
-        config = kwargs.get("config_dict_or_path")
-        # A script that uses DeepSpeed without Accelerate gets no plugin, so its nodes would never average.
-        if is_early and isinstance(config, dict) and parse_flag_from_env("ACCELERATE_USE_DEEPSPEED"):
-            import deepspeed
-
-            from hf_decentral.plugin.deepspeed.nodes import choose_groups
-
-            if not dist.is_initialized():
-                deepspeed.init_distributed()  # as the original would
-            choose_groups(config, self._resolve_launch_settings())
-            original = deepspeed.zero.Init.__init__  # choosing has wrapped it
-        original(*args, **kwargs)
 
     def _attach_plugin_and_prepare(
         self, original: Method, accelerator: Accelerator, *args: Any, **kwargs: Any
@@ -194,21 +156,14 @@ class ScriptPatches:
                 # Attaching has wrapped the method. A script's patch of it is running, and must not run again.
                 rest = partial(self._attach_plugin_and_prepare, original, accelerator)
                 return getattr(accelerator, original.__name__).apply_to(rest)(*args, **kwargs)
-        for item in (*args, *kwargs.values()) if accelerator in self._converting else ():
+        if accelerator not in self._converting:
+            return original(accelerator, *args, **kwargs)
+        items, convert = (*args, *kwargs.values()), self._converting[accelerator]
+        for item in items:
             if isinstance(item, Optimizer) and not isinstance(item, AcceleratedOptimizer):
-                self._converting[accelerator](item)
-            is_built_by_zero = isinstance(item, DummyOptim) and launch.find_zero_groups()
-            if is_built_by_zero and has_adam_section(accelerator.state.deepspeed_plugin.deepspeed_config):
-                import deepspeed
-
-                build = partial(
-                    initialize_with_accumadam, deepspeed.initialize, self._converting[accelerator]
-                )
-                with temporarily_set_attributes(deepspeed, initialize=build):
-                    return original(accelerator, *args, **kwargs)
-            if isinstance(item, Optimizer | DummyOptim):
-                launch.keep_optimizer_under_deepspeed("accumadam", isinstance(item, Optimizer))
-        return original(accelerator, *args, **kwargs)
+                convert(item)
+        with keep_accumadam(items, convert):
+            return original(accelerator, *args, **kwargs)
 
     def _attach_plugin(self, accelerator: Accelerator) -> bool:
         flags = self._flags.export_flags()

@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, ClassVar
 
-from accelerate.utils import DistributedType, parse_flag_from_env
 from transformers import Seq2SeqTrainingArguments, TrainingArguments
 from transformers.training_args import OptimizerNames
 
@@ -20,9 +19,8 @@ from hf_decentral.job.config.options import option
 from hf_decentral.job.config.settings import SettingFlags, Settings, get_settings_from_flags
 from hf_decentral.job.config.sources import default_to_all_reduce, default_to_auto_topology, resolve_settings
 from hf_decentral.optimizers import ACCUMADAM_NAMES, DECOUPLED, choose_horizon, table
-from hf_decentral.plugin.backend import needs_nodes
+from hf_decentral.plugin.backend_choice import prepare_for_loading
 from hf_decentral.plugin.devices import should_use_cpu
-from hf_decentral.plugin.launch import choose_zero_groups
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.utils.log import warn_once
 
@@ -72,9 +70,7 @@ class DecentralizedArguments(SettingFlags):
         super().__post_init__()  # TrainingArguments comes next in the classes below
         if ours:
             self.optim = name
-        if deepspeed := getattr(self, "deepspeed_plugin", None):  # ZeRO-3 shards a model while it loads
-            choose_zero_groups(deepspeed, resolve_training_settings(self))
-        _check_fsdp_nodes(self)
+        prepare_for_loading(self, resolve_training_settings(self))
 
     def __repr__(self) -> str:
         return str(self)  # its __str__ hides Hub tokens
@@ -110,20 +106,6 @@ class DecentralizedSeq2SeqTrainingArguments(  # type: ignore[misc]
     # representation that shows Hub tokens.
     optim: str = option(_OPTIM_HELP, TrainingArguments.default_optim)
     __repr__ = DecentralizedArguments.__repr__
-
-
-def _check_fsdp_nodes(args: Any) -> None:
-    """Refuse nodes that cannot be sharded workers, before the script loads its model."""
-    kind = getattr(getattr(args, "distributed_state", None), "distributed_type", None)
-    if kind != DistributedType.MULTI_GPU or not (args.fsdp or parse_flag_from_env("ACCELERATE_USE_FSDP")):
-        return  # Accelerate ignores FSDP on CPUs, and on one GPU
-    if args.parallelism_config or parse_flag_from_env("ACCELERATE_USE_PARALLELISM_CONFIG"):
-        return
-    run = resolve_training_settings(args)
-    if needs_nodes(run):
-        from hf_decentral.plugin.fsdp.mesh import check_launched_nodes  # FSDP is slow to import
-
-        check_launched_nodes(run, args.world_size)
 
 
 def _get_optimizer_name(optim: Any) -> str:

@@ -21,7 +21,7 @@ from hf_decentral.job.checkpoint.source import Source
 from hf_decentral.job.checkpoint.workers import warn_if_replicas_differ
 from hf_decentral.job.config.values import EQUAL
 from hf_decentral.optimizers import table
-from hf_decentral.plugin.launch import find_zero_groups, keep_optimizer_under_deepspeed
+from hf_decentral.plugin.backend_choice import find_zero_groups, keep_optimizer_under_deepspeed
 from hf_decentral.plugin.plugin import _PLUGIN, DecentralizedPlugin
 from hf_decentral.trainer import arguments, data, lockstep, losses, upstream
 from hf_decentral.trainer.checkpoints import saving

@@ -86,6 +86,60 @@ REFUSED = {
         ),
     },
     ZERO: {
+        "other parallelism, elasticity, the hybrid engine, DeepCompile or pipelined loading": Conflict(
+            "it forms groups of the ranks of all nodes", "remove that entry"
+        ),
+        "universal checkpoints": Conflict("the nodes resume from their own files", "remove that entry"),
+        "zenflow, reflow or super_offload": Conflict(
+            "it updates weights outside ZeRO's usual step, in which the nodes average", "remove that entry"
+        ),
+        "stage 0": Conflict(
+            "only stages 1 to 3 give each process a slice of the weights to send",
+            'write `zero_stage: 1` in the launch file, or `"zero_optimization": {"stage": 1}` in the config',
+        ),
+        "stage 1 with bf16 and fp32 gradients": Conflict(
+            "DeepSpeed then replaces ZeRO's optimizer by another", 'write `"stage": 2`'
+        ),
+        "NVMe offload": Conflict(
+            "the nodes send weights that stay in memory",
+            "write `offload_optimizer_device: cpu` or `offload_param_device: cpu` in the launch file, or "
+            '`"device": "cpu"` in the config',
+        ),
+        "partial offload": Conflict(
+            "a second optimizer would then update a part of the weights", 'write `"ratio": 1.0`'
+        ),
+        "Muon": Conflict("it needs full matrices, and ZeRO's slices are flat", "use `--optim accumadam`"),
+        "a changing topology": Conflict(
+            "a switch to All-Reduce, and auto with a cluster file, need whole models",
+            "write `decentral_topology: auto`, and give it no file",
+        ),
+        "look_ahead": Conflict(
+            "looking ahead needs an optimizer of whole parameters", "write `decentral_look_ahead: 0`"
+        ),
+        "All-Reduce in bf16": Conflict(
+            "DeepSpeed itself sends the gradients of a bf16 model in bf16",
+            "write `decentral_averaging: int4`",
+        ),
+        "averaging by name, or of gradients": Conflict(
+            "ZeRO's slices need one method, which leaves their gradients unchanged",
+            "write `decentral_averaging: bf16`",
+        ),
+        "a custom deepspeed.initialize()": Conflict(
+            "only the call that Accelerate makes without sequence parallelism is adapted",
+            "leave that call to accelerator.prepare(), and remove `parallelism_config` from the launch file",
+        ),
+        "a model that was loaded first": Conflict(
+            "stage 3 shards a model while it loads, and needs the run's settings then",
+            "create DecentralizedTrainingArguments, or call plugin.attach(accelerator), before the model",
+        ),
+        "DeepSpeed's MoE layer": Conflict(
+            "that layer spreads its experts over the processes of all nodes",
+            "use a mixture of experts from transformers, whose layers ZeRO shards like any other",
+        ),
+        "too few trained weights": Conflict(
+            "each process needs a slice to send",
+            "train so few weights without ZeRO, with `distributed_type: MULTI_GPU`",
+        ),
         "a stock checkpoint": Conflict(
             "stock DeepSpeed and FSDP spread an optimizer over all processes", error=CheckpointError
         ),

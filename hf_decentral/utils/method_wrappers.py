@@ -41,6 +41,7 @@ class AcceleratorLayer(IntEnum):
     """The features that wrap an Accelerator's methods, from the innermost to the outermost."""
 
     GRADIENT_SYNC = auto()  # it extends the DDP options that PLUGIN sets
+    BACKEND = auto()
     MODEL_SAVES = auto()
     HANDLER = auto()
     PLUGIN = auto()  # it averages the parameters before HANDLER releases them

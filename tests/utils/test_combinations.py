@@ -37,6 +37,7 @@ from hf_decentral.utils.combinations import (
     REFUSED,
     SAME_BATCH,
     SAVE_ON_LOSS,
+    ZERO,
 )
 from hf_decentral.utils.launched import FOLDER_VARIABLE
 from hf_decentral.utils.patching import Overlay
@@ -290,7 +291,9 @@ def test_a_run_does_what_the_table_says(outcomes, name):
 
 def test_every_row_has_a_case():
     rows = {(feature, other) for feature, others in (REFUSED | FALLS_BACK).items() for other in others}
-    assert {row for *_, row in CASES.values() if row} | {*EXCEPTIONS.values()} == rows
+    # The tests of DeepSpeed and of the backends reach the other rows.
+    elsewhere = {*EXCEPTIONS.values(), *((ZERO, other) for other in REFUSED[ZERO])}
+    assert {row for *_, row in CASES.values() if row} | elsewhere == rows
 
 
 def test_the_manual_has_the_tables_of_the_code():

@@ -7,6 +7,7 @@ from typing import Any
 from hf_decentral.errors import LaunchError
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.sync.codecs.gradients.formats import is_quantized
+from hf_decentral.utils import combinations
 from hf_decentral.utils.log import warn_once
 
 Config = dict[str, Any]
@@ -26,8 +27,8 @@ _DROPPED = (
     "mics_shard_size",
     "mics_hierarchical_params_gather",
 )
-_OWN_GROUPS = "it forms groups of the ranks of all nodes"
-_OWN_STEP = "it updates weights outside ZeRO's usual step, in which the nodes average"
+_OWN_GROUPS = "other parallelism, elasticity, the hybrid engine, DeepCompile or pipelined loading"
+_OWN_STEP = "zenflow, reflow or super_offload"
 _REFUSED = {
     "tensor_parallel.autotp_size": _OWN_GROUPS,
     "sequence_parallel_size": _OWN_GROUPS,
@@ -35,7 +36,7 @@ _REFUSED = {
     "elasticity.enabled": _OWN_GROUPS,
     "hybrid_engine.enabled": _OWN_GROUPS,
     "compile.deepcompile": _OWN_GROUPS,
-    "checkpoint.load_universal": "the nodes resume from their own files",
+    "checkpoint.load_universal": "universal checkpoints",
     f"{ZERO}.pipeline_loading_checkpoint": _OWN_GROUPS,
     f"{ZERO}.zenflow": _OWN_STEP,
     f"{ZERO}.reflow": _OWN_STEP,
@@ -43,8 +44,9 @@ _REFUSED = {
 }
 
 
-def make_zero_refusal(given: str, reason: str, advice: str) -> LaunchError:
-    """Return the error for something that a DeepSpeed job cannot have if each node is a worker."""
+def make_zero_refusal(row: str, given: str) -> LaunchError:
+    """Return the error for a row of ZeRO's refusals, with the way back to stock DeepSpeed."""
+    reason, advice, _ = combinations.REFUSED[combinations.ZERO][row]
     return LaunchError(given, reason, f"{advice}; {_USE_STOCK}")
 
 
@@ -70,21 +72,16 @@ def _is_turned_on(value: Any) -> bool:
 def check_config(config: Config) -> None:
     """Refuse a config whose weights the nodes cannot exchange."""
     if (stage := _read_entry(config, f"{ZERO}.stage") or 0) not in (1, 2, 3):
-        raise make_zero_refusal(
-            f"DeepSpeed was given ZeRO stage {stage}",
-            "expected stage 1, 2 or 3, which give each process a slice of the weights to send",
-            f'write `zero_stage: 1` in the launch file, or `"{ZERO}": {{"stage": 1}}` in the config',
-        )
-    for path, reason in _REFUSED.items():
+        raise make_zero_refusal("stage 0", f"DeepSpeed was given ZeRO stage {stage}")
+    for path, row in _REFUSED.items():
         if _is_turned_on(value := _read_entry(config, path)):
-            raise make_zero_refusal(f"DeepSpeed's config has {path}: {value}", reason, "remove that entry")
+            raise make_zero_refusal(row, f"DeepSpeed's config has {path}: {value}")
     _check_offload(config)
     has_wide_gradients = _read_entry(config, "data_types.grad_accum_dtype") == "fp32"
     if stage == 1 and has_wide_gradients and _read_entry(config, "bf16.enabled") is True:
         raise make_zero_refusal(
+            "stage 1 with bf16 and fp32 gradients",
             "DeepSpeed's config has stage 1 with bf16 and grad_accum_dtype fp32",
-            "DeepSpeed then replaces ZeRO's optimizer by another",
-            'write `"stage": 2`',
         )
     check_optimizer_name(str(_read_entry(config, "optimizer.type")))
 
@@ -92,51 +89,29 @@ def check_config(config: Config) -> None:
 def _check_offload(config: Config) -> None:
     for section in ("offload_optimizer", "offload_param"):
         if _read_entry(config, f"{ZERO}.{section}.device") == "nvme":
-            raise make_zero_refusal(
-                f"DeepSpeed's {section} has the device nvme",
-                "the nodes send weights that stay in memory",
-                f'write `{section}_device: cpu` in the launch file, or `"device": "cpu"` in the config',
-            )
+            raise make_zero_refusal("NVMe offload", f"DeepSpeed's {section} has the device nvme")
     if (ratio := _read_entry(config, f"{ZERO}.offload_optimizer.ratio")) not in (None, 1):
-        raise make_zero_refusal(
-            f"DeepSpeed's offload_optimizer has the ratio {ratio}",
-            "a second optimizer would then update a part of the weights",
-            'write `"ratio": 1.0`',
-        )
+        raise make_zero_refusal("partial offload", f"DeepSpeed's offload_optimizer has the ratio {ratio}")
 
 
 def check_optimizer_name(name: str) -> None:
     """Refuse Muon, which needs whole matrices."""
     if "muon" in name.lower():
-        raise make_zero_refusal(
-            f"DeepSpeed was given the optimizer {name}",
-            "expected one that updates each element by itself, since ZeRO's slices are flat",
-            "use `--optim accumadam`",
-        )
+        raise make_zero_refusal("Muon", f"DeepSpeed was given the optimizer {name}")
 
 
 def check_settings(settings: Settings) -> None:
     """Refuse settings that need whole parameters or their gradients."""
     strategy = settings.strategy
     if strategy.switch_step is not None or settings.cluster or settings.write_cluster:
-        raise make_zero_refusal(
-            f"DeepSpeed was given topology={settings.topology!r}",
-            "a switch to All-Reduce, and auto with a cluster file, need whole models",
-            "write `decentral_topology: auto`, and give it no file",
-        )
+        raise make_zero_refusal("a changing topology", f"DeepSpeed was given topology={settings.topology!r}")
     if settings.look_ahead:
-        raise make_zero_refusal(
-            f"DeepSpeed was given look_ahead={settings.look_ahead}",
-            "looking ahead needs an optimizer of whole parameters",
-            "write `decentral_look_ahead: 0`",
-        )
+        raise make_zero_refusal("look_ahead", f"DeepSpeed was given look_ahead={settings.look_ahead}")
     if strategy.uses_gossip:
         _check_gossip_averaging(settings.averaging)
     elif not is_quantized(settings.averaging):
         raise make_zero_refusal(
-            f"DeepSpeed was given All-Reduce with averaging={settings.averaging!r}",
-            "expected a quantized format; DeepSpeed itself sends the gradients of a bf16 model in bf16",
-            "write `decentral_averaging: int4`",
+            "All-Reduce in bf16", f"DeepSpeed was given All-Reduce with averaging={settings.averaging!r}"
         )
 
 
@@ -146,9 +121,7 @@ def _check_gossip_averaging(averaging: str) -> None:
     method, named_rules = rules.parse_per_parameter_rules(averaging)
     if named_rules or build(method).gradient is not None:
         raise make_zero_refusal(
-            f"DeepSpeed was given averaging={averaging!r}",
-            "expected one method for all parameters, which does not change their gradients",
-            "write `decentral_averaging: bf16`",
+            "averaging by name, or of gradients", f"DeepSpeed was given averaging={averaging!r}"
         )
 
 

@@ -204,9 +204,8 @@ def _initialize_inside_node(groups: NodeGroups, original: Method, *args: Any, **
     config, model = kwargs.pop("config_params", None) or kwargs.get("config"), kwargs.get("model")
     if args or model is None or not isinstance(config, dict) or kwargs.get("mpu") or kwargs.get("mesh_param"):
         raise make_zero_refusal(
+            "a custom deepspeed.initialize()",
             "deepspeed.initialize() was given groups of its own, a config file or positional arguments",
-            "expected the call that Accelerate makes without sequence parallelism",
-            "leave that call to accelerator.prepare(), and remove `parallelism_config` from the launch file",
         )
     config = configs.fit_config_to_node(config)
     check_same_on_all_workers("ZeRO's stage", messages.gather(str(config[configs.ZERO].get("stage"))))
@@ -227,13 +226,10 @@ def _check_model(groups: NodeGroups, model: nn.Module) -> None:
     for name, p in model.named_parameters():
         if getattr(p, "ds_process_group", groups.inside) is not groups.inside:
             raise make_zero_refusal(
+                "a model that was loaded first",
                 f"ZeRO-3 has already spread {name!r} over the processes of all nodes",
-                "expected a model that was loaded after the run's settings were known",
-                "create DecentralizedTrainingArguments, or call plugin.attach(accelerator), before the model",
             )
         if getattr(p, "allreduce", True) is False:
             raise make_zero_refusal(
-                f"{name!r} belongs to an expert of DeepSpeed's MoE layer",
-                "that layer spreads its experts over the processes of all nodes",
-                "use a mixture of experts from transformers, whose layers ZeRO shards like any other",
+                "DeepSpeed's MoE layer", f"{name!r} belongs to an expert of DeepSpeed's MoE layer"
             )

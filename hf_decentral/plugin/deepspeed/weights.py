@@ -39,9 +39,8 @@ class MasterSlices(WeightSlices):
         if not all(messages.gather(any(self._rows.values()), node)):
             count = sum(get_whole_shape(p).numel() for p in self._rows)
             raise make_zero_refusal(
+                "too few trained weights",
                 f"ZeRO gives one of a node's {node.size()} processes none of the {count} trained elements",
-                "each process needs a slice to send",
-                "train so few weights without ZeRO, with `distributed_type: MULTI_GPU`",
             )
 
     def list_slices(self, params: list[Tensor]) -> list[Tensor]:

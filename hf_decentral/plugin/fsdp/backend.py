@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
 from typing import Any
 
 from accelerate import Accelerator
-from torch import nn
+from torch import Tensor, nn
+from torch._compile import _disable_dynamo
 
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.plugin.backend import BETWEEN, INSIDE, NodeBackend
@@ -15,10 +17,12 @@ from hf_decentral.plugin.fsdp.conversion import was_fsdp1
 from hf_decentral.plugin.fsdp.files import FsdpFiles
 from hf_decentral.plugin.fsdp.worker import ShardedWorker
 from hf_decentral.plugin.sharded_start import replace_fsdp_broadcast
+from hf_decentral.sync.allreduce.reducer.sharded import ShardedUsageCheck
 from hf_decentral.sync.codecs.gradients.formats import PLAIN, is_quantized
 from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.sync.transport import messages
 from hf_decentral.utils.combinations import FSDP2, make_refusal
-from hf_decentral.utils.method_wrappers import Method
+from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
 
 
 class FsdpBackend(NodeBackend):
@@ -28,6 +32,7 @@ class FsdpBackend(NodeBackend):
     _worker: ShardedWorker | None = None
 
     def __init__(self, accelerator: Accelerator) -> None:
+        self._usage = ShardedUsageCheck()
         config = accelerator.parallelism_config
         has_replicas = accelerator.is_fsdp2 and config and config.dp_replicate_enabled
         super().__init__(
@@ -52,6 +57,21 @@ class FsdpBackend(NodeBackend):
         super().connect(handler, settings)
         if not handler.uses_stock_all_reduce or was_fsdp1(self._accelerator):
             self._worker = ShardedWorker(self._accelerator, handler, settings)
+        if settings.same_batch and self._accelerator.is_fsdp2:
+            install_wrappers(self._accelerator, self._check_usage)
+
+    @wraps_method(AcceleratorLayer.BACKEND, "backward")
+    @_disable_dynamo
+    def _check_usage(self, original: Method, loss: Tensor, **kwargs: Any) -> None:
+        """Check that the processes which exchange gradients use the same parameters. Collective."""
+        accelerator, handler = self._accelerator, self._handler
+        gather = (
+            partial(messages.gather, group=self.get_worker_group())
+            if handler.replicas_differ
+            else handler.gather
+        )
+        self._usage.check_pass(accelerator._models, loss, accelerator.sync_gradients, gather)
+        original(loss, **kwargs)
 
     def send_only_differing_weights(self) -> AbstractContextManager[None]:
         """Return a context in which FSDP2 sends no weights that all replicas have."""
@@ -59,7 +79,8 @@ class FsdpBackend(NodeBackend):
 
     def prepare(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         """Run the Accelerator's ``prepare``, which shards the models. Collective."""
-        has_model = any(isinstance(item, nn.Module) for item in args)
+        if has_model := any(isinstance(item, nn.Module) for item in args):
+            self._usage = ShardedUsageCheck()
         with self.send_only_differing_weights(), self.shard_inside_replica() if has_model else nullcontext():
             return (
                 self._worker.prepare(original, *args, **kwargs) if self._worker else original(*args, **kwargs)

@@ -218,6 +218,16 @@ def refuse_before_loading(folder):
     ):
         with pytest.raises(LaunchError, match=text):
             runs.make_arguments(folder, 3, **options)
+    trainer = make_trainer(folder, 2)
+    with pytest.raises(LaunchError, match="a config file"):
+        runs.import_deepspeed().initialize(model=trainer.model, config="zero.json")
+    trainer.model.lm_head.weight.allreduce = False  # as DeepSpeed marks an expert's weights
+    with pytest.raises(LaunchError, match="MoE layer"):
+        trainer.train()
+    trainer = make_trainer(folder, 2)
+    trainer.model.requires_grad_(False).scale = torch.nn.Parameter(torch.ones(1))
+    with pytest.raises(LaunchError, match="none of the 1 trained"):
+        trainer.train()
 
 
 def refuse_other_stage(folder, checkpoint, stage=2, **options):

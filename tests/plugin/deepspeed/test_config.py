@@ -14,6 +14,7 @@ WIDE_GRADIENTS = {"bf16": {"enabled": True}, "data_types": {"grad_accum_dtype": 
     ("config", "text"),
     [
         ({}, "stage 0"),
+        (make_config(2, config={"checkpoint": {"load_universal": True}}), "load_universal"),
         (make_config(2, config={"tensor_parallel": {"autotp_size": 2}}), "autotp_size: 2"),
         (make_config(2, config={"sequence_parallel_size": 4}), "sequence_parallel_size: 4"),
         (make_config(2, config={"expert_parallel": {"enabled": True}}), "expert_parallel"),
