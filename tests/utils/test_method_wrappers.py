@@ -245,8 +245,12 @@ def use_all_features(rank, folder):
     return {"called": set(called), "passes": passes, "warnings": warnings, "prepares": prepares}
 
 
-def use_sharded_workers(rank):
+def use_sharded_workers(rank, folder):
     called = []
+    with jobs.launch():
+        trainer = jobs.make_trainer(folder, same_batch=True, max_steps=1, save_strategy="no")
+        with patch_class(called, trainer.accelerator):
+            trainer.train()
     with jobs.launch(1):
         accelerator, model = Accelerator(cpu=True), jobs.build_model()
         UnmodifiedScriptPlugin("ring").attach(accelerator)
@@ -279,7 +283,7 @@ def test_a_later_patch_of_the_class_runs_inside_every_wrapper(workers, tmp_path)
         if not (isinstance(layer, AcceleratorLayer) and name in REPLACED)
         if layer.name != "DEEPSPEED"  # tests/plugin/deepspeed/test_nodes.py checks these
     }
-    sharded = run(4, use_sharded_workers)[0]
+    sharded = run(4, use_sharded_workers, str(tmp_path / "sharded"))[0]
     assert expected - workers[0]["called"] - elastic - sharded == NEVER_CALLING
     assert ("PLUGIN", "save_state") in workers[0]["called"]  # a plain loop saves with Accelerate's
 

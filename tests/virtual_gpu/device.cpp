@@ -407,6 +407,7 @@ struct Nccl : c10d::Backend {
   Nccl(intrusive_ptr<Store> s, int rank, int size, std::chrono::milliseconds t)
       : Backend(rank, size), store(s), timeout(t) {}
   const string getBackendName() const override { return "nccl"; }
+  void setTimeout(std::chrono::milliseconds t) override { timeout = t; }
   void setSequenceNumberForGroup() override {}
   uint64_t getSequenceNumberForGroup() override { return 0; }
   bool supportsCoalescing() const override { return true; }

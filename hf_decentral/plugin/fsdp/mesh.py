@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 
 from accelerate import Accelerator, ParallelismConfig
-from torch.distributed.distributed_c10d import _set_pg_timeout
 
 from hf_decentral.job.config.hosts import resolve_hosts_setting_for_training
 from hf_decentral.job.config.settings import Settings
@@ -48,7 +48,8 @@ def shard_inside_nodes(accelerator: Accelerator, settings: Settings) -> None:
     # A mesh's groups get torch's default, but the stock job shards over the script's group.
     timeout = timedelta(seconds=max(settings.comm_timeout, read_default_group_timeout()))
     for name in (*mesh.mesh_dim_names, INSIDE, "dp", "dp_cp"):
-        _set_pg_timeout(timeout, mesh[name].get_group())
+        with suppress(RuntimeError):  # a backend whose timeout is fixed, such as MPI
+            mesh[name].get_group().set_timeout(timeout)
 
 
 def check_launched_nodes(settings: Settings, processes: int) -> None:

@@ -6,7 +6,6 @@ from datetime import timedelta
 import pytest
 import torch
 from accelerate import ParallelismConfig
-from torch.distributed.distributed_c10d import _set_pg_timeout
 
 from hf_decentral.errors import CheckpointError, LaunchError
 from tests.plugin.backends import jobs
@@ -23,10 +22,12 @@ def train_on_flat_mesh(folder):
 
 def read_mesh_timeouts(folder):
     """Return how long the mesh's groups wait, in a job whose default group has ``--ddp_timeout 7200``."""
-    _set_pg_timeout(timedelta(seconds=7200))  # the tests make that group before the arguments
+    torch.distributed.group.WORLD.set_timeout(
+        timedelta(seconds=7200)
+    )  # the tests make that group before the arguments
     with jobs.open_trainer(folder, "FSDP2") as trainer:
         groups = trainer.plugin.axis.get_group(), trainer.plugin.backend.get_worker_group()
-    _set_pg_timeout(timedelta(seconds=60))
+    torch.distributed.group.WORLD.set_timeout(timedelta(seconds=60))
     return {group._get_backend(torch.device("cpu")).options._timeout.total_seconds() for group in groups}
 
 
