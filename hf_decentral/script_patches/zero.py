@@ -10,7 +10,8 @@ from typing import Any
 
 import torch.distributed as dist
 from accelerate import Accelerator
-from accelerate.utils import DummyOptim, parse_flag_from_env
+from accelerate.utils import parse_flag_from_env
+from accelerate.utils.deepspeed import DummyOptim
 from torch.optim import Adam, AdamW, Optimizer
 
 from hf_decentral.job.config.settings import Settings
