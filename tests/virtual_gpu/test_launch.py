@@ -206,6 +206,11 @@ def test_streamed_gossip_takes_little_gpu_memory_and_no_host_wait(python, machin
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
 
 
+def test_fsdp_nodes_train_and_resume(python, tmp_path):
+    ended = run_on_gpus(4, python, "fsdp_nodes.py", tmp_path)
+    assert not ended.returncode and MARK not in ended.stderr, ended.stderr
+
+
 def test_a_trainer_on_nodes_of_four_gpus_takes_no_more_memory_than_stock_ddp(python, tmp_path):
     ended = run_on_gpus(8, python, "nodes.py", tmp_path)
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
