@@ -279,7 +279,7 @@ def check_patched_names() -> None:
         module, _, kind = owner.partition(":")
         if patch.if_missing == "ignore" or sys.modules.get(module) is None:
             continue
-        if module == "transformers.trainer" and not is_trainer_supported():
+        if module.startswith("transformers.") and not is_trainer_supported():
             continue  # only a loop can run
         for name in patch.names.split():
             try:
