@@ -5,8 +5,10 @@
 # make soak   5 hosts train for 20 minutes through 50 random faults; then 300 runs are interrupted and resumed
 # make slurm   the sbatch files and `reproduce --submit` under a real Slurm; needs root, slurm-wlm and munge
 # make versions   tests of the Trainer, plugin and transport on the oldest and newest torch, transformers and accelerate;
-#                 also compiles AccumAdam's kernel for a GPU, and runs it in Triton's interpreter
+#                 also compiles AccumAdam's kernel for a GPU, and runs it in Triton's interpreter;
+#                 then ZeRO's tests on the oldest DeepSpeed, and a loop on transformers 4
 # make clients   other libraries' newest trainers and models against stock DDP; scripts for one GPU against their run alone
+# make frameworks   LLaMA-Factory, Axolotl and ms-swift on two nodes against their stock runs; part of `make clients`
 #
 # All make their own virtual environment, .venv, from python3 (3.10 or newer); PYTHON=... names another one.
 
@@ -28,6 +30,7 @@ export TOKENIZERS_PARALLELISM ?= false
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: demo docs test test-all lint types collect virtual-gpu pytest versions oldest newest clients soak slurm install clean
+.PHONY: oldest-deepspeed transformers4 libraries frameworks
 
 demo: $(BASIC)
 	$(BIN)/hf-decentral demo --output_dir runs/demo --json runs/demo/demo.json $(ARGS)
@@ -73,24 +76,44 @@ SITE  := -c 'import sysconfig; print(sysconfig.get_path("purelib"))'
 oldest: WANTED = $(subst >=,==,$(RANGES))
 # A new TRL fails tests/trainer/test_trl.py until trainer/trl/table.py has been checked against it.
 newest: WANTED = $(RANGES) trl
-clients: WANTED = transformers accelerate peft trl sentence-transformers scipy deepspeed
+oldest-deepspeed: WANTED = $(subst >=,==,$(shell grep -oE '"deepspeed>=[^"]+"' pyproject.toml))
+oldest-deepspeed: TESTS = tests/plugin/deepspeed
+transformers4: WANTED = 'transformers==4.57.*' 'datasets<5'
+transformers4: TESTS = tests/script_patches/check_transformers_4.py
+libraries: WANTED = transformers accelerate peft trl sentence-transformers scipy deepspeed
 # Not side by side: the tests of a file share their launches.
-clients: LANES = 0
-clients: TESTS = tests/clients/compare_trainers.py tests/clients/compare_tasks.py tests/clients/compare_habits.py \
+libraries oldest-deepspeed: LANES = 0
+libraries: TESTS = tests/clients/compare_trainers.py tests/clients/compare_tasks.py tests/clients/compare_habits.py \
 	tests/trainer/compare_sentence_transformers.py tests/plugin/deepspeed/compare_features.py tests/plugin/fsdp/compare_jobs.py \
 	tests/job/balance/compare_heads.py
 
 versions:
-	$(MAKE) --no-print-directory --keep-going oldest newest
+	$(MAKE) --no-print-directory --keep-going oldest newest oldest-deepspeed transformers4
 
-# Each has an environment that also sees .venv, so pip installs only what differs.
-# For oldest and newest that includes torch: several GB.
-oldest newest clients: install
-	$(BIN)/python -m venv --without-pip build/$@
-	echo "import site; site.addsitedir('$$($(BIN)/python $(SITE))')" > "$$(build/$@/bin/python $(SITE))/base.pth"
+clients:
+	$(MAKE) --no-print-directory --keep-going libraries frameworks
+
+# An environment that also sees .venv, so pip installs only what differs.
+define create_environment
+	$(BIN)/python -m venv --without-pip $(1)
+	echo "import site; site.addsitedir('$$($(BIN)/python $(SITE))')" > "$$($(1)/bin/python $(SITE))/base.pth"
+endef
+
+# For oldest and newest, torch differs too: several GB.
+oldest newest oldest-deepspeed transformers4 libraries: install
+	$(call create_environment,build/$@)
 	build/$@/bin/python -m pip install --quiet --no-compile --upgrade $(WANTED)
 	build/$@/bin/python -m pip list --local
 	build/$@/bin/python -m pytest -n $(LANES) --dist worksteal $(TESTS) $(ARGS)
+
+frameworks: build/llamafactory/ready build/axolotl/ready build/swift/ready
+	$(BIN)/python -m pytest -raP tests/clients/compare_frameworks.py $(ARGS)
+
+# Their dependencies would bring GPU libraries. Axolotl asks for Python 3.12, and also trains on 3.11.
+build/%/ready: tests/clients/frameworks/%.txt $(READY)
+	$(call create_environment,$(@D))
+	$(@D)/bin/python -m pip install --quiet --no-compile --no-deps --ignore-requires-python --requirement $<
+	touch $@
 
 soak: install
 	$(BIN)/python benchmarks/fault_drill.py --hosts 5 --steps 2040 --sleep 0.5 --averaging int4 --random_faults 50 \
