@@ -54,6 +54,15 @@ def adapt_loading(module):
 
 def adapt_deepspeed(module):
     module.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # only for inference, and slow to compile
+    gather = module.comm.all_gather_into_tensor
+
+    # DeepSpeed 0.18 waits only for the last of several gathers, which gloo may finish out of order.
+    def gather_and_wait(*args, **options):
+        if work := gather(*args, **options):
+            work.wait()
+        return work
+
+    module.comm.all_gather_into_tensor = gather_and_wait
 
 
 def adapt_fsdp1(module):
