@@ -213,7 +213,7 @@ def check_collectives_between_unequal_passes_and_the_step(folder):
         [
             lambda loop: loop.plugin.gather(0),
             lambda _: dist.all_gather_object([None] * 4, 0),
-            lambda _: dist.barrier(side_group, async_op=True).wait(),
+            lambda _: dist.barrier(side_group),
         ]
     )
     for method, meet in ((PLAIN, meet_in_other_ways), (STREAM, gather_ranks)):
@@ -221,6 +221,15 @@ def check_collectives_between_unequal_passes_and_the_step(folder):
         torch.testing.assert_close(
             train_with_passes(*script, meet=meet, **method), expected, rtol=0, atol=1e-7
         )
+
+
+def check_an_asynchronous_collective_may_start_on_either_side_of_the_step(folder):
+    loop, group, total = Loop(**PLAIN).train(stop=1), dist.new_group(), torch.ones(1)
+    loop.accelerator.backward(loop.model(1, 0))
+    early = dist.get_rank() % 2 and dist.all_reduce(total, group=group, async_op=True)
+    loop.optimizer.step()
+    (early or dist.all_reduce(total, group=group, async_op=True)).wait()
+    assert total == 4
 
 
 def check_a_collective_on_either_side_of_the_step_is_refused(folder):

@@ -25,7 +25,7 @@ _thread = threading.local()
 observers: list[Callable[[str, dist.ProcessGroup], None]] = []
 """Each gets a call's name and group before anything is sent, and may raise."""
 waiting_observers: list[Callable[[str, dist.ProcessGroup], None]] = []
-"""Observers that may wait for other ranks, and so come last."""
+"""Observers that may wait for other ranks, and so come last. They see no asynchronous call."""
 gather_observers: list[Callable[[Tensor, dist.ProcessGroup], None]] = []
 """Each gets this rank's input of an All-Gather, and its group."""
 runners: WeakKeyDictionary[Any, Callable[[str, partial[Any]], Any]] = WeakKeyDictionary()
@@ -53,7 +53,8 @@ def intercept(name: str, group: Any, call: partial[Any]) -> Any:
         return call()
     # A staged group also gets the calls of C++, such as DDP's broadcasts in a forward pass.
     if not (isinstance(group, StagedGroup) and name == "broadcast" and not is_blocking(call)):
-        for observe in (*observers, *waiting_observers):
+        is_async = any(getattr(item, "asyncOp", False) for item in (*call.args, *call.keywords.values()))
+        for observe in observers if is_async else (*observers, *waiting_observers):
             observe(name, group)
     if name.lstrip("_").startswith(("allgather", "all_gather")):
         _show_gathered_tensors(group, call)
