@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from accelerate import Accelerator
 from accelerate.utils import is_peft_model
+from safetensors.torch import load_file
 from torch import nn
 from torch.distributed.checkpoint.state_dict_loader import load as load_shards
 from torch.optim import AdamW
@@ -31,6 +32,7 @@ from hf_decentral.utils.shard_reads import keep_state_dict_sharded
 
 _OPTIONAL_KEYS = (DECOUPLED, STEP_SCALE)  # of AccumAdam's param groups
 _INDEXED_GROUP_KEY = re.compile(rb"param_groups\.\d+\.(\w+)")
+_MODEL_FILE = f"{FSDP_MODEL}.bin"
 _FULL, _SHARDED = "FULL_STATE_DICT", "SHARDED_STATE_DICT"
 
 
@@ -56,6 +58,8 @@ class FsdpFiles(StockFiles):
         """Refuse a stock checkpoint of which a node would miss a part. Collective."""
         if not self._handler.uses_stock_all_reduce:
             self._refuse_any(None if read_manifest(folder) else _find_obstacle(folder, self._get_kind()))
+        elif self._handler.state.has_trainer:
+            self._check_on_each_disk(folder, _MODEL_FILE)
 
     def _refuse_any(self, obstacle: tuple[str, str, str] | None) -> None:
         for given, expected, advice in filter(None, self._handler.gather(obstacle)):
@@ -72,24 +76,37 @@ class FsdpFiles(StockFiles):
         if has_several_disks and not self.has_model_file:
             self._refuse_any(_find_obstacle(folder, _SHARDED))
         with keep_state_dict_sharded():
-            if not (is_peft_model(model) and self._load_fsdp1_adapter(folder, model)):
+            if not (is_peft_model(model) and self._load_adapter(folder, model, lacks_files)):
                 load_stock()
 
-    def _load_fsdp1_adapter(self, folder: Path, model: Any) -> bool:
-        """Load an adapter that FSDP1 has saved into FSDP2, and return whether there was one. Collective."""
+    def _load_adapter(self, folder: Path, model: Any, lacks_files: bool) -> bool:
+        """Load an adapter that FSDP2's loader would miss, and return whether there was one. Collective."""
         from peft import set_peft_model_state_dict
 
-        state = _read_fsdp1_adapter(folder, model)
-        if len(set(self._handler.gather(bool(state)))) > 1:
-            raise CheckpointError(
-                f"only some nodes have the adapter that FSDP1 has saved in {folder}",
-                "each node loads the whole adapter",
-                "copy that folder from the first node to the others",
-            )
-        if state:
+        name = model.active_adapter
+        path = (folder if name == "default" else folder / str(name)) / "adapter_model.safetensors"
+        is_trusted = path.is_file() and bool(read_manifest(folder))  # stock FSDP1 may save an empty one
+        is_on_each_disk = all(self._handler.gather(lacks_files and is_trusted))
+        if not is_on_each_disk:
+            self._check_on_each_disk(folder, _MODEL_FILE)
+        if state := load_file(path) if is_on_each_disk else _read_fsdp1_adapter(folder, model):
             with model.register_load_state_dict_pre_hook(shard_loaded_weights):
-                set_peft_model_state_dict(model, state, adapter_name=model.active_adapter)
+                set_peft_model_state_dict(model, state, adapter_name=name)
         return bool(state)
+
+    def load_optimizer(self, folder: Path, scheduler: Any, load_stock: Callable[[], None]) -> None:
+        """Load the optimizer and the schedule with FSDP's loader. Collective."""
+        self._check_on_each_disk(folder, FSDP_OPTIMIZER)
+        load_stock()
+
+    def _check_on_each_disk(self, folder: Path, name: str) -> None:
+        """Refuse a file that only some nodes have, since they would wait for the others. Collective."""
+        if len(set(self._handler.gather((folder / name).is_file()))) > 1:
+            raise CheckpointError(
+                f"only some nodes have {folder / name}",
+                "FSDP writes its files on the first node, and a Trainer looks for them on each",
+                f"copy {_MODEL_FILE} and {FSDP_OPTIMIZER} from the first node to the others",
+            )
 
     def adapt_optimizers(self, optimizers: Sequence[Any], folder: Path) -> AbstractContextManager[None]:
         """Return a context in which AccumAdam loads FSDP's files, also those of Adam. Collective."""
@@ -115,7 +132,7 @@ class FsdpFiles(StockFiles):
 def _find_obstacle(folder: Path, kind: str) -> tuple[str, str, str] | None:
     """Return the three parts of the error for this disk's copy, if there is one."""
     has_shards = (folder / f"{FSDP_MODEL}_0").is_dir()
-    saved = _SHARDED if has_shards else _FULL if (folder / f"{FSDP_MODEL}.bin").is_file() else ""
+    saved = _SHARDED if has_shards else _FULL if (folder / _MODEL_FILE).is_file() else ""
     expected, restart = REFUSED[FSDP2]["an unsharded optimizer's checkpoint"].reason, describe_restart(folder)
     if any(folder.glob("*/*_model_states.pt")) or any(folder.glob("*/*_optim_states.pt")):
         return f"{folder} was saved by DeepSpeed", expected, f"resume with DeepSpeed; or {restart}"
@@ -140,7 +157,7 @@ def _find_obstacle(folder: Path, kind: str) -> tuple[str, str, str] | None:
 def _has_weights(folder: Path, has_shards: bool) -> bool:
     if has_shards:
         return b".distcp" in (folder / f"{FSDP_MODEL}_0/.metadata").read_bytes()
-    return bool(torch.load(folder / f"{FSDP_MODEL}.bin", "cpu", weights_only=True, mmap=True))
+    return bool(torch.load(folder / _MODEL_FILE, "cpu", weights_only=True, mmap=True))
 
 
 def _read_group_sizes(folder: Path) -> list[int]:
@@ -168,7 +185,7 @@ def _list_missing_shards(folder: Path) -> list[str]:
 
 def _read_fsdp1_adapter(folder: Path, model: Any) -> State:
     """Return an adapter that FSDP1 has saved under PEFT's names, which FSDP2 would skip without a word."""
-    path = folder / f"{FSDP_MODEL}.bin"
+    path = folder / _MODEL_FILE
     if read_manifest(folder) or not path.is_file():
         return {}
     state: State = torch.load(path, "cpu", weights_only=True)

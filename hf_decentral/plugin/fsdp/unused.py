@@ -73,6 +73,9 @@ class UnusedParameters:
         used: set[Any] = set()
         roots = [group for group in groups if group.modules[0] in (model, unwrap_compiled(model))]
         with ExitStack() as stack:
+            for param in params:
+                if param in self._is_used and param.sharded_param.requires_grad:
+                    stack.enter_context(param.sharded_param.register_hook(partial(self._record_use, param)))
             for group in groups:
                 # A layer that ran twice is reduced twice, first without gradients. Zeros would cost time.
                 is_repeated = len(group._post_forward_indices) > 1 and group not in roots
@@ -88,6 +91,10 @@ class UnusedParameters:
         self._is_used.update({param: True for param in used if param in self._is_used})
         if ends_step:
             self._drop_zeros([p for p in params if p in self._is_used and p.sharded_param.grad is not None])
+
+    def _record_use(self, param: Any, gradient: Tensor) -> None:
+        """Keep a gradient that reaches a shard without FSDP2, as that of a penalty on the weights does."""
+        self._is_used[param] = True
 
     def _drop_zeros(self, params: list[Any]) -> None:
         """Remove the gradient of each of these parameters that no process has used. Collective."""

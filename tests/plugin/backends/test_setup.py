@@ -1,6 +1,7 @@
 """How the backends form nodes, and which files they resume from when the job changes."""
 
 import re
+import shutil
 from datetime import timedelta
 
 import pytest
@@ -52,6 +53,43 @@ def leave_gossip_with_scattered_shards(folder):
     return str(caught.value)
 
 
+def leave_gossip_with_an_adapter(folder):
+    """Return the final weights of gossip, and those that All-Reduce loads from two disks."""
+    folder, options = runs.enter_own_disk(folder), {"has_lora": True, "max_steps": 2}
+    trained = jobs.train(folder, "FSDP2", **runs.SAVES, **options)
+    return trained, jobs.train(folder, "FSDP2", folder / "checkpoint-2", **runs.INT4, **options)
+
+
+def copy_fsdp_files_as_advised(root):
+    """Return the weights of a resume without workers' files on two disks, and on one."""
+    folder = runs.enter_own_disk(root)
+    for output in (folder, root):
+        jobs.train(output, "FSDP2", **runs.SAVES, save_workers=False)
+    for options in ({}, jobs.STOCK):
+        with pytest.raises(CheckpointError, match="Only some nodes have") as caught:
+            jobs.train(folder, "FSDP2", folder / "checkpoint-2", **options)
+    if torch.distributed.get_rank() == 0:
+        for name in re.findall(r"\w+\.bin", str(caught.value)):
+            shutil.copy(folder / "checkpoint-2" / name, root / "disk1/run/checkpoint-2")
+    torch.distributed.barrier()
+    return [jobs.train(output, "FSDP2", output / "checkpoint-2") for output in (folder, root)]
+
+
+def train_with_weight_penalty(folder, library):
+    """Give the penalty a backward pass of its own, which reaches FSDP2's shards directly."""
+    with jobs.open_trainer(folder, library, max_steps=2) as trainer:
+        training_step = trainer.training_step
+
+        def penalize_and_step(model, *args, **kwargs):
+            penalty = sum(p.square().sum() for p in model.parameters())
+            trainer.accelerator.backward(penalty.full_tensor() if library == "FSDP2" else penalty)
+            return training_step(model, *args, **kwargs)
+
+        trainer.training_step = penalize_and_step
+        trainer.train()
+        return jobs.read_weights(trainer.model)
+
+
 SCHEDULER = {
     "scheduler": {"type": "WarmupLR", "params": {"warmup_max_lr": "auto", "warmup_num_steps": "auto"}}
 }
@@ -78,6 +116,8 @@ def results(tmp_path_factory):
     root = tmp_path_factory.mktemp("setup")
     runs.write_model(root / "model")
     cases = {"flat": (train_on_flat_mesh, {}), "timeouts": (read_mesh_timeouts, {})}
+    cases |= {"adapter": (leave_gossip_with_an_adapter, {}), "copied": (copy_fsdp_files_as_advised, {})}
+    cases |= {f"{name} penalty": (train_with_weight_penalty, {"library": name}) for name in ("DDP", "FSDP2")}
     cases["scattered"] = leave_gossip_with_scattered_shards, {}
     return runs.run_on_nodes(
         2, root, cases | {name: (count_steps_in_moments, row) for name, row in RESUMES.items()}
@@ -99,6 +139,16 @@ def test_a_resume_keeps_the_moments(results, name):
 
 def test_a_resume_that_finds_no_full_weights_is_refused(results):
     assert all("from every node to every other" in error for error in results["scattered"])
+
+
+@pytest.mark.parametrize("name", ["adapter", "copied"])
+def test_fsdp_loads_the_saved_weights_from_separate_disks(results, name):
+    for found, expected in results[name]:
+        runs.assert_close(found, expected, 1e-7)
+
+
+def test_fsdp_keeps_the_gradient_of_a_weight_penalty(results):
+    runs.assert_close(results["FSDP2 penalty"], results["DDP penalty"], 1e-6)
 
 
 def split_two_processes_as_advised(folder):
