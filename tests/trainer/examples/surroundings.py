@@ -23,7 +23,7 @@ if __name__ == "__main__":
     print(
         json.dumps(
             {
-                "names": [name.__qualname__ for name in names],
+                "names": [name.__name__ for name in names],
                 "argv": sys.argv,
                 "path": sys.path[0],
                 "file": __file__,
