@@ -14,10 +14,10 @@ from transformers import TrainerCallback
 
 from hf_decentral import AccumAdamW, DecentralizedPlugin
 from hf_decentral.job.checkpoint.folder import MANIFEST, SHARDS, CheckpointWriter
-from hf_decentral.job.checkpoint.switch import load_sharded_adam_states
 from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.optimizers import LONG_RUN_STEPS
 from hf_decentral.optimizers.accum_adam import AccumAdam, TrainerAccumAdam
+from hf_decentral.plugin.fsdp.files import load_sharded_adam_states
 from hf_decentral.plugin.report.start_line import describe_run
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.trainer.checkpoints import rescued_shards

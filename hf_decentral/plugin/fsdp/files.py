@@ -112,7 +112,7 @@ class FsdpFiles(StockFiles):
         """Return a context in which AccumAdam loads FSDP's files, also those of Adam. Collective."""
         if not self._handler.uses_stock_all_reduce:
             self._check_saved_groups(folder)
-        return _match_saved_entries(optimizers, folder)
+        return load_sharded_adam_states(optimizers, folder)
 
     def _check_saved_groups(self, folder: Path) -> None:
         """Refuse a stock optimizer whose groups FSDP1 has merged, as it would lose settings. Collective."""
@@ -201,7 +201,7 @@ def shard_loaded_weights(module: nn.Module, state: State, prefix: str, *_: Any) 
 
 
 @contextmanager
-def _match_saved_entries(optimizers: Sequence[Any], folder: Path) -> Iterator[None]:
+def load_sharded_adam_states(optimizers: Sequence[Any], folder: Path) -> Iterator[None]:
     """Return a context in which each AccumAdam has the form of the FSDP files that it is to load.
 
     FSDP reads only the entries that the optimizer already has, and demands each of them.
