@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import os
 import pickle
+import re
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -291,7 +292,7 @@ def _read_worker_state(plugin: CheckpointablePlugin, folder: Path, mean_weights:
         raise make_run_mismatch_error("the topology", repr(manifest.get("topology")), repr(plugin.topology))
     saved, expected = manifest.get("fingerprint", {}), snapshot.build_compatibility_fingerprint(accelerator)
     for what in (*expected, *saved):
-        if _ignore_window(what, saved.get(what)) != _ignore_window(what, expected.get(what)):
+        if _unify_adams(what, saved.get(what)) != _unify_adams(what, expected.get(what)):
             raise make_run_mismatch_error(what, saved.get(what, "not there"), expected.get(what, "not there"))
     state = read_worker_file(plugin, folder)
     if "models" not in state:
@@ -320,9 +321,11 @@ def _switches_method(plugin: CheckpointablePlugin, manifest: dict[str, Any]) -> 
     return changes_streaming or ALLREDUCE in (manifest.get("topology"), plugin.topology)
 
 
-def _ignore_window(label: str, value: str | None) -> str | None:
-    """Return an entry of a fingerprint, with Adam in place of AccumAdam, since their states convert."""
-    return value.replace("AccumAdam", "Adam") if value and label == "the optimizers" else value
+def _unify_adams(label: str, value: str | None) -> str | None:
+    """Return an entry of a fingerprint with torch's names for the kinds of Adam whose states convert."""
+    if not value or label != "the optimizers":
+        return value
+    return re.sub("FusedAdam|DeepSpeedCPUAdam", "AdamW", value).replace("AccumAdam", "Adam")
 
 
 def _read_registered_objects(path: Path, was_received: bool) -> Any:
