@@ -91,7 +91,7 @@ def _needs_patches_first(package: str) -> bool:
 
 def call_after_import(package: str, callback: Callable[[], object]) -> None:
     """Call ``callback`` as soon as a package is imported, by whatever code; at once if it already is."""
-    if package in sys.modules:
+    if sys.modules.get(package) is not None:  # a script may block an import with None
         callback()
     else:
         sys.meta_path.insert(0, _ImportWatcher(package, callback))
