@@ -163,9 +163,8 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
             cast("GossipHandler", self._handler).around_mean = self.auto.avoid_slow_mean
         GradientSyncPatches(accelerator, self._handler, self.settings, self.backend)
         model_saver.attach(accelerator)
-        self.backend.connect(
-            self._handler, self.settings
-        )  # first: it may repair optimizers before they gossip
+        # First, since it may repair optimizers before they gossip.
+        self.backend.connect(self._handler, self.settings)
         patches = AcceleratorPatches(
             accelerator,
             self.lifecycle,

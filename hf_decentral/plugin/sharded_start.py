@@ -14,6 +14,7 @@ from accelerate.utils import fsdp_utils
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor, distribute_tensor
 
+from hf_decentral.plugin.backend import BETWEEN, INSIDE
 from hf_decentral.sync.replicas import initial_weights
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
 from hf_decentral.sync.replicas.progress import TransferProgress
@@ -21,8 +22,6 @@ from hf_decentral.sync.transport import messages
 from hf_decentral.sync.transport.link import rings
 from hf_decentral.sync.transport.link.chunks import split_into_views
 from hf_decentral.utils.patching import temporarily_set_attributes
-
-_REPLICAS, _SHARDS = "dp_replicate", "dp_shard_cp"
 
 
 @contextmanager
@@ -50,9 +49,9 @@ def replace_fsdp_broadcast(accelerator: Accelerator) -> Iterator[None]:
     for model in accelerator._models[known:]:
         mesh = next((p.device_mesh for p in model.parameters() if isinstance(p, DTensor)), None)
         # Without this dimension, the handler joins the replicas.
-        if mesh is not None and _REPLICAS in (mesh.mesh_dim_names or ()):
+        if mesh is not None and BETWEEN in (mesh.mesh_dim_names or ()):
             tensors = initial_weights.get_named_tensors(model)
-            initial_weights.synchronize_over_group(tensors, mesh.get_group(_REPLICAS), model)
+            initial_weights.synchronize_over_group(tensors, mesh.get_group(BETWEEN), model)
 
 
 def _load_full_state_dict(
@@ -70,7 +69,7 @@ def _load_full_state_dict(
         and config.dp_shard_enabled
         and config.non_data_parallel_size == 1
     ):
-        group = accelerator.torch_device_mesh[_SHARDS].get_group()
+        group = accelerator.torch_device_mesh[INSIDE].get_group()
         if group.rank() == 0:
             loaded = {n: kept.get(n, t).to(t.dtype) if t.is_meta else t for n, t in loaded.items()}
         shards = _distribute_weights(model, loaded, group, accelerator.device)

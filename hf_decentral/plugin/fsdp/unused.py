@@ -19,6 +19,7 @@ from accelerate import Accelerator
 from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 
+from hf_decentral.plugin.backend import INSIDE
 from hf_decentral.plugin.fsdp.conversion import was_fsdp1
 from hf_decentral.sync.allreduce.reducer.sharded import (
     check_same_parameters,
@@ -39,7 +40,7 @@ class UnusedParameters:
     def __init__(self, accelerator: Accelerator, handler: SyncHandler) -> None:
         self._accelerator, self._handler = accelerator, handler
         self._was_fsdp1 = was_fsdp1(accelerator)
-        self._node = accelerator.torch_device_mesh["dp_shard_cp"].get_group()
+        self._node = accelerator.torch_device_mesh[INSIDE].get_group()
         # FSDP2's parameters that began this step without a gradient, and whether this process has used them.
         self._is_used: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()
         add_backward_listener(self)

@@ -24,15 +24,11 @@ from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install
 
 
 class ShardedWorker:
-    """Adapts an Accelerator whose workers FSDP2 shards, under gossip or compression.
-
-    Attributes:
-        fsdp1: prepares the objects of a job that was written for FSDP1; None for other jobs.
-    """
+    """Adapts an Accelerator whose workers FSDP2 shards, under gossip or compression."""
 
     def __init__(self, accelerator: Accelerator, handler: SyncHandler, settings: Settings) -> None:
         self._accelerator, self._handler, self._settings = accelerator, handler, settings
-        self.fsdp1 = Fsdp1Preparation(accelerator, handler) if was_fsdp1(accelerator) else None
+        self._fsdp1 = Fsdp1Preparation(accelerator, handler) if was_fsdp1(accelerator) else None
         # Whole gradients let a step's passes use different parameters. same_batch promises that, and
         # a job with a declared mesh accumulates as it does under stock Accelerate.
         is_declared = not isinstance(accelerator.parallelism_config, NodeParallelism)
@@ -44,7 +40,7 @@ class ShardedWorker:
         """Check that the models fit a node, and run the Accelerator's ``prepare``. Collective."""
         if any(isinstance(item, nn.Module | Optimizer) for item in args):
             self._check_memory(args)
-        return self.fsdp1.prepare(original, *args, **kwargs) if self.fsdp1 else original(*args, **kwargs)
+        return self._fsdp1.prepare(original, *args, **kwargs) if self._fsdp1 else original(*args, **kwargs)
 
     def _check_memory(self, items: Sequence[Any]) -> None:
         accelerator = self._accelerator
