@@ -1,4 +1,4 @@
-"""Measure the steps that plain and streamed gossip need for one machine's loss, on simulated machines.
+"""Measure the steps that gossip and `split` need for one machine's loss, on simulated machines.
 
     python benchmarks/step_ratios.py tune TEXT --rates 1e-4 1.4e-4 2e-4
     python benchmarks/step_ratios.py translate PAIRS --model google-t5/t5-small --rates 3e-4
@@ -11,10 +11,12 @@ global batch. The best of --rates is that of one machine with AdamW, on the firs
 --conditions (one machine and the methods are compared under each):
     best               the best learning rate
     tenth              a tenth of it, as scripts usually have
-    bf16               a tenth, with weights, gradients and moments in bfloat16, and passes in float32.
+    bf16               a tenth, with weights, gradients and moments in bfloat16, and passes in float32
+    large              150 steps of 4,096 tokens, at the best of --large_rates; only for `tune`
 
---methods (all but the first two get the period at which a machine sends --bits per parameter and step):
+--methods (all but the first three get the period at which a machine sends --bits per parameter and step):
     half_batch         one machine with half of each batch
+    split              one AdamW with `averaging=split`; its bits are those that a step waits for
     gossip             AccumAdam on `aer`, with one worker on each machine
     stream             AccumAdam with streamed gossip, as `launch --optim accumadam` runs it
     stream_adamw       the same with AdamW
@@ -56,13 +58,17 @@ from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.job.planner.stream import add_interval, count_model_payload_bytes, format_stream
 from hf_decentral.optimizers import algorithms
 from hf_decentral.optimizers.accum_adam import AccumAdamW
+from hf_decentral.sync.allreduce.look_ahead import LookAhead
+from hf_decentral.sync.allreduce.reduction import SimulatedAllReduce
+from hf_decentral.sync.codecs.gradients.formats import resolve_look_ahead_setting
 from hf_decentral.sync.gossip import averaged, decentralize, gossip
 from hf_decentral.sync.gossip.averaging.base import StreamSchedule
 from hf_decentral.sync.transport import InMemoryTransport
 
-METHODS = ("half_batch", "gossip", "stream", "stream_adamw", "streaming_diloco", "sparseloco")
+METHODS = ("half_batch", "split", "gossip", "stream", "stream_adamw", "streaming_diloco", "sparseloco")
 # The factor on the best learning rate, and the weights' dtype.
 CONDITIONS = {"best": (1.0, torch.float32), "tenth": (0.1, torch.float32), "bf16": (0.1, torch.bfloat16)}
+LARGE, LARGE_STEPS, LARGE_BATCH = "large", 150, 64
 ROUND_BITS = {"streaming_diloco": 4.25 / 4, "sparseloco": 0.29}  # per parameter, to each other machine
 DELAY = 3  # what `auto` chooses where a round trip takes a quarter of a step
 HELD_OUT = 256  # blocks
@@ -74,12 +80,17 @@ class Run(NamedTuple):
 
     rate: float
     steps: int
+    batch: int
     method: str = "alone"
     machines: int = 1
     bits: float = 0.0
     window: int | None = None  # AccumAdam's, if it is given
     step_scale: float = 1.0
     dtype: torch.dtype = torch.float32
+
+    @property
+    def optimizers(self) -> int:
+        return 1 if self.method == "split" else self.machines
 
 
 def choose_gossip(run: Run, replicas: nn.ParameterList) -> dict[str, Any]:
@@ -105,7 +116,9 @@ def build_optimizer(run: Run, replicas: nn.ParameterList) -> torch.optim.Optimiz
         optimizer = AccumAdamW(replicas, run.rate, weight_decay=0.0, step_scale=run.step_scale, **window)
     else:
         optimizer = torch.optim.AdamW(replicas, run.rate, weight_decay=0.0, fused=True)
-    if run.machines == 1:
+    if run.method == "split":
+        LookAhead(optimizer, resolve_look_ahead_setting(run.method, None))
+    if run.optimizers == 1:
         return optimizer
     transport = InMemoryTransport(run.machines)
     return decentralize(optimizer, model=replicas, transport=transport, **choose_gossip(run, replicas))
@@ -132,22 +145,51 @@ def compute_gradients(
         stacked.grad = torch.stack(by_machine).to(stacked.dtype)
 
 
-def train(task: Task, run: Run, seed: int, batch_size: int) -> dict[str, float]:
+def compute_mean_gradient(
+    model: Any,
+    params: dict[str, Any],
+    replicas: nn.ParameterList,
+    parts: list[Rows],
+    mean: SimulatedAllReduce,
+) -> None:
+    """Give the one optimizer the clipped mean of the machines' compressed gradients."""
+    weights = list(params.values())
+    select_replica(weights, replicas, 0)
+    by_machine = [torch.autograd.grad(model(**part, use_cache=False).loss, weights) for part in parts]
+    stacked = [torch.stack(same).to(replicas[0].dtype) for same in zip(*by_machine, strict=True)]
+    mean.reduce_(dict(zip(params, stacked, strict=True)))
+    for replica, gradients in zip(replicas, stacked, strict=True):
+        replica.grad = gradients[:1]
+    nn.utils.clip_grad_norm_(replicas, 1.0)
+
+
+def train(task: Task, run: Run, seed: int) -> dict[str, float]:
     """Train one run, and return the scores of the model that it ends with, and the bits that it sent."""
     torch.manual_seed(seed)
-    order = torch.randperm(len(task.rows["labels"]))[: run.steps * batch_size]
+    order = torch.randperm(len(task.rows["labels"]))[: run.steps * run.batch]
     model = deepcopy(task.model).eval()
-    params = [p for p in model.parameters() if p.requires_grad]
-    replicas = nn.ParameterList(torch.stack([p.detach().to(run.dtype)] * run.machines) for p in params)
+    named = {name: p for name, p in model.named_parameters() if p.requires_grad}
+    params = list(named.values())
+    stacked = ((name, p.expand(run.machines, *p.shape)) for name, p in named.items())
+    all_reduce = SimulatedAllReduce(run.method, stacked) if run.method == "split" else None
+    replicas = nn.ParameterList(torch.stack([p.detach().to(run.dtype)] * run.optimizers) for p in params)
     optimizer = build_optimizer(run, replicas)
     schedule = transformers.get_linear_schedule_with_warmup(optimizer, max(10, run.steps // 20), run.steps)
-    share = batch_size // (2 if run.method == "half_batch" else run.machines)
-    for batch in split(select(task.rows, order), batch_size):
-        compute_gradients(model, params, replicas, split(batch, share)[: run.machines])
+    share = run.batch // (2 if run.method == "half_batch" else run.machines)
+    for batch in split(select(task.rows, order), run.batch):
+        parts = split(batch, share)[: run.machines]
+        if all_reduce:
+            compute_mean_gradient(model, named, replicas, parts, all_reduce)
+        else:
+            compute_gradients(model, params, replicas, parts)
         optimizer.step()
         schedule.step()
     bits = 0.0
-    if run.machines > 1:
+    if all_reduce:
+        bits = sum(chunk.message_bits for chunk in all_reduce.workers[0].chunks) / sum(
+            map(torch.numel, params)
+        )
+    elif run.machines > 1:
         gossip(optimizer).catch_up()
         bits = 8 * gossip(optimizer).sent_bytes / run.steps / sum(p.numel() for p in params)
     with averaged(replicas):
@@ -160,7 +202,7 @@ def compare(task: Task, args: argparse.Namespace) -> None:
 
     @cache
     def measure(run: Run, seed: int) -> dict[str, float]:
-        scores = train(task, run, seed, args.batch)
+        scores = train(task, run, seed)
         print(f"  {run}, seed {seed}: {format_scores(scores)}", flush=True)
         return scores
 
@@ -168,9 +210,18 @@ def compare(task: Task, args: argparse.Namespace) -> None:
         every = [measure(run, seed) for seed in args.seeds]
         return {name: mean(scores[name] for scores in every) for name in every[0]}
 
-    rate = min(args.rates, key=lambda rate: measure(Run(rate, args.steps), args.seeds[0])["loss"])
-    for factor, dtype in (CONDITIONS[name] for name in args.conditions):
-        compare_methods(Run(factor * rate, args.steps, dtype=dtype), measure_means, args)
+    def tune(rates: list[float], steps: int, batch: int) -> Run:
+        runs = (Run(rate, steps, batch) for rate in rates)
+        return min(runs, key=lambda run: measure(run, args.seeds[0])["loss"])
+
+    for name in args.conditions:
+        if name == LARGE:
+            alone = tune(args.large_rates, LARGE_STEPS, LARGE_BATCH)
+        else:
+            best = tune(args.rates, args.steps, args.batch)
+            factor, dtype = CONDITIONS[name]
+            alone = best._replace(rate=factor * best.rate, dtype=dtype)
+        compare_methods(alone, measure_means, args)
 
 
 def compare_methods(
@@ -178,12 +229,16 @@ def compare_methods(
 ) -> None:
     """Print each method's mean scores and step ratio, at the learning rate and dtype of one machine's run."""
     target = measure_means(alone)
-    gap = measure_means(alone._replace(steps=args.steps // 2))["loss"] - target["loss"]
+    gap = measure_means(alone._replace(steps=alone.steps // 2))["loss"] - target["loss"]
     print(f"{alone}: {format_scores(target)}; half the steps add {gap:.4f}", flush=True)
     for machines, bits, method in product(args.machines, args.bits, args.methods):
-        run = Run(alone.rate, args.steps, method, machines, bits, args.accum, args.step_scale, alone.dtype)
-        if method in ("half_batch", "gossip"):
-            run = run._replace(bits=0.0, machines=machines if method == "gossip" else 1)
+        run = alone._replace(
+            method=method,
+            machines=1 if method == "half_batch" else machines,
+            bits=0.0 if method in METHODS[:3] else bits,
+            window=args.accum,
+            step_scale=args.step_scale,
+        )
         scores = measure_means(run)
         ratio = f"{2 ** ((scores['loss'] - target['loss']) / gap):.2f}" if gap > 0 else "unknown"
         print(f"{run}: {format_scores(scores)}, step ratio {ratio}", flush=True)
@@ -195,7 +250,7 @@ def format_scores(scores: dict[str, float]) -> str:
 
 def load_task(args: argparse.Namespace) -> Task:
     """Return the task. For `pretrain` this also sets the steps."""
-    needed = args.steps * args.batch
+    needed = max(args.steps * args.batch, LARGE_STEPS * LARGE_BATCH * (LARGE in args.conditions))
     if args.task == "translate":
         return load_translation_task(args.model, args.data, needed)
     if args.task == "tune":
@@ -219,11 +274,19 @@ def main() -> None:
     parser.add_argument("--bits", nargs="+", type=float, default=[0.05], help="per parameter and step")
     parser.add_argument("--accum", type=int, help="AccumAdam's window")
     parser.add_argument("--step_scale", type=float, default=1.0, help="multiplies AccumAdam's steps")
-    parser.add_argument("--conditions", nargs="+", choices=CONDITIONS, default=list(CONDITIONS))
+    parser.add_argument("--conditions", nargs="+", choices=[*CONDITIONS, LARGE], help="default: all")
+    parser.add_argument("--large_rates", nargs="+", type=float, help="to try in the condition `large`")
     parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1, 2], help="of the samples' order")
     parser.add_argument("--steps", type=int, default=300)
     parser.add_argument("--batch", type=int, default=8, help="samples on all machines")
     args = parser.parse_args()
+    args.conditions = args.conditions or [*CONDITIONS, *([LARGE] if args.large_rates else [])]
+    if LARGE in args.conditions and (args.task != "tune" or not args.large_rates):
+        parser.error("the condition `large` needs the task `tune` and --large_rates")
+    if LARGE in args.conditions and any(LARGE_BATCH % max(1, machines) for machines in args.machines):
+        parser.error(
+            f"--machines {args.machines} must divide the {LARGE_BATCH} samples of the condition `large`"
+        )
     if any(machines < 2 or args.batch % machines for machines in args.machines):
         parser.error(f"--machines {args.machines} must each be 2 or more, and divide --batch {args.batch}")
     torch.set_flush_denormal(True)  # sharp attention has many, and they are slow

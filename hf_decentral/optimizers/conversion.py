@@ -15,6 +15,7 @@ from torch.optim import Adam, Optimizer
 
 from hf_decentral.errors import CheckpointError
 from hf_decentral.optimizers import STEP_SCALE
+from hf_decentral.sync.allreduce.look_ahead import OFFSET
 from hf_decentral.utils.log import warn_once
 
 State = dict[str, Any]
@@ -40,7 +41,7 @@ def get_window(group: Mapping[str, Any]) -> int:
 
 def has_moments(entry: Mapping[str, Any], group: Mapping[str, Any]) -> bool:
     """Return whether a parameter's state has the form of Adam's or AccumAdam's."""
-    return "betas" in group and entry.keys() - {_WINDOW_MEAN} == _ADAM_STATE
+    return "betas" in group and entry.keys() - {_WINDOW_MEAN, OFFSET} == _ADAM_STATE
 
 
 def is_convertible(state: State) -> bool:

@@ -113,9 +113,6 @@ REFUSED = {
             "a switch to All-Reduce, and auto with a cluster file, need whole models",
             "write `decentral_topology: auto`, and give it no file",
         ),
-        "look_ahead": Conflict(
-            "looking ahead needs an optimizer of whole parameters", "write `decentral_look_ahead: 0`"
-        ),
         "All-Reduce in bf16": Conflict(
             "DeepSpeed itself sends the gradients of a bf16 model in bf16",
             "write `decentral_averaging: int4`",

@@ -105,8 +105,6 @@ def check_settings(settings: Settings) -> None:
     strategy = settings.strategy
     if strategy.switch_step is not None or settings.cluster or settings.write_cluster:
         raise make_zero_refusal("a changing topology", f"DeepSpeed was given topology={settings.topology!r}")
-    if settings.look_ahead:
-        raise make_zero_refusal("look_ahead", f"DeepSpeed was given look_ahead={settings.look_ahead}")
     if strategy.uses_gossip:
         _check_gossip_averaging(settings.averaging)
     elif not is_quantized(settings.averaging):

@@ -4,7 +4,7 @@ Those steps are sent in a small candidate. Each worker then predicts its step in
 decide by the slowest worker's times. To try them instead could take minutes a step on a slow link, and steps
 with rows of other lengths differ by more than the formats do.
 
-For an adapter, ``auto`` also has the formats below 4 bits, and counts the further steps that they need.
+``auto`` also has ``split``, or for an adapter the formats below 4 bits, and counts their further steps.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from hf_decentral.sync.codecs.gradients.tiles import Shapes, compute_bits_per_el
 from hf_decentral.sync.transport.collectives import CollectiveKind, Steps, UncountedRequest, WorkerPosition
 from hf_decentral.sync.transport.layout import get_staged_backend
 from hf_decentral.sync.transport.link_test import measure_link_bandwidth
+from hf_decentral.sync.transport.pinned import has_free_host_memory
 from hf_decentral.sync.transport.processes import compute_ring_traffic_factor
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.log import PREFIX, format_seconds, format_with_unit, print_status
@@ -36,6 +37,7 @@ TIMED_STEPS = 4  # the fastest counts, since others may compile, evaluate or sav
 _WORTH_SUGGESTING = 0.1  # of a step
 _SLOW_TRANSFER = 1.0  # seconds a step; if int4 takes longer, an adapter's first steps are sent below 4 bits
 _ADAM_OF_BITSANDBYTES = "bitsandbytes.optim.adam", "bitsandbytes.optim.adamw"  # modules
+_SPLIT_BYTES = 6  # for each element: the look-ahead's offset, the signs in flight, and a margin
 _COMPILED_WORK = 0.6  # of the eager quantizer's time, by benchmarks/quantizer_cost.py
 _SOCKET_SECONDS_PER_BYTE = 1e-9  # of a processor, to send one byte and receive one
 
@@ -50,6 +52,7 @@ class RunConditions(NamedTuple):
         can_use_idle_link: whether the start of each step is reported to ``HostMean.send_residuals``.
         step_costs: this worker's recent steps as multiples of an average one, by their tokens; latest first.
         planned_steps: the run's length, or 0 if it is unknown.
+        has_adam: whether all optimizers are Adam or AdamW, with which ``split`` was measured.
     """
 
     link_rate: float = 0.0
@@ -58,6 +61,7 @@ class RunConditions(NamedTuple):
     can_use_idle_link: bool = False
     step_costs: tuple[float, ...] = ()
     planned_steps: int = 0
+    has_adam: bool = False
 
 
 @dataclass
@@ -100,14 +104,18 @@ class FormatChooser:
         )
         rate, names = rate or self._measure_link_rate(), formats.list_choices(averaging)
         may_go_lower = self.rank and not is_unknown
-        seconds = self._predict(timed, (*names, *formats.ADAPTER_CHOICES) if may_go_lower else names, rate)
+        if may_go_lower:
+            names += formats.ADAPTER_CHOICES
+        elif averaging == formats.AUTO_FORMAT and not self.rank:
+            names += (formats.SPLIT,)
+        seconds = self._predict(timed, names, rate)
         training = Training(
             self.position.hosts, steps=int(steps), rank=self.rank, is_known_adapter=self.is_measured
         )
-        usual = choose_format(averaging, seconds)
-        chosen = choose_format(averaging, seconds, training) if may_go_lower else usual
+        usual = choose_format(averaging, {name: x for name, x in seconds.items() if name != formats.SPLIT})
+        chosen = choose_format(averaging, seconds, training if may_go_lower else None)
         if chosen != usual:
-            announce(self._describe_adapter_choice(chosen, usual, seconds, rate, training))
+            announce(self._describe_low_bit_choice(chosen, usual, seconds, rate, training))
             return chosen
         suggests = chosen == formats.AUTO_CHOICES[-1] and not may_go_lower
         smaller = self._predict(timed, self._list_smaller(chosen), rate) if suggests else {}
@@ -115,22 +123,25 @@ class FormatChooser:
         announce(_describe_choice(averaging, chosen, seconds, rate) + savings)
         return chosen
 
-    def _describe_adapter_choice(
+    def _describe_low_bit_choice(
         self, chosen: str, usual: str, seconds: Mapping[str, float], rate: float, training: Training
     ) -> str:
-        evidence = _describe_times((usual, *formats.ADAPTER_CHOICES), seconds, rate)
+        evidence = _describe_times((usual, formats.SPLIT, *formats.ADAPTER_CHOICES), seconds, rate)
         numel = sum(sum(own.sizes.values()) for own in self.reducers)
-        bits = (
-            8 * formats.count_messages(chosen) * step_model.count_message_bytes(self.reducers, chosen) / numel
-        )
+        bits = 8 * self._count_bytes(chosen) / numel
+        subject = "adapter" if self.rank else "model"
+        is_measured = self.is_measured or not self.rank
         ratio = estimate_format_ratio(training, chosen)
-        claim = (
-            "The same loss takes about" if self.is_measured else "Its kind has no known cost, so this assumes"
-        )
+        claim = "The same loss takes about" if is_measured else "Its kind has no known cost, so this assumes"
         return (
-            f"{formats.AUTO_FORMAT} chose {chosen} for this adapter, {bits:.2f} bits a parameter: {evidence} "
-            f"{claim} {ratio:g} times the steps; --averaging {usual} forbids that."
+            f"{formats.AUTO_FORMAT} chose {chosen} for this {subject}, {bits:.2f} bits a parameter: "
+            f"{evidence} {claim} {ratio:g} times the steps; --averaging {usual} forbids that."
         )
+
+    def _count_bytes(self, name: str) -> float:
+        """Return the size of all of a step's messages in a format."""
+        awaited = step_model.count_message_bytes(self.reducers, name)
+        return awaited + step_model.count_residual_bytes(self.reducers, name)
 
     def _list_smaller(self, chosen: str) -> list[str]:
         """Return the suggestions that send fewer bytes than ``chosen``, and than each other."""
@@ -153,15 +164,14 @@ class FormatChooser:
         overlaps = len(self.reducers) == 1 or (self._like.is_cuda and not get_staged_backend())
 
         def predict(name: str) -> float:
-            work, early = self._estimate_work(name), formats.count_messages(name) - 1
+            work = self._estimate_work(name)
+            early = per_byte * step_model.count_residual_bytes(self.reducers, name)
             transfer = per_byte * step_model.count_message_bytes(self.reducers, name)
             if overlaps:
                 chunks = step_model.plan_chunks(self.reducers, name)
-                own = step_model.predict_step_seconds(
-                    step, chunks, timed_work, work, transfer, early * transfer
-                )
-                return own + early * work
-            return step.seconds + work + transfer
+                return step_model.predict_step_seconds(step, chunks, timed_work, work, transfer, early)
+            stall = max(0.0, early - min(step.ready.values(), default=step.seconds))
+            return step.seconds + work + stall + transfer
 
         own = [predict(name) if self._can_use(name, timed) else math.inf for name in names]
         return {name: x for name, x in zip(names, self._find_largest(own), strict=True) if x < math.inf}
@@ -172,7 +182,7 @@ class FormatChooser:
             seconds *= _COMPILED_WORK
         if self._like.is_cpu:
             copies = compute_ring_traffic_factor(self.position.hosts) / self.position.workers_per_host
-            seconds += _SOCKET_SECONDS_PER_BYTE * copies * step_model.count_message_bytes(self.reducers, name)
+            seconds += _SOCKET_SECONDS_PER_BYTE * copies * self._count_bytes(name)
         return seconds
 
     def _can_use(self, name: str, current: str) -> bool:
@@ -183,15 +193,33 @@ class FormatChooser:
             return False
         if fmt and not fmt.runs_on(device):
             return False
+        if name == formats.SPLIT:
+            return formats.is_quantized(current) and self._suits_split()
         return not fmt or formats.is_quantized(current) or self._has_memory_for_residuals()
+
+    def _suits_split(self) -> bool:
+        """Return whether ``split`` is known to train this model well, and fits beside the residuals."""
+        if not self.conditions.has_adam or any(own.has_masked_gradient for own in self.reducers):
+            return False
+        if not step_model.count_residual_bytes(self.reducers, formats.SPLIT):
+            return False  # all matrices are too thin for it
+        needed = _SPLIT_BYTES * sum(sum(own.sizes.values()) for own in self.reducers)
+        # An optimizer may be offloaded to the host.
+        return has_free_host_memory(needed) and (
+            not self._like.is_cuda or needed <= self._count_free_gpu_bytes()
+        )
+
+    def _count_free_gpu_bytes(self) -> int:
+        device = self._like.device
+        within_reach = torch.cuda.mem_get_info(device)[0] + torch.cuda.memory_reserved(device)
+        return within_reach - torch.cuda.max_memory_allocated(device)
 
     def _has_memory_for_residuals(self) -> bool:
         numel, device = sum(sum(own.sizes.values()) for own in self.reducers), self._like.device
         if device.type != "cuda" or self.reducers[0].offloads:
             return fits_host_memory(numel, self.position.workers_per_host)
-        within_reach = torch.cuda.mem_get_info(device)[0] + torch.cuda.memory_reserved(device)
         copies = 1 + 1 / self.position.workers_per_host  # one is for a checkpoint
-        return copies * numel * self._like.itemsize <= within_reach - torch.cuda.max_memory_allocated(device)
+        return copies * numel * self._like.itemsize <= self._count_free_gpu_bytes()
 
     def _measure_link_rate(self) -> float:
         def average_(values: Tensor) -> None:

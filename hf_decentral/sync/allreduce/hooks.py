@@ -33,6 +33,7 @@ from typing import TYPE_CHECKING, Any, cast
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch._compile import _disable_dynamo
 from torch.autograd import Variable
 from torch.nn.parallel import DistributedDataParallel
 
@@ -41,7 +42,7 @@ from hf_decentral.sync.allreduce.buckets import count_trainable_elements, get_tr
 from hf_decentral.sync.allreduce.ddp_messages import UsedParametersGroup, broadcast_buffers_early
 from hf_decentral.sync.allreduce.mean import HostMean, split_by_parameter
 from hf_decentral.sync.allreduce.reducer.owners import find_synchronizer
-from hf_decentral.sync.codecs.gradients.formats import build_format
+from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT, build_format, count_messages
 from hf_decentral.sync.codecs.gradients.tiles import Shapes
 from hf_decentral.sync.replicas.checks import check_parameters
 from hf_decentral.sync.replicas.ddp import comm_hook, make_gradient_future
@@ -159,6 +160,7 @@ class QuantizedAllReduce:
         self._names = {id(module): f"{name}." if name else "" for name, module in model.named_modules()}
         for name, module in groups:
             cast("FSDPModule", module).set_all_reduce_hook(partial(self._reduce_fsdp_gradients, name))
+        self._send_residuals_before_forward(model)
 
     def prepare_ddp_model(self, model: DistributedDataParallel) -> None:
         """Prepare to average a DDP model's gradients without registering a communication hook; the caller's
@@ -230,11 +232,22 @@ class QuantizedAllReduce:
         self._mean.set_format(code)
 
     def send_residuals(self) -> None:
-        """Under DDP and a format such as ``"subbit-idle"``, start this step's first message. Call it before
-        the forward passes; otherwise that message waits for the last backward pass.
+        """In ``"split"`` or ``"subbit-idle"``, start to send what the last step has left. Call it before the
+        forward passes; otherwise that message waits for the last backward pass.
         """
-        if not self._closed and self._shapes:
+        if not self._closed:
             self._mean.send_residuals()
+
+    def _send_residuals_before_forward(self, model: nn.Module) -> None:
+        """Let a sharded model start the residuals' message in a step's first forward pass."""
+
+        @_disable_dynamo
+        def send(module: nn.Module, inputs: Any) -> None:
+            if module.training and torch.is_grad_enabled():
+                self.send_residuals()
+
+        if self._mean.averaging == AUTO_FORMAT or count_messages(self._mean.averaging) > 1:
+            model.register_forward_pre_hook(send)
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return this process's quantization residuals (the rounding errors that are added to the next

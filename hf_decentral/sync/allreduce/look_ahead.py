@@ -27,7 +27,13 @@ from torch.utils.hooks import RemovableHandle
 from hf_decentral.errors import out_of_range_error
 from hf_decentral.sync.allreduce.offsets import extrapolate, subtract_offsets
 from hf_decentral.sync.codecs.gradients import formats
-from hf_decentral.sync.replicas.parameters import find_trained_models, get_params, is_dtensor, to_local
+from hf_decentral.sync.replicas.parameters import (
+    find_trained_models,
+    get_params,
+    get_script_optimizer,
+    is_dtensor,
+    to_local,
+)
 from hf_decentral.sync.replicas.steps import (
     can_load_state_entry,
     find_optimizer_step_frame,
@@ -43,9 +49,8 @@ OFFSET = "look_ahead_offset"
 _ATTACHED = "_look_ahead"  # the attribute of an optimizer that holds its LookAhead
 _Call = tuple[tuple[Any, ...], dict[str, Any]]
 # The optimizers of these packages call a closure once, before they change a weight, and constrain none.
-_KNOWN_PACKAGES = ("torch.", "transformers.", "hf_decentral.")
-# These gain in every seed of benchmarks/look_ahead_gain.py. A subclass may take another step.
-_AHEAD_BY_DEFAULT = (Adam, AdamW)
+_KNOWN_PACKAGES = ("torch.", "transformers.", "hf_decentral.", "deepspeed.ops.adam.")
+_ADAM_OF_DEEPSPEED = "deepspeed.ops.adam.fused_adam.FusedAdam", "deepspeed.ops.adam.cpu_adam.DeepSpeedCPUAdam"
 _stepping: weakref.WeakSet[LookAhead] = weakref.WeakSet()
 
 
@@ -256,8 +261,10 @@ def configure_look_ahead(
         The handle of a step hook that drops offsets which nothing uses.
     """
     averaging = handler.config.averaging
-    if averaging == formats.AUTO_FORMAT and handler.reduces_gradients and _trains_adapter(optimizer, models):
-        averaging = formats.ADAPTER_CHOICES[-1]  # the hooks must be there before auto chooses such a format
+    may_gain = is_adam(type(_unwrap_optimizer(optimizer)))
+    is_auto = averaging == formats.AUTO_FORMAT and handler.reduces_gradients
+    if is_auto and (may_gain or _trains_adapter(optimizer, models)):
+        averaging = formats.SPLIT  # the hooks must be there before auto chooses a format below 4 bits
     share = formats.resolve_look_ahead_setting(averaging, handler.config.look_ahead)
     attached = vars(_unwrap_optimizer(optimizer)).get(_ATTACHED)
     if attached is None or isinstance(attached, _RunLookAhead):
@@ -283,18 +290,22 @@ def attach_look_ahead(optimizer: Optimizer, step_fraction: float, handler: _Sync
     given, active = handler.config.look_ahead is not None, False
     held = weakref.ref(handler)  # an optimizer may outlive its handler, and then goes on as it did
 
+    has_flat_weights = get_script_optimizer(optimizer) is not optimizer
+
+    def is_default(optimizer: Optimizer, handler: _SyncHandlerProtocol) -> bool:
+        if has_flat_weights:  # ZeRO's jobs in the other formats may have no memory for the offsets
+            return is_adam(type(optimizer)) and formats.SPLIT in _list_formats(handler)
+        return (
+            handler.quantizes_gradients_of(optimizer)
+            and _has_format_with_default(optimizer, handler)
+            and _looks_ahead_by_default(optimizer, handler.models)
+            and not _is_stepping_in_no_sync(optimizer, handler.models)
+        )
+
     def is_active(optimizer: Optimizer) -> bool:
         nonlocal active
         if (alive := held()) is not None:
-            active = alive.keeps_replicas_equal(optimizer) and (
-                given
-                or (
-                    alive.quantizes_gradients_of(optimizer)
-                    and _has_format_with_default(optimizer, alive)
-                    and _looks_ahead_by_default(optimizer, alive.models)
-                    and not _is_stepping_in_no_sync(optimizer, alive.models)
-                )
-            )
+            active = alive.keeps_replicas_equal(optimizer) and (given or is_default(optimizer, alive))
         return active
 
     return _RunLookAhead(optimizer, step_fraction, is_active)
@@ -308,21 +319,32 @@ def _trains_adapter(optimizer: Optimizer, models: Iterable[nn.Module]) -> bool:
     return find_adapter_rank({names.get(id(p), str(id(p))): p.shape for p in trained}) > 0
 
 
+def _list_formats(handler: _SyncHandlerProtocol) -> list[str]:
+    return [handler.config.averaging, *handler.state.chosen_formats]
+
+
 def _has_format_with_default(optimizer: Optimizer, handler: _SyncHandlerProtocol) -> bool:
     """Return whether the current format looks ahead by default, or a checkpoint may be about to bring one."""
-    names = handler.config.averaging, *handler.state.chosen_formats
-    has_default = any(formats.resolve_look_ahead_setting(name, None) for name in names)
+    has_default = any(formats.resolve_look_ahead_setting(name, None) for name in _list_formats(handler))
     return has_default or (not optimizer.state and is_dummy_step())
 
 
 def _looks_ahead_by_default(optimizer: Optimizer, models: Iterable[nn.Module]) -> bool:
     """Return whether an optimizer is known to gain, or continues a run that looked ahead."""
-    if type(optimizer) in _AHEAD_BY_DEFAULT or _list_states_with_offsets(optimizer):
+    if is_adam(type(optimizer)) or _list_states_with_offsets(optimizer):
         return True
     # For all weights, the offsets would take the memory that an 8-bit optimizer is chosen to save.
     if _is_measured_adam(optimizer) and _trains_adapter(optimizer, models):
         return True
     return not optimizer.state and is_dummy_step()
+
+
+def is_adam(kind: type) -> bool:
+    """Return whether a class is torch's or DeepSpeed's Adam or AdamW. A subclass may take another step.
+
+    These gain from looking ahead in every seed of benchmarks/look_ahead_gain.py.
+    """
+    return kind in (Adam, AdamW) or f"{kind.__module__}.{kind.__name__}" in _ADAM_OF_DEEPSPEED
 
 
 def _is_measured_adam(optimizer: Optimizer) -> bool:
@@ -347,11 +369,11 @@ def zero_look_ahead_offsets(optimizers: list[Optimizer], params: list[Tensor]) -
 
 
 def _unwrap_optimizer(optimizer: Any) -> Optimizer:
-    """Return the optimizer inside Accelerate's wrapper or a ZeroRedundancyOptimizer, whose state is saved."""
+    """Return the optimizer inside the wrapper of Accelerate, ZeRO or a ZeroRedundancyOptimizer."""
     while not hasattr(optimizer, "_optimizer_step_pre_hooks") and hasattr(optimizer, "optimizer"):
         optimizer = optimizer.optimizer
     local = getattr(optimizer, "optim", None) if hasattr(optimizer, "consolidate_state_dict") else None
-    return local if isinstance(local, Optimizer) else optimizer
+    return local if isinstance(local, Optimizer) else get_script_optimizer(optimizer)
 
 
 def _register_hook_before(last: int, held: weakref.ref[Any], hook: Callable[..., Any]) -> RemovableHandle:

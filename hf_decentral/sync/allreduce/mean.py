@@ -82,7 +82,7 @@ class HostMean:
         self._carried: dict[str, Tensor] = {}  # an earlier format's residuals, sent with the next gradient
         self._accumulated: dict[str, Tensor] = {}
         self._has_averaged = False
-        self._has_sent_residuals = False  # since the last mean began
+        self._sent_residuals: set[str] = set()  # the units that have, since their last mean began
         # Of the unit in progress:
         self._unit = ""
         self._gradients: dict[str, Tensor] = {}
@@ -149,6 +149,8 @@ class HostMean:
         """Split a unit's gradients into chunks, for a model of ``numel`` elements. Residuals of an earlier
         plan are kept, also those of parameters that this one leaves out.
         """
+        if unit in self._sent_residuals:
+            self._runner.wait(recurs=False)
         if unit in self.reducers:
             _add_by_name(self._stored, self.reducers.pop(unit).copy_residuals())
         self._plans[unit] = shapes, device, numel
@@ -160,6 +162,7 @@ class HostMean:
         (shapes, device, numel), position = self._plans[unit], self._runner.position
         splits = not self._in_order and not unit  # FSDP2 hands over all of a unit at once
         self.reducers.pop(unit, None)  # frees its residuals first
+        self._sent_residuals.discard(unit)
         self._reserve_solver_handles(device)
         kind = OffloadingReducer if self._offloads and device.type == "cuda" else QuantizedReducer
         reducer = kind(shapes, self._format, position, device, numel, self._dtype, splits)
@@ -179,22 +182,27 @@ class HostMean:
 
     # ---- a step ----
 
-    def send_residuals(self, unit: str = "") -> None:
-        """Start to send an adapter's residuals, if the format does so and this step has not yet.
+    def send_residuals(self, unit: str | None = None) -> None:
+        """Start to send one or all units' residuals, if the format does so and this step has not yet.
 
         The link is idle until the last backward pass, so call it when a step begins; :meth:`begin` does
         otherwise. Their mean is added to that of the same step's gradients.
         """
-        if formats.count_messages(self.averaging) > 1 and not self._has_sent_residuals:
-            self._has_sent_residuals, reducer = True, self.reducers[unit]
-            for chunk in reducer.list_residual_chunks():
-                collectives = reducer.iter_residual_collectives(chunk)
-                self._runner.submit(collectives, reducer.checksum, reducer.count_bytes_in_flight(chunk))
+        if formats.count_messages(self.averaging) == 1:
+            return
+        for name in self.reducers if unit is None else [unit]:
+            if name not in self._sent_residuals:
+                self._sent_residuals.add(name)
+                reducer = self.reducers[name]
+                for chunk in reducer.list_residual_chunks():
+                    # Without its size, since a limit on the bytes in flight would stall the forward pass.
+                    self._runner.submit(reducer.iter_residual_collectives(chunk), reducer.checksum)
 
     def begin(self, unit: str = "") -> None:
         """Expect each of a unit's gradients once."""
         self.send_residuals(unit)
-        self._has_sent_residuals, self._has_averaged = False, True
+        self._sent_residuals.discard(unit)
+        self._has_averaged = True
         reducer = self.reducers[unit]
         reducer.turn = self._turns[unit]
         self._turns[unit] += 1

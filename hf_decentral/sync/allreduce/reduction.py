@@ -31,9 +31,19 @@ from torch import Tensor
 
 from hf_decentral.errors import CheckpointError, SettingsError
 from hf_decentral.sync.allreduce.last_chunks import split_last_chunks
-from hf_decentral.sync.allreduce.residuals import OffloadedResidual, Residual
+from hf_decentral.sync.allreduce.residual_signs import ResidualSigns
+from hf_decentral.sync.allreduce.residuals import (
+    OTHER_SHARDS,
+    OWN_SHARD,
+    SPIKE,
+    OffloadedResidual,
+    Residual,
+    order_by_receiver,
+    remove_own_part,
+)
 from hf_decentral.sync.codecs.gradients import tiles as tiling
 from hf_decentral.sync.codecs.gradients.formats import build_format, count_hops_between_hosts, count_messages
+from hf_decentral.sync.codecs.gradients.split import SplitQuantizer
 from hf_decentral.sync.codecs.gradients.tiles import (
     CompilableQuantizer,
     GradientChunk,
@@ -52,7 +62,6 @@ from hf_decentral.sync.transport.collectives import (
 logger = logging.getLogger(__name__)
 _Hops = Generator[CollectiveRequest, Tensor, Tensor]
 _MIN_NONZERO_SHARE = 0.99  # a gradient with fewer nonzero elements counts as masked
-_SPIKE = 16  # times a gradient's scale; an ordinary residual is about as large as the gradient
 _LARGEST_UNQUANTIZED = 1 << 22  # elements of a chunk; as many bytes as the largest has in int4
 
 
@@ -91,6 +100,7 @@ class QuantizedReducer:
     Attributes:
         chunks: the pieces into which the gradients are split; each is sent as one message.
         sizes: the number of elements of each gradient.
+        has_masked_gradient: whether a backward hook seems to mask a gradient, as for pruning.
         turn: the number of earlier means, which the owner counts.
         checksum: a one-element tensor that is not finite if any averaged gradient of this step is not. See
             :meth:`finish_step`.
@@ -127,17 +137,15 @@ class QuantizedReducer:
         }
         self._home = torch.device("cpu") if self.offloads else device
         store = OffloadedResidual if self.offloads else Residual
-        # [hosts, tiles, height, width]. Where shards are scattered, the own one and the last one swap places,
-        # so that all shards that are sent away form one tensor.
         self._residuals = {
             p: store((position.hosts, p.shape[0] // self._workers, *p.shape[1:]), self.checksum)
             for p in self._quantizers
         }
         self._states = {p: self._make_state(p) for p in self._quantizers}  # each [hosts, tiles, ...]
-        self._unchecked = {
-            part.name for p in self.chunks if p.format and not p.format.keeps_zeros for part in p.parts
-        }
+        self._unchecked = {part.name: p.format for p in self.chunks if p.format for part in p.parts}
+        self.has_masked_gradient = False
         self._early: dict[GradientChunk, Tensor] = {}  # the gathered messages of this step's residuals
+        self._signs: dict[GradientChunk, ResidualSigns] = {}  # the same for `split`
         self.turn = 0
 
     def plan_chunks(self, fmt: TileFormat | None) -> list[GradientChunk]:
@@ -157,10 +165,12 @@ class QuantizedReducer:
         """
         if name not in self._unchecked or not parameter._backward_hooks:
             return
-        self._unchecked.remove(name)
+        fmt = self._unchecked.pop(name)
         used = gradient.reshape(len(parameter), -1) != 0
         in_used_lines = int(used.any(0).sum() * used.any(1).sum())  # whole rows and columns stay zero
-        if int(used.sum()) < _MIN_NONZERO_SHARE * in_used_lines:
+        is_masked = int(used.sum()) < _MIN_NONZERO_SHARE * in_used_lines
+        self.has_masked_gradient |= is_masked
+        if is_masked and not fmt.keeps_zeros:
             self._unchecked.clear()
             logger.warning(
                 "%r has a hook and gradients that are zero. If that is a mask, it is lost below 4 bits: "
@@ -196,7 +206,8 @@ class QuantizedReducer:
         """
         quantizer = self._quantizers.get(chunk)
         message = yield from self._gather_messages(chunk, gradients, is_gradient=True)
-        mean = self._decode_mean_over_workers(quantizer, message)
+        signs = self._signs.pop(chunk, None)
+        mean = signs.decode_mean(message) if signs else self._decode_mean_over_workers(quantizer, message)
         if quantizer and (early := self._early.pop(chunk, None)) is not None:
             _drop_residuals_of_spikes(quantizer.view_scales(early), quantizer.view_scales(message))
             mean.add_(self._decode_mean_over_workers(quantizer, early))
@@ -204,14 +215,18 @@ class QuantizedReducer:
 
     def iter_residual_collectives(self, chunk: GradientChunk) -> Steps:
         """Send a chunk's residuals alone. Their mean is added to that of its next gradients."""
+        if isinstance(quantizer := self._quantizers[chunk], SplitQuantizer):
+            signs = self._signs[chunk] = ResidualSigns(quantizer, self._position, self._one_hop)
+            yield from signs.iter_collectives(self._residuals[chunk], self.checksum)
+            return
         # The parts have one size. Not expanded, since a GPU stacks only contiguous tensors in one kernel.
         zero = self.checksum.new_zeros(self.sizes[chunk.parts[0].name])
         zeros = {part.name: zero for part in chunk.parts}
         self._early[chunk] = yield from self._gather_messages(chunk, zeros, is_gradient=False)
 
     def list_residual_chunks(self) -> list[GradientChunk]:
-        """Return the chunks whose residuals can be sent alone: those of an adapter below 4 bits."""
-        return [chunk for chunk in self.chunks if chunk.format and chunk.format.can_send_residual]
+        """Return the chunks whose residuals can be sent alone: in ``split``, or an adapter's below 4 bits."""
+        return [chunk for chunk in self.chunks if chunk.residual_bits]
 
     def _gather_messages(
         self, chunk: GradientChunk, gradients: Mapping[str, Tensor], is_gradient: bool
@@ -256,7 +271,7 @@ class QuantizedReducer:
             own, message = self._quantize_outgoing_shards(chunk, tiles, quantize)
             del tiles  # a chunk in flight holds only its messages and its own shard
             message = yield CollectiveRequest(CollectiveKind.SCATTER, message, (own,))
-            message = quantize(self._sum_own_shard(chunk, own, message), slice(-1, None))
+            message = quantize(self._sum_own_shard(chunk, own, message), OWN_SHARD)
             del own
         return (yield CollectiveRequest(CollectiveKind.GATHER, message))
 
@@ -283,17 +298,13 @@ class QuantizedReducer:
         shards = tiles.view(residual.shape)
         own = shards[host].clone()
         shards[host] = shards[-1]
-        message = quantize(shards[:-1].flatten(0, 1), slice(-1))
-        # The last host's part goes back to its place. The part for this host is never read.
-        last = min(host, len(shards) - 2) * len(own)
-        return own, torch.cat([message, message[last : last + len(own)]])
+        message = quantize(shards[OTHER_SHARDS].flatten(0, 1), OTHER_SHARDS)
+        return own, order_by_receiver(message, self._position)
 
     def _sum_own_shard(self, chunk: GradientChunk, own_shard: Tensor, received: Tensor) -> Tensor:
         """Return this host's own shard of a chunk plus the quantized ones that the other hosts have sent."""
-        host, hosts, *_ = self._position
-        quantizer, parts = self._quantizers[chunk], torch.unflatten(received, 0, (hosts, -1))
-        parts[host] = parts[-1]
-        others = _sum_over_senders(quantizer.decode(parts[:-1].flatten(0, 1)), hosts - 1)
+        parts = remove_own_part(received, self._position)
+        others = _sum_over_senders(self._quantizers[chunk].decode(parts.flatten(0, 1)), len(parts))
         return others.add_(own_shard)
 
     def _quantize_with_residuals(
@@ -302,6 +313,8 @@ class QuantizedReducer:
         state = {kind: x[shards].flatten(0, 1) for kind, x in self._states[chunk].items() if is_gradient}
         turn = {"turn": self.turn} if chunk.format and chunk.format.takes_turn else {}
         with self._residuals[chunk].edit(shards) as residual:
+            if signs := self._signs.get(chunk):
+                return signs.encode_gradient(shards, tiles, residual.flatten(0, 1), **state, turn=self.turn)
             return self._quantizers[chunk].encode(tiles, residual.flatten(0, 1), **state, **turn)
 
     def finish_step(self, checksums: Tensor) -> None:
@@ -429,7 +442,7 @@ def _drop_residuals_of_spikes(early: Tensor, late: Tensor) -> None:
     """Zero the scales of the tiles whose residual was far larger than their gradient, since it would undo the
     clipping of a spike. All workers decide by the same bytes.
     """
-    early.masked_fill_(early.amax(1, keepdim=True) > _SPIKE * late.amax(1, keepdim=True), 0)
+    early.masked_fill_(early.amax(1, keepdim=True) > SPIKE * late.amax(1, keepdim=True), 0)
 
 
 def _sum_over_senders(received: Tensor, senders: int) -> Tensor:

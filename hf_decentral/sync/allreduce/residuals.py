@@ -12,7 +12,13 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor
 
+from hf_decentral.sync.transport.collectives import WorkerPosition
 from hf_decentral.sync.transport.pinned import PinnedTensor, has_free_host_memory
+
+SPIKE = 16
+"""A residual is not sent alone after a gradient so many times as large as the next."""
+# Where shards are scattered, this host's and the last one swap places, so that those to send form one tensor.
+OTHER_SHARDS, OWN_SHARD = slice(-1), slice(-1, None)
 
 
 class Residual:
@@ -61,6 +67,20 @@ class OffloadedResidual(Residual):
     def zero_if(self, condition: Tensor) -> None:
         """Have the residual read as zero if a scalar on the GPU is true."""
         self._is_zero.logical_or_(condition)
+
+
+def order_by_receiver(message: Tensor, position: WorkerPosition) -> Tensor:
+    """Return the message of ``OTHER_SHARDS`` with a part for each host. This host's part is never read."""
+    length = len(message) // (position.hosts - 1)
+    last = min(position.host, position.hosts - 2) * length
+    return torch.cat([message, message[last : last + length]])
+
+
+def remove_own_part(received: Tensor, position: WorkerPosition) -> Tensor:
+    """Return the other hosts' parts ``[hosts - 1, tiles, ...]`` of a scatter's result, in its memory."""
+    parts = torch.unflatten(received, 0, (position.hosts, -1))
+    parts[position.host] = parts[-1]
+    return parts[:-1]
 
 
 def fits_host_memory(numel: int, workers_per_host: int) -> bool:

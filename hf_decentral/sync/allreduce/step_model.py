@@ -131,6 +131,12 @@ def count_message_bytes(reducers: Sequence[QuantizedReducer], averaging: str) ->
     return bits / 8 * dtype.itemsize / torch.float32.itemsize
 
 
+def count_residual_bytes(reducers: Sequence[QuantizedReducer], averaging: str) -> float:
+    """Return the size of the message that a format sends from the start of a step, or 0."""
+    chunks = plan_chunks(reducers, averaging) if formats.count_messages(averaging) > 1 else []
+    return sum(chunk.residual_bits for chunk in chunks) / 8
+
+
 @torch.no_grad()
 def measure_work_seconds(
     reducers: Sequence[QuantizedReducer], averaging: str, position: WorkerPosition, is_adapter: bool = False
@@ -150,6 +156,8 @@ def measure_work_seconds(
     with torch.autocast(device.type, enabled=False):
         for _ in range(4):
             began = read_clock_after_device_sync(device)
+            for chunk in sample.list_residual_chunks() if formats.count_messages(averaging) > 1 else ():
+                _echo_collectives(sample.iter_residual_collectives(chunk), position)
             for chunk in sample.chunks:
                 _echo_collectives(sample.iter_all_reduce_collectives(chunk, gradients), position)
             times.append(read_clock_after_device_sync(device) - began)

@@ -51,13 +51,14 @@ def rank_methods(costs: Mapping[Method, Cost], tie_ratio: float = TIE_RATIO) -> 
 def choose_format(averaging: str, seconds: Mapping[str, float], training: Training | None = None) -> str:
     """Return the gradient format that ``auto`` or ``subbit`` takes, given the formats' step times.
 
-    If ``training`` has an adapter, a format below 4 bits is taken where it is clearly sooner.
+    Where it is clearly sooner, that is ``split``, or for ``training``'s adapter a format below 4 bits.
     """
     training = training or Training()
     costs = {name: Cost(step, estimate_format_ratio(training, name)) for name, step in seconds.items()}
     choices = {name: costs[name] for name in formats.list_choices(averaging) if name in costs}
     usual = rank_methods(choices, 1 + formats.get_slack(averaging))[0]
     limit = CLEARLY_SOONER * costs[usual].seconds_to_loss
-    smaller = [name for name in formats.ADAPTER_CHOICES if training.rank and name in costs]
+    candidates = formats.ADAPTER_CHOICES if training.rank else (formats.SPLIT,)
+    smaller = [name for name in candidates if name in costs]
     sooner = {name: costs[name] for name in smaller if costs[name].seconds_to_loss <= limit}
     return rank_methods(sooner, _ADAPTER_TIE_RATIO)[0] if sooner else usual

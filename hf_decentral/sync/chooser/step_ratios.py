@@ -42,6 +42,8 @@ class Training(NamedTuple):
 def estimate_format_ratio(training: Training, averaging: str) -> float:
     """Return the step ratio of All-Reduce in a gradient format."""
     fmt = formats.parse_format(averaging).row
+    if averaging == formats.SPLIT and not training.rank:
+        return _list_rows(table.SPLIT)[0].ratio
     if not formats.uses_adapter_format(averaging, training.rank):
         return _find_ratio_by_bits(table.GRADIENTS, fmt.bits) if fmt.bits else 1.0
     # A column's bits are what a format can spend on directions, and each hop quantizes again.

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 # Each method's name ends in the unit of its rows' `setting`.
 GRADIENTS = "All-Reduce, by bits per parameter"
+SPLIT = "All-Reduce in split"
 ADAPTER_GRADIENTS = "All-Reduce of an adapter, by bits per column"
 PRETRAINING = "gossip in pre-training, by tokens per parameter"
 FINE_TUNING = "gossip in fine-tuning"
@@ -42,6 +43,7 @@ _ADAPTER = "adapter_loss.py TEXT --model MODEL --task TASK --rates RATES"
 STEP_RATIOS = (
     StepRatio(GRADIENTS, 1, 0, 1.5, ASSUMED),
     StepRatio(GRADIENTS, 1, 1, 1.0, f"{_PLAN}look_ahead.yaml"),
+    StepRatio(SPLIT, 1, 0, 1.03, _SKETCH),
     StepRatio(ADAPTER_GRADIENTS, 1, 0, 1.3, ASSUMED),
     StepRatio(ADAPTER_GRADIENTS, 1, 10, 1.15, _ADAPTER),
     StepRatio(ADAPTER_GRADIENTS, 1, 20, 1.04, _ADAPTER),

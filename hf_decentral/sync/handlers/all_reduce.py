@@ -219,11 +219,8 @@ class AllReduceHandler(SyncHandler):
         reducer = create_and_track_process_groups(
             partial(QuantizedAllReduce, config.averaging, hosts, timeout, config.mesh)
         )
-        is_ddp = isinstance(
-            model, DistributedDataParallel
-        )  # whose forward passes start a step's first message
         reducer._mean.get_conditions = partial(
-            self.state.get_run_conditions, _count_link_users(hosts), is_ddp
+            self.state.get_run_conditions, _count_link_users(hosts), can_use_idle_link=True
         )
         self._reducers[unwrap_compiled(model)] = reducer
         return reducer

@@ -125,6 +125,7 @@ class RunState:
     def get_run_conditions(self, link_users: float = 1.0, can_use_idle_link: bool = False) -> RunConditions:
         """Return what the choice of a format needs, if so many senders share the link."""
         from hf_decentral.sync.allreduce.choice import RunConditions, are_known_optimizers
+        from hf_decentral.sync.allreduce.look_ahead import is_adam
 
         return RunConditions(
             self.get_link_rate() / link_users,
@@ -133,6 +134,7 @@ class RunState:
             can_use_idle_link,
             tuple(self.shares.list_relative_costs()),
             self.planned_steps,
+            bool(self.optimizer_types) and all(map(is_adam, self.optimizer_types)),
         )
 
     def warn_of_equal_shares(self, reason: str) -> None:

@@ -63,7 +63,6 @@ def test_parallelism_of_size_one_is_accepted():
     [
         ({"topology": "auto", "write_cluster": "cluster.json"}, "cluster file"),
         ({"topology": "allreduce", "averaging": "bf16"}, "'bf16'"),
-        ({"topology": "allreduce", "averaging": "int1", "look_ahead": 0.5}, "look_ahead=0.5"),
         ({"topology": "ring", "averaging": "plain; *.bias: own"}, "bias"),
     ],
 )

@@ -24,6 +24,6 @@ def test_a_name_is_parsed_into_its_parts(name, expected):
 
 
 def test_the_lists_of_formats_begin_with_the_most_exact():
-    assert list(formats.QUANTIZED) == ["int8", "int4", "int2", "int1", "subbit"]
-    assert formats.GRADIENT_ONLY == ("int2", "int1", "subbit")
+    assert list(formats.QUANTIZED) == ["int8", "int4", "int2", "split", "int1", "subbit"]
+    assert formats.GRADIENT_ONLY == ("int2", "split", "int1", "subbit")
     assert formats.ADAPTER_CHOICES == ("int2", "int1", "subbit-idle", "subbit")

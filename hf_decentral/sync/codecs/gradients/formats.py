@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from hf_decentral.sync.codecs.gradients.tiles import TileFormat
 
 PLAIN, AUTO_FORMAT = "plain", "auto"
+SPLIT = "split"
+"""The format that sends most of a gradient during the next step. ``auto`` may choose it too."""
 AUTO_CHOICES = PLAIN, "bf16", "int8", "int4"
 """The formats among which ``auto`` chooses, the most exact first."""
 AUTO_SUGGESTIONS = "int1", "subbit"
@@ -85,6 +87,15 @@ FORMATS = {
         home=".sync.codecs.gradients.low_bit_format.int2",
         adapter_bits=2.3,
     ),
+    SPLIT: GradientFormat(
+        1.2,
+        "int4",
+        (24, 8),
+        tolerance=0.3,
+        look_ahead=0.5,
+        home=".sync.codecs.gradients.split.SplitFormat",
+        adapter_bits=0.65,
+    ),
     "int1": GradientFormat(
         1,
         "int4",
@@ -116,7 +127,7 @@ QUANTIZED = {name: bits for name in _FINEST_FIRST if (bits := FORMATS[name].bits
 GRADIENT_ONLY = tuple(name for name in _FINEST_FIRST if FORMATS[name].gossip_fallback)
 """The formats that gossip lacks, finest first."""
 
-*_FINER, _SMALLEST = (name for name in _FINEST_FIRST if FORMATS[name].adapter_bits)
+*_FINER, _SMALLEST = (name for name in _FINEST_FIRST if FORMATS[name].adapter_bits and name != SPLIT)
 ADAPTER_CHOICES = (*_FINER, _SMALLEST + IDLE, _SMALLEST)
 """The further formats among which ``auto`` chooses for an adapter, the most exact first."""
 
@@ -201,8 +212,9 @@ def has_adapter_format(averaging: str) -> bool:
 
 
 def count_messages(averaging: str) -> int:
-    """Return how often a step sends an adapter's matrices in a format."""
-    return 2 if parse_format(averaging).is_idle else 1
+    """Return how often a step sends an adapter's matrices in a format; in ``split``, all matrices."""
+    spec = parse_format(averaging)
+    return 2 if spec.is_idle or spec.family == SPLIT else 1
 
 
 def uses_adapter_format(averaging: str, rank: int) -> bool:
@@ -246,7 +258,7 @@ def build_format(averaging: str) -> TileFormat:
 
 def get_gradient_format_title(name: str) -> str:
     """Return the display title of a gradient format, such as ``"All-Reduce in 4 bits"`` for ``"int4"``."""
-    if (bits := QUANTIZED.get(name, 0)) >= 1:
+    if (bits := QUANTIZED.get(name, 0)) >= 1 and name != SPLIT:
         return f"All-Reduce in {bits} bit{'s' * (bits > 1)}"
     return "All-Reduce" if name == PLAIN else f"All-Reduce in {name}"
 

@@ -61,11 +61,11 @@ class SubBitFormat(TileFormat):
         if not isinstance(one_bit.format, LowBitFormat):
             return one_bit
         # All periods have the same tiles, so a change of the period keeps each residual with its worker.
-        chunk = find_best_tiling(parts, workers, SubBitFormat(), unit=8, largest=_LARGEST_TILE)
+        chunk = find_best_tiling(parts, workers, type(self)(), unit=8, largest=_LARGEST_TILE)
         budget = min(_BITS_PER_SIGN / self.period, 1) * sum(part.height * part.width for part in parts)
         highest = _HIGHEST_RANK if self.period < PERIODS[-1] else _HIGHEST_RANK // 2
         ranks = range(highest, _LOWEST_RANK - 1, -1)
-        ranked = [replace(chunk, format=SubBitFormat(self.period, rank)) for rank in ranks]
+        ranked = [replace(chunk, format=type(self)(self.period, rank)) for rank in ranks]
         return next((higher for higher in ranked if higher.message_bits <= budget), ranked[-1])
 
     def count_tile_bits(self, height: int, width: int) -> int:

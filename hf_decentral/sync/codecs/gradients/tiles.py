@@ -28,6 +28,7 @@ SMALLEST_CHUNK, _LARGEST_CHUNK = 1 << 18, 1 << 25  # elements; the upper bound l
 LARGEST_ON_CPU = 1 << 20  # no launches to save there, and large temporaries cause page faults
 _SHARE_OF_REST = 1 / 3  # of an adapter's unsent matrices; a larger chunk would hold up the last ones
 _SMALLEST_VECTOR_CHUNK = 1 << 13  # elements
+_HIDDEN_COST = 0.5  # of a bit that is sent during compute, relative to one that a step waits for
 _FOLDED = 16  # columns; so few that every format sends such a matrix in 4 bits
 
 
@@ -102,6 +103,10 @@ class TileFormat(ABC):
     def make_quantizer(self, height: int, width: int, device: torch.device) -> TileQuantizer:
         """Return a quantizer for tiles of this shape. It is stateless, since chunks and threads share it."""
 
+    def count_residual_bits(self, height: int, width: int) -> int:
+        """Return the size of the message with one tile's residual alone, or 0 if there is none."""
+        return self.count_tile_bits(height, width) if self.can_send_residual else 0
+
     def runs_on(self, device: torch.device) -> bool:
         """Return whether a device can compute this format. Apple's GPUs lack float64."""
         return not self.needs_float64 or device.type != "mps"
@@ -140,6 +145,12 @@ class GradientChunk:
         if self.format is None:
             return count * torch.finfo(torch.float32).bits
         return count * self.format.count_tile_bits(height, width)
+
+    @property
+    def residual_bits(self) -> int:
+        """The size in bits of this chunk's second message, if the format has two in a step."""
+        count, height, width = self.shape
+        return count * self.format.count_residual_bits(height, width) if self.format else 0
 
     def iter_row_ranges_with_tiles(self) -> Iterator[tuple[GradientRowRange, slice]]:
         """Yield each gradient row range in this chunk, with the slice of the chunk's tiles that holds it."""
@@ -360,7 +371,7 @@ def find_best_tiling(
 
     heights, widths = (_list_candidate_tile_lengths(lengths, unit) for lengths in zip(*matrices, strict=True))
     chunks = (make_chunk(h, w) for h, w in product(heights, widths) if h * w <= largest)
-    return min(chunks, key=lambda candidate: candidate.message_bits)
+    return min(chunks, key=lambda candidate: candidate.message_bits + _HIDDEN_COST * candidate.residual_bits)
 
 
 def _list_candidate_tile_lengths(matrix_dims: Sequence[int], multiple_of: int) -> list[int]:

@@ -1,0 +1,91 @@
+"""Send the signs of a chunk's residual while a step computes: the second message of the format ``split``.
+
+The signs take the same hops as a gradient (reduction.py). Sending only reads the residual, and they are
+subtracted when the step's gradient is encoded. So a checkpoint or a new plan need not wait for them, and
+loses nothing.
+"""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+from hf_decentral.sync.allreduce.residuals import (
+    OTHER_SHARDS,
+    OWN_SHARD,
+    SPIKE,
+    Residual,
+    order_by_receiver,
+    remove_own_part,
+)
+from hf_decentral.sync.codecs.gradients.low_bit import compute_tile_norms
+from hf_decentral.sync.codecs.gradients.split import SplitQuantizer, view_flags
+from hf_decentral.sync.transport.collectives import CollectiveKind, CollectiveRequest, Steps, WorkerPosition
+
+
+class ResidualSigns:
+    """One step's exchange of the signs of one chunk.
+
+    Each message is used by the thread or stream that stored it, since the gradient follows through the same
+    stages of the pipeline.
+    """
+
+    _scattered: Tensor  # of the shards that other hosts sum
+    _own: Tensor  # this worker's part of the gathered message
+    _gathered: Tensor
+
+    def __init__(self, quantizer: SplitQuantizer, position: WorkerPosition, has_one_hop: bool) -> None:
+        self._quantizer, self._codec = quantizer, quantizer.signs
+        self._position, self._has_one_hop = position, has_one_hop
+        self._received: tuple[Tensor, ...] = ()  # from each other host, for the shard that this one sums
+
+    def iter_collectives(self, residual: Residual, like: Tensor) -> Steps:
+        """Yield the collectives that give all workers the signs."""
+        inside = self._position.workers_per_host
+        if inside > 1:  # nothing to sum, but all chunks in flight must take the same hops
+            yield CollectiveRequest(CollectiveKind.SCATTER_INSIDE, like.new_zeros(inside))
+        if self._has_one_hop:
+            self._own = self._codec.encode(residual.read().flatten(0, 1))
+        else:
+            self._scattered = self._codec.encode(residual.read(OTHER_SHARDS).flatten(0, 1))
+            received = yield CollectiveRequest(
+                CollectiveKind.SCATTER, order_by_receiver(self._scattered, self._position)
+            )
+            self._received = remove_own_part(received, self._position).unbind()
+            self._own = self._codec.encode(self._add_received_(residual.read(OWN_SHARD)[0].clone()))
+        self._gathered = yield CollectiveRequest(CollectiveKind.GATHER, self._own)
+        if inside > 1:
+            self._gathered = yield CollectiveRequest(CollectiveKind.GATHER_INSIDE, self._gathered)
+
+    def _add_received_(self, tiles: Tensor) -> Tensor:
+        for message in self._received:
+            self._codec.add_decoded_(tiles, message)
+        return tiles
+
+    def encode_gradient(
+        self, shards: slice, tiles: Tensor, residual: Tensor, norms: Tensor, basis: Tensor, turn: int
+    ) -> Tensor:
+        """Subtract the signs from some shards of the residual, and return the gradient's message for them."""
+        if shards == OTHER_SHARDS:
+            self._codec.add_decoded_(residual, self._scattered, -1.0)
+            return self._quantizer.encode(tiles, residual, norms, basis, turn)
+        # DDP discards the mean of an unused parameter, and the rest of a spike would undo its clipping.
+        is_applied = (SPIKE * compute_tile_norms(tiles) > norms).flatten(1)
+        self._codec.add_decoded_(self._add_received_(residual), self._own, -is_applied.float())
+        message = self._quantizer.encode(tiles, residual, norms, basis, turn)
+        view_flags(message).copy_(is_applied)
+        return message
+
+    def decode_mean(self, gathered: Tensor) -> Tensor:
+        """Return the workers' mean of the gradient's gathered messages and of the signs."""
+        _, hosts, _, inside = self._position
+        shape = inside, hosts if self._has_one_hop else 1, -1
+        gradients, signs = (
+            torch.unflatten(x, 0, shape).transpose(0, 1).flatten(1, 2) for x in (gathered, self._gathered)
+        )
+        total = self._quantizer.decode(gradients[0])
+        if self._has_one_hop:
+            total.add_(self._quantizer.decode(gradients[1]))
+        for gradient, message in zip(gradients, signs, strict=True):
+            self._codec.add_decoded_(total, message, view_flags(gradient))
+        return total.mul_(1 / (hosts * inside))

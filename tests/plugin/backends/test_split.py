@@ -1,0 +1,156 @@
+"""``averaging=split`` in a Trainer under every library, and when ``auto`` takes it."""
+
+import re
+from unittest.mock import patch
+
+import pytest
+import torch
+from transformers import LlamaConfig
+
+from hf_decentral.sync.allreduce.look_ahead import OFFSET
+from hf_decentral.sync.allreduce.reduction import QuantizedReducer
+from hf_decentral.sync.handlers.state import RunState
+from hf_decentral.sync.replicas.parameters import get_script_optimizer
+from tests.plugin.backends import jobs
+from tests.plugin.deepspeed import runs, scenarios
+from tests.versions import needs_fsdp_on_cpus
+
+pytestmark = [pytest.mark.processes, needs_fsdp_on_cpus]
+LIBRARIES = [jobs.UNSHARDED, "FSDP2", "ZeRO-2", "ZeRO-3"]
+SPLIT = runs.INT4 | {"averaging": "split"}
+WIDE = SPLIT | {"suffix": "-wide", "learning_rate": 1e-3}  # the usual model is too small to be quantized
+AUTO = WIDE | {"averaging": "auto", "max_steps": 7}
+SLOW, FAST = 1e3, 1e13  # bits per second
+
+
+def train_and_resume(folder, library, step=2, **options):
+    whole = jobs.train(folder, library, save_strategy="steps", save_steps=step, **options)
+    return whole, jobs.train(folder, library, folder / f"checkpoint-{step}", **options)
+
+
+def trace_messages(folder, library):
+    """Return the order of signs (s), forward passes (f) and gradients (g), and the weights."""
+    events = []
+
+    def record(name, letter):
+        method = getattr(QuantizedReducer, name)
+        return patch.object(QuantizedReducer, name, lambda *args: events.append(letter) or method(*args))
+
+    with jobs.open_trainer(folder, library, gradient_accumulation_steps=2, **WIDE) as trainer:
+        trainer.model.model.norm.register_forward_hook(lambda *_: events.append("f"))
+        with record("iter_residual_collectives", "s"), record("iter_all_reduce_collectives", "g"):
+            trainer.train()
+        return "".join(events), jobs.read_weights(trainer.model)
+
+
+def choose(folder, library=jobs.UNSHARDED, bandwidth=SLOW, is_masked=False, has_memory=True, **options):
+    """Return auto's format, whether the optimizer looks ahead, and the weights."""
+    with (
+        patch.object(RunState, "get_link_rate", lambda _: bandwidth),
+        patch(
+            "hf_decentral.sync.allreduce.choice.has_free_host_memory", lambda _: has_memory or runs.get_node()
+        ),
+        jobs.open_trainer(folder, library, **AUTO | options) as trainer,
+    ):
+        if is_masked:
+            trainer.model.model.layers[0].mlp.up_proj.weight.register_hook(torch.triu)
+        trainer.train()
+        handler = trainer.plugin.handler
+        states = get_script_optimizer(handler.optimizers[0]).state.values()
+        looks_ahead = any(OFFSET in state for state in states)
+        return *handler.state.chosen_formats, looks_ahead, jobs.read_weights(trainer.model)
+
+
+def choose_and_resume(folder, library):
+    whole = choose(folder, library, save_strategy="steps", save_steps=6)
+    return *whole, jobs.train(folder, library, folder / "checkpoint-6", **AUTO)
+
+
+def continue_as_gossip(folder):
+    jobs.train(folder, jobs.UNSHARDED, **SPLIT, **runs.SAVES)
+    with runs.record_warnings() as read_warnings:
+        jobs.train(folder, jobs.UNSHARDED, folder / "checkpoint-2")
+        return read_warnings()
+
+
+BY_LIBRARY = {
+    "unquantized": (jobs.train, SPLIT),
+    "trace": (trace_messages, {}),
+    "bf16": (train_and_resume, WIDE | {"bf16": True, "max_steps": 3}),
+    "auto": (choose_and_resume, {}),
+}
+WITHOUT_SPLIT = {
+    "a fast link": {"bandwidth": FAST},
+    "another optimizer": {"optim": "adafactor"},
+    "a masked gradient": {"is_masked": True},
+    "a node without memory": {"has_memory": False},
+}
+EXACT = {"library": jobs.UNSHARDED, "averaging": "plain", "look_ahead": 0.5}
+CASES = {
+    **{
+        f"{name} {library}": (function, options | {"library": library})
+        for library in LIBRARIES
+        for name, (function, options) in BY_LIBRARY.items()
+    },
+    **{name: (choose, options) for name, options in WITHOUT_SPLIT.items()},
+    "exact": (jobs.train, SPLIT | EXACT),
+    "exact wide": (jobs.train, WIDE | EXACT | {"gradient_accumulation_steps": 2}),
+    "initial": (jobs.train, WIDE | EXACT | {"learning_rate": 0.0, "max_steps": 1}),
+    "gossip": (continue_as_gossip, {}),
+    "FSDP1": (train_and_resume, WIDE | {"library": "FSDP1"}),
+    "four nodes": (train_and_resume, WIDE | {"library": jobs.UNSHARDED, "nodes": 4}),
+    "overflow": (scenarios.overflow_on_one_node, WIDE | {"stage": 3, "zero": runs.OFFLOAD}),
+}
+
+
+@pytest.fixture(scope="module")
+def results(tmp_path_factory):
+    root = tmp_path_factory.mktemp("split")
+    runs.write_model(root / "model")
+    runs.write_model(
+        root / "model-wide", LlamaConfig(**runs.SIZES | {"hidden_size": 128, "intermediate_size": 129})
+    )
+    return runs.run_on_nodes(2, root, CASES)
+
+
+@pytest.mark.parametrize("library", LIBRARIES)
+def test_without_quantized_matrices_it_is_all_reduce_that_looks_ahead(results, library):
+    runs.assert_close(results[f"unquantized {library}"], results["exact"], 1e-5)
+
+
+@pytest.mark.parametrize("library", LIBRARIES)
+def test_signs_leave_before_a_steps_first_pass_and_the_weights_follow_all_reduce(results, library):
+    for events, weights in results[f"trace {library}"]:
+        assert re.search(r"g(s+ffg+){3}$", events), events
+        ours, exact, initial = (
+            torch.cat([weight.flatten() for weight in own.values()])
+            for own in (weights, results["exact wide"][0], results["initial"][0])
+        )
+        assert torch.cosine_similarity(ours - initial, exact - initial, dim=0) > 0.7
+
+
+@pytest.mark.parametrize("case", [*(f"bf16 {library}" for library in LIBRARIES), "FSDP1", "four nodes"])
+def test_replicas_stay_equal_and_resume_exactly(results, case):
+    runs.assert_resumed_exactly(results[case])
+
+
+def test_all_nodes_skip_an_overflow_and_resume_exactly(results):
+    for (counts, weights), (_, resumed) in results["overflow"]:
+        assert counts == (1, 3, 8)
+        runs.assert_close([weights, resumed], [results["overflow"][0][0][1]] * 2)
+
+
+@pytest.mark.parametrize("library", LIBRARIES)
+def test_auto_takes_it_on_a_slow_link_and_resumes_exactly(results, library):
+    assert {own[:2] for own in results[f"auto {library}"]} == {("split", True)}
+    runs.assert_resumed_exactly([own[2:] for own in results[f"auto {library}"]])
+
+
+@pytest.mark.parametrize("case", WITHOUT_SPLIT)
+def test_auto_does_not_take_it_with(results, case):
+    ((chosen, looks_ahead),) = {own[:2] for own in results[case]}
+    assert chosen != "split" and not looks_ahead
+
+
+def test_a_checkpoint_continues_as_gossip_with_its_moments(results):
+    assert "The moments are kept" in results["gossip"][0]
