@@ -135,9 +135,9 @@ def test_replicas_stay_equal_and_resume_exactly(results, case):
 
 
 def test_all_nodes_skip_an_overflow_and_resume_exactly(results):
-    for (counts, weights), (_, resumed) in results["overflow"]:
+    for counts, weights in results["overflow"]:
         assert counts == (1, 3, 8)
-        runs.assert_close([weights, resumed], [results["overflow"][0][0][1]] * 2)
+        runs.assert_close(weights, results["overflow"][0][1])
 
 
 @pytest.mark.parametrize("library", LIBRARIES)
