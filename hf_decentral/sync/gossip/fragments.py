@@ -18,7 +18,13 @@ from torch import Tensor
 
 from hf_decentral.sync.gossip import owners
 from hf_decentral.sync.gossip.averaging.base import Exchange
-from hf_decentral.sync.gossip.averaging.stream import Fragment, count_message_bytes, split_by_owner
+from hf_decentral.sync.gossip.averaging.stream import (
+    Chunk,
+    Fragment,
+    count_message_bytes,
+    split_by_owner,
+    split_message,
+)
 from hf_decentral.sync.gossip.bucket import BucketTransfer, defer_interrupt
 from hf_decentral.sync.gossip.machines import FRAGMENT_BUCKET, REPLY_BUCKET, MachineGroups
 from hf_decentral.sync.gossip.shared_model import SharedModel
@@ -71,6 +77,12 @@ class FragmentQueue:
         A resumed run passes them to :meth:`send` again.
         """
         return {step: message.payload for step, message in self._messages.items()}
+
+    def iterate_sent_chunks(self) -> Iterator[tuple[Chunk, Tensor]]:
+        """Yield each chunk in flight between three or more machines, with the local workers' payloads."""
+        for message in self._messages.values():
+            payloads = owners.remove_gains(self._split(message.fragment), message.payload)
+            yield from zip(message.fragment, split_message(message.fragment, payloads), strict=True)
 
     def encode(self, model: SharedModel, fragment: Fragment, gain: float) -> Tensor:
         """Return each local worker's message for a fragment, ``[local workers, bytes]``."""

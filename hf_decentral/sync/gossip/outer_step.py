@@ -7,8 +7,8 @@ Other optimizers keep whole steps: on small batches theirs are shorter than Accu
 weights, in which shorter steps would round away.
 
 A run begins with whole steps. Its first gradients point the same way on all machines, so shorter steps would
-only delay that progress until the messages have arrived. When the gain begins, it also multiplies the whole
-steps that are not yet sent, about one period's.
+only delay that progress until the messages have arrived. Whenever the gain changes, a machine rescales the
+steps that it has not sent, so that they still move the shared model as far.
 
 A machine returns to whole steps for good in two cases. Messages carry their gain, so machines need not agree.
 
@@ -53,7 +53,7 @@ class OuterStep:
         is_accumadam = getattr(type(self._optimizer).step, APPLIES_AVERAGES, False)
         has_half = any(p.requires_grad and p.dtype in HALF_DTYPES for p in get_params(self._optimizer))
         self._applies = has_owners and is_accumadam and not has_half
-        self._paused_until = 0  # there is no gain before this step
+        self._paused_until = 0  # there is no gain up to this step
         self._periods = 0.0  # since the shared model was created
 
     def restart(self) -> None:
@@ -63,21 +63,27 @@ class OuterStep:
     def get_gain(self, step: int) -> float:
         """Return the factor on this machine's differences from the shared model after step ``step``."""
         is_warmed_up = round(self._periods, 6) > _WARM_UP_PERIODS  # a sum of fractions has rounding errors
-        return GAIN if self._applies and is_warmed_up and step >= self._paused_until else 1.0
+        return GAIN if self._applies and is_warmed_up and step > self._paused_until else 1.0
 
-    def before_update(self, model: SharedModel | None, step: int, period: int) -> None:
+    def before_update(self, model: SharedModel | None, step: int, period: int) -> float:
         """Divide the learning rate of the optimizer's next update by the gain.
 
         Every few steps it checks whether to give up the gain, which is collective inside the node.
+
+        Returns:
+            The previous gain divided by the new one.
         """
         if not self._applies:
-            return
+            return 1.0
+        previous = self.get_gain(step)
         self._periods += 1 / period
         if (step + 1) % _CHECK_EVERY == 0 and (reason := self._find_reason_for_whole_steps(model)):
             self._paused_until = sys.maxsize
             if dist.is_initialized() and dist.get_rank() == 0:
                 print_notice_once(f"streamed gossip takes whole local steps without a gain, since {reason}")
-        vars(self._optimizer)[RATE_FACTOR] = 1 / self.get_gain(step)
+        gain = self.get_gain(step + 1)
+        vars(self._optimizer)[RATE_FACTOR] = 1 / gain
+        return previous / gain
 
     def after_update(self) -> None:
         """Remove the learning rate's factor, since streamed gossip may end before the next step."""

@@ -99,6 +99,20 @@ class SharedModel:
         torch._foreach_copy_(self.values, self.shown_values)
         self.preview = None
 
+    def scale_unsent(self, factor: float, sent: Iterator[tuple[Chunk, Tensor]]) -> None:
+        """Multiply the weights' differences from this model, less the payloads ``sent``, by ``factor``."""
+        edited = set(self.edits.list_edited())  # they never have a gain
+        chunks = [chunk for chunk in self.list_chunks() if chunk.parameter not in edited]
+        for chunk, difference in zip(chunks, self._iterate_differences(chunks), strict=True):
+            x, _ = self._view_chunk(chunk)
+            x.add_(difference.view_as(x), alpha=factor - 1)
+        for chunk, payloads in sent:
+            if chunk.parameter not in edited:
+                x, stored = self._view_chunk(chunk)
+                for weights, payload in zip(x, payloads.to(x.device), strict=True):
+                    weights.sub_(chunk.decode(payload, stored.dtype).view_as(weights), alpha=factor - 1)
+        self.edits.record_weights()
+
     def allocate_residuals(self, owners: int, local: Sequence[int], earlier: Mapping[str, Tensor]) -> None:
         """Allocate a residual for each chunk that this process owns, reusing those in ``earlier`` that fit.
 

@@ -109,7 +109,9 @@ class Stream(WeightExchange):
             elif len(self.machines) > 1:
                 self._outer.restart()
                 self._rebuild(params)
-            self._outer.before_update(self.model, self._gossip.step, self.schedule.period)
+            factor = self._outer.before_update(self.model, self._gossip.step, self.schedule.period)
+            if factor != 1 and self.model is not None:
+                self.model.scale_unsent(factor, self._in_flight.iterate_sent_chunks())
 
     def after_step(self) -> None:
         """Average the weights inside the machine, apply the due fragments, and start sending the next."""

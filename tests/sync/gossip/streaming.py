@@ -3,6 +3,7 @@
 import copy
 import math
 from collections import defaultdict
+from itertools import chain
 
 import numpy as np
 import torch
@@ -103,9 +104,14 @@ def follow_rule(hosts, schedule, steps, shapes, owners, direction=lambda g: g, g
     in_flight = defaultdict(list)
     gains = [1.0] * (2 * schedule.period + 1) + [gain] * steps  # by step, counted from 1
     for t in range(1, steps + 1):
+        unsent = [weights - shared for weights, shared in zip(x, z, strict=True)]
+        for k, rows, _, sent in chain.from_iterable(in_flight.values()):
+            for machine, q in zip(machines, sent, strict=True):
+                unsent[k][machine, rows] -= q
         for k, shape in enumerate(shapes):
             for w, weights in enumerate(x[k]):
                 g = gradient(torch.from_numpy(weights).view(shape), w, t - 1, k)
+                weights += (gains[t - 1] / gains[t] - 1) * unsent[k][w]
                 weights -= LR / gains[t] * direction(g).numpy().reshape(weights.shape)
             for machine in machines:
                 x[k][machine] = x[k][machine].mean(0)

@@ -61,9 +61,10 @@ def send_without_updates(training, steps):
 
 def measure_scale(training):
     """Return the length of a step over the learning rate's, from the elements that no fragment changes."""
-    before = training.weights()[0]
-    after, g = training.train(1).weights()[0], training.model[0].grad
-    return round(float(((before - after) * (g.abs() + EPS) / g).median()) / LR, 6)
+    before = []  # read after gossip's hook, in which a new gain moves the weights
+    with training.optimizer.register_step_pre_hook(lambda *_: before.extend(training.weights())):
+        after, g = training.train(1).weights()[0], training.model[0].grad
+    return round(float(((before[0] - after) * (g.abs() + EPS) / g).median()) / LR, 6)
 
 
 @pytest.mark.parametrize("owners", [4, 1], ids=["direct", "ssh"])
@@ -147,6 +148,28 @@ def test_no_progress_is_lost(event):
     EVENTS[event](training)
     assert distance(find_destination(training, GAIN), destination) < 1e-12
     assert distance(means(send_without_updates(training, 150).evaluated()), destination) < 0.1 * lag
+
+
+@pytest.mark.parametrize(
+    ("period", "start", "loads_other_weights", "last_gain"),
+    [(25, 1000.0, False, GAIN), (5, 0.0, False, 1.0), (5, 1000.0, True, GAIN)],
+    ids=["the gain begins", "it ends", "it follows a pause"],
+)
+def test_a_steady_gradient_moves_the_model_by_60_in_60_steps(period, start, loads_other_weights, last_gain):
+    optimizer = partial(AccumAdamW, lr=1.0, betas=(0.0, 0.0), eps=1e-12, weight_decay=0.0)
+    training = Training((0, 1, 2), f"stream({period}, 3)", optimizer, shapes=[(75, 64)])
+    (x,) = training.model
+    x.data.fill_(start)
+    for step in range(60):
+        if loads_other_weights and step == 4:
+            x.data.add_(1.0)
+            start += 1.0
+            training.load(training.save())
+        x.grad = torch.ones_like(x)
+        training.optimizer.step()
+    assert start - float(find_destination(training, last_gain)[0].mean()) == pytest.approx(60, abs=1e-6)
+    send_without_updates(training, 2 * period).handle.average_parameters()
+    assert start - float(x.detach().mean()) == pytest.approx(60, abs=0.5)
 
 
 def test_a_run_takes_whole_steps_for_two_periods_also_across_a_resume():
