@@ -480,8 +480,9 @@ class TopologyChooser:
         return self._hosts
 
     def _set_chosen_topology(self, choice: AutoTopologyChoice) -> None:
+        if self.chosen is None:  # a stream's new period continues the report's totals
+            self.on_choice()
         self.chosen = choice
-        self.on_choice()
         for trial in self._trials:
             trial.stop_timing()
         if self._first:

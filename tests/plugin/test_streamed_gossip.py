@@ -18,6 +18,7 @@ from hf_decentral.plugin.trial import TRIAL_STEPS
 from hf_decentral.script_patches.loop import UnmodifiedScriptPlugin
 from hf_decentral.sync.gossip.bucket import BucketTransfer
 from tests.plugin.loops import Run, accelerator, same
+from tests.plugin.report.loops import listen
 from tests.processes import run_cases
 from tests.streamed import FAST, forbid_exact_means, launched
 
@@ -121,7 +122,7 @@ def _evaluate_slowly_after_each_step(rank):
 
 
 @forbid_exact_means()
-def _review(rank, change):
+def _review(rank, change, steps=34):
     """On a modelled clock, steps take 1 s and a period's messages 8 s, until the link changes."""
     wait, arrived, elapsed = BucketTransfer.wait, set(), []
     clock = SimpleNamespace(perf_counter=lambda: sum(elapsed))
@@ -151,7 +152,7 @@ def _review(rank, change):
             _step(plugin, pairs)
         before = plugin.handles[0].exchange.schedule
         with patch.object(BucketTransfer, "wait", wait_for_link):
-            for _ in range(TRIAL_STEPS, 34):
+            for _ in range(TRIAL_STEPS, steps):
                 elapsed.append(0.1 if is_ahead else 1)
                 with plugin.handler.stopwatch.time_block():
                     elapsed.append(2 * (change == "queue"))
@@ -167,6 +168,24 @@ def _review(rank, change):
     assert plugin.gather(plugin.averaging) == [format_stream(after)] * 2
     plugin.average_parameters()
     assert _are_equal(plugin, pairs)
+    _check_report(plugin, steps)
+
+
+def _end_at_the_first_choice(rank, steps):
+    with launched(SLOW):
+        pairs = _prepare(plugin := DecentralizedPlugin("auto", hosts="1,1"))
+        for _ in range(steps):
+            _step(plugin, pairs)
+    assert plugin.averaging.startswith("stream(")
+    _check_report(plugin, steps)
+
+
+def _check_report(plugin, steps):
+    log = listen()
+    metrics = plugin.report.finish()
+    if plugin.accelerator.is_main_process:
+        assert metrics.keys() >= {"sync_step_seconds", "sync_bytes_per_step", "sync_speedup"}
+        assert f" {steps} steps, " in log.buffer[-1].getMessage()
 
 
 @forbid_exact_means()
@@ -193,6 +212,9 @@ def test_loops_on_two_machines(tmp_path):
         "two optimizers": (_train_two_models_of_an_unmodified_loop,),
         "evaluations": (_evaluate_slowly_after_each_step,),
         "a slower link": (_review, "slower"),
+        "a new period at the last step": (_review, "slower", 32),
+        "the first choice at the last step": (_end_at_the_first_choice, TRIAL_STEPS),
+        "the first choice one step earlier": (_end_at_the_first_choice, TRIAL_STEPS + 1),
         "a faster link": (_review, "faster"),
         "collectives on a slower link": (_review, "queue"),
         "an outage": (_review, "outage"),

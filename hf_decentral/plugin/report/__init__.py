@@ -207,7 +207,8 @@ class RunReport:
 
     def _follow_gossip(self, handler: SyncHandler, has_chosen: bool) -> None:
         """Keep what the report needs of gossip, since the optimizers may be gone by then."""
-        if has_chosen:
+        streams = handler.handles[:1] if self._period else ()
+        if has_chosen or any(handle.exchange.lag_steps != self._period for handle in streams):
             with _suppress_errors():
                 from hf_decentral.plugin.report.gossip_advice import find_gossip_offer
                 from hf_decentral.plugin.running_job import read_job

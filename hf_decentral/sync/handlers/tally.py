@@ -105,10 +105,17 @@ class StepStatistics:
         """Reset the step count, times and traffic to zero."""
         self._totals, self._ddp_bytes, self._stepping = TrainingTotals(), 0.0, False
         self._first_optimizer_id = 0
+        self._trial_totals: TrainingTotals | None = None
         self._last: tuple[float, TrafficCounters] | None = None
         self._computing: deque[float] = deque(maxlen=_RECENT_STEPS)
         self.tokens = TokenTotals()
         self.rows: deque[dict[int, int]] = deque(maxlen=_RECENT_STEPS)
+
+    def end_trial(self) -> None:
+        """Drop the steps that only measured, but keep their totals for a run that ends with them."""
+        totals = self.get_totals()
+        self.reset()
+        self._trial_totals = totals if totals.steps > 1 else None
 
     def watch_optimizer(
         self, optimizer: Optimizer, read_counters: Callable[[], TrafficCounters]
@@ -184,5 +191,6 @@ class StepStatistics:
     def get_totals(self) -> TrainingTotals:
         """Return the steps, seconds and bytes accumulated since the last :meth:`reset`."""
         self._totals.compute_seconds = statistics.median(self._computing) if self._computing else 0.0
-        self._totals.transfer_bytes, self._totals.transfer_seconds = astuple(transfer_totals)
-        return self._totals
+        totals = self._trial_totals if self._trial_totals and self._totals.steps < 2 else self._totals
+        totals.transfer_bytes, totals.transfer_seconds = astuple(transfer_totals)
+        return totals
