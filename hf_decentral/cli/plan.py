@@ -99,6 +99,7 @@ class PlanCommand(PlanSettings):
             *(line for warning in warnings for line in (warning, "")),
             *plan_report.compare_with_one_machine(given, planned),
             *plan_report.describe_recommendation(given, planned),
+            *plan_report.compare_with_stock(given, planned),
         ]
         one_wins = plan_report.is_one_machine_faster(given, planned)
         if one_wins and not averagings and not find_rank(measured):  # an adapter's plan has every format

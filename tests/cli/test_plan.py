@@ -214,6 +214,23 @@ def test_it_recommends_one_machine_if_several_are_slower(typed, tmp_path: Path, 
         assert competing not in out
 
 
+@pytest.mark.parametrize(
+    ("flags", "best", "verdict"),
+    [
+        ("--link 1gbit", "DDP on one machine, since DDP with bf16 gradients takes", ""),
+        ("--link 1gbit --sharded", "FSDP or ZeRO on one machine, since FSDP's hybrid sharding", ""),
+        ("--link 10gbit --sharded", "FSDP's hybrid sharding with bf16 gradients takes", ""),
+        ("--link 10gbit --averaging plain", "DDP with bf16 gradients takes", "faster"),
+        ("--link 400gbit", "DDP takes", "as good"),
+    ],
+)
+def test_it_names_the_best_stock_choice_and_says_if_that_wins(typed, flags, best, verdict):
+    job = "--params 1B --hosts 2 --workers-per-host 2 --intra-link nvlink --step-seconds 2"
+    _, out, _ = typed(*f"{job} --topology allreduce {flags}".split())
+    assert f"best stock choice: {best}" in out
+    assert (f"so the stock job is {verdict}" in out) == bool(verdict)
+
+
 def test_all_weights_on_a_slow_link_get_streamed_gossip(typed, tmp_path: Path):
     job = "--params 350M --step-seconds 0.6 --same-batch --hosts 2 --link 50mbit --round-trip 0.03"
     path, launch = tmp_path / "plan.json", tmp_path / "launch.yaml"

@@ -260,8 +260,8 @@ def report_with_each_optimizer(rank, folder):
 @pytest.mark.processes
 def test_the_report_has_a_step_ratio_only_for_a_measured_optimizer(tmp_path):
     measured, unmeasured = run(2, report_with_each_optimizer, str(tmp_path))[0]
-    assert re.search(r"DDP's .*, or .* to the same loss with", measured)
-    assert "times as fast as DDP's" in unmeasured and "same loss" not in unmeasured
+    assert re.search(r"stock choice .*, or .* to the same loss with", measured)
+    assert "times as fast as the best stock choice (DDP" in unmeasured and "same loss" not in unmeasured
 
 
 @pytest.mark.processes

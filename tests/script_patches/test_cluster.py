@@ -79,7 +79,7 @@ def test_the_guide_trains_on_two_nodes_of_two_workers(tmp_path):
     for line in (*start.splitlines(), *report.splitlines()):
         for phrase in re.split(r"\.\.\.|[\d.]+(?: m?s| [kM]B|%)?", line):
             assert phrase.strip() in output, output
-    assert "2 workers of 2 processes on 2 machines" in output and output.count("times as fast as DDP's") == 2
+    assert "2 workers of 2 processes on 2 machines" in output and output.count("best stock choice (DDP") == 2
     assert not re.search("same-batch|--ssh|--setup|hf-decentral launch|machine alone|leave it", output), (
         output
     )

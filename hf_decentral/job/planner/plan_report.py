@@ -8,7 +8,8 @@ from pathlib import Path
 from hf_decentral.job.planner import units
 from hf_decentral.job.planner.adapters import find_rank
 from hf_decentral.job.planner.assumed import count_workers_per_host
-from hf_decentral.job.planner.job import estimate_inside_seconds
+from hf_decentral.job.planner.candidates import CandidateStrategy
+from hf_decentral.job.planner.job import Job, estimate_inside_seconds
 from hf_decentral.job.planner.measured import ClusterProfile
 from hf_decentral.job.planner.planning import (
     PlannerResult,
@@ -16,9 +17,10 @@ from hf_decentral.job.planner.planning import (
     format_method_name,
     pick_best_prediction,
 )
-from hf_decentral.job.planner.predict import Prediction
+from hf_decentral.job.planner.predict import Prediction, predict_step_time
 from hf_decentral.job.planner.scaling import ScalingPoint
 from hf_decentral.job.planner.units import format_number
+from hf_decentral.sync.chooser.ranking import TIE_RATIO
 from hf_decentral.sync.codecs.gradients.formats import get_caution, is_gradient_only, uses_adapter_format
 from hf_decentral.utils import pictures
 
@@ -85,6 +87,29 @@ def compare_with_one_machine(profile: ClusterProfile, plan: PlannerResult) -> li
         *([] if is_one_machine_faster(profile, plan) else _warn_if_default_is_slower(plan, alone)),
         "",
     ]
+
+
+def compare_with_stock(job: Job, plan: PlannerResult) -> list[str]:
+    """Return a paragraph on the fastest way to train on these hosts without this package."""
+    if job.machines == 1:
+        return []
+    library, spread = ("FSDP or ZeRO", "FSDP's hybrid sharding") if job.is_sharded else ("DDP", "DDP")
+    replicas = job.merge_nodes() if job.is_sharded else job
+    alone = predict_one_machine_seconds(job)
+    plain, halved = (
+        predict_step_time(replicas, CandidateStrategy("allreduce", x)) for x in ("plain", "bf16")
+    )
+    together = plain
+    if TIE_RATIO * halved < plain:
+        spread, together = f"{spread} with bf16 gradients", halved
+    spread += f" takes {format_milliseconds(together)} ms a step on all machines"
+    if alone <= together:
+        return ["", f"best stock choice: {library} on {_name_one_machine(job)}, since {spread}"]
+    gain = together / _get_recommended_row(plan).loss_adjusted_step_seconds
+    verdict = f"The recommendation is {gain:.2f} times as fast"
+    if gain < TIE_RATIO:
+        verdict += ", so the stock job is " + ("faster" if TIE_RATIO * gain < 1 else "as good")
+    return ["", f"best stock choice: {spread}. {verdict}"]
 
 
 def _name_one_machine(profile: ClusterProfile) -> str:

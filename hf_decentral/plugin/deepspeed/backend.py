@@ -21,6 +21,8 @@ from hf_decentral.plugin.deepspeed.optimizer import ZeroOptimizer
 from hf_decentral.plugin.deepspeed.partition import Partition
 from hf_decentral.plugin.deepspeed.weights import MasterSlices, ZeroWeights
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
+from hf_decentral.sync.handlers.state import StockJob
+from hf_decentral.sync.transport.processes import compute_ring_traffic_factor
 from hf_decentral.utils.method_wrappers import Method
 
 
@@ -71,6 +73,7 @@ class ZeroBackend(NodeBackend):
         if not isinstance(engine.basic_optimizer, Optimizer):  # it only evaluates
             return
         configs.check_config(engine.config)  # the script may have changed it, or selected another
+        self._handler.state.stock = _describe_stock_job(engine, self._accelerator.num_processes, self.workers)
         partition = Partition(engine)
         for part, _ in partition.list_masters():
             setattr(part.param, IS_TRAINED, True)
@@ -82,6 +85,15 @@ class ZeroBackend(NodeBackend):
             average_before_steps(engine, partition, optimizer, self._handler)
         else:
             self._handler.models.append(engine)  # its weights are equal already
+
+
+def _describe_stock_job(engine: Any, processes: int, nodes: int) -> StockJob:
+    stage, passes = int(engine.zero_optimization_stage()), engine.gradient_accumulation_steps()
+    # A gather or a reduce-scatter is half an All-Reduce. Stages 1 and 2 all-reduce, and gather once a step.
+    all_reduces = {3: 1.5 * passes, 2: passes + 0.5}.get(stage, 1.5)
+    ring = compute_ring_traffic_factor(processes) / compute_ring_traffic_factor(nodes)
+    width = engine.communication_data_type.itemsize / 2
+    return StockJob(f"ZeRO-{stage}", f"ZeRO-{stage}", all_reduces * ring * width)
 
 
 class _ListedOptimizer(AcceleratedOptimizer):  # type: ignore[misc]

@@ -20,6 +20,7 @@ from hf_decentral.plugin.sharded_start import replace_fsdp_broadcast
 from hf_decentral.sync.allreduce.reducer.sharded import ShardedUsageCheck
 from hf_decentral.sync.codecs.gradients.formats import PLAIN, is_quantized
 from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.sync.handlers.state import StockJob
 from hf_decentral.sync.transport import messages
 from hf_decentral.utils.combinations import FSDP2, make_refusal
 from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
@@ -55,6 +56,7 @@ class FsdpBackend(NodeBackend):
     def connect(self, handler: SyncHandler, settings: Settings) -> None:
         """Take the run's handler, and adapt the Accelerator unless the run is stock."""
         super().connect(handler, settings)
+        handler.state.stock = StockJob("FSDP", "FSDP's hybrid sharding in bf16")
         if not handler.uses_stock_all_reduce or was_fsdp1(self._accelerator):
             self._worker = ShardedWorker(self._accelerator, handler, settings)
         if settings.same_batch and self._accelerator.is_fsdp2:

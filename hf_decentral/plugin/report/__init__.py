@@ -1,4 +1,4 @@
-"""Print a run's startup message, its early comparison with one machine or DDP, and the report at its end.
+"""Print a run's startup message, its early comparison with the stock job, and the report at its end.
 
 It only reads the ``RunState``, and no call is collective. At the end each process leaves its totals in the
 launcher's store, and the first one waits a few seconds for them. So a report survives workers that have gone.
@@ -31,6 +31,7 @@ from hf_decentral.plugin.report.start_line import describe_loop_optimizer, descr
 from hf_decentral.sync.codecs.gradients.formats import PLAIN, is_quantized
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.handlers.tally import TrainingTotals
+from hf_decentral.sync.replicas.parameters import get_trainable_shards
 from hf_decentral.sync.replicas.progress import transfer_totals
 from hf_decentral.sync.transport.script_totals import script_collectives
 from hf_decentral.utils.launched import is_under_our_launcher
@@ -88,6 +89,7 @@ class RunReport:
         self._gossip: tuple[Job, str, str] | None = None  # with its topology and averaging
         self._period, self._late_seconds = 0, 0.0  # of a stream
         self._has_warned = False
+        self._weight_width = 4
         self._bits: FormatBits | None = None
 
     @property
@@ -193,6 +195,8 @@ class RunReport:
         clock.end_step(scale, sizes, has_chosen, tally.tokens.latest)
         if clock.recent and scale > 1:
             self._pass_shares.append(compute_pass_share(clock.recent[-1], scale))
+        if has_chosen and (shards := [x for each in handler.optimizers for x in get_trainable_shards(each)]):
+            self._weight_width = max(shards, key=torch.numel).itemsize
         self._follow_gossip(handler, has_chosen)
         if not (self._has_warned or self._has_compared):
             with _suppress_errors():
@@ -364,8 +368,10 @@ class RunReport:
         run = replace(run, pass_share=median(self._pass_shares or [1.0]), tokens=tally.tokens)
         run = replace(run, is_trainer=state.has_trainer, differences=state.differences)
         run = replace(run, chosen_format=", ".join(filter(None, state.chosen_formats)))
-        # Whoever launches each node has a DDP job, unless same_batch says that it was made for one GPU.
-        run = replace(run, compares_with_ddp=not (is_under_our_launcher() or self._settings.same_batch))
+        recent = list(tally.clock.recent) if tally.clock else []
+        run = replace(run, stock_job=state.stock, weight_width=self._weight_width, recent=recent)
+        # Whoever launches each node has a stock job, unless same_batch says that it was made for one GPU.
+        run = replace(run, compares_with_stock=not (is_under_our_launcher() or self._settings.same_batch))
         if (bits := self._bits) is not None:
             run = replace(run, has_smaller_format=bits.has_smaller_format(self._get_format()))
             if state.get_run_conditions().has_known_optimizer:

@@ -2,26 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from statistics import fmean
 
+from hf_decentral.plugin.report import stock
 from hf_decentral.plugin.report.fastest import NOTICEABLE, WORTHWHILE, Baselines
 from hf_decentral.plugin.report.gain import (
     advise_on_full_link,
     advise_on_late_stream,
     describe_doubt,
     describe_gain,
-    describe_gain_over_ddp,
     describe_padding,
     describe_parts,
     explain_small_gain,
-    format_range,
 )
 from hf_decentral.plugin.report.gossip_advice import GossipOffer, describe_bf16_saving, is_link_the_cause
 from hf_decentral.plugin.report.stream_gain import StreamCosts
 from hf_decentral.sync.handlers.job_clock import JobTimes
-from hf_decentral.sync.handlers.state import Shares
+from hf_decentral.sync.handlers.state import Shares, StockJob
 from hf_decentral.sync.handlers.tally import HostFaultCounts, TrainingTotals
 from hf_decentral.sync.handlers.token_totals import TokenTotals
 from hf_decentral.sync.transport.link_test import LinkBandwidth
@@ -35,9 +34,8 @@ _WORTH_A_LINE = 0.05  # of the bytes sent
 _SAME_SHARE = 0.02  # of the time
 _LONG_TRANSFER = 1.0  # seconds
 _ONE_MACHINE = "one machine has no slow link, so it cannot gain over DDP; that takes several machines"
-_HOW_ESTIMATED = (
-    "estimated from this run's computing and the link's bandwidth, with and without overlap. To measure it, "
-    "run the script without this package and with its usual optimizer, and compare the losses too"
+_HOW_TO_MEASURE = (
+    "To measure it, run the script without this package and with its usual optimizer, and compare the losses"
 )
 
 
@@ -76,7 +74,9 @@ class RunSummary:
         is_trainer: whether the job is a Trainer's ``train()``.
         tokens: the padded tokens of the steps, if their samples differ in length.
         shares_tokens: whether ``shares`` and ``loads`` count tokens.
-        compares_with_ddp: whether the reader's alternative is DDP on these machines, and not one of them.
+        compares_with_stock: whether the reader has a stock job for these machines, and not for one of them.
+        weight_width: the bytes of a trained weight, in which ``totals`` count DDP's traffic.
+        recent: the times of the last steps.
     """
 
     unit: str
@@ -111,7 +111,10 @@ class RunSummary:
     is_trainer: bool = False
     tokens: TokenTotals = field(default_factory=TokenTotals)
     shares_tokens: bool = False
-    compares_with_ddp: bool = False
+    compares_with_stock: bool = False
+    stock_job: StockJob = field(default_factory=StockJob)
+    weight_width: int = 4
+    recent: Sequence[JobTimes] = ()
 
     @property
     def baselines(self) -> Baselines:
@@ -192,9 +195,15 @@ def compute_run_metrics(summary: RunSummary) -> dict[str, float]:
     if "wait_share" in figures and is_complete:
         figures |= _find_slowest_host(summary.compute_seconds)
         if summary.link is not None and not summary.is_ddp:
-            busy = max(max(0.0, t.seconds - (t.waited_seconds or 0.0)) / (t.steps - 1) for t in processes)
-            figures |= _estimate_ddp_step_time(summary, summary.link, busy, figures)
+            bounds = _estimate_ddp_step_time(
+                summary, summary.link, max(map(_compute_busy_seconds, processes)), figures
+            )
+            figures["ddp_step_seconds_min"], figures["ddp_step_seconds_max"] = bounds
     return {KEY_PREFIX + name: value for name, value in figures.items()}
+
+
+def _compute_busy_seconds(totals: TrainingTotals) -> float:
+    return max(0.0, totals.seconds - (totals.waited_seconds or 0.0)) / (totals.steps - 1)
 
 
 def _find_slowest_host(seconds: Mapping[int, float]) -> dict[str, float]:
@@ -211,8 +220,8 @@ def get_one_connection_bandwidth(link: LinkBandwidth) -> LinkBandwidth:
 
 
 def _estimate_ddp_step_time(
-    summary: RunSummary, link: LinkBandwidth, busy: float, metrics: Mapping[str, float]
-) -> dict[str, float]:
+    summary: RunSummary, link: LinkBandwidth, busy: float, metrics: Mapping[str, float], traffic: float = 1.0
+) -> tuple[float, float]:
     """Estimate lower and upper bounds for the time that a step would take with plain DDP on this link.
 
     The lower bound assumes that the gradient transfer overlaps with backward. The upper bound assumes no
@@ -222,30 +231,54 @@ def _estimate_ddp_step_time(
 
     Args:
         busy: the seconds of a step without waiting, on the slowest process.
+        traffic: a factor on DDP's bytes, for another stock job.
     """
     info, one = read_launch_info(), get_one_connection_bandwidth(link)
     lasting_rate = min(one.bits_per_second, estimate_tcp_rate(info.round_trip, info.loss))
     if summary.faults or summary.shares:  # the totals are only this host's, or not those of equal shares
         busy = max([busy, *summary.compute_seconds.values()])
     busy /= 1 - summary.tokens.saved_time_share  # DDP computes all padding
-    transfer = 8 * metrics["ddp_bytes_per_step"] / one.bits_per_second
+    bits = 8 * traffic * metrics["ddp_bytes_per_step"]
+    transfer = bits / one.bits_per_second
     own_transfer = 8 * metrics["bytes_per_step"] / link.bits_per_second
     if link.is_lower_bound:  # on a faster link, bytes beyond DDP's may have cost nothing
         own_transfer = min(own_transfer, transfer)
     exposed = 0.0 if one.is_lower_bound else max(0.0, transfer - _BACKWARD_SHARE * busy)
-    longest = (
-        max(busy, metrics["step_seconds"] - own_transfer) + 8 * metrics["ddp_bytes_per_step"] / lasting_rate
-    )
-    return {"ddp_step_seconds_min": busy + exposed, "ddp_step_seconds_max": longest}
+    return busy + exposed, max(busy, metrics["step_seconds"] - own_transfer) + bits / lasting_rate
+
+
+def _estimate_stock_steps(
+    summary: RunSummary,
+    metrics: Mapping[str, float],
+    read_busy: Callable[[TrainingTotals], float] = _compute_busy_seconds,
+) -> stock.StockSteps:
+    """Estimate the stock job's step for the same global batch, on the fastest machine and on all."""
+    if summary.link is None or summary.times is None or "ddp_step_seconds_min" not in metrics:
+        return {}
+    job, local = summary.stock_job, summary.totals[0][0]
+    usual = JobTimes.add_up(*(summary.recent or [summary.times]))
+    fastest = summary.baselines.compute_gain_over_fastest(usual) * sum(usual.spent.values())
+    growth = fastest / (usual.spent["computing"] + usual.spent["exchange"])
+    alone = read_busy(local) + (growth - 1) * local.compute_seconds  # checkpoints take as long as here
+    busy = max(read_busy(totals) for unit in summary.totals for totals in unit)
+    halved = 2 / summary.weight_width
+    shortest, _ = _estimate_ddp_step_time(summary, summary.link, busy, metrics, halved)
+    _, longest = _estimate_ddp_step_time(summary, summary.link, busy, metrics, halved * job.most_traffic)
+    return {
+        f"{job.library} on {summary.baselines.faster_name or 'one machine'}": (alone, alone),
+        f"{job.on_all_machines} on all machines": (shortest, longest),
+    }
 
 
 def format_early_line(summary: RunSummary, steps: Sequence[JobTimes]) -> str:
-    """Compare some steps with one machine alone or with DDP, except the longest, which may have compiled."""
+    """Compare some steps with one machine or the stock job, except the longest, which may have compiled."""
     usual = sorted(steps, key=lambda step: sum(step.spent.values()))[:-1]
     times = JobTimes.add_up(*usual)
     end_seconds = summary.stream.catch_up_seconds if summary.stream else 0.0
-    if summary.compares_with_ddp:
-        gain = _compare_step_with_ddp(summary, sum(times.spent.values()) / len(usual))
+    if summary.compares_with_stock:
+        gain = _compare_step_with_stock(
+            replace(summary, recent=usual), sum(times.spent.values()) / len(usual)
+        )
     else:
         gain = describe_gain(times, summary.baselines, len(usual), summary.step_ratio, end_seconds)
     faster = _describe_faster_method(summary, times)
@@ -255,20 +288,19 @@ def format_early_line(summary: RunSummary, steps: Sequence[JobTimes]) -> str:
     return f"{line} The steps wait for the link, and {faster}." if faster else line
 
 
-def _compare_step_with_ddp(summary: RunSummary, seconds: float) -> str:
-    """Compare a usual step with DDP's. The run's totals would also count its warm-up."""
+def _compare_step_with_stock(summary: RunSummary, seconds: float) -> str:
+    """Compare a usual step with the stock job's. The run's totals would also count its warm-up."""
     known = {name.removeprefix(KEY_PREFIX): value for name, value in compute_run_metrics(summary).items()}
     known["step_seconds"] = seconds
-    if summary.link is not None and "ddp_step_seconds_min" in known:
-        busy = max(summary.compute_seconds.values())
-        known |= _estimate_ddp_step_time(summary, summary.link, busy, known)
-    return describe_gain_over_ddp(known, summary.step_ratio)
+    choices = _estimate_stock_steps(summary, known, lambda totals: totals.compute_seconds)
+    gain = stock.describe_gain_over_stock(seconds, choices, summary.step_ratio)
+    return f"{gain}; {stock.describe_stock_steps(choices)}" if choices else gain
 
 
 def _advise(summary: RunSummary, times: JobTimes, waits: list[tuple[float, str]]) -> str:
     """Return what to change if the run gains little over the reporting machine, or over the fastest."""
     leaving_out = ""
-    if not summary.compares_with_ddp:
+    if not summary.compares_with_stock:
         leaving_out = summary.baselines.advise_leaving_out(times, summary.step_ratio)
     cause = explain_small_gain(times, waits)
     if not cause and summary.stream and times.speedup / summary.step_ratio < WORTHWHILE:
@@ -289,11 +321,11 @@ def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
     # Whoever gave the launcher one machine knows of it.
     cannot_gain = summary.unit == "worker" and not summary.shares_tokens
     rows, advice = {}, _ONE_MACHINE if cannot_gain and not read_launch_info().names else ""
-    faster = ""
+    faster, choices = "", _estimate_stock_steps(summary, known)
     if (times := summary.times) is not None:
         faster = _describe_faster_method(summary, times)
-        if summary.compares_with_ddp:
-            step = describe_gain_over_ddp(known, summary.step_ratio)
+        if summary.compares_with_stock:
+            step = stock.describe_gain_over_stock(known["step_seconds"], choices, summary.step_ratio)
             gain = f"{format_seconds(sum(times.spent.values()))}; a step takes {step}"
         else:
             gain = describe_gain(times, summary.baselines, step_ratio=summary.step_ratio)
@@ -304,7 +336,7 @@ def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
     elif "wait_share" in known:
         rows = {"waiting": f"{known['wait_share']:.0%} of the time"}
     shares, slowest = _describe_batch_shares(summary), _describe_slowest_host(summary, known)
-    rows |= _describe_comparison(summary, known)
+    rows |= _describe_comparison(summary, known, choices)
     rows |= {
         "of which": _describe_model_averaging_traffic(summary, known),
         "start": _describe_transfers(known),
@@ -330,18 +362,20 @@ def _describe_mean_wait(times: JobTimes, metrics: Mapping[str, float]) -> str:
     return f" on the first worker; on average, workers wait for {metrics['wait_share']:.0%} of a step"
 
 
-def _describe_comparison(summary: RunSummary, metrics: Mapping[str, float]) -> dict[str, str]:
+def _describe_comparison(
+    summary: RunSummary, metrics: Mapping[str, float], choices: stock.StockSteps
+) -> dict[str, str]:
     """Return the rows that explain the gain, which differ with what the run is compared with."""
     sent = _describe_sent_bytes(summary, metrics)
-    if summary.compares_with_ddp and summary.unit == "machine":
-        is_estimated = summary.times is not None and "ddp_step_seconds_min" in metrics
+    if summary.compares_with_stock and summary.unit == "machine":
         return {
-            "DDP": _HOW_ESTIMATED if is_estimated else "",
+            "stock": f"{stock.describe_stock_steps(choices)}. {_HOW_TO_MEASURE}" if choices else "",
             "padding": describe_padding(None, summary.baselines, summary.tokens),
-            "sent": sent if is_estimated else sent + _describe_ddp_step(metrics),
+            "sent": sent if choices else sent + _describe_ddp_step(metrics),
         }
     return {
         "gain": describe_doubt("wait_share" in metrics, summary.tokens) if summary.unit == "machine" else "",
+        "stock": stock.describe_faster_stock(metrics["step_seconds"] * summary.step_ratio, choices),
         "padding": describe_padding(summary.times, summary.baselines, summary.tokens),
         "sent": sent + _describe_ddp_step(metrics),
     }
@@ -440,7 +474,7 @@ def _describe_ddp_step(metrics: Mapping[str, float]) -> str:
     shortest, longest = metrics["ddp_step_seconds_min"], metrics["ddp_step_seconds_max"]
     if shortest / NOTICEABLE <= metrics["step_seconds"] <= longest * NOTICEABLE:
         return ""
-    return f", and would take {format_range(format_seconds(shortest), format_seconds(longest))} a step"
+    return f", and would take {stock.format_seconds_range(shortest, longest)} a step"
 
 
 def _describe_faster_method(summary: RunSummary, times: JobTimes) -> str:

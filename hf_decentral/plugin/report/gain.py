@@ -1,8 +1,6 @@
-"""Say how many times as fast as one machine or as DDP a run is, and what to change if it gains little."""
+"""Say how many times as fast as one machine a run is, and what to change if it gains little."""
 
 from __future__ import annotations
-
-from collections.abc import Mapping
 
 from hf_decentral.plugin.report.fastest import WORTHWHILE, Baselines
 from hf_decentral.sync.handlers.job_clock import JobTimes
@@ -59,26 +57,6 @@ def describe_gain(
     adjusted = " and ".join(f"{gain / step_ratio / (1 + end_seconds / seconds):.2f}" for _, gain in gains)
     text += f", or {adjusted} to the same loss with {step_ratio:g} times the steps"
     return text + " and the wait at the end" * bool(end_seconds)
-
-
-def describe_gain_over_ddp(metrics: Mapping[str, float], step_ratio: float = 1.0) -> str:
-    """Return a step's seconds, and the range of its gain over DDP's if the metrics have that estimate."""
-    step = metrics["step_seconds"]
-    if "ddp_step_seconds_min" not in metrics:
-        return format_seconds(step)
-    bounds = metrics["ddp_step_seconds_min"], metrics["ddp_step_seconds_max"]
-    gain = format_range(*(f"{seconds / step:.2f}" for seconds in bounds))
-    ddp = format_range(*map(format_seconds, bounds))
-    text = f"{format_seconds(step)}, an estimated {gain} times as fast as DDP's {ddp}"
-    if step_ratio == 1:
-        return text
-    adjusted = format_range(*(f"{seconds / step / step_ratio:.2f}" for seconds in bounds))
-    return f"{text}, or {adjusted} to the same loss with {step_ratio:g} times the steps"
-
-
-def format_range(low: str, high: str) -> str:
-    """Return "LOW to HIGH", or one of them if they read the same."""
-    return low if low == high else f"{low} to {high}"
 
 
 def describe_padding(times: JobTimes | None, baselines: Baselines, tokens: TokenTotals) -> str:

@@ -51,6 +51,15 @@ class Machines:
         return PrefixStore(f"hf_decentral/{self.token}", dist.distributed_c10d._get_default_store())
 
 
+@dataclass(frozen=True)
+class StockJob:
+    """How the run's library trains without this package."""
+
+    library: str = "DDP"
+    on_all_machines: str = "DDP with bf16 gradients"  # the name of its fastest way there
+    most_traffic: float = 1.0  # between machines, relative to an All-Reduce in 16 bits
+
+
 @dataclass
 class Shares:
     """How the workers share a step's batch. The balancer updates it in each step."""
@@ -102,6 +111,7 @@ class RunState:
     planned_steps: int = 0
     differences: dict[str, list[str]] = field(default_factory=dict)
     has_other_data: bool = False
+    stock: StockJob = StockJob()
 
     @property
     def spans_machines(self) -> bool:

@@ -46,4 +46,5 @@ def _train_with_auto(rank):
 @pytest.mark.processes
 def test_the_early_line_counts_all_machines_bytes_after_a_choice():
     text, _ = run(2, _train_with_auto)
-    assert list(map(float, re.findall(r"as DDP's (\S+) s", text))) == pytest.approx([20, 20], rel=0.05), text
+    in_bf16 = re.findall(r"(\S+) s for DDP with bf16", text)
+    assert list(map(float, in_bf16)) == pytest.approx([10, 10], rel=0.05), text

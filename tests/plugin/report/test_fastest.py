@@ -17,7 +17,7 @@ from hf_decentral.plugin.report.figures import (
     format_report,
 )
 from hf_decentral.sync.handlers.job_clock import JobTimes
-from hf_decentral.sync.handlers.state import Shares
+from hf_decentral.sync.handlers.state import Shares, StockJob
 from hf_decentral.sync.handlers.tally import TrainingTotals
 from hf_decentral.sync.transport.link_test import LinkBandwidth
 from hf_decentral.trainer.evaluation.limits import Freedom, Limit
@@ -67,18 +67,35 @@ def test_both_lines_compare_with_a_faster_machine(monkeypatch, speeds, seconds, 
     assert compute_run_metrics(run)["sync_speedup_over_fastest"] == pytest.approx(gains[-1], abs=0.006)
 
 
-def test_under_another_launcher_both_lines_compare_with_ddp():
-    # DDP sends 800 kB a step, which takes 320 ms and can hide behind 2 s of computing. The run waits for 1 s.
-    run = replace(make_run((1, 4), 30, compares_with_ddp=True), compute_seconds={0: 2.0, 1: 0.5})
+def test_under_another_launcher_both_lines_compare_with_the_stock_job():
+    # DDP sends 400 kB in bf16, which take 160 ms and can hide behind 2 s of computing. The run waits for 1 s.
+    run = replace(make_run((1, 4), 30, compares_with_stock=True), compute_seconds={0: 2.0, 1: 0.5})
     step = JobTimes.add_up()
     step.spent.update(computing=2.0, waiting=1.0)
     step.alone["computing"] = 10.0
     for text in (describe(run), format_early_line(run, [step] * 2)):
-        assert "a step takes 3 s, an estimated 0.67 to 1.09 times as fast as DDP's 2 s to 3.28 s" in text
+        assert "a step takes 3 s, an estimated 0.67 to 0.83 times as fast as the best stock choice" in text
+        assert (
+            "(DDP on rented or DDP with bf16 gradients on all machines), so the stock job is faster" in text
+        )
         assert not re.search("alone|leave|launch", text)
-    assert "or 0.33 to 0.55 to the same loss with 2 times" in describe(replace(run, step_ratio=2))
+    assert "or 0.33 to 0.42 to the same loss with 2 times" in describe(replace(run, step_ratio=2))
+    assert "2.5 s for DDP on rented, and 2 s to 3.12 s for DDP with" in describe(run)
     assert "To measure it" in describe(run)
     assert "estimated" not in (plain := describe(replace(run, is_ddp=True))) and "plain DDP" in plain
+
+
+@pytest.mark.parametrize(
+    ("rate", "gain", "best", "does_stock_win"),
+    [(1e5, "1.82", "ZeRO-3 on one machine", False), (1e9, "0.91 to 1.00", "ZeRO-3 on all machines", True)],
+)
+def test_the_best_stock_choice_depends_on_the_link(rate, gain, best, does_stock_win):
+    run = make_run((1, 1), 55, stock_job=StockJob("ZeRO-3", "ZeRO-3", 1.5), step_ratio=1.2)
+    run = replace(run, link=LinkBandwidth(rate, False))
+    text = describe(replace(run, compares_with_stock=True))
+    assert f"an estimated {gain} times as fast as the best stock choice ({best})" in text
+    assert ("so the stock job is faster" in text) == does_stock_win
+    assert (f"{best} would reach the same loss sooner" in describe(run)) == does_stock_win
 
 
 def test_only_our_launcher_is_named_in_the_advice_to_leave_a_machine_out():

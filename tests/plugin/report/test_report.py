@@ -244,7 +244,7 @@ def test_every_run_reports_once_what_crossed_between_hosts(tmp_path):
     assert sum("3 workers on 2 machines" in line for line in said) == 5
     reports = [line for line in said if "; a step takes " in line and "\n  time " in line]
     # Not the run that is DDP itself, nor the one that lacks a machine's figures.
-    assert ["as fast as DDP's" in text for text in reports] == [False, True, True, True, True, False]
+    assert ["best stock choice (DDP" in text for text in reports] == [False, True, True, True, True, False]
     assert said.count("hf-decentral: Optimizer: Adam.") == 1  # the loop that gossips
     ddp = 4 / 3 * GRADIENT_BYTES  # one edge of the ring leaves each host
     # In gossip on three workers, one worker of each host sends to the other host.
