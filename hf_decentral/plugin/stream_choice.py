@@ -109,7 +109,10 @@ def add_codec_times(job: Job, trial: StepTimingTrial) -> Job:
     """Time the codecs of bf16 and of streamed gossip, and return the job with those times. Collective."""
     transport, device = trial.handle.transport, trial.handle.exchanged_slices[0].device
     model = trial.initial_weights or SharedModel(trial.handle.exchanged_slices, transport)
+    model.move_to_gpu_if_fits()  # time it where the steps will have it
+    model.pin_values()
     conditions = _add_quantizing_times(derive_conditions(job), model, transport)
+    model.cache.write_back()
     size = job.work.parameter_bytes / job.gpus_per_worker
     timed = min(size, BUCKET_BYTES)
     with torch.random.fork_rng([device] if device.type == "cuda" else []):
@@ -186,6 +189,7 @@ class StreamReview:
         # Sizes are in units of each process's payload, so that all reach the same schedule.
         conditions = StreamConditions(len(stream.machines), 0.0, 1.0, 1.0, 0.0, pace.busy_seconds)
         conditions = replace(conditions, is_relayed=is_tunnelled())
+        stream.model.move_to_gpu_if_fits()  # as after an evaluation
         conditions = _add_quantizing_times(conditions, stream.model, handle.transport)
         time_exchange = partial(_time_exchange, handle, stream, stream.model.device, payload)
         schedule = stream_review.review_schedule(

@@ -35,7 +35,6 @@ class TorchFinder:
 
         def execute_with_gpus(module: ModuleType) -> None:
             sys.modules["bitsandbytes"] = None  # type: ignore[assignment]  # peft would load its CUDA library
-            sys.modules["deepspeed"] = None  # type: ignore[assignment]  # it would look for CUDA's compiler
             library = str(build_extension())
             ctypes.CDLL(str(TORCH / "lib" / "libtorch_python.so"))
             ctypes.CDLL(library)
@@ -49,6 +48,13 @@ class TorchFinder:
 
         spec.loader.exec_module = execute_with_gpus  # type: ignore[method-assign]
         return spec
+
+
+def fill_card() -> Any:
+    """Return a context or decorator in which the GPU reports no free memory."""
+    from unittest.mock import patch
+
+    return patch("torch.cuda.mem_get_info", lambda device=None: (0, CARD.total_memory))
 
 
 def list_gpus() -> list[str]:
@@ -112,6 +118,7 @@ def _patch_cuda(torch: Any, native: Any) -> None:
             mem_get_info=lambda device=None: (CARD.total_memory - native.memory(False)[0], CARD.total_memory),
         )
     torch.version.cuda, cuda.nccl.version = "12.8", lambda: (2, 28, 9)
+    cuda.nvtx.range_push = cuda.nvtx.range_pop = lambda *_: 0  # DeepSpeed marks its functions for a profiler
 
 
 def _patch_bindings(torch: Any, native: Any) -> None:

@@ -16,6 +16,7 @@ from transformers import Trainer, TrainingArguments
 
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
 from tests.virtual_gpu import events
+from tests.virtual_gpu.install import fill_card
 
 NODE = int(os.environ["WORLD_SIZE"]) // 2
 METHODS = {
@@ -34,6 +35,7 @@ class Net(nn.Sequential):
 @patch("hf_decentral.sync.gossip.stream._CATCH_UP_BYTES", 1 << 13)
 @patch("hf_decentral.sync.gossip.ddp_node.slices._BROADCAST_BYTES", 1 << 15)
 @patch("hf_decentral.optimizers.accum_sliced._GPU_BATCH", 1 << 14)
+@fill_card()
 def measure_peak(settings):
     """Return the largest peak of any GPU in five steps and a checkpoint."""
     gc.collect()

@@ -2,6 +2,7 @@
 
 import gc
 import os
+from contextlib import nullcontext
 from unittest.mock import patch
 
 import torch
@@ -10,6 +11,7 @@ from torch import nn
 
 from hf_decentral import decentralize, gossip
 from tests.virtual_gpu import events
+from tests.virtual_gpu.install import fill_card
 
 RANK = int(os.environ["RANK"])
 GPU = torch.device("cuda", RANK)
@@ -21,6 +23,7 @@ ROWS = (288, *[128] * 5)  # the first has 31 % of the weights, as GPT-2's embedd
 @patch("hf_decentral.sync.gossip.machines._AVERAGE_ELEMENTS", 1 << 12)
 @patch("hf_decentral.sync.gossip.stream._CATCH_UP_BYTES", 1 << 13)
 @patch("hf_decentral.sync.transport.pinned._PAGE", 1 << 12)
+@fill_card()
 def check(hosts, dtype, averaging="stream(8, 2)"):
     torch.manual_seed(RANK)
     model = nn.ParameterList(torch.randn(rows, 128).to(GPU, dtype) for rows in ROWS)
@@ -59,6 +62,38 @@ def check(hosts, dtype, averaging="stream(8, 2)"):
     handle.transport.release()
 
 
+def train(full_from):
+    """Return the results of a run whose GPU is full from a step on, and the steps with its state there."""
+    torch.manual_seed(RANK)
+    model = nn.ParameterList([torch.randn(24, 16).to(GPU)])
+    model[0].grad = torch.randn(24, 16).to(GPU)
+    optimizer, hosts = torch.optim.SGD(model.parameters(), lr=0.1), tuple(range(dist.get_world_size()))
+    handle = gossip(decentralize(optimizer, "complete", averaging="stream(2, 2)", hosts=hosts, model=model))
+    results, on_gpu = [], []
+    for step in range(1, 13):
+        with fill_card() if step >= full_from else nullcontext():
+            optimizer.step()
+        shared = handle.exchange.model
+        on_gpu += [step] * all(x.is_cuda for x in (*shared.values, *shared.residuals.tensors.values()))
+        if step == 4:
+            assert not any(events.count(each, "sync") for each in events.steps[-3:])
+            with handle.averaged(model):
+                results.append(model[0].detach().cpu())
+        if step == 7:
+            results.append(handle.state_dict()["states"][0]["values"][0].clone())
+    handle.average_parameters(model)
+    handle.remove()
+    handle.transport.release()
+    return [*results, model[0].detach().cpu()], on_gpu
+
+
+def check_state_on_gpu():
+    """Check that the state leaves the GPU for an evaluation, a save or lack of room, and changes no bit."""
+    (expected, never), (results, on_gpu) = train(full_from=0), train(full_from=10)
+    assert (never, on_gpu) == ([], [3, 4, 6, 7, 9, 10, 11]), (never, on_gpu)
+    torch.testing.assert_close(results, expected, rtol=0, atol=0)
+
+
 if __name__ == "__main__":
     torch.cuda.set_device(GPU)
     dist.init_process_group("nccl")
@@ -67,3 +102,4 @@ if __name__ == "__main__":
     check(machines, torch.bfloat16)
     check(machines, torch.float32, "stream(5, 2, 3)")
     check((0,) * len(machines), torch.float32)
+    check_state_on_gpu()

@@ -7,9 +7,10 @@ Stage 3 cuts every parameter. Neither cuts at the end of a row.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Container, Iterator
+from contextlib import contextmanager
 from functools import partial
-from itertools import accumulate
+from itertools import accumulate, filterfalse
 from typing import Any, NamedTuple
 
 import torch
@@ -93,6 +94,8 @@ class Partition:
         zero = self._zero = engine.optimizer
         self._is_stage_3 = engine.zero_optimization_stage() == 3
         self._is_offloaded = zero.offload_optimizer if self._is_stage_3 else zero.cpu_offload
+        self._device = engine.device
+        self._persistent = list(zero.persistent_parameters) if self._is_stage_3 else []
         self.buffers: list[FlatBuffer] = []
         if self._is_stage_3:
             for k, params in enumerate(zero.fp16_groups):
@@ -110,18 +113,59 @@ class Partition:
         """Return the part of every trained parameter, with its master weights."""
         return [(part, part.view_in(buffer.weights)) for buffer in self.buffers for part in buffer.parts]
 
-    def copy_masters_to_model(self) -> None:
-        """Give the model the master weights of all processes. Collective inside the node."""
-        if not self._is_stage_3:
-            self._zero.update_lp_params()
-            return
-        self._copy_masters_to_stored_parts()
-        self._zero.checkpoint_event_epilogue()
+    @contextmanager
+    def gather_after_step(self) -> Iterator[None]:
+        """Return the context of ZeRO's step, which then leaves gathering the small parameters to its end.
 
-    def _copy_masters_to_stored_parts(self) -> None:
-        self._zero.checkpoint_event_prologue()  # frees the gathered parameters, which would stay as they are
+        ZeRO-3's own gather waits for all of the GPU's streams, and so for the messages between the nodes.
+        """
+        listed = self._zero.persistent_parameters if self._is_stage_3 else []
+        listed.clear()
+        try:
+            yield
+        finally:
+            listed.extend(self._persistent)
+        self._gather_persistent_parameters()
+
+    def _gather_persistent_parameters(self) -> None:
+        from deepspeed import comm
+
+        for p in filterfalse(is_gathered, self._persistent):
+            local = p.ds_tensor.data.to(self._device)
+            full = local.new_empty(len(local) * p.ds_process_group.size())
+            comm.allgather_fn(full, local, group=p.ds_process_group)
+            p.data, p.ds_status = full[: p.ds_numel].view(p.ds_shape), type(p.ds_status).AVAILABLE
+        if self._is_stage_3 and self._device.type != "cpu":
+            # The next pass gathers the other parameters on a stream that does not wait for this one.
+            torch.accelerator.current_stream().synchronize()
+
+    def copy_masters_to_model(self, unchanged: Container[Tensor] = ()) -> None:
+        """Give the model the master weights of all processes. Collective inside the node.
+
+        Args:
+            unchanged: parameters of which the model already has this process's part.
+        """
+        from deepspeed.runtime.utils import all_gather_dp_groups
+
+        self._copy_masters_to_stored_parts(unchanged)
+        if self._is_stage_3:
+            self._gather_persistent_parameters()
+            return
+        zero = self._zero
+        all_gather_dp_groups(
+            zero.bit16_groups_flat,
+            zero.parallel_partitioned_bit16_groups,
+            zero.real_dp_process_group,
+            zero.nccl_start_alignment_factor,
+            zero.allgather_bucket_size,
+        )
+
+    def _copy_masters_to_stored_parts(self, unchanged: Container[Tensor] = ()) -> None:
+        if self._is_stage_3:
+            self._zero.checkpoint_event_prologue()  # frees the gathered parameters, which would be stale
         for part, master in self.list_masters():
-            part.view_in_model().copy_(master)
+            if part.param not in unchanged:
+                part.view_in_model().copy_(master)
 
     def copy_model_aside(self) -> Callable[[], None]:
         """Copy the weights that come from other processes; return a function that restores the model.
@@ -129,7 +173,7 @@ class Partition:
         That function does not communicate. Call it when the master weights have their present values again.
         """
         if self._is_stage_3:
-            gathered = [(p, p.data, p.ds_status) for p in self._zero.persistent_parameters if is_gathered(p)]
+            gathered = [(p, p.data, p.ds_status) for p in self._persistent if is_gathered(p)]
             return partial(self._restore_partitioned_model, gathered)
         kept = [flat.data.to("cpu", copy=True) for flat in self._zero.bit16_groups_flat]
         return partial(self._restore_whole_model, kept)

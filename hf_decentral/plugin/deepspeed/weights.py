@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Container, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -68,7 +68,8 @@ class MasterSlices(WeightSlices):
         self._is_in_step, self._model_checksums = True, None
         try:
             self.refresh()
-            yield
+            with self._partition.gather_after_step():
+                yield
         finally:
             self._is_in_step = False
 
@@ -114,10 +115,11 @@ class MasterSlices(WeightSlices):
                 self._model_checksums = None
                 self.refresh()
 
-    def after_step(self, has_averaged: bool) -> None:
-        """Copy the master weights to the model again, if gossip has changed them since ZeRO's step."""
+    def after_step(self, has_averaged: bool, unchanged: Container[Tensor] = ()) -> None:
+        """Copy those master weights to the model again that gossip has changed since ZeRO's step."""
         if has_averaged:
-            self.publish()
+            skipped = {p for p, slices in self._rows.items() if all(rows in unchanged for rows in slices)}
+            self._partition.copy_masters_to_model(skipped)
 
     def _list_addresses(self) -> list[int]:
         return [buffer.weights.data_ptr() for buffer in self._partition.buffers]

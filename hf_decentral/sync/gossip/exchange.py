@@ -15,6 +15,8 @@ from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
+from torch import Tensor
+
 from hf_decentral.rounds import Round
 from hf_decentral.sync.gossip.bucket import BucketTransfer, ParameterBuckets
 
@@ -29,6 +31,7 @@ class WeightExchange(ABC):
         waits_before_step: whether :meth:`wait_until_step_can_run` leaves a step nothing to wait for.
         writes_before_update: whether :meth:`before_step` usually changes the weights.
         writes_after_update: whether a step may change them in another way than by that and the optimizer.
+        unchanged: slices that the last :meth:`after_step` is known to have left as they were.
         can_show_until_next_step: whether :meth:`show_until_next_step` may replace :meth:`end_training`.
         waiting_since: when the current interruptible wait began, or None. Other threads read it.
         rewrites: how often a lagging common model has made the exchange write weights between two steps.
@@ -38,6 +41,7 @@ class WeightExchange(ABC):
     waits_before_step = False
     writes_before_update = False
     writes_after_update = True
+    unchanged: frozenset[Tensor] = frozenset()
     can_show_until_next_step = False
     waiting_since: float | None = None
     rewrites = 0

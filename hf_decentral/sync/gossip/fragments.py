@@ -108,6 +108,11 @@ class FragmentQueue:
                 with self.stopwatch.time_block():
                     message.transfer.wait()
 
+    def list_due_params(self, step: int) -> list[Tensor]:
+        """Return the parameters that :meth:`advance` changes after optimizer step ``step``."""
+        due = [message for sent, message in self._messages.items() if sent + self._delay <= step]
+        return [message.model.params[chunk.parameter] for message in due for chunk in message.fragment]
+
     def advance(self, step: int) -> None:
         """Send the owners' replies, and apply the fragments, that are due after optimizer step ``step``."""
         self.wait_for_due(step)

@@ -1,6 +1,6 @@
 """The model that all workers of streamed gossip hold in common, and the arithmetic of one fragment.
 
-It stays in the host's memory. A GPU holds only the chunk that it is working on.
+It is in the host's memory. A GPU holds the chunk that it is working on, or during steps all, if they fit.
 """
 
 from __future__ import annotations
@@ -19,11 +19,13 @@ from hf_decentral.sync.gossip.averaging.stream import (
     Fragment,
     Turns,
     assign_owners,
+    choose_chunk_elements,
     list_chunks,
     split_message,
 )
 from hf_decentral.sync.gossip.averaging.vectors import get_state_dtype
 from hf_decentral.sync.gossip.edits import EditDetector
+from hf_decentral.sync.gossip.gpu_cache import GpuCache, Slot
 from hf_decentral.sync.gossip.residuals import Residuals
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
 from hf_decentral.sync.replicas.parameters import all_finite, to_local, view_with_worker_axis
@@ -50,6 +52,8 @@ class SharedModel:
         preview: the values of a copy that has caught up with the workers' present weights, or None.
         edits: finds the parameters that the script writes.
         residuals: what this process, as an owner, has yet to add to the values.
+        cache: has the values and residuals while they are on the GPU.
+        chunk_elements: the size of the largest chunk, or 0 for the default.
     """
 
     def __init__(
@@ -66,6 +70,8 @@ class SharedModel:
         widest = max((z.dtype for z in self.values), key=lambda kind: kind.itemsize)
         self.edits = EditDetector(self.params, self.device, widest)
         self.residuals = Residuals([], self.values, {})
+        self.cache = GpuCache()
+        self.chunk_elements = choose_chunk_elements(sum(z.numel() for z in self.values))
 
     @property
     def shown_values(self) -> list[Tensor]:
@@ -77,10 +83,28 @@ class SharedModel:
         progress = float(self.progress)  # this also waits for a GPU's writes to the values
         model = SharedModel(self.params, self._transport, {k: z.clone() for k, z in enumerate(self.values)})
         model.progress.fill_(progress)
+        model.chunk_elements = self.chunk_elements
         model.edits.mark(self.edits.list_edited())
         copies = {name: x.clone() for name, x in self.residuals.tensors.items()}
         model.residuals = Residuals(self.residuals.chunks, self.values, copies)
         return model
+
+    def find_reusable_values(self, params: Sequence[Tensor], edited: Collection[int]) -> dict[int, Tensor]:
+        """Return the values for a new model of ``params``, except those that are resized or ``edited``."""
+        self.cache.write_back()
+        pairs = enumerate(zip(self.params, self.values, strict=True))
+        known = {id(p): z for k, (p, z) in pairs if k not in edited}
+        return {
+            k: known[id(p)]
+            for k, p in enumerate(params)
+            if id(p) in known and known[id(p)].shape == view_with_worker_axis(p, self._transport).shape[1:]
+        }
+
+    def inherit_from(self, old: SharedModel) -> dict[str, Tensor]:
+        """Continue an earlier model, and return its residuals unless the rows change their owners."""
+        self.progress.copy_(old.progress)
+        self.cache, self.chunk_elements = old.cache, old.chunk_elements
+        return old.residuals.tensors if list(map(id, old.params)) == list(map(id, self.params)) else {}
 
     def accept_preview(self, gain: float) -> None:
         """Make the preview, a copy that has caught up, the shared model.
@@ -123,12 +147,9 @@ class SharedModel:
 
     def pin_values(self) -> None:
         """Pin the values and residuals of a GPU's parameters, so that their copies overlap with compute."""
-        if self.device.type != "cuda":
+        if self.device.type != "cuda" or self.values[0].is_cuda:
             return
-        residuals = self.residuals.tensors
-        slots: list[tuple[Any, int | str]] = [(self.values, k) for k in range(len(self.values))]
-        slots += [(residuals, name) for name in residuals]
-        slots = [(tensors, key) for tensors, key in slots if not tensors[key].is_pinned()]
+        slots = [(tensors, key) for tensors, key in self._list_slots() if not tensors[key].is_pinned()]
         nbytes = sum(tensors[key].nbytes for tensors, key in slots)
         if not has_free_host_memory(nbytes):
             warn_once(
@@ -140,15 +161,24 @@ class SharedModel:
         for tensors, key in sorted(slots, key=lambda slot: -slot[0][slot[1]].nbytes):
             tensors[key] = pool.copy(tensors[key])
 
+    def move_to_gpu_if_fits(self) -> None:
+        """Keep the values and residuals on the parameters' GPU, which spares each turn three copies."""
+        if self.device.type == "cuda" and all(p.device == self.device for p in self.params):
+            self.cache.fill_if_fits(self._list_slots(), self.device)
+
+    def _list_slots(self) -> list[Slot]:
+        slots: list[Slot] = [(self.values, k) for k in range(len(self.values))]
+        return slots + [(self.residuals.tensors, name) for name in self.residuals.tensors]
+
     def list_chunks(self) -> list[Chunk]:
         """Return chunks that cover all rows of the parameters."""
-        return list_chunks([z.shape for z in self.values])
+        return list_chunks([z.shape for z in self.values], self.chunk_elements)
 
     def plan_turns(self, schedule: StreamSchedule, owners: int = 0) -> Turns:
         """Return the timetable that says which chunks of the parameters are sent after each step."""
         if schedule.interval and self.device.type == "cuda":
             torch.cuda.empty_cache()  # factors need cuSOLVER, whose handles take memory outside torch's cache
-        return Turns([z.shape for z in self.values], schedule, owners)
+        return Turns([z.shape for z in self.values], schedule, owners, self.chunk_elements)
 
     # ---- one fragment ----
 
@@ -261,8 +291,10 @@ class SharedModel:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the shared values, their progress, and the indices of the edited parameters."""
+        self.cache.write_back()
         edited = self.edits.list_edited()  # this call also waits for a GPU's writes to the values
-        return {"values": list(self.values), "progress": float(self.progress), "edited": edited}
+        state = {"values": list(self.values), "progress": float(self.progress), "edited": edited}
+        return state | ({"chunk_elements": self.chunk_elements} if self.chunk_elements else {})
 
     @classmethod
     def from_state_dict(
@@ -281,6 +313,7 @@ class SharedModel:
             )
         model = cls(params, transport, dict(enumerate(state["values"])))
         model.progress.fill_(state["progress"])
+        model.chunk_elements = state.get("chunk_elements", 0)  # saved messages and residuals are cut by it
         model.edits.mark(state["edited"])
         return model
 

@@ -7,7 +7,7 @@ parameters are those slices, and the model computes from them. DDP and DeepSpeed
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
@@ -98,8 +98,8 @@ class WeightSlices:
     def before_update(self, has_averaged: bool) -> None:
         """Prepare the optimizer's update, before which gossip may have averaged the slices."""
 
-    def after_step(self, has_averaged: bool) -> None:
-        """Bring the model up to date at a step's end. Gossip may have averaged again since the update."""
+    def after_step(self, has_averaged: bool, unchanged: Container[Tensor] = ()) -> None:
+        """Bring the model up to date after a step. Gossip may have averaged all but ``unchanged`` again."""
 
     def set_aside(self) -> None:
         """Note that the slices are about to hold a common model, until :meth:`restore`."""

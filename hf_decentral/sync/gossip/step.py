@@ -114,7 +114,7 @@ class GossipStep:
             self.step += 1
         else:
             self.exchange.after_step()
-            self.slices.after_step(self.exchange.writes_after_update)
+            self.slices.after_step(self.exchange.writes_after_update, self.exchange.unchanged)
 
     def average_with_neighbours(self) -> None:
         """Average the current parameters with the neighbours', unless that is already done."""

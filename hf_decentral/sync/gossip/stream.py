@@ -37,6 +37,7 @@ from hf_decentral.sync.transport.processes import gather_from_all_processes
 from hf_decentral.utils.log import warn_once
 
 _MAX_CATCH_UP_ROUNDS = 4
+_PLACEMENT_STEPS = 3  # between two looks at the GPU's peak memory, which the first step does not reach
 _CATCH_UP_BYTES = 1 << 23  # of all machines' messages at once, which a GPU must hold
 
 
@@ -68,6 +69,7 @@ class Stream(WeightExchange):
         self._transport = gossip.transport
         self._slices = gossip.slices
         self._turns = Turns([], schedule)
+        self._turns_taken = 0
         self._loaded: dict[str, Any] = {}  # from a checkpoint, until the parameters are known
         self._has_caught_up = False
         self._shown = ExitStack()  # ends the context of show_common_model()
@@ -78,11 +80,13 @@ class Stream(WeightExchange):
         return self._outer.get_gain(self._gossip.step)
 
     @contextmanager
-    def _use_params(self) -> Iterator[list[Tensor]]:
+    def _use_params(self, is_step: bool = False) -> Iterator[list[Tensor]]:
         """Return a context that yields the exchanged parameters, with gradients turned off. Collective.
 
         It first restores the local weights, and any state loaded from a checkpoint.
         """
+        if self.model is not None and not is_step:  # an evaluation may need the GPU's memory
+            self.model.cache.write_back()
         self._gossip.reshard()
         with torch.inference_mode(False), torch.no_grad(), self._gossip.handle_peer_lost():
             if self._local is not None:
@@ -96,7 +100,7 @@ class Stream(WeightExchange):
     def before_step(self) -> None:
         """Restore the local weights, create the shared model if there is none, and set the update's gain."""
         self._gossip.start_postponed_exchange()
-        with self._use_params() as params:
+        with self._use_params(is_step=True) as params:
             if self._local is not None and not self.can_show_until_next_step:
                 warn_once(
                     "The script has written or loaded weights over the shared model of streamed gossip, "
@@ -119,6 +123,8 @@ class Stream(WeightExchange):
         gossip.step += 1
         self._outer.after_update()
         params = [] if gossip.buckets is None else gossip.buckets.list_untied_params()
+        if len(self.machines) == gossip.workers:  # otherwise all are averaged inside the machine
+            self.unchanged = frozenset(params).difference(self._in_flight.list_due_params(gossip.step))
         with gossip.handle_peer_lost():
             self.machines.average_inside(params, self._transport, gossip.step)
             if self.model is not None:
@@ -127,6 +133,9 @@ class Stream(WeightExchange):
     def _take_turn(self, model: SharedModel, step: int) -> None:
         self._has_caught_up = False
         model.preview = None
+        self._turns_taken += 1
+        if self._turns_taken % _PLACEMENT_STEPS == 0:
+            model.move_to_gpu_if_fits()
         self._in_flight.advance(step)
         model.edits.record_weights()
         if fragment := self._turns.get_fragment(step):
@@ -218,27 +227,14 @@ class Stream(WeightExchange):
 
         New, resized and edited parameters start from the workers' exact mean.
         """
-        known: dict[int, Tensor] = {}
-        if (old := self.model) is not None:
-            edited = self._gather_edited(old)
-            pairs = enumerate(zip(old.params, old.values, strict=True))
-            known = {id(p): z for k, (p, z) in pairs if k not in edited}
-        values = {
-            k: known[id(p)]
-            for k, p in enumerate(params)
-            if id(p) in known and known[id(p)].shape == view_with_worker_axis(p, self._transport).shape[1:]
-        }
+        old = self.model
+        values = {} if old is None else old.find_reusable_values(params, self._gather_edited(old))
         for p in find_differing([p for k, p in enumerate(params) if k not in values], self._transport):
             consensus.average_over_workers_(p, self._transport)
         self.model = None
         if params:
             model = SharedModel(params, self._transport, values)
-            residuals: dict[str, Tensor] = {}
-            if old is not None:
-                model.progress.copy_(old.progress)
-                if list(map(id, old.params)) == list(map(id, params)):  # otherwise rows change their owners
-                    residuals = old.residuals.tensors
-            self._adopt(model, residuals)
+            self._adopt(model, {} if old is None else model.inherit_from(old))
 
     # ---- the model of all workers ----
 

@@ -70,6 +70,12 @@ class PinnedPool:
         return taken.view(tensor.shape).copy_(tensor)
 
 
+def read_spare_gpu_bytes(device: torch.device, margin: float) -> float:
+    """Return the GPU memory that this process has not needed so far, less a share ``margin`` of all."""
+    within_reach = torch.cuda.mem_get_info(device)[0] + torch.cuda.memory_reserved(device)
+    return max(0.0, (1 - margin) * within_reach - torch.cuda.max_memory_allocated(device))
+
+
 def has_free_host_memory(nbytes: float) -> bool:
     """Return whether this machine, and its container, have so many bytes free for each of its processes."""
     free: int = psutil.virtual_memory().available

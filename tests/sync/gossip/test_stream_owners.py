@@ -229,6 +229,20 @@ def test_a_resume_is_exact_with_fragments_on_both_hops(stop, dtype, averaging):
     assert are_equal(resumed.weights(), whole.weights())
 
 
+@pytest.mark.parametrize("began_large", [False, True])
+def test_a_run_keeps_the_size_of_its_chunks_across_a_resume_and_a_new_schedule(began_large, monkeypatch):
+    module = "hf_decentral.sync.gossip.averaging.stream"
+    monkeypatch.setattr(f"{module}._MAX_CHUNK_ELEMENTS", 400)
+    monkeypatch.setattr(f"{module}._LARGE_MODEL_ELEMENTS", 0 if began_large else math.inf)
+    saved = (whole := make().train(4)).save()
+    largest = max(chunk.rows * chunk.columns for chunk in whole.handle.exchange.model.list_chunks())
+    assert (largest > 400) == began_large
+    change_schedule(whole.train(3))
+    monkeypatch.setattr(f"{module}._LARGE_MODEL_ELEMENTS", math.inf if began_large else 0)
+    change_schedule(resumed := make().load(saved).train(3))
+    assert are_equal(resumed.train(4).weights(), whole.train(4).weights())
+
+
 def test_a_run_with_direct_connections_resumes_through_ssh(monkeypatch):
     whole = make().train(20)
     saved, before = whole.save(), whole.evaluated()

@@ -54,6 +54,8 @@ from hf_decentral.sync.gossip.averaging.base import (
 )
 
 _MAX_CHUNK_ELEMENTS = 1 << 21  # bounds the temporaries on a GPU
+_LARGE_MODEL_ELEMENTS = 1 << 28  # in one process
+_LARGE_CHUNK_ELEMENTS = 7 << 20  # below 32 MiB, from which malloc would map each temporary of a CPU again
 _MIN_RANK = 2  # below it, most of a payload would be the factors' units
 _MIN_ROWS_FOR_COLUMN_SCALES = 256  # with fewer, a cut would add over 6 % to an owner's part
 
@@ -148,10 +150,16 @@ class Turns:
     Every owner gets about equally many bytes.
     """
 
-    def __init__(self, shapes: Sequence[Sequence[int]], schedule: StreamSchedule, owners: int = 0) -> None:
+    def __init__(
+        self,
+        shapes: Sequence[Sequence[int]],
+        schedule: StreamSchedule,
+        owners: int = 0,
+        chunk_elements: int = 0,
+    ) -> None:
         self._rows = [prod(shape[:1]) for shape in shapes]
         self._cycles: list[list[Fragment]] = []
-        for part in assign_owners(list_chunks(shapes), owners):
+        for part in assign_owners(list_chunks(shapes, chunk_elements), owners):
             self._add_cycles(part, schedule)
 
     def _add_cycles(self, chunks: Sequence[Chunk], schedule: StreamSchedule) -> None:
@@ -211,9 +219,14 @@ def _factorize(chunk: Chunk, share: float) -> Chunk:
     return chunk._replace(rank=rank) if rank >= _MIN_RANK else chunk
 
 
-def list_chunks(shapes: Sequence[Sequence[int]]) -> list[Chunk]:
+def choose_chunk_elements(model_elements: int) -> int:
+    """Return the size of a large model's chunks, each of which launches about 50 kernels; else 0."""
+    return _LARGE_CHUNK_ELEMENTS if model_elements >= _LARGE_MODEL_ELEMENTS else 0
+
+
+def list_chunks(shapes: Sequence[Sequence[int]], chunk_elements: int = 0) -> list[Chunk]:
     """Return all rows of parameters with these shapes, in chunks that are sent as signs."""
-    return list(_iterate_chunks(shapes))
+    return list(_iterate_chunks(shapes, chunk_elements or _MAX_CHUNK_ELEMENTS))
 
 
 def split_into_fragments(chunks: Sequence[Chunk], count: int) -> list[Fragment]:
@@ -260,11 +273,11 @@ def split_message(fragment: Sequence[Chunk], message: Tensor) -> Sequence[Tensor
     return message.split_with_sizes([chunk.payload_bytes for chunk in fragment], -1)
 
 
-def _iterate_chunks(shapes: Sequence[Sequence[int]]) -> Iterator[Chunk]:
+def _iterate_chunks(shapes: Sequence[Sequence[int]], chunk_elements: int) -> Iterator[Chunk]:
     for parameter, shape in enumerate(shapes):
         if not prod(shape):
             continue  # such as a shard of FSDP2 that got no rows
         rows, columns = prod(shape[:1]), prod(shape[1:])
-        most = max(1, _MAX_CHUNK_ELEMENTS // columns)
+        most = max(1, chunk_elements // columns)
         for first in range(0, rows, most):
             yield Chunk(parameter, first, min(most, rows - first), columns)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
@@ -129,7 +129,7 @@ class DDPSlices(WeightSlices):
         if has_averaged and self.moments is None:
             self.publish()
 
-    def after_step(self, has_averaged: bool) -> None:
+    def after_step(self, has_averaged: bool, unchanged: Container[Tensor] = ()) -> None:
         """Drop the slices' gradients, and exchange the changed rows among the node's processes."""
         for entry in self._division:
             entry.local.grad = None

@@ -1,0 +1,43 @@
+"""Keep streamed gossip's state on the GPU from step to step, if there is ample memory for it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from hf_decentral.sync.transport.pinned import read_spare_gpu_bytes
+
+Slot = tuple[Any, int | str]
+"""A list or dict, and the key of a tensor in it."""
+
+_MARGIN = 0.25  # of the GPU's memory. It is wide, since the cache only saves time and a batch may be longer.
+
+
+class GpuCache:
+    """Replaces tensors in the host's memory by copies on a GPU, and writes those back on request."""
+
+    def __init__(self) -> None:
+        self._originals: list[tuple[Slot, Tensor]] = []
+        self._peak_with_copies = 0
+
+    def fill_if_fits(self, slots: list[Slot], device: torch.device) -> None:
+        """Move the tensors to the GPU if its peak memory so far leaves room, and otherwise to the host."""
+        peak = torch.cuda.max_memory_allocated(device)
+        is_counted = self._originals or peak == self._peak_with_copies
+        needed = 0 if is_counted else sum(tensors[key].nbytes for tensors, key in slots)
+        if needed >= read_spare_gpu_bytes(device, _MARGIN):
+            self.write_back()
+        elif not self._originals:
+            for tensors, key in slots:
+                self._originals.append(((tensors, key), tensors[key]))
+                tensors[key] = tensors[key].to(device, non_blocking=True)
+
+    def write_back(self) -> None:
+        """Put the host's tensors back in their slots, with the present values."""
+        if self._originals:
+            self._peak_with_copies = torch.cuda.max_memory_allocated()
+        while self._originals:
+            (tensors, key), original = self._originals.pop()
+            tensors[key] = original.copy_(tensors[key])
