@@ -18,12 +18,15 @@ from hf_decentral.errors import LaunchError
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.optimizers.accum_adam import AccumAdam
 from hf_decentral.sync.codecs.gradients.formats import PLAIN
+from hf_decentral.sync.transport.pinned import read_spare_gpu_bytes
 from hf_decentral.utils.log import warn_once
 
 Part = Literal["weights", "gradients", "optimizer"]
 """The optimizer's part includes master weights and gossip's buffers."""
 
 ALL_PARTS: tuple[Part, ...] = ("weights", "gradients", "optimizer")
+_MARGIN = 0.1  # of the memory, for longer batches, fragmentation and NCCL's buffers
+_GOSSIP_COPIES = {PLAIN: 2, "bf16": 4, "fp16": 4}
 _EXPECTED = "each node holds the whole model, however many nodes there are"
 
 
@@ -39,6 +42,7 @@ class Footprint:
         copies: the further values for each trainable parameter; see :func:`count_state_copies`.
         sharded: the parts of which a GPU has only its share. Each GPU has all of the others.
         offloaded: the parts that are in the host's memory.
+        update_elements: how many gradients a GPU flattens and casts for the optimizer at once, at most.
     """
 
     trained: int
@@ -48,15 +52,17 @@ class Footprint:
     copies: int = 0
     sharded: Collection[Part] = ALL_PARTS
     offloaded: Collection[Part] = ()
+    update_elements: int = 0
 
     def count_node_bytes(self, parts: Iterable[Part], gpus: int) -> int:
         """Return the bytes that ``parts``, such as weights and gradients, take on a node of ``gpus`` GPUs."""
         state = self.master_bytes + self.copies * (self.master_bytes or self.weight_bytes)
         gradients = self.trained * self.weight_bytes
+        update = min(self.trained, gpus * self.update_elements) * (self.weight_bytes + self.master_bytes)
         sizes = {
             "weights": gradients + self.frozen_bytes,
             "gradients": gradients,
-            "optimizer": self.trained * state,
+            "optimizer": self.trained * state + update,
         }
         return sum(sizes[part] * (1 if part in self.sharded else gpus) for part in parts)
 
@@ -75,11 +81,10 @@ class Capacity(NamedTuple):
 
 
 def read_spare_bytes(device: torch.device, host_processes: int) -> float:
-    """Return the memory that this process has not needed so far: its GPU's, or its share of the host's."""
+    """Return the memory that this process can safely add: of its GPU, or of its share of the host."""
     if device.type != "cuda":
-        return float(psutil.virtual_memory().available / host_processes)
-    within_reach = torch.cuda.mem_get_info(device)[0] + torch.cuda.memory_reserved(device)
-    return max(0, within_reach - torch.cuda.max_memory_allocated(device))
+        return (1 - _MARGIN) * float(psutil.virtual_memory().available) / host_processes
+    return read_spare_gpu_bytes(device, _MARGIN)
 
 
 def count_state_copies(optimizer: Optimizer | None, settings: Settings) -> int:
@@ -88,8 +93,18 @@ def count_state_copies(optimizer: Optimizer | None, settings: Settings) -> int:
     has_window = isinstance(optimizer, AccumAdam) and all(g["accum"] != 1 for g in optimizer.param_groups)
     # auto takes plain gossip only if that fits, and streamed gossip keeps its shared model on the host.
     may_stream = settings.has_auto_topology and not settings.is_explicitly_set("averaging")
-    is_plain = settings.strategy.uses_gossip and settings.averaging == PLAIN and not may_stream
-    return moments + has_window + 2 * is_plain
+    has_buffers = settings.strategy.uses_gossip and not may_stream
+    return moments + has_window + has_buffers * _GOSSIP_COPIES.get(settings.averaging, 0)
+
+
+def warn_of_one_thread(footprint: Footprint, gpus: int) -> None:
+    """Warn if an offloaded optimizer has one thread, as launchers set it, on a node with cores for more."""
+    cores = (psutil.cpu_count(logical=False) or 1) // gpus
+    if "optimizer" in footprint.offloaded and torch.get_num_threads() == 1 and cores > 1:
+        warn_once(
+            "With CPU offload, each process updates and averages its weights on one thread. For faster "
+            f"steps, put `OMP_NUM_THREADS={cores}` before each node's command."
+        )
 
 
 def check_model_fits_node(

@@ -5,9 +5,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
+import torch
 from torch.optim import Optimizer
 
-from hf_decentral.job.planner.assumed import NominalClusterSpec, build_nominal_cluster_profile
+from hf_decentral.job.planner.assumed import (
+    COMBINE_PASSES,
+    STEP_PASSES,
+    NominalClusterSpec,
+    build_nominal_cluster_profile,
+)
 from hf_decentral.job.planner.cluster import Cluster
 from hf_decentral.job.planner.job import Job
 from hf_decentral.job.planner.measured import ModelWorkload
@@ -19,6 +25,8 @@ from hf_decentral.sync.transport.tunnel import is_tunnelled
 
 # A run does not count its micro-batches, so it suggests All-Reduce only if that wins without overlap.
 _FORWARD_SHARE = 0.99
+_THREAD_BYTES_PER_SECOND, _HOST_BYTES_PER_SECOND = 10e9, 150e9  # assumed bandwidths of the host's memory
+_MAX_OFFLOADED_SHARE = 0.8  # of a step, for an update on the host
 
 
 def read_job(state: RunState, optimizers: Sequence[Optimizer], hosts: Sequence[int]) -> Job:
@@ -32,6 +40,7 @@ def read_job(state: RunState, optimizers: Sequence[Optimizer], hosts: Sequence[i
     has_matrices = any(len(shape) > 1 for shape in shapes)  # ZeRO's parameters are flat
     # A lower bound on the bandwidth already includes the latency.
     latency = 0.0 if state.link is None or state.link.is_lower_bound else state.round_trip / 2
+    uses_gpu = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
     return Job(
         len(hosts),
         Cluster(link=serialize_rate(state.get_link_rate() or None), latency=latency, hosts=tuple(hosts)),
@@ -41,6 +50,7 @@ def read_job(state: RunState, optimizers: Sequence[Optimizer], hosts: Sequence[i
         has_accumadam=all(issubclass(kind, AccumAdam) for kind in state.optimizer_types),
         gpus_per_worker=processes // len(hosts),
         is_sharded=shards > 1,
+        is_offloaded=uses_gpu and all(shard.is_cpu for shard in local),
         is_relayed=is_tunnelled(),
     )
 
@@ -48,9 +58,15 @@ def read_job(state: RunState, optimizers: Sequence[Optimizer], hosts: Sequence[i
 def add_step_time(job: Job, seconds: float) -> Job:
     """Return the job with a step that computes for ``seconds``.
 
-    That time is divided among the passes and the update as ``plan`` divides it.
+    That time is divided among the passes and the update as ``plan`` divides it, unless the host updates.
     """
     figures = NominalClusterSpec(job.work.parameter_bytes / job.gpus_per_worker, step_seconds=seconds)
     gpu = build_nominal_cluster_profile(figures)
-    work = replace(job.work, local_seconds=gpu.work.local_seconds, combine_seconds=gpu.work.combine_seconds)
-    return replace(job, cluster=replace(job.cluster, compute=gpu.cluster.compute), work=work)
+    update, passes = gpu.work.local_seconds, gpu.cluster.distribution
+    if job.is_offloaded:
+        threads = job.gpus_per_worker * torch.get_num_threads()
+        bandwidth = min(threads * _THREAD_BYTES_PER_SECOND, _HOST_BYTES_PER_SECOND)
+        update = min(_MAX_OFFLOADED_SHARE * seconds, STEP_PASSES * job.work.parameter_bytes / bandwidth)
+        passes = passes.scaled((seconds - update) / passes.mean)
+    work = replace(job.work, local_seconds=update, combine_seconds=COMBINE_PASSES / STEP_PASSES * update)
+    return replace(job, cluster=replace(job.cluster, compute=passes.spec_string), work=work)

@@ -14,6 +14,7 @@ from hf_decentral.plugin.node_memory import (
     Footprint,
     check_model_fits_node,
     count_state_copies,
+    warn_of_one_thread,
 )
 from tests.streamed import record_warnings
 
@@ -43,6 +44,22 @@ def test_the_bytes_of_a_parameter(kind, topology, size):
     copies = count_state_copies(kind([torch.zeros(1)]), resolve_settings({"topology": topology}))
     for precision in ({}, {"weight_bytes": 2, "master_bytes": 4}):
         assert Footprint(1, copies=copies, **precision).count_node_bytes(ALL_PARTS, 8) == size
+
+
+def test_gossip_in_bf16_keeps_two_more_copies_than_plain_gossip():
+    assert count_state_copies(None, resolve_settings({"topology": "aer", "averaging": "bf16"})) == 4
+
+
+@pytest.mark.parametrize(
+    ("offloaded", "threads", "cores", "warns"),
+    [(ALL_PARTS, 1, 64, True), (ALL_PARTS, 4, 64, False), (ALL_PARTS, 1, 8, False), ((), 1, 64, False)],
+)
+def test_an_offloaded_optimizer_on_one_thread_gets_a_warning(offloaded, threads, cores, warns, monkeypatch):
+    monkeypatch.setattr("psutil.cpu_count", lambda logical: cores)
+    monkeypatch.setattr("torch.get_num_threads", lambda: threads)
+    with record_warnings() as warnings:
+        warn_of_one_thread(replace(LARGE, offloaded=offloaded), 8)
+    assert ["`OMP_NUM_THREADS=8`" in text for text in warnings] == [True] * warns
 
 
 def test_a_state_that_does_not_fit_gets_its_size_and_the_line_to_paste():

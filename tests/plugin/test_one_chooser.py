@@ -107,6 +107,14 @@ def test_weights_that_arrive_a_little_late_are_sent_in_bf16_and_not_streamed():
     assert choose_gossip(job).codec == "bf16"
 
 
+def test_offloaded_weights_are_averaged_at_the_speed_of_the_host(monkeypatch):
+    monkeypatch.setattr("torch.get_num_threads", lambda: 1)
+    _, on_gpu = describe_twice(2, bits=100)
+    on_host = add_step_time(replace(on_gpu, is_offloaded=True), 1.0)
+    assert on_host.work.combine_seconds == pytest.approx(60 * on_gpu.work.combine_seconds)
+    assert get_step_seconds(on_host) == pytest.approx(1.0, rel=1e-4)
+
+
 def test_gossip_that_does_not_fit_gives_way_to_the_stream():
     _, job = describe_twice(2, bits=100, gpus=2)
     assert choose_gossip(replace(job, spare_bytes=4 * NUMEL)).codec == "plain"

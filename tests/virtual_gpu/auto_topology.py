@@ -8,6 +8,7 @@ from accelerate import Accelerator
 from hf_decentral import DecentralizedPlugin
 from hf_decentral.plugin.trial import TRIAL_STEPS, StepTimingTrial
 from tests.streamed import launched
+from tests.virtual_gpu.install import CARD
 
 WIDTH, STEP_SECONDS = 256, 10.0
 
@@ -32,3 +33,5 @@ if __name__ == "__main__":
     assert [choose(bits) for bits in (100, 18, 1)] == ["plain", "bf16", "stream"]
     with patch("torch.cuda.mem_get_info", lambda device: (0, 0)):  # the card is full
         assert choose(100) == "stream"
+    with patch("torch.cuda.max_memory_allocated", lambda device=None: 0.95 * CARD.total_memory):
+        assert choose(100) == "stream"  # plain gossip would fit, but leave no margin

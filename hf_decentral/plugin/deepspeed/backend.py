@@ -20,9 +20,10 @@ from hf_decentral.plugin.deepspeed.nodes import IS_TRAINED, NodeGroups
 from hf_decentral.plugin.deepspeed.optimizer import ZeroOptimizer
 from hf_decentral.plugin.deepspeed.partition import Partition
 from hf_decentral.plugin.deepspeed.weights import MasterSlices, ZeroWeights
+from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT, count_messages
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 from hf_decentral.sync.handlers.state import StockJob
-from hf_decentral.sync.transport.processes import compute_ring_traffic_factor
+from hf_decentral.sync.transport.processes import compute_ring_traffic_factor, get_backend
 from hf_decentral.utils.method_wrappers import Method
 
 
@@ -48,12 +49,25 @@ class ZeroBackend(NodeBackend):
             if isinstance(item, Optimizer) and type(item).__module__.startswith("hf_decentral."):
                 configs.keep_optimizer(config, type(item).__name__)
         self._check_memory(args, config)
+        if self._overlaps_nccl_with_passes(config):
+            steps = config.get("gradient_accumulation_steps", "auto")
+            configs.avoid_device_waits(
+                config, accelerator.gradient_accumulation_steps if steps == "auto" else steps
+            )
         models, optimizers = len(accelerator._models), len(accelerator._optimizers)
         prepared = original(*args, **kwargs)
         del accelerator._optimizers[optimizers:]
         for engine in accelerator._models[models:]:
             self._connect_engine(engine)
         return prepared
+
+    def _overlaps_nccl_with_passes(self, config: dict[str, Any]) -> bool:
+        """Return whether NCCL sends between the nodes during the passes. No GPU waits for gloo."""
+        if get_backend(self._accelerator.device, self._groups.between) != "nccl":
+            return False
+        if self._settings.strategy.uses_gossip:
+            return not configs.is_optimizer_offloaded(config)
+        return self._settings.averaging == AUTO_FORMAT or count_messages(self._settings.averaging) > 1
 
     def _check_memory(self, items: tuple[Any, ...], config: dict[str, Any]) -> None:
         """Tell every node if a model among the objects to prepare will not fit one. Collective."""
@@ -62,6 +76,7 @@ class ZeroBackend(NodeBackend):
         for model in (item for item in items if isinstance(item, nn.Module)):
             footprint = memory.compute_footprint(model, config, copies)
             gpus, capacity = self._groups.inside.size(), node_memory.Capacity.read(self._accelerator.device)
+            node_memory.warn_of_one_thread(footprint, gpus)
             node_memory.check_model_fits_node(
                 footprint, gpus, capacity, self._handler.gather, memory.OFFLOAD_LINE
             )

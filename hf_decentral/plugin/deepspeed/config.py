@@ -135,6 +135,28 @@ def fit_config_to_node(config: Config) -> Config:
     return {key: value for key, value in config.items() if key != "train_batch_size"} | {ZERO: zero}
 
 
+def avoid_device_waits(config: Config, micro_batches: int) -> None:
+    """Edit a config so that DeepSpeed does not wait for all of a GPU's streams, and so for the network."""
+    timer = config.setdefault("timers", {}).setdefault("throughput", {})
+    if timer.setdefault("synchronized", False) and timer.get("enabled", True):
+        warn_once(
+            "With timers.throughput.synchronized, DeepSpeed waits for the traffic between nodes before each "
+            "pass. Remove that entry from its config to overlap the traffic with compute."
+        )
+    # The wait follows each backward pass. After a step's last one, there is nothing left to overlap.
+    elif config[ZERO].get("overlap_comm") and config[ZERO].get("stage") != 3 and micro_batches > 1:
+        config[ZERO]["overlap_comm"] = False
+        warn_once(
+            "DeepSpeed's overlap_comm is not used, since it makes each backward pass wait for the traffic "
+            "between nodes. To keep it on a fast network, set timers.throughput.synchronized to true."
+        )
+
+
+def is_optimizer_offloaded(config: Config) -> bool:
+    """Return whether the master weights and the optimizer are in the host's memory."""
+    return _read_entry(config, f"{ZERO}.offload_optimizer.device") not in (None, "none")
+
+
 def keep_optimizer(config: Config, name: str) -> None:
     """Edit a config so that DeepSpeed keeps the script's optimizer, ``name``, and builds no other."""
     check_optimizer_name(name)
@@ -148,7 +170,7 @@ def keep_optimizer(config: Config, name: str) -> None:
 
 def warn_if_optimizer_is_replaced(config: Config, name: str) -> None:
     """Warn if DeepSpeed will train with an optimizer of its own in place of the one of this name."""
-    is_offloaded = _read_entry(config, f"{ZERO}.offload_optimizer.device") not in (None, "none")
+    is_offloaded = is_optimizer_offloaded(config)
     if "optimizer" in config or (is_offloaded and config.get("zero_force_ds_cpu_optimizer", True)):
         warn_once(
             f"--optim {name} is not used: DeepSpeed builds its own optimizer. Remove the section "

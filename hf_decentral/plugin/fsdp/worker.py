@@ -65,6 +65,7 @@ class ShardedWorker:
         # A declared replica may span several hosts.
         places = self._handler.state.machines.places
         capacity = capacity._replace(host=capacity.host * max(1, len(set(places[:gpus]))))
+        node_memory.warn_of_one_thread(footprint, gpus)
         node_memory.check_model_fits_node(
             footprint, gpus, capacity, self._handler.gather, "fsdp_offload_params: true"
         )

@@ -80,6 +80,16 @@ def get_comm_device(device: torch.device) -> torch.device:
     return torch.device("cpu") if get_backend(device) in ("", _CPU_BACKEND) else device
 
 
+def check_can_send(tensor: Tensor, group: Any) -> None:
+    """Raise a LaunchError if a tensor is on the CPU, as under offloading, and the group lacks gloo."""
+    if tensor.is_cpu and not get_backend(tensor.device, group):
+        raise LaunchError(
+            f"a parameter or buffer is on the CPU, and the backend is {dist.get_backend_config(group)}",
+            "CPU tensors need gloo, which could not connect the workers",
+            "set GLOO_SOCKET_IFNAME to the network interface on every host, or keep the model on the GPU",
+        )
+
+
 def compute_ring_traffic_factor(group_size: int) -> float:
     """Return the multiple of a tensor's bytes that each member of a ring All-Reduce sends."""
     return 2 * (group_size - 1) / group_size
@@ -201,6 +211,8 @@ class ProcessTransport:
         """
         round, bucket = request.round, bucket if lane is None else lane
         peers = (self._peers and self._peers.get(round.fingerprint)) or self._find_round_peers(round)
+        if self._link is None and (peers.senders or peers.receivers):
+            check_can_send(request.payload, self._process_groups.rounds)
         if request.gathers:
             return self._start_gather(request, peers, step, bucket)
         if not peers.senders and not peers.receivers:
@@ -388,12 +400,7 @@ class ProcessTransport:
 
     def _run_collective(self, collective: Callable[..., object], tensor: Tensor) -> None:
         group = self._process_groups.calls
-        if tensor.is_cpu and not get_backend(tensor.device, group):
-            raise LaunchError(
-                f"a parameter or buffer is on the CPU, and the backend is {dist.get_backend_config(group)}",
-                "CPU tensors need gloo, which could not connect the workers",
-                "set GLOO_SOCKET_IFNAME to the network interface on every host, or keep the model on the GPU",
-            )
+        check_can_send(tensor, group)
         if tensor.is_cuda and self._process_groups.shared is not None:
             group = self._get_user_process_group(tensor)
         with self._waiter.translate_errors(self._list_other_workers(), -1):

@@ -47,6 +47,25 @@ def test_gathering_on_save_has_one_name(prefix):
     assert fitted[configs.ZERO] == {"stage": 3, "stage3_gather_16bit_weights_on_model_save": True}
 
 
+@pytest.mark.parametrize(
+    ("stage", "passes", "is_kept"), [(1, 2, False), (2, 2, False), (2, 1, True), (3, 2, True)]
+)
+def test_overlap_comm_gives_way_with_a_warning_where_it_would_wait_for_the_network(stage, passes, is_kept):
+    config = make_config(stage, {"overlap_comm": True})
+    with record_warnings() as read:
+        configs.avoid_device_waits(config, passes)
+    assert config[configs.ZERO]["overlap_comm"] == is_kept == ("overlap_comm" not in read())
+    assert config["timers"] == {"throughput": {"synchronized": False}}
+
+
+def test_a_config_that_asks_for_synchronized_timers_is_kept_with_a_warning():
+    config = make_config(2, {"overlap_comm": True}, {"timers": {"throughput": {"synchronized": True}}})
+    with record_warnings() as read:
+        configs.avoid_device_waits(config, 2)
+    assert config[configs.ZERO]["overlap_comm"] and config["timers"]["throughput"]["synchronized"]
+    assert "Remove that entry" in read()
+
+
 def test_older_names_of_offloading_are_read():
     zero = configs.resolve_aliases(make_config(3, {"cpu_offload": True, "cpu_offload_param": False}))[
         configs.ZERO

@@ -19,8 +19,10 @@ def check(billions, **zero):
 
 
 def test_the_stage_and_offloading_decide_what_fits():
-    assert "80.0 GB on each" in check(32, stage=3) and OFFLOAD_LINE in check(32, stage=3)
-    assert "136.0 GB on each" in check(32, stage=2)
+    assert "86.0 GB on each" in check(32, stage=3) and OFFLOAD_LINE in check(32, stage=3)
+    assert "80.6 GB on each" in check(32, stage=3, sub_group_size=1e8)
+    assert "86.0 GB on each" in check(32, stage=3, sub_group_size="auto")
+    assert "160.0 GB on each" in check(32, stage=2)
     assert not check(32, stage=3, offload_optimizer={"device": "cpu"}) and not check(8, stage=1)
     with pytest.raises(LaunchError, match=r"weights alone need 140\.0 GB"):
         check(70, stage=2)
