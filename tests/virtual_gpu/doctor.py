@@ -10,7 +10,7 @@ from hf_decentral.tools.bench import two_gpus, two_gpus_report
 RAISES, HANGS = "tunnel-full-plain", "tunnel-lora-plain"
 PASS = "direct-full-stock", "direct-lora-stock", "direct-lora_bf16-stock", "direct-full-int4"
 PASS += "direct-full-killed", "tunnel-lora-gossip", "tunnel-lora_bf16-subbit-idle", "tunnel-full-resumed"
-PASS += ("tunnel-full-stream",)
+PASS += "tunnel-full-stream", "tunnel-full-split"
 
 
 def train_with_faults(run, model, folder):

@@ -2,8 +2,10 @@
 
 import json
 import os
+import re
 import shutil
 import subprocess
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -206,6 +208,19 @@ def test_streamed_gossip_takes_little_gpu_memory_and_no_host_wait(python, machin
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
 
 
+def test_no_library_waits_for_the_device_while_messages_are_in_flight(python, tmp_path):
+    cases = map(":".join, product(("ddp", "fsdp", "zero2", "zero3"), ("plain", "stream", "split")))
+    ended = run_on_gpus(4, python, "overlap.py", tmp_path, *cases)
+    assert not ended.returncode and MARK not in ended.stderr, ended.stderr
+
+
+def test_zero_3_takes_the_manuals_memory_and_split_no_more_than_the_stream(python, tmp_path):
+    ended = run_on_gpus(4, python, "sharded_memory.py", tmp_path, "zero3:stream", "zero3:split")
+    assert not ended.returncode and MARK not in ended.stderr, ended.stderr
+    stream, split = map(float, re.findall(r"takes (\S+) bytes", ended.stdout))
+    assert 26 <= stream <= 27 and split <= 1.05 * stream, (stream, split)
+
+
 def test_fsdp_nodes_train_and_resume(python, tmp_path):
     ended = run_on_gpus(4, python, "fsdp_nodes.py", tmp_path)
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
@@ -237,7 +252,7 @@ def test_doctor_reports_on_two_gpus_despite_an_error_and_a_hang(python, tmp_path
         timeout=240,
     )
     block = ended.stdout
-    assert ended.returncode == 1 and "9 of 11 runs passed" in block, block + ended.stderr
+    assert ended.returncode == 1 and "10 of 12 runs passed" in block, block + ended.stderr
     assert block.startswith("```text\nhf-decentral ") and block.endswith("```\n")
     assert "1| RuntimeError: the planted cause" in block and "FAILED: no result within 1 s" in block
     assert "in train_with_faults" in block.partition("Last output of tunnel-lora-plain")[2]

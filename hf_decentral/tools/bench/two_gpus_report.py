@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from hf_decentral.launch.cluster.nccl import find_nccl_version
 from hf_decentral.launch.versions import get_library_versions, get_package_versions
-from hf_decentral.sync.codecs.gradients.formats import GRADIENT_ONLY, IDLE
+from hf_decentral.sync.codecs.gradients.formats import GRADIENT_ONLY, IDLE, SPLIT
 
 STEPS = 12
 RUN_MARK = "Starting the run "  # in a worker's log
@@ -20,7 +20,7 @@ _COARSEST = GRADIENT_ONLY[-1]
 # GPUs the full job has 0 in plain and resumed, 0.13 in int4, 0.59 in subbit(2) and 0.51 in gossip.
 _TOLERANCES = {"stock": 0.0, "plain": 0.02, "int4": 0.5, _COARSEST: 1.0, "gossip": 0.9, "resumed": 0.02}
 _TOLERANCES[_COARSEST + IDLE] = _TOLERANCES[_COARSEST]
-_TOLERANCES["stream"] = _TOLERANCES[_COARSEST]
+_TOLERANCES["stream"] = _TOLERANCES[SPLIT] = _TOLERANCES[_COARSEST]
 _COLUMNS = {"loss": ".4f", "distance": ".2g", "step_ms": ".0f", "peak_mib": ".1f", "sent_mib": ".2f"}
 
 
@@ -60,9 +60,11 @@ RUNS = (
     *(Run("direct", job, method) for method in ("stock", *_METHODS) for job in _JOBS),
     Run("direct", "lora_bf16", "stock"),
     *(Run("direct", job, _COARSEST + IDLE) for job in _ADAPTER_JOBS),
+    Run("direct", "full", SPLIT),
     Run("direct", "full", "killed"),
     *(Run("tunnel", job, method) for method in _METHODS for job in _JOBS),
     *(Run("tunnel", job, _COARSEST + IDLE) for job in _ADAPTER_JOBS),
+    Run("tunnel", "full", SPLIT),
     Run("tunnel", "full", "resumed"),
 )
 

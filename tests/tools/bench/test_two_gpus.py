@@ -62,4 +62,4 @@ def test_ctrl_c_keeps_the_block(monkeypatch, capsys):
     monkeypatch.setattr(two_gpus, "train_all", interrupt)
     with pytest.raises(KeyboardInterrupt):
         DoctorCommand(two_gpus=True).run()
-    assert "1 of 29 runs passed" in capsys.readouterr().out
+    assert "1 of 31 runs passed" in capsys.readouterr().out

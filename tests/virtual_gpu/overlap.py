@@ -1,0 +1,117 @@
+"""Check on two nodes of virtual GPUs that every library computes while the nodes' messages are in flight.
+
+The arguments are an output folder and cases such as ``zero3:stream``.
+"""
+
+import sys
+from contextlib import contextmanager
+from unittest.mock import patch
+
+import pytest
+import torch
+from transformers import TrainerCallback
+
+from hf_decentral.errors import LaunchError
+from hf_decentral.plugin.deepspeed.partition import Part
+from hf_decentral.plugin.running_job import read_job
+from hf_decentral.sync.transport import ProcessTransport, groups
+from hf_decentral.sync.transport.collectives import CollectivePipeline
+from hf_decentral.sync.transport.pinned import PinnedTensor
+from tests.plugin.deepspeed.runs import OFFLOAD
+from tests.virtual_gpu import events
+from tests.virtual_gpu.libraries import connect, open_trainer
+
+DEVICE_WAIT = "sync|synchronize"
+
+
+def spy_on(owner, name):
+    return patch.object(owner, name, autospec=True, side_effect=getattr(owner, name))
+
+
+@contextmanager
+def watch_gossip():
+    """Yield a function that counts the messages for which nothing has waited yet."""
+    with spy_on(ProcessTransport, "start") as sends, spy_on(ProcessTransport, "_wait_for_work") as waits:
+        yield lambda: sends.call_count - waits.call_count
+
+
+@contextmanager
+def watch_residuals():
+    """Yield the same for ``split``, and check that its residuals cross the bus on side streams."""
+    streams = []
+
+    def record_stream(name):
+        original = getattr(PinnedTensor, name)
+
+        def copy(*args):
+            streams.append(torch.cuda.current_stream().stream_id)
+            return original(*args)
+
+        return patch.object(PinnedTensor, name, copy)
+
+    with spy_on(CollectivePipeline, "submit") as submits, record_stream("read_into"), record_stream("write"):
+        yield lambda: len(submits.call_args.args[0]._pending) if submits.called else 0
+    steady = streams[len(streams) // 2 :]  # planning reads them on the default stream
+    assert steady and all(steady), streams
+
+
+def check_overlap(library, method):
+    """Check that from step 2 on, each pass has a message in flight, and nothing waits for the device."""
+    in_flight = []
+    watch, width = (watch_residuals, 128) if method == "split" else (watch_gossip, 32)
+    with watch() as count_messages, open_trainer(library, method, width) as (trainer, log):
+
+        def watch_backward(module, inputs, output):
+            output["loss"].register_hook(lambda _: in_flight.append(count_messages()))
+
+        trainer.model.register_forward_hook(watch_backward)
+        trainer.train()
+    assert len(in_flight) == 8 and min(in_flight[2:]) > 0, (library, method, in_flight)
+    device_waits = [key for step in log.events[1:] for key in step if key.startswith(DEVICE_WAIT)]
+    assert not device_waits, (library, method, device_waits)
+    if method == "stream":  # its shared model moves to the GPU in step 3, and stays there
+        assert [any("gpu_cache" in key for key in step) for step in log.events] == [False, False, True, False]
+
+
+def check_offload():
+    """Check that a step casts only a fragment's parameters again, and that the chooser knows of the host."""
+    counts = []
+
+    class CountCasts(TrainerCallback):
+        def on_step_begin(self, *args, **kwargs):
+            views.reset_mock()
+
+        def on_step_end(self, *args, **kwargs):
+            counts.append(views.call_count)
+            partition = trainer.plugin.handles[0].slices._partition
+            for part, master in partition.list_masters():
+                assert torch.equal(part.view_in_model().cpu(), master.bfloat16())
+
+    with (
+        spy_on(Part, "view_in_model") as views,
+        open_trainer("zero3", "stream", zero=OFFLOAD) as (trainer, _),
+    ):
+        trainer.add_callback(CountCasts())
+        trainer.train()
+    assert counts[1] == 0 and 0 < max(counts[2:]) < len(list(trainer.model.parameters())), counts
+    assert read_job(trainer.plugin.handler.state, [trainer.plugin.handles[0].optimizer], (0, 1)).is_offloaded
+
+
+@patch.object(groups, "_find_gloo_connection_error", lambda: "no route")
+def check_offload_without_gloo():
+    groups._gloo_problems.clear()
+    with (
+        open_trainer("zero2", "plain", zero=OFFLOAD) as (trainer, _),
+        pytest.raises(LaunchError, match="GLOO_SOCKET_IFNAME"),
+    ):
+        trainer.train()
+
+
+if __name__ == "__main__":
+    connect()
+    torch.cuda.synchronize()
+    assert events.count(events.steps[-1], DEVICE_WAIT) == 1
+    for case in sys.argv[2:]:
+        check_overlap(*case.split(":"))
+    check_offload()
+    check_offload_without_gloo()
