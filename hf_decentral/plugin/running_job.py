@@ -47,6 +47,7 @@ def read_job(state: RunState, optimizers: Sequence[Optimizer], hosts: Sequence[i
         ModelWorkload(size, _FORWARD_SHARE, shapes=shapes if has_matrices else ()),
         about={"dtype": str(max(local, key=lambda shard: shard.numel()).dtype)} if local else {},
         steps=state.planned_steps,
+        looks_ahead=state.looks_ahead,
         has_accumadam=all(issubclass(kind, AccumAdam) for kind in state.optimizer_types),
         gpus_per_worker=processes // len(hosts),
         is_sharded=shards > 1,

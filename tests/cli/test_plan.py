@@ -236,7 +236,7 @@ def test_all_weights_on_a_slow_link_get_streamed_gossip(typed, tmp_path: Path):
     path, launch = tmp_path / "plan.json", tmp_path / "launch.yaml"
     code, out, _ = typed(*job.split(), "--json", str(path), "--write", str(launch))
     assert code == 0 and "recommended: streamed gossip (--optim accumadam) reaches" in out
-    assert "launch's default, int4, would be only 0.02" in out and "Give --steps" in out
+    assert "launch's default, split, would be only 0.07" in out and "Give --steps" in out
     speedup = json.loads(path.read_text())["speedup_over_one_machine"]
     assert speedup == pytest.approx(2 / estimate_stream_ratio(Training(), 30), rel=0.05)
     settings = yaml.safe_load(launch.read_text())["mpirun_config"]
@@ -245,12 +245,12 @@ def test_all_weights_on_a_slow_link_get_streamed_gossip(typed, tmp_path: Path):
 
 
 def test_the_advice_to_stay_on_one_machine_names_subbit_where_that_would_win(typed):
-    job = ["--params", "124M", "--same-batch", "--hosts", "2", "--link", "50mbit"]
+    job = ["--params", "124M", "--same-batch", "--hosts", "2", "--link", "30mbit"]
     job += ["--topology", "allreduce", "--step-seconds"]
     _, out, _ = typed(*job, "4")
-    assert "stay on one machine" in out and "subbit may make the machines 1.28 times as fast" in out
+    assert "stay on one machine" in out and "subbit may make the machines 1.27 times as fast" in out
     _, out, _ = typed(*job, "4", "--averaging", "auto,subbit")
-    assert "1.28 times as fast as one machine" in out and "stay on" not in out
+    assert "1.27 times as fast as one machine" in out and "stay on" not in out
     assert "start with" not in out and "reaches one machine's loss with 50 % more steps" in out  # int4 loses
     _, out, _ = typed(*job, "0.1")
     assert "stay on one machine" in out and "subbit" not in out
@@ -269,16 +269,17 @@ def test_it_says_plainly_that_gossip_cannot_win(typed):
     assert "stay on" not in out
 
 
-@pytest.mark.parametrize(("link", "warns"), [("500mbit", True), ("1gbit", False)])
+@pytest.mark.parametrize(("link", "warns"), [("100mbit", True), ("500mbit", False)])
 def test_it_warns_if_the_default_format_loses_to_one_machine(typed, link, warns):
     _, out, _ = typed("--params", "1B", "--hosts", "2", "--link", link, "--step-seconds", "4")
-    assert ("launch's default, int4, would be only 0." in out) == warns
+    assert ("launch's default, split, would be only 0." in out) == warns
 
 
 def test_auto_stands_for_its_formats_and_the_choice_is_named(typed):
     asked = "--hosts", "2", "--link", "100mbit", "--topology", "allreduce", "--averaging", "auto,subbit"
     code, out, _ = typed(*SLOW, *asked)
-    assert code == 0 and "would take int4" in out and "allreduce+subbit" in out
+    assert code == 0 and "allreduce+subbit" in out
+    assert "would take split under Adam or AdamW, and otherwise int4" in out
 
 
 def test_from_a_calibrated_cluster(typed, file):

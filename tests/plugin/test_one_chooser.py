@@ -123,10 +123,25 @@ def test_gossip_that_does_not_fit_gives_way_to_the_stream():
 
 
 def test_the_lines_for_compression_are_printed_only_where_it_is_clearly_sooner():
-    lines = "\n  decentral_topology: allreduce\n  decentral_averaging: int"
+    lines = "\n  decentral_topology: allreduce\n  decentral_averaging: split"
     assert lines in recommend_gossip(describe_twice(4, bits=30)[1]).why
     assert "allreduce" not in recommend_gossip(describe_twice(4, bits=30, steps=10**6)[1]).why
     assert "allreduce" not in recommend_gossip(describe_twice(4, bits=0.25)[1]).why
+
+
+def test_the_lines_for_split_are_printed_where_it_is_sooner_and_fits():
+    _, job = describe_twice(4, bits=4)
+    chosen = recommend_gossip(job)
+    assert chosen.topology == "complete" and chosen.why.endswith("allreduce\n  decentral_averaging: split")
+    assert "split" not in recommend_gossip(replace(job, spare_bytes=NUMEL)).why
+
+
+def test_one_bit_is_advised_without_overlap_and_only_where_it_looks_ahead():
+    job = replace(describe_twice(8, bits=15)[1], spare_bytes=0.0)
+    assert recommend_gossip(job).why.endswith("int1")
+    [row] = [row for row in plan(job, topologies=["allreduce"]).rows if row.codec == "int1"]
+    assert row.wire_seconds == pytest.approx(8 * row.sent_bytes / (15 * NUMEL), rel=0.1)
+    assert not recommend_gossip(replace(job, looks_ahead=False)).why.endswith(("int1", "int2"))
 
 
 @pytest.mark.parametrize(

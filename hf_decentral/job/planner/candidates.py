@@ -14,8 +14,12 @@ from hf_decentral.errors import SettingsError, TopologyError
 from hf_decentral.job.config.strategy import ALLREDUCE
 from hf_decentral.job.planner.adapters import find_rank, is_declared_adapter
 from hf_decentral.job.planner.assumed import STEP_PASSES
-from hf_decentral.job.planner.codec_costs import compute_quantized_bytes_per_element, guess_transformer_shapes
-from hf_decentral.job.planner.measured import ClusterProfile, CompressionCost
+from hf_decentral.job.planner.codec_costs import (
+    compute_quantized_bytes_per_element,
+    guess_transformer_shapes,
+    plan_gradient_chunks,
+)
+from hf_decentral.job.planner.measured import ClusterProfile, CompressionCost, Shapes
 from hf_decentral.job.planner.units import DTYPES
 from hf_decentral.sync.chooser.ranking import choose_format
 from hf_decentral.sync.chooser.step_ratios import Training
@@ -24,12 +28,14 @@ from hf_decentral.sync.codecs.gradients.formats import (
     ADAPTER_CHOICES,
     AUTO_CHOICES,
     AUTO_FORMAT,
+    AUTO_SUGGESTIONS,
     FORMATS,
     GRADIENT_ONLY,
     IDLE,
     PLAIN,
     QUANTIZED,
     SAME_BYTES,
+    SPLIT,
     count_messages,
     get_gossip_compatible_averaging,
     is_gradient_format,
@@ -194,18 +200,38 @@ def estimate_quantizer_cost(profile: ClusterProfile, fmt: str) -> CompressionCos
 
 def _count_payload_share(profile: ClusterProfile, fmt: str) -> float:
     """Return the bytes of a quantized format as a share of the gradients' bytes."""
-    work, width = profile.work, get_parameter_dtype(profile).itemsize
-    shapes = work.shapes or guess_transformer_shapes(work.parameter_bytes / width)
     layout = profile.workers, profile.is_on_cpu, is_declared_adapter(profile)
-    return compute_quantized_bytes_per_element(shapes, fmt, *layout) / width
+    size = compute_quantized_bytes_per_element(_find_shapes(profile), fmt, *layout)
+    return size / get_parameter_dtype(profile).itemsize
+
+
+def count_early_messages(profile: ClusterProfile, fmt: str) -> float:
+    """Return the bytes that a format sends from a step's start on, over those that the step waits for."""
+    if count_messages(fmt) == 1:
+        return 0.0
+    layout = profile.workers, profile.is_on_cpu, is_declared_adapter(profile)
+    chunks = plan_gradient_chunks(_find_shapes(profile), fmt, *layout)
+    return sum(chunk.residual_bits for chunk in chunks) / sum(chunk.message_bits for chunk in chunks)
+
+
+def _find_shapes(profile: ClusterProfile) -> Shapes:
+    work = profile.work
+    return work.shapes or guess_transformer_shapes(
+        work.parameter_bytes / get_parameter_dtype(profile).itemsize
+    )
 
 
 def find_most_exact_equivalent(profile: ClusterProfile, fmt: str) -> str:
     """Return the more exact format that sends about as many bytes as ``fmt``, or else ``fmt`` itself."""
+    if fmt == SPLIT:
+        if find_rank(profile):
+            return find_most_exact_equivalent(profile, AUTO_SUGGESTIONS[-1] + IDLE)
+        # It gains by when it sends, unless all matrices are too thin for a second message.
+        return fmt if count_early_messages(profile, fmt) else find_most_exact_equivalent(profile, "int4")
     family = strip_arguments(fmt) if uses_adapter_format(fmt, find_rank(profile)) else fmt
     if family not in QUANTIZED:  # outside an adapter, arguments change the bytes
         return fmt
-    names = list(QUANTIZED)
+    names = [name for name in QUANTIZED if name != SPLIT]
     kept = names[0]
     for name in names[1 : names.index(family) + 1]:
         if _count_payload_share(profile, name) < SAME_BYTES * _count_payload_share(profile, kept):
@@ -293,7 +319,7 @@ def _list_default_averagings(profile: ClusterProfile) -> list[str]:
 
 def list_auto_formats(profile: ClusterProfile) -> tuple[str, ...]:
     """Return the formats among which ``auto`` chooses for this model."""
-    return (*AUTO_CHOICES, *ADAPTER_CHOICES) if find_rank(profile) else AUTO_CHOICES
+    return (*AUTO_CHOICES, *ADAPTER_CHOICES) if find_rank(profile) else (*AUTO_CHOICES, SPLIT)
 
 
 def predict_auto_choice(
@@ -307,7 +333,8 @@ def predict_auto_choice(
     quantized = filter(is_quantized, list_auto_formats(profile))
     if any(find_most_exact_equivalent(profile, name) not in step_seconds for name in quantized):
         return None
-    return choose_format(AUTO_FORMAT, step_seconds, training), choose_format(AUTO_FORMAT, step_seconds)
+    usual = {name: seconds for name, seconds in step_seconds.items() if name != SPLIT}
+    return choose_format(AUTO_FORMAT, step_seconds, training), choose_format(AUTO_FORMAT, usual)
 
 
 def merge_equivalent_formats(

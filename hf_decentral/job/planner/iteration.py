@@ -46,7 +46,7 @@ class SyncMethodSpec:
         order: ``"awc"``, ``"atc"`` or ``"cta"``; None: gradients are averaged, inside backward.
         late_by: extra steps that an exchange may stay in flight, beyond what its order needs.
         chunks: when each chunk of gradients is complete, and its share of the bytes; empty: as DDP's buckets.
-        early_messages: how many further messages of that size an All-Reduce sends from the step's start on.
+        early_messages: what an All-Reduce sends from the step's start on, in messages of that size.
     """
 
     topology: Topology | None = None
@@ -56,7 +56,7 @@ class SyncMethodSpec:
     late_by: int = 0
     owned: bool = False
     chunks: tuple[Piece, ...] = ()
-    early_messages: int = 0
+    early_messages: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -127,8 +127,15 @@ class StepTimeSimulator:
                     + exchange.overhead_seconds
                 )
                 ends[step + 1] = averaged + self._work.combine_seconds + self._work.local_seconds
-        self.sent_bytes = (1 + self._method.early_messages) * copies * self._payload_bytes / steps
+        if self._method.early_messages:
+            copies += steps * self._method.early_messages * self._early_costs.mean_payload_copies_sent
+        self.sent_bytes = copies * self._payload_bytes / steps
         return ends
+
+    @cached_property
+    def _early_costs(self) -> RoundCosts:
+        """The costs of sending residuals, which a host does not reduce uncompressed first."""
+        return estimate_quantized_all_reduce_costs(self._cluster, self._workers, np.inf)
 
     @property
     def _payload_bytes(self) -> float:
@@ -189,13 +196,20 @@ class StepTimeSimulator:
         """
         if not self._all_reduce_stages:
             self._overlapped_latency = float(costs.groups.latency.min()) if self._method.owned else 0.0
+            factor = self._method.early_messages
+            messages = [(self._early_costs, factor), (costs, 1.0)] if factor else [(costs, 1.0)]
             self._all_reduce_stages = [
-                (before, float(costs.groups.estimate_seconds(size)[0]) - self._overlapped_latency, after)
+                (
+                    before,
+                    float(links.groups.estimate_seconds(scale * size)[0]) - self._overlapped_latency,
+                    after,
+                )
+                for links, scale in messages
                 for before, size, after in self._bucket_costs
             ]
         encoded = arrived = decoded = -np.inf
-        early = [begin] * len(bucket_ready_times) * self._method.early_messages
-        stages = self._all_reduce_stages * (1 + self._method.early_messages)
+        stages = self._all_reduce_stages
+        early = [begin] * (len(stages) - len(bucket_ready_times))
         for ready, (before, seconds, after) in zip([*early, *bucket_ready_times], stages, strict=True):
             encoded = (ready if ready > encoded else encoded) + before  # max() takes three times as long
             arrived = (encoded if encoded > arrived else arrived) + seconds

@@ -17,7 +17,7 @@ from hf_decentral.job.planner.prices import find_given_ratio
 from hf_decentral.job.planner.stream import find_schedule
 from hf_decentral.job.planner.units import parse_bit_rate
 from hf_decentral.sync.chooser import step_ratios
-from hf_decentral.sync.codecs.gradients.formats import PLAIN
+from hf_decentral.sync.codecs.gradients.formats import PLAIN, SPLIT, SPLIT_BYTES
 from hf_decentral.sync.gossip.averaging import is_stream
 
 ASSUMED_GPU_TOKENS = 2048
@@ -39,6 +39,7 @@ class Job(ClusterProfile):
         is_relayed: whether all traffic passes the first machine, as through ssh.
         stream_figures: the fields of ``StreamConditions`` that a run has measured.
         given_ratios: the user's step ratios by name.
+        looks_ahead: whether other formats than ``split`` look ahead by default.
     """
 
     steps: int = 0
@@ -52,6 +53,7 @@ class Job(ClusterProfile):
     is_relayed: bool = False
     stream_figures: Mapping[str, Any] = field(default_factory=dict)
     given_ratios: Mapping[str, float] = field(default_factory=dict)
+    looks_ahead: bool = True
 
     @classmethod
     def from_profile(cls, profile: ClusterProfile, **facts: Any) -> Job:
@@ -89,7 +91,14 @@ class Job(ClusterProfile):
         return step_ratios.estimate_gossip_ratio(self.training, topology, averaging)
 
     def count_missing_bytes(self, topology: str, averaging: str) -> float:
-        """Return the memory that each GPU lacks for gossip's state. All-Reduce is taken to fit."""
+        """Return the memory that each GPU lacks for gossip or ``split``. Other formats are taken to fit."""
+        if averaging == SPLIT and not self.is_offloaded:
+            size = self.work.parameter_bytes
+            needed = SPLIT_BYTES * size / get_parameter_dtype(self).itemsize
+            if self.is_sharded:  # it has neither AccumAdam's window nor DDP's buckets
+                gpus = self.gpus_per_worker * min(count_workers_per_host(self))
+                needed = (needed - self.has_accumadam * size) / gpus
+            return max(0.0, needed - self.spare_bytes)
         if topology == ALLREDUCE:
             return 0.0
         buffers = count_gossip_copies(averaging) * self.work.parameter_bytes / self.gpus_per_worker

@@ -31,8 +31,10 @@ from hf_decentral.sync.chooser.ranking import TIE_RATIO as TIE_RATIO  # its rele
 from hf_decentral.sync.codecs.gradients.formats import (
     FORMATS,
     PLAIN,
+    SPLIT,
     get_gradient_format_title,
     is_quantized,
+    parse_format,
     strip_arguments,
 )
 from hf_decentral.sync.gossip.averaging import is_stream
@@ -200,7 +202,11 @@ def plan(
     )
     compared, left_out = _list_job_candidates(job, topologies, averagings)
     rows = predict_candidate_performance(job, compared, global_batch=global_batch, price=price)
-    reduced = {row.codec: row.step_seconds for row in rows if row.topology == ALLREDUCE}
+    reduced = {
+        row.codec: math.inf if row.missing_bytes else row.step_seconds
+        for row in rows
+        if row.topology == ALLREDUCE
+    }
     return PlannerResult(
         sorted(rows, key=lambda row: row.loss_adjusted_step_seconds),
         _make_recommendation(job, rows),
@@ -308,6 +314,10 @@ def recommend_gossip(job: Job) -> Recommendation:
     if tuned < row.steps_to_same_loss:  # a run does not know whether its model is pretrained
         why += f" in pre-training, which this estimate assumes (in fine-tuning, about {tuned:.2f})"
     reduced = predict_candidate_performance(job, _list_job_candidates(job, (), None)[0], interval=False)
+    if not job.looks_ahead:  # the step ratios below 4 bits assume that it does
+        reduced = [
+            each for each in reduced if each.codec == SPLIT or not parse_format(each.codec).row.look_ahead
+        ]
     why += _suggest_all_reduce(row, reduced[1:] if job.is_sharded else reduced)  # plain shards over all nodes
     topology = stream.TOPOLOGY if schedule else USUAL_TOPOLOGY
     return _build_recommendation_from_prediction(replace(row, topology=topology), why)

@@ -17,6 +17,7 @@ from hf_decentral.job.planner.adapters import find_rank, schedule_chunks
 from hf_decentral.job.planner.assumed import count_workers_per_host, limit_to_one_connection
 from hf_decentral.job.planner.candidates import (
     CandidateStrategy,
+    count_early_messages,
     estimate_averaging_cost,
     estimate_quantizer_cost,
     get_parameter_dtype,
@@ -38,7 +39,6 @@ from hf_decentral.job.planner.stream_costs import add_stream_waits, build_stream
 from hf_decentral.sync.codecs.gradients.formats import (
     PLAIN,
     count_hops_between_hosts,
-    count_messages,
     is_quantized,
 )
 from hf_decentral.sync.codecs.gradients.tiles import choose_chunk_size
@@ -255,7 +255,7 @@ def _build_quantized_all_reduce_method(profile: ClusterProfile, fmt: str) -> Syn
     width = get_parameter_dtype(profile).itemsize
     chunk_bytes = width * choose_chunk_size(round(profile.work.parameter_bytes / width))
     chunks = schedule_chunks(profile, fmt) if find_rank(profile) else ()
-    early = count_messages(fmt) - 1 if find_rank(profile) else 0
+    early = count_early_messages(profile, fmt)
     return SyncMethodSpec(
         coding=cost, bucket_bytes=chunk_bytes, owned=True, chunks=chunks, early_messages=early
     )

@@ -246,7 +246,7 @@ class RunReport:
         if self._offer is None or totals.waited_seconds is None:
             return
         if self._bits is not None and not self._settings.strategy.uses_gossip and is_quantized(averaging):
-            sent = self._bits.count_least_bytes(averaging)
+            sent = self._bits.count_least_bytes(averaging, self._state.get_run_conditions().has_adam)
         else:  # the totals begin with the second step
             sent = (totals.sent_bytes - totals.averaged_bytes) / max(1, totals.steps - 1)
         busy = step.spent["computing"]

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from hf_decentral.sync.chooser.step_ratios import Training, estimate_format_ratio
 from hf_decentral.sync.codecs.gradients import formats
 from hf_decentral.sync.codecs.gradients.adapters import find_adapter_rank, is_measured_adapter
-from hf_decentral.sync.codecs.gradients.tiles import Shapes, compute_bits_per_element
+from hf_decentral.sync.codecs.gradients.tiles import Shapes, choose_chunk_size, split_gradients_into_chunks
 from hf_decentral.sync.transport.processes import compute_ring_traffic_factor
 
 _FIRST, _SMALLEST = formats.AUTO_CHOICES[-1], formats.AUTO_SUGGESTIONS[-1]
@@ -24,16 +24,21 @@ class FormatBits:
     on_cpu: bool = False
 
     def count_bits(self, averaging: str) -> float:
-        """Return the bits a parameter in a quantized format, including scales, factors and vectors."""
-        fmt = formats.build_format(averaging)
-        messages = formats.count_messages(averaging) if find_adapter_rank(self.shapes) else 1
-        return messages * compute_bits_per_element(self.shapes, self.workers, fmt, self.on_cpu)
+        """Return the bits a parameter of a step's messages, including scales, factors and vectors."""
+        fmt, numel = formats.build_format(averaging), sum(map(math.prod, self.shapes.values()))
+        chunks = split_gradients_into_chunks(
+            self.shapes, choose_chunk_size(numel, self.on_cpu), self.workers, fmt
+        )
+        sends_residuals = formats.count_messages(averaging) > 1
+        return sum(chunk.message_bits + sends_residuals * chunk.residual_bits for chunk in chunks) / numel
 
-    def count_least_bytes(self, averaging: str) -> float:
-        """Return a machine's bytes in a step of a quantized format; 0 if a smaller one may yet be chosen."""
-        starts_smallest = averaging == formats.AUTO_FORMAT and not find_adapter_rank(self.shapes)
-        if formats.list_choices(averaging) and not starts_smallest:
+    def count_least_bytes(self, averaging: str, has_adam: bool = False) -> float:
+        """Return a machine's fewest bytes in a step of a quantized format; 0 if they are not known yet."""
+        is_auto_of_full_model = averaging == formats.AUTO_FORMAT and not find_adapter_rank(self.shapes)
+        if formats.list_choices(averaging) and not is_auto_of_full_model:
             return 0.0
+        if is_auto_of_full_model and has_adam:
+            averaging = formats.SPLIT
         numel = sum(map(math.prod, self.shapes.values()))
         return numel * self.count_bits(averaging) / 8 * compute_ring_traffic_factor(self.hosts)
 

@@ -37,7 +37,6 @@ TIMED_STEPS = 4  # the fastest counts, since others may compile, evaluate or sav
 _WORTH_SUGGESTING = 0.1  # of a step
 _SLOW_TRANSFER = 1.0  # seconds a step; if int4 takes longer, an adapter's first steps are sent below 4 bits
 _ADAM_OF_BITSANDBYTES = "bitsandbytes.optim.adam", "bitsandbytes.optim.adamw"  # modules
-_SPLIT_BYTES = 6  # for each element: the look-ahead's offset, the signs in flight, and a margin
 _COMPILED_WORK = 0.6  # of the eager quantizer's time, by benchmarks/quantizer_cost.py
 _SOCKET_SECONDS_PER_BYTE = 1e-9  # of a processor, to send one byte and receive one
 
@@ -203,7 +202,7 @@ class FormatChooser:
             return False
         if not step_model.count_residual_bytes(self.reducers, formats.SPLIT):
             return False  # all matrices are too thin for it
-        needed = _SPLIT_BYTES * sum(sum(own.sizes.values()) for own in self.reducers)
+        needed = formats.SPLIT_BYTES * sum(sum(own.sizes.values()) for own in self.reducers)
         # An optimizer may be offloaded to the host.
         return has_free_host_memory(needed) and (
             not self._like.is_cuda or needed <= self._count_free_gpu_bytes()

@@ -112,6 +112,7 @@ class RunState:
     differences: dict[str, list[str]] = field(default_factory=dict)
     has_other_data: bool = False
     stock: StockJob = StockJob()
+    looks_ahead: bool = True  # by default, in other formats than split
 
     @property
     def spans_machines(self) -> bool:

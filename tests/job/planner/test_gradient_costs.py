@@ -11,6 +11,7 @@ from hf_decentral.errors import SettingsError
 from hf_decentral.job.planner.candidates import CandidateStrategy, estimate_quantizer_cost
 from hf_decentral.job.planner.codec_costs import measure_quantizer_costs
 from hf_decentral.job.planner.measured import CompressionCost, read_cluster_file, write_cluster_file
+from hf_decentral.job.planner.plan_settings import PlanSettings
 from hf_decentral.job.planner.planning import plan, recommend_strategy
 from hf_decentral.job.planner.predict import predict_candidate_performance
 from hf_decentral.job.planner.prices import validate_steps_to_loss_ratios
@@ -38,6 +39,7 @@ def test_predicted_bytes_are_those_of_the_messages(code):
     messages = sum(
         next(reduction.iter_all_reduce_collectives(piece, flat)).tensor.nbytes for piece in reduction.chunks
     )
+    messages += sum(piece.residual_bits for piece in reduction.list_residual_chunks()) / 8
     measured = cluster(shapes=SHAPES, parameter_bytes=sum(g.nbytes for g in flat.values()))
     [row] = predict_candidate_performance(measured, [CandidateStrategy("allreduce", code)], interval=False)
     assert row.sent_bytes == pytest.approx(2 * 3 / 4 * messages)
@@ -73,6 +75,24 @@ def test_one_bit_is_advised_only_where_it_wins():
     slow = dict.fromkeys(("int1", "int2"), CompressionCost(0.05, 2.0, 1.0))
     assert advised(cluster(link="50mbit", gradient_codings=slow)) == "int4"
     assert advised(cluster(link="50mbit", shapes=((8, 1024),) * 610)) == "int4"
+
+
+@pytest.mark.parametrize("gpus", [1, 8])
+def test_split_hides_its_second_message_until_the_link_is_full(gpus):
+    def predict(link, **more):
+        flags = {"params": "1B", "hosts": 2, "step_seconds": 4, "step_cv": 0, "accumulation": 16} | more
+        job, _ = PlanSettings(
+            link=link, workers_per_host=gpus, intra_link="pcie", **flags
+        ).load_cluster_profile()
+        planned = plan(job, topologies=["allreduce"])
+        return planned, next(row.step_seconds for row in planned.rows if row.codec == "split")
+
+    planned, seconds = predict("500mbit")  # 2 bits for each parameter and step
+    assert planned.recommendation.codec == "split" and planned.auto_choice == ("split", "int4")
+    assert seconds < 1.1 * predict("100gbit")[1]
+    assert 11 < predict("100mbit")[1] < 14
+    tight, _ = predict("500mbit", gpu_memory=21)
+    assert tight.recommendation.codec != "split" and tight.auto_choice == ("int4", "int4")
 
 
 def test_one_bit_is_compared_by_default():

@@ -33,6 +33,13 @@ def test_the_start_line_has_the_bits(model, averaging, words):
     assert model.describe(averaging).endswith(words)
 
 
+def test_both_messages_of_split_count():
+    assert 1 < FULL.count_bits("split") - FULL.count_bits("subbit(32)") < 1.15
+    assert adapter(16).count_bits("split") == 2 * adapter(16).count_bits("subbit")
+    assert FULL.count_least_bytes("auto", has_adam=True) == FULL.count_least_bytes("split")
+    assert FULL.count_least_bytes("auto") == FULL.count_least_bytes("int4")
+
+
 def test_a_smaller_format_exists_only_where_it_sends_less():
     assert all(adapter(16).has_smaller_format(name) for name in ("bf16", "int8", "auto", "int1"))
     assert not adapter(16).has_smaller_format("subbit(2)") and FULL.has_smaller_format("subbit(2)")

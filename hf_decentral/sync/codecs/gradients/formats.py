@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 PLAIN, AUTO_FORMAT = "plain", "auto"
 SPLIT = "split"
 """The format that sends most of a gradient during the next step. ``auto`` may choose it too."""
+SPLIT_BYTES = 6  # of memory for each element: the look-ahead's offset, the signs in flight, and a margin
 AUTO_CHOICES = PLAIN, "bf16", "int8", "int4"
 """The formats among which ``auto`` chooses, the most exact first."""
 AUTO_SUGGESTIONS = "int1", "subbit"
