@@ -56,8 +56,9 @@ class GossipOffer:
         if gain < NOTICEABLE:
             return ""
         return (
-            f"{PREFIX} this run will be slower than one machine: a step sends {format_with_unit(sent, 'B')}, "
-            f"which takes {format_seconds(transfer)} on this link, and computes for {format_seconds(busy)}. "
+            f"{PREFIX} this run will be slower than one machine: a step sends at least "
+            f"{format_with_unit(sent, 'B')}, which takes {format_seconds(transfer)} on this link, "
+            f"and computes for {format_seconds(busy)}. "
             f"{name.capitalize()} should be faster than one machine, with about {ratio:g} times the "
             f"steps: start a new run with {self.flags}."
         )

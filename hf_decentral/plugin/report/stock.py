@@ -22,7 +22,7 @@ def describe_gain_over_stock(step: float, choices: StockSteps, step_ratio: float
     if step_ratio != 1:
         adjusted = _format_range(*(f"{seconds / step / step_ratio:.2f}" for seconds in (shortest, longest)))
         text += f", or {adjusted} to the same loss with {step_ratio:g} times the steps"
-    return text + ", so the stock job is faster" * (round(longest / step / step_ratio, 2) < 1)
+    return f"{text}, so the stock job is faster" if round(longest / step / step_ratio, 2) < 1 else text
 
 
 def describe_stock_steps(choices: StockSteps) -> str:

@@ -79,7 +79,7 @@ def test_fault_tolerant_gossip_is_told_of_bf16():
 
 def test_the_first_warning_needs_a_certain_loss_and_a_stream_that_wins():
     offer = make_offer(16)
-    assert "sends 8 MB, which takes 16 s" in offer.warn_of_slow_link(8e6, 1.0, 2.0)
+    assert "sends at least 8 MB, which takes 16 s" in offer.warn_of_slow_link(8e6, 1.0, 2.0)
     assert not offer.warn_of_slow_link(9e5, 1.0, 2.0)
     assert not offer.warn_of_slow_link(8e6, 1.0, 1.1)
     assert not make_offer(1600, steps=50).warn_of_slow_link(8e6, 1.0, 2.0)
@@ -141,10 +141,11 @@ def _train_on_a_slow_link(rank, folder):
 @pytest.mark.processes
 def test_runs_warn_in_their_first_steps_and_a_streamed_one_counts_its_steps(tmp_path):
     (reduced, gossiped, streamed, automatic), others = run(2, _train_on_a_slow_link, str(tmp_path))
-    warning = r"slower than one machine: a step sends (\S+) kB.*new run with (.*)\."
+    warning = r"slower than one machine: a step sends at least (\S+) kB.*new run with (.*)\."
     flags = "--optim accumadam --topology auto, and without --averaging"
     [(size, advice)] = re.findall(warning, reduced)
-    assert float(size) == pytest.approx(256 * 256 / 2e3, rel=0.15) and advice == flags
+    split_bits = 1.5  # auto may yet choose that format
+    assert float(size) == pytest.approx(256 * 256 * split_bits / 8e3, rel=0.15) and advice == flags
     assert re.findall(warning, gossiped) == [("262", flags)]
     assert (
         f"same loss with {estimate_gossip_ratio(Training(has_accumadam=False)):g} times the steps" in gossiped
