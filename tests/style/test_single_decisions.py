@@ -40,6 +40,8 @@ def test_only_the_table_and_the_plots_colours_name_a_format_that_gossip_lacks():
             for place, node in places(INSIDE, ast.Constant)
             if node.value in (averaging, f"allreduce+{averaging}")
         }
+        if averaging == "split":  # also the name of an argument
+            named.discard("hf_decentral/_former/timing_signatures.py")
         assert named <= {"hf_decentral/sync/codecs/gradients/formats.py", "hf_decentral/utils/pictures.py"}
 
 
