@@ -334,10 +334,12 @@ class QuantizedAllReduce:
         for unit, members in units.items():
             if unit not in self._mean.reducers:
                 self._mean.plan({name: x.shape for name, x in members.items()}, device, self._numel, unit)
-            staged = {name: x.to(device) for name, x in members.items()}
+            staged = {name: x.to(device, non_blocking=True) for name, x in members.items()}
             self._average_unit(unit, {name: x.view(-1) for name, x in staged.items()})
             for name, gradient in members.items():
-                gradient.copy_(staged[name])
+                gradient.copy_(staged[name], non_blocking=True)
+        if offloaded:
+            torch.accelerator.current_stream().synchronize()  # the host reads the means next
         self._mean.finish_step(self._pipeline.gather_in_shard_group)
 
     def _average_unit(self, unit: str, gradients: Mapping[str, Tensor]) -> None:
