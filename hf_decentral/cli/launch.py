@@ -120,7 +120,7 @@ class LaunchCommand:
         **_SETTINGS_PANEL,
     )
     averaging: str = option(
-        "The compression format: auto, plain, bf16, int8, int4, int2, int1, subbit and others. Default: "
+        "The compression format: auto, plain, bf16, int8, int4, split, int1, subbit and others. Default: "
         "auto, but plain (uncompressed) if you name a topology.",
         "",
         metavar="NAME",

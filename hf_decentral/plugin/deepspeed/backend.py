@@ -51,6 +51,8 @@ class ZeroBackend(NodeBackend):
         self._check_memory(args, config)
         if self._overlaps_nccl_with_passes(config):
             steps = config.get("gradient_accumulation_steps", "auto")
+            if self._settings.averaging == AUTO_FORMAT:
+                steps = 1  # keeps overlap_comm, since auto may choose a format that sends only after backward
             configs.avoid_device_waits(
                 config, accelerator.gradient_accumulation_steps if steps == "auto" else steps
             )

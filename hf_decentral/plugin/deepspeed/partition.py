@@ -7,6 +7,7 @@ Stage 3 cuts every parameter. Neither cuts at the end of a row.
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -130,11 +131,17 @@ class Partition:
     def _gather_persistent_parameters(self) -> None:
         from deepspeed import comm
 
+        by_dtype = defaultdict(list)
         for p in filterfalse(is_gathered, self._persistent):
-            local = p.ds_tensor.data.to(self._device)
-            full = local.new_empty(len(local) * p.ds_process_group.size())
-            comm.allgather_fn(full, local, group=p.ds_process_group)
-            p.data, p.ds_status = full[: p.ds_numel].view(p.ds_shape), type(p.ds_status).AVAILABLE
+            by_dtype[p.ds_tensor.dtype].append(p)
+        for params in by_dtype.values():
+            group, shards = params[0].ds_process_group, [p.ds_tensor.data.to(self._device) for p in params]
+            local = torch.cat(shards)
+            gathered = local.new_empty(group.size(), len(local))
+            comm.allgather_fn(gathered.view(-1), local, group=group)
+            for p, full in zip(params, torch.split(gathered, list(map(len, shards)), 1), strict=True):
+                p.data = full.flatten()[: p.ds_numel].clone().view(p.ds_shape)
+                p.ds_status = type(p.ds_status).AVAILABLE
         if self._is_stage_3 and self._device.type != "cpu":
             # The next pass gathers the other parameters on a stream that does not wait for this one.
             torch.accelerator.current_stream().synchronize()

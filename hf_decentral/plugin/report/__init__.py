@@ -374,7 +374,8 @@ class RunReport:
         run = replace(run, compares_with_stock=not (is_under_our_launcher() or self._settings.same_batch))
         if (bits := self._bits) is not None:
             run = replace(run, has_smaller_format=bits.has_smaller_format(self._get_format()))
-            if state.get_run_conditions().has_known_optimizer:
+            conditions = state.get_run_conditions()
+            if conditions.has_known_optimizer or conditions.has_adam:
                 run = replace(run, step_ratio=bits.get_step_ratio(self._get_format(), state.planned_steps))
         return self._add_batch_shares_to_summary(self._add_gossip_costs(run, stage))
 

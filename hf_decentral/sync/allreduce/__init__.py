@@ -7,7 +7,7 @@ The main modules::
     mean.py         cuts the gradients into chunks, and submits each when it is complete
     reduction.py    the arithmetic and the collectives of one chunk
     residuals.py    where the rounding errors wait for the next step
-    residual_signs.py  sends those errors during the next step, for ``split``
+    residual_signs.py  sends those errors during the next step, for ``split`` (split_guard.py)
     look_ahead.py   offsets the lag of one-bit gradients
     choice.py       chooses the format under ``auto`` and ``subbit`` (step_model.py)
 """

@@ -28,7 +28,7 @@ from hf_decentral.sync.codecs.gradients.tiles import Shapes, compute_bits_per_el
 from hf_decentral.sync.transport.collectives import CollectiveKind, Steps, UncountedRequest, WorkerPosition
 from hf_decentral.sync.transport.layout import get_staged_backend
 from hf_decentral.sync.transport.link_test import measure_link_bandwidth
-from hf_decentral.sync.transport.pinned import has_free_host_memory
+from hf_decentral.sync.transport.pinned import has_free_host_memory, read_spare_gpu_bytes
 from hf_decentral.sync.transport.processes import compute_ring_traffic_factor
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.log import PREFIX, format_seconds, format_with_unit, print_status
@@ -37,6 +37,7 @@ TIMED_STEPS = 4  # the fastest counts, since others may compile, evaluate or sav
 _WORTH_SUGGESTING = 0.1  # of a step
 _SLOW_TRANSFER = 1.0  # seconds a step; if int4 takes longer, an adapter's first steps are sent below 4 bits
 _ADAM_OF_BITSANDBYTES = "bitsandbytes.optim.adam", "bitsandbytes.optim.adamw"  # modules
+_MARGIN = 0.1  # of a GPU's memory, for batches that are longer than those so far
 _COMPILED_WORK = 0.6  # of the eager quantizer's time, by benchmarks/quantizer_cost.py
 _SOCKET_SECONDS_PER_BYTE = 1e-9  # of a processor, to send one byte and receive one
 
@@ -52,6 +53,7 @@ class RunConditions(NamedTuple):
         step_costs: this worker's recent steps as multiples of an average one, by their tokens; latest first.
         planned_steps: the run's length, or 0 if it is unknown.
         has_adam: whether all optimizers are Adam or AdamW, with which ``split`` was measured.
+        suits_split: whether the script's steps allow that format; see split_guard.py.
     """
 
     link_rate: float = 0.0
@@ -61,6 +63,7 @@ class RunConditions(NamedTuple):
     step_costs: tuple[float, ...] = ()
     planned_steps: int = 0
     has_adam: bool = False
+    suits_split: bool = False
 
 
 @dataclass
@@ -198,27 +201,22 @@ class FormatChooser:
 
     def _suits_split(self) -> bool:
         """Return whether ``split`` is known to train this model well, and fits beside the residuals."""
-        if not self.conditions.has_adam or any(own.has_masked_gradient for own in self.reducers):
+        if not (self.conditions.has_adam and self.conditions.suits_split):
             return False
         if not step_model.count_residual_bytes(self.reducers, formats.SPLIT):
             return False  # all matrices are too thin for it
         needed = formats.SPLIT_BYTES * sum(sum(own.sizes.values()) for own in self.reducers)
         # An optimizer may be offloaded to the host.
         return has_free_host_memory(needed) and (
-            not self._like.is_cuda or needed <= self._count_free_gpu_bytes()
+            not self._like.is_cuda or needed <= read_spare_gpu_bytes(self._like.device, _MARGIN)
         )
-
-    def _count_free_gpu_bytes(self) -> int:
-        device = self._like.device
-        within_reach = torch.cuda.mem_get_info(device)[0] + torch.cuda.memory_reserved(device)
-        return within_reach - torch.cuda.max_memory_allocated(device)
 
     def _has_memory_for_residuals(self) -> bool:
         numel, device = sum(sum(own.sizes.values()) for own in self.reducers), self._like.device
         if device.type != "cuda" or self.reducers[0].offloads:
             return fits_host_memory(numel, self.position.workers_per_host)
         copies = 1 + 1 / self.position.workers_per_host  # one is for a checkpoint
-        return copies * numel * self._like.itemsize <= self._count_free_gpu_bytes()
+        return copies * numel * self._like.itemsize <= read_spare_gpu_bytes(device, 0.0)
 
     def _measure_link_rate(self) -> float:
         def average_(values: Tensor) -> None:

@@ -243,7 +243,7 @@ class QuantizedAllReduce:
 
         @_disable_dynamo
         def send(module: nn.Module, inputs: Any) -> None:
-            if module.training and torch.is_grad_enabled():
+            if getattr(module, "module", module).training and torch.is_grad_enabled():
                 self.send_residuals()
 
         if self._mean.averaging == AUTO_FORMAT or count_messages(self._mean.averaging) > 1:

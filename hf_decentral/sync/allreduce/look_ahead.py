@@ -31,6 +31,7 @@ from hf_decentral.sync.replicas.parameters import (
     find_trained_models,
     get_params,
     get_script_optimizer,
+    get_whole_shape,
     is_dtensor,
     to_local,
 )
@@ -261,10 +262,12 @@ def configure_look_ahead(
         The handle of a step hook that drops offsets which nothing uses.
     """
     averaging = handler.config.averaging
-    may_gain = is_adam(type(_unwrap_optimizer(optimizer)))
-    is_auto = averaging == formats.AUTO_FORMAT and handler.reduces_gradients
-    if is_auto and (may_gain or _trains_adapter(optimizer, models)):
-        averaging = formats.SPLIT  # the hooks must be there before auto chooses a format below 4 bits
+    # The hooks must be there before auto chooses a format below 4 bits.
+    if averaging in (formats.AUTO_FORMAT, formats.SPLIT) and handler.reduces_gradients:
+        if _trains_adapter(optimizer, models):
+            averaging = formats.ADAPTER_CHOICES[-1]
+        elif is_adam(type(_unwrap_optimizer(optimizer))):
+            averaging = formats.SPLIT
     share = formats.resolve_look_ahead_setting(averaging, handler.config.look_ahead)
     attached = vars(_unwrap_optimizer(optimizer)).get(_ATTACHED)
     if attached is None or isinstance(attached, _RunLookAhead):
@@ -316,7 +319,7 @@ def _trains_adapter(optimizer: Optimizer, models: Iterable[nn.Module]) -> bool:
 
     names = {id(p): name for model in models for name, p in model.named_parameters()}
     trained = (p for p in get_params(optimizer) if p.requires_grad and not is_lazy(p))
-    return find_adapter_rank({names.get(id(p), str(id(p))): p.shape for p in trained}) > 0
+    return find_adapter_rank({names.get(id(p), str(id(p))): get_whole_shape(p) for p in trained}) > 0
 
 
 def _list_formats(handler: _SyncHandlerProtocol) -> list[str]:

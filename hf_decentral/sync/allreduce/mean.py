@@ -16,6 +16,7 @@ from functools import partial
 
 import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
 from hf_decentral.sync.allreduce.choice import (
     TIMED_STEPS,
@@ -32,6 +33,7 @@ from hf_decentral.sync.allreduce.reduction import (
 )
 from hf_decentral.sync.allreduce.residuals import fits_host_memory
 from hf_decentral.sync.allreduce.solver_handles import reserve_solver_handles
+from hf_decentral.sync.allreduce.split_guard import SplitGuard
 from hf_decentral.sync.allreduce.step_model import StepTimer, build_wire_format
 from hf_decentral.sync.codecs.gradients import formats
 from hf_decentral.sync.codecs.gradients.adapters import find_adapter_rank, is_measured_adapter
@@ -82,6 +84,7 @@ class HostMean:
         self._carried: dict[str, Tensor] = {}  # an earlier format's residuals, sent with the next gradient
         self._accumulated: dict[str, Tensor] = {}
         self._has_averaged = False
+        self._guard = SplitGuard()
         self._sent_residuals: set[str] = set()  # the units that have, since their last mean began
         # Of the unit in progress:
         self._unit = ""
@@ -268,6 +271,8 @@ class HostMean:
         """
         own = [reducer.checksum for reducer in self.reducers.values()]
         checksums = gather_shards(own[0] if len(own) == 1 else torch.stack(own).sum(0))
+        if self._timer is None or checksums.sum().isfinite():  # only a timed step may wait for the device
+            self._guard.count_mean()
         for unit in self.reducers:  # a name for a reducer would keep its residuals through a change of format
             self.reducers[unit].finish_step(checksums)
         if self._timer is None:
@@ -277,6 +282,28 @@ class HostMean:
             chosen = self._choose_format(self._timer, gather_shards)
             with while_planning():
                 self.set_format(chosen)
+
+    def record_optimizer_step(self, optimizers: Sequence[Optimizer], look_ahead: float | None) -> None:
+        """Check before each step that the script suits ``split``. If ``auto`` has chosen that, it may end."""
+        self._guard.count_step()
+        if self._timer is not None:
+            self._guard.check_optimizers(optimizers, look_ahead)
+        if self.averaging != formats.SPLIT or not self._guard.has_several_means:
+            return
+        fallback, is_chosen = formats.AUTO_CHOICES[-1], self._configured == formats.AUTO_FORMAT
+        advice = f"auto continues in {fallback}." if is_chosen else f"If this one does, choose {fallback}."
+        warn_once(
+            f"Gradients are averaged several times in a step. {formats.SPLIT} adds most of each mean to the "
+            f"next, which is wrong for a script that discards one, as a GAN does. {advice}"
+        )
+        if is_chosen:
+            self.set_format(fallback)
+
+    def _discard_signs(self) -> None:
+        """Wait for the signs that ``split`` has sent ahead. They are sent again from the new residuals."""
+        if self.averaging == formats.SPLIT and self._sent_residuals:
+            self._sent_residuals.clear()
+            self._runner.wait(recurs=False)
 
     # ---- the format ----
 
@@ -299,6 +326,7 @@ class HostMean:
 
     def set_format(self, averaging: str) -> None:
         """Change the format, keeping all residuals. Every worker must do so between the same two steps."""
+        self._discard_signs()
         before = self._format
         self._select_format(averaging)
         self._replan(before, averaging)
@@ -334,6 +362,7 @@ class HostMean:
         reducers, compiles = list(self.reducers.values()), self._should_compile(self._unit)
         run = partial(self._run, reducers[0].checksum)
         position, conditions = self._runner.position, self.get_conditions()
+        conditions = conditions._replace(suits_split=self._guard.is_suitable)
         chooser = FormatChooser(
             timer, reducers, position, run, gather_shards, conditions, compiles, self._rank, self._is_measured
         )
@@ -360,6 +389,7 @@ class HostMean:
         Raises:
             CheckpointError: a residual of another size than its parameter.
         """
+        self._discard_signs()
         before = self.averaging
         self._select_format(decode_choice(self._configured, state) or None)
         rest = {key: x for key, x in state.items() if not key.startswith(":") and not key.endswith(_CARRIED)}
@@ -378,7 +408,7 @@ class HostMean:
 
     def clear(self) -> None:
         """Free all plans and residuals."""
-        self.reducers, self._plans = {}, {}
+        self.reducers, self._plans, self._sent_residuals = {}, {}, set()
         self.load_state_dict({})
 
 

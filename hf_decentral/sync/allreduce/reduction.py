@@ -100,7 +100,6 @@ class QuantizedReducer:
     Attributes:
         chunks: the pieces into which the gradients are split; each is sent as one message.
         sizes: the number of elements of each gradient.
-        has_masked_gradient: whether a backward hook seems to mask a gradient, as for pruning.
         turn: the number of earlier means, which the owner counts.
         checksum: a one-element tensor that is not finite if any averaged gradient of this step is not. See
             :meth:`finish_step`.
@@ -142,8 +141,9 @@ class QuantizedReducer:
             for p in self._quantizers
         }
         self._states = {p: self._make_state(p) for p in self._quantizers}  # each [hosts, tiles, ...]
-        self._unchecked = {part.name: p.format for p in self.chunks if p.format for part in p.parts}
-        self.has_masked_gradient = False
+        self._unchecked = {
+            part.name for p in self.chunks if p.format and not p.format.keeps_zeros for part in p.parts
+        }
         self._early: dict[GradientChunk, Tensor] = {}  # the gathered messages of this step's residuals
         self._signs: dict[GradientChunk, ResidualSigns] = {}  # the same for `split`
         self.turn = 0
@@ -165,12 +165,10 @@ class QuantizedReducer:
         """
         if name not in self._unchecked or not parameter._backward_hooks:
             return
-        fmt = self._unchecked.pop(name)
+        self._unchecked.remove(name)
         used = gradient.reshape(len(parameter), -1) != 0
         in_used_lines = int(used.any(0).sum() * used.any(1).sum())  # whole rows and columns stay zero
-        is_masked = int(used.sum()) < _MIN_NONZERO_SHARE * in_used_lines
-        self.has_masked_gradient |= is_masked
-        if is_masked and not fmt.keeps_zeros:
+        if int(used.sum()) < _MIN_NONZERO_SHARE * in_used_lines:
             self._unchecked.clear()
             logger.warning(
                 "%r has a hook and gradients that are zero. If that is a mask, it is lost below 4 bits: "

@@ -22,7 +22,7 @@ from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.sync.allreduce.reducer.guard import ReducerGuard
 from hf_decentral.sync.allreduce.reducer.owners import find_synchronizer
-from hf_decentral.sync.codecs.gradients.formats import is_quantized
+from hf_decentral.sync.codecs.gradients.formats import SPLIT, is_quantized
 from hf_decentral.sync.handlers.base import SyncConfig, SyncHandler
 from hf_decentral.sync.handlers.tally import TrafficCounters
 from hf_decentral.sync.replicas import replicas
@@ -245,7 +245,13 @@ class AllReduceHandler(SyncHandler):
         if model is None or not torch.is_grad_enabled():
             return
         self._guards[model].is_wrapper_used = True
-        self._send_residuals(model)  # only now, or the buffers would queue behind them
+        if not self._defers_residuals:
+            self._send_residuals(model)  # only now, or the buffers would queue behind them
+
+    @property
+    def _defers_residuals(self) -> bool:
+        """Whether ``auto`` has chosen ``split`` for a loop, which may run a forward pass on one worker."""
+        return SPLIT in self.state.chosen_formats and not self.state.has_trainer
 
     def _send_residuals(self, model: nn.Module) -> None:
         """Use the idle link, except before the first pass, which may change what is sent."""
@@ -258,7 +264,7 @@ class AllReduceHandler(SyncHandler):
         """Time how long torch's reducer waits at the end of backward; a synchronizer times itself."""
         super().before_backward(loss, scaler)
         wrappers = [model for model in map(unwrap_compiled, self.models) if model in self._guards]
-        if len(wrappers) == 1 and not self._guards[wrappers[0]].is_wrapper_used:
+        if len(wrappers) == 1 and (self._defers_residuals or not self._guards[wrappers[0]].is_wrapper_used):
             self._send_residuals(wrappers[0])
         if wrappers and self.tally.remote is not None and loss.device.type in ("cpu", "cuda"):
             times_itself = all(map(find_synchronizer, wrappers))
@@ -292,7 +298,7 @@ class AllReduceHandler(SyncHandler):
         """Register an optimizer, and count the gradient bytes that are all-reduced for each of its steps."""
         super().prepare_optimizer(optimizer, models)
         self._counters.append(optimizer.register_step_pre_hook(self._check_gradients_are_averaged))
-        self._counters.append(optimizer.register_step_pre_hook(self._record_chosen_formats))
+        self._counters.append(optimizer.register_step_pre_hook(self._record_optimizer_step))
         self._counters.append(optimizer.register_step_post_hook(self._count_gradient_bytes))
 
     def _warn_if_step_in_no_sync(self, optimizer: Optimizer) -> None:
@@ -380,7 +386,12 @@ class AllReduceHandler(SyncHandler):
         self._record_chosen_formats()
 
     @_disable_dynamo
-    def _record_chosen_formats(self, *_: object) -> None:
+    def _record_optimizer_step(self, *_: object) -> None:
+        for reducer in self.quantized_all_reduces:
+            reducer._mean.record_optimizer_step(self.optimizers, self.config.look_ahead)
+        self._record_chosen_formats()
+
+    def _record_chosen_formats(self) -> None:
         self.state.chosen_formats = [reducer._mean.chosen for reducer in self.quantized_all_reduces]
 
 

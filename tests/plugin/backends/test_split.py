@@ -83,9 +83,10 @@ WITHOUT_SPLIT = {
     "a fast link": {"bandwidth": FAST},
     "another optimizer": {"optim": "adafactor"},
     "a masked gradient": {"is_masked": True},
+    "no look-ahead": {"look_ahead": 0.0},
     "a node without memory": {"has_memory": False},
 }
-EXACT = {"library": jobs.UNSHARDED, "averaging": "plain", "look_ahead": 0.5}
+EXACT = {"library": jobs.UNSHARDED, "averaging": "plain", "look_ahead": 1.0}
 CASES = {
     **{
         f"{name} {library}": (function, options | {"library": library})

@@ -93,7 +93,7 @@ FORMATS = {
         "int4",
         (24, 8),
         tolerance=0.3,
-        look_ahead=0.5,
+        look_ahead=1.0,  # most of a gradient is a whole step late
         home=".sync.codecs.gradients.split.SplitFormat",
         adapter_bits=0.65,
     ),
