@@ -112,7 +112,7 @@ def choose_gossip(run: Run, replicas: nn.ParameterList) -> dict[str, Any]:
 
 def build_optimizer(run: Run, replicas: nn.ParameterList) -> torch.optim.Optimizer:
     if run.method in ("gossip", "stream"):
-        window = resolve_settings({"accum": run.window}, {}).choose_window("steps")
+        window = resolve_settings({"accum": run.window}, {}).choose_window("steps", run.steps)
         optimizer = AccumAdamW(replicas, run.rate, weight_decay=0.0, step_scale=run.step_scale, **window)
     else:
         optimizer = torch.optim.AdamW(replicas, run.rate, weight_decay=0.0, fused=True)

@@ -8,6 +8,7 @@ The main modules::
     algorithms.py   the published algorithms, each as an optimizer with its settings for gossip
 """
 
+import math
 from collections.abc import Mapping
 from typing import Any
 
@@ -19,14 +20,35 @@ LONG_RUN_STEPS = 10_000
 """The length from which windows are the better horizon. benchmarks/RESULTS.md has the runs."""
 STEP_SCALE = "step_scale"
 """The key of a param group that shortens AccumAdam's steps. A group without it takes whole steps."""
+ACCUM_WARMUP = "accum_warmup"
+"""The key of a param group with the number of first steps whose windows have one step. Without it, none."""
+_WARMUP_STEPS, _WARMUP_SHARE = 16, 1 / 8  # at most, of a run
+PAPERS_RULE = {STEP_SCALE: 1.0, ACCUM_WARMUP: 0}
+"""The values that a param group without these two keys stands for."""
 DECOUPLED = "decoupled_weight_decay"
 """The key of a param group that gives Adam or AccumAdam the weight decay of AdamW."""
 
 
+def get_window(group: Mapping[str, Any], step: float = math.inf) -> int:
+    """Return the length of a param group's window at a 1-based step, which is always 1 for Adam."""
+    return 1 if step <= group.get(ACCUM_WARMUP, 0) else int(group.get("accum", 1))
+
+
+def choose_warmup(accum: int, declared_steps: int) -> int:
+    """Return the default of ``accum_warmup``, given the run's length (0 if unknown).
+
+    A run's first gradients are large and oscillate. They cancel in a window's mean, so the second moment
+    would stay far below Adam's, and a short run's steps would be too long until its end.
+    """
+    steps = min(_WARMUP_STEPS, int(_WARMUP_SHARE * declared_steps)) if declared_steps > 0 else _WARMUP_STEPS
+    return steps - steps % accum
+
+
 def describe_window(group: Mapping[str, Any]) -> str:
-    """Return the window of an AccumAdam's param group, and the scale of its steps unless that is 1."""
+    """Return the window of an AccumAdam's param group, its warm-up, and the scale of its steps."""
     scale: float = group.get(STEP_SCALE, 1.0)
-    return f"accum={group['accum']}" + f", {STEP_SCALE}={scale:.2g}" * (scale != 1)
+    warmup = f" after at most {group[ACCUM_WARMUP]} steps of Adam" if group.get(ACCUM_WARMUP) else ""
+    return f"accum={group['accum']}{warmup}" + f", {STEP_SCALE}={scale:.2g}" * (scale != 1)
 
 
 def choose_horizon(declared_steps: int) -> str:

@@ -25,7 +25,14 @@ from torch.autograd.graph import increment_version
 from torch.optim.optimizer import Optimizer, ParamsT
 
 from hf_decentral.errors import ParameterError, out_of_range_error, unknown_name_error
-from hf_decentral.optimizers import DECOUPLED, HORIZONS, STEP_SCALE, describe_window
+from hf_decentral.optimizers import (
+    ACCUM_WARMUP,
+    DECOUPLED,
+    HORIZONS,
+    PAPERS_RULE,
+    STEP_SCALE,
+    describe_window,
+)
 from hf_decentral.optimizers.accum_kernel import count_repaying_steps, is_large_enough, try_compiled_step
 from hf_decentral.optimizers.accum_rule import Operands, StepRule
 from hf_decentral.optimizers.accum_sliced import KERNEL_DEVICES, step_any_tensor, step_in_slices
@@ -61,6 +68,8 @@ class AccumAdam(Optimizer):
             ``"steps"`` raises the betas to the power ``accum`` to match Adam.
         step_scale: a factor on each step, but not on the weight decay. A window that is longer than the
             number of workers lengthens the steps, and ``sqrt(workers / accum)`` undoes that.
+        accum_warmup: the number of first steps that are Adam's, as a multiple of ``accum``. It needs the
+            horizon ``"steps"``. 16-bit weights end it, and so does a stream with a period above ``accum``.
         foreach: False updates each tensor by itself; by default small ones share their kernels.
         fused: whether ``torch.compile`` makes one kernel of a large tensor's update and gossip's average.
             None does so once the run is known to be long enough; see :meth:`declare_steps`. It holds for all
@@ -91,6 +100,7 @@ class AccumAdam(Optimizer):
         accum: int = 4,
         horizon: str = "windows",
         step_scale: float = 1.0,
+        accum_warmup: int = 0,
         foreach: bool | None = None,
         fused: bool | None = None,
     ) -> None:
@@ -102,6 +112,8 @@ class AccumAdam(Optimizer):
         settings = {"lr": lr, "betas": betas, "eps": eps, "weight_decay": weight_decay}
         if step_scale != 1:  # FSDP would demand the key of checkpoints that have none
             settings[STEP_SCALE] = step_scale
+        if accum_warmup:
+            settings[ACCUM_WARMUP] = accum_warmup
         super().__init__(params, {**settings, "accum": accum, "horizon": horizon, "foreach": foreach})
 
     def __getstate__(self) -> dict[str, Any]:
@@ -109,8 +121,9 @@ class AccumAdam(Optimizer):
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         super().__setstate__(state)
-        for group in self.param_groups if STEP_SCALE in self.defaults else ():
-            group.setdefault(STEP_SCALE, 1.0)
+        for name, neutral in PAPERS_RULE.items():
+            for group in self.param_groups if name in self.defaults else ():
+                group.setdefault(name, neutral)
 
     def declare_steps(self, steps: int) -> None:
         """Give the run's length, so that ``fused=None`` can compile in the first step if that pays.
@@ -118,6 +131,12 @@ class AccumAdam(Optimizer):
         The Trainer calls this. Otherwise the kernel is compiled once the steps taken would have repaid it.
         """
         self._declared_steps = steps
+
+    def _fit_warmup_to_period(self, period: int, step: int) -> None:
+        """End the warm-up if streamed gossip has a long period, with which the longer steps help."""
+        for group in self.param_groups:
+            if group.get(ACCUM_WARMUP, 0) > step and period > group["accum"]:
+                group[ACCUM_WARMUP] = step + -step % group["accum"]
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Add a group of parameters; its settings are checked like those of the constructor."""
@@ -155,6 +174,8 @@ class AccumAdam(Optimizer):
         self, group: dict[str, Any], averages: dict[int, DeferredAverage], fused_from: float
     ) -> None:
         params = [parameter for parameter in group["params"] if parameter.grad is not None]
+        if group.get(ACCUM_WARMUP) and any(parameter.itemsize < 4 for parameter in params):
+            group[ACCUM_WARMUP] = 0  # 16-bit weights would round the shorter steps away
         states = [self._get_state(parameter) for parameter in params]
         by_step: dict[int, list[Operands]] = {}
         for parameter, state in zip(params, states, strict=True):
@@ -215,10 +236,16 @@ class AccumAdamW(AccumAdam):
         accum: int = 4,
         horizon: str = "windows",
         step_scale: float = 1.0,
+        accum_warmup: int = 0,
         foreach: bool | None = None,
         fused: bool | None = None,
     ) -> None:
-        window: dict[str, Any] = {"accum": accum, "horizon": horizon, STEP_SCALE: step_scale}
+        window: dict[str, Any] = {
+            "accum": accum,
+            "horizon": horizon,
+            STEP_SCALE: step_scale,
+            ACCUM_WARMUP: accum_warmup,
+        }
         super().__init__(params, lr, betas, eps, weight_decay, **window, foreach=foreach, fused=fused)
 
 
@@ -239,6 +266,7 @@ def describe_horizon(group: Mapping[str, Any]) -> str:
 
 def warn_if_window_was_loaded(wanted: Mapping[str, Any], loaded: Mapping[str, Any]) -> None:
     """Warn if a loaded param group has replaced the run's window, scale or horizon."""
+    wanted = {**wanted, ACCUM_WARMUP: loaded.get(ACCUM_WARMUP, 0)}  # a resumed run needs no new warm-up
     if any(describe(loaded) != describe(wanted) for describe in (describe_window, describe_horizon)):
         kept, new = (f"{describe_window(group)}, horizon={group['horizon']}" for group in (loaded, wanted))
         warn_once(f"The checkpoint's optimizer has {kept}. This run keeps that; a new run has {new}.")
@@ -282,6 +310,10 @@ def _check_param_group(group: dict[str, Any], optimizer: str) -> None:
         )
     if group["horizon"] not in HORIZONS:
         raise unknown_name_error("horizon", group["horizon"], HORIZONS)
+    warmup = group.get(ACCUM_WARMUP, 0)
+    if type(warmup) is not int or warmup < 0 or warmup % accum or (warmup and group["horizon"] != "steps"):
+        expected = f"a multiple of accum={accum}, with horizon='steps'"
+        raise out_of_range_error(ACCUM_WARMUP, warmup, expected, "0 gives the paper's rule")
     for parameter in group["params"]:
         if parameter.is_complex():
             raise ParameterError(

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from hf_decentral.optimizers import STEP_SCALE
+from hf_decentral.optimizers import STEP_SCALE, get_window
 from hf_decentral.sync.replicas.deferred import DeferredAverage
 from hf_decentral.sync.replicas.parameters import is_dtensor, is_non_overlapping_and_dense, to_local
 
@@ -31,7 +31,7 @@ class StepRule(NamedTuple):
     @classmethod
     def for_step(cls, step: int, group: Mapping[str, Any], decoupled: bool) -> StepRule:
         """Compute a param group's scalars for the 1-based ``step``."""
-        accum, decay = group["accum"], float(group["weight_decay"])
+        accum, decay = get_window(group, step), float(group["weight_decay"])
         scale = group.get(STEP_SCALE, 1.0)
         power = accum if group["horizon"] == "steps" else 1
         beta1, beta2 = (float(beta) ** power for beta in group["betas"])

@@ -14,7 +14,7 @@ from torch import Tensor
 from torch.optim import Adam, Optimizer
 
 from hf_decentral.errors import CheckpointError
-from hf_decentral.optimizers import STEP_SCALE
+from hf_decentral.optimizers import ACCUM_WARMUP, STEP_SCALE, get_window
 from hf_decentral.sync.allreduce.look_ahead import OFFSET
 from hf_decentral.utils.log import warn_once
 
@@ -34,9 +34,23 @@ class Moments(NamedTuple):
     square: Tensor
 
 
-def get_window(group: Mapping[str, Any]) -> int:
-    """Return the steps in a param group's window, which is 1 for Adam."""
-    return int(group.get("accum", 1))
+def compute_mean_window(state: State) -> float:
+    """Return by what factor the windows have reduced the noise in a ``state_dict()``'s second moments.
+
+    That is the window's length, or less while the single steps of a warm-up still count in those moments.
+    """
+    group = state["param_groups"][0]
+    if not (warmup := group.get(ACCUM_WARMUP)):
+        return get_window(group)
+    step = max([warmup, *(int(entry["step"]) for entry in state["state"].values() if entry)])
+    beta = float(group["betas"][1])
+    later: float = (1 - beta ** (step - warmup)) / (1 - beta**step)
+    return 1 / (1 - later + later / get_window(group))
+
+
+def _get_group_at(group: Mapping[str, Any], step: int) -> Mapping[str, Any]:
+    """Return a param group with the window that it has at a step."""
+    return {**group, "accum": get_window(group, step)} if "accum" in group else group
 
 
 def has_moments(entry: Mapping[str, Any], group: Mapping[str, Any]) -> bool:
@@ -61,6 +75,7 @@ def _compute_corrections(group: Mapping[str, Any], windows: int) -> list[float]:
 
 def read_moments(entry: Mapping[str, Any], group: Mapping[str, Any]) -> Moments:
     """Return the moments in a parameter's state. A partly filled window enters the first moment."""
+    group = _get_group_at(group, int(entry["step"]))
     window, dtype = get_window(group), torch.promote_types(entry["exp_avg"].dtype, torch.float32)
     windows, extra_steps = divmod(int(entry["step"]), window)
     mean, square = entry["exp_avg"].to(dtype), entry["exp_avg_sq"].to(dtype)
@@ -81,6 +96,7 @@ def write_moments(moments: Moments, step: int, group: Mapping[str, Any], dtype: 
 
     AccumAdam's step is rounded up to a whole window, since the gradients of a begun one are not known.
     """
+    group = _get_group_at(group, step)
     windows = -(-step // get_window(group))
     weight, square_weight = _compute_corrections(group, windows)
     entry = {
@@ -144,8 +160,10 @@ def convert_state(state: State, groups: list[State], noise: float = 1.0) -> Stat
         if is_new_kind:
             group = {name: value for name, value in saved.items() if name not in _CLASS_SETTINGS}
             group |= {name: value for name, value in current.items() if name in _CLASS_SETTINGS}
+            group.pop(ACCUM_WARMUP, None)  # only a new run warms up
         new_groups.append(group)
-        factor = noise * get_window(saved) / get_window(group)
+        before, after = (compute_mean_window(state | {"param_groups": [own]}) for own in (saved, group))
+        factor = noise * before / after
         for index in saved["params"]:
             if entry := entries.get(index):
                 moments = scale_noise(read_moments(entry, saved), factor)

@@ -18,7 +18,7 @@ from hf_decentral.errors import SettingsError, unknown_name_error
 from hf_decentral.job.config.options import option
 from hf_decentral.job.config.settings import SettingFlags, Settings, get_settings_from_flags
 from hf_decentral.job.config.sources import default_to_all_reduce, default_to_auto_topology, resolve_settings
-from hf_decentral.optimizers import ACCUMADAM_NAMES, DECOUPLED, choose_horizon, table
+from hf_decentral.optimizers import ACCUM_WARMUP, ACCUMADAM_NAMES, DECOUPLED, choose_horizon, table
 from hf_decentral.plugin.backend_choice import prepare_for_loading
 from hf_decentral.plugin.devices import should_use_cpu
 from hf_decentral.plugin.plugin import DecentralizedPlugin
@@ -180,7 +180,10 @@ def get_optimizer_cls_and_kwargs(args: TrainingArguments) -> tuple[Any, dict[str
     given = _parse_optim_args(args.optim_args)
     if not row.factory_taking_whole_model:
         values |= {**adam, DECOUPLED: True}  # the Trainer's weight_decay is AdamW's
-        values |= run.choose_window(getattr(args, "default_horizon", None) or choose_horizon(steps))
+        papers_horizon = getattr(args, "default_horizon", None)  # the scripts of `reproduce` have one
+        values |= run.choose_window(papers_horizon or choose_horizon(steps), steps)
+        if papers_horizon or given.keys() & {"accum", "horizon"}:
+            values.pop(ACCUM_WARMUP, None)
     values = {setting: value for setting, value in values.items() if setting in known}
     values |= given
     kind = row.make

@@ -12,7 +12,7 @@ from torch.optim import Adam
 from hf_decentral.optimizers import (
     DECOUPLED,
     LONG_RUN_STEPS,
-    STEP_SCALE,
+    PAPERS_RULE,
     choose_horizon,
     describe_window,
     table,
@@ -85,7 +85,7 @@ def _list_windows(optimizer: Any) -> list[dict[str, Any]]:
     """Return the window's settings of each param group; nothing unless the optimizer is an AccumAdam."""
     inner = _list_wrapped(optimizer)[-1]
     groups = inner.param_groups if isinstance(inner, AccumAdam) else []
-    names = (*table.WINDOW, STEP_SCALE)
+    names = (*table.WINDOW, *PAPERS_RULE)
     return [{name: group[name] for name in names if name in group} for group in groups if "accum" in group]
 
 

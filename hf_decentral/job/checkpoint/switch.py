@@ -107,7 +107,7 @@ class Switch(NamedTuple):
     def _describe_conversion(self, state: State, converted: State) -> str:
         if not state["state"]:
             return "It has no moments to convert."
-        before, after = (conversion.get_window(item["param_groups"][0]) for item in (state, converted))
+        before, after = map(conversion.compute_mean_window, (state, converted))
         factor = self.compute_noise(state.get(STATE_KEY, {}).get("step", 0)) * before / after
         scaled = f", and the noise in the second moment is scaled by {factor:.3g}" * (factor != 1)
         return f"The moments are kept{scaled}."

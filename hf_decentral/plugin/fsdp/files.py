@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +23,7 @@ from hf_decentral.job.checkpoint.edits import FSDP_OPTIMIZER
 from hf_decentral.job.checkpoint.folder import read_manifest
 from hf_decentral.job.checkpoint.snapshot import State, shard_like_dtensor
 from hf_decentral.job.checkpoint.stock_files import FSDP_MODEL, StockFiles, describe_restart
-from hf_decentral.optimizers import DECOUPLED, STEP_SCALE
+from hf_decentral.optimizers import DECOUPLED, PAPERS_RULE
 from hf_decentral.optimizers.accum_adam import AccumAdam
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.replicas.parameters import get_params, is_dtensor
@@ -30,7 +31,7 @@ from hf_decentral.utils.combinations import FSDP2, REFUSED
 from hf_decentral.utils.patching import temporarily_set_attributes
 from hf_decentral.utils.shard_reads import keep_state_dict_sharded
 
-_OPTIONAL_KEYS = (DECOUPLED, STEP_SCALE)  # of AccumAdam's param groups
+_OPTIONAL_KEYS = (DECOUPLED, *PAPERS_RULE)  # of AccumAdam's param groups
 _INDEXED_GROUP_KEY = re.compile(rb"param_groups\.\d+\.(\w+)")
 _MODEL_FILE = f"{FSDP_MODEL}.bin"
 _FULL, _SHARDED = "FULL_STATE_DICT", "SHARDED_STATE_DICT"
@@ -213,8 +214,8 @@ def load_sharded_adam_states(optimizers: Sequence[Any], folder: Path) -> Iterato
                 continue
             is_fsdp2 = any(map(is_dtensor, get_params(optimizer)))
             saved = _read_group_keys(folder, index, is_fsdp2)
-            for group in optimizer.param_groups if STEP_SCALE in saved else ():
-                group.setdefault(STEP_SCALE, 1.0)
+            for group, key in product(optimizer.param_groups, saved & PAPERS_RULE.keys()):
+                group.setdefault(key, PAPERS_RULE[key])
             if "accum" in saved:
                 stack.enter_context(_hide_unsaved_keys(optimizer, saved))
             elif "amsgrad" in saved and is_fsdp2:
@@ -239,7 +240,7 @@ def _hide_unsaved_keys(optimizer: AccumAdam, saved: set[str]) -> Iterator[None]:
 def _make_stand_in(optimizer: AccumAdam) -> AdamW:
     """Return an AdamW for the same parameters, which passes on the state that it loads."""
     groups = [
-        {name: value for name, value in group.items() if name not in ("accum", "horizon", STEP_SCALE)}
+        {name: value for name, value in group.items() if name not in ("accum", "horizon", *PAPERS_RULE)}
         for group in optimizer.param_groups
     ]
     stand_in = AdamW(groups)

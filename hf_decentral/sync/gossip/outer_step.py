@@ -73,6 +73,8 @@ class OuterStep:
         Returns:
             The previous gain divided by the new one.
         """
+        if fit_warmup := getattr(self._optimizer, "_fit_warmup_to_period", None):
+            fit_warmup(period, step)
         if not self._applies:
             return 1.0
         previous = self.get_gain(step)
