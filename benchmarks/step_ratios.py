@@ -56,7 +56,7 @@ from torch import nn
 from hf_decentral.errors import exit_without_traceback
 from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.job.planner.stream import add_interval, count_model_payload_bytes, format_stream
-from hf_decentral.optimizers import algorithms
+from hf_decentral.optimizers import algorithms, choose_warmup
 from hf_decentral.optimizers.accum_adam import AccumAdamW
 from hf_decentral.sync.allreduce.look_ahead import LookAhead
 from hf_decentral.sync.allreduce.reduction import SimulatedAllReduce
@@ -87,6 +87,7 @@ class Run(NamedTuple):
     window: int | None = None  # AccumAdam's, if it is given
     step_scale: float = 1.0
     dtype: torch.dtype = torch.float32
+    is_fine_tuning: bool = True
 
     @property
     def optimizers(self) -> int:
@@ -112,7 +113,9 @@ def choose_gossip(run: Run, replicas: nn.ParameterList) -> dict[str, Any]:
 
 def build_optimizer(run: Run, replicas: nn.ParameterList) -> torch.optim.Optimizer:
     if run.method in ("gossip", "stream"):
-        window = resolve_settings({"accum": run.window}, {}).choose_window("steps", run.steps)
+        window = resolve_settings({"accum": run.window}, {}).choose_window("steps")
+        if run.is_fine_tuning and run.window is None:
+            window["accum_warmup"] = choose_warmup(window["accum"], run.steps, run.batch)
         optimizer = AccumAdamW(replicas, run.rate, weight_decay=0.0, step_scale=run.step_scale, **window)
     else:
         optimizer = torch.optim.AdamW(replicas, run.rate, weight_decay=0.0, fused=True)
@@ -211,7 +214,7 @@ def compare(task: Task, args: argparse.Namespace) -> None:
         return {name: mean(scores[name] for scores in every) for name in every[0]}
 
     def tune(rates: list[float], steps: int, batch: int) -> Run:
-        runs = (Run(rate, steps, batch) for rate in rates)
+        runs = (Run(rate, steps, batch, is_fine_tuning=args.task != "pretrain") for rate in rates)
         return min(runs, key=lambda run: measure(run, args.seeds[0])["loss"])
 
     for name in args.conditions:

@@ -23,6 +23,7 @@ STEP_SCALE = "step_scale"
 ACCUM_WARMUP = "accum_warmup"
 """The key of a param group with the number of first steps whose windows have one step. Without it, none."""
 _WARMUP_STEPS, _WARMUP_SHARE = 16, 1 / 8  # at most, of a run
+_LARGE_BATCH = 64  # samples, as in the condition `large` of benchmarks/step_ratios.py
 PAPERS_RULE = {STEP_SCALE: 1.0, ACCUM_WARMUP: 0}
 """The values that a param group without these two keys stands for."""
 DECOUPLED = "decoupled_weight_decay"
@@ -34,14 +35,14 @@ def get_window(group: Mapping[str, Any], step: float = math.inf) -> int:
     return 1 if step <= group.get(ACCUM_WARMUP, 0) else int(group.get("accum", 1))
 
 
-def choose_warmup(accum: int, declared_steps: int) -> int:
-    """Return the default of ``accum_warmup``, given the run's length (0 if unknown).
+def choose_warmup(accum: int, steps: int, global_batch: int) -> int:
+    """Return the default of ``accum_warmup`` for a fine-tune with so many steps, and samples in a step.
 
-    A run's first gradients are large and oscillate. They cancel in a window's mean, so the second moment
-    would stay far below Adam's, and a short run's steps would be too long until its end.
+    A fine-tune's first gradients are its largest. Windows reduce their share of the second moment, which
+    lengthens a short run's steps until its end. That helps small batches, and harms large ones.
     """
-    steps = min(_WARMUP_STEPS, int(_WARMUP_SHARE * declared_steps)) if declared_steps > 0 else _WARMUP_STEPS
-    return steps - steps % accum
+    warmup = min(_WARMUP_STEPS, int(_WARMUP_SHARE * steps)) if global_batch >= _LARGE_BATCH else 0
+    return warmup - warmup % accum
 
 
 def describe_window(group: Mapping[str, Any]) -> str:

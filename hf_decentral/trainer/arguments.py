@@ -18,7 +18,14 @@ from hf_decentral.errors import SettingsError, unknown_name_error
 from hf_decentral.job.config.options import option
 from hf_decentral.job.config.settings import SettingFlags, Settings, get_settings_from_flags
 from hf_decentral.job.config.sources import default_to_all_reduce, default_to_auto_topology, resolve_settings
-from hf_decentral.optimizers import ACCUM_WARMUP, ACCUMADAM_NAMES, DECOUPLED, choose_horizon, table
+from hf_decentral.optimizers import (
+    ACCUM_WARMUP,
+    ACCUMADAM_NAMES,
+    DECOUPLED,
+    choose_horizon,
+    choose_warmup,
+    table,
+)
 from hf_decentral.plugin.backend_choice import prepare_for_loading
 from hf_decentral.plugin.devices import should_use_cpu
 from hf_decentral.plugin.plugin import DecentralizedPlugin
@@ -181,9 +188,11 @@ def get_optimizer_cls_and_kwargs(args: TrainingArguments) -> tuple[Any, dict[str
     if not row.factory_taking_whole_model:
         values |= {**adam, DECOUPLED: True}  # the Trainer's weight_decay is AdamW's
         papers_horizon = getattr(args, "default_horizon", None)  # the scripts of `reproduce` have one
-        values |= run.choose_window(papers_horizon or choose_horizon(steps), steps)
-        if papers_horizon or given.keys() & {"accum", "horizon"}:
-            values.pop(ACCUM_WARMUP, None)
+        values |= run.choose_window(papers_horizon or choose_horizon(steps))
+        is_given = papers_horizon or run.is_explicitly_set("accum") or given.keys() & table.WINDOW
+        warmup = choose_warmup(run.accum, steps, getattr(args, "_fine_tuning_batch", 0))
+        if warmup and values["horizon"] == "steps" and not is_given:
+            values[ACCUM_WARMUP] = warmup
     values = {setting: value for setting, value in values.items() if setting in known}
     values |= given
     kind = row.make

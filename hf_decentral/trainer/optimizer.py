@@ -37,7 +37,7 @@ def announce_optimizer(trainer: PluginTrainer, resumes: bool) -> Iterator[None]:
     """Prepare for training in this context, and say which optimizer runs if ``--optim`` names one of ours.
 
     Only the built optimizer tells: a script may pass its own, or override any method that builds it.
-    While it is built, the arguments also hold the run's steps, which choose AccumAdam's horizon.
+    While it is built, the arguments also hold the run's steps and batch, which choose AccumAdam's window.
     """
     if not arguments.is_our_optimizer(trainer.args.optim):
         yield
@@ -46,7 +46,10 @@ def announce_optimizer(trainer: PluginTrainer, resumes: bool) -> Iterator[None]:
     windows: list[dict[str, Any]] = []
 
     def create_and_announce(*args: Any, **kwargs: Any) -> Any:
-        with temporarily_set_attributes(trainer.args, _declared_steps=trainer.state.max_steps):
+        batch = trainer.get_total_train_batch_size(trainer.args) if _is_pretrained(trainer.model) else 0
+        with temporarily_set_attributes(
+            trainer.args, _declared_steps=trainer.state.max_steps, _fine_tuning_batch=batch
+        ):
             optimizer = create(*args, **kwargs)
         _warn_if_flags_unused(trainer)
         _add_to_start_line(trainer, describe_optimizer(trainer, resumes))
@@ -57,6 +60,11 @@ def announce_optimizer(trainer: PluginTrainer, resumes: bool) -> Iterator[None]:
         yield
     for wanted, loaded in zip(windows, _list_windows(trainer.optimizer), strict=False):
         warn_if_window_was_loaded(wanted, loaded)
+
+
+def _is_pretrained(model: Any) -> bool:
+    """Return whether ``from_pretrained`` has loaded weights. A new model may have a ``name_or_path`` too."""
+    return any("_weight_conversions" in vars(module) for module in model.modules())
 
 
 def _add_to_start_line(trainer: PluginTrainer, description: str) -> None:

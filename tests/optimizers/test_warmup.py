@@ -4,15 +4,21 @@ from copy import deepcopy
 
 import pytest
 import torch
+from transformers import AutoModelForCausalLM, TrainerCallback
 
-from hf_decentral import AccumAdam, DecentralizedTrainingArguments, decentralize
+from hf_decentral import AccumAdam, DecentralizedTrainer, DecentralizedTrainingArguments, decentralize
 from hf_decentral.errors import SettingsError
 from hf_decentral.optimizers import conversion
 from hf_decentral.sync.transport import InMemoryTransport
-from hf_decentral.trainer.arguments import get_optimizer_cls_and_kwargs
+from tests.plugin.deepspeed import runs
 
 GRADIENTS = torch.randn(24, 4000, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
 WARM = {"horizon": "steps", "accum_warmup": 8}
+
+
+class StopAtOnce(TrainerCallback):
+    def on_step_end(self, args, state, control, **_):
+        control.should_training_stop = True
 
 
 def build(kind=AccumAdam, **options):
@@ -67,18 +73,30 @@ def test_a_conversion_gives_adams_second_moment(steps):
         ({"max_steps": 20}, 0),
         ({"max_steps": 10_000}, 0),
         ({"accum": 4}, 0),
+        ({"gradient_accumulation_steps": 1}, 0),
+        ({"is_pretrained": False}, 0),
         ({"horizon": "windows"}, 0),
         ({"optim_args": "accum=3"}, 0),
         ({"optim_args": "horizon=windows"}, 0),
         ({"optim_args": "accum_warmup=40"}, 40),
     ],
 )
-def test_only_a_short_run_with_the_default_window_warms_up(tmp_path, arguments, warmup):
-    args = DecentralizedTrainingArguments(
-        tmp_path, optim="accumadam", use_cpu=True, **{"max_steps": 300} | arguments
-    )
-    kind, options = get_optimizer_cls_and_kwargs(args)
-    assert build(kind, **options).param_groups[0].get("accum_warmup", 0) == warmup
+def test_only_a_short_fine_tune_with_large_batches_and_the_default_window_warms_up(
+    tmp_path, arguments, warmup
+):
+    options = {
+        "max_steps": 300,
+        "per_device_train_batch_size": 32,
+        "gradient_accumulation_steps": 2,
+    } | arguments
+    runs.write_model(tmp_path)
+    model = AutoModelForCausalLM.from_pretrained(tmp_path)
+    if not options.pop("is_pretrained", True):
+        model = AutoModelForCausalLM.from_config(model.config)
+    args = DecentralizedTrainingArguments(str(tmp_path / "out"), optim="accumadam", use_cpu=True, **options)
+    trainer = DecentralizedTrainer(model, args, train_dataset=runs.make_samples(), callbacks=[StopAtOnce()])
+    trainer.train()
+    assert trainer.optimizer.param_groups[0].get("accum_warmup", 0) == warmup
 
 
 @pytest.mark.parametrize("options", [{"accum_warmup": 6}, {"accum_warmup": -4}, {"horizon": "windows"}])

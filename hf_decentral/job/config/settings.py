@@ -27,7 +27,7 @@ from hf_decentral.job.config.values import (
     parse_switch,
     parse_topology,
 )
-from hf_decentral.optimizers import ACCUM_WARMUP, HORIZONS, LONG_RUN_STEPS, choose_warmup
+from hf_decentral.optimizers import HORIZONS, LONG_RUN_STEPS
 from hf_decentral.sync.codecs.gradients.formats import FORMATS, PLAIN
 from hf_decentral.sync.gossip import Order
 from hf_decentral.utils.network import COMM_TIMEOUT, JOIN_TIMEOUT, LIGHTHOUSE_COMM_TIMEOUT
@@ -194,13 +194,10 @@ class Settings:
         """Return the algorithm that the ``algorithm`` setting names, or None if it is not set."""
         return None if self.algorithm is None else import_algorithms_module().build(self.algorithm)
 
-    def choose_window(self, default_horizon: str, declared_steps: int = 0) -> dict[str, Any]:
+    def choose_window(self, default_horizon: str) -> dict[str, Any]:
         """Return the window's settings for an AccumAdam that takes over a script's settings of Adam."""
         horizon = self.horizon if self.is_explicitly_set("horizon") else default_horizon
-        window = {"accum": self.accum, "horizon": horizon}
-        if horizon == "steps" and not self.is_explicitly_set("accum"):
-            window[ACCUM_WARMUP] = choose_warmup(self.accum, declared_steps)
-        return window
+        return {"accum": self.accum, "horizon": horizon}
 
     def has_one_worker(self, processes: int) -> bool:
         """Return whether a launch of this many processes trains alone, also counting a lighthouse's hosts."""

@@ -43,7 +43,7 @@ _ADAPTER = "adapter_loss.py TEXT --model MODEL --task TASK --rates RATES"
 STEP_RATIOS = (
     StepRatio(GRADIENTS, 1, 0, 1.5, ASSUMED),
     StepRatio(GRADIENTS, 1, 1, 1.0, f"{_PLAN}look_ahead.yaml"),
-    StepRatio(SPLIT, 1, 0, 1.03, _SKETCH),
+    StepRatio(SPLIT, 1, 0, 1.03, f"{ASSUMED} from the highest ratios of step_ratios.py"),
     StepRatio(ADAPTER_GRADIENTS, 1, 0, 1.3, ASSUMED),
     StepRatio(ADAPTER_GRADIENTS, 1, 10, 1.15, _ADAPTER),
     StepRatio(ADAPTER_GRADIENTS, 1, 20, 1.04, _ADAPTER),

@@ -105,8 +105,24 @@ def follow_advice_for_one_node(folder, library):
     return train(folder, library)
 
 
+class StopAfterSixSteps(TrainerCallback):
+    def on_step_end(self, args, state, control, **_):
+        control.should_training_stop = state.global_step == 6
+
+
+def resume_within_warmup(folder, library):
+    """Resume a fine-tune with large batches before AccumAdam's windows have begun."""
+    options = {"max_steps": 32, "per_device_train_batch_size": 96 // dist.get_world_size()}
+    train(folder, library, callbacks=[StopAfterSixSteps()], save_strategy="steps", save_steps=3, **options)
+    with open_trainer(folder, library, callbacks=[StopAfterSixSteps()], **options) as trainer:
+        trainer.train(str(folder / "checkpoint-3"))
+        assert trainer.optimizer.param_groups[0]["accum_warmup"] == 4
+        return read_weights(trainer.model)
+
+
 BEHAVIOURS = {
     "resume": save_and_resume,
+    "warm-up": resume_within_warmup,
     "save_workers": partial(save_and_resume, save_workers=False),
     "save_only_model": partial(save_and_resume, save_only_model=True),
     "only weights": partial(save_and_resume, save_only_model=True, save_workers=False),
