@@ -484,7 +484,7 @@ def test_given_settings_are_kept(settings: dict[str, Any], topology: str, averag
 def test_it_says_where_all_reduce_is_the_better_choice() -> None:
     slow = _choose_among({}, _measured(4, (0, 1, 2, 3), "100mbit", "lognormal(0.1, 0.1)", size=1e6))
     assert "times as fast as All-Reduce" in slow.why
-    assert "--topology allreduce --averaging int1" in slow.why and "decentral_averaging: int1" in slow.why
+    assert "--topology allreduce --averaging split" in slow.why and "decentral_averaging: split" in slow.why
     quick = _choose_among({}, _measured(4, (0, 0, 0, 0), "none", "10"))
     assert "--topology allreduce" in quick.why and "--averaging" not in quick.why
 
