@@ -57,7 +57,7 @@ from hf_decentral.errors import exit_without_traceback
 from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.job.planner.stream import add_interval, count_model_payload_bytes, format_stream
 from hf_decentral.optimizers import algorithms, choose_warmup
-from hf_decentral.optimizers.accum_adam import AccumAdamW
+from hf_decentral.optimizers.accum_adam import TrainerAccumAdam
 from hf_decentral.sync.allreduce.look_ahead import LookAhead
 from hf_decentral.sync.allreduce.reduction import SimulatedAllReduce
 from hf_decentral.sync.codecs.gradients.formats import resolve_look_ahead_setting
@@ -116,7 +116,9 @@ def build_optimizer(run: Run, replicas: nn.ParameterList) -> torch.optim.Optimiz
         window = resolve_settings({"accum": run.window}, {}).choose_window("steps")
         if run.is_fine_tuning and run.window is None:
             window["accum_warmup"] = choose_warmup(window["accum"], run.steps, run.batch)
-        optimizer = AccumAdamW(replicas, run.rate, weight_decay=0.0, step_scale=run.step_scale, **window)
+        optimizer = TrainerAccumAdam(
+            replicas, run.rate, weight_decay=0.0, step_scale=run.step_scale, **window
+        )
     else:
         optimizer = torch.optim.AdamW(replicas, run.rate, weight_decay=0.0, fused=True)
     if run.method == "split":

@@ -68,8 +68,6 @@ class AccumAdam(Optimizer):
             ``"steps"`` raises the betas to the power ``accum`` to match Adam.
         step_scale: a factor on each step, but not on the weight decay. A window that is longer than the
             number of workers lengthens the steps, and ``sqrt(workers / accum)`` undoes that.
-        accum_warmup: the number of first steps that are Adam's, as a multiple of ``accum``. It needs the
-            horizon ``"steps"``. 16-bit weights end it, and so does a stream with a period above ``accum``.
         foreach: False updates each tensor by itself; by default small ones share their kernels.
         fused: whether ``torch.compile`` makes one kernel of a large tensor's update and gossip's average.
             None does so once the run is known to be long enough; see :meth:`declare_steps`. It holds for all
@@ -100,7 +98,6 @@ class AccumAdam(Optimizer):
         accum: int = 4,
         horizon: str = "windows",
         step_scale: float = 1.0,
-        accum_warmup: int = 0,
         foreach: bool | None = None,
         fused: bool | None = None,
     ) -> None:
@@ -112,8 +109,6 @@ class AccumAdam(Optimizer):
         settings = {"lr": lr, "betas": betas, "eps": eps, "weight_decay": weight_decay}
         if step_scale != 1:  # FSDP would demand the key of checkpoints that have none
             settings[STEP_SCALE] = step_scale
-        if accum_warmup:
-            settings[ACCUM_WARMUP] = accum_warmup
         super().__init__(params, {**settings, "accum": accum, "horizon": horizon, "foreach": foreach})
 
     def __getstate__(self) -> dict[str, Any]:
@@ -236,21 +231,26 @@ class AccumAdamW(AccumAdam):
         accum: int = 4,
         horizon: str = "windows",
         step_scale: float = 1.0,
-        accum_warmup: int = 0,
         foreach: bool | None = None,
         fused: bool | None = None,
     ) -> None:
-        window: dict[str, Any] = {
-            "accum": accum,
-            "horizon": horizon,
-            STEP_SCALE: step_scale,
-            ACCUM_WARMUP: accum_warmup,
-        }
+        window: dict[str, Any] = {"accum": accum, "horizon": horizon, STEP_SCALE: step_scale}
         super().__init__(params, lr, betas, eps, weight_decay, **window, foreach=foreach, fused=fused)
 
 
 class TrainerAccumAdam(AccumAdam):
-    """AccumAdam with decoupled weight decay. Unlike ``AccumAdamW``, it keeps a loaded state's L2 penalty."""
+    """AccumAdam with decoupled weight decay. Unlike ``AccumAdamW``, it keeps a loaded state's L2 penalty.
+
+    Args:
+        accum_warmup: the number of first steps that are Adam's, as a multiple of ``accum``. It needs the
+            horizon ``"steps"``. 16-bit weights end it, and so does a stream with a period above ``accum``.
+    """
+
+    def __init__(self, params: ParamsT, *args: Any, accum_warmup: int = 0, **settings: Any) -> None:
+        super().__init__(params, *args, **settings)
+        for group in self.param_groups if accum_warmup else ():
+            self.defaults[ACCUM_WARMUP] = group[ACCUM_WARMUP] = accum_warmup
+            _check_param_group(group, "AccumAdam")
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Add a group of parameters, by default with decoupled weight decay."""

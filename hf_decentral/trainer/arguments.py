@@ -185,22 +185,24 @@ def get_optimizer_cls_and_kwargs(args: TrainingArguments) -> tuple[Any, dict[str
     adam = {"betas": (args.adam_beta1, args.adam_beta2), "eps": args.adam_epsilon}
     steps = getattr(args, "_declared_steps", args.max_steps)  # only train() can turn epochs into steps
     given = _parse_optim_args(args.optim_args)
+    papers_horizon = getattr(args, "default_horizon", None)  # the scripts of `reproduce` have one
     if not row.factory_taking_whole_model:
         values |= {**adam, DECOUPLED: True}  # the Trainer's weight_decay is AdamW's
-        papers_horizon = getattr(args, "default_horizon", None)  # the scripts of `reproduce` have one
         values |= run.choose_window(papers_horizon or choose_horizon(steps))
-        is_given = papers_horizon or run.is_explicitly_set("accum") or given.keys() & table.WINDOW
-        warmup = choose_warmup(run.accum, steps, getattr(args, "_fine_tuning_batch", 0))
-        if warmup and values["horizon"] == "steps" and not is_given:
-            values[ACCUM_WARMUP] = warmup
     values = {setting: value for setting, value in values.items() if setting in known}
     values |= given
-    kind = row.make
+    kind, warmup = row.make, 0
     if name == "accumadam" and values.pop(DECOUPLED, True):
         from hf_decentral.optimizers.accum_adam import TrainerAccumAdam
 
         kind = TrainerAccumAdam
+        is_given = papers_horizon or run.is_explicitly_set("accum") or "accum" in given
+        if values["horizon"] == "steps" and not is_given:
+            warmup = choose_warmup(run.accum, steps, getattr(args, "_fine_tuning_batch", 0))
+        warmup = values.pop(ACCUM_WARMUP, warmup)
     table.check_settings(name, values)
+    if warmup:
+        values[ACCUM_WARMUP] = warmup
 
     def build_from_model(model: Any, **settings: Any) -> Any:
         optimizer = table.build(name, model, **settings)

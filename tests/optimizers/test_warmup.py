@@ -6,9 +6,10 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, TrainerCallback
 
-from hf_decentral import AccumAdam, DecentralizedTrainer, DecentralizedTrainingArguments, decentralize
+from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments, decentralize
 from hf_decentral.errors import SettingsError
 from hf_decentral.optimizers import conversion
+from hf_decentral.optimizers.accum_adam import TrainerAccumAdam
 from hf_decentral.sync.transport import InMemoryTransport
 from tests.plugin.deepspeed import runs
 
@@ -21,7 +22,7 @@ class StopAtOnce(TrainerCallback):
         control.should_training_stop = True
 
 
-def build(kind=AccumAdam, **options):
+def build(kind=TrainerAccumAdam, **options):
     return kind([torch.zeros(4000, dtype=torch.float64, requires_grad=True)], **options)
 
 
@@ -117,7 +118,7 @@ def test_16_bit_weights_and_long_periods_keep_the_papers_rule(dtype, averaging, 
     moves = []
     for warmup in 0, 8:
         weight = torch.nn.Parameter(torch.zeros(2, 40, 50, dtype=dtype))
-        optimizer = AccumAdam([weight], horizon="steps", accum_warmup=warmup)
+        optimizer = TrainerAccumAdam([weight], horizon="steps", accum_warmup=warmup)
         decentralize(optimizer, "complete", averaging=averaging, transport=InMemoryTransport(2))
         moves.append(train(optimizer, GRADIENTS.view(-1, *weight.shape).to(dtype)))
     assert torch.equal(*moves) != warms_up

@@ -218,9 +218,10 @@ def choose_and_resume(rank, folder):
     ):
         trainer, printed = train(folder, rate, hosts="1,1", max_steps=5, **changed)
         chosen += trainer.plugin.handler.state.chosen_formats
-        assert any(OFFSET in state for state in trainer.optimizer.state.values()) == (chosen[-1] == "subbit")
+        looks_ahead = any(OFFSET in state for state in trainer.optimizer.state.values())
+        assert looks_ahead == (chosen[-1] in ("subbit", "split"))
         assert rank or ("until it has chosen" in printed) == (chosen[-1] == "subbit")
-    assert chosen[:3] == ["subbit", "int4", "int4"] and chosen[3] in ("plain", "bf16", "int8", "int4")
+    assert chosen[:3] == ["subbit", "int4", "split"] and chosen[3] in ("plain", "bf16", "int8", "int4")
     _, printed = train(folder, SLOW, variant="adalora", hosts="1,1", max_steps=6)
     assert rank or ("Its kind has no known cost, so this assumes" in printed and "loss takes" not in printed)
 

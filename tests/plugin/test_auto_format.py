@@ -118,7 +118,7 @@ def resume(rank, folder, hosts="1,1"):
 
 @patch.object(loops, "model", wide_mlp)
 def save_and_resume(rank, folder):
-    for averaging, kept in (("auto", "int4"), ("int4", "int4"), ("int8", "int8"), ("int1", "")):
+    for averaging, kept in (("auto", "split"), ("int4", "int4"), ("int8", "int8"), ("int1", "")):
         r = loops.Run("allreduce", averaging=averaging, hosts="1,1")
         r.plugin.handler.state.link = LinkBandwidth(10.0, False)
         r.train(5, noisy=False)
@@ -135,7 +135,7 @@ def save_and_resume(rank, folder):
 @pytest.mark.processes
 def test_a_loop_keeps_a_chosen_or_given_format_also_on_more_hosts(tmp_path):
     run(2, save_and_resume, str(tmp_path))
-    assert [formats for _, formats in run(3, resume, f"{tmp_path}/auto", "1,1,1")] == [["int4"]] * 3
+    assert [formats for _, formats in run(3, resume, f"{tmp_path}/auto", "1,1,1")] == [["split"]] * 3
 
 
 @takes_the_most_exact

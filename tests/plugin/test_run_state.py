@@ -34,9 +34,9 @@ def train_with_and_without_report(folder, settings):
 
 
 def _train_on_two_hosts(rank, folder):
-    # On this link the choice is int4. A run that missed it would measure the loopback, and send more bits.
+    # On this link the choice is split. A run that missed it would measure the loopback, and send more bits.
     with patch.object(lifecycle, "measure_link_bandwidth", return_value=LinkBandwidth(10.0, False)):
-        assert train_with_and_without_report(folder, AUTO).chosen_formats == ["int4"]
+        assert train_with_and_without_report(folder, AUTO).chosen_formats == ["split"]
         shares = train_with_and_without_report(folder, SAME_BATCH).shares
     assert shares.is_balanced and sum(shares.pass_sizes) == pytest.approx((0.75, 0.25)[rank])
     state = train_with_and_without_report(folder, {"topology": "ring", "max_steps": 2})

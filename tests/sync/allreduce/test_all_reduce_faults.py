@@ -46,8 +46,9 @@ def small_beside_large(rank, code):
 
 
 def test_small_gradients_beside_large_ones_are_trained(code):
+    tolerance = 0.1 if code == "split" else 0.01  # its signs add noise even to these exact factors
     for weights in run_among(CODES, 2, small_beside_large, code):
-        torch.testing.assert_close(weights, -torch.ones_like(weights), rtol=0.01, atol=0)
+        torch.testing.assert_close(weights, -torch.ones_like(weights), rtol=tolerance, atol=0)
 
 
 @cache
@@ -65,7 +66,8 @@ def error_of_light_outputs(rank, code, outputs, steps, light=0.01):
 
 
 def light_outputs(rank, code, outputs):
-    if CODES[code] < 1 and outputs == 512:  # all outputs lag behind DDP here; light ones must not lag more
+    # All outputs lag behind DDP here; light ones must not lag more.
+    if (CODES[code] < 1 or code == "split") and outputs == 512:
         return [error_of_light_outputs(rank, code, outputs, 30, light) for light in (1.0, 0.01)]
     steps = 60 if (code, outputs) == ("int1", 512) else 30  # one bit lags at first; small layers get four
     return [error_of_light_outputs(rank, used, outputs, steps) for used in (None, code)]
