@@ -32,6 +32,7 @@ from hf_decentral.sync.codecs.gradients.formats import (
     ADAPTER_CHOICES,
     AUTO_FORMAT,
     DENSE,
+    SPLIT,
     has_adapter_format,
     is_quantized,
     list_choices,
@@ -241,7 +242,7 @@ def agree_on_saved_formats(plugin: CheckpointablePlugin, folder: Path) -> list[s
         (saved, _ADAPTER_FORMAT not in manifest, manifest.get("averaging"))
     )[0]
     if given == plugin.averaging == AUTO_FORMAT:
-        choices += ADAPTER_CHOICES
+        choices += (SPLIT, *ADAPTER_CHOICES)
     elif has_adapter_format(plugin.averaging):
         base_formats = plugin.averaging, *choices
         choices += tuple(name + DENSE for name in base_formats)
