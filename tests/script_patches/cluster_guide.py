@@ -5,7 +5,7 @@ import shlex
 from tests.manual import ROOT, read_blocks
 
 PAGE = "cluster.md"
-TWO_LINES, DDP_FILE, FSDP_BLOCK, DEEPSPEED_BLOCK = read_blocks(PAGE, "yaml")
+TWO_LINES, DDP_FILE, FSDP_BLOCK, DEEPSPEED_BLOCK, _ = read_blocks(PAGE, "yaml")
 COMMANDS = [
     shlex.split(line)
     for block in read_blocks(PAGE, "bash")
