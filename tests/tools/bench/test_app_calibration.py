@@ -60,7 +60,7 @@ def test_shaped_hosts_and_a_slow_worker(tmp_path: Path):
     assert 0.2 < result.work.forward_share < 0.6 and result.work.local_seconds > 0
     assert result.work.parameter_bytes == pytest.approx(2e6, rel=0.01) and len(result.work.pieces) == 16
     assert tuple(result.work.codings) == KINDS
-    assert tuple(result.work.gradient_codings) == ("int8", "int4", "int2", "int1", "subbit")
+    assert tuple(result.work.gradient_codings) == ("int8", "int4", "int2", "split", "int1", "subbit")
     assert len(result.work.shapes) == 16 and "allreduce+int1" in output
     assert result.about["backend"] == "gloo" and result.about["messages"]["link"]
     # What it is for: both directions at once of 2 MB at 200 Mbit/s cannot be shorter than this.
