@@ -18,14 +18,13 @@ from hf_decentral.errors import LaunchError
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.optimizers.accum_adam import AccumAdam
 from hf_decentral.sync.codecs.gradients.formats import PLAIN
-from hf_decentral.sync.transport.pinned import read_spare_gpu_bytes
+from hf_decentral.sync.transport.pinned import MEMORY_MARGIN, read_spare_gpu_bytes
 from hf_decentral.utils.log import warn_once
 
 Part = Literal["weights", "gradients", "optimizer"]
 """The optimizer's part includes master weights and gossip's buffers."""
 
 ALL_PARTS: tuple[Part, ...] = ("weights", "gradients", "optimizer")
-_MARGIN = 0.1  # of the memory, for longer batches, fragmentation and NCCL's buffers
 _GOSSIP_COPIES = {PLAIN: 2, "bf16": 4, "fp16": 4}
 _EXPECTED = "each node holds the whole model, however many nodes there are"
 
@@ -83,8 +82,8 @@ class Capacity(NamedTuple):
 def read_spare_bytes(device: torch.device, host_processes: int) -> float:
     """Return the memory that this process can safely add: of its GPU, or of its share of the host."""
     if device.type != "cuda":
-        return (1 - _MARGIN) * float(psutil.virtual_memory().available) / host_processes
-    return read_spare_gpu_bytes(device, _MARGIN)
+        return (1 - MEMORY_MARGIN) * float(psutil.virtual_memory().available) / host_processes
+    return read_spare_gpu_bytes(device, MEMORY_MARGIN)
 
 
 def count_state_copies(optimizer: Optimizer | None, settings: Settings) -> int:

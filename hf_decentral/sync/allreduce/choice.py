@@ -28,7 +28,7 @@ from hf_decentral.sync.codecs.gradients.tiles import Shapes, compute_bits_per_el
 from hf_decentral.sync.transport.collectives import CollectiveKind, Steps, UncountedRequest, WorkerPosition
 from hf_decentral.sync.transport.layout import get_staged_backend
 from hf_decentral.sync.transport.link_test import measure_link_bandwidth
-from hf_decentral.sync.transport.pinned import has_free_host_memory, read_spare_gpu_bytes
+from hf_decentral.sync.transport.pinned import MEMORY_MARGIN, has_free_host_memory, read_spare_gpu_bytes
 from hf_decentral.sync.transport.processes import compute_ring_traffic_factor
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.log import PREFIX, format_seconds, format_with_unit, print_status
@@ -37,7 +37,6 @@ TIMED_STEPS = 4  # the fastest counts, since others may compile, evaluate or sav
 _WORTH_SUGGESTING = 0.1  # of a step
 _SLOW_TRANSFER = 1.0  # seconds a step; if int4 takes longer, an adapter's first steps are sent below 4 bits
 _ADAM_OF_BITSANDBYTES = "bitsandbytes.optim.adam", "bitsandbytes.optim.adamw"  # modules
-_MARGIN = 0.1  # of a GPU's memory, for batches that are longer than those so far
 _COMPILED_WORK = 0.6  # of the eager quantizer's time, by benchmarks/quantizer_cost.py
 _SOCKET_SECONDS_PER_BYTE = 1e-9  # of a processor, to send one byte and receive one
 
@@ -208,7 +207,7 @@ class FormatChooser:
         needed = formats.SPLIT_BYTES * sum(sum(own.sizes.values()) for own in self.reducers)
         # An optimizer may be offloaded to the host.
         return has_free_host_memory(needed) and (
-            not self._like.is_cuda or needed <= read_spare_gpu_bytes(self._like.device, _MARGIN)
+            not self._like.is_cuda or needed <= read_spare_gpu_bytes(self._like.device, MEMORY_MARGIN)
         )
 
     def _has_memory_for_residuals(self) -> bool:

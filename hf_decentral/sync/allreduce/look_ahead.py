@@ -345,7 +345,7 @@ def _looks_ahead_by_default(optimizer: Optimizer, models: Iterable[nn.Module]) -
 def is_adam(kind: type) -> bool:
     """Return whether a class is torch's or DeepSpeed's Adam or AdamW. A subclass may take another step.
 
-    These gain from looking ahead in every seed of benchmarks/look_ahead_gain.py.
+    Those of torch gain from looking ahead in every seed of benchmarks/look_ahead_gain.py.
     """
     return kind in (Adam, AdamW) or f"{kind.__module__}.{kind.__name__}" in _ADAM_OF_DEEPSPEED
 

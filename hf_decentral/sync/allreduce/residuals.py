@@ -16,7 +16,7 @@ from hf_decentral.sync.transport.collectives import WorkerPosition
 from hf_decentral.sync.transport.pinned import PinnedTensor, has_free_host_memory
 
 SPIKE = 16
-"""A residual is not sent alone after a gradient so many times as large as the next."""
+"""A residual's message is not applied after a gradient so many times as large as the next."""
 # Where shards are scattered, this host's and the last one swap places, so that those to send form one tensor.
 OTHER_SHARDS, OWN_SHARD = slice(-1), slice(-1, None)
 

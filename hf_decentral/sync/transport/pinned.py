@@ -13,6 +13,8 @@ from torch import Tensor
 
 from hf_decentral.sync.transport.link.staging import allocate_on_host
 
+MEMORY_MARGIN = 0.1
+"""The share of memory that ``auto`` leaves free, for longer batches, fragmentation and NCCL's buffers."""
 _PAGE = 1 << 21  # elements
 _CGROUP = Path("/sys/fs/cgroup")
 # The file with a container's limit, and the entry of memory.stat that counts its use without cached files.
