@@ -28,12 +28,12 @@ class Loop:
         seed = torch.Generator().manual_seed(2 * step + runs.get_node())
         return self.model(torch.randn(64, 256, generator=seed)).square().mean()
 
-    def train(self, steps, discards_from=float("inf")):
+    def train(self, steps, discards_from=float("inf"), every=1):
         for step in steps:
             self.optimizer.zero_grad()
             self.accelerator.backward(self.compute_loss(step))
             self.optimizer.step()
-            if step >= discards_from:
+            if step >= discards_from and step % every == 0:
                 self.accelerator.backward(-self.compute_loss(step))
         return self.model.module.weight.detach().clone()
 
@@ -44,18 +44,18 @@ def open_loop(averaging="auto"):
         yield Loop(averaging)
 
 
-def discard(folder, averaging, first):
+def discard(folder, averaging, first, every=1):
     with open_loop(averaging) as loop, runs.record_warnings() as read_warnings:
-        loop.train(range(12), first)
+        loop.train(range(22), first, every)
         return loop.plugin.handler.state.chosen_formats, read_warnings()
 
 
 def overflow(folder):
     with open_loop() as loop:
         scaler, optimizer = torch.amp.GradScaler("cpu"), loop.optimizer.optimizer
-        for step in range(14):
+        for step in range(18):
             optimizer.zero_grad()
-            factor = torch.inf if step in (0, 2, 7, 8, 9) and runs.get_node() else 1
+            factor = torch.inf if step in (0, 2, 7, 8, 9, 11, 13, 15) and runs.get_node() else 1
             loop.accelerator.backward(scaler.scale(factor * loop.compute_loss(step)))
             scaler.step(optimizer)
             scaler.update()
@@ -84,6 +84,7 @@ def run_pass_on_one_worker(folder):
 CASES = {
     "from the start": (discard, {"averaging": "auto", "first": 0}),
     "later": (discard, {"averaging": "auto", "first": 7}),
+    "now and then": (discard, {"averaging": "auto", "first": 7, "every": 5}),
     "named": (discard, {"averaging": "split", "first": 0}),
     **{function.__name__: (function, {}) for function in (overflow, roll_back, run_pass_on_one_worker)},
 }
@@ -98,12 +99,13 @@ def test_a_loop_that_discards_gradients_gets_int4_or_a_warning(results):
     assert [chosen for case in ("from the start", "later") for chosen, _ in results[case]] == [["int4"]] * 4
     assert "GAN" not in results["from the start"][0][1]
     assert "auto continues in int4" in results["later"][0][1]
+    assert "auto continues in int4" in results["now and then"][0][1]
     assert "choose int4" in results["named"][0][1]
 
 
 def test_all_workers_skip_overflows_and_keep_the_format(results):
     for chosen, scale, weight in results["overflow"]:
-        assert (chosen, scale) == (["split"], 2**11)
+        assert (chosen, scale) == (["split"], 2**8)
         runs.assert_close(weight, results["overflow"][0][2])
 
 

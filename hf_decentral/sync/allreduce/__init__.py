@@ -3,7 +3,7 @@
 The main modules::
 
     reducer/        decides which gradients are averaged, and when
-    hooks.py        the communication hooks of DDP and FSDP2
+    hooks.py        the communication hooks of DDP and FSDP2 (fsdp_buffer.py)
     mean.py         cuts the gradients into chunks, and submits each when it is complete
     reduction.py    the arithmetic and the collectives of one chunk
     residuals.py    where the rounding errors wait for the next step

@@ -168,6 +168,8 @@ class FormatChooser:
             work = self._estimate_work(name)
             early = per_byte * step_model.count_residual_bytes(self.reducers, name)
             transfer = per_byte * step_model.count_message_bytes(self.reducers, name)
+            if name == formats.SPLIT and len(self.reducers) > 1:  # averaged after backward
+                return max(step.seconds, early) + work + transfer
             if overlaps:
                 chunks = step_model.plan_chunks(self.reducers, name)
                 return step_model.predict_step_seconds(step, chunks, timed_work, work, transfer, early)

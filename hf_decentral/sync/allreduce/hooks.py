@@ -17,6 +17,8 @@ Communication in one backward pass:
 3. Each chunk takes one or two all-to-alls between hosts, and two more inside hosts of several workers;
    see ``reduction.py``. They overlap with each other and with encoding, on threads or CUDA streams.
 4. DDP's last bucket, or each module under FSDP2, waits for all chunks. The means are written in place.
+
+In ``split``, FSDP2's modules are averaged after backward, since the link is still busy with the signs.
 """
 
 from __future__ import annotations
@@ -27,7 +29,6 @@ import sys
 from collections.abc import Collection, Mapping
 from datetime import timedelta
 from functools import partial
-from types import FrameType
 from typing import TYPE_CHECKING, Any, cast
 
 import torch
@@ -37,12 +38,13 @@ from torch._compile import _disable_dynamo
 from torch.autograd import Variable
 from torch.nn.parallel import DistributedDataParallel
 
-from hf_decentral.errors import LaunchError, ParameterError, out_of_range_error
+from hf_decentral.errors import ParameterError, out_of_range_error
 from hf_decentral.sync.allreduce.buckets import count_trainable_elements, get_trainable_shapes
 from hf_decentral.sync.allreduce.ddp_messages import UsedParametersGroup, broadcast_buffers_early
+from hf_decentral.sync.allreduce.fsdp_buffer import FsdpBuffer
 from hf_decentral.sync.allreduce.mean import HostMean, split_by_parameter
 from hf_decentral.sync.allreduce.reducer.owners import find_synchronizer
-from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT, build_format, count_messages
+from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT, SPLIT, build_format, count_messages
 from hf_decentral.sync.codecs.gradients.tiles import Shapes
 from hf_decentral.sync.replicas.checks import check_parameters
 from hf_decentral.sync.replicas.ddp import comm_hook, make_gradient_future
@@ -99,6 +101,7 @@ class QuantizedAllReduce:
         self._used_parameters: UsedParametersGroup | None = None
         # State of the current backward pass:
         self._buckets: list[tuple[torch.futures.Future[Tensor], Tensor]] = []
+        self._postponed: dict[str, FsdpBuffer] = {}  # by module
         self._step_ended = True
 
     @property
@@ -351,18 +354,20 @@ class QuantizedAllReduce:
         """Average one module's gradient shards over the workers (model replicas); FSDP2 calls this after
         summing them inside the worker.
 
-        FSDP2 uses ``buffer`` right afterwards (to divide, cast and accumulate it), so this call must wait for
-        the other workers. On GPUs only the calling stream waits.
+        FSDP2 uses ``buffer`` right afterwards (to divide, cast and accumulate it), so this call usually waits
+        for the other workers. Under NCCL only the calling stream waits.
         """
         self._check_not_closed()
         if buffer.is_cuda:  # FSDP2 frees it after casting, on a stream that does not wait for the reduction
             buffer.record_stream(torch.cuda.current_stream())
-        shapes, reduces = _read_fsdp_gradient_shapes(sys._getframe(1), self._names)
-        sizes = {name: math.prod(shape) for name, shape in shapes.items()}
+        if module in self._postponed:  # it ran twice, and FSDP2 is about to add to its gradients
+            self._average_postponed()
+        contents = FsdpBuffer(buffer, sys._getframe(1), self._names)
+        sizes = {name: math.prod(shape) for name, shape in contents.shapes.items()}
         gradients = split_by_parameter(buffer, sizes)
         # Checkpoints of the second format have one residual for the whole buffer.
         self._mean.split_stored_residual(f"{module}:{len(buffer)}", sizes)
-        if not reduces:  # set_requires_all_reduce(False)
+        if not contents.needs_all_reduce:
             self._mean.accumulate(gradients)
             self._deferred.setdefault(module, set()).update(sizes)
             buffer.zero_()
@@ -375,10 +380,26 @@ class QuantizedAllReduce:
             )
         self._mean.choose_first_format(buffer)
         if module not in self._mean.reducers or self._mean.reducers[module].sizes != sizes:
-            self._mean.plan(shapes, buffer.device, self._numel, module)
-        self._average_unit(module, gradients)
+            self._mean.plan(contents.shapes, buffer.device, self._numel, module)
+        if self._mean.averaging == SPLIT and contents.becomes_gradients:
+            self._postponed[module] = contents
+        else:
+            self._average_unit(module, gradients)
         self._step_ended = False
         Variable._execution_engine.queue_callback(self._finish_fsdp_backward)
+
+    @torch.no_grad()
+    def _average_postponed(self) -> None:
+        postponed, self._postponed = self._postponed, {}
+        if not postponed:
+            return
+        flat = {module: contents.view_gradients() for module, contents in postponed.items()}
+        for module, gradients in flat.items():
+            self._mean.begin(module)
+            self._mean.submit(split_by_parameter(gradients, self._mean.reducers[module].sizes))
+        self._mean.wait()
+        for module, gradients in flat.items():
+            gradients.copy_(gradients.to(postponed[module].dtype))  # rounded as it would be in the buffer
 
     def _finish_fsdp_backward(self) -> None:
         """Finish a backward pass under FSDP2: if any process of this worker saw a gradient overflow, reset
@@ -386,6 +407,7 @@ class QuantizedAllReduce:
         """
         if not self._step_ended:
             self._step_ended = True
+            self._average_postponed()
             self._mean.finish_step(self._pipeline.gather_in_shard_group)
 
     def _check_not_closed(self) -> None:
@@ -415,25 +437,3 @@ def _get_shape_in_memory_order(parameter: Tensor) -> list[int]:
     """
     *leading, last = [parameter.shape[axis] for axis in parameter.dim_order()] or [1]
     return [*leading, 2 * last if parameter.is_complex() else last]
-
-
-def _read_fsdp_gradient_shapes(caller: FrameType, prefixes: Mapping[int, str]) -> tuple[Shapes, bool]:
-    """Return the names and shapes of the gradient shards in the buffer that FSDP2 passes to its all-reduce
-    hook, and whether FSDP2 wants them all-reduced in this backward pass.
-
-    The buffer leaves out parameters without a gradient. FSDP2 does not tell the hook which, so they are read
-    from the arguments of the function that calls it.
-    """
-    try:
-        arguments = caller.f_locals
-        shapes = {
-            prefixes[id(p._module_info.module)] + p._module_info.param_name: p.padded_sharded_param_size
-            for p in arguments["fsdp_params"]
-        }
-        return shapes, arguments["all_reduce_grads"]
-    except (KeyError, AttributeError) as error:
-        raise LaunchError(
-            f"FSDP2 of torch {torch.__version__} does not show which gradients it reduces ({error!r})",
-            "expected torch 2.9 to 2.16, and the modules that the model had when it was attached",
-            "install one of these versions, or choose averaging='plain'",
-        ) from error

@@ -271,8 +271,8 @@ class HostMean:
         """
         own = [reducer.checksum for reducer in self.reducers.values()]
         checksums = gather_shards(own[0] if len(own) == 1 else torch.stack(own).sum(0))
-        if self._timer is None or checksums.sum().isfinite():  # only a timed step may wait for the device
-            self._guard.count_mean()
+        if self._timer is not None or self.averaging == formats.SPLIT:
+            self._guard.count_mean(checksums, is_timed=self._timer is not None)
         for unit in self.reducers:  # a name for a reducer would keep its residuals through a change of format
             self.reducers[unit].finish_step(checksums)
         if self._timer is None:

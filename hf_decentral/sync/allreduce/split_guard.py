@@ -10,7 +10,7 @@ from torch.optim import Optimizer
 
 from hf_decentral.sync.replicas.parameters import get_params
 
-_HABIT = 3  # steps in a row; a single one may only have followed an overflow
+_HABIT = 3  # steps; a script may skip a few bad batches
 _LIBRARIES = "hf_decentral.", "deepspeed."  # whose hooks change no gradient
 
 
@@ -26,22 +26,25 @@ class SplitGuard:
     def __init__(self) -> None:
         self.is_suitable = True
         self._means = self._steps_with_several = 0
+        self._finite_means: Tensor | int = 0
 
     @property
     def has_several_means(self) -> bool:
-        """Whether the recent steps all had more than one mean."""
+        """Whether steps have repeatedly had more than one mean that did not overflow."""
         return self._steps_with_several >= _HABIT
 
-    def count_mean(self) -> None:
-        """Count a backward pass whose gradients were averaged."""
+    def count_mean(self, checksums: Tensor, is_timed: bool) -> None:
+        """Count a backward pass whose gradients were averaged. Only a timed one may wait for the device."""
         self._means += 1
-        self.is_suitable &= self._means == 1
+        self._finite_means = self._finite_means + checksums.sum().isfinite().int()
+        if is_timed:
+            self.is_suitable &= int(self._finite_means) <= 1
 
     def count_step(self) -> None:
-        """Count an optimizer step, unless another optimizer has applied the same mean."""
-        if self._means:
-            self._steps_with_several = self._steps_with_several + 1 if self._means > 1 else 0
-        self._means = 0
+        """Count an optimizer step. It waits for the device only after several means."""
+        if self._means > 1 and not self.has_several_means and self._finite_means > 1:
+            self._steps_with_several += 1
+        self._means = self._finite_means = 0
 
     def check_optimizers(self, optimizers: Sequence[Optimizer], look_ahead: float | None) -> None:
         """Demand one optimizer that may look ahead, and no hook on a gradient, which may be a mask."""

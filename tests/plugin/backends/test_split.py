@@ -5,7 +5,7 @@ from unittest.mock import patch
 
 import pytest
 import torch
-from transformers import LlamaConfig
+from transformers import LlamaConfig, TrainerCallback
 
 from hf_decentral.sync.allreduce.look_ahead import OFFSET
 from hf_decentral.sync.allreduce.reduction import QuantizedReducer
@@ -41,6 +41,28 @@ def trace_messages(folder, library):
         with record("iter_residual_collectives", "s"), record("iter_all_reduce_collectives", "g"):
             trainer.train()
         return "".join(events), jobs.read_weights(trainer.model)
+
+
+def count_messages_during_backward(folder, has_hooks):
+    """Return how many gradient chunks FSDP2 sends before the first backward pass ends, and the weights."""
+    counts, method = [], QuantizedReducer.iter_all_reduce_collectives
+
+    def watch(module, inputs, output):
+        output.register_hook(lambda _: counts.append(sent.call_count))
+
+    class AddHooks(TrainerCallback):
+        def on_train_begin(self, *args, model, **kwargs):
+            for weight in model.parameters() if has_hooks else ():
+                weight.register_post_accumulate_grad_hook(lambda _: None)
+
+    with (
+        jobs.open_trainer(folder, "FSDP2", bf16=True, **WIDE) as trainer,
+        patch.object(QuantizedReducer, method.__name__, autospec=True, side_effect=method) as sent,
+    ):
+        trainer.add_callback(AddHooks)
+        trainer.model.model.embed_tokens.register_forward_hook(watch)
+        trainer.train()
+        return counts[0], jobs.read_weights(trainer.model)
 
 
 def choose(folder, library=jobs.UNSHARDED, bandwidth=SLOW, is_masked=False, has_memory=True, **options):
@@ -97,6 +119,8 @@ CASES = {
     "exact": (jobs.train, SPLIT | EXACT),
     "exact wide": (jobs.train, WIDE | EXACT | {"gradient_accumulation_steps": 2}),
     "initial": (jobs.train, WIDE | EXACT | {"learning_rate": 0.0, "max_steps": 1}),
+    "after backward": (count_messages_during_backward, {"has_hooks": False}),
+    "during backward": (count_messages_during_backward, {"has_hooks": True}),
     "gossip": (continue_as_gossip, {}),
     "FSDP1": (train_and_resume, WIDE | {"library": "FSDP1"}),
     "four nodes": (train_and_resume, WIDE | {"library": jobs.UNSHARDED, "nodes": 4}),
@@ -133,6 +157,12 @@ def test_signs_leave_before_a_steps_first_pass_and_the_weights_follow_all_reduce
 @pytest.mark.parametrize("case", [*(f"bf16 {library}" for library in LIBRARIES), "FSDP1", "four nodes"])
 def test_replicas_stay_equal_and_resume_exactly(results, case):
     runs.assert_resumed_exactly(results[case])
+
+
+def test_fsdp_averages_after_backward_unless_a_hook_reads_the_gradients(results):
+    for after, during in zip(results["after backward"], results["during backward"], strict=True):
+        assert after[0] == 0 < during[0]
+        runs.assert_close(after[1], during[1])
 
 
 def test_all_nodes_skip_an_overflow_and_resume_exactly(results):
