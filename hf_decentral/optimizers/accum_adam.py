@@ -32,6 +32,7 @@ from hf_decentral.optimizers import (
     PAPERS_RULE,
     STEP_SCALE,
     describe_window,
+    export_guard,  # noqa: F401  # a stock Trainer with AccumAdam may resume
 )
 from hf_decentral.optimizers.accum_kernel import count_repaying_steps, is_large_enough, try_compiled_step
 from hf_decentral.optimizers.accum_rule import Operands, StepRule
@@ -119,6 +120,9 @@ class AccumAdam(Optimizer):
         for name, neutral in PAPERS_RULE.items():
             for group in self.param_groups if name in self.defaults else ():
                 group.setdefault(name, neutral)
+        for entry in state["state"].values():
+            if "exp_avg" in entry and "accum_grad" not in entry:  # an empty window need not be stored
+                entry["accum_grad"] = torch.zeros_like(entry["exp_avg"])
 
     def declare_steps(self, steps: int) -> None:
         """Give the run's length, so that ``fused=None`` can compile in the first step if that pays.

@@ -95,6 +95,7 @@ def write_moments(moments: Moments, step: int, group: Mapping[str, Any], dtype: 
     """Return a parameter's state with these moments, for the optimizer that has the param group ``group``.
 
     AccumAdam's step is rounded up to a whole window, since the gradients of a begun one are not known.
+    It adds the empty window when it loads the state.
     """
     group = _get_group_at(group, step)
     windows = -(-step // get_window(group))
@@ -106,8 +107,20 @@ def write_moments(moments: Moments, step: int, group: Mapping[str, Any], dtype: 
     }
     if "accum" in group:
         entry["step"] = torch.tensor(windows * get_window(group))
-        entry[_WINDOW_MEAN] = torch.zeros_like(entry["exp_avg"])
     return entry
+
+
+def drop_windows(state: State) -> State:
+    """Return an optimizer's ``state_dict()`` as it was when AccumAdam's windows began, at Adam's size."""
+    entries = dict(state["state"])
+    for group in state["param_groups"]:
+        for index in group["params"]:
+            if "horizon" in group and _WINDOW_MEAN in (entry := entries.get(index, {})):
+                step = entry["step"] - entry["step"] % get_window(group, int(entry["step"]))
+                entries[index] = {name: x for name, x in entry.items() if name != _WINDOW_MEAN} | {
+                    "step": step
+                }
+    return state | {"state": entries}
 
 
 def scale_noise(moments: Moments, factor: float) -> Moments:

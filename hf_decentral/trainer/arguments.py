@@ -9,7 +9,7 @@ import ast
 import logging
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, ClassVar
+from typing import Any, ClassVar, cast
 
 from transformers import Seq2SeqTrainingArguments, TrainingArguments
 from transformers.training_args import OptimizerNames
@@ -57,15 +57,21 @@ class DecentralizedArguments(SettingFlags):
     )
     save_workers: bool = option(
         "Whether checkpoints hold each worker's weights, optimizer and random state besides the consensus, "
-        "so that training resumes bit for bit; also with --save_only_model.",
-        True,
+        "so that training resumes bit for bit. By default they do, except with --save_only_model."
     )
+    # The parser adds this flag only for a default of True.
+    no_save_workers: bool = option("The same as --save_workers false.", False, kw_only=True)
     log_consensus: bool = option(
         "Whether to log an estimate of the consensus distance.",
         True,
     )
 
     def __post_init__(self) -> None:
+        is_default = (
+            cast(bool | None, self.save_workers) is None
+        )  # typed as bool, so that the flag needs no value
+        if self.no_save_workers or (is_default and not getattr(self, "save_only_model", False)):
+            self.save_workers = not self.no_save_workers
         set_optim_from_algorithm(self)
         name = parse_optimizer_name(self.optim)
         resolve_training_settings(self)  # reject conflicting settings early

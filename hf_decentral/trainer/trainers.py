@@ -267,6 +267,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         losses.warn_if_loss_scaled_by_world_size(cast(PluginTrainer, self))
         self._residuals.restore(self.plugin.handler, self.model)
         self._worker_metrics.reset(self.plugin)
+        self._decentral_checkpoints.prepare_saves()
         return prepared
 
     def _get_dataloader(self, dataset: Any, *args: Any, **kwargs: Any) -> Any:

@@ -7,12 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 from typing import Any
 
-import torch
 import transformers.trainer
-from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME
 
 from hf_decentral.job.checkpoint import snapshot
 from hf_decentral.utils.method_wrappers import Method, TrainerLayer, install_wrappers, wraps_method
@@ -31,8 +28,7 @@ class ZeroTrainerPatches:
     def __init__(self, trainer: Any, prepare_update: Callable[[], None]) -> None:
         self._trainer = trainer
         self._prepare_update = prepare_update
-        install_wrappers(trainer, self._prepare_for_training, self._load_best_model)
-        install_wrappers(trainer, self._save_model, self._save_optimizer)
+        install_wrappers(trainer, self._prepare_for_training, self._load_best_model, self._save_model)
 
     @wraps_method(_LAYER, "_prepare_for_training")
     def _prepare_for_training(self, original: Method, *args: Any, **kwargs: Any) -> Any:
@@ -51,25 +47,6 @@ class ZeroTrainerPatches:
         """Load the weights as the Trainer does without DeepSpeed."""
         loader = self._trainer._decentral_loader
         loader.load_any_weights(partial(loader.load_model, engine.load_checkpoint), checkpoint, engine.module)
-
-    @wraps_method(_LAYER, "_save_optimizer_and_scheduler")
-    def _save_optimizer(self, original: Method, output_dir: str) -> None:
-        if not self._trainer._decentral_checkpoints.is_saving:  # then no workers' files follow
-            original(output_dir)
-            return
-        with temporarily_set_attributes(self._trainer.model_wrapped, save_checkpoint=lambda *_, **__: True):
-            original(output_dir)
-        if not getattr(self._trainer.args, "save_workers", True):
-            self._save_unsharded_optimizer(Path(output_dir))
-
-    def _save_unsharded_optimizer(self, folder: Path) -> None:
-        """Write the writing node's moments as an unsharded Trainer would. Collective inside each node."""
-        trainer = self._trainer
-        optimizer = trainer.accelerator._optimizers[0].optimizer
-        state = optimizer.gather_state_dict(trainer.args.should_save)
-        if trainer.args.should_save:
-            torch.save(state, folder / OPTIMIZER_NAME)
-            torch.save(trainer.lr_scheduler.state_dict(), folder / SCHEDULER_NAME)
 
     @wraps_method(_LAYER, "save_model")
     def _save_model(self, original: Method, *args: Any, **kwargs: Any) -> Any:

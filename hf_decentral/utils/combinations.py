@@ -137,8 +137,9 @@ REFUSED = {
             "each process needs a slice to send",
             "train so few weights without ZeRO, with `distributed_type: MULTI_GPU`",
         ),
-        "a stock checkpoint": Conflict(
-            "stock DeepSpeed and FSDP spread an optimizer over all processes", error=CheckpointError
+        "another library's checkpoint": Conflict(
+            "ZeRO reads the optimizer of stock DeepSpeed, of an unsharded Trainer, or of this package",
+            error=CheckpointError,
         ),
     },
     NOT_STOCK: {

@@ -3,11 +3,11 @@
 The main modules::
 
     folder.py       the commit protocol, which makes a checkpoint complete on every machine or on none
-    workers.py      the workers' files and the manifest (snapshot.py)
+    workers.py      the workers' files and the manifest (snapshot.py, deduplication.py)
     state.py        an Accelerator's ``save_state`` and ``load_state``
     copies.py       chooses the checkpoint to resume, and sends it to the machines that lack it (transfer.py)
     source.py       decides which of its files a resume loads (stock_files.py)
     switch.py       converts a checkpoint to another method or number of workers
     preemption.py   stops all workers at the same step after a signal (signals.py)
-    export.py       writes a checkpoint in the stock format
+    export.py       writes the stock format (sharded_export.py, fsdp_format.py, zero_format.py)
 """

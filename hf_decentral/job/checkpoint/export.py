@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import pickle
 import re
 import shutil
@@ -14,36 +15,51 @@ import torch
 from safetensors.torch import save_file
 from torch import Tensor
 
-from hf_decentral.errors import CheckpointError
-from hf_decentral.job.checkpoint import edits, mean_state, replicas, workers
+from hf_decentral.errors import CheckpointError, out_of_range_error
+from hf_decentral.job.checkpoint import edits, fsdp_format, mean_state, replicas, sharded_export, workers
 from hf_decentral.job.checkpoint import folder as layout
 from hf_decentral.job.checkpoint.clipping import read_headroom
 from hf_decentral.job.checkpoint.flat_shards import ENGINE_KEY, FLAT_STATE_KEY
 from hf_decentral.job.checkpoint.folder import TRAINER_STATE, WORKER, UnusableCheckpointError, read_manifest
-from hf_decentral.job.checkpoint.lagging_model import catch_up_model_files
+from hf_decentral.job.checkpoint.lagging_model import (
+    catch_up_model_files,
+    read_exact_weights,
+    read_weights_file,
+)
+from hf_decentral.job.checkpoint.sharded_export import ADAPTER_FILE, get_peft_name
 from hf_decentral.job.checkpoint.shards import place_shards, read_state
 from hf_decentral.job.checkpoint.snapshot import State
 from hf_decentral.job.checkpoint.state import drop_tied_duplicates, get_weights_filename
 from hf_decentral.job.checkpoint.switch import Method, Switch
 from hf_decentral.optimizers import conversion
+from hf_decentral.optimizers.export_guard import is_placeholder
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.gossip.registry import STATE_KEY
 
 _INTERNAL = (layout.OWN_PREFIX, layout.NO_MODEL_NOTE, layout.FROZEN_WEIGHTS)
 _TRAINING_STATE = re.compile(r"(optimizer|scheduler|scaler|rng_state|random_states|trainer_state)([._].*)?")
 _PEFT_PREFIX = "base_model.model."
-# PEFT saves a tensor without its adapter's name.
-_ADAPTER_NAME = re.compile(r"(?<=\.lora_magnitude_vector)\.default\.weight$|(\.modules_to_save)?\.default\b")
 
 
 def export_checkpoint(
-    folder: Path, output: Path, model_only: bool = False, max_grad_norm: float | None = 1.0
+    folder: Path,
+    output: Path,
+    model_only: bool = False,
+    max_grad_norm: float | None = 1.0,
+    *,
+    float32: bool = False,
+    unsharded: bool = False,
+    processes: int | None = None,
 ) -> list[str]:
     """Write a checkpoint's averaged model and mean optimizer state to ``output``; return what to tell.
+
+    The arguments are the flags of ``hf-decentral export``.
 
     Raises:
         CheckpointError: ``output`` exists, or the checkpoint is not complete. Nothing is written then.
     """
+    if processes is not None and processes < 1:
+        raise out_of_range_error("--processes", processes, "1 or more", "give the stock job's number of GPUs")
     if output.exists() or folder.resolve() in output.resolve().parents:
         raise CheckpointError(
             f"{output} exists, or is inside the checkpoint", "expected a new folder", "name another one"
@@ -56,7 +72,14 @@ def export_checkpoint(
             _copy_stock_files(folder, staged, model_only)
             notes = _write_model(folder, staged)
             if not model_only:
-                notes += _write_training_state(folder, staged, max_grad_norm)
+                optimizers, note = _write_training_state(folder, staged, max_grad_norm)
+                notes.append(note)
+                if optimizers and not unsharded:
+                    notes += sharded_export.write_library_files(folder, staged, optimizers, processes)
+            if float32:
+                notes += _widen_model(folder, staged)
+            for path in staged.glob(TRAINER_STATE):
+                path.touch()  # a newer file would count as edited
             staged.rename(output)
     except (UnusableCheckpointError, OSError, pickle.UnpicklingError) as error:
         raise CheckpointError(
@@ -98,11 +121,11 @@ def _write_model(folder: Path, staged: Path) -> list[str]:
         return _write_trainer_weights(place_shards([], *parts), staged)
     if layout.REPLICAS not in manifest:
         if not any(edits.holds_weights(path.name) for path in folder.rglob("*")):
-            raise UnusableCheckpointError(
-                "it has no model file; accelerate merge-weights joins FSDP's shards"
-            )
+            _join_fsdp_shards(folder, staged)
+        if (folder / TRAINER_STATE).is_file() and sharded_export.list_model_files(staged, 0, True):
+            fsdp_format.delete_state_dict(staged, fsdp_format.MODEL)
         if is_stream(str(manifest.get("averaging"))) and layout.SURVIVOR not in manifest:
-            return [catch_up_model_files(folder, staged, partial(_ADAPTER_NAME.sub, ""))]
+            return [catch_up_model_files(folder, staged, get_peft_name)]
         return ["Its model is the checkpoint's."]
     if missing := [name for name in manifest[layout.REPLICAS] if not (folder / name).is_file()]:
         raise UnusableCheckpointError(f"the mean of all workers needs {', '.join(missing)}")
@@ -121,6 +144,38 @@ def _write_model(folder: Path, staged: Path) -> list[str]:
     return notes
 
 
+def _join_fsdp_shards(folder: Path, staged: Path) -> None:
+    if not (weights := fsdp_format.read_state_dict(folder, fsdp_format.MODEL, staged)):
+        raise UnusableCheckpointError("it has no model file")
+    is_adapter = all(name.startswith(_PEFT_PREFIX) for name in weights)
+    _save_weights(weights, staged / (ADAPTER_FILE if is_adapter else get_weights_filename(0, True)))
+
+
+def _widen_model(folder: Path, staged: Path) -> list[str]:
+    """Rewrite the first model's files in float32, with the workers' master weights where there are any."""
+    is_trainer = (folder / TRAINER_STATE).is_file()
+    number, files = -is_trainer, sharded_export.list_model_files(staged, 0, is_trainer)
+    models = read_manifest(folder).get(layout.LAYOUT, {}).get("models")
+    saved = {name: x for path in files for name, x in read_weights_file(path).items()}
+    keys = models[number]["keys"] if models else {name: name for name in saved}
+    read = partial(sharded_export.read_named_weights, number=0, keys=keys, is_trainer=is_trainer)
+    if not (is_adapter := staged / ADAPTER_FILE in files):
+        saved = drop_tied_duplicates(read(staged)) or saved
+    exact = read_exact_weights(folder, number, partial(read, folder))
+    exact = {get_peft_name(name): x for name, x in exact.items()} if is_adapter else exact
+    wide = {name: exact.get(name, x.float()) if x.is_floating_point() else x for name, x in saved.items()}
+    for path in (*files, *staged.glob("model*.index.json")):
+        path.unlink()
+    _save_weights(wide, staged / (ADAPTER_FILE if is_adapter else get_weights_filename(0, True)))
+    for path in staged.glob("config.json"):  # from_pretrained takes the dtype from there
+        config = json.loads(
+            path.read_bytes(), object_hook=lambda x: x | {"dtype": "float32"} if "dtype" in x else x
+        )
+        path.write_text(json.dumps(config, indent=2) + "\n", encoding="utf-8")
+    was_narrow = any(wide[name].dtype != x.dtype for name, x in saved.items())
+    return [sharded_export.ROUNDED] * (was_narrow and not exact)
+
+
 def _read_rescued_shards(folder: Path) -> list[State]:
     return [read_state(folder / name, mmap=True) for name in read_manifest(folder)[layout.SHARDS]]
 
@@ -130,13 +185,13 @@ def _write_trainer_weights(weights: State, staged: Path) -> list[str]:
     if not all(name.startswith(_PEFT_PREFIX) or "prompt_encoder" in name for name in weights):
         _save_weights(weights, staged / get_weights_filename(0, True))
         return []
-    adapter = {_ADAPTER_NAME.sub("", name): value for name, value in weights.items() if ".default" in name}
+    adapter = {get_peft_name(name): value for name, value in weights.items() if ".default" in name}
     if not any(".lora_" in name for name in adapter):
         raise UnusableCheckpointError(
             "of adapters, only a LoRA named 'default' is written from the workers' files; resume the run, "
             "and call save_model()"
         )
-    _save_weights(adapter, staged / "adapter_model.safetensors")
+    _save_weights(adapter, staged / ADAPTER_FILE)
     (staged / "config.json").unlink(missing_ok=True)  # the base model's
     has_config = (staged / "adapter_config.json").is_file()
     return (
@@ -158,57 +213,68 @@ def _save_weights(weights: State, path: Path) -> None:
 # ---- the optimizer, the schedule and the random numbers ----
 
 
-def _write_training_state(folder: Path, staged: Path, max_grad_norm: float | None) -> list[str]:
-    """Write the optimizers' states for All-Reduce, and what else only the workers' files hold."""
+def _write_training_state(folder: Path, staged: Path, max_grad_norm: float | None) -> tuple[list[State], str]:
+    """Write the state of an unsharded run under All-Reduce; return its optimizers, and what to tell."""
     is_trainer = (folder / TRAINER_STATE).is_file()
-    state, note = _read_training_state(folder)
+    state, note = _read_training_state(folder, staged)
     if not state:
-        return [note]
+        return [], note
     switch = Switch(Method.read(folder), Method(), read_headroom(folder, max_grad_norm))
     # A fused AdamW under a loss scale fails on a state that does not say so.
     fused = True if is_trainer or state.get("scaler") else None
     optimizers = [_convert_for_stock(saved, switch, fused) for saved in state["optimizers"]]
+    plain = [{name: x for name, x in optimizer.items() if name != ENGINE_KEY} for optimizer in optimizers]
     if state.get("scaler"):
         torch.save(state["scaler"], staged / edits.SCALER)
     if not is_trainer:
-        _write_loop_state(folder, staged, state | {"optimizers": optimizers})
-        return [note]
-    for path in [*staged.glob("optimizer*"), *staged.glob("pytorch_model_fsdp*")]:  # FSDP's, of one worker
-        if path.name == edits.FSDP_OPTIMIZER or re.fullmatch(
-            r"optimizer_\d+|pytorch_model_fsdp.*", path.name
-        ):
-            shutil.rmtree(path) if path.is_dir() else path.unlink()
-    torch.save(optimizers[0], staged / "optimizer.pt")
+        _write_loop_state(folder, staged, state | {"optimizers": plain})
+        return optimizers, note
+    fsdp_format.delete_state_dict(staged, fsdp_format.OPTIMIZER)
+    torch.save(plain[0], staged / "optimizer.pt")
     if "scheduler" in state:
         torch.save(state["scheduler"], staged / "scheduler.pt")
-    (staged / TRAINER_STATE).touch()  # a newer file would count as edited
-    return [note]
+    elif (folder / "scheduler.pt").is_file():  # without the guard against stock jobs
+        torch.save(torch.load(folder / "scheduler.pt", weights_only=True), staged / "scheduler.pt")
+    return optimizers, note
 
 
-def _read_training_state(folder: Path) -> tuple[State, str]:
+def _read_training_state(folder: Path, scratch: Path) -> tuple[State, str]:
     """Return a worker's saved state with the mean moments, and a sentence that says whose they are."""
     manifest, one = read_manifest(folder), "Its optimizer state is the checkpoint's"
     if layout.SHARDS in manifest:
         shards = _read_rescued_shards(folder)
         optimizer = place_shards([], *(shard["optimizer"] for shard in shards))
         return {"optimizers": [optimizer], "scheduler": shards[0]["scheduler"]}, f"{one}."
-    files = {} if edits.list_changed_state_files(folder) else mean_state.list_replica_files(folder)
+    # A sharded run's moments are only in the workers' files.
+    is_outdated = edits.list_changed_state_files(folder) and not is_placeholder(folder / edits.FSDP_OPTIMIZER)
+    files = {} if is_outdated else mean_state.list_replica_files(folder)
     states = (read_state(paths[0], mmap=True) for paths in files.values())
     state = next((state for state in states if "optimizers" in state), {})
     if any(FLAT_STATE_KEY in saved for saved in state.get("optimizers", ())):
         return state, "Its optimizer starts with new moments, since the saved ones fit only ZeRO's buffers."
     if state and manifest["topology"] == Method().topology and len(files[min(files)]) == 1:
         return state, f"{one}."
+    if not workers.has_differing_replicas(manifest):
+        files = dict(list(files.items())[:1])
     if found := list(filter(None, map(mean_state.read_replica, files.values()))):
         mean = mean_state.average_states(state["optimizers"], found)
         total = len(layout.list_ranks_by_worker(manifest))
         note = f"Its optimizer state is the mean of {len(found)} of the {total} workers."
+        note = note if workers.has_differing_replicas(manifest) else f"{one}."
         return state | {"optimizers": mean}, note
     whose = ", which is one worker's." if workers.has_differing_replicas(manifest) else "."
     if state and (len(files[min(files)]) == 1 or layout.NODE_RANKS in manifest):
         return state, one + whose
     if (folder / "optimizer.pt").is_file():
         return {"optimizers": [read_state(folder / "optimizer.pt", mmap=True)]}, one + whose
+    if state:  # of a sharded worker, whose kind of state has no mean
+        parts = (read_state(path, mmap=True)["optimizers"] for path in files[min(files)])
+        joined = place_shards([], *([own | {STATE_KEY: {}} for own in part] for part in parts))
+        return state | {"optimizers": joined}, one + whose
+    if (folder / TRAINER_STATE).is_file() and (
+        saved := fsdp_format.read_state_dict(folder, fsdp_format.OPTIMIZER, scratch)
+    ):
+        return {"optimizers": [saved]}, one + whose
     return {}, "No optimizer state was converted, since this disk has none that can be."
 
 
@@ -218,7 +284,7 @@ def _convert_for_stock(state: State, switch: Switch, fused: bool | None) -> Stat
     groups = [{"amsgrad": False, "fused": fused} for _ in state["param_groups"]]
     if conversion.changes_kind(state, groups) or (noise != 1 and conversion.is_convertible(state)):
         state = conversion.convert_state(state, groups, noise)
-    dropped = STATE_KEY, ENGINE_KEY, FLAT_STATE_KEY
+    dropped = STATE_KEY, FLAT_STATE_KEY
     return {name: value for name, value in state.items() if name not in dropped}
 
 

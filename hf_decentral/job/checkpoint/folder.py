@@ -6,7 +6,8 @@ The lowest rank on each disk is its *writer*. Only small messages are gathered; 
     open              -                                         look for markers     a token; who writes
                       create an empty folder with the token     -                    errors
     run_on_all_ranks  write the shared files                    write its own files  errors
-    commit            write the manifest, fsync, rename         -                    errors
+    commit            -                                         fsync its own files  their checksums
+                      fsync, write the manifest, rename         -                    errors
                       delete the previous checkpoint            -                    a barrier
 
 The manifest ``decentral.json`` is written last, and marks a folder as complete. If any rank reports an error,
@@ -21,24 +22,26 @@ from __future__ import annotations
 
 import json
 import logging
-import os
 import re
 import shutil
 import uuid
-import zlib
-from collections.abc import Callable, Collection
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterator
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
 from hf_decentral.errors import CheckpointError, DecentralizedError, join_worker_messages
 from hf_decentral.job.checkpoint import user_files
 from hf_decentral.job.checkpoint.disks import Gather, elect_one_writer_per_disk
+from hf_decentral.job.checkpoint.file_sums import compute_checksum as compute_checksum
+from hf_decentral.job.checkpoint.file_sums import finish_files, list_files, sync_to_disk
 
 MANIFEST = "decentral.json"
 OWN_PREFIX = "decentral"  # of the files that this package adds
 JIT_MARKER = "checkpoint-is-incomplete.txt"  # left by the stock Trainer's enable_jit_checkpoint
 WORKER = "decentral_worker_{}.pt"
+COMMON = "decentral_common{}.pt"  # what all nodes have alike, written by this rank of the first node
+LAYOUT = "library"  # in the manifest of a sharded run: what an export needs to write that library's files
 NODE_RANKS = "nodes"  # in the manifest of a run in which DDP has made each node one worker
 REPLICAS = "replicas"  # in the manifest of a checkpoint without the mean: the CRC-32 of every worker's file
 RESCUED = "rescued"  # in the manifest of a checkpoint that one worker saved after another was lost
@@ -57,6 +60,7 @@ DESCRIPTIONS = re.compile(
     r"(.*/)?(((adapter|generation|tokenizer)_)?config\.json|tokenizer\.json|README\.md|training_args\.bin)"
 )
 _RANK_FILE = re.compile(r"(?:decentral_[a-z]+|rng_state)_([0-9]+)\.[a-z]+")
+_SHARD_FILE = re.compile(r"(?:decentral_common|decentral_shard_|.*/__)([0-9]+)\w*\.(?:pt|distcp)")
 _TOKEN_GLOB = "[0-9a-f]" * 32
 T = TypeVar("T")
 logger = logging.getLogger(__name__)
@@ -125,6 +129,7 @@ class CheckpointWriter:
         path: the folder to write to.
         is_writer: whether this rank creates and commits the folder on its disk.
         disks: the number of separate disks, known after :meth:`begin_save`.
+        wait_for_disks: call it on all ranks between writing and a collective.
     """
 
     def __init__(
@@ -137,6 +142,8 @@ class CheckpointWriter:
         self.is_writer, self.disks = worker == 0, 1
         self._worker, self._gather, self._in_place = worker, gather, in_place
         self._token = ""
+        self.wait_for_disks: Callable[[], None] = lambda: None
+        self._checksums: dict[str, int] | None = None
         self._is_kept = False  # whether the save goes into a folder that a script has made
         # For the rollback: the previous checkpoint was moved aside; the target is ours; it is complete.
         self._moved = self._placed = self._complete = False
@@ -148,6 +155,23 @@ class CheckpointWriter:
         writers = elect_one_writer_per_disk(folder, self._worker, self._gather, name, self._token)
         self.is_writer, self.disks = self._worker in writers, len(writers)
         self.run_on_all_ranks(lambda: self._create_folder() if self.is_writer else None)
+
+    @contextmanager
+    def allow_slow_disks(self, processes: int) -> Iterator[None]:
+        """Return a context, for after :meth:`begin_save`, in which a rank that writes causes no timeout."""
+        from hf_decentral.job.checkpoint.slow_disks import DiskBarrier  # the launcher does not load torch
+
+        if processes == 1:
+            yield
+            return
+        with closing(DiskBarrier(self._token)) as barrier:
+            self.wait_for_disks = barrier.wait
+            yield
+
+    def gather_after_writing(self, value: Any) -> list[Any]:
+        """Return a value of each rank, once all have finished their work on the disk. Collective."""
+        self.wait_for_disks()
+        return self._gather(value)
 
     def _create_folder(self) -> None:
         """Create the empty checkpoint folder, with a marker file that flags it as unfinished."""
@@ -216,7 +240,7 @@ class CheckpointWriter:
             "make room on the disk or name another folder, and save again",
         )
         try:
-            run_on_all_ranks(self._gather, action, error_parts)
+            run_on_all_ranks(self.gather_after_writing, action, error_parts)
         except DecentralizedError as error:
             # If a peer was lost after our commit, other hosts may have kept theirs: keep ours too.
             if self.is_writer and (isinstance(error, CheckpointError) or not self._complete):
@@ -255,13 +279,28 @@ class CheckpointWriter:
 
         The manifest is a JSON file with ``metadata``, the list of files and a random ID of this save.
         """
+        if not self._is_stock:
+            metadata = metadata | {"crc32": self.gather_checksums()}
         self.run_on_all_ranks(lambda: self._write_manifest_and_rename(metadata) if self.is_writer else None)
         try:
             if self.is_writer:
                 self._delete_previous_checkpoint()
         except OSError as error:
             logger.warning("%s is complete, but %s was not deleted: %s", self.target, self._previous, error)
-        self._gather(None)
+        self.gather_after_writing(None)
+
+    def gather_checksums(self) -> dict[str, int]:
+        """Have each rank flush its own files, and return their checksums. The first call is collective."""
+
+        def finish() -> None:
+            names = (name for name in list_files(self.path) if _parse_writing_rank(name) == self._worker)
+            local.update(finish_files(self.path, names))
+
+        if self._checksums is None:
+            local: dict[str, int] = {}
+            self.run_on_all_ranks(finish)
+            self._checksums = {name: crc for sums in self._gather(local) for name, crc in sums.items()}
+        return self._checksums
 
     def _write_manifest_and_rename(self, metadata: dict[str, Any]) -> None:
         """Write the manifest, flush all files to the disk, and give the folder its final name."""
@@ -276,7 +315,7 @@ class CheckpointWriter:
             self.path.rename(self.target)
             self._placed = True
         self._complete = True
-        _sync_to_disk(self.target.parent)
+        sync_to_disk(self.target.parent)
 
     def _delete_previous_checkpoint(self) -> None:
         """Delete the checkpoint that was overwritten, after moving the user's own files to the new one."""
@@ -301,17 +340,16 @@ class CheckpointWriter:
 
 def write_manifest(folder: Path, metadata: dict[str, Any]) -> None:
     """Flush a checkpoint's files to the disk, and write the manifest that marks it as complete."""
-    files = {p.relative_to(folder).as_posix(): p for p in sorted(folder.rglob("*")) if p.is_file()}
-    known = metadata.get(REPLICAS, {})
+    names, known = list_files(folder), metadata.get("crc32", {})
+    sums = known | finish_files(folder, (name for name in names if name not in known))
     content = {
         **metadata,
-        "files": {name: path.stat().st_size for name, path in files.items()},
-        "crc32": {name: known.get(name) or compute_checksum(path) for name, path in files.items()},
+        "files": {name: (folder / name).stat().st_size for name in names},
+        "crc32": {name: sums[name] for name in names},
     }
     manifest = folder / f".{MANIFEST}"
     manifest.write_text(json.dumps(content, indent=1) + "\n", encoding="utf-8")
-    for path in (*files.values(), manifest):
-        _sync_to_disk(path)
+    sync_to_disk(manifest)
     manifest.rename(folder / MANIFEST)
 
 
@@ -325,7 +363,7 @@ def install_checkpoint(staged: Path, target: Path, is_addition: bool = False) ->
     """
     files = sorted((p for p in staged.rglob("*") if p.is_file()), key=lambda p: p.name == MANIFEST)
     for path in files:
-        _sync_to_disk(path)
+        sync_to_disk(path)
     try:
         staged.rename(target)
     except OSError:  # it exists
@@ -353,7 +391,7 @@ def install_checkpoint(staged: Path, target: Path, is_addition: bool = False) ->
             path.replace(there)
         (target / JIT_MARKER).unlink(missing_ok=True)
         shutil.rmtree(staged)
-    _sync_to_disk(target.parent)
+    sync_to_disk(target.parent)
 
 
 def parse_file_rank(name: str) -> int | None:
@@ -362,14 +400,9 @@ def parse_file_rank(name: str) -> int | None:
     return int(match[1]) if match else None
 
 
-def _sync_to_disk(path: Path) -> None:
-    """Flush a file or folder to the disk, so that a power cut after the rename leaves no empty file."""
-    handle = os.open(path, os.O_RDONLY)
-    try:
-        with suppress(OSError):  # some network file systems do not support it
-            os.fsync(handle)
-    finally:
-        os.close(handle)
+def _parse_writing_rank(name: str) -> int | None:
+    match = _SHARD_FILE.fullmatch(name)
+    return int(match[1]) if match else parse_file_rank(name)
 
 
 def read_manifest(folder: Path) -> dict[str, Any]:
@@ -407,15 +440,6 @@ def has_rescued_shards(folder: Path) -> bool:
     return SHARDS in read_manifest(folder)
 
 
-def compute_checksum(path: Path) -> int:
-    """Return the CRC-32 of a file, reading it in chunks."""
-    value = 0
-    with path.open("rb") as file:
-        while chunk := file.read(1 << 20):
-            value = zlib.crc32(chunk, value)
-    return value
-
-
 def verify_file_checksums(
     folder: Path, rank_files: Collection[str], is_local_main: bool, changed: Collection[str] = ()
 ) -> None:
@@ -434,7 +458,7 @@ def verify_file_checksums(
         raise UnusableCheckpointError(f"{folder} holds no {MANIFEST}, which every complete checkpoint has")
     sums = manifest.get("crc32", {})  # older checkpoints have no checksums
     for name, size in manifest.get("files", {}).items():
-        path, common = folder / name, not name.startswith("decentral_") or name in manifest.get(SHARDS, ())
+        path, common = folder / name, not name.startswith("decentral_") or bool(_SHARD_FILE.fullmatch(name))
         if name in changed:
             continue
         if not path.is_file():

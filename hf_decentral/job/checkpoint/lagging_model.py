@@ -14,11 +14,12 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor
 
 from hf_decentral.job.checkpoint import edits, mean_state
+from hf_decentral.job.checkpoint.deduplication import list_stream_states
 from hf_decentral.job.checkpoint.folder import TRAINER_STATE, list_ranks_by_worker, read_manifest
 from hf_decentral.job.checkpoint.shards import place_shards, read_state
 from hf_decentral.job.checkpoint.snapshot import State
 from hf_decentral.job.checkpoint.state import get_weights_filename
-from hf_decentral.sync.gossip.registry import STATE_KEY
+from hf_decentral.job.checkpoint.workers import has_differing_replicas
 from hf_decentral.sync.gossip.shared_model import is_close_enough
 
 _UNCHANGED = "Its model is the checkpoint's."
@@ -39,12 +40,12 @@ def catch_up_model_files(folder: Path, staged: Path, rename: Callable[[str], str
     workers = [[read_state(path, mmap=True) for path in paths] for paths in files.values()]
     if not workers:
         return _LAGS
-    streams = [stream for process in workers[0] for stream in _list_stream_states(process)]
+    streams = [stream for process in workers[0] for stream in list_stream_states(process)]
     is_edited = any(map(edits.holds_weights, edits.find_edited_files(folder)))
     if is_edited or all(stream["has_caught_up"] for stream in streams):
         return _UNCHANGED
     replicas = [place_shards([], *(process["models"] for process in worker)) for worker in workers]
-    saved = {path: _read_weights(path) for path in staged.iterdir() if _is_weights_file(path)}
+    saved = {path: read_weights_file(path) for path in staged.iterdir() if _is_weights_file(path)}
     means = {
         path: _average_matching(weights, [_select_model(models, path, folder) for models in replicas], rename)
         for path, weights in saved.items()
@@ -66,15 +67,36 @@ def catch_up_model_files(folder: Path, staged: Path, rename: Callable[[str], str
     return f"Its model is the mean of {len(workers)} of the {total} workers, since the checkpoint's lags."
 
 
+def read_exact_weights(folder: Path, number: int, read_saved: Callable[[], State]) -> State:
+    """Return the workers' mean of a model in float32; nothing if this disk lacks some of them.
+
+    Args:
+        read_saved: returns the checkpoint's model file, under the names that the model has.
+    """
+    manifest, files = read_manifest(folder), list(mean_state.list_replica_files(folder).values())
+    count = len(list_ranks_by_worker(manifest)) if has_differing_replicas(manifest) else 1
+    if len(files) < count or any(map(edits.holds_weights, edits.find_edited_files(folder))):
+        return {}
+    workers = [[read_state(path, mmap=True) for path in paths] for paths in files[:count]]
+    lags = not all(stream["has_caught_up"] for stream in list_stream_states(workers[0][0]))
+    gain = _read_gain(workers) if lags else 1.0
+    means, shared = {}, read_saved() if gain != 1 else {}
+    for name, first in workers[0][0]["models"][number].items():
+        if isinstance(first, Tensor) and first.is_floating_point():
+            mean = torch.zeros(first.shape, dtype=torch.float64)
+            for worker in workers:
+                mean += place_shards([], *(process["models"][number].get(name) for process in worker))
+            mean /= count
+            if name in shared:
+                mean.add_((mean - shared[name]).nan_to_num_(0.0), alpha=gain - 1)
+            means[name] = mean.float()
+    return means
+
+
 def _read_gain(workers: list[list[State]]) -> float:
     """Return the factor by which all streams would multiply the workers' differences."""
-    streams = (stream for worker in workers for process in worker for stream in _list_stream_states(process))
+    streams = (stream for worker in workers for process in worker for stream in list_stream_states(process))
     return min(1.0 if stream.get("edited") else float(stream.get("gain", 1.0)) for stream in streams)
-
-
-def _list_stream_states(process: State) -> list[State]:
-    states = (optimizer.get(STATE_KEY, {}).get("states") or () for optimizer in process.get("optimizers", ()))
-    return [state for of_optimizer in states for state in of_optimizer if "values" in state]
 
 
 def _select_model(models: list[State], path: Path, folder: Path) -> State:
@@ -103,7 +125,8 @@ def _is_weights_file(path: Path) -> bool:
     return path.suffix in (".safetensors", ".bin") and edits.holds_weights(path.name)
 
 
-def _read_weights(path: Path) -> State:
+def read_weights_file(path: Path) -> State:
+    """Return the memory-mapped tensors of a safetensors file or a torch archive."""
     return load_file(path) if path.suffix == ".safetensors" else read_state(path, mmap=True)
 
 

@@ -6,8 +6,9 @@ Each replica is read by one process, and one parameter at a time, so that no pro
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import torch
 from accelerate import Accelerator
@@ -23,8 +24,9 @@ from hf_decentral.job.checkpoint.folder import (
     run_on_all_ranks,
 )
 from hf_decentral.job.checkpoint.shards import SavedShard, place_shards, read_state
-from hf_decentral.job.checkpoint.snapshot import State, shard_like_dtensor
+from hf_decentral.job.checkpoint.snapshot import State, select_local
 from hf_decentral.optimizers import conversion
+from hf_decentral.sync.gossip.registry import find_gossip_handle
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.replicas.parameters import get_params
 from hf_decentral.sync.transport.link import rings
@@ -114,18 +116,19 @@ def average_states(
         for group in state["param_groups"]:
             for index in filter(saved.__contains__, group["params"]):
                 parts = [[shard[number]["state"].get(index) for shard in replica] for replica in replicas]
-                entry = _average_entry([part for part in parts if part[0]], saved[index], group, add_up)
-                entries[index] = {
-                    name: value if name == "step" else place(number, index, value)
-                    for name, value in entry.items()
-                }
+                used, keep = [part for part in parts if part[0]], partial(place, number, index)
+                entries[index] = _average_entry(used, saved[index], group, add_up, keep)
         kept = {name: value for name, value in state.items() if name != FLAT_STATE_KEY}
         means.append(kept | {"state": entries})
     return means
 
 
 def _average_entry(
-    local: list[list[State]], saved: list[_Entry], group: State, add_up: Callable[[Tensor], Tensor]
+    local: list[list[State]],
+    saved: list[_Entry],
+    group: State,
+    add_up: Callable[[Tensor], Tensor],
+    keep: Callable[[Tensor], Tensor],
 ) -> State:
     """Return one parameter's mean state, given the shards of each local replica and a summary of all."""
     latest = max(saved)
@@ -139,8 +142,8 @@ def _average_entry(
         )
     # A fused optimizer needs the parameter's memory layout, such as channels_last.
     mean = [
-        torch.empty_strided(latest.shape, latest.strides, dtype=total.dtype).copy_(part)
-        for part in add_up(total) / len(saved)
+        keep(torch.empty_strided(latest.shape, latest.strides, dtype=total.dtype).copy_(part))
+        for part in add_up(total).div_(len(saved))
     ]
     if latest.has_moments:
         return conversion.write_moments(conversion.Moments(*mean), latest.step, group, dtype)
@@ -169,15 +172,19 @@ def read_mean_states(
 
     def add_up(total: Tensor) -> Tensor:
         if len(seen) > 1:
-            total = total.to(get_comm_device(accelerator.device))
-            rings.sum_(total)
-        return total.cpu()
+            rings.sum_(on_device := total.to(get_comm_device(accelerator.device)))
+            total.copy_(on_device)
+        return total
 
     params = [dict(enumerate(get_params(optimizer))) for optimizer in accelerator._optimizers]
 
     def place(number: int, index: int, mean: Tensor) -> Tensor:
-        # Loading reports optimizers that do not fit.
-        return shard_like_dtensor(params[number].get(index), mean) if number < len(params) else mean
+        if number >= len(params) or index not in params[number]:
+            return mean  # loading reports optimizers that do not fit
+        handle = find_gossip_handle(accelerator._optimizers[number].optimizer)
+        if handle is not None and (sliced := getattr(handle.slices, "moments", None)):
+            return cast(Tensor, sliced.select_rows(params[number][index], mean))
+        return cast(Tensor, select_local(params[number][index], mean))
 
     replicas = run_on_all_ranks(handler.gather, read, describe_unreadable_checkpoint(folder))
     counts = handler.gather(len(replicas))

@@ -10,7 +10,7 @@ one worker's weights.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from functools import partial
 from math import prod
 from pathlib import Path
@@ -34,7 +34,7 @@ from hf_decentral.job.checkpoint.folder import (
     read_manifest,
     run_on_all_ranks,
 )
-from hf_decentral.job.checkpoint.snapshot import State
+from hf_decentral.job.checkpoint.snapshot import ModelWeights, State, get_models
 from hf_decentral.sync.gossip import stopping
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.replicas.local_tensors import is_worker_local
@@ -82,25 +82,19 @@ def describe_shard_layout(model: nn.Module) -> State:
     return {"private": [name for name, t in tensors.items() if is_worker_local(t)], "cuts": cuts}
 
 
-def gather_worker_file_checksums(
-    writer: CheckpointWriter, handler: SyncHandler, process_index: int
-) -> dict[str, Any]:
+def gather_worker_file_checksums(writer: CheckpointWriter, processes: int) -> dict[str, Any]:
     """Gather the checksum of every worker's file, and return them as a manifest entry. Collective."""
-    name, sums = WORKER.format(process_index), []
-
-    def finish_files() -> None:
-        sums.append(compute_checksum(writer.path / name))
-        if writer.is_writer:
-            (writer.path / NO_MODEL_NOTE).write_text(_NOTE_TEXT, encoding="utf-8")
-
-    writer.run_on_all_ranks(finish_files)
-    return {REPLICAS: dict(handler.gather((name, sums[0])))}
+    note = writer.path / NO_MODEL_NOTE
+    writer.run_on_all_ranks(lambda: writer.is_writer and note.write_text(_NOTE_TEXT, encoding="utf-8"))
+    sums = writer.gather_checksums()
+    return {REPLICAS: {name: sums[name] for name in map(WORKER.format, range(processes))}}
 
 
 def read_averaged_weights(folder: Path, handler: SyncHandler, accelerator: Accelerator) -> list[State]:
-    """Read all workers' saved weights, and return their average for each model, on the CPU. Collective.
+    """Read all workers' saved weights, and return their average for each model. Collective.
 
-    Each file must be on the disk of some process. Nothing is sent if every process sees them all.
+    A process gets only its shards. Each file must be on the disk of some process.
+    Nothing is sent if every process sees them all.
 
     Raises:
         CheckpointError: on every worker, if a file is on no disk or is damaged.
@@ -122,16 +116,18 @@ def read_averaged_weights(folder: Path, handler: SyncHandler, accelerator: Accel
 
     add_files = partial(_add_weights, folder, min(here, default=0), workers_to_read)
     sums = run_on_all_ranks(handler.gather, add_files, describe_unreadable_checkpoint(folder))
+    device = None if everywhere else get_comm_device(accelerator.device)
     with handler.translate_errors():
         return [
-            total.compute_mean(None if everywhere else get_comm_device(accelerator.device)) for total in sums
+            ModelWeights.find(model).select_local_state(total.iter_means(device))
+            for model, total in zip(get_models(accelerator), sums, strict=False)  # loading reports a mismatch
         ]
 
 
 def average_local_weights(folder: Path) -> list[State]:
     """Return the average of the saved weights for each model, from a folder with every worker's file."""
     processes = range(len(read_manifest(folder)[REPLICAS]))
-    return [total.compute_mean(None) for total in _add_weights(folder, 0, processes)]
+    return [dict(total.iter_means(None)) for total in _add_weights(folder, 0, processes)]
 
 
 def _add_weights(folder: Path, template: int, processes: Iterable[int]) -> list[_StateDictAverager]:
@@ -173,42 +169,44 @@ class _StateDictAverager:
     """
 
     def __init__(self, like: State, layout: State, processes: int, workers: int) -> None:
-        self._like, self._totals, self._terms = like, {}, {}
-        for name, tensor in like.items():
-            if isinstance(tensor, Tensor):
-                exact = not (tensor.is_floating_point() or tensor.is_complex())
-                wide = torch.int64 if exact else torch.complex128 if tensor.is_complex() else torch.float64
-                self._totals[name] = torch.zeros(tensor.shape, dtype=wide)
-                parts = prod(count for _, _, count in layout["cuts"].get(name, ()))
-                if flat_shards.find_start(tensor) is not None:
-                    parts = processes // workers
-                first_only = exact or name in layout["private"]
-                self._terms[name] = (parts if first_only else processes), parts
+        self._like, self._layout, self._processes, self._workers = like, layout, processes, workers
+        self._added: list[tuple[int, State, State]] = []
 
     def add(self, process: int, values: State, layout: State) -> None:
-        """Add the weights of one process; a shard goes to its slice of the full tensor."""
-        for name, total in self._totals.items():
-            if process < self._terms[name][0]:
-                part: Any = getattr(values[name], "local", values[name])  # of a SavedShard
-                if (start := flat_shards.find_start(values[name])) is not None:
-                    total = total.view(-1)[start : start + len(part)]
-                for dim, index, count in layout["cuts"].get(name, ()):
-                    size = total.shape[dim]
-                    total = total.narrow(dim, min(size, index * -(-size // count)), part.shape[dim])
-                if part.numel():
-                    total += part.to(total.dtype)
+        """Include the memory-mapped weights of one process."""
+        self._added.append((process, values, layout))
 
-    def compute_mean(self, all_reduce_device: torch.device | None) -> State:
-        """Return the mean of the added weights as a state dict on the CPU.
+    def iter_means(self, all_reduce_device: torch.device | None) -> Iterator[tuple[str, Any]]:
+        """Yield each name with its mean on the CPU, so that only one sum is held at a time.
 
         If ``all_reduce_device`` is a device, the sums of all processes are first all-reduced on it.
         """
-        mean = dict(self._like)
-        for name, (processes, parts) in self._terms.items():
-            total = self._totals.pop(name)
-            if all_reduce_device is not None:
-                total = total.to(all_reduce_device)
-                rings.sum_(total)
-            total = total / (processes // parts) if processes > parts else total
-            mean[name] = total.to("cpu", self._like[name].dtype)
-        return mean
+        for name, like in self._like.items():
+            yield name, self._average(name, like, all_reduce_device) if isinstance(like, Tensor) else like
+
+    def _average(self, name: str, like: Tensor, all_reduce_device: torch.device | None) -> Tensor:
+        exact = not (like.is_floating_point() or like.is_complex())
+        wide = torch.int64 if exact else torch.complex128 if like.is_complex() else torch.float64
+        total = torch.zeros(like.shape, dtype=wide)
+        parts = prod(count for _, _, count in self._layout["cuts"].get(name, ()))
+        if flat_shards.find_start(like) is not None:
+            parts = self._processes // self._workers
+        processes = parts if exact or name in self._layout["private"] else self._processes
+        for process, values, layout in self._added:
+            if process < processes:
+                _add_shard(total, values[name], layout["cuts"].get(name, ()))
+        if all_reduce_device is not None:
+            total = total.to(all_reduce_device)
+            rings.sum_(total)
+        return (total.div_(processes // parts) if processes > parts else total).to("cpu", like.dtype)
+
+
+def _add_shard(total: Tensor, saved: Tensor, cuts: Iterable[tuple[int, int, int]]) -> None:
+    part: Any = getattr(saved, "local", saved)  # of a SavedShard
+    if (start := flat_shards.find_start(saved)) is not None:
+        total = total.view(-1)[start : start + len(part)]
+    for dim, index, count in cuts:
+        size = total.shape[dim]
+        total = total.narrow(dim, min(size, index * -(-size // count)), part.shape[dim])
+    if part.numel():
+        total += part.to(total.dtype)

@@ -7,6 +7,7 @@ Older files hold pickled DTensors. They are read into stand-ins, without torch's
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -16,10 +17,12 @@ from torch import Tensor, nn, serialization
 from torch.utils._pytree import tree_any, tree_map, tree_map_only
 
 from hf_decentral.job.checkpoint import flat_shards
+from hf_decentral.job.checkpoint.file_sums import SummedFile
 from hf_decentral.sync.replicas.parameters import is_dtensor, to_local
 from hf_decentral.utils.shard_reads import read_local_state
 
 _SHARD = flat_shards.SHARD
+_REFERENCE = "decentral_file"
 _PACKAGE = "torch.distributed."
 # Each argument of a placement, with the class that it implies. Replicate has none.
 _PLACEMENTS = {"split_factor": "_StridedShard", "dim": "Shard", "reduce_op": "Partial"}
@@ -47,7 +50,7 @@ def _describe_placements(owner: Any) -> list[dict[str, Any]]:
     return [{name: getattr(p, name) for name in _PLACEMENTS if hasattr(p, name)} for p in owner.placements]
 
 
-def write_state(state: dict[str, Any], path: Path) -> None:
+def write_state(state: Any, path: Path) -> None:
     """Save a state that may hold DTensors."""
 
     def encode(item: Any) -> dict[str, Any]:
@@ -55,7 +58,24 @@ def write_state(state: dict[str, Any], path: Path) -> None:
         return {_SHARD: local, "shape": list(item.shape), "placements": _describe_placements(item)}
 
     # Mapping drops the modules' versions from a state dict, so an unsharded one is left alone.
-    torch.save(tree_map_only(is_dtensor, encode, state) if tree_any(is_dtensor, state) else state, path)
+    with SummedFile(path) as file:
+        torch.save(tree_map_only(is_dtensor, encode, state) if tree_any(is_dtensor, state) else state, file)
+
+
+def make_reference(file_name: str, index: int) -> dict[str, Any]:
+    """Return what stands for one of the ``"items"`` in another file. :func:`read_state` puts it back."""
+    return {_REFERENCE: file_name, "index": index}
+
+
+def _follow_references(state: dict[str, Any], folder: Path, mmap: bool) -> dict[str, Any]:
+    read = cache(lambda name: read_state(folder / Path(name).name, mmap)["items"])
+
+    def is_reference(item: Any) -> bool:
+        return isinstance(item, dict) and _REFERENCE in item
+
+    if not tree_any(is_reference, state, is_reference):
+        return state
+    return dict(tree_map_only(is_reference, lambda x: read(x[_REFERENCE])[x["index"]], state, is_reference))
 
 
 def read_state(path: Path, mmap: bool = False) -> dict[str, Any]:
@@ -79,6 +99,7 @@ def read_state(path: Path, mmap: bool = False) -> dict[str, Any]:
         state: dict[str, Any] = load(path, map_location="cpu", mmap=mmap)
     finally:
         _set_safe_globals(allowed)
+    state = _follow_references(state, path.parent, mmap)
     return tree_map_only(is_shard, decode, state, is_shard) if tree_any(is_shard, state, is_shard) else state
 
 
@@ -118,8 +139,7 @@ def place_shards(models: Sequence[nn.Module], *states: Any) -> Any:
         placements = [build_placement(saved) for saved in [{}, *first.placements][-mesh.ndim :]]
         if others:
             return distribute_tensor(data, mesh, placements, src_data_rank=None).cpu()
-        return DTensor.from_local(
-            first.local, mesh, placements, shape=first.shape, stride=first.stride()
-        ).cpu()
+        local = first.local.to(mesh.device_type, copy=True)  # it may be mapped from the file
+        return DTensor.from_local(local, mesh, placements, shape=first.shape, stride=first.stride()).cpu()
 
     return tree_map(place, *states)

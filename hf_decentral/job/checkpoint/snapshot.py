@@ -19,12 +19,15 @@ from torch.optim import Optimizer
 from hf_decentral.sync.gossip.registry import STATE_KEY
 from hf_decentral.sync.replicas.local_tensors import is_worker_local
 from hf_decentral.sync.replicas.parameters import get_script_optimizer, get_whole_shape, is_dtensor, to_local
-from hf_decentral.utils.shard_reads import read_local_state
+from hf_decentral.utils.shard_reads import keep_state_dict_sharded, read_local_state
 
 if TYPE_CHECKING:
     from hf_decentral.sync.gossip.handle import Gossip
 
 State = dict[str, Any]
+LOCAL_RANGE = (
+    "_hf_decentral_range"  # a parameter's attribute under ZeRO: this process's slice of its elements
+)
 # Not on the model, which a script may copy or pickle.
 _registered: WeakKeyDictionary[nn.Module, ref[ModelWeights]] = WeakKeyDictionary()
 
@@ -58,6 +61,11 @@ class ModelWeights:
     def _read_state(self, names: Collection[str] | None, **options: bool) -> State:
         state = read_local_state(self._model, **options)
         return state if names is None else {name: item for name, item in state.items() if name in names}
+
+    def select_local_state(self, items: Iterable[tuple[str, Any]]) -> State:
+        """Return a state with only what this process needs of some full weights, to load it later."""
+        params = read_local_state(self._model, keep_vars=True)
+        return {name: select_local(params.get(name), value) for name, value in items}
 
     def load_outside_model(self, state: State) -> set[str]:
         """Load the weights that ``load_state_dict()`` cannot reach, and return all their names."""
@@ -104,16 +112,33 @@ def list_frozen_parameter_keys(model: nn.Module, local_tensors: Iterable[torch.T
     the tensors passed in ``local_tensors``.
     """
     own = {id(tensor) for tensor in local_tensors}
-    parameters = model.named_parameters(remove_duplicate=False)
+    state = read_local_state(model, keep_vars=True)  # its keys lack the names of checkpointing wrappers
+    parameters = [*model.named_parameters(remove_duplicate=False)]
+    parameters += [(name, p) for name, p in state.items() if isinstance(p, nn.Parameter)]
     names = [n for n, p in parameters if not (p.requires_grad or id(p) in own or is_worker_local(p))]
     exact, within = set(names), tuple(f"{name}." for name in names)
-    return {name for name in read_local_state(model) if name in exact or name.startswith(within)}
+    return {name for name in state if name in exact or name.startswith(within)}
 
 
 def read_full_weights(folder: Path) -> State:
     """Return the weights that ``from_pretrained`` would read, on the CPU; empty for an adapter."""
     files = sorted(folder.glob("model*.safetensors"))
     return {name: tensor for file in files for name, tensor in load_file(file).items()}
+
+
+def read_weights_for(model: Any, folder: Path) -> State:
+    """Return a saved model under the names of ``model``, which transformers may have saved under others."""
+    saved = read_full_weights(folder)
+    if saved.keys() <= read_local_state(model, keep_vars=True).keys():
+        return saved
+    from transformers.conversion_mapping import get_model_conversion_mapping
+    from transformers.integrations.deepspeed import _apply_weight_conversions_to_state_dict as convert
+
+    mapping = getattr(model, "_weight_conversions", None) or get_model_conversion_mapping(model)
+    with keep_state_dict_sharded():
+        converted = convert(model, saved, mapping)
+        parts = [converted] if isinstance(converted, dict) else converted  # by the version of transformers
+        return ModelWeights.find(model).select_local_state(item for part in parts for item in part.items())
 
 
 def get_full_state_dict(model: nn.Module, is_receiver: bool, names: Collection[str] | None = None) -> State:
@@ -250,6 +275,17 @@ def load_weights_non_strict(model: nn.Module, state_dict: State) -> list[str]:
     if unexpected := [n for n in unread if n not in own or not own[n].cpu().equal(values[n].cpu())]:
         raise KeyError(f"unexpected weights {unexpected}")
     return [name for name in missing if name not in loaded]
+
+
+def select_local(param: Any, full: Any) -> Any:
+    """Return this process's shard of a parameter's weights or moment, so that the rest can be freed."""
+    if not (torch.is_tensor(param) and torch.is_tensor(full)) or full.shape != get_whole_shape(param):
+        return full  # loading reports what does not fit
+    if (elements := getattr(param, LOCAL_RANGE, None)) is not None:
+        return full.reshape(-1)[elements].clone()
+    if is_dtensor(param):
+        return shard_like_dtensor(param, full)
+    return full.to(param.device) if param.numel() else full
 
 
 def shard_like_dtensor(reference: Any, value: torch.Tensor) -> torch.Tensor:

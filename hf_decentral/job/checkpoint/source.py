@@ -15,6 +15,7 @@ from hf_decentral.job.checkpoint.folder import (
     read_manifest,
 )
 from hf_decentral.job.checkpoint.workers import CheckpointablePlugin
+from hf_decentral.optimizers.export_guard import is_placeholder
 from hf_decentral.utils.combinations import EDITED_FILES, FALLS_BACK
 from hf_decentral.utils.log import warn_once
 
@@ -43,7 +44,12 @@ def choose_source(
     if has_rescued_shards(folder):
         return Source.RESCUED_SHARDS
     if not _prefers_worker_files(plugin, folder, is_stock):
-        if workers.has_differing_replicas(manifest) and SURVIVOR not in manifest and not is_stock:
+        if manifest and not any(name.startswith(("optimizer", "scheduler")) for name in manifest["files"]):
+            warn_once(
+                f"{folder} holds only weights, so the moments and the learning rate's schedule restart. "
+                "For checkpoints that resume exactly, leave out --save_only_model."
+            )
+        elif workers.has_differing_replicas(manifest) and SURVIVOR not in manifest and not is_stock:
             warn_once(f"{folder} holds no workers' states: all resume from its stock files.")
         return Source.STOCK_FILES
     # The workers' files would undo a change to the stock files. The first disk decides.
@@ -67,7 +73,10 @@ def _prefers_worker_files(plugin: CheckpointablePlugin, folder: Path, is_stock: 
     """Return whether the workers' files hold more for this run than the stock files. Collective."""
     manifest, files = read_manifest(folder), plugin.stock_files
     path = folder / WORKER.format(workers.choose_rank_to_load_from(plugin, folder))
-    has_optimizer = any(name.startswith(files.optimizer_names) for name in manifest.get("files", ()))
+    has_optimizer = any(
+        name.startswith(files.optimizer_names) and not is_placeholder(folder / name)
+        for name in manifest.get("files", ())
+    )
     has_other_moments = workers.has_differing_replicas(manifest) or not has_optimizer
     if all(plugin.handler.gather(has_other_moments and path.is_file())) and files.reads_worker_files:
         return True

@@ -25,6 +25,7 @@ import torch
 from accelerate import Accelerator
 from accelerate.utils import load as load_plain
 from safetensors.torch import load_file, save_file
+from torch.utils._pytree import tree_map_only
 
 from hf_decentral.errors import CheckpointError
 from hf_decentral.job.checkpoint import clipping, replicas, snapshot
@@ -43,6 +44,7 @@ from hf_decentral.job.checkpoint.folder import (
     run_on_all_ranks,
 )
 from hf_decentral.job.checkpoint.rescue import report_loop_checkpoint
+from hf_decentral.job.checkpoint.shards import read_state
 from hf_decentral.job.checkpoint.snapshot import State
 from hf_decentral.job.checkpoint.source import Source, choose_source, is_accelerate_checkpoint
 from hf_decentral.job.checkpoint.workers import (
@@ -100,14 +102,17 @@ def save_state(
         warn_if_disks_not_shared(
             str(target.parent), saving.disks, False, has_identical_replicas(plugin.handler)
         )
-    with plugin.handler.gather_moments():
-        metadata = _write_checkpoint_files(plugin, saving, safe_serialization)
-    metadata["fingerprint"] = snapshot.build_compatibility_fingerprint(accelerator)
-    metadata |= clipping.describe_loop_clipping(accelerator, plugin.handler.gather)
-    saving.commit(build_manifest(plugin, target, plugin.handler.gather) | metadata)
-    if project.automatic_checkpoint_naming and saving.is_writer:
-        declare_checkpoint_folder(target.parent, project.total_limit)
-        _get_checkpoint_dir(plugin).rotate_checkpoints(project.total_limit)
+    with saving.allow_slow_disks(accelerator.num_processes):
+        with plugin.handler.gather_moments():
+            metadata = _write_checkpoint_files(plugin, saving, safe_serialization)
+        metadata["fingerprint"] = snapshot.build_compatibility_fingerprint(accelerator)
+        metadata |= clipping.describe_loop_clipping(accelerator, plugin.handler.gather)
+        saving.commit(build_manifest(plugin, target, plugin.handler.gather) | metadata)
+        if project.automatic_checkpoint_naming and saving.is_writer:
+            declare_checkpoint_folder(target.parent, project.total_limit)
+            _get_checkpoint_dir(plugin).rotate_checkpoints(project.total_limit)
+        if project.total_limit:
+            saving.gather_after_writing(None)
     project.iteration += 1
     report_loop_checkpoint(target)
     return target
@@ -125,7 +130,7 @@ def _write_checkpoint_files(
             )
         layouts = [replicas.describe_shard_layout(model) for model in snapshot.get_models(accelerator)]
         writer.run_on_all_ranks(lambda: _write_worker_state(plugin, writer, {"layouts": layouts}))
-        return replicas.gather_worker_file_checksums(writer, plugin.handler, accelerator.process_index)
+        return replicas.gather_worker_file_checksums(writer, accelerator.num_processes)
     with ExitStack() as stack:
         for model in accelerator._models:
             if plugin.handler.exchanges_parameters(model):
@@ -169,7 +174,7 @@ def _write_worker_state(plugin: CheckpointablePlugin, writer: CheckpointWriter, 
     )
     if writer.is_writer or not has_identical_replicas(plugin.handler):
         state |= snapshot.get_model_and_optimizer_states(accelerator)
-    write_worker_file(plugin, writer.path, state)
+    write_worker_file(plugin, writer, state)
     if accelerator._custom_objects:
         custom = [registered.state_dict() for registered in accelerator._custom_objects]
         torch.save(custom, writer.path / CUSTOM_OBJECTS.format(accelerator.process_index))
@@ -296,9 +301,13 @@ def _read_worker_state(plugin: CheckpointablePlugin, folder: Path, mean_weights:
             raise make_run_mismatch_error(what, saved.get(what, "not there"), expected.get(what, "not there"))
     state = read_worker_file(plugin, folder)
     if "models" not in state:
-        others = (load_plain(folder / WORKER.format(k), map_location="cpu") for k in list_saved_ranks(folder))
+        others = (
+            read_state(folder / WORKER.format(k), accelerator.device.type != "cpu")
+            for k in list_saved_ranks(folder)
+        )
         first = next(other for other in others if "models" in other)
-        state |= {name: first[name] for name in ("models", "optimizers")}
+        optimizers = tree_map_only(torch.Tensor, lambda x: x if x.dim() else x.clone(), first["optimizers"])
+        state |= {"models": first["models"], "optimizers": optimizers}
     if mean_weights is not None:
         state["weights"] = mean_weights
     elif not can_resume_exactly(plugin, manifest) and not can_resume_from_any_rank_file(plugin, manifest):

@@ -7,12 +7,16 @@ from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any
 
+import torch
 from accelerate import Accelerator
 
 from hf_decentral.job.checkpoint import snapshot
 from hf_decentral.job.checkpoint.folder import SHARDS
 from hf_decentral.job.checkpoint.model_saves import SHARDING
+from hf_decentral.job.checkpoint.snapshot import State
 from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.sync.replicas.parameters import get_params
+from hf_decentral.utils.shard_reads import read_local_state
 
 FSDP_MODEL = "pytorch_model_fsdp"
 
@@ -25,14 +29,72 @@ class StockFiles:
         reads_worker_files: whether the run can load the workers' files instead.
         follows_edits: whether edited stock files can replace the workers' files.
         is_scattered: whether each node writes only some of the files.
+        has_master_weights: whether the optimizer keeps float32 weights and moments for any model.
+        layout: the library's settings and names, as of the last :meth:`record_layout`.
     """
 
     optimizer_names: tuple[str, ...] = ("optimizer.pt",)
     reads_worker_files = follows_edits = True
-    is_scattered = False
+    is_scattered = has_master_weights = False
 
     def __init__(self, accelerator: Accelerator, handler: SyncHandler) -> None:
         self._accelerator, self._handler = accelerator, handler
+        self.layout: State = {}
+
+    def record_layout(self) -> None:
+        """Note what an export needs to write a sharding library's files."""
+
+    def _describe_models(self) -> list[State]:
+        """Return each model's keys with the first key of the same tensor, and its optimizer's groups."""
+        models = []
+        for model in snapshot.get_models(self._accelerator):
+            state = {k: x for k, x in read_local_state(model, keep_vars=True).items() if torch.is_tensor(x)}
+            names = {x: key for key, x in reversed(state.items())}
+            entry: State = {"keys": {key: names[x] for key, x in state.items()}}
+            entry["buffers"] = [key for key, x in state.items() if not isinstance(x, torch.nn.Parameter)]
+            entry["frozen"] = [key for x, key in names.items() if not x.requires_grad]
+            for number, optimizer in enumerate(self._accelerator._optimizers):
+                if all(p in names for p in get_params(optimizer)):
+                    groups = [[names[p] for p in group["params"]] for group in optimizer.param_groups]
+                    entry |= {"optimizer": number, "groups": groups}
+            models.append(entry)
+        return models
+
+    @property
+    def replaces_optimizer_files(self) -> bool:
+        """Whether the workers' files or ``optimizer.pt`` take the place of a sharding library's."""
+        return False
+
+    def write_library_model(self, model: Any, folder: Path, is_customized: bool) -> set[int]:
+        """Write the library's copy of a Trainer's model, unless a resume can do without. Collective.
+
+        Args:
+            is_customized: whether the script saves or loads the model in its own way.
+
+        Returns:
+            The checksums of this process's weights, if a resume gets them from the model file.
+        """
+        return set()
+
+    def gather_optimizer_state(self, state: State, is_receiver: bool) -> State:
+        """Return an optimizer's ``state_dict()`` with full tensors for a receiver. Collective in the node."""
+        entries = {
+            index: snapshot.gather_tensors(dict(entry), is_receiver, snapshot.gather_tensor)
+            for index, entry in state["state"].items()
+        }
+        return state | {"state": entries}
+
+    def has_foreign_names(self, model: Any) -> bool:
+        """Return whether the stock job would silently skip the weights in the library's files."""
+        return False
+
+    def lacks_library_model(self, folder: Path) -> bool:
+        """Return whether the stock Trainer's loader would look for a file that a checkpoint leaves out."""
+        return False
+
+    def needs_export(self, folder: Path) -> bool:
+        """Return whether this run can load a checkpoint only after an export."""
+        return False
 
     @property
     def has_model_file(self) -> bool:
@@ -54,7 +116,7 @@ class StockFiles:
         self, folder: Path, model: Any, load_stock: Callable[[], None], has_several_disks: bool
     ) -> None:
         """Load a Trainer's model or adapter. Collective."""
-        if any(folder.glob(f"{FSDP_MODEL}*")) and (weights := snapshot.read_full_weights(folder)):
+        if any(folder.glob(f"{FSDP_MODEL}*")) and (weights := snapshot.read_weights_for(model, folder)):
             snapshot.load_weights_strict(model, weights)  # the stock Trainer refuses such a folder
         else:
             load_stock()

@@ -130,10 +130,15 @@ def _describe_method(method: Method, state: State) -> str:
 
 @contextmanager
 def convert_loaded_states(optimizers: Sequence[Any], switch: Switch) -> Iterator[None]:
-    """Return a context in which prepared optimizers convert the state that they load."""
+    """Return a context in which prepared optimizers convert what they load. An outer one takes precedence."""
     with ExitStack() as stack:
         for prepared in optimizers:
             optimizer = prepared.optimizer if isinstance(prepared, AcceleratedOptimizer) else prepared
-            if hasattr(optimizer, "_optimizer_load_state_dict_pre_hooks"):  # some wrappers have no hooks
+            hooks = getattr(
+                optimizer, "_optimizer_load_state_dict_pre_hooks", None
+            )  # some wrappers have none
+            if hooks is not None and not any(
+                getattr(h, "__func__", None) is Switch.convert for h in hooks.values()
+            ):
                 stack.enter_context(optimizer.register_load_state_dict_pre_hook(switch.convert, prepend=True))
         yield

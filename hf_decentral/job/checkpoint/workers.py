@@ -8,15 +8,18 @@ from itertools import zip_longest
 from pathlib import Path
 from typing import Any, Protocol
 
+import torch
 from accelerate import Accelerator
 
 from hf_decentral.errors import CheckpointError
-from hf_decentral.job.checkpoint import edits, snapshot
+from hf_decentral.job.checkpoint import deduplication, edits, snapshot
 from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.job.checkpoint.folder import (
+    LAYOUT,
     NODE_RANKS,
     REPLICAS,
     WORKER,
+    CheckpointWriter,
     describe_unreadable_checkpoint,
     get_saved_world_size,
     list_ranks_by_worker,
@@ -25,7 +28,8 @@ from hf_decentral.job.checkpoint.folder import (
     verify_file_checksums,
 )
 from hf_decentral.job.checkpoint.progress import CompletedStepCounter
-from hf_decentral.job.checkpoint.snapshot import State
+from hf_decentral.job.checkpoint.shards import read_state, write_state
+from hf_decentral.job.checkpoint.snapshot import State, get_models
 from hf_decentral.job.checkpoint.stock_files import StockFiles
 from hf_decentral.job.config.strategy import ALLREDUCE, SyncStrategy
 from hf_decentral.sync.codecs.gradients.formats import (
@@ -83,25 +87,40 @@ class CheckpointablePlugin(Protocol):
 # ---- shared with the Trainer ----
 
 
-def write_worker_file(plugin: CheckpointablePlugin, folder: Path, state: State) -> None:
-    """Save ``state`` and the quantization residuals to this worker's file in the checkpoint ``folder``."""
-    from hf_decentral.job.checkpoint.shards import write_state
-
+def write_worker_file(plugin: CheckpointablePlugin, writer: CheckpointWriter, state: State) -> None:
+    """Save ``state`` and the quantization residuals to this worker's file in a checkpoint."""
+    rank = plugin.accelerator.process_index
     if plugin.handler.node is not None:
         from hf_decentral.job.checkpoint.nodes import drop_common_state
 
         state = drop_common_state(state, plugin.accelerator, plugin.handler.node)
-    residuals = plugin.handler.state_dict()
+    elif plugin.handler.config.mesh is not None and writer.disks == 1:
+        deduplication.write_common_state(state, plugin.handler, writer.path, rank)
+    residuals = collect_residuals(plugin)
     everything = state | {"owed": residuals} if residuals else state  # the key is part of the format
-    write_state(everything, folder / WORKER.format(plugin.accelerator.process_index))
+    write_state(everything, writer.path / WORKER.format(rank))
+
+
+def collect_residuals(plugin: CheckpointablePlugin) -> list[State]:
+    """Return this process's quantization residuals, in the form that :func:`load_handler_state` takes."""
+    states: list[State] = plugin.handler.state_dict()
+    for state in states:
+        for name in state:
+            state[name] = deduplication.pack_residual(state[name])
+    return states
 
 
 def read_worker_file(plugin: CheckpointablePlugin, folder: Path) -> State:
     """Return the saved state that this worker resumes from, on the CPU."""
     from hf_decentral.job.checkpoint.nodes import add_common_state
-    from hf_decentral.job.checkpoint.shards import read_state
 
-    state = read_state(folder / WORKER.format(choose_rank_to_load_from(plugin, folder)))
+    # A tensor that the optimizer kept without copying it would keep a deleted checkpoint on the disk.
+    is_copied = plugin.accelerator.device.type != "cpu" or plugin.handler.config.mesh is not None
+    state = read_state(folder / WORKER.format(choose_rank_to_load_from(plugin, folder)), mmap=is_copied)
+    for optimizer in state.get("optimizers", ()) if is_copied else ():
+        for entry in optimizer.get("state", {}).values():
+            if isinstance(entry, dict) and torch.is_tensor(entry.get("step")):
+                entry["step"] = entry["step"].clone()
     return add_common_state(state, folder, plugin.accelerator.device)
 
 
@@ -198,6 +217,7 @@ def build_manifest(plugin: CheckpointablePlugin, folder: Path, gather: Gather) -
             "regardless of the limit", folder, broken,
         )  # fmt: skip
     warn_if_replicas_differ(plugin, str(folder))
+    plugin.stock_files.record_layout()
     return describe_run(plugin) | {"finite": not broken}
 
 
@@ -219,6 +239,7 @@ def describe_run(plugin: CheckpointablePlugin) -> dict[str, Any]:
         "topology": plugin.topology,
         "averaging": plugin.averaging,
         _ADAPTER_FORMAT: True,
+        **({LAYOUT: layout} if (layout := plugin.stock_files.layout) else {}),
         **({"chosen_formats": chosen} if any(chosen) else {}),
         **({NODE_RANKS: list(map(list, nodes))} if (nodes := plugin.handler.state.nodes) else {}),
     }
@@ -270,6 +291,7 @@ def _trains_an_adapter(plugin: CheckpointablePlugin) -> bool:
 
 def load_handler_state(plugin: CheckpointablePlugin, residuals: Sequence[State], formats: list[str]) -> None:
     """Load each model's residuals, and its format from :func:`agree_on_saved_formats`."""
+    residuals = [{name: deduplication.unpack_residual(x) for name, x in own.items()} for own in residuals]
     if not any(formats):
         plugin.handler.load_state_dict(residuals)
         return
@@ -290,23 +312,25 @@ def load_handler_state(plugin: CheckpointablePlugin, residuals: Sequence[State],
 def restore_worker_states(
     plugin: CheckpointablePlugin,
     folder: Path,
-    read_state: Callable[[], State],
+    read: Callable[[], State],
     apply_state: Callable[[State, bool], None],
 ) -> None:
     """Load every worker's saved state; warn if the run cannot resume exactly. Collective.
 
     Args:
-        read_state: returns this worker's saved state, after checking that it matches the run.
+        read: returns this worker's saved state, after checking that it matches the run.
         apply_state: loads that state. Its second argument is True if each worker resumes its own replica.
             Otherwise the state has the mean of the saved workers' moments.
 
     Raises:
         CheckpointError: on every worker. If one cannot read its part, nothing is changed.
     """
-    state = run_on_all_ranks(plugin.handler.gather, read_state, describe_unreadable_checkpoint(folder))
+    state = run_on_all_ranks(plugin.handler.gather, read, describe_unreadable_checkpoint(folder))
     manifest = read_manifest(folder)
     check_ranks_see_same_checkpoint(plugin, folder, manifest.get("token"))
     exact = can_resume_exactly(plugin, manifest)
+    if exact:
+        _restore_shared_model(plugin, folder, state)
     has_other_nodes = manifest.get(NODE_RANKS) != describe_run(plugin).get(NODE_RANKS)
     # A stream's schedule depends on the machines, and any other topology on the workers.
     keeps_plan = not has_other_nodes or is_stream(str(manifest.get("averaging")))
@@ -335,6 +359,16 @@ def restore_worker_states(
             start,
             "" if has_same_world_size(plugin, manifest) else f"; {reset} are reset",
         )
+
+
+def _restore_shared_model(plugin: CheckpointablePlugin, folder: Path, state: State) -> None:
+    """Give ``state`` the tensors that it has left to the model file, or restart its stream. Collective."""
+    if not all(
+        plugin.handler.gather(deduplication.restore_shared_model(state, get_models(plugin.accelerator)))
+    ):
+        warn_once(f"The model in {folder} has changed, so streamed gossip restarts from the workers' mean.")
+        for stream in deduplication.list_stream_states(state):
+            stream.clear()
 
 
 def _join_replicas_of_node(plugin: CheckpointablePlugin, folder: Path, state: State) -> None:

@@ -6,7 +6,7 @@ partition.py      where ZeRO keeps this process's weights and gradients
 weights.py        those weights, for gossip and for checkpoints
 optimizer.py      ZeRO's whole step as a torch optimizer, and its state by parameter
 gradients.py      quantized All-Reduce of the nodes' gradients
-model_files.py    loads a Trainer's model files and optimizer.pt
+model_files.py    loads a Trainer's model files and optimizer.pt, or stock DeepSpeed's (stock_checkpoint.py)
 engine_files.py   the engine's own save_checkpoint() and load_checkpoint()
 memory.py         what the job keeps in a node's memory
 backend.py        connects these to an Accelerator

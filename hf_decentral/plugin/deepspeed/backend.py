@@ -9,6 +9,7 @@ from accelerate.optimizer import AcceleratedOptimizer
 from torch import nn
 from torch.optim import Optimizer
 
+from hf_decentral.job.checkpoint.snapshot import LOCAL_RANGE
 from hf_decentral.plugin import node_memory
 from hf_decentral.plugin.backend import BETWEEN, NodeBackend
 from hf_decentral.plugin.deepspeed import config as configs
@@ -86,7 +87,7 @@ class ZeroBackend(NodeBackend):
     def _connect_engine(self, engine: Any) -> None:
         weights = ZeroWeights(engine.module, self._groups.inside)
         weights.register(owner=engine)
-        EngineFiles(engine, self._groups, self._handler)
+        files = EngineFiles(engine, self._groups, self._handler)
         if not isinstance(engine.basic_optimizer, Optimizer):  # it only evaluates
             return
         configs.check_config(engine.config)  # the script may have changed it, or selected another
@@ -95,9 +96,10 @@ class ZeroBackend(NodeBackend):
         partition = Partition(engine)
         for part, _ in partition.list_masters():
             setattr(part.param, IS_TRAINED, True)
+            setattr(part.param, LOCAL_RANGE, slice(part.start, part.start + part.size))
         slices = MasterSlices(partition, self._groups.inside)
         weights.trained = partition, slices
-        optimizer = ZeroOptimizer(engine, partition, slices)
+        optimizer = files.optimizer = ZeroOptimizer(engine, partition, slices)
         self._accelerator._optimizers.append(_ListedOptimizer(optimizer, engine.optimizer))
         if isinstance(self._handler, AllReduceHandler):
             average_before_steps(engine, partition, optimizer, self._handler)

@@ -1,38 +1,54 @@
 """Make an engine's own checkpoints work for a script that calls ``save_checkpoint`` itself.
 
 DeepSpeed names its files by the rank inside the node, so each node but the first writes to a subfolder.
-All save the averaged weights, so ``zero_to_fp32.py`` finds the run's model in the top folder.
+All save the averaged weights, so ``zero_to_fp32.py`` finds the run's model in the top folder. A further
+file of each process has what an exact resume needs: its master weights, and gossip's state or its residuals.
 """
 
 from __future__ import annotations
 
+from inspect import signature
 from pathlib import Path
 from typing import Any
 
+import torch
+
 from hf_decentral.errors import CheckpointError
+from hf_decentral.job.checkpoint import snapshot
+from hf_decentral.job.checkpoint.shards import read_state
 from hf_decentral.job.checkpoint.stock_files import describe_restart
+from hf_decentral.job.checkpoint.switch import Method, Switch, convert_loaded_states
+from hf_decentral.job.checkpoint.zero_format import LATEST, find_tag_folder
 from hf_decentral.plugin.deepspeed.nodes import NodeGroups
+from hf_decentral.plugin.deepspeed.stock_checkpoint import StockCheckpoint
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.utils.combinations import REFUSED, ZERO
 
-_LAYOUT, _LATEST = "nodes.txt", "latest"
+_LAYOUT = "nodes.txt"
+_SETTINGS = "topology", "averaging", "bucket_mb", "delay"  # in gossip's state
 
 
 def make_stock_checkpoint_error(folder: Path) -> CheckpointError:
     """Return the error for a checkpoint whose optimizer state the nodes cannot read."""
     return CheckpointError(
         f"{folder} has no optimizer state for these nodes",
-        REFUSED[ZERO]["a stock checkpoint"].reason,
+        REFUSED[ZERO]["another library's checkpoint"].reason,
         describe_restart(folder),
     )
 
 
 class EngineFiles:
-    """Replaces ``save_checkpoint`` and ``load_checkpoint`` of one engine."""
+    """Replaces ``save_checkpoint`` and ``load_checkpoint`` of one engine.
+
+    Attributes:
+        optimizer: the engine's ``ZeroOptimizer``, if it trains.
+    """
 
     def __init__(self, engine: Any, groups: NodeGroups, handler: SyncHandler) -> None:
         self._engine = engine
         self._handler = handler
+        self.optimizer: Any = None
+        self._local_name = f"decentral_process_{groups.inside.rank()}.pt"
         self._is_writer = groups.inside.rank() == 0
         self._subfolder = f"node{groups.between.rank()}" if groups.between.rank() else ""
         self._layout = f"{groups.between.size()} nodes of {groups.inside.size()} processes\n"
@@ -53,25 +69,87 @@ class EngineFiles:
         (folder / tag).mkdir(parents=True, exist_ok=True)
         with self._handler.averaged(self._engine):
             result = self._save(str(folder), tag, client_state or {}, save_latest, **kwargs)
+        with self._handler.use_local_weights():
+            torch.save(self._collect_local_state(), folder / tag / self._local_name)
         if self._is_writer:
             (folder / _LAYOUT).write_text(self._layout, encoding="utf-8")
             if save_latest:
-                (folder / _LATEST).write_text(tag, encoding="utf-8")
+                (folder / LATEST).write_text(tag, encoding="utf-8")
         self._handler.gather(None)  # the script may load it next
         return result
 
+    def _find_gossip(self) -> Any:
+        return next((handle for handle in self._handler.handles if handle.optimizer is self.optimizer), None)
+
+    def _collect_local_state(self) -> snapshot.State:
+        if (handle := self._find_gossip()) is None:
+            return {"residuals": self._handler.state_dict()}
+        model = self._engine.module
+        frozen, weights = (
+            snapshot.list_frozen_parameter_keys(model),
+            snapshot.ModelWeights.find(model).get_local_state(),
+        )
+        return {
+            "weights": {n: x for n, x in weights.items() if n not in frozen},
+            "gossip": handle.state_dict(),
+        }
+
+    def _load_local_state(self, path: Path) -> None:
+        """Restore this process's own state. Older checkpoints have none. Collective."""
+        if not all(self._handler.gather(path.is_file())):
+            return
+        state, handle = read_state(path, mmap=True), self._find_gossip()
+        self._handler.load_state_dict(state.get("residuals", ()))
+        if handle is not None and "gossip" in state:
+            snapshot.load_weights_non_strict(self._engine.module, state["weights"])
+            # Under another method, as before auto has chosen, gossip begins again from these weights.
+            if all(
+                state["gossip"][key] == value
+                for key, value in handle.state_dict().items()
+                if key in _SETTINGS
+            ):
+                handle.load_state_dict(state["gossip"])
+
+    def _load_stock(self, folder: Path, loads_optimizer: bool, loads_schedule: bool) -> tuple[str, Any]:
+        stock, handle = (
+            StockCheckpoint(folder, self._engine.module, self._handler.gather),
+            self._find_gossip(),
+        )
+        stock.load_weights()
+        if not loads_schedule:
+            stock.reader.engine["lr_scheduler"] = None
+        if loads_optimizer:
+            current = (
+                Method(handle.plan.topology.name, self._handler.separate_workers) if handle else Method()
+            )
+            with convert_loaded_states([self.optimizer], Switch(Method(), current)):
+                stock.load_optimizer(self.optimizer)
+        self._handler.load_state_dict(())
+        return str(folder), {key: x for key, x in stock.reader.engine.items() if key != "module"}
+
     def _load_by_node(self, load_dir: Any, *args: Any, **kwargs: Any) -> Any:
+        given = signature(self._load).bind(load_dir, *args, **kwargs).arguments
+        loads_optimizer = given.get("load_optimizer_states", True) and not given.get("load_module_only")
+        for handle in self._handler.handles:
+            handle.exchange.restore_local_weights()
+            handle.discard_exchange()
+        stock = (
+            None if Path(load_dir, _LAYOUT).exists() else find_tag_folder(Path(load_dir), given.get("tag"))
+        )
+        if tag := max(self._handler.gather(stock.name if stock else "")):
+            return self._load_stock(
+                Path(load_dir, tag), loads_optimizer, given.get("load_lr_scheduler_states", True)
+            )
         folder = Path(load_dir, self._subfolder)
         fits = (folder / _LAYOUT).is_file() and (folder / _LAYOUT).read_text("utf-8") == self._layout
         all_fit, have_files = zip(*self._handler.gather((fits, any(folder.glob("*/*.pt")))), strict=True)
         if not all(all_fit) and (any(have_files) or args or kwargs.get("tag")):
             raise make_stock_checkpoint_error(Path(load_dir))
-        for handle in self._handler.handles:
-            handle.exchange.restore_local_weights()
-            handle.discard_exchange()
         result = self._load(str(folder), *args, **kwargs)  # without files, DeepSpeed only warns
         if all(all_fit):
             self._handler.load_state_dict(())
             for handle in self._handler.handles:
                 handle.load_state_dict({"step": self._engine.global_steps})
+            if loads_optimizer and result[0]:
+                self._load_local_state(Path(result[0]).with_name(self._local_name))
         return result

@@ -1,8 +1,9 @@
-"""Load a Trainer's model files and ``optimizer.pt`` into ZeRO's buffers."""
+"""Load a Trainer's checkpoint into ZeRO's buffers."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
@@ -15,16 +16,43 @@ from hf_decentral.job.checkpoint.folder import SHARDS, read_manifest, run_on_all
 from hf_decentral.job.checkpoint.snapshot import State
 from hf_decentral.job.checkpoint.stock_files import StockFiles
 from hf_decentral.job.checkpoint.workers import describe_partly_loaded_checkpoint, list_saved_ranks
+from hf_decentral.job.checkpoint.zero_format import find_tag_folder
 from hf_decentral.plugin.deepspeed.engine_files import make_stock_checkpoint_error
+from hf_decentral.plugin.deepspeed.stock_checkpoint import StockCheckpoint
 from hf_decentral.utils.log import warn_once
 
 _OPTIMIZER, _SCHEDULER = OPTIMIZER_FILES[:2]
 
 
 class ZeroFiles(StockFiles):
-    """Loads an unsharded Trainer's files, which the nodes write in place of DeepSpeed's."""
+    """Loads stock DeepSpeed's files, or those of an unsharded Trainer, which the nodes write instead."""
 
-    follows_edits = False
+    follows_edits, has_master_weights = False, True
+
+    @property
+    def replaces_optimizer_files(self) -> bool:
+        """Always, since DeepSpeed names its files by the rank inside a node."""
+        return True
+
+    def record_layout(self) -> None:
+        """Note the names, and the settings by which stock DeepSpeed arranges its buffers."""
+        models = self._describe_models()
+        for model, engine in zip(models, self._accelerator._models, strict=True):
+            if "optimizer" in model:
+                model |= _describe_engine(engine)
+        self.layout = {"name": "ZeRO", "models": models}
+
+    def gather_optimizer_state(self, state: State, is_receiver: bool) -> State:
+        """Return an optimizer's state with full tensors for a receiver. Collective in the node."""
+        return dict(self._accelerator._optimizers[0].optimizer.gather_state_dict(state, is_receiver))
+
+    def _open_stock_files(self, folder: Path) -> StockCheckpoint | None:
+        """Return stock DeepSpeed's files, if a checkpoint has them. Collective."""
+        found = None if read_manifest(folder) else find_tag_folder(folder)
+        if not (tag := max(self._handler.gather(found.name if found else ""))):
+            return None
+        engine = self._accelerator.deepspeed_engine_wrapped.engine
+        return StockCheckpoint(folder / tag, engine.module, self._handler.gather)
 
     def needs_worker_files(self, has_several_disks: bool) -> bool:
         """Return True, since only those files have the master weights."""
@@ -37,7 +65,9 @@ class ZeroFiles(StockFiles):
     def check_checkpoint(self, folder: Path) -> None:
         """Refuse a checkpoint whose optimizer state is in another library's files. Collective."""
         manifest = read_manifest(folder)
-        is_readable = bool(list_saved_ranks(folder)) or (folder / _OPTIMIZER).is_file()
+        is_readable = (
+            bool(list_saved_ranks(folder)) or (folder / _OPTIMIZER).is_file() or bool(find_tag_folder(folder))
+        )
         has_only_weights = bool(manifest) and SHARDS not in manifest and not any(folder.glob("optimizer*"))
         if not all(self._handler.gather(is_readable or has_only_weights)):
             raise make_stock_checkpoint_error(folder)
@@ -46,12 +76,15 @@ class ZeroFiles(StockFiles):
         self, folder: Path, model: Any, load_stock: Callable[[], None], has_several_disks: bool
     ) -> None:
         """Load a saved model or adapter into ZeRO's master weights. Collective."""
+        if stock := self._open_stock_files(folder):
+            stock.load_weights()
+            return
 
         def load() -> None:
             if getattr(model, "peft_config", None):
                 snapshot.load_weights_non_strict(model, _read_adapters(model, folder))
             else:
-                snapshot.load_weights_strict(model, _read_model(model, folder))
+                snapshot.load_weights_strict(model, snapshot.read_weights_for(model, folder))
 
         run_on_all_ranks(self._handler.gather, load, describe_partly_loaded_checkpoint(folder))
 
@@ -66,7 +99,15 @@ class ZeroFiles(StockFiles):
             for name, target in {_OPTIMIZER: self._accelerator._optimizers[0], _SCHEDULER: scheduler}.items():
                 target.load_state_dict(torch.load(folder / name, "cpu", weights_only=True, mmap=True))
 
-        if all(self._handler.gather((folder / _OPTIMIZER).is_file() and (folder / _SCHEDULER).is_file())):
+        if stock := self._open_stock_files(folder):
+            stock.load_optimizer(self._accelerator._optimizers[0])
+            if stock.reader.engine["lr_scheduler"] is None:  # the Trainer's schedule, and not the engine's
+                run_on_all_ranks(
+                    self._handler.gather,
+                    lambda: scheduler.load_state_dict(torch.load(folder / _SCHEDULER, weights_only=True)),
+                    describe_partly_loaded_checkpoint(folder),
+                )
+        elif all(self._handler.gather((folder / _OPTIMIZER).is_file() and (folder / _SCHEDULER).is_file())):
             run_on_all_ranks(self._handler.gather, load, describe_partly_loaded_checkpoint(folder))
         else:
             warn_once(
@@ -74,18 +115,16 @@ class ZeroFiles(StockFiles):
             )
 
 
-def _read_model(model: Any, folder: Path) -> State:
-    saved = snapshot.read_full_weights(folder)
-    own = model.state_dict(keep_vars=True)
-    if not saved.keys() <= own.keys():  # transformers saves many models in an older layout
-        from transformers.conversion_mapping import get_model_conversion_mapping
-        from transformers.integrations.deepspeed import _apply_weight_conversions_to_state_dict as convert
-
-        mapping = getattr(model, "_weight_conversions", None) or get_model_conversion_mapping(model)
-        converted = convert(model, saved, mapping)
-        parts = [converted] if isinstance(converted, dict) else converted  # by the version of transformers
-        saved = {name: tensor for part in parts for name, tensor in part.items()}
-    return saved
+def _describe_engine(engine: Any) -> State:
+    scaler = engine.optimizer.loss_scaler
+    return {
+        "version": version("deepspeed"),
+        "stage": int(engine.zero_optimization_stage()),
+        "dtype": str(engine.get_data_types()[0]).removeprefix("torch."),
+        "sub_group_size": engine.zero_sub_group_size(),
+        "round_robin_gradients": engine.zero_round_robin_gradients(),
+        "loss_scaler": [scaler.cur_scale, scaler.dynamic, engine.dynamic_loss_scale_args()],
+    }
 
 
 def _read_adapters(model: Any, folder: Path) -> State:

@@ -13,20 +13,18 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from hf_decentral.job.checkpoint.flat_shards import ENGINE_KEY, FLAT_STATE_KEY, SHARD, State
-from hf_decentral.plugin.deepspeed.partition import FlatBuffer, Partition
+from hf_decentral.job.checkpoint.zero_format import COUNTERS, LOSS_SCALE
+from hf_decentral.plugin.deepspeed.partition import FlatBuffer, Part, Partition
 from hf_decentral.plugin.deepspeed.weights import (
     MasterSlices,
     encode_part,
     find_saved_part,
     make_layout_error,
 )
-from hf_decentral.sync.gossip.registry import STATE_KEY, find_gossip_handle
+from hf_decentral.sync.gossip.registry import find_gossip_handle
 from hf_decentral.sync.replicas.parameters import get_params
 from hf_decentral.sync.transport import messages
 from hf_decentral.utils.log import warn_once
-
-_COUNTERS = ("global_steps", "global_samples", "skipped_steps")
-_LOSS_SCALE = ("cur_scale", "cur_iter", "last_overflow_iter", "cur_hysteresis")
 
 
 class ZeroOptimizer(Optimizer):
@@ -100,16 +98,14 @@ class ZeroOptimizer(Optimizer):
             state = hook(self, state) or state
         return state
 
-    def gather_state_dict(self, is_receiver: bool) -> State:
-        """Return an unsharded optimizer's state; only a receiver gets moments. Collective in the node."""
-        state, group = self.state_dict(), self._engine.data_parallel_group
+    def gather_state_dict(self, state: State, is_receiver: bool) -> State:
+        """Return a ``state_dict()`` unsharded; only a receiver gets moments. Collective in the node."""
+        group = self._engine.data_parallel_group
         if any(messages.gather(bool(state.pop(FLAT_STATE_KEY, None)), group)):
             warn_once(
                 "Checkpoints lack this optimizer's moments, which need `--save_workers true` under ZeRO."
             )
             state["state"] = {}
-        if rounds := state.get(STATE_KEY):
-            rounds["states"] = None  # they fit only this process's slices
         parts = [part for buffer in self._buffers for part in buffer.parts]
         for index, entry in state["state"].items():
             for name in [name for name, value in entry.items() if isinstance(value, dict)]:
@@ -122,9 +118,13 @@ class ZeroOptimizer(Optimizer):
 
     def load_state_dict(self, state_dict: State) -> None:
         """Load this process's own state, or its part of an unsharded optimizer's."""
-        state = self._flatten_state(state_dict)
+        # The hooks may convert the moments, which takes less memory for one parameter at a time.
+        is_flat = FLAT_STATE_KEY in state_dict
+        state = self._select_local_state(state_dict)
+        state = self._flatten_state(state) if is_flat else state
         for hook in self._optimizer_load_state_dict_pre_hooks.values():
             state = hook(self, state) or state
+        state = state if is_flat else self._flatten_state(state)
         # Between two steps, ZeRO-3 leaves its optimizer's groups empty.
         before = [group["params"] for group in self.flat_optimizer.param_groups]
         for k, group in enumerate(self.flat_optimizer.param_groups):
@@ -135,11 +135,19 @@ class ZeroOptimizer(Optimizer):
         if saved := state.get(ENGINE_KEY):
             self._load_engine_state(saved)
 
-    def _flatten_state(self, state: State) -> State:
-        """Convert an optimizer state with an entry for each parameter to one for each of ZeRO's buffers."""
+    def _select_local_state(self, state: State) -> State:
+        """Return an optimizer state with flat views of this process's part of each moment."""
         saved = [group for group in state["param_groups"] if group["params"]]  # as DeepSpeed does
         if [len(group["params"]) for group in saved] != [len(group["params"]) for group in self.param_groups]:
             raise make_layout_error("the optimizer's param groups")
+        indices = (index for group in saved for index in group["params"])
+        pairs = zip(indices, (part for buffer in self._buffers for part in buffer.parts), strict=True)
+        entries = {index: _select_entry(part, state["state"].get(index) or {}) for index, part in pairs}
+        return state | {"state": {k: entry for k, entry in entries.items() if entry}, "param_groups": saved}
+
+    def _flatten_state(self, state: State) -> State:
+        """Convert a local state with an entry for each parameter to one for each of ZeRO's buffers."""
+        saved = state["param_groups"]
         entries = (state["state"].get(index) for group in saved for index in group["params"])
         joined = [_join_entries(buffer, [next(entries) for _ in buffer.parts]) for buffer in self._buffers]
         indices = count()
@@ -161,8 +169,8 @@ class ZeroOptimizer(Optimizer):
     def _read_engine_state(self) -> State:
         engine, scaler = self._engine, vars(self._zero.loss_scaler)
         return {
-            "counters": {name: getattr(engine, name) for name in _COUNTERS},
-            "loss_scale": {name: scaler[name] for name in _LOSS_SCALE} if scaler["dynamic"] else {},
+            "counters": {name: getattr(engine, name) for name in COUNTERS},
+            "loss_scale": {name: scaler[name] for name in LOSS_SCALE} if scaler["dynamic"] else {},
             "scheduler": engine.lr_scheduler and engine.lr_scheduler.state_dict(),
         }
 
@@ -190,19 +198,26 @@ def _split_entry(buffer: FlatBuffer, entry: State) -> list[State]:
     ]
 
 
+def _select_entry(part: Part, entry: State) -> State:
+    local = dict(entry)
+    for name, saved in entry.items():
+        if name != "step" and isinstance(saved, Tensor | dict):
+            if (values := find_saved_part(part, saved)) is not None:
+                local[name] = values
+            elif _is_moment(saved):
+                raise make_layout_error(f"the optimizer's {name}")
+    return local
+
+
 def _join_entries(buffer: FlatBuffer, entries: list[State | None]) -> State:
     """Return a buffer's optimizer state, given that of each parameter; an unused one may have none."""
     joined: State = {}
     for part, entry in zip(buffer.parts, entries, strict=True):
         for name, saved in (entry or {}).items():
-            if name == "step" or not isinstance(saved, Tensor | dict):
+            if name == "step" or not _is_moment(saved):
                 joined[name] = saved.clone() if isinstance(saved, Tensor) else saved
-            elif (values := find_saved_part(part, saved)) is not None:
-                if name not in joined:
-                    joined[name] = torch.zeros_like(buffer.weights, device="cpu")
-                part.view_in(joined[name]).copy_(values)
-            elif _is_moment(saved):
-                raise make_layout_error(f"the optimizer's {name}")
-            else:
-                joined[name] = saved
+                continue
+            if name not in joined:
+                joined[name] = torch.zeros_like(buffer.weights)
+            part.view_in(joined[name]).copy_(saved)
     return joined

@@ -19,6 +19,7 @@ from torch import Tensor
 
 from hf_decentral.sync.replicas.parameters import get_whole_shape
 from hf_decentral.sync.replicas.partitioned import is_gathered
+from hf_decentral.sync.transport.node_copy import copy_to_host
 
 
 class Part(NamedTuple):
@@ -182,7 +183,7 @@ class Partition:
         if self._is_stage_3:
             gathered = [(p, p.data, p.ds_status) for p in self._persistent if is_gathered(p)]
             return partial(self._restore_partitioned_model, gathered)
-        kept = [flat.data.to("cpu", copy=True) for flat in self._zero.bit16_groups_flat]
+        kept = copy_to_host(self._zero.bit16_groups_flat, self._zero.dp_process_group)
         return partial(self._restore_whole_model, kept)
 
     def _restore_partitioned_model(self, gathered: list[tuple[Any, Tensor, Any]]) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container, Iterator
+from collections.abc import Collection, Container, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -135,6 +135,8 @@ def encode_part(part: Part, values: Tensor) -> State:
 
 def find_saved_part(part: Part, saved: Any) -> Tensor | None:
     """Return a part's values from a whole tensor or a saved shard; None if that has other elements."""
+    if type(saved) is Tensor and saved.shape == (part.size,):  # selected already
+        return saved
     return flat_shards.find_range(saved, get_whole_shape(part.param), part.start, part.size)
 
 
@@ -186,6 +188,14 @@ class ZeroWeights(ModelWeights):
         """Return the full weights on the CPU. Under ZeRO-3 that is collective, and only for receivers."""
         is_receiver = is_receiver or not any(hasattr(p, "ds_tensor") for p in self._model.parameters())
         return gather_tensors(self._read_state(names, keep_vars=True), is_receiver, _gather_partitioned)
+
+    def select_local_state(self, items: Iterable[tuple[str, Any]]) -> State:
+        """Return a state with only this process's parts of the sharded parameters."""
+        stored, state = self._find_stored(), {}
+        for name, full in items:
+            values = find_saved_part(stored[name][0], full) if name in stored else None
+            state[name] = full if values is None else values.clone()
+        return state
 
     def load_outside_model(self, state: State) -> set[str]:
         """Load the sharded parameters of a state, and return all their names. Collective inside the node."""

@@ -1,17 +1,18 @@
-"""Load the checkpoint files of FSDP1 and FSDP2, and refuse those of which a node would miss a part."""
+"""Write and load the files of FSDP1 and FSDP2, and refuse those of which a node would miss a part."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from functools import partial
 from itertools import product
 from pathlib import Path
 from typing import Any
 
 import torch
 from accelerate import Accelerator
-from accelerate.utils import is_peft_model
+from accelerate.utils import is_peft_model, save_fsdp_model
 from safetensors.torch import load_file
 from torch import nn
 from torch.distributed.checkpoint.state_dict_loader import load as load_shards
@@ -19,15 +20,21 @@ from torch.optim import AdamW
 
 from hf_decentral.errors import CheckpointError
 from hf_decentral.job.checkpoint import snapshot
-from hf_decentral.job.checkpoint.edits import FSDP_OPTIMIZER
-from hf_decentral.job.checkpoint.folder import read_manifest
+from hf_decentral.job.checkpoint.deduplication import index_weights
+from hf_decentral.job.checkpoint.edits import FSDP_OPTIMIZER, OPTIMIZER_FILES
+from hf_decentral.job.checkpoint.folder import read_manifest, run_on_all_ranks
 from hf_decentral.job.checkpoint.snapshot import State, shard_like_dtensor
 from hf_decentral.job.checkpoint.stock_files import FSDP_MODEL, StockFiles, describe_restart
+from hf_decentral.job.checkpoint.workers import describe_partly_loaded_checkpoint
 from hf_decentral.optimizers import DECOUPLED, PAPERS_RULE
 from hf_decentral.optimizers.accum_adam import AccumAdam
+from hf_decentral.optimizers.export_guard import is_placeholder
+from hf_decentral.plugin.fsdp.conversion import was_fsdp1
+from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.replicas.parameters import get_params, is_dtensor
 from hf_decentral.utils.combinations import FSDP2, REFUSED
+from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.patching import temporarily_set_attributes
 from hf_decentral.utils.shard_reads import keep_state_dict_sharded
 
@@ -55,6 +62,51 @@ class FsdpFiles(StockFiles):
     def _get_kind(self) -> str:
         return str(self._accelerator.state.fsdp_plugin.state_dict_type.name)
 
+    def record_layout(self) -> None:
+        """Note the stock job's version of FSDP, its kind of state dict, and the names."""
+        if self._handler.config.mesh is not None:
+            self.layout = {
+                "name": "FSDP",
+                "version": 1 if was_fsdp1(self._accelerator) else 2,
+                "is_sharded": not self.has_model_file,
+                "models": self._describe_models(),
+            }
+
+    @property
+    def replaces_optimizer_files(self) -> bool:
+        """Whether the nodes' moments differ. FSDP's files would repeat the first node's, or mix them."""
+        return self._handler.replicas_differ
+
+    def write_library_model(self, model: Any, folder: Path, is_customized: bool) -> set[int]:
+        """Write FSDP's copy of the weights, unless ``save_pretrained`` has written them all. Collective."""
+        omits = any(
+            getattr(model, name, None) for name in ("peft_config", "hf_quantizer", "_keys_to_ignore_on_save")
+        )
+        is_plain = getattr(getattr(type(model), "save_pretrained", None), "__module__", "").startswith(
+            "transformers."
+        )
+        if omits or is_customized or not (is_plain and self.has_model_file):
+            accelerator = self._accelerator
+            save_fsdp_model(accelerator.state.fsdp_plugin, accelerator, model, str(folder), adapter_only=True)
+            return set()
+        streams = any(is_stream(handle.plan.averaging) for handle in self._handler.handles)
+        return set(index_weights(model)) if streams else set()
+
+    def has_foreign_names(self, model: Any) -> bool:
+        """Return whether FSDP2 saves an FSDP1 job's adapter, which FSDP1 expects under PEFT's names."""
+        return was_fsdp1(self._accelerator) and is_peft_model(model) and self.has_model_file
+
+    def lacks_library_model(self, folder: Path) -> bool:
+        """Return whether only the model file has a checkpoint's weights."""
+        is_alone = any(folder.glob("model*.safetensors")) and not any(folder.glob(f"{FSDP_MODEL}*"))
+        return self.reads_worker_files and all(self._handler.gather(is_alone and bool(read_manifest(folder))))
+
+    def needs_export(self, folder: Path) -> bool:
+        """Return whether stock FSDP1 is to resume from sharded nodes. Collective."""
+        return not self.reads_worker_files and all(
+            self._handler.gather(is_placeholder(folder / FSDP_OPTIMIZER))
+        )
+
     def check_checkpoint(self, folder: Path) -> None:
         """Refuse a stock checkpoint of which a node would miss a part. Collective."""
         if not self._handler.uses_stock_all_reduce:
@@ -71,7 +123,7 @@ class FsdpFiles(StockFiles):
     ) -> None:
         """Load FSDP's files, or the full model if this disk lacks some of them. Collective."""
         lacks_files = has_several_disks or not any(folder.glob(f"{FSDP_MODEL}*"))
-        if lacks_files and (weights := snapshot.read_full_weights(folder)):
+        if lacks_files and (weights := snapshot.read_weights_for(model, folder)):
             snapshot.load_weights_strict(model, weights)
             return
         if has_several_disks and not self.has_model_file:
@@ -96,9 +148,29 @@ class FsdpFiles(StockFiles):
         return bool(state)
 
     def load_optimizer(self, folder: Path, scheduler: Any, load_stock: Callable[[], None]) -> None:
-        """Load the optimizer and the schedule with FSDP's loader. Collective."""
-        self._check_on_each_disk(folder, FSDP_OPTIMIZER)
-        load_stock()
+        """Load the optimizer and the schedule, usually with FSDP's loader. Collective."""
+        is_unsharded = bool(read_manifest(folder)) and all(
+            (folder / n).is_file() for n in OPTIMIZER_FILES[:2]
+        )
+        if self.reads_worker_files and all(self._handler.gather(is_unsharded)):
+            load = partial(self._load_unsharded_optimizer, folder, scheduler)
+            run_on_all_ranks(self._handler.gather, load, describe_partly_loaded_checkpoint(folder))
+        elif any(self._handler.gather(is_placeholder(folder / FSDP_OPTIMIZER))):
+            warn_once(f"{folder} has lost its optimizer's state, so the moments and the schedule restart.")
+        else:
+            self._check_on_each_disk(folder, FSDP_OPTIMIZER)
+            load_stock()
+
+    def _load_unsharded_optimizer(self, folder: Path, scheduler: Any) -> None:
+        optimizer = self._accelerator._optimizers[0]
+        state, schedule = (
+            torch.load(folder / n, "cpu", weights_only=True, mmap=True) for n in OPTIMIZER_FILES[:2]
+        )
+        for index, p in enumerate(get_params(optimizer)):
+            entry = state["state"].get(index, {})
+            entry |= {k: snapshot.select_local(p, x).clone() for k, x in entry.items() if torch.is_tensor(x)}
+        optimizer.load_state_dict(state)
+        scheduler.load_state_dict(schedule)
 
     def _check_on_each_disk(self, folder: Path, name: str) -> None:
         """Refuse a file that only some nodes have, since they would wait for the others. Collective."""
@@ -257,6 +329,6 @@ def _read_group_keys(folder: Path, index: int, is_fsdp2: bool) -> set[str]:
     if (path := folder / f"optimizer_{index}" / ".metadata").is_file():
         return {key.decode() for key in _INDEXED_GROUP_KEY.findall(path.read_bytes())}  # without unpickling
     path = folder / (f"optimizer_{index}.bin" if index else FSDP_OPTIMIZER)
-    if not is_fsdp2 or not path.is_file():
+    if not is_fsdp2 or not path.is_file() or is_placeholder(path):
         return set()
     return set().union(*torch.load(path, "cpu", weights_only=True, mmap=True)["param_groups"])

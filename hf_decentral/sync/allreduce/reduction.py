@@ -38,8 +38,10 @@ from hf_decentral.sync.allreduce.residuals import (
     SPIKE,
     OffloadedResidual,
     Residual,
+    make_zeros,
     order_by_receiver,
     remove_own_part,
+    unpack_nonzero_rows,
 )
 from hf_decentral.sync.codecs.gradients import tiles as tiling
 from hf_decentral.sync.codecs.gradients.formats import build_format, count_hops_between_hosts, count_messages
@@ -329,9 +331,9 @@ class QuantizedReducer:
 
     def copy_residuals(self) -> dict[str, Tensor]:
         """Return a flat copy of each gradient's error-feedback residual by name, and the format's state."""
-        flat = {name: self.checksum.new_zeros(size, device=self._home) for name, size in self.sizes.items()}
+        flat = {name: make_zeros(size, self._home) for name, size in self.sizes.items()}
         for chunk, residual in self._residuals.items():
-            chunk.unpack_from_tiles(self._zero_pad_to_full_chunk(residual.read().to(self._home)), flat)
+            unpack_nonzero_rows(chunk, self._zero_pad_to_full_chunk(residual.read().to(self._home)), flat)
             for kind, own in self._states[chunk].items():
                 parts = _split_state_by_parameter(chunk, kind, self._zero_pad_to_full_chunk(own))
                 flat |= {key: x.to(self._home, copy=True) for key, x in parts.items()}

@@ -9,9 +9,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+import numpy as np
 import torch
 from torch import Tensor
 
+from hf_decentral.sync.codecs.gradients.tiles import GradientChunk
 from hf_decentral.sync.transport.collectives import WorkerPosition
 from hf_decentral.sync.transport.pinned import PinnedTensor, has_free_host_memory
 
@@ -88,3 +90,20 @@ def fits_host_memory(numel: int, workers_per_host: int) -> bool:
     elements, and the flat copies that they make for a checkpoint.
     """
     return has_free_host_memory((1 + 1 / workers_per_host) * numel * torch.float32.itemsize)
+
+
+def make_zeros(size: int, device: torch.device) -> Tensor:
+    """Return a flat float32 tensor, which on the host takes memory only where it is written."""
+    if device.type == "cpu":
+        return torch.from_numpy(np.zeros(size, np.float32))
+    return torch.zeros(size, dtype=torch.float32, device=device)
+
+
+def unpack_nonzero_rows(chunk: GradientChunk, tiles: Tensor, flat: dict[str, Tensor]) -> None:
+    """Copy a chunk to tensors of :func:`make_zeros`. Under DDP, most rows belong to a node's other GPUs."""
+    scratch = {name: torch.empty_like(flat[name]) for name, *_ in chunk.parts} if tiles.is_cpu else flat
+    chunk.unpack_from_tiles(tiles, scratch)
+    for name, first, height, width in chunk.parts if tiles.is_cpu else ():
+        source, target = (x[name].view(-1, width)[first : first + height] for x in (scratch, flat))
+        is_used = source.any(1)
+        target[is_used] = source[is_used]

@@ -10,14 +10,16 @@ from pathlib import Path
 from typing import Any
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.job.checkpoint import copies
+from hf_decentral.job.checkpoint import copies, snapshot
 from hf_decentral.job.checkpoint.clipping import read_headroom
-from hf_decentral.job.checkpoint.disks import Gather
+from hf_decentral.job.checkpoint.disks import Gather, elect_one_writer_per_disk
 from hf_decentral.job.checkpoint.edits import OPTIMIZER_FILES
 from hf_decentral.job.checkpoint.folder import (
+    describe_unreadable_checkpoint,
     has_rescued_shards,
     lacks_averaged_weights,
     read_manifest,
+    run_on_all_ranks,
 )
 from hf_decentral.job.checkpoint.position import read_position
 from hf_decentral.job.checkpoint.rescue import CALL_VARIABLE, RESUME_VARIABLE
@@ -79,6 +81,8 @@ class CheckpointLoader:
                     f"{checkpoint} was saved by a later train() than the one that loads it. To resume each "
                     f"call from its own checkpoint, put {RESUME_VARIABLE}=auto before the command."
                 )
+            if checkpoint and plugin.stock_files.needs_export(Path(checkpoint)):
+                checkpoint = stack.enter_context(self._export_temporarily(Path(checkpoint), output))
             if checkpoint:
                 plugin.stock_files.check_checkpoint(Path(checkpoint))
             self._check_best_model_loads()
@@ -92,6 +96,26 @@ class CheckpointLoader:
         if asked and not call.awaited and checkpoints.is_writer:
             for repeated in output.glob(calls.REPEATED_PREFIX + "[0-9a-f]" * 8):
                 shutil.rmtree(repeated, ignore_errors=True)
+
+    @contextmanager
+    def _export_temporarily(self, folder: Path, output: Path) -> Iterator[str]:
+        """Yield a copy of a checkpoint in the stock format. Collective."""
+        from hf_decentral.job.checkpoint.export import export_checkpoint
+
+        args, gather = self._trainer.args, self._trainer.plugin.handler.gather
+        is_writer = args.process_index in elect_one_writer_per_disk(output, args.process_index, gather)
+        copy = output / ".exported" / folder.name
+
+        def export() -> None:
+            if is_writer:
+                warn_once(f"{folder} is exported to {copy}, which is deleted after training.")
+                shutil.rmtree(copy.parent, ignore_errors=True)
+                warn_once(" ".join(export_checkpoint(folder, copy, max_grad_norm=args.max_grad_norm)))
+
+        run_on_all_ranks(gather, export, describe_unreadable_checkpoint(folder))
+        yield str(copy)
+        if is_writer:
+            shutil.rmtree(copy.parent, ignore_errors=True)
 
     def _check_best_model_loads(self) -> None:
         trainer = self._trainer
@@ -139,11 +163,14 @@ class CheckpointLoader:
                 original()
 
     def _load_without_model_file(self, folder: Path, is_resume: bool) -> bool:
-        """Load weights that only the workers' files hold, and return whether that was the case."""
+        """Load weights that the stock loader would not find, and return whether that was the case."""
         if lacks_averaged_weights(folder):
             saving.load_unaveraged_checkpoint(self._trainer.plugin, folder, self._trainer.model, is_resume)
         elif has_rescued_shards(folder):
             self._load_shards(folder, "weights")
+        elif self._trainer.plugin.stock_files.lacks_library_model(folder):
+            model = self._trainer.accelerator.unwrap_model(self._trainer.model, keep_torch_compile=False)
+            snapshot.load_weights_strict(model, snapshot.read_weights_for(model, folder))
         else:
             return False
         return True

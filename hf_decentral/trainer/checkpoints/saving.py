@@ -44,6 +44,7 @@ from hf_decentral.job.checkpoint.folder import (
     read_manifest,
     run_on_all_ranks,
 )
+from hf_decentral.job.checkpoint.shards import write_state
 from hf_decentral.job.checkpoint.snapshot import State
 from hf_decentral.job.checkpoint.snapshot import read_full_weights as read_full_weights
 from hf_decentral.job.config.strategy import ALLREDUCE
@@ -84,22 +85,10 @@ def collect_worker_state(
     }
 
 
-def write_worker_state(
-    plugin: DecentralizedPlugin,
-    folder: Path,
-    scheduler: Any,
-    local_tensors: Sequence[torch.Tensor],
-    several_disks: bool = False,
-) -> None:
-    """Add this process's own state to a Trainer checkpoint, so that the run can resume exactly.
-
-    That is its model replica under gossip, or its quantization residuals under All-Reduce. If the hosts share
-    no disk, FSDP's shards are written too.
-    """
-    if plugin.stock_files.needs_worker_files(several_disks):
-        checkpoint.write_worker_file(plugin, folder, collect_worker_state(plugin, scheduler, local_tensors))
-    else:
-        save_residuals(plugin, folder)
+def saves_workers(args: Any) -> bool:
+    """Return whether a checkpoint gets each worker's state."""
+    given = getattr(args, "save_workers", None)
+    return not args.save_only_model if given is None else bool(given)
 
 
 def write_unaveraged_replica(
@@ -122,7 +111,7 @@ def write_unaveraged_replica(
     if writer.is_writer:
         torch.save({"model": number, "weights": frozen}, writer.path / FROZEN_WEIGHTS)
     layouts = [replicas.describe_shard_layout(prepared) for prepared in models]
-    checkpoint.write_worker_file(plugin, writer.path, state | {"layouts": layouts})
+    checkpoint.write_worker_file(plugin, writer, state | {"layouts": layouts})
 
 
 def exclude_base_model_keys(model: Any, names: Sequence[str]) -> set[str]:
@@ -150,8 +139,8 @@ def load_unaveraged_checkpoint(plugin: DecentralizedPlugin, folder: Path, model:
 
 def save_residuals(plugin: DecentralizedPlugin, folder: Path) -> None:
     """Write this process's quantization residuals to the checkpoint ``folder``, if it has any."""
-    if residuals := plugin.handler.state_dict():
-        torch.save(residuals, folder / checkpoint.RESIDUALS.format(plugin.accelerator.process_index))
+    if residuals := checkpoint.collect_residuals(plugin):
+        write_state(residuals, folder / checkpoint.RESIDUALS.format(plugin.accelerator.process_index))
 
 
 def load_residuals(plugin: DecentralizedPlugin, folder: Path) -> None:
@@ -174,7 +163,7 @@ def load_residuals(plugin: DecentralizedPlugin, folder: Path) -> None:
 def has_optimizer_state(plugin: DecentralizedPlugin, args: Any) -> bool:
     """Return whether a scheduled checkpoint has the optimizer's state; gossip's is in the workers' files."""
     is_gossip = replicas.has_multiple_gossip_workers(plugin.handler)
-    return not args.save_only_model or (is_gossip and getattr(args, "save_workers", True))
+    return not args.save_only_model or (is_gossip and saves_workers(args))
 
 
 def list_checkpoints(output: Path) -> dict[int, Path]:

@@ -1,7 +1,7 @@
 """Write a Trainer's checkpoints, whatever a subclass or script makes of ``_save_checkpoint``.
 
 when and why   stopping.py, which passes the position and the due work in a SaveRequest
-this module    all ranks run the Trainer's own save, and add the files of saving.py
+this module    all ranks run the Trainer's own save, and add the files of training_state.py
 protocol       CheckpointWriter; after a loss, rescue.py uses it without the other ranks
 resuming       loading.py
 """
@@ -29,6 +29,8 @@ from hf_decentral.job.checkpoint.model_saves import (
 from hf_decentral.job.checkpoint.position import ScriptPosition
 from hf_decentral.sync.replicas.machines import get_machine
 from hf_decentral.trainer.checkpoints import saving
+from hf_decentral.trainer.checkpoints.disk_space import check_disk_space
+from hf_decentral.trainer.checkpoints.training_state import TrainingStateFiles
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.upstream import is_overridden
 from hf_decentral.utils.log import warn_once
@@ -97,6 +99,7 @@ class TrainerCheckpoints:
         self._save_in_progress: tuple[SaveRequest, CheckpointWriter] | None = None
         self._has_reached_model = self._has_called_stock = self._has_warned_of_missing = False
         self._has_written_model = False
+        self._state_files: TrainingStateFiles | None = None
         self.is_whole_run = True
         self.stock_files = {TRAINER_STATE, *OPTIMIZER_FILES}
 
@@ -105,6 +108,12 @@ class TrainerCheckpoints:
         self._saved = []
         if self._trainer.plugin.processes > 1:
             self._find_writer_ranks()
+
+    def prepare_saves(self) -> None:
+        """Check the disk once the optimizer exists, and note what a save after a machine failure needs."""
+        self._trainer.plugin.stock_files.record_layout()
+        if self.is_writer:
+            check_disk_space(self._trainer, len(self._writers or [0]))
 
     @property
     def is_saving(self) -> bool:
@@ -160,8 +169,11 @@ class TrainerCheckpoints:
             suspend_model_saver(),
             temporarily_set_attributes(trainer, _push_from_checkpoint=uploads.append),
             temporarily_set_attributes(self, _save_in_progress=(request, writer)),
+            temporarily_set_attributes(self, _state_files=TrainingStateFiles(trainer, writer)),
+            ExitStack() as stack,
         ):
             writer.begin_save()
+            stack.enter_context(writer.allow_slow_disks(trainer.plugin.processes))
             outcome = self._write(request, writer, gather, write)
             if outcome.has_files:
                 writer.commit(self._build_manifest(request, writer, gather, outcome))
@@ -170,6 +182,8 @@ class TrainerCheckpoints:
             # The stock Trainer rotates only inside its own method.
             if outcome.has_files and outcome.has_called_stock and writer.is_writer:
                 self._rotate(request)
+            if trainer.args.save_total_limit:
+                writer.gather_after_writing(None)
         for folder in uploads:  # earlier, the upload of output_dir would include a replaced checkpoint
             trainer._push_from_checkpoint(folder)
         return outcome
@@ -257,6 +271,8 @@ class TrainerCheckpoints:
             write()
         if writer.is_writer:
             writer.set_marker(True)
+        if not self._errors or self._has_reached_model:  # or else this rank is about to raise
+            writer.wait_for_disks()
         return before
 
     def _complete_unscheduled_save(
@@ -315,10 +331,8 @@ class TrainerCheckpoints:
             adapter = (getattr(trainer.model, "peft_config", None) or {}).get("default")
             if writer.is_writer and adapter is not None:  # for hf-decentral export
                 adapter.save_pretrained(str(writer.path))
-        elif getattr(trainer.args, "save_workers", True):
-            saving.write_worker_state(plugin, writer.path, scheduler, diverged, self.has_several_disks)
-            if trainer.args.save_only_model:
-                trainer._save_rng_state(str(writer.path))
+        elif self._state_files:
+            self._state_files.write_local_files(writer, diverged)
 
     def _build_manifest(
         self, request: SaveRequest, writer: CheckpointWriter, gather: disks.Gather, outcome: SaveOutcome
@@ -328,8 +342,7 @@ class TrainerCheckpoints:
         if self.is_stock or outcome.is_moved:
             return {}
         if lacks_mean := replicas.must_save_without_averaging(plugin.handler):
-            rank = self._trainer.args.process_index
-            entries = replicas.gather_worker_file_checksums(writer, plugin.handler, rank)
+            entries = replicas.gather_worker_file_checksums(writer, plugin.processes)
         if request.due or lacks_mean:
             entries["postponed"] = sorted(request.due)
         return workers.build_manifest(plugin, writer.path, gather) | entries
@@ -427,7 +440,8 @@ class TrainerCheckpoints:
         """Write the optimizer and the scheduler, unless only the workers' own files hold them."""
         if not replicas.must_save_without_averaging(self._trainer.plugin.handler):
             with self.defer_errors(), self._record_stock_files(folder), keep_state_dict_sharded():
-                original(folder)
+                files = self._state_files or TrainingStateFiles(self._trainer)
+                files.write_stock_files(original, Path(folder))
 
     def write_random_state(self, original: Method, folder: str) -> None:
         """Write the random state, and the number of processes if this disk's files do not show it."""

@@ -15,7 +15,7 @@ from transformers import TrainerCallback
 from hf_decentral.errors import DecentralizedError, LaunchError, PeerLost
 from hf_decentral.job.checkpoint.export import export_checkpoint
 from hf_decentral.job.checkpoint.rescue import RescueFolder
-from hf_decentral.utils.combinations import EDITED_FILES, FSDP2, SAVE_ON_LOSS, ZERO
+from hf_decentral.utils.combinations import EDITED_FILES, SAVE_ON_LOSS
 from hf_decentral.utils.launched import FOLDER_VARIABLE
 from tests.plugin.backends.jobs import STOCK, open_trainer, read_weights, train
 from tests.plugin.deepspeed import runs
@@ -25,8 +25,6 @@ from tests.plugin.deepspeed.runs import SAVES
 EXCEPTIONS = {
     ("FSDP", "edited file"): (EDITED_FILES, "sharding"),
     ("ZeRO", "edited file"): (EDITED_FILES, "sharding"),
-    ("FSDP", "export"): (FSDP2, "an unsharded optimizer's checkpoint"),
-    ("ZeRO", "stock checkpoint"): (ZERO, "a stock checkpoint"),
     ("ZeRO", "machine failure"): (SAVE_ON_LOSS, "other sharding than FSDP2 in a machine"),
 }
 
@@ -124,8 +122,8 @@ BEHAVIOURS = {
     "resume": save_and_resume,
     "warm-up": resume_within_warmup,
     "save_workers": partial(save_and_resume, save_workers=False),
-    "save_only_model": partial(save_and_resume, save_only_model=True),
-    "only weights": partial(save_and_resume, save_only_model=True, save_workers=False),
+    "save_only_model": partial(save_and_resume, save_only_model=True, save_workers=True),
+    "only weights": partial(save_and_resume, save_only_model=True),
     "deleted file": partial(resume_changed_copy, delete_scheduler),
     "edited file": partial(resume_changed_copy, edit_weights),
     "export": partial(resume_changed_copy, partial(export_checkpoint, max_grad_norm=0.3)),

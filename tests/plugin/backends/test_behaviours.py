@@ -2,7 +2,7 @@
 
 import pytest
 
-from hf_decentral.utils.combinations import FALLS_BACK, REFUSED
+from hf_decentral.utils.combinations import FALLS_BACK
 from tests.plugin.backends import jobs
 from tests.plugin.backends.behaviours import BEHAVIOURS, EXCEPTIONS, run_behaviours
 from tests.plugin.deepspeed import runs
@@ -37,9 +37,7 @@ def test_a_node_behaves_as_an_unsharded_worker(root, unsharded, library, subtest
         with subtests.test(name):
             values, warnings = zip(*results[f"{library} {name}"], strict=True)
             feature, other = EXCEPTIONS.get((library[:4], name), (None, None))
-            if feature in REFUSED:
-                assert all(REFUSED[feature][other].reason[1:] in error for error in values)
-            elif name == "edited file" and feature:
+            if name == "edited file" and feature:
                 assert FALLS_BACK[feature][other] in warnings[0]
                 runs.assert_close(values, [unsharded["resume"]] * 4, 1e-5)
             elif feature:

@@ -1,7 +1,6 @@
 """How the backends form nodes, and which files they resume from when the job changes."""
 
 import re
-import shutil
 from datetime import timedelta
 
 import pytest
@@ -60,19 +59,15 @@ def leave_gossip_with_an_adapter(folder):
     return trained, jobs.train(folder, "FSDP2", folder / "checkpoint-2", **runs.INT4, **options)
 
 
-def copy_fsdp_files_as_advised(root):
+def resume_without_workers_files(root):
     """Return the weights of a resume without workers' files on two disks, and on one."""
     folder = runs.enter_own_disk(root)
     for output in (folder, root):
         jobs.train(output, "FSDP2", **runs.SAVES, save_workers=False)
-    for options in ({}, jobs.STOCK):
-        with pytest.raises(CheckpointError, match="Only some nodes have") as caught:
-            jobs.train(folder, "FSDP2", folder / "checkpoint-2", **options)
-    if torch.distributed.get_rank() == 0:
-        for name in re.findall(r"\w+\.bin", str(caught.value)):
-            shutil.copy(folder / "checkpoint-2" / name, root / "disk1/run/checkpoint-2")
-    torch.distributed.barrier()
-    return [jobs.train(output, "FSDP2", output / "checkpoint-2") for output in (folder, root)]
+    return [
+        [jobs.train(output, "FSDP2", output / "checkpoint-2", **options) for options in ({}, jobs.STOCK)]
+        for output in (folder, root)
+    ]
 
 
 def train_with_weight_penalty(folder, library):
@@ -116,7 +111,7 @@ def results(tmp_path_factory):
     root = tmp_path_factory.mktemp("setup")
     runs.write_model(root / "model")
     cases = {"flat": (train_on_flat_mesh, {}), "timeouts": (read_mesh_timeouts, {})}
-    cases |= {"adapter": (leave_gossip_with_an_adapter, {}), "copied": (copy_fsdp_files_as_advised, {})}
+    cases |= {"adapter": (leave_gossip_with_an_adapter, {}), "copied": (resume_without_workers_files, {})}
     cases |= {f"{name} penalty": (train_with_weight_penalty, {"library": name}) for name in ("DDP", "FSDP2")}
     cases["scattered"] = leave_gossip_with_scattered_shards, {}
     return runs.run_on_nodes(

@@ -280,6 +280,11 @@ class SlicedMoments:
         self.is_sliced = True
         return saved
 
+    def select_rows(self, param: Tensor, moment: Tensor) -> Tensor:
+        """Return this process's rows of a full moment, which loading takes in its place."""
+        entry = self._division.find(param)
+        return entry.view_rows(moment).clone() if entry and moment.shape == param.shape else moment
+
     def _slice_moments(self, whole: Moments) -> Moments:
         sliced = dict(whole)
         for index, entry in self._iterate_sliced():
@@ -299,10 +304,13 @@ def _has_rows(name: str, value: object, like: Tensor) -> bool:
 
 
 def join_moments(parts: Sequence[Moments]) -> Moments:
-    """Return whole moments, given those of each process of a node in their order."""
+    """Return whole moments, given those of each process of a node in their order.
+
+    The parts are emptied meanwhile, so that the host does not hold the moments twice.
+    """
     whole: Moments = {}
     for index in sorted(set().union(*parts)):
-        first, *others = (part[index] for part in parts if index in part)
+        first, *others = (part.pop(index) for part in parts if index in part)
         whole[index] = {
             name: x if name == _STEP or not others else torch.cat([x, *(other[name] for other in others)])
             for name, x in first.items()

@@ -20,6 +20,7 @@ from hf_decentral.sync.gossip.slices import ROWS, WeightSlices, drop_state_of_sl
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
 from hf_decentral.sync.replicas.parameters import get_params, get_trainable_params
 from hf_decentral.sync.transport import Transport
+from hf_decentral.sync.transport.node_copy import copy_to_host
 from hf_decentral.sync.transport.nodes import Node
 from hf_decentral.utils.log import warn_once
 
@@ -104,7 +105,7 @@ class DDPSlices(WeightSlices):
         """Return a context that keeps the weights in the host's memory, and puts them back at its end."""
         self.refresh()
         params = [entry.whole for entry in self._division] if len(self._node.ranks) > 1 else []
-        kept, checksums = [p.data.to("cpu", copy=True) for p in params], self._shown_checksums
+        kept, checksums = copy_to_host(params, self._node.group) if params else [], self._shown_checksums
         try:
             yield
         finally:
@@ -138,7 +139,10 @@ class DDPSlices(WeightSlices):
 
     def set_aside(self) -> None:
         """Copy the other processes' rows to the host, so that :meth:`restore` needs no communication."""
-        self._aside = [rows.to("cpu", copy=True) for rows in self._list_foreign_rows()]
+        places = range(len(self._node.ranks))
+        tagged = [(place, rows) for place in places for rows in self.list_rows(place) if len(places) > 1]
+        pairs = zip(tagged, copy_to_host([rows for _, rows in tagged], self._node.group), strict=True)
+        self._aside = [kept for (place, _), kept in pairs if place != self._node.place]
         self._shown_checksums = []
 
     @torch.no_grad()

@@ -1,0 +1,90 @@
+"""Tell the user before the first step if a Trainer's checkpoints are large, or will not fit the disk."""
+
+from __future__ import annotations
+
+import logging
+import math
+import shutil
+from contextlib import suppress
+from pathlib import Path
+
+from hf_decentral.optimizers import get_window
+from hf_decentral.sync.codecs.gradients.formats import is_quantized
+from hf_decentral.sync.gossip.averaging import is_stream
+from hf_decentral.sync.replicas.machines import get_machine
+from hf_decentral.sync.replicas.parameters import get_whole_shape
+from hf_decentral.trainer.checkpoints import saving
+from hf_decentral.trainer.interface import PluginTrainer
+from hf_decentral.utils.log import print_status
+
+logger = logging.getLogger(__name__)
+_FLOAT32 = 4
+
+
+def check_disk_space(trainer: PluginTrainer, disks: int) -> None:
+    """Compare the planned checkpoints with this rank's disk, which is one of ``disks``."""
+    args, count = trainer.args, _count_new_checkpoints(trainer)
+    if count <= 0:
+        return
+    size = estimate_checkpoint_bytes(trainer, disks) / 1e9
+    has_workers = saving.saves_workers(args) and not trainer._is_plain_ddp
+    if has_workers and args.save_only_model:
+        print_status(
+            "With --save_workers true, a checkpoint has each worker's state despite --save_only_model, and "
+            f"takes about {size:.3g} GB."
+        )
+    with suppress(OSError):  # the first save reports a folder that cannot be used
+        disk = shutil.disk_usage(str(args.output_dir))
+        if disk.total and count * size > disk.free / 1e9:  # some network file systems report no size
+            logger.warning(
+                "Checkpoints will not fit the disk: %d of about %.3g GB need %.4g GB, and %s has %.4g GB "
+                "free on %s. Make room, or set a lower --save_total_limit%s.",
+                *(count, size, count * size, args.output_dir, disk.free / 1e9, get_machine()[0]),
+                ", or --save_workers false" * has_workers,
+            )
+
+
+def _count_new_checkpoints(trainer: PluginTrainer) -> int:
+    """Return by how many checkpoints the disk will grow. An old one is deleted only after a save."""
+    args, state = trainer.args, trainer.state
+    saves = int(args.save_strategy != "no")
+    if args.save_strategy == "steps" and state.save_steps:
+        saves = math.ceil((state.max_steps - state.global_step) / state.save_steps)
+    elif args.save_strategy == "epoch":  # without a length, the data count as endless epochs
+        epochs = state.num_train_epochs
+        saves = epochs - int(state.epoch or 0) if epochs <= state.max_steps else 1
+    if (limit := args.save_total_limit or 0) <= 0:
+        return saves
+    kept = max(limit, 2) if args.metric_for_best_model else limit
+    return min(saves, max(1, kept + 1 - len(saving.list_checkpoints(Path(str(args.output_dir))))))
+
+
+def estimate_checkpoint_bytes(trainer: PluginTrainer, disks: int) -> float:
+    """Return the size of a checkpoint on each of some equal disks. Only Adam's kind of state is known."""
+    plugin, args, files = trainer.plugin, trainer.args, trainer.plugin.stock_files
+    counts = {p: get_whole_shape(p).numel() for p in trainer.model.parameters()}
+    trained = sum(n * p.itemsize for p, n in counts.items() if p.requires_grad)
+    wide = _FLOAT32 * sum(n for p, n in counts.items() if p.requires_grad)
+    model = (
+        trained
+        if getattr(trainer.model, "peft_config", None)
+        else sum(n * p.itemsize for p, n in counts.items())
+    )
+    weights = wide if files.has_master_weights else trained
+    group = trainer.optimizer.param_groups[0]
+    moments = 0 if "betas" not in group else wide / 2 if "8bit" in str(args.optim).lower() else 2 * weights
+    keeps_workers, differ = saving.saves_workers(args), plugin.handler.replicas_differ
+    moments += weights * (get_window(group) > 1 and (keeps_workers or not differ))
+    total: float = model
+    if not args.save_only_model and not (files.replaces_optimizer_files and keeps_workers):
+        total += moments + model * (files.is_scattered and files.has_model_file and not differ)
+    if not keeps_workers or trainer._is_plain_ddp:
+        return total
+    workers = math.ceil(plugin.handler.separate_workers / disks)
+    if files.needs_worker_files(disks > 1):
+        total += (weights + moments) * (workers if differ else 1)
+    if differ and (is_stream(plugin.averaging) or plugin.settings.has_auto_topology):
+        total += wide * (1 if files.replaces_optimizer_files else workers)
+    if not differ and is_quantized(plugin.averaging):
+        total += wide * math.ceil(plugin.handler.state.machines.num_hosts / disks)
+    return total

@@ -1,0 +1,102 @@
+"""Decide which files of a Trainer's checkpoint hold the optimizer's state, and write them.
+
+the run                     by default                          with save_workers=False
+DDP or FSDP, All-Reduce     the stock files, and residuals      the stock files
+DDP, gossip                 the stock and the workers' files    optimizer.pt
+FSDP's gossip, and ZeRO     the workers' files                  optimizer.pt, gathered from one node
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import torch
+from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME
+
+from hf_decentral.job.checkpoint import deduplication, workers
+from hf_decentral.job.checkpoint.edits import FSDP_OPTIMIZER
+from hf_decentral.job.checkpoint.folder import CheckpointWriter
+from hf_decentral.job.checkpoint.shards import write_state
+from hf_decentral.job.checkpoint.snapshot import State
+from hf_decentral.optimizers import get_window
+from hf_decentral.optimizers.export_guard import save_guarded
+from hf_decentral.sync.gossip.averaging import is_stream
+from hf_decentral.sync.gossip.registry import STATE_KEY
+from hf_decentral.trainer.checkpoints import saving
+from hf_decentral.trainer.interface import PluginTrainer
+from hf_decentral.trainer.upstream import is_overridden
+from hf_decentral.utils.method_wrappers import Method
+
+_MODEL_METHODS = "_save_checkpoint", "save_model", "_save", "_load_from_checkpoint", "_load_best_model"
+
+
+class TrainingStateFiles:
+    """Serves one save. The stock files are written while the model holds the workers' common weights."""
+
+    def __init__(self, trainer: PluginTrainer, writer: CheckpointWriter | None = None) -> None:
+        self._trainer, self._writer, self._files = trainer, writer, trainer.plugin.stock_files
+        self._has_replaced_files = False
+        self._in_model_file: set[int] = set()  # checksums
+
+    def write_stock_files(self, original: Method, folder: Path) -> None:
+        """Stand in for the Trainer's ``_save_optimizer_and_scheduler``."""
+        trainer, writer = self._trainer, self._writer
+        if writer and self._files.replaces_optimizer_files:
+            self._has_replaced_files = True
+            is_customized = any(is_overridden(trainer, name, known=("trl.",)) for name in _MODEL_METHODS)
+            self._in_model_file = self._files.write_library_model(trainer.model, folder, is_customized)
+            if trainer.args.should_save:
+                save_guarded({}, folder / FSDP_OPTIMIZER)
+                torch.save(trainer.lr_scheduler.state_dict(), folder / SCHEDULER_NAME)
+        else:
+            with ExitStack() as stack:
+                for handle in (
+                    trainer.plugin.handles if writer and not saving.saves_workers(trainer.args) else ()
+                ):
+                    stack.enter_context(handle.optimizer.register_state_dict_post_hook(_drop_local_state))
+                original(str(folder))
+        if trainer.args.should_save and self._would_mislead_stock_job():
+            save_guarded(trainer.lr_scheduler.state_dict(), folder / SCHEDULER_NAME)
+
+    def _would_mislead_stock_job(self) -> bool:
+        trainer = self._trainer
+        has_windows = any(
+            "horizon" in group and get_window(group) > 1 for group in trainer.optimizer.param_groups
+        )
+        has_more_progress = is_stream(trainer.plugin.averaging) and saving.saves_workers(trainer.args)
+        return has_windows or has_more_progress or self._files.has_foreign_names(trainer.model)
+
+    def write_local_files(self, writer: CheckpointWriter, local_tensors: Sequence[torch.Tensor]) -> None:
+        """Add this process's state, once the model has its local weights back. Collective in the node."""
+        trainer, plugin = self._trainer, self._trainer.plugin
+        if not saving.saves_workers(trainer.args):
+            if self._has_replaced_files:
+                self._write_unsharded_optimizer(writer)
+            return
+        if self._files.needs_worker_files(writer.disks > 1):
+            state = saving.collect_worker_state(plugin, trainer.lr_scheduler, local_tensors)
+            deduplication.drop_shared_model(state, self._in_model_file)
+            workers.write_worker_file(plugin, writer, state)
+        else:
+            saving.save_residuals(plugin, writer.path)
+        if trainer.args.save_only_model:
+            trainer._save_rng_state(str(writer.path))
+
+    def _write_unsharded_optimizer(self, writer: CheckpointWriter) -> None:
+        optimizer = self._files.get_saved_optimizer(self._trainer.optimizer)
+        state = _drop_local_state(optimizer, optimizer.state_dict())
+        state = self._files.gather_optimizer_state(state, writer.is_writer)
+        if writer.is_writer:
+            write_state(state, writer.path / OPTIMIZER_NAME)
+
+
+def _drop_local_state(_: Any, state: State) -> State:
+    """Return an optimizer's state for all workers: without gossip's buffers and AccumAdam's window."""
+    from hf_decentral.optimizers.conversion import drop_windows  # only such a save loads it
+
+    if STATE_KEY not in state:
+        return state
+    return drop_windows(state) | {STATE_KEY: state[STATE_KEY] | {"states": None, "under_way": {}}}

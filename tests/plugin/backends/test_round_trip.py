@@ -1,0 +1,102 @@
+"""A stock job's checkpoint resumes on two nodes, and their export resumes where the package is missing."""
+
+import json
+import os
+import subprocess
+import sys
+from copy import deepcopy
+
+import pytest
+import torch
+from transformers import AutoModelForCausalLM, MixtralConfig
+
+from hf_decentral.job.checkpoint.export import export_checkpoint
+from tests.plugin.backends import stock_job
+from tests.plugin.deepspeed import runs
+from tests.versions import needs_fsdp_on_cpus
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow, needs_fsdp_on_cpus]
+CHECKPOINT = f"checkpoint-{stock_job.SAVED}"
+SCHEDULER = {"scheduler": {"type": "WarmupLR", "params": {"warmup_max_lr": 1e-2, "warmup_num_steps": 4}}}
+JOBS = {
+    "DDP": {},
+    "FSDP1": {"fsdp": "1 FULL"},
+    "FSDP2": {"fsdp": "2 FULL"},
+    "FSDP2 shards": {"fsdp": "2 SHARDED"},
+    "FSDP2 LoRA": {"fsdp": "2 FULL", "has_lora": True},
+    "FSDP2 Mixtral": {"fsdp": "2 FULL", "model": "mixtral"},
+    "FSDP2 loop": {"fsdp": "2 SHARDED", "is_loop": True},
+    "ZeRO-1 schedule": {"zero": runs.make_config(1, None, SCHEDULER), "arguments": {"warmup_steps": 4}},
+    "ZeRO-2": {"zero": runs.make_config(2, {"round_robin_gradients": True})},
+    "ZeRO-3": {"zero": runs.make_config(3)},
+    "ZeRO-3 bf16": {"zero": runs.make_config(3), "arguments": {"bf16": True}},
+    "ZeRO-3 LoRA": {"zero": runs.make_config(3), "has_lora": True},
+    "ZeRO-2 loop": {"zero": runs.make_config(2), "is_loop": True},
+}
+# This model is too small to be quantized, so int4 is exact, and any lost state shows in the loss.
+METHODS = {
+    "exact": {"topology": "allreduce", "averaging": "int4"},
+    "gossip": runs.STREAM | {"optim": "accumadam"},
+}
+GOSSIPING = ["DDP", "FSDP1", "FSDP2 shards", "FSDP2 Mixtral", "ZeRO-3 bf16"]
+PAIRS = [*((name, "exact") for name in JOBS), *((name, "gossip") for name in GOSSIPING)]
+
+
+def run_without_package(root, jobs):
+    (root / "jobs.json").write_text(json.dumps(jobs))
+    launch = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1"]
+    command = [*launch, "--nproc-per-node", "4", "-m", stock_job.__name__, root / "jobs.json"]
+    subprocess.run(command, check=True, timeout=500, env=os.environ | {"DS_ACCELERATOR": "cpu"})
+    return json.loads((root / "jobs.out").read_bytes())
+
+
+def run_on_nodes(root, checkpoint_of):
+    cases = {
+        f"{name} {method}": (
+            stock_job.run,
+            {"job": deepcopy(JOBS[name]), "settings": METHODS[method], "checkpoint": checkpoint_of(name)},
+        )
+        for name, method in PAIRS
+    }
+    return runs.run_on_nodes(2, root, cases)
+
+
+def check_master_weights(root):
+    from deepspeed.utils.zero_to_fp32 import get_fp32_state_dict_from_zero_checkpoint
+
+    saved = root / "ZeRO-3 bf16 gossip on 2" / CHECKPOINT
+    export_checkpoint(saved, root / "float32", float32=True, processes=3)
+    weights = AutoModelForCausalLM.from_pretrained(root / "float32").state_dict()
+    converted = get_fp32_state_dict_from_zero_checkpoint(root / "float32")  # leaves frozen weights in bf16
+    runs.assert_close(weights, {name: x.float() for name, x in converted.items()})
+    assert not torch.equal(weights["lm_head.weight"], weights["lm_head.weight"].bfloat16().float())
+
+
+@pytest.mark.timeout(950)
+def test_a_job_switches_to_two_nodes_and_back(tmp_path, subtests):
+    root, jobs = tmp_path, {name: [job] for name, job in JOBS.items()}
+    runs.write_model(root / "model")
+    runs.write_model(
+        root / "mixtral", MixtralConfig(**runs.SIZES | {"intermediate_size": 24}, num_local_experts=4)
+    )
+    ours = run_on_nodes(root, lambda _: None)
+    for name, method in PAIRS:
+        saved, exported = root / f"{name} {method} on 2" / CHECKPOINT, root / f"{name} {method} export"
+        with subtests.test(f"export {name} {method}"):
+            export_checkpoint(saved, exported)
+            jobs[f"{name} {method}"] = [JOBS[name], str(exported)]
+    for name in ("DDP", "FSDP1", "ZeRO-3 bf16"):
+        jobs[f"{name} unexported"] = [JOBS[name], str(root / f"{name} gossip on 2" / CHECKPOINT)]
+    jobs["as DDP unexported"] = [{}, str(root / "ZeRO-2 exact on 2" / CHECKPOINT)]
+    stock = run_without_package(root, jobs)
+    switched = run_on_nodes(root, lambda name: str(root / name / CHECKPOINT))
+    for name, method in PAIRS:
+        case = f"{name} {method}"
+        tolerance = 1e-2 if method == "gossip" else 1e-3 if "bf16" in name else 1e-5
+        with subtests.test(f"from {case} to stock"):
+            assert stock[case] == pytest.approx(ours[case][0], rel=tolerance)
+        with subtests.test(f"from stock to {case}"):
+            assert switched[case][0] == pytest.approx(stock[name], rel=tolerance)
+    assert all("Error" in result for name, result in stock.items() if name.endswith("unexported"))
+    assert "run_hf_decentral_export" in stock["DDP unexported"]
+    check_master_weights(root)
