@@ -5,6 +5,8 @@
 On real GPUs, begin with torchrun. Each process counts as a host. A run trains a float32 Llama with fused
 AdamW, saves after step 4, changes from int4 to another format after step 5, and ends after step 6. A second
 run resumes from that checkpoint. Few tokens are the hardest case, since freed activations leave no room.
+
+With --checkpoints and 4 or 8 processes, it compares the disk and the host memory of two nodes instead.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ import tempfile
 from typing import Any
 from unittest.mock import patch
 
+import checkpoint_cost
 import torch
 import torch.distributed as dist
 from accelerate import PartialState
@@ -95,7 +98,12 @@ def main() -> None:
     parser.add_argument("--passes", type=int, nargs="+", default=[1, 2], help="of a step")
     parser.add_argument("--then", default="int8", help="the format that auto is made to choose")
     parser.add_argument("--no-views", action="store_true", help="as in a loop of your own")
-    flags, say = parser.parse_args(), PartialState().print
+    parser.add_argument("--checkpoints", choices=("ddp", "fsdp2", "zero2", "zero3"), help="the library")
+    flags = parser.parse_args()
+    if flags.checkpoints:
+        checkpoint_cost.print_table(flags)
+        return
+    say = PartialState().print
     for passes in flags.passes:
         with patch("hf_decentral.sync.allreduce.choice.choose_format", lambda *_: flags.then):
             peaks = [measure_both_runs(flags, passes, is_stock) for is_stock in (True, False)]
