@@ -1,7 +1,7 @@
 """Measure a checkpoint's size and a node's host memory, for ``peak_memory.py --checkpoints``.
 
 The processes form two nodes with one disk. Host memory is the growth of anonymous and shared memory since
-just before ``train()``, sampled every millisecond, with each process's peak added up. The page cache, which
+just before ``train()``, sampled every 5 ms, and added up over a node's processes. The page cache, which
 holds mapped files and which the system can reclaim, is left out.
 """
 
@@ -15,14 +15,17 @@ import re
 import sys
 import tempfile
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 import torch.distributed as dist
 from accelerate.state import AcceleratorState, GradientState
+from accelerate.utils import gather_object
 from transformers import (
     LlamaConfig,
     LlamaForCausalLM,
@@ -67,23 +70,26 @@ class HostMemory:
         dist.barrier()
         self.parameters, self._before = parameters, read_host_bytes()
 
+    def _sample(self) -> tuple[float, int, float]:
+        return time.monotonic(), dist.get_rank(), read_host_bytes() - self._before
+
     @contextmanager
     def measure(self, label: str, folder: Path | None = None) -> Iterator[None]:
         """Print the peak of the fuller node, and the size of a checkpoint."""
         LIBC.malloc_trim(0)
-        samples, ended = [read_host_bytes()], threading.Event()
+        samples, ended = [self._sample()], threading.Event()
 
         def sample() -> None:
-            while not ended.wait(0.001):
-                samples.append(read_host_bytes())
+            while not ended.wait(0.005):
+                samples.append(self._sample())
 
         threading.Thread(target=sample, daemon=True).start()
         yield
         ended.set()
-        nodes = torch.zeros(2, device="cuda")
-        nodes[2 * dist.get_rank() // dist.get_world_size()] = max(samples) - self._before
-        dist.all_reduce(nodes)
-        peak = float(nodes.max()) / self.parameters
+        latest, peak = np.zeros(dist.get_world_size()), 0.0
+        for _, rank, used in sorted(gather_object(list(samples))):
+            latest[rank] = used
+            peak = max(peak, latest.reshape(2, -1).sum(1).max() / self.parameters)
         if dist.get_rank() == 0 and self.parameters > 10**5:
             size = (
                 f"{sum(p.stat().st_size for p in folder.rglob('*')) / self.parameters:.2f}" if folder else ""
@@ -168,7 +174,7 @@ def measure_resume(trainer: Any, label: str, saved: Path) -> None:
 
 def print_table(flags: argparse.Namespace) -> None:
     """Measure one library, in bytes a parameter."""
-    LIBC.mallopt(MMAP_THRESHOLD, 1 << 14)  # so freed tensors return to the system, as large ones do
+    LIBC.mallopt(MMAP_THRESHOLD, 1 << 17)  # so freed tensors return to the system, as large ones do
     os.environ["DS_ACCELERATOR"] = "cuda"
     if flags.checkpoints == "fsdp2":
         os.environ.update(

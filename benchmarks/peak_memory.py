@@ -17,7 +17,6 @@ import tempfile
 from typing import Any
 from unittest.mock import patch
 
-import checkpoint_cost
 import torch
 import torch.distributed as dist
 from accelerate import PartialState
@@ -101,6 +100,8 @@ def main() -> None:
     parser.add_argument("--checkpoints", choices=("ddp", "fsdp2", "zero2", "zero3"), help="the library")
     flags = parser.parse_args()
     if flags.checkpoints:
+        import checkpoint_cost
+
         checkpoint_cost.print_table(flags)
         return
     say = PartialState().print

@@ -32,11 +32,11 @@ from hf_decentral.optimizers import (
     PAPERS_RULE,
     STEP_SCALE,
     describe_window,
-    export_guard,  # noqa: F401  # a stock Trainer with AccumAdam may resume
 )
 from hf_decentral.optimizers.accum_kernel import count_repaying_steps, is_large_enough, try_compiled_step
 from hf_decentral.optimizers.accum_rule import Operands, StepRule
 from hf_decentral.optimizers.accum_sliced import KERNEL_DEVICES, step_any_tensor, step_in_slices
+from hf_decentral.optimizers.export_guard import allow_guarded_files
 from hf_decentral.sync.gossip.bucket import defer_interrupt
 from hf_decentral.sync.replicas.deferred import (
     APPLIES_AVERAGES,
@@ -139,6 +139,7 @@ class AccumAdam(Optimizer):
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Add a group of parameters; its settings are checked like those of the constructor."""
+        allow_guarded_files()  # also a stock Trainer may resume with this optimizer
         super().add_param_group(param_group)
         try:
             _check_param_group(self.param_groups[-1], type(self).__name__)
@@ -259,6 +260,7 @@ class TrainerAccumAdam(AccumAdam):
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Add a group of parameters, by default with decoupled weight decay."""
         param_group.setdefault(DECOUPLED, True)
+        allow_guarded_files()  # also a stock Trainer may resume with this optimizer
         super().add_param_group(param_group)
 
 

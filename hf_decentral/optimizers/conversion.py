@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 from torch.optim import Adam, Optimizer
+from torch.utils._pytree import tree_map_only
 
 from hf_decentral.errors import CheckpointError
 from hf_decentral.optimizers import ACCUM_WARMUP, STEP_SCALE, get_window
@@ -110,16 +111,16 @@ def write_moments(moments: Moments, step: int, group: Mapping[str, Any], dtype: 
     return entry
 
 
-def drop_windows(state: State) -> State:
-    """Return an optimizer's ``state_dict()`` as it was when AccumAdam's windows began, at Adam's size."""
+def shrink_windows(state: State) -> State:
+    """Return a ``state_dict()`` without AccumAdam's empty windows, and with the others in bfloat16."""
     entries = dict(state["state"])
     for group in state["param_groups"]:
         for index in group["params"]:
-            if "horizon" in group and _WINDOW_MEAN in (entry := entries.get(index, {})):
-                step = entry["step"] - entry["step"] % get_window(group, int(entry["step"]))
-                entries[index] = {name: x for name, x in entry.items() if name != _WINDOW_MEAN} | {
-                    "step": step
-                }
+            if "horizon" in group and _WINDOW_MEAN in entries.get(index, {}):
+                entry = entries[index] = dict(entries[index])
+                window, step = entry.pop(_WINDOW_MEAN), int(entry["step"])
+                if step % get_window(group, step):
+                    entry[_WINDOW_MEAN] = tree_map_only(Tensor, Tensor.bfloat16, window)
     return state | {"state": entries}
 
 
@@ -148,7 +149,7 @@ def warn_if_state_is_unconverted(optimizer: Optimizer) -> None:
         )
 
 
-def convert_state(state: State, groups: list[State], noise: float = 1.0) -> State:
+def convert_state(state: State, groups: list[State], noise: float = 1.0, in_place: bool = False) -> State:
     """Return an Adam's or AccumAdam's ``state_dict()`` for another of the two, or for other gradients.
 
     Learning rates, betas and weight decay stay as they were saved, and so does an AccumAdam's window.
@@ -156,6 +157,7 @@ def convert_state(state: State, groups: list[State], noise: float = 1.0) -> Stat
     Args:
         groups: the param groups of the optimizer that will load it.
         noise: the variance of one step's gradient from now on, as a multiple of that in the saved run.
+        in_place: overwrite the given moments, so that they are not held twice.
 
     Raises:
         CheckpointError: it is another optimizer's state, or one of the two has amsgrad or maximize.
@@ -181,4 +183,6 @@ def convert_state(state: State, groups: list[State], noise: float = 1.0) -> Stat
             if entry := entries.get(index):
                 moments = scale_noise(read_moments(entry, saved), factor)
                 entries[index] = write_moments(moments, int(entry["step"]), group, entry["exp_avg"].dtype)
+                for name in ("exp_avg", "exp_avg_sq") if in_place else ():
+                    entries[index][name] = entry[name].copy_(entries[index][name])
     return state | {"state": entries, "param_groups": new_groups}

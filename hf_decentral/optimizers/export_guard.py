@@ -29,7 +29,7 @@ class _Guarded:
 
 
 def save_guarded(state: Any, path: Path) -> None:
-    """Save a state that loads as usual only where this module is imported."""
+    """Save a state that loads as usual only after :func:`allow_guarded_files`."""
     torch.save(_Guarded(state), path)
 
 
@@ -39,4 +39,6 @@ def is_placeholder(path: Path) -> bool:
     return is_small and __name__.encode() in path.read_bytes()
 
 
-torch.serialization.add_safe_globals([run_hf_decentral_export_on_this_checkpoint_first])
+def allow_guarded_files() -> None:
+    """Let this process load such files, since it has AccumAdam or converts their state."""
+    torch.serialization.add_safe_globals([run_hf_decentral_export_on_this_checkpoint_first])

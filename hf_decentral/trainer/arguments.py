@@ -9,7 +9,7 @@ import ast
 import logging
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, ClassVar, cast
+from typing import Any, ClassVar
 
 from transformers import Seq2SeqTrainingArguments, TrainingArguments
 from transformers.training_args import OptimizerNames
@@ -55,6 +55,7 @@ class DecentralizedArguments(SettingFlags):
         "Learning rate of the embeddings as a multiple of --learning_rate; in short runs with gossip try the "
         "number of workers."
     )
+    # None by default, but typed as bool, so that the flag needs no value.
     save_workers: bool = option(
         "Whether checkpoints hold each worker's weights, optimizer and random state besides the consensus, "
         "so that training resumes bit for bit. By default they do, except with --save_only_model."
@@ -67,11 +68,8 @@ class DecentralizedArguments(SettingFlags):
     )
 
     def __post_init__(self) -> None:
-        is_default = (
-            cast(bool | None, self.save_workers) is None
-        )  # typed as bool, so that the flag needs no value
-        if self.no_save_workers or (is_default and not getattr(self, "save_only_model", False)):
-            self.save_workers = not self.no_save_workers
+        if self.no_save_workers:
+            self.save_workers = False
         set_optim_from_algorithm(self)
         name = parse_optimizer_name(self.optim)
         resolve_training_settings(self)  # reject conflicting settings early

@@ -33,7 +33,7 @@ KINDS = {
     "int4": (INT4, False, STOCK | RESIDUALS, ENTRIES, 10),
     "int4, signal": (INT4, True, STOCK | RESIDUALS, ENTRIES, 10),
     "gossip": (GOSSIP, False, STOCK | WORKERS, ENTRIES, 13),
-    "gossip, signal": (GOSSIP, True, NO_MEAN | WORKERS, ENTRIES | {"replicas", "postponed"}, 12),
+    "gossip, signal": (GOSSIP, True, NO_MEAN | WORKERS, ENTRIES | {"replicas", "postponed"}, 11),
 }
 
 

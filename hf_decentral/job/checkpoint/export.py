@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fnmatch
 import json
 import pickle
 import re
@@ -32,7 +33,7 @@ from hf_decentral.job.checkpoint.snapshot import State
 from hf_decentral.job.checkpoint.state import drop_tied_duplicates, get_weights_filename
 from hf_decentral.job.checkpoint.switch import Method, Switch
 from hf_decentral.optimizers import conversion
-from hf_decentral.optimizers.export_guard import is_placeholder
+from hf_decentral.optimizers.export_guard import allow_guarded_files, is_placeholder
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.gossip.registry import STATE_KEY
 
@@ -66,6 +67,7 @@ def export_checkpoint(
         )
     try:
         _verify_checkpoint(folder)
+        allow_guarded_files()
         output.parent.mkdir(parents=True, exist_ok=True)
         with TemporaryDirectory(prefix=".export-", dir=output.parent) as temporary:
             staged = Path(temporary, "checkpoint")
@@ -76,6 +78,7 @@ def export_checkpoint(
                 notes.append(note)
                 if optimizers and not unsharded:
                     notes += sharded_export.write_library_files(folder, staged, optimizers, processes)
+                    notes += sharded_export.redirect_best_checkpoint(folder, staged, output)
             if float32:
                 notes += _widen_model(folder, staged)
             for path in staged.glob(TRAINER_STATE):
@@ -95,6 +98,9 @@ def _verify_checkpoint(folder: Path) -> None:
     if layout.was_written_by_hf_decentral(folder):
         present = [path.name for path in folder.glob(f"{layout.OWN_PREFIX}_*")]
         changed = [*edits.find_edited_files(folder), *edits.list_deleted_files(folder)]
+        if not mean_state.list_replica_files(folder):  # only the workers' files refer to these
+            common = fnmatch.filter(read_manifest(folder).get("files", ()), layout.COMMON.format("*"))
+            changed += [name for name in common if name not in present]
         layout.verify_file_checksums(folder, present, True, changed)
     elif not layout.is_checkpoint_complete(folder) and not any(folder.glob("random_states_*.pkl")):
         raise UnusableCheckpointError(f"it has neither {layout.MANIFEST} nor a whole {TRAINER_STATE}")
@@ -146,7 +152,8 @@ def _write_model(folder: Path, staged: Path) -> list[str]:
 
 def _join_fsdp_shards(folder: Path, staged: Path) -> None:
     if not (weights := fsdp_format.read_state_dict(folder, fsdp_format.MODEL, staged)):
-        raise UnusableCheckpointError("it has no model file")
+        advice = "; its zero_to_fp32.py writes one" * (folder / "zero_to_fp32.py").is_file()
+        raise UnusableCheckpointError(f"it has no model file{advice}")
     is_adapter = all(name.startswith(_PEFT_PREFIX) for name in weights)
     _save_weights(weights, staged / (ADAPTER_FILE if is_adapter else get_weights_filename(0, True)))
 
@@ -218,6 +225,10 @@ def _write_training_state(folder: Path, staged: Path, max_grad_norm: float | Non
     is_trainer = (folder / TRAINER_STATE).is_file()
     state, note = _read_training_state(folder, staged)
     if not state:
+        if is_placeholder(staged / edits.FSDP_OPTIMIZER):
+            for name in (edits.FSDP_OPTIMIZER, "scheduler.pt"):
+                (staged / name).unlink(missing_ok=True)
+            note += " Start a new run from its weights."
         return [], note
     switch = Switch(Method.read(folder), Method(), read_headroom(folder, max_grad_norm))
     # A fused AdamW under a loss scale fails on a state that does not say so.

@@ -25,6 +25,7 @@ import logging
 import re
 import shutil
 import uuid
+from collections import ChainMap
 from collections.abc import Callable, Collection, Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
@@ -232,7 +233,7 @@ class CheckpointWriter:
                 self._new.mkdir(exist_ok=True)  # first, since a part of the new one could pass for complete
             shutil.rmtree(self.target, ignore_errors=True)
 
-    def run_on_all_ranks(self, action: Callable[[], Any]) -> None:
+    def run_on_all_ranks(self, action: Callable[[], Any], gather: Gather | None = None) -> None:
         """Call ``action`` on every rank; if it fails on any, roll the save back and raise. Collective."""
         error_parts = (
             f"the checkpoint {self.target} was not written",
@@ -240,7 +241,7 @@ class CheckpointWriter:
             "make room on the disk or name another folder, and save again",
         )
         try:
-            run_on_all_ranks(self.gather_after_writing, action, error_parts)
+            run_on_all_ranks(gather or self.gather_after_writing, action, error_parts)
         except DecentralizedError as error:
             # If a peer was lost after our commit, other hosts may have kept theirs: keep ours too.
             if self.is_writer and (isinstance(error, CheckpointError) or not self._complete):
@@ -289,17 +290,28 @@ class CheckpointWriter:
             logger.warning("%s is complete, but %s was not deleted: %s", self.target, self._previous, error)
         self.gather_after_writing(None)
 
-    def gather_checksums(self) -> dict[str, int]:
-        """Have each rank flush its own files, and return their checksums. The first call is collective."""
+    def gather_checksums(self, last_action: Callable[[], Any] = lambda: None) -> dict[str, int]:
+        """Have each rank flush its own files, and return their checksums. Only the first call communicates.
+
+        Args:
+            last_action: runs first, as in :meth:`run_on_all_ranks`, but without a further round trip.
+        """
+        sums: dict[str, int] = {}
 
         def finish() -> None:
-            names = (name for name in list_files(self.path) if _parse_writing_rank(name) == self._worker)
-            local.update(finish_files(self.path, names))
+            last_action()
+            listed = [] if self._is_stock else list_files(self.path)
+            names = (name for name in listed if _parse_writing_rank(name) == self._worker)
+            sums.update(finish_files(self.path, names))
+
+        def gather_with_sums(problem: Any) -> list[Any]:
+            problems, all_sums = zip(*self.gather_after_writing((problem, sums)), strict=True)
+            sums.update(ChainMap(*all_sums))
+            return list(problems)
 
         if self._checksums is None:
-            local: dict[str, int] = {}
-            self.run_on_all_ranks(finish)
-            self._checksums = {name: crc for sums in self._gather(local) for name, crc in sums.items()}
+            self.run_on_all_ranks(finish, gather_with_sums)
+            self._checksums = sums
         return self._checksums
 
     def _write_manifest_and_rename(self, metadata: dict[str, Any]) -> None:

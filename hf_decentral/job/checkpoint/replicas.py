@@ -118,10 +118,14 @@ def read_averaged_weights(folder: Path, handler: SyncHandler, accelerator: Accel
     sums = run_on_all_ranks(handler.gather, add_files, describe_unreadable_checkpoint(folder))
     device = None if everywhere else get_comm_device(accelerator.device)
     with handler.translate_errors():
-        return [
-            ModelWeights.find(model).select_local_state(total.iter_means(device))
-            for model, total in zip(get_models(accelerator), sums, strict=False)  # loading reports a mismatch
-        ]
+        return [_keep_local(total.iter_means(device), k, accelerator) for k, total in enumerate(sums)]
+
+
+def _keep_local(means: Iterator[tuple[str, Any]], number: int, accelerator: Accelerator) -> State:
+    if number < len(models := get_models(accelerator)):
+        return ModelWeights.find(models[number]).select_local_state(means)
+    # A Trainer loads an unsharded model before it prepares it. The host would hold a copy for each GPU.
+    return {name: x.to(accelerator.device) if isinstance(x, Tensor) else x for name, x in means}
 
 
 def average_local_weights(folder: Path) -> list[State]:

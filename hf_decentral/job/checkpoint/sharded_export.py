@@ -74,6 +74,8 @@ def write_library_files(
             "export where DeepSpeed is installed" if layout else "resume this older checkpoint and save again"
         )
         return [f"Stock DeepSpeed cannot resume from it. For that, {advice}."]
+    if processes and not is_zero:
+        notes.append("--processes has no effect, since any number of processes can load it.")
     for number, model in enumerate(layout.get("models", ())):
         if "optimizer" not in model and (is_trainer or is_zero):
             continue
@@ -106,11 +108,29 @@ def write_library_files(
             weights, staged, MODEL, 0 if is_trainer else number, layout["is_sharded"]
         )
         if optimizer:
+            first, *others = optimizer["param_groups"]
+            for group in others if layout.get("merges_groups") else ():
+                first["params"], group["params"] = first["params"] + group["params"], []
             fsdp_format.write_state_dict(
                 optimizer, staged, OPTIMIZER, model["optimizer"], layout["is_sharded"]
             )
-        notes = ["Stock FSDP resumes from it. For DDP or one GPU, export with --unsharded."]
-    return notes
+        notes += ["Stock FSDP resumes from it. For DDP or one GPU, export with --unsharded."]
+    return list(dict.fromkeys(notes))
+
+
+def redirect_best_checkpoint(folder: Path, staged: Path, output: Path) -> list[str]:
+    """Keep the stock job from failing at its end on a best checkpoint that has no export."""
+    path = staged / TRAINER_STATE
+    state = json.loads(path.read_bytes()) if path.is_file() and LAYOUT in read_manifest(folder) else {}
+    best = Path(state.get("best_model_checkpoint") or "")
+    if not best.name or any(fsdp_path.exists() for fsdp_path in fsdp_format.get_paths(best, MODEL)):
+        return []
+    is_best = state.get("best_global_step") == state["global_step"]
+    state["best_model_checkpoint"] = str(output.absolute()) if is_best else None
+    state["best_global_step"] = None  # or the next save would look for that step in output_dir
+    state["best_metric"] = state["best_metric"] if is_best else None
+    path.write_text(json.dumps(state, indent=2) + "\n", encoding="utf-8")
+    return [] if is_best else [f"The search for the best model restarts. The best so far is in {best}."]
 
 
 def _infer_fsdp_layout(folder: Path, scratch: Path) -> State:

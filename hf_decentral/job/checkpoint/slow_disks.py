@@ -11,10 +11,12 @@ from concurrent.futures import TimeoutError as FutureTimeout
 from contextlib import suppress
 from functools import partial
 from threading import Event, Thread
+from typing import Any
 
 import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore
 
+from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.sync.transport.background import BackgroundThread
 from hf_decentral.utils.log import warn_once
 
@@ -47,6 +49,11 @@ class DiskBarrier:
         with suppress(RuntimeError, FutureTimeout):
             self._poll()
         self._is_waiting = False
+
+    def gather(self, gather: Gather, value: Any) -> list[Any]:
+        """Wait, and then return a value of each rank."""
+        self.wait()
+        return gather(value)
 
     def _poll(self) -> None:
         began = heard = time.monotonic()

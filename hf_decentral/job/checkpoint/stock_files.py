@@ -65,11 +65,11 @@ class StockFiles:
         """Whether the workers' files or ``optimizer.pt`` take the place of a sharding library's."""
         return False
 
-    def write_library_model(self, model: Any, folder: Path, is_customized: bool) -> set[int]:
+    def write_library_model(self, model: Any, folder: Path, is_needed: bool) -> set[int]:
         """Write the library's copy of a Trainer's model, unless a resume can do without. Collective.
 
         Args:
-            is_customized: whether the script saves or loads the model in its own way.
+            is_needed: write it anyway, as for a script that saves or loads the model in its own way.
 
         Returns:
             The checksums of this process's weights, if a resume gets them from the model file.
@@ -78,11 +78,7 @@ class StockFiles:
 
     def gather_optimizer_state(self, state: State, is_receiver: bool) -> State:
         """Return an optimizer's ``state_dict()`` with full tensors for a receiver. Collective in the node."""
-        entries = {
-            index: snapshot.gather_tensors(dict(entry), is_receiver, snapshot.gather_tensor)
-            for index, entry in state["state"].items()
-        }
-        return state | {"state": entries}
+        return state
 
     def has_foreign_names(self, model: Any) -> bool:
         """Return whether the stock job would silently skip the weights in the library's files."""

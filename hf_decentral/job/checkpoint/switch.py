@@ -101,7 +101,7 @@ class Switch(NamedTuple):
         noise = self.compute_noise(state.get(STATE_KEY, {}).get("step", 0))
         has_new_noise = noise != 1 and state["state"] and conversion.is_convertible(state)
         if conversion.changes_kind(state, groups) or has_new_noise:
-            return conversion.convert_state(state, groups, noise)
+            return conversion.convert_state(state, groups, noise, in_place=True)
         return state
 
     def _describe_conversion(self, state: State, converted: State) -> str:

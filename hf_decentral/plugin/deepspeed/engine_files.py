@@ -2,7 +2,7 @@
 
 DeepSpeed names its files by the rank inside the node, so each node but the first writes to a subfolder.
 All save the averaged weights, so ``zero_to_fp32.py`` finds the run's model in the top folder. A further
-file of each process has what an exact resume needs: its master weights, and gossip's state or its residuals.
+file of each process has what those lack: a stream's local weights and state, or the gradients' residuals.
 """
 
 from __future__ import annotations
@@ -18,9 +18,10 @@ from hf_decentral.job.checkpoint import snapshot
 from hf_decentral.job.checkpoint.shards import read_state
 from hf_decentral.job.checkpoint.stock_files import describe_restart
 from hf_decentral.job.checkpoint.switch import Method, Switch, convert_loaded_states
-from hf_decentral.job.checkpoint.zero_format import LATEST, find_tag_folder
+from hf_decentral.job.checkpoint.zero_format import COUNTERS, LATEST, find_tag_folder
 from hf_decentral.plugin.deepspeed.nodes import NodeGroups
 from hf_decentral.plugin.deepspeed.stock_checkpoint import StockCheckpoint
+from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.utils.combinations import REFUSED, ZERO
 
@@ -82,7 +83,7 @@ class EngineFiles:
         return next((handle for handle in self._handler.handles if handle.optimizer is self.optimizer), None)
 
     def _collect_local_state(self) -> snapshot.State:
-        if (handle := self._find_gossip()) is None:
+        if (handle := self._find_gossip()) is None or not is_stream(handle.plan.averaging):
             return {"residuals": self._handler.state_dict()}
         model = self._engine.module
         frozen, weights = (
@@ -110,15 +111,20 @@ class EngineFiles:
             ):
                 handle.load_state_dict(state["gossip"])
 
-    def _load_stock(self, folder: Path, loads_optimizer: bool, loads_schedule: bool) -> tuple[str, Any]:
+    def _load_stock(self, folder: Path, given: dict[str, Any]) -> tuple[str, Any]:
         stock, handle = (
             StockCheckpoint(folder, self._engine.module, self._handler.gather),
             self._find_gossip(),
         )
         stock.load_weights()
-        if not loads_schedule:
-            stock.reader.engine["lr_scheduler"] = None
-        if loads_optimizer:
+        saved = stock.reader.engine
+        if not given.get("load_lr_scheduler_states", True):
+            saved["lr_scheduler"] = None
+        if not given.get("load_module_only"):
+            vars(self._engine).update({name: saved[name] for name in COUNTERS})
+            if saved["lr_scheduler"] and self._engine.lr_scheduler:
+                self._engine.lr_scheduler.load_state_dict(saved["lr_scheduler"])
+        if _loads_optimizer(given):
             current = (
                 Method(handle.plan.topology.name, self._handler.separate_workers) if handle else Method()
             )
@@ -129,7 +135,6 @@ class EngineFiles:
 
     def _load_by_node(self, load_dir: Any, *args: Any, **kwargs: Any) -> Any:
         given = signature(self._load).bind(load_dir, *args, **kwargs).arguments
-        loads_optimizer = given.get("load_optimizer_states", True) and not given.get("load_module_only")
         for handle in self._handler.handles:
             handle.exchange.restore_local_weights()
             handle.discard_exchange()
@@ -137,9 +142,7 @@ class EngineFiles:
             None if Path(load_dir, _LAYOUT).exists() else find_tag_folder(Path(load_dir), given.get("tag"))
         )
         if tag := max(self._handler.gather(stock.name if stock else "")):
-            return self._load_stock(
-                Path(load_dir, tag), loads_optimizer, given.get("load_lr_scheduler_states", True)
-            )
+            return self._load_stock(Path(load_dir, tag), given)
         folder = Path(load_dir, self._subfolder)
         fits = (folder / _LAYOUT).is_file() and (folder / _LAYOUT).read_text("utf-8") == self._layout
         all_fit, have_files = zip(*self._handler.gather((fits, any(folder.glob("*/*.pt")))), strict=True)
@@ -150,6 +153,10 @@ class EngineFiles:
             self._handler.load_state_dict(())
             for handle in self._handler.handles:
                 handle.load_state_dict({"step": self._engine.global_steps})
-            if loads_optimizer and result[0]:
+            if _loads_optimizer(given) and result[0]:
                 self._load_local_state(Path(result[0]).with_name(self._local_name))
         return result
+
+
+def _loads_optimizer(arguments: dict[str, Any]) -> bool:
+    return bool(arguments.get("load_optimizer_states", True)) and not arguments.get("load_module_only")

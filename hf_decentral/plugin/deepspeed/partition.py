@@ -17,9 +17,9 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from hf_decentral.sync.replicas.node_copy import copy_to_host
 from hf_decentral.sync.replicas.parameters import get_whole_shape
 from hf_decentral.sync.replicas.partitioned import is_gathered
-from hf_decentral.sync.transport.node_copy import copy_to_host
 
 
 class Part(NamedTuple):

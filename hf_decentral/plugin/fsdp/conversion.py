@@ -19,7 +19,7 @@ _RESHARDING = (None, ShardingStrategy.FULL_SHARD, ShardingStrategy.HYBRID_SHARD)
 def convert_to_fsdp2(accelerator: Accelerator) -> None:
     """Change an Accelerator's FSDP1 settings, and its gradient scaler, to those of FSDP2."""
     fsdp = accelerator.state.fsdp_plugin
-    setattr(fsdp, _CONVERTED, True)  # a script's later Accelerators share this object
+    setattr(fsdp, _CONVERTED, fsdp.use_orig_params)  # a script's later Accelerators share this object
     fsdp.fsdp_version = 2
     # Either may hold the strategy, and the other then has its default.
     strategies = fsdp.sharding_strategy, fsdp.reshard_after_forward
@@ -44,6 +44,11 @@ def convert_to_fsdp2(accelerator: Accelerator) -> None:
 def was_fsdp1(accelerator: Accelerator) -> bool:
     """Return whether an Accelerator's job was written for FSDP1."""
     return hasattr(accelerator.state.fsdp_plugin, _CONVERTED)
+
+
+def merges_groups(accelerator: Accelerator) -> bool:
+    """Return whether stock FSDP1 would flatten all parameters into the optimizer's first group."""
+    return not getattr(accelerator.state.fsdp_plugin, _CONVERTED, True)
 
 
 def convert_wrap_policy(fsdp: Any, model: nn.Module) -> None:

@@ -29,7 +29,7 @@ from hf_decentral.job.checkpoint.workers import describe_partly_loaded_checkpoin
 from hf_decentral.optimizers import DECOUPLED, PAPERS_RULE
 from hf_decentral.optimizers.accum_adam import AccumAdam
 from hf_decentral.optimizers.export_guard import is_placeholder
-from hf_decentral.plugin.fsdp.conversion import was_fsdp1
+from hf_decentral.plugin.fsdp.conversion import merges_groups, was_fsdp1
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.replicas.parameters import get_params, is_dtensor
@@ -68,6 +68,7 @@ class FsdpFiles(StockFiles):
             self.layout = {
                 "name": "FSDP",
                 "version": 1 if was_fsdp1(self._accelerator) else 2,
+                "merges_groups": merges_groups(self._accelerator),
                 "is_sharded": not self.has_model_file,
                 "models": self._describe_models(),
             }
@@ -77,7 +78,7 @@ class FsdpFiles(StockFiles):
         """Whether the nodes' moments differ. FSDP's files would repeat the first node's, or mix them."""
         return self._handler.replicas_differ
 
-    def write_library_model(self, model: Any, folder: Path, is_customized: bool) -> set[int]:
+    def write_library_model(self, model: Any, folder: Path, is_needed: bool) -> set[int]:
         """Write FSDP's copy of the weights, unless ``save_pretrained`` has written them all. Collective."""
         omits = any(
             getattr(model, name, None) for name in ("peft_config", "hf_quantizer", "_keys_to_ignore_on_save")
@@ -85,12 +86,20 @@ class FsdpFiles(StockFiles):
         is_plain = getattr(getattr(type(model), "save_pretrained", None), "__module__", "").startswith(
             "transformers."
         )
-        if omits or is_customized or not (is_plain and self.has_model_file):
+        if omits or is_needed or not (is_plain and self.has_model_file):
             accelerator = self._accelerator
             save_fsdp_model(accelerator.state.fsdp_plugin, accelerator, model, str(folder), adapter_only=True)
             return set()
         streams = any(is_stream(handle.plan.averaging) for handle in self._handler.handles)
         return set(index_weights(model)) if streams else set()
+
+    def gather_optimizer_state(self, state: State, is_receiver: bool) -> State:
+        """Return an optimizer's ``state_dict()`` with full tensors for a receiver. Collective in the node."""
+        entries = {
+            index: snapshot.gather_tensors(dict(entry), is_receiver, snapshot.gather_tensor)
+            for index, entry in state["state"].items()
+        }
+        return state | {"state": entries}
 
     def has_foreign_names(self, model: Any) -> bool:
         """Return whether FSDP2 saves an FSDP1 job's adapter, which FSDP1 expects under PEFT's names."""

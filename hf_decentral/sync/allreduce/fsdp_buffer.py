@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from types import FrameType
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -19,7 +19,7 @@ class FsdpBuffer:
     variables of the function that calls it.
 
     Args:
-        caller: the frame of that function.
+        variables: those of that function.
         prefixes: the start of each module's parameter names, by the module's id.
 
     Attributes:
@@ -29,11 +29,10 @@ class FsdpBuffer:
             copy, which nothing reads during backward.
     """
 
-    def __init__(self, buffer: Tensor, caller: FrameType, prefixes: Mapping[int, str]) -> None:
+    def __init__(self, buffer: Tensor, variables: Mapping[str, Any], prefixes: Mapping[int, str]) -> None:
         self.dtype, self._numel = buffer.dtype, len(buffer)
         self._stream = torch.cuda.current_stream() if buffer.is_cuda else None
         try:
-            variables = caller.f_locals
             params = variables["fsdp_params"]
             self.shapes: Shapes = {
                 prefixes[id(p._module_info.module)] + p._module_info.param_name: p.padded_sharded_param_size

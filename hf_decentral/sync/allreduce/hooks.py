@@ -362,7 +362,7 @@ class QuantizedAllReduce:
             buffer.record_stream(torch.cuda.current_stream())
         if module in self._postponed:  # it ran twice, and FSDP2 is about to add to its gradients
             self._average_postponed()
-        contents = FsdpBuffer(buffer, sys._getframe(1), self._names)
+        contents = FsdpBuffer(buffer, sys._getframe(1).f_locals, self._names)
         sizes = {name: math.prod(shape) for name, shape in contents.shapes.items()}
         gradients = split_by_parameter(buffer, sizes)
         # Checkpoints of the second format have one residual for the whole buffer.

@@ -28,11 +28,13 @@ class WeightSlices:
     Attributes:
         replica_transport: sends the model's other tensors, such as buffers; None if gossip's own can.
         updates_slices: whether the optimizer's step works on the slices, and not on whole parameters.
+        restores_slices: whether :meth:`restore_on_exit` also puts the slices' values back.
         worker_shares: each worker's part of the processes; None if all have equally many.
     """
 
     replica_transport: Transport | None = None
     updates_slices = True
+    restores_slices = False
     worker_shares: list[float] | None = None
 
     def attach(self, optimizer: Optimizer) -> None:

@@ -318,13 +318,15 @@ class Stream(WeightExchange):
             is_rebuilt = any(self._transport.gather_in_shard_group(self.model is not model))
         if is_rebuilt:
             self._slices.publish()
+        is_backed_up = self._slices.restores_slices and not self.is_showing
         with closing(self._shown), ExitStack() as stack:  # closing ends the contexts alike after an error
             stack.enter_context(self._slices.restore_on_exit())
             stack.enter_context(self.use_local_weights())
             with self._use_params() as params:
                 self._shown.push(stack.pop_all())  # only now, since _use_params() may close it
                 for weights, shared in self._iterate_shared_values(params):
-                    self._shown.callback(weights.copy_, weights.to("cpu", copy=True))
+                    if not is_backed_up:
+                        self._shown.callback(weights.copy_, weights.to("cpu", copy=True))
                     weights.copy_(shared)
             self._slices.publish()
             yield

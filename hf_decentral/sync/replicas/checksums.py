@@ -8,7 +8,7 @@ from torch import Tensor
 
 from hf_decentral.sync.transport.link.chunks import split_into_views
 
-_PIECE_BYTES = 1 << 24  # the most that is copied from a GPU at once
+_PIECE_BYTES = 1 << 20  # the most that is copied from a GPU at once
 
 
 def compute_tensor_checksum(tensor: Tensor) -> int:

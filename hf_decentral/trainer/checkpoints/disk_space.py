@@ -8,6 +8,8 @@ import shutil
 from contextlib import suppress
 from pathlib import Path
 
+from torch.nn.parameter import is_lazy
+
 from hf_decentral.optimizers import get_window
 from hf_decentral.sync.codecs.gradients.formats import is_quantized
 from hf_decentral.sync.gossip.averaging import is_stream
@@ -48,9 +50,13 @@ def _count_new_checkpoints(trainer: PluginTrainer) -> int:
     """Return by how many checkpoints the disk will grow. An old one is deleted only after a save."""
     args, state = trainer.args, trainer.state
     saves = int(args.save_strategy != "no")
-    if args.save_strategy == "steps" and state.save_steps:
-        saves = math.ceil((state.max_steps - state.global_step) / state.save_steps)
-    elif args.save_strategy == "epoch":  # without a length, the data count as endless epochs
+    is_best = args.save_strategy == "best"  # every evaluation may find a better model
+    strategy, period = (
+        (args.eval_strategy, state.eval_steps) if is_best else (args.save_strategy, state.save_steps)
+    )
+    if strategy == "steps" and period:
+        saves = math.ceil((state.max_steps - state.global_step) / period)
+    elif strategy == "epoch":  # without a length, the data count as endless epochs
         epochs = state.num_train_epochs
         saves = epochs - int(state.epoch or 0) if epochs <= state.max_steps else 1
     if (limit := args.save_total_limit or 0) <= 0:
@@ -62,7 +68,7 @@ def _count_new_checkpoints(trainer: PluginTrainer) -> int:
 def estimate_checkpoint_bytes(trainer: PluginTrainer, disks: int) -> float:
     """Return the size of a checkpoint on each of some equal disks. Only Adam's kind of state is known."""
     plugin, args, files = trainer.plugin, trainer.args, trainer.plugin.stock_files
-    counts = {p: get_whole_shape(p).numel() for p in trainer.model.parameters()}
+    counts = {p: get_whole_shape(p).numel() for p in trainer.model.parameters() if not is_lazy(p)}
     trained = sum(n * p.itemsize for p, n in counts.items() if p.requires_grad)
     wide = _FLOAT32 * sum(n for p, n in counts.items() if p.requires_grad)
     model = (
@@ -71,10 +77,10 @@ def estimate_checkpoint_bytes(trainer: PluginTrainer, disks: int) -> float:
         else sum(n * p.itemsize for p, n in counts.items())
     )
     weights = wide if files.has_master_weights else trained
-    group = trainer.optimizer.param_groups[0]
+    group = next(iter(getattr(trainer.optimizer, "param_groups", ())), dict[str, object]())
     moments = 0 if "betas" not in group else wide / 2 if "8bit" in str(args.optim).lower() else 2 * weights
     keeps_workers, differ = saving.saves_workers(args), plugin.handler.replicas_differ
-    moments += weights * (get_window(group) > 1 and (keeps_workers or not differ))
+    moments += weights * (get_window(group) > 1) / (1 if keeps_workers or not differ else 2)
     total: float = model
     if not args.save_only_model and not (files.replaces_optimizer_files and keeps_workers):
         total += moments + model * (files.is_scattered and files.has_model_file and not differ)
@@ -82,7 +88,7 @@ def estimate_checkpoint_bytes(trainer: PluginTrainer, disks: int) -> float:
         return total
     workers = math.ceil(plugin.handler.separate_workers / disks)
     if files.needs_worker_files(disks > 1):
-        total += (weights + moments) * (workers if differ else 1)
+        total += (weights + moments) * (workers if differ or disks > 1 else 1)
     if differ and (is_stream(plugin.averaging) or plugin.settings.has_auto_topology):
         total += wide * (1 if files.replaces_optimizer_files else workers)
     if not differ and is_quantized(plugin.averaging):

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import shutil
+import uuid
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -29,6 +30,7 @@ from hf_decentral.job.checkpoint.workers import (
     has_same_world_size,
     list_saved_ranks,
 )
+from hf_decentral.optimizers.export_guard import allow_guarded_files
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.gossip.registry import STATE_KEY
 from hf_decentral.trainer.checkpoints import calls, earlier_runs, resuming, saving, unsaved_parameters
@@ -50,6 +52,7 @@ class CheckpointLoader:
         self._trainer, self._checkpoints = trainer, checkpoints
         self._localize: Callable[[Any], Any] = lambda request: request
         self.source = Source.STOCK_FILES  # of the latest resume
+        allow_guarded_files()
 
     def restrict_to_host(self, localize: Callable[[Any], Any]) -> None:
         """Make checkpoints this host's own, where ``localize`` turns a request into one for this host."""
@@ -101,6 +104,7 @@ class CheckpointLoader:
     def _export_temporarily(self, folder: Path, output: Path) -> Iterator[str]:
         """Yield a copy of a checkpoint in the stock format. Collective."""
         from hf_decentral.job.checkpoint.export import export_checkpoint
+        from hf_decentral.job.checkpoint.slow_disks import DiskBarrier
 
         args, gather = self._trainer.args, self._trainer.plugin.handler.gather
         is_writer = args.process_index in elect_one_writer_per_disk(output, args.process_index, gather)
@@ -112,10 +116,15 @@ class CheckpointLoader:
                 shutil.rmtree(copy.parent, ignore_errors=True)
                 warn_once(" ".join(export_checkpoint(folder, copy, max_grad_norm=args.max_grad_norm)))
 
-        run_on_all_ranks(gather, export, describe_unreadable_checkpoint(folder))
-        yield str(copy)
-        if is_writer:
-            shutil.rmtree(copy.parent, ignore_errors=True)
+        try:
+            with closing(DiskBarrier(gather(uuid.uuid4().hex)[0])) as barrier:
+                run_on_all_ranks(
+                    partial(barrier.gather, gather), export, describe_unreadable_checkpoint(folder)
+                )
+            yield str(copy)
+        finally:
+            if is_writer:
+                shutil.rmtree(copy.parent, ignore_errors=True)
 
     def _check_best_model_loads(self) -> None:
         trainer = self._trainer

@@ -9,7 +9,7 @@ FSDP's gossip, and ZeRO     the workers' files                  optimizer.pt, ga
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -30,33 +30,53 @@ from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.upstream import is_overridden
 from hf_decentral.utils.method_wrappers import Method
 
-_MODEL_METHODS = "_save_checkpoint", "save_model", "_save", "_load_from_checkpoint", "_load_best_model"
+_METHODS = "_save_optimizer_and_scheduler", "save_model", "_save", "_load_from_checkpoint", "_load_best_model"
 
 
 class TrainingStateFiles:
-    """Serves one save. The stock files are written while the model holds the workers' common weights."""
+    """Serves one save. The stock files are written while the model holds the workers' common weights.
 
-    def __init__(self, trainer: PluginTrainer, writer: CheckpointWriter | None = None) -> None:
+    Attributes:
+        gathers_later: whether a DDP node gathers its moments only afterwards, when the host no longer holds
+            a backup of the weights. A script's own saving code may need them earlier.
+    """
+
+    def __init__(
+        self, trainer: PluginTrainer, writer: CheckpointWriter | None = None, is_customized: bool = True
+    ) -> None:
         self._trainer, self._writer, self._files = trainer, writer, trainer.plugin.stock_files
-        self._has_replaced_files = False
+        self._is_customized = is_customized or any(
+            is_overridden(trainer, name, known=("trl.",)) for name in _METHODS
+        )
+        self.gathers_later = trainer.plugin.handler.node is not None and not self._is_customized
+        self._lacks_optimizer = False
         self._in_model_file: set[int] = set()  # checksums
 
     def write_stock_files(self, original: Method, folder: Path) -> None:
         """Stand in for the Trainer's ``_save_optimizer_and_scheduler``."""
         trainer, writer = self._trainer, self._writer
         if writer and self._files.replaces_optimizer_files:
-            self._has_replaced_files = True
-            is_customized = any(is_overridden(trainer, name, known=("trl.",)) for name in _MODEL_METHODS)
-            self._in_model_file = self._files.write_library_model(trainer.model, folder, is_customized)
+            self._lacks_optimizer = not saving.saves_workers(trainer.args)
+            # Stock FSDP1 needs its file for the best model, if the job returns to it.
+            is_needed = trainer.args.load_best_model_at_end and self._files.layout.get("version") == 1
+            self._in_model_file = self._files.write_library_model(
+                trainer.model, folder, self._is_customized or is_needed
+            )
             if trainer.args.should_save:
                 save_guarded({}, folder / FSDP_OPTIMIZER)
+                torch.save(trainer.lr_scheduler.state_dict(), folder / SCHEDULER_NAME)
+        elif self.gathers_later:
+            self._lacks_optimizer = True
+            if trainer.args.should_save:
                 torch.save(trainer.lr_scheduler.state_dict(), folder / SCHEDULER_NAME)
         else:
             with ExitStack() as stack:
                 for handle in (
                     trainer.plugin.handles if writer and not saving.saves_workers(trainer.args) else ()
                 ):
-                    stack.enter_context(handle.optimizer.register_state_dict_post_hook(_drop_local_state))
+                    stack.enter_context(
+                        handle.optimizer.register_state_dict_post_hook(self._drop_local_state)
+                    )
                 original(str(folder))
         if trainer.args.should_save and self._would_mislead_stock_job():
             save_guarded(trainer.lr_scheduler.state_dict(), folder / SCHEDULER_NAME)
@@ -71,11 +91,16 @@ class TrainingStateFiles:
 
     def write_local_files(self, writer: CheckpointWriter, local_tensors: Sequence[torch.Tensor]) -> None:
         """Add this process's state, once the model has its local weights back. Collective in the node."""
-        trainer, plugin = self._trainer, self._trainer.plugin
-        if not saving.saves_workers(trainer.args):
-            if self._has_replaced_files:
+        has_workers = saving.saves_workers(self._trainer.args)
+        gathers = self.gathers_later and (has_workers or self._lacks_optimizer)
+        with self._trainer.plugin.handler.gather_moments() if gathers else nullcontext():
+            if self._lacks_optimizer:
                 self._write_unsharded_optimizer(writer)
-            return
+            if has_workers:
+                self._write_worker_state(writer, local_tensors)
+
+    def _write_worker_state(self, writer: CheckpointWriter, local_tensors: Sequence[torch.Tensor]) -> None:
+        trainer, plugin = self._trainer, self._trainer.plugin
         if self._files.needs_worker_files(writer.disks > 1):
             state = saving.collect_worker_state(plugin, trainer.lr_scheduler, local_tensors)
             deduplication.drop_shared_model(state, self._in_model_file)
@@ -87,16 +112,16 @@ class TrainingStateFiles:
 
     def _write_unsharded_optimizer(self, writer: CheckpointWriter) -> None:
         optimizer = self._files.get_saved_optimizer(self._trainer.optimizer)
-        state = _drop_local_state(optimizer, optimizer.state_dict())
+        state = self._drop_local_state(optimizer, optimizer.state_dict())
         state = self._files.gather_optimizer_state(state, writer.is_writer)
         if writer.is_writer:
             write_state(state, writer.path / OPTIMIZER_NAME)
 
+    def _drop_local_state(self, _: Any, state: State) -> State:
+        """Return an optimizer's state without gossip's buffers, which fit only this process."""
+        from hf_decentral.optimizers.conversion import shrink_windows  # only such a save loads it
 
-def _drop_local_state(_: Any, state: State) -> State:
-    """Return an optimizer's state for all workers: without gossip's buffers and AccumAdam's window."""
-    from hf_decentral.optimizers.conversion import drop_windows  # only such a save loads it
-
-    if STATE_KEY not in state:
-        return state
-    return drop_windows(state) | {STATE_KEY: state[STATE_KEY] | {"states": None, "under_way": {}}}
+        if STATE_KEY not in state:
+            return state
+        state = state if saving.saves_workers(self._trainer.args) else shrink_windows(state)
+        return state | {STATE_KEY: state[STATE_KEY] | {"states": None, "under_way": {}}}

@@ -169,7 +169,9 @@ class TrainerCheckpoints:
             suspend_model_saver(),
             temporarily_set_attributes(trainer, _push_from_checkpoint=uploads.append),
             temporarily_set_attributes(self, _save_in_progress=(request, writer)),
-            temporarily_set_attributes(self, _state_files=TrainingStateFiles(trainer, writer)),
+            temporarily_set_attributes(
+                self, _state_files=TrainingStateFiles(trainer, writer, request.is_overridden)
+            ),
             ExitStack() as stack,
         ):
             writer.begin_save()
@@ -245,7 +247,9 @@ class TrainerCheckpoints:
         # Frozen tensors that belong to a worker's own state.
         diverged = [] if self.is_stock else trainer.plugin.find_diverged(trainer.model)
         has_mean = not replicas.must_save_without_averaging(trainer.plugin.handler)
-        with temporarily_set_attributes(self, _errors=errors), trainer.plugin.handler.gather_moments():
+        with temporarily_set_attributes(self, _errors=errors), ExitStack() as stack:
+            if not (has_mean and self._state_files and self._state_files.gathers_later):
+                stack.enter_context(trainer.plugin.handler.gather_moments())
             with trainer._use_averaged_weights("a checkpoint") if has_mean else self._skip_model():
                 before = self._write_trainer_files(writer, write)
                 if not errors or self._has_reached_model:
@@ -306,7 +310,7 @@ class TrainerCheckpoints:
                 raise errors[0]
 
         try:
-            writer.run_on_all_ranks(raise_first)
+            writer.gather_checksums(raise_first)
         except CheckpointError:
             if self.is_stock and errors:  # a script may catch what the stock Trainer raises
                 raise errors[0] from None
@@ -378,7 +382,9 @@ class TrainerCheckpoints:
         """Defer an error of ``save_model``, since the last collective of the Trainer's save follows it."""
         trainer = self._trainer
         self._has_reached_model, self._has_written_model = True, False
-        with self._allow_save_pretrained(), self.defer_errors():
+        with self._allow_save_pretrained(), self.defer_errors(), ExitStack() as stack:
+            if (current := self._save_in_progress) and not current[0].is_overridden:
+                stack.callback(current[1].wait_for_disks)
             result = original(*args, **kwargs)
             # Older versions of transformers call _save only on the ranks with should_save.
             if not (

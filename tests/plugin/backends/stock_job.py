@@ -43,7 +43,7 @@ def run(folder, job, checkpoint=None, settings=None):
     variables = {}
     if "fsdp" in job:
         variables = {"ACCELERATE_USE_FSDP": "true", "FSDP_AUTO_WRAP_POLICY": "TRANSFORMER_BASED_WRAP"}
-        variables |= {"FSDP_USE_ORIG_PARAMS": "true", "FSDP_VERSION": job["fsdp"][0]}
+        variables |= {"FSDP_USE_ORIG_PARAMS": str("is_flat" not in job), "FSDP_VERSION": job["fsdp"][0]}
         variables |= {"FSDP_STATE_DICT_TYPE": f"{job['fsdp'][2:]}_STATE_DICT"}
     if "zero" in job:
         import deepspeed
@@ -58,7 +58,7 @@ def run(folder, job, checkpoint=None, settings=None):
 def load_model(folder, job):
     torch.manual_seed(0)
     model = AutoModelForCausalLM.from_pretrained(folder.parent / job.get("model", "model")).train()
-    model.model.norm.requires_grad_(False)
+    model.model.norm.requires_grad_("is_flat" in job)
     if not job.get("has_lora"):
         return model
     from peft import LoraConfig, get_peft_model

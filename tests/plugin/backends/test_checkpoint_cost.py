@@ -19,7 +19,7 @@ from hf_decentral.errors import CheckpointError
 from hf_decentral.job.checkpoint import file_sums
 from hf_decentral.job.checkpoint.folder import WORKER, read_manifest
 from hf_decentral.job.checkpoint.shards import read_state
-from hf_decentral.sync.transport.node_copy import copy_to_host
+from hf_decentral.sync.replicas.node_copy import copy_to_host
 from hf_decentral.trainer.checkpoints.disk_space import estimate_checkpoint_bytes
 from hf_decentral.trainer.checkpoints.saving import saves_workers
 from tests.plugin.backends import jobs
@@ -37,7 +37,7 @@ KINDS = {
     "compressed": INT4,
 }
 # Bytes a parameter of each kind. The model file has 2 under ZeRO, and all other tensors 4.
-BYTES = {"ZeRO-3": (38, 10, 2, 22), "FSDP2": (36, 12, 4, 24), "DDP": (56, 12, 4, 20)}
+BYTES = {"ZeRO-3": (38, 12, 2, 22), "FSDP2": (36, 14, 4, 24), "DDP": (56, 14, 4, 20)}
 TIMEOUT = 12
 
 

@@ -21,6 +21,7 @@ SCHEDULER = {"scheduler": {"type": "WarmupLR", "params": {"warmup_max_lr": 1e-2,
 JOBS = {
     "DDP": {},
     "FSDP1": {"fsdp": "1 FULL"},
+    "FSDP1 flat": {"fsdp": "1 FULL", "is_flat": True, "arguments": {"weight_decay": 0.0}},
     "FSDP2": {"fsdp": "2 FULL"},
     "FSDP2 shards": {"fsdp": "2 SHARDED"},
     "FSDP2 LoRA": {"fsdp": "2 FULL", "has_lora": True},
@@ -95,6 +96,10 @@ def test_a_job_switches_to_two_nodes_and_back(tmp_path, subtests):
         tolerance = 1e-2 if method == "gossip" else 1e-3 if "bf16" in name else 1e-5
         with subtests.test(f"from {case} to stock"):
             assert stock[case] == pytest.approx(ours[case][0], rel=tolerance)
+        if "is_flat" in JOBS[name]:
+            with pytest.raises(RuntimeError, match="fsdp_use_orig_params"):
+                switched[case]
+            continue
         with subtests.test(f"from stock to {case}"):
             assert switched[case][0] == pytest.approx(stock[name], rel=tolerance)
     assert all("Error" in result for name, result in stock.items() if name.endswith("unexported"))

@@ -194,15 +194,17 @@ def train_with_foreign_config(folder):
 
 
 def use_stock_deepspeed(folder):
-    """Return the weights of a stock run, after checking that the nodes refuse its checkpoint and model."""
+    """Return a stock run's weights, after checking that the nodes load its checkpoint, not its model."""
     trainer = make_trainer(folder, 3, topology="allreduce", optim="adamw_torch", **SAVES)
     trainer.train()
     assert trainer.deepspeed.dp_world_size == dist.get_world_size()
     weights, spread = read_weights(trainer.model), runs.load_model()
-    with pytest.raises(CheckpointError, match=r"from_pretrained\(.*checkpoint-2"):
-        train(folder, folder / "checkpoint-2", stage=3)
-    with pytest.raises(CheckpointError, match="zero_to_fp32"):
-        runs.prepare_loop(3)[1].load_checkpoint(folder / "checkpoint-2")
+    for loads_optimizer in (True, False):
+        plugin, engine, *_ = runs.prepare_loop(3)
+        engine.load_checkpoint(folder / "checkpoint-4", load_optimizer_states=loads_optimizer)
+        assert_close(read_weights(engine.module), weights)
+        assert engine.global_steps == 4
+        assert bool(plugin.handler.optimizers[0].state_dict()["state"]) == loads_optimizer
     with pytest.raises(LaunchError, match=r"already spread 'model\.embed_tokens"):
         DecentralizedTrainer(
             spread, runs.make_arguments(folder, 3), train_dataset=runs.make_samples()

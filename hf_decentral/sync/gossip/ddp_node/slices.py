@@ -18,9 +18,9 @@ from hf_decentral.sync.gossip.ddp_node.peer_memory import open_peer_memory
 from hf_decentral.sync.gossip.ddp_node.rows import RowDivision
 from hf_decentral.sync.gossip.slices import ROWS, WeightSlices, drop_state_of_slices
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
+from hf_decentral.sync.replicas.node_copy import copy_to_host
 from hf_decentral.sync.replicas.parameters import get_params, get_trainable_params
 from hf_decentral.sync.transport import Transport
-from hf_decentral.sync.transport.node_copy import copy_to_host
 from hf_decentral.sync.transport.nodes import Node
 from hf_decentral.utils.log import warn_once
 
@@ -41,6 +41,7 @@ class DDPSlices(WeightSlices):
         sizes = list(map(len, node.all_ranks))
         self.replica_transport = replica_transport
         self.worker_shares = [size / sum(sizes) for size in sizes]
+        self.restores_slices = len(node.ranks) > 1
         self._optimizer, self._node = optimizer, node
         self._division = RowDivision(min(sizes), len(node.ranks), node.place)
         self._aside: list[Tensor] | None = None  # the local weights of the other processes' rows
