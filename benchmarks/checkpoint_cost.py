@@ -18,6 +18,7 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +26,6 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from accelerate.state import AcceleratorState, GradientState
-from accelerate.utils import gather_object
 from transformers import (
     LlamaConfig,
     LlamaForCausalLM,
@@ -36,6 +36,7 @@ from transformers import (
 )
 
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
+from hf_decentral.sync.transport import messages
 
 METHODS: dict[str, dict[str, Any]] = {
     "stock": {},
@@ -87,7 +88,7 @@ class HostMemory:
         yield
         ended.set()
         latest, peak = np.zeros(dist.get_world_size()), 0.0
-        for _, rank, used in sorted(gather_object(list(samples))):
+        for _, rank, used in sorted(chain(*messages.gather(list(samples)))):
             latest[rank] = used
             peak = max(peak, latest.reshape(2, -1).sum(1).max() / self.parameters)
         if dist.get_rank() == 0 and self.parameters > 10**5:

@@ -60,7 +60,12 @@ def test_all_workers_write_to_the_folder_of_the_first(tmp_path: Path) -> None:
 
 RESUMES = {
     "second epoch": {"max_steps": 8, "hosts": "1,1,1", "save_steps": 6, "lr_scheduler_type": "cosine"},
-    "save_only_model, frozen weights": {"save_only_model": True, "topology": "ring", "frozen": True},
+    "save_only_model, frozen weights": {
+        "save_only_model": True,
+        "save_workers": True,
+        "topology": "ring",
+        "frozen": True,
+    },
     "accumulation, rules": {"gradient_accumulation_steps": 2, "optim": "adamw_torch", "averaging": RULES},
 }
 

@@ -112,7 +112,7 @@ def test_streamed_gossip_resumes_exactly_and_saves_the_final_model(sharded, fold
 
 
 def began(rank: int, devices: int, folder: str, resume: str | None = None) -> tuple[Tensor, float | None]:
-    only_model = {"save_strategy": "steps", "save_steps": 3, "save_only_model": True}
+    only_model = {"save_strategy": "steps", "save_steps": 3, "save_only_model": True, "save_workers": True}
     run = trainer(folder, devices, max_steps=3, **only_model)
     run.train(resume_from_checkpoint=resume)
     return weights(run.model), None if resume else run.evaluate()["eval_loss"]

@@ -13,7 +13,6 @@ from tempfile import TemporaryDirectory
 
 import numpy as np
 import torch
-from safetensors.torch import save_file
 from torch import Tensor
 
 from hf_decentral.errors import CheckpointError, out_of_range_error
@@ -27,7 +26,7 @@ from hf_decentral.job.checkpoint.lagging_model import (
     read_exact_weights,
     read_weights_file,
 )
-from hf_decentral.job.checkpoint.sharded_export import ADAPTER_FILE, get_peft_name
+from hf_decentral.job.checkpoint.sharded_export import ADAPTER_FILE, PEFT_PREFIX, get_peft_name, save_weights
 from hf_decentral.job.checkpoint.shards import place_shards, read_state
 from hf_decentral.job.checkpoint.snapshot import State
 from hf_decentral.job.checkpoint.state import drop_tied_duplicates, get_weights_filename
@@ -39,7 +38,6 @@ from hf_decentral.sync.gossip.registry import STATE_KEY
 
 _INTERNAL = (layout.OWN_PREFIX, layout.NO_MODEL_NOTE, layout.FROZEN_WEIGHTS)
 _TRAINING_STATE = re.compile(r"(optimizer|scheduler|scaler|rng_state|random_states|trainer_state)([._].*)?")
-_PEFT_PREFIX = "base_model.model."
 
 
 def export_checkpoint(
@@ -127,7 +125,7 @@ def _write_model(folder: Path, staged: Path) -> list[str]:
         return _write_trainer_weights(place_shards([], *parts), staged)
     if layout.REPLICAS not in manifest:
         if not any(edits.holds_weights(path.name) for path in folder.rglob("*")):
-            _join_fsdp_shards(folder, staged)
+            sharded_export.join_model_shards(folder, staged)
         if (folder / TRAINER_STATE).is_file() and sharded_export.list_model_files(staged, 0, True):
             fsdp_format.delete_state_dict(staged, fsdp_format.MODEL)
         if is_stream(str(manifest.get("averaging"))) and layout.SURVIVOR not in manifest:
@@ -146,16 +144,8 @@ def _write_model(folder: Path, staged: Path) -> list[str]:
         frozen = read_state(folder / layout.FROZEN_WEIGHTS, mmap=True)
         return notes + _write_trainer_weights(frozen["weights"] | means[frozen["model"]], staged)
     for number, weights in enumerate(means):
-        _save_weights(weights, staged / get_weights_filename(number, True))
+        save_weights(weights, staged / get_weights_filename(number, True))
     return notes
-
-
-def _join_fsdp_shards(folder: Path, staged: Path) -> None:
-    if not (weights := fsdp_format.read_state_dict(folder, fsdp_format.MODEL, staged)):
-        advice = "; its zero_to_fp32.py writes one" * (folder / "zero_to_fp32.py").is_file()
-        raise UnusableCheckpointError(f"it has no model file{advice}")
-    is_adapter = all(name.startswith(_PEFT_PREFIX) for name in weights)
-    _save_weights(weights, staged / (ADAPTER_FILE if is_adapter else get_weights_filename(0, True)))
 
 
 def _widen_model(folder: Path, staged: Path) -> list[str]:
@@ -173,7 +163,7 @@ def _widen_model(folder: Path, staged: Path) -> list[str]:
     wide = {name: exact.get(name, x.float()) if x.is_floating_point() else x for name, x in saved.items()}
     for path in (*files, *staged.glob("model*.index.json")):
         path.unlink()
-    _save_weights(wide, staged / (ADAPTER_FILE if is_adapter else get_weights_filename(0, True)))
+    save_weights(wide, staged / (ADAPTER_FILE if is_adapter else get_weights_filename(0, True)))
     for path in staged.glob("config.json"):  # from_pretrained takes the dtype from there
         config = json.loads(
             path.read_bytes(), object_hook=lambda x: x | {"dtype": "float32"} if "dtype" in x else x
@@ -189,8 +179,8 @@ def _read_rescued_shards(folder: Path) -> list[State]:
 
 def _write_trainer_weights(weights: State, staged: Path) -> list[str]:
     """Write a model's or a LoRA adapter's weights as ``save_pretrained`` does."""
-    if not all(name.startswith(_PEFT_PREFIX) or "prompt_encoder" in name for name in weights):
-        _save_weights(weights, staged / get_weights_filename(0, True))
+    if not all(name.startswith(PEFT_PREFIX) or "prompt_encoder" in name for name in weights):
+        save_weights(weights, staged / get_weights_filename(0, True))
         return []
     adapter = {get_peft_name(name): value for name, value in weights.items() if ".default" in name}
     if not any(".lora_" in name for name in adapter):
@@ -198,7 +188,7 @@ def _write_trainer_weights(weights: State, staged: Path) -> list[str]:
             "of adapters, only a LoRA named 'default' is written from the workers' files; resume the run, "
             "and call save_model()"
         )
-    _save_weights(adapter, staged / ADAPTER_FILE)
+    save_weights(adapter, staged / ADAPTER_FILE)
     (staged / "config.json").unlink(missing_ok=True)  # the base model's
     has_config = (staged / "adapter_config.json").is_file()
     return (
@@ -213,10 +203,6 @@ def _drop_tied(weights: State) -> dict[str, Tensor]:
     return {name: tensors[name] for name in kept}
 
 
-def _save_weights(weights: State, path: Path) -> None:
-    save_file(drop_tied_duplicates(weights), path, metadata={"format": "pt"})
-
-
 # ---- the optimizer, the schedule and the random numbers ----
 
 
@@ -225,11 +211,7 @@ def _write_training_state(folder: Path, staged: Path, max_grad_norm: float | Non
     is_trainer = (folder / TRAINER_STATE).is_file()
     state, note = _read_training_state(folder, staged)
     if not state:
-        if is_placeholder(staged / edits.FSDP_OPTIMIZER):
-            for name in (edits.FSDP_OPTIMIZER, "scheduler.pt"):
-                (staged / name).unlink(missing_ok=True)
-            note += " Start a new run from its weights."
-        return [], note
+        return [], note + sharded_export.drop_placeholder(staged)
     switch = Switch(Method.read(folder), Method(), read_headroom(folder, max_grad_norm))
     # A fused AdamW under a loss scale fails on a state that does not say so.
     fused = True if is_trainer or state.get("scaler") else None
@@ -282,10 +264,8 @@ def _read_training_state(folder: Path, scratch: Path) -> tuple[State, str]:
         parts = (read_state(path, mmap=True)["optimizers"] for path in files[min(files)])
         joined = place_shards([], *([own | {STATE_KEY: {}} for own in part] for part in parts))
         return state | {"optimizers": joined}, one + whose
-    if (folder / TRAINER_STATE).is_file() and (
-        saved := fsdp_format.read_state_dict(folder, fsdp_format.OPTIMIZER, scratch)
-    ):
-        return {"optimizers": [saved]}, one + whose
+    if optimizers := sharded_export.read_library_optimizers(folder, scratch):
+        return {"optimizers": optimizers}, one + whose
     return {}, "No optimizer state was converted, since this disk has none that can be."
 
 

@@ -9,17 +9,20 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import torch
+from safetensors.torch import save_file
 
 from hf_decentral.job.checkpoint import fsdp_format
 from hf_decentral.job.checkpoint.flat_shards import ENGINE_KEY
-from hf_decentral.job.checkpoint.folder import LAYOUT, TRAINER_STATE, read_manifest
+from hf_decentral.job.checkpoint.folder import LAYOUT, TRAINER_STATE, UnusableCheckpointError, read_manifest
 from hf_decentral.job.checkpoint.fsdp_format import MODEL, OPTIMIZER
 from hf_decentral.job.checkpoint.lagging_model import read_exact_weights, read_weights_file
 from hf_decentral.job.checkpoint.snapshot import State
-from hf_decentral.job.checkpoint.state import get_weights_filename
+from hf_decentral.job.checkpoint.state import drop_tied_duplicates, get_weights_filename
 from hf_decentral.job.checkpoint.zero_format import ZeroWriter
+from hf_decentral.optimizers.export_guard import is_placeholder
 
 ADAPTER_FILE = "adapter_model.safetensors"
+PEFT_PREFIX = "base_model.model."
 # PEFT saves a tensor without its adapter's name.
 _ADAPTER_NAME = re.compile(r"(?<=\.lora_magnitude_vector)\.default\.weight$|(\.modules_to_save)?\.default\b")
 get_peft_name = partial(_ADAPTER_NAME.sub, "")
@@ -60,6 +63,35 @@ def read_named_weights(folder: Path, number: int, keys: dict[str, str], is_train
                 dtype = max(saved.values(), key=torch.numel).dtype
                 found = kind.from_pretrained(folder, dtype=dtype).state_dict() | found
     return {key: found[first] for key, first in keys.items() if first in found}
+
+
+def save_weights(weights: State, path: Path) -> None:
+    """Write a safetensors file, with tied weights once."""
+    save_file(drop_tied_duplicates(weights), path, metadata={"format": "pt"})
+
+
+def join_model_shards(folder: Path, staged: Path) -> None:
+    """Write the model file of a checkpoint that has only FSDP's sharded state dict."""
+    if not (weights := fsdp_format.read_state_dict(folder, fsdp_format.MODEL, staged)):
+        advice = "; its zero_to_fp32.py writes one" * (folder / "zero_to_fp32.py").is_file()
+        raise UnusableCheckpointError(f"it has no model file{advice}")
+    is_adapter = all(name.startswith(PEFT_PREFIX) for name in weights)
+    save_weights(weights, staged / (ADAPTER_FILE if is_adapter else get_weights_filename(0, True)))
+
+
+def drop_placeholder(staged: Path) -> str:
+    """Remove what stops a stock job from an export without moments, and return what to tell."""
+    if not is_placeholder(path := fsdp_format.get_paths(staged, OPTIMIZER)[0]):
+        return ""
+    path.unlink()
+    (staged / "scheduler.pt").unlink(missing_ok=True)
+    return " Start a new run from its weights."
+
+
+def read_library_optimizers(folder: Path, scratch: Path) -> list[State]:
+    """Return the optimizer state in a Trainer's files of FSDP, if it has them."""
+    is_trainer = (folder / TRAINER_STATE).is_file()
+    return list(filter(None, [fsdp_format.read_state_dict(folder, OPTIMIZER, scratch)])) if is_trainer else []
 
 
 def write_library_files(

@@ -283,9 +283,7 @@ def select_local(param: Any, full: Any) -> Any:
         return full  # loading reports what does not fit
     if (elements := getattr(param, LOCAL_RANGE, None)) is not None:
         return full.reshape(-1)[elements].clone()
-    if is_dtensor(param):
-        return shard_like_dtensor(param, full)
-    return full.to(param.device) if param.numel() else full
+    return shard_like_dtensor(param, full).to(param.device) if param.numel() else full
 
 
 def shard_like_dtensor(reference: Any, value: torch.Tensor) -> torch.Tensor:

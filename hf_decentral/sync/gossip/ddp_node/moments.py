@@ -30,6 +30,7 @@ from hf_decentral.sync.replicas.deferred import APPLIES_AVERAGES
 from hf_decentral.sync.replicas.parameters import get_params, get_trainable_params
 from hf_decentral.sync.replicas.step_listeners import add_step_listener
 from hf_decentral.sync.transport.nodes import Node
+from hf_decentral.sync.transport.pinned import MEMORY_MARGIN, read_spare_gpu_bytes
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.patching import temporarily_set_attributes
 
@@ -218,7 +219,12 @@ class SlicedMoments:
     def gather(self) -> Iterator[None]:
         """Return a context in which the node's first process saves whole moments. Collective in the node."""
         is_first = self._node.place == 0
-        parts = self._gather_parts(self.get_local(), receives=is_first)
+        params = get_trainable_params(self._optimizer)
+        needed = 2 * sum(p.nbytes for p in params)  # the window, and a copy while it is joined or rounded
+        has_room = any(
+            p.is_cuda and needed <= read_spare_gpu_bytes(p.device, MEMORY_MARGIN) for p in params[:1]
+        )
+        parts = self._gather_parts(self.get_local(), is_first, on_gpu="accum_grad" if has_room else "")
         with self.use_whole(join_moments(parts) if is_first else None):
             yield
 
@@ -228,8 +234,12 @@ class SlicedMoments:
         with temporarily_set_attributes(self, _whole=moments, _is_saving=True):
             yield
 
-    def _gather_parts(self, local: Moments, receives: bool) -> list[Moments]:
-        """Return each process's moments on the CPU, one tensor at a time, so that no GPU holds all."""
+    def _gather_parts(self, local: Moments, receives: bool, on_gpu: str = "") -> list[Moments]:
+        """Return each process's moments on the CPU, one tensor at a time, so that no GPU holds all.
+
+        Args:
+            on_gpu: the name of a moment that stays on the GPU, so that the host holds only Adam's two.
+        """
         entries = dict(self._iterate_sliced())
         outline = {k: (list(state), state[_STEP].cpu(), state[_STEP].is_cpu) for k, state in local.items()}
         parts: list[Moments] = []
@@ -245,7 +255,8 @@ class SlicedMoments:
                     )
                     dist.broadcast(moment, self._node.ranks[place], self._node.group)
                     if receives:  # a fused optimizer needs the parameter's memory layout
-                        part[index][name] = torch.empty_like(like, device="cpu").copy_(moment)
+                        device = like.device if name == on_gpu else "cpu"
+                        part[index][name] = torch.empty_like(like, device=device).copy_(moment)
         return parts
 
     def _list_ranges(self) -> list[list[int]]:
