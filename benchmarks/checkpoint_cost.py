@@ -173,6 +173,14 @@ def measure_resume(trainer: Any, label: str, saved: Path) -> None:
         trainer.train(str(saved / f"checkpoint-{len(SAVES)}"))
 
 
+def measure_all_gather(parameters: int = 1 << 25) -> None:
+    """Measure a control: ZeRO-2's gather of a node's weights, which takes host memory on virtual GPUs."""
+    node, _ = dist.new_subgroups(dist.get_world_size() // 2)
+    weights = torch.ones(node.size(), parameters // node.size(), dtype=torch.bfloat16, device="cuda")
+    with HostMemory(parameters).measure("an all-gather alone"):
+        dist.all_gather_into_tensor(weights.view(-1), weights[node.rank()], node)
+
+
 def print_table(flags: argparse.Namespace) -> None:
     """Measure one library, in bytes a parameter."""
     LIBC.mallopt(MMAP_THRESHOLD, 1 << 17)  # so freed tensors return to the system, as large ones do
@@ -186,6 +194,7 @@ def print_table(flags: argparse.Namespace) -> None:
     dist.init_process_group("nccl")
     if dist.get_rank() == 0:
         print(f"| {flags.checkpoints} | disk | host memory |\n|---|---|---|", flush=True)
+    measure_all_gather()
     with tempfile.TemporaryDirectory() as own:
         root = Path(dist.distributed_c10d._get_default_store().compare_set("folder", "", own).decode())
         for method in METHODS:

@@ -112,7 +112,11 @@ def write_moments(moments: Moments, step: int, group: Mapping[str, Any], dtype: 
 
 
 def shrink_windows(state: State) -> State:
-    """Return a ``state_dict()`` without AccumAdam's empty windows, and with the others in bfloat16."""
+    """Return a ``state_dict()`` of AccumAdam at the size of Adam's.
+
+    An empty window is left out. Any other is rounded to bfloat16 with the first moment, since both last for
+    only a few steps.
+    """
     entries = dict(state["state"])
     for group in state["param_groups"]:
         for index in group["params"]:
@@ -120,7 +124,8 @@ def shrink_windows(state: State) -> State:
                 entry = entries[index] = dict(entries[index])
                 window, step = entry.pop(_WINDOW_MEAN), int(entry["step"])
                 if step % get_window(group, step):
-                    entry[_WINDOW_MEAN] = tree_map_only(Tensor, Tensor.bfloat16, window)
+                    recent = {_WINDOW_MEAN: window, "exp_avg": entry["exp_avg"]}
+                    entry |= tree_map_only(Tensor, Tensor.bfloat16, recent)
     return state | {"state": entries}
 
 
@@ -182,7 +187,7 @@ def convert_state(state: State, groups: list[State], noise: float = 1.0, in_plac
         for index in saved["params"]:
             if entry := entries.get(index):
                 moments = scale_noise(read_moments(entry, saved), factor)
-                entries[index] = write_moments(moments, int(entry["step"]), group, entry["exp_avg"].dtype)
+                entries[index] = write_moments(moments, int(entry["step"]), group, entry["exp_avg_sq"].dtype)
                 for name in ("exp_avg", "exp_avg_sq") if in_place else ():
                     entries[index][name] = entry[name].copy_(entries[index][name])
     return state | {"state": entries, "param_groups": new_groups}

@@ -10,7 +10,7 @@ from hf_decentral import AccumAdamW
 from hf_decentral.errors import CheckpointError
 from hf_decentral.job.checkpoint.mean_state import average_states
 from hf_decentral.job.checkpoint.switch import Method, Switch
-from hf_decentral.optimizers.conversion import convert_state
+from hf_decentral.optimizers.conversion import convert_state, shrink_windows
 
 KINDS = [{}, *({"accum": accum, "horizon": horizon} for accum in (3, 8) for horizon in ("steps", "windows"))]
 GRADIENT = torch.tensor([2.0, -0.5, 1e-2], dtype=torch.float64)
@@ -144,3 +144,15 @@ def test_the_mean_keeps_the_memory_layout(make):
     state = optimizer.state_dict()
     mean = average_states([state], [[[state]]] * 2)[0]["state"][0]
     assert {value.stride() for name, value in mean.items() if name != "step"} == {weight.stride()}
+
+
+@pytest.mark.parametrize(("steps", "tolerance"), [(8, 0), (10, 1e-2)])
+def test_a_state_of_adams_size_continues_alike(steps, tolerance):
+    old, new = build({"accum": 4}), build({"accum": 4})
+    for k in range(steps):
+        step(old, GRADIENT * (1 + k / 7))
+    small = copy.deepcopy(shrink_windows(old.state_dict()))
+    assert sum(x.nbytes for x in small["state"][0].values() if x.dim()) <= 2 * GRADIENT.nbytes
+    new.load_state_dict(small)
+    for _ in range(6):
+        torch.testing.assert_close(step(new, GRADIENT), step(old, GRADIENT), rtol=tolerance, atol=1e-12)

@@ -80,7 +80,7 @@ def estimate_checkpoint_bytes(trainer: PluginTrainer, disks: int) -> float:
     group = next(iter(getattr(trainer.optimizer, "param_groups", ())), dict[str, object]())
     moments = 0 if "betas" not in group else wide / 2 if "8bit" in str(args.optim).lower() else 2 * weights
     keeps_workers, differ = saving.saves_workers(args), plugin.handler.replicas_differ
-    moments += weights * (get_window(group) > 1) / (1 if keeps_workers or not differ else 2)
+    moments += weights * (get_window(group) > 1 and (keeps_workers or not differ))
     total: float = model
     if not args.save_only_model and not (files.replaces_optimizer_files and keeps_workers):
         total += moments + model * (files.is_scattered and files.has_model_file and not differ)
