@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME
 
+from hf_decentral.job.balance.heads import is_method_defined_in
 from hf_decentral.job.checkpoint import deduplication, workers
 from hf_decentral.job.checkpoint.edits import FSDP_OPTIMIZER
 from hf_decentral.job.checkpoint.folder import CheckpointWriter
@@ -30,6 +31,7 @@ from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.upstream import is_overridden
 from hf_decentral.utils.method_wrappers import Method
 
+_KNOWN = ("trl.",)  # whose overrides only add files
 _METHODS = "_save_optimizer_and_scheduler", "save_model", "_save", "_load_from_checkpoint", "_load_best_model"
 
 
@@ -41,45 +43,49 @@ class TrainingStateFiles:
             a backup of the weights. A script's own saving code may need them earlier.
     """
 
-    def __init__(
-        self, trainer: PluginTrainer, writer: CheckpointWriter | None = None, is_customized: bool = True
-    ) -> None:
+    def __init__(self, trainer: PluginTrainer, writer: CheckpointWriter | None = None) -> None:
         self._trainer, self._writer, self._files = trainer, writer, trainer.plugin.stock_files
-        self._is_customized = is_customized or any(
-            is_overridden(trainer, name, known=("trl.",)) for name in _METHODS
-        )
+        # A script's own method may move or copy the folder before the workers' files are there.
+        self._may_move = not writer or not is_method_defined_in(trainer, "_save_checkpoint", _KNOWN)
+        self._is_customized = self._may_move or any(is_overridden(trainer, name, _KNOWN) for name in _METHODS)
         self.gathers_later = trainer.plugin.handler.node is not None and not self._is_customized
         self._lacks_optimizer = False
         self._in_model_file: set[int] = set()  # checksums
 
     def write_stock_files(self, original: Method, folder: Path) -> None:
         """Stand in for the Trainer's ``_save_optimizer_and_scheduler``."""
-        trainer, writer = self._trainer, self._writer
-        if writer and self._files.replaces_optimizer_files:
-            self._lacks_optimizer = not saving.saves_workers(trainer.args)
-            # Stock FSDP1 needs its file for the best model, if the job returns to it.
-            is_needed = trainer.args.load_best_model_at_end and self._files.layout.get("version") == 1
-            self._in_model_file = self._files.write_library_model(
-                trainer.model, folder, self._is_customized or is_needed
-            )
-            if trainer.args.should_save:
-                save_guarded({}, folder / FSDP_OPTIMIZER)
-                torch.save(trainer.lr_scheduler.state_dict(), folder / SCHEDULER_NAME)
+        trainer, files = self._trainer, self._files
+        keeps_fsdp_files = self._may_move and files.is_scattered
+        if self._writer and files.replaces_optimizer_files and not keeps_fsdp_files:
+            self._replace_library_files(self._writer, folder)
         elif self.gathers_later:
             self._lacks_optimizer = True
-            if trainer.args.should_save:
-                torch.save(trainer.lr_scheduler.state_dict(), folder / SCHEDULER_NAME)
+            self._write_schedule(folder)
         else:
+            shrinks = self._writer and not saving.saves_workers(trainer.args) and not keeps_fsdp_files
             with ExitStack() as stack:
-                for handle in (
-                    trainer.plugin.handles if writer and not saving.saves_workers(trainer.args) else ()
-                ):
-                    stack.enter_context(
-                        handle.optimizer.register_state_dict_post_hook(self._drop_local_state)
-                    )
+                for optimizer in (handle.optimizer for handle in trainer.plugin.handles if shrinks):
+                    stack.enter_context(optimizer.register_state_dict_post_hook(self._drop_local_state))
                 original(str(folder))
-        if trainer.args.should_save and self._would_mislead_stock_job():
-            save_guarded(trainer.lr_scheduler.state_dict(), folder / SCHEDULER_NAME)
+            if self._would_mislead_stock_job():
+                self._write_schedule(folder)
+
+    def _replace_library_files(self, writer: CheckpointWriter, folder: Path) -> None:
+        args, files = self._trainer.args, self._files
+        self._lacks_optimizer = not saving.saves_workers(args)
+        if self._lacks_optimizer and self._may_move:
+            self._write_unsharded_optimizer(writer)
+        # Stock FSDP1 needs its file for the best model, if the job returns to it.
+        is_needed = self._is_customized or (args.load_best_model_at_end and files.layout.get("version") == 1)
+        self._in_model_file = files.write_library_model(self._trainer.model, folder, is_needed)
+        if args.should_save:
+            save_guarded({}, folder / FSDP_OPTIMIZER)
+        self._write_schedule(folder)
+
+    def _write_schedule(self, folder: Path) -> None:
+        if self._trainer.args.should_save:
+            save = save_guarded if self._would_mislead_stock_job() else torch.save
+            save(self._trainer.lr_scheduler.state_dict(), folder / SCHEDULER_NAME)
 
     def _would_mislead_stock_job(self) -> bool:
         trainer = self._trainer
@@ -111,6 +117,7 @@ class TrainingStateFiles:
             trainer._save_rng_state(str(writer.path))
 
     def _write_unsharded_optimizer(self, writer: CheckpointWriter) -> None:
+        self._lacks_optimizer = False
         optimizer = self._files.get_saved_optimizer(self._trainer.optimizer)
         state = self._drop_local_state(optimizer, optimizer.state_dict())
         state = self._files.gather_optimizer_state(state, writer.is_writer)

@@ -169,9 +169,7 @@ class TrainerCheckpoints:
             suspend_model_saver(),
             temporarily_set_attributes(trainer, _push_from_checkpoint=uploads.append),
             temporarily_set_attributes(self, _save_in_progress=(request, writer)),
-            temporarily_set_attributes(
-                self, _state_files=TrainingStateFiles(trainer, writer, request.is_overridden)
-            ),
+            temporarily_set_attributes(self, _state_files=TrainingStateFiles(trainer, writer)),
             ExitStack() as stack,
         ):
             writer.begin_save()

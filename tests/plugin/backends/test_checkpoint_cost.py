@@ -106,6 +106,24 @@ def return_to_stock_fsdp(folder):
         return {int(state["step"]) for state in trainer.optimizer.state.values() if state}
 
 
+def resume_moved_folder(folder):
+    """Return the steps in the moments, after a subclass has renamed a checkpoint inside its save."""
+
+    class Moving(runs.DecentralizedTrainer):
+        def _save_checkpoint(self, *args):
+            super()._save_checkpoint(*args)
+            dist.barrier()
+            if dist.get_rank() == 0:
+                (folder / "checkpoint-2").rename(folder / "checkpoint-moved")
+            dist.barrier()
+
+    with patch.object(runs, "DecentralizedTrainer", Moving):
+        jobs.train(folder, "FSDP2", max_steps=2, **SAVES)
+    with jobs.open_trainer(folder, "FSDP2") as trainer:
+        trainer.train(str(folder / "checkpoint-moved"))
+        return {int(state["step"]) for state in trainer.optimizer.state.values()}
+
+
 def save_adapter(folder):
     jobs.train(folder, "FSDP2", variables={"FSDP_ACTIVATION_CHECKPOINTING": "true"}, has_lora=True, **SAVES)
     return list(read_state(folder / "checkpoint-2" / WORKER.format(0))["models"][0])
@@ -144,6 +162,7 @@ OTHERS = (
     resume_from_weights,
     return_to_stock_fsdp,
     save_adapter,
+    resume_moved_folder,
     back_up_weights,
 )
 
@@ -192,6 +211,10 @@ def test_a_resume_says_what_it_has_lost(results):
 
 def test_stock_fsdp1_with_the_package_keeps_the_moments_of_gossip(results):
     assert set().union(*results["return_to_stock_fsdp"]) == {4 + 2}  # from the end of the saved window
+
+
+def test_a_folder_that_the_script_moves_has_moments(results):
+    assert min(set().union(*results["resume_moved_folder"])) >= runs.STEPS
 
 
 def test_activation_checkpointing_saves_no_frozen_layer(results):
