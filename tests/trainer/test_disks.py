@@ -89,7 +89,7 @@ def explicit_flag(rank, mode):
     """Every disk gets the final model too, and no file is opened by two hosts."""
     written, save = [], torch.save
     torch.save = lambda value, path, **more: (
-        written.append(os.path.abspath(path)),
+        written.append(os.path.abspath(path.name if hasattr(path, "fileno") else path)),
         save(value, path, **more),
     )
     trainer = trained(f"each-{mode}", save_on_each_node=True, max_steps=1, **MODES[mode])

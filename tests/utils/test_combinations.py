@@ -293,6 +293,7 @@ def test_every_row_has_a_case():
     rows = {(feature, other) for feature, others in (REFUSED | FALLS_BACK).items() for other in others}
     # The tests of DeepSpeed and of the backends reach the other rows.
     elsewhere = {*EXCEPTIONS.values(), *((ZERO, other) for other in REFUSED[ZERO])}
+    elsewhere.add((FSDP2, "an unsharded optimizer's checkpoint"))  # in tests/plugin/fsdp/test_nodes.py
     assert {row for *_, row in CASES.values() if row} | elsewhere == rows
 
 

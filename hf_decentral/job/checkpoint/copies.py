@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fnmatch
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
@@ -174,6 +175,10 @@ def share_checkpoint(plugin: CheckpointablePlugin, folder: Path, compares: bool 
         return
     workers.record_lost_worker_files(manifest, _lacks_worker_files(held))
     is_exact = not manifest or workers.has_same_world_size(plugin, manifest)
+    first, name = held[min(held)], edits.OPTIMIZER_FILES[0]
+    leaves_gossip = workers.has_differing_replicas(manifest) and not plugin.handler.replicas_differ
+    if leaves_gossip and name in first.contents and not fnmatch.filter(first.sizes, WORKER.format("*")):
+        first.edited[name] = first.contents[name]  # each disk has its own moments, and all need the same
     needed = [_list_needed_files(rank, held, is_exact) for rank in ranks]
     if any(needed):
         _send_needed_files(plugin, folder, held, needed)

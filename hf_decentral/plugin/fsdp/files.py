@@ -21,11 +21,11 @@ from torch.optim import AdamW
 from hf_decentral.errors import CheckpointError
 from hf_decentral.job.checkpoint import snapshot
 from hf_decentral.job.checkpoint.deduplication import index_weights
-from hf_decentral.job.checkpoint.edits import FSDP_OPTIMIZER, OPTIMIZER_FILES
+from hf_decentral.job.checkpoint.edits import FSDP_OPTIMIZER, OPTIMIZER_FILES, find_edited_files
 from hf_decentral.job.checkpoint.folder import read_manifest, run_on_all_ranks
 from hf_decentral.job.checkpoint.snapshot import State, shard_like_dtensor
 from hf_decentral.job.checkpoint.stock_files import FSDP_MODEL, StockFiles, describe_restart
-from hf_decentral.job.checkpoint.workers import describe_partly_loaded_checkpoint
+from hf_decentral.job.checkpoint.workers import describe_partly_loaded_checkpoint, has_differing_replicas
 from hf_decentral.optimizers import DECOUPLED, PAPERS_RULE
 from hf_decentral.optimizers.accum_adam import AccumAdam
 from hf_decentral.optimizers.export_guard import is_placeholder
@@ -162,6 +162,7 @@ class FsdpFiles(StockFiles):
             (folder / n).is_file() for n in OPTIMIZER_FILES[:2]
         )
         if self.reads_worker_files and all(self._handler.gather(is_unsharded)):
+            self._check_same_moments(folder)
             load = partial(self._load_unsharded_optimizer, folder, scheduler)
             run_on_all_ranks(self._handler.gather, load, describe_partly_loaded_checkpoint(folder))
         elif any(self._handler.gather(is_placeholder(folder / FSDP_OPTIMIZER))):
@@ -169,6 +170,19 @@ class FsdpFiles(StockFiles):
         else:
             self._check_on_each_disk(folder, FSDP_OPTIMIZER)
             load_stock()
+
+    def _check_same_moments(self, folder: Path) -> None:
+        """Refuse to leave gossip with other moments on each disk, as replicas would diverge. Collective."""
+        manifest, name = read_manifest(folder), OPTIMIZER_FILES[0]
+        if self._handler.replicas_differ or not has_differing_replicas(manifest):
+            return
+        checksum = (manifest.get("crc32", {}) | find_edited_files(folder)).get(name)
+        if len(set(self._handler.gather(checksum))) > 1:
+            raise CheckpointError(
+                f"each node has its own moments in {folder / name}",
+                "All-Reduce needs the same on all",
+                f"copy {name} from the first node to the others",
+            )
 
     def _load_unsharded_optimizer(self, folder: Path, scheduler: Any) -> None:
         optimizer = self._accelerator._optimizers[0]

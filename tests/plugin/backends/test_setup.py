@@ -1,6 +1,7 @@
 """How the backends form nodes, and which files they resume from when the job changes."""
 
 import re
+import shutil
 from datetime import timedelta
 
 import pytest
@@ -64,10 +65,22 @@ def resume_without_workers_files(root):
     folder = runs.enter_own_disk(root)
     for output in (folder, root):
         jobs.train(output, "FSDP2", **runs.SAVES, save_workers=False)
+    jobs.train(folder, "FSDP2", folder / "checkpoint-2")
+    with pytest.raises(CheckpointError, match=r"optimizer\.pt from the first node"):
+        jobs.train(folder, "FSDP2", folder / "checkpoint-2", **jobs.STOCK)
+    if torch.distributed.get_rank() == 0:
+        shutil.copy(folder / "checkpoint-2/optimizer.pt", root / "disk1/run/checkpoint-2")
+    torch.distributed.barrier()
     return [
         [jobs.train(output, "FSDP2", output / "checkpoint-2", **options) for options in ({}, jobs.STOCK)]
         for output in (folder, root)
     ]
+
+
+def leave_gossip_without_workers_files(root):
+    folder = runs.enter_own_disk(root)
+    jobs.train(folder, "ZeRO-2", **runs.SAVES, save_workers=False)
+    return jobs.train(folder, "ZeRO-2", folder / "checkpoint-2", **runs.INT4)
 
 
 def train_with_weight_penalty(folder, library):
@@ -113,6 +126,7 @@ def results(tmp_path_factory):
     cases = {"flat": (train_on_flat_mesh, {}), "timeouts": (read_mesh_timeouts, {})}
     cases |= {"adapter": (leave_gossip_with_an_adapter, {}), "copied": (resume_without_workers_files, {})}
     cases |= {f"{name} penalty": (train_with_weight_penalty, {"library": name}) for name in ("DDP", "FSDP2")}
+    cases["left"] = leave_gossip_without_workers_files, {}
     cases["scattered"] = leave_gossip_with_scattered_shards, {}
     return runs.run_on_nodes(
         2, root, cases | {name: (count_steps_in_moments, row) for name, row in RESUMES.items()}
@@ -140,6 +154,10 @@ def test_a_resume_that_finds_no_full_weights_is_refused(results):
 def test_fsdp_loads_the_saved_weights_from_separate_disks(results, name):
     for found, expected in results[name]:
         runs.assert_close(found, expected, 1e-7)
+
+
+def test_all_reduce_takes_one_disks_moments(results):
+    runs.assert_close(results["left"][0], results["left"][-1])
 
 
 def test_fsdp_keeps_the_gradient_of_a_weight_penalty(results):
