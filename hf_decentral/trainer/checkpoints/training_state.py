@@ -55,14 +55,14 @@ class TrainingStateFiles:
     def write_stock_files(self, original: Method, folder: Path) -> None:
         """Stand in for the Trainer's ``_save_optimizer_and_scheduler``."""
         trainer, files = self._trainer, self._files
-        keeps_fsdp_files = self._may_move and files.is_scattered
-        if self._writer and files.replaces_optimizer_files and not keeps_fsdp_files:
+        keeps_stock_files = self._may_move and files.is_scattered
+        if self._writer and files.replaces_optimizer_files and not keeps_stock_files:
             self._replace_library_files(self._writer, folder)
         elif self.gathers_later:
             self._lacks_optimizer = True
             self._write_schedule(folder)
         else:
-            shrinks = self._writer and not saving.saves_workers(trainer.args) and not keeps_fsdp_files
+            shrinks = self._writer and not saving.saves_workers(trainer.args) and not keeps_stock_files
             with ExitStack() as stack:
                 for optimizer in (handle.optimizer for handle in trainer.plugin.handles if shrinks):
                     stack.enter_context(optimizer.register_state_dict_post_hook(self._drop_local_state))
