@@ -260,7 +260,6 @@ class TrainerAccumAdam(AccumAdam):
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Add a group of parameters, by default with decoupled weight decay."""
         param_group.setdefault(DECOUPLED, True)
-        allow_guarded_files()  # also a stock Trainer may resume with this optimizer
         super().add_param_group(param_group)
 
 

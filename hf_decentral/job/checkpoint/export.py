@@ -26,10 +26,10 @@ from hf_decentral.job.checkpoint.lagging_model import (
     read_exact_weights,
     read_weights_file,
 )
-from hf_decentral.job.checkpoint.sharded_export import ADAPTER_FILE, PEFT_PREFIX, get_peft_name, save_weights
+from hf_decentral.job.checkpoint.sharded_export import ADAPTER_FILE, PEFT_PREFIX, get_peft_name
 from hf_decentral.job.checkpoint.shards import place_shards, read_state
 from hf_decentral.job.checkpoint.snapshot import State
-from hf_decentral.job.checkpoint.state import drop_tied_duplicates, get_weights_filename
+from hf_decentral.job.checkpoint.state import drop_tied_duplicates, get_weights_filename, save_weights
 from hf_decentral.job.checkpoint.switch import Method, Switch
 from hf_decentral.optimizers import conversion
 from hf_decentral.optimizers.export_guard import allow_guarded_files, is_placeholder

@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from hf_decentral.job.checkpoint.disks import Gather
+from hf_decentral.job.checkpoint.file_sums import list_files
 from hf_decentral.job.checkpoint.folder import JIT_MARKER, OWN_PREFIX, REPLACED_SUFFIX, parse_file_rank
 from hf_decentral.job.checkpoint.user_files import MISSING_NOTE, RECEIVED_NOTE, read_note
 
@@ -18,7 +19,7 @@ from hf_decentral.job.checkpoint.user_files import MISSING_NOTE, RECEIVED_NOTE, 
 def list_shared_files(folder: Path) -> set[str]:
     """Return the files of a checkpoint, except this package's own and single ranks' random states."""
     with suppress(OSError):  # the script may be moving it
-        names = (path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.is_file())
+        names = list_files(folder)
         others = (
             n for n in names if not n.startswith((OWN_PREFIX, JIT_MARKER)) and parse_file_rank(n) is None
         )

@@ -9,7 +9,6 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import torch
-from safetensors.torch import save_file
 
 from hf_decentral.job.checkpoint import fsdp_format
 from hf_decentral.job.checkpoint.flat_shards import ENGINE_KEY
@@ -17,7 +16,7 @@ from hf_decentral.job.checkpoint.folder import LAYOUT, TRAINER_STATE, UnusableCh
 from hf_decentral.job.checkpoint.fsdp_format import MODEL, OPTIMIZER
 from hf_decentral.job.checkpoint.lagging_model import read_exact_weights, read_weights_file
 from hf_decentral.job.checkpoint.snapshot import State
-from hf_decentral.job.checkpoint.state import drop_tied_duplicates, get_weights_filename
+from hf_decentral.job.checkpoint.state import get_weights_filename, save_weights
 from hf_decentral.job.checkpoint.zero_format import ZeroWriter
 from hf_decentral.optimizers.export_guard import is_placeholder
 
@@ -63,11 +62,6 @@ def read_named_weights(folder: Path, number: int, keys: dict[str, str], is_train
                 dtype = max(saved.values(), key=torch.numel).dtype
                 found = kind.from_pretrained(folder, dtype=dtype).state_dict() | found
     return {key: found[first] for key, first in keys.items() if first in found}
-
-
-def save_weights(weights: State, path: Path) -> None:
-    """Write a safetensors file, with tied weights once."""
-    save_file(drop_tied_duplicates(weights), path, metadata={"format": "pt"})
 
 
 def join_model_shards(folder: Path, staged: Path) -> None:

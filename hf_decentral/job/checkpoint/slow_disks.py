@@ -56,13 +56,13 @@ class DiskBarrier:
         return gather(value)
 
     def _poll(self) -> None:
-        began = heard = time.monotonic()
+        began = last_beat = time.monotonic()
         arrivals, beats = self._add("arrivals", 1), 0
         while arrivals < self._expected:
             now = time.monotonic()
             if now - began > _BEAT_SECONDS and beats != (beats := self._add("beats")):
-                heard = now
-            if now - heard > _SILENCE_SECONDS or now - began > _LIMIT_SECONDS:
+                last_beat = now
+            if now - last_beat > _SILENCE_SECONDS or now - began > _LIMIT_SECONDS:
                 return
             if now - began > _NOTICE_SECONDS:
                 warn_once("Another process has been writing its checkpoint for minutes. This one waits.")

@@ -159,7 +159,7 @@ def _write_averaged_weights(
         for k, state in enumerate(weights):
             path = writer.path / get_weights_filename(k, safe_serialization)
             if safe_serialization:
-                save_file(drop_tied_duplicates(state), path, metadata={"format": "pt"})
+                save_weights(state, path)
             else:
                 torch.save(state, path)
 
@@ -184,6 +184,11 @@ def get_weights_filename(index: int, safetensors: bool) -> str:
     """Return the weights file name of prepared model number ``index``, as ``from_pretrained`` expects."""
     name = "model{}.safetensors" if safetensors else "pytorch_model{}.bin"
     return name.format(f"_{index}" if index else "")
+
+
+def save_weights(weights: State, path: Path) -> None:
+    """Write a safetensors file, with tied weights once."""
+    save_file(drop_tied_duplicates(weights), path, metadata={"format": "pt"})
 
 
 def drop_tied_duplicates(state: State) -> dict[str, torch.Tensor]:

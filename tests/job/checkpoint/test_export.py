@@ -9,6 +9,7 @@ import torch
 from safetensors.torch import load_file
 from torch.utils._pytree import tree_map_only
 
+from hf_decentral.errors import SettingsError
 from hf_decentral.job.checkpoint.export import export_checkpoint
 from hf_decentral.job.checkpoint.folder import MANIFEST, SHARDS, write_manifest
 from tests.trainer import runs
@@ -56,3 +57,9 @@ def test_the_shards_that_survived_a_machine_failure_are_joined(tmp_path):
     torch.testing.assert_close(
         torch.load(tmp_path / "stock/optimizer.pt")["state"], state["optimizer"]["state"]
     )
+
+
+def test_a_job_without_processes_is_refused_before_anything_is_written(tmp_path):
+    with pytest.raises(SettingsError, match="--processes"):
+        export_checkpoint(tmp_path / "checkpoint-1", tmp_path / "stock", processes=0)
+    assert not list(tmp_path.iterdir())
