@@ -12,7 +12,7 @@ from hf_decentral.job.config.strategy import split_topology_and_switch_step
 from hf_decentral.plugin.ddp_backend import build_ddp_kwargs
 from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
-from hf_decentral.sync.handlers.base import SyncConfig
+from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.handlers.switch import (
     GossipThenAllReduceHandler,
     build_gossip_phase,

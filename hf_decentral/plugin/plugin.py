@@ -44,7 +44,8 @@ from hf_decentral.plugin.wrapping import AcceleratorPatches
 from hf_decentral.sync.codecs.gradients.formats import PLAIN
 from hf_decentral.sync.gossip.registry import STATE_KEY
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
-from hf_decentral.sync.handlers.base import SyncConfig, SyncHandler, gather_from_all_ranks
+from hf_decentral.sync.handlers.base import SyncHandler, gather_from_all_ranks
+from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.replicas.presence import announce_worker
 from hf_decentral.topology.base import Topology
 from hf_decentral.utils.combinations import BETWEEN_NODES, ELASTIC, make_refusal

@@ -14,7 +14,7 @@ from hf_decentral.job.config.strategy import GPUS
 from hf_decentral.plugin.membership import Membership
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.gossip.averaging.rules import parse_per_parameter_rules
-from hf_decentral.sync.handlers.base import SyncConfig
+from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.replicas.handshake import check_same_on_all_workers
 from hf_decentral.sync.replicas.presence import check_all_workers_present
 from hf_decentral.sync.transport.places import get_hostname_and_node_rank

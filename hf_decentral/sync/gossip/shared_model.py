@@ -89,6 +89,10 @@ class SharedModel:
         model.residuals = Residuals(self.residuals.chunks, self.values, copies)
         return model
 
+    def gather_edited(self) -> set[int]:
+        """Return the indices of the parameters that the script edits on any worker. Collective."""
+        return set().union(*self._transport.gather(self.edits.list_edited()))
+
     def find_reusable_values(self, params: Sequence[Tensor], edited: Collection[int]) -> dict[int, Tensor]:
         """Return the values for a new model of ``params``, except those that are resized or ``edited``."""
         self.cache.write_back()

@@ -4,13 +4,14 @@
     network:             <-- fragment 1 -->        <-- fragment 2 -->                 <-- fragment 3 -->
 
 A fragment is applied at a fixed step, however early it has arrived, so timing never changes a result. Nothing
-here sends the whole model, except for parameters that the script itself has written.
+here sends the whole model, except for parameters that the script itself has written. ``model_swap.py`` puts
+the shared model into the parameters for an evaluation.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from copy import deepcopy
 from typing import Any
 
@@ -26,13 +27,14 @@ from hf_decentral.sync.gossip.averaging.stream import Turns, plan_whole_round
 from hf_decentral.sync.gossip.bucket import BucketTransfer, ParameterBuckets
 from hf_decentral.sync.gossip.exchange import WeightExchange
 from hf_decentral.sync.gossip.fragments import FragmentQueue
-from hf_decentral.sync.gossip.local_weights import LocalWeights, load_local_weights
+from hf_decentral.sync.gossip.local_weights import load_local_weights
 from hf_decentral.sync.gossip.machines import MachineGroups
+from hf_decentral.sync.gossip.model_swap import ModelSwap
 from hf_decentral.sync.gossip.outer_step import OuterStep
 from hf_decentral.sync.gossip.shared_model import SharedModel, find_differing, is_close_enough
 from hf_decentral.sync.gossip.step import GossipStep
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
-from hf_decentral.sync.replicas.parameters import get_params, to_local, view_with_worker_axis
+from hf_decentral.sync.replicas.parameters import get_params, to_local
 from hf_decentral.sync.transport.processes import gather_from_all_processes
 from hf_decentral.utils.log import warn_once
 
@@ -72,8 +74,7 @@ class Stream(WeightExchange):
         self._turns_taken = 0
         self._loaded: dict[str, Any] = {}  # from a checkpoint, until the parameters are known
         self._has_caught_up = False
-        self._shown = ExitStack()  # ends the context of show_common_model()
-        self._local: LocalWeights | None = None  # from show_until_next_step() to that step
+        self._swap: ModelSwap = ModelSwap(gossip)
 
     @property
     def _gain(self) -> float:
@@ -89,8 +90,8 @@ class Stream(WeightExchange):
             self.model.cache.write_back()
         self._gossip.reshard()
         with torch.inference_mode(False), torch.no_grad(), self._gossip.handle_peer_lost():
-            if self._local is not None:
-                self._take_up_local_weights(self._local)
+            if self._swap.awaits_step:
+                self._end_swap()
             params = self.get_buckets().list_untied_params()
             self._restore(params)
             yield params
@@ -101,13 +102,13 @@ class Stream(WeightExchange):
         """Restore the local weights, create the shared model if there is none, and set the update's gain."""
         self._gossip.start_postponed_exchange()
         with self._use_params(is_step=True) as params:
-            if self._local is not None and not self.can_show_until_next_step:
+            if self._swap.awaits_step and not self.can_show_until_next_step:
                 warn_once(
                     "The script has written or loaded weights over the shared model of streamed gossip, "
                     f"which lacked up to {self.lag_steps} steps. From now on that model catches up after "
                     "each epoch, evaluation and wait_for_everyone(), which takes time."
                 )
-            self._local = None
+            self._swap.reset()
             if self.model is not None:
                 self.model.edits.detect()
             elif len(self.machines) > 1:
@@ -194,12 +195,11 @@ class Stream(WeightExchange):
             self._rebuild(buckets.list_untied_params())
 
     def after_weights_load(self) -> None:
-        """Record that the script has loaded weights, so that those set aside do not overwrite them.
+        """Keep the weights that the script has loaded.
 
         If they are the shared model of a loaded checkpoint, put that checkpoint's local weights in place.
         """
-        if self._local is not None and self._local.is_set_aside:
-            self._local.has_loaded = True
+        self._swap.after_weights_load()
         load_local_weights(self._loaded.get("local", {}), self._list_optimized())
 
     def _list_optimized(self) -> list[Tensor]:
@@ -228,7 +228,7 @@ class Stream(WeightExchange):
         New, resized and edited parameters start from the workers' exact mean.
         """
         old = self.model
-        values = {} if old is None else old.find_reusable_values(params, self._gather_edited(old))
+        values = {} if old is None else old.find_reusable_values(params, old.gather_edited())
         for p in find_differing([p for k, p in enumerate(params) if k not in values], self._transport):
             consensus.average_over_workers_(p, self._transport)
         self.model = None
@@ -258,7 +258,7 @@ class Stream(WeightExchange):
 
     def catch_up(self) -> None:
         """Bring the shared model close to the workers' mean, by rounds that send every parameter."""
-        if self._is_changed_on_any_worker():
+        if self._swap.is_changed_on_any_worker():
             return
         self.rewrites += 1
         with self._slices.publish_on_exit(), self.use_local_weights(), self._use_params():
@@ -275,7 +275,7 @@ class Stream(WeightExchange):
 
     def preview_catch_up(self) -> None:
         """Catch up a copy of the shared model, and leave the weights and the fragments as they are."""
-        if self._is_changed_on_any_worker():
+        if self._swap.is_changed_on_any_worker():
             return
         with (
             self._slices.publish_on_exit(),
@@ -310,7 +310,7 @@ class Stream(WeightExchange):
     def show_common_model(self) -> Iterator[None]:
         """Return a context in which the parameters hold the shared model, and get their values back after."""
         # The parameters already hold the shared model, or the script's edits of it.
-        if self._gossip.is_suspended or self._is_changed_on_any_worker():
+        if self._gossip.is_suspended or self._swap.is_changed_on_any_worker():
             yield
             return
         model = self.model
@@ -319,74 +319,44 @@ class Stream(WeightExchange):
         if is_rebuilt:
             self._slices.publish()
         is_backed_up = self._slices.restores_slices and not self.is_showing
-        with closing(self._shown), ExitStack() as stack:  # closing ends the contexts alike after an error
+        # Closing ends the contexts alike after an error.
+        with closing(self._swap.context), ExitStack() as stack:
             stack.enter_context(self._slices.restore_on_exit())
             stack.enter_context(self.use_local_weights())
             with self._use_params() as params:
-                self._shown.push(stack.pop_all())  # only now, since _use_params() may close it
-                for weights, shared in self._iterate_shared_values(params):
-                    if not is_backed_up:
-                        self._shown.callback(weights.copy_, weights.to("cpu", copy=True))
-                    weights.copy_(shared)
+                self._swap.context.push(stack.pop_all())  # only now, since _use_params() may close it
+                self._swap.write_shared_model(self.model, params, back_up=not is_backed_up)
             self._slices.publish()
             yield
 
     def show_until_next_step(self) -> None:
-        """Put the shared model into the parameters until the next step, and set the local weights aside.
-
-        Parameters that the script edits get the workers' exact mean instead, and keep it.
-        """
-        if self._local is not None and all(gather_from_all_processes(self._transport, self.is_showing)):
+        """Put the shared model into the parameters until the next step, and back up the local weights."""
+        if self._swap.awaits_step and all(gather_from_all_processes(self._transport, self.is_showing)):
             return
         self.rewrites += 1
         with self._slices.publish_on_exit(), self._use_params() as params:
-            self._local = None
-            edited = set(range(len(params)))
-            if self.model is not None:
-                self.model.edits.detect()
-                edited = self._gather_edited(self.model)
-            if edited:
-                for weights, mean in self._iterate_shared_values([params[k] for k in sorted(edited)]):
-                    weights.copy_(mean)
-            if self.model is not None:
-                if any(self._transport.gather_in_shard_group(bool(edited))):
-                    self._slices.publish()
-                self._slices.set_aside()
-                self._local = LocalWeights(self.model, skipped=edited)
-                self._local.set_aside()
+            self._swap.show_until_next_step(self.model, params)
 
     @property
     def is_showing(self) -> bool:
         """Whether the parameters still hold what :meth:`show_until_next_step` gave them."""
-        return self._local is not None and self._local.is_set_aside
+        return self._swap.is_showing
 
-    @contextmanager
-    def use_local_weights(self) -> Iterator[None]:
+    def use_local_weights(self) -> AbstractContextManager[None]:
         """Return a context in which the local weights replace the model of :meth:`show_until_next_step`."""
-        model, local = self.model, self._local if self.is_showing else None
-        if local is not None:
-            self._gossip.reshard()
-            local.restore()
-        yield
-        if local is not None and self.model is model:
-            self._gossip.reshard()
-            local.set_aside()
+        return self._swap.use_local_weights(lambda: self.model)
 
     def restore_local_weights(self) -> None:
         """Give the parameters this worker's weights back, if they hold the shared model."""
-        self._shown.close()
-        if self._local is not None and self._local.is_set_aside:
-            self._gossip.reshard()
+        self._swap.context.close()
+        if self.is_showing:
             self.rewrites += 1
-            self._local.restore()
-            self._local.accept_writes()
-            self._slices.restore()
+            self._swap.restore()
 
-    def _take_up_local_weights(self, local: LocalWeights) -> None:
+    def _end_swap(self) -> None:
         """Restore the local weights, or start again from a model that the script has loaded. Collective."""
         self.restore_local_weights()
-        gathered = gather_from_all_processes(self._transport, (local.was_written, local.is_replaced))
-        was_written, is_replaced = map(any, zip(*gathered, strict=True))
+        was_written, is_replaced = self._swap.gather_writes()
         if was_written:  # each such write would lose the progress that the shared model lacks
             self.can_show_until_next_step = False
         if is_replaced:
@@ -405,49 +375,17 @@ class Stream(WeightExchange):
 
     def is_shown_model_changed(self) -> bool:
         """Return whether the script has written or converted weights since :meth:`show_until_next_step`."""
-        return self._local is not None and self.is_showing and bool(self._local.find_written())
-
-    def _is_changed_on_any_worker(self) -> bool:
-        """Return whether the script has overwritten the shown shared model on any worker. Collective.
-
-        Callers must then leave the weights as they are.
-        """
-        return self._local is not None and any(
-            gather_from_all_processes(self._transport, self.is_shown_model_changed())
-        )
+        return self._swap.is_changed()
 
     def end_training(self) -> None:
         """Catch up, and give every worker the shared model for good."""
         self.restore_local_weights()
         self.catch_up()
         with self._use_params() as params:
-            for weights, shared in self._iterate_shared_values(params):
-                weights.copy_(shared)
+            self._swap.write_shared_model(self.model, params)
         # The script may write the weights next, as when it loads its best checkpoint.
-        self.model = self._local = None
-
-    def _iterate_shared_values(self, params: Sequence[Tensor]) -> Iterator[tuple[Tensor, Tensor]]:
-        """Yield the weights that differ between the workers, each with the values that all are to have."""
-        shared: dict[int, Tensor] = {}
-        edited: set[int] = set()
-        if (model := self.model) is not None:
-            model.edits.detect()
-            edited = {id(model.params[k]) for k in self._gather_edited(model)}
-            shared = {id(p): z for p, z in zip(model.params, model.shown_values, strict=True)}
-        for p in find_differing(params, self._transport):
-            weights = view_with_worker_axis(p, self._transport)
-            if id(p) in shared and id(p) not in edited:
-                yield weights, shared[id(p)]
-                continue
-            if id(p) in edited and not self._transport.local[0]:
-                warn_once(
-                    "The script changes weights between steps, which the shared model of streamed gossip "
-                    "follows only slowly. So each evaluation and checkpoint sends those weights in full."
-                )
-            yield weights, self._transport.average_(weights.clone(memory_format=torch.contiguous_format))
-
-    def _gather_edited(self, model: SharedModel) -> set[int]:
-        return set().union(*self._transport.gather(model.edits.list_edited()))
+        self.model = None
+        self._swap.reset()
 
     # ---- checkpoints ----
 
@@ -457,8 +395,8 @@ class Stream(WeightExchange):
         A state for all workers has neither, since gossip then restarts from the saved weights.
         """
         state = {} if is_for_all_workers else self._collect_state()
-        if state and self._local is not None and self.is_showing:
-            state["local"] = self._local.state_dict(self._list_optimized())
+        if state and self.is_showing:
+            state["local"] = self._swap.state_dict(self._list_optimized())
         return {"combined": False, "schedule": {}, "states": [state], "under_way": {}}
 
     def _collect_state(self) -> dict[str, Any]:
@@ -478,7 +416,8 @@ class Stream(WeightExchange):
         if not is_stream(before):
             raise checkpoint_mismatch_error(f"averaging {before!r}", f"averaging {now!r}")
         self._gossip.discard_exchange()
-        self.model = self._local = None
+        self.model = None
+        self._swap.reset()
         self._loaded = deepcopy(dict((state.get("states") or [{}])[0]))
         saved_turns = build(before).stream, self._loaded.get("owners", 0)
         if self._loaded and saved_turns != (self.schedule, self.machines.owners):

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import weakref
-import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from dataclasses import dataclass
 from statistics import fmean
 from typing import TYPE_CHECKING, Any
 
@@ -19,11 +17,12 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.errors import DecentralizedError
-from hf_decentral.sync.codecs.gradients.formats import resolve_look_ahead_setting
 from hf_decentral.sync.gossip import registry
 from hf_decentral.sync.gossip.averaging.rules import mark_ddp_ignored_tensors
+from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.handlers.state import RunState
 from hf_decentral.sync.handlers.tally import StepStatistics, TrafficCounters
+from hf_decentral.sync.handlers.traffic import TrafficTotal, count_remote_bytes
 from hf_decentral.sync.replicas import replicas
 from hf_decentral.sync.replicas.parameters import (
     find_trained_models,
@@ -46,57 +45,12 @@ from hf_decentral.sync.transport.script_totals import script_collectives
 from hf_decentral.sync.transport.stopwatch import Stopwatch
 from hf_decentral.topology.base import Hosts
 from hf_decentral.utils.combinations import ELASTIC, make_refusal
-from hf_decentral.utils.network import COMM_TIMEOUT
 
 if TYPE_CHECKING:
-    from torch.distributed.device_mesh import DeviceMesh
-
     from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
     from hf_decentral.sync.allreduce.reducer.join import NodeJoin
     from hf_decentral.sync.gossip.handle import Gossip
     from hf_decentral.sync.transport.nodes import Node
-
-
-@dataclass(frozen=True)
-class SyncConfig:
-    """The settings of a :class:`SyncHandler`: the number of workers, and the communication options that
-    gossip and All-Reduce have in common.
-    """
-
-    workers: int
-    averaging: str = "plain"
-    hosts: Hosts = None
-    comm_timeout: float = COMM_TIMEOUT
-    bucket_mb: float = 4.0
-    mesh: DeviceMesh | None = None
-    look_ahead: float | None = None
-
-    @property
-    def look_ahead_share(self) -> float:
-        """The setting ``look_ahead``, or the default of the averaging."""
-        return resolve_look_ahead_setting(self.averaging, self.look_ahead)
-
-    def list_shared_settings(self, topology: str) -> dict[str, str]:
-        """Return what must be equal on all hosts of any run, by its name in error messages."""
-        share = str(self.look_ahead_share)
-        return {"the topology": topology, "the averaging": self.averaging, "look_ahead": share}
-
-
-class _CumulativeTrafficCounter:
-    """A cumulative total of one attribute, such as ``sent_bytes``, over a changing set of objects; what a
-    dropped object has counted stays in the total.
-    """
-
-    def __init__(self, counter: str) -> None:
-        self._counter, self._kept = counter, 0.0
-        self._included: weakref.WeakKeyDictionary[object, float] = weakref.WeakKeyDictionary()
-
-    def get_total(self, senders: Sequence[object]) -> float:
-        return self._kept + float(sum(getattr(s, self._counter) - self._included.get(s, 0) for s in senders))
-
-    def keep_totals_of_removed_senders(self, senders: Sequence[object]) -> None:
-        self._kept = self.get_total(senders)
-        self._included.update({sender: getattr(sender, self._counter) for sender in senders})
 
 
 class SyncHandler:
@@ -135,8 +89,8 @@ class SyncHandler:
         self._step_hooks: list[RemovableHandle] = []
         self._reducers: weakref.WeakKeyDictionary[nn.Module, QuantizedAllReduce] = weakref.WeakKeyDictionary()
         self._transport: ProcessTransport | None = None
-        self._sent = _CumulativeTrafficCounter("sent_bytes")
-        self._waited = _CumulativeTrafficCounter("waited_seconds")
+        self._sent = TrafficTotal("sent_bytes")
+        self._waited = TrafficTotal("waited_seconds")
 
     @property
     def uses_stock_all_reduce(self) -> bool:
@@ -363,14 +317,8 @@ class SyncHandler:
         for the report at the end of the run.
         """
         remote, workers = self.tally.remote or (), self.config.workers
-        every = (self._transport, *(handle.transport for handle in self.handles))
-        transports = [own for own in every if isinstance(own, ProcessTransport)]
-        # On a transport between nodes, every peer is remote.
-        peers = [
-            (own, k) for own in transports for k in (remote if own.workers == workers else range(own.workers))
-        ]
-        averaged = sum(own.averaged_to[k] for own, k in peers)
-        sent = averaged + sum(own.sent_to[k] for own, k in peers)
+        transports = (self._transport, *(handle.transport for handle in self.handles))
+        sent, averaged = count_remote_bytes(transports, remote, workers)
         waited = self.waited_seconds + self.stopwatch.seconds
         waited += 0.0 if self._transport is None else self._transport.waited_seconds
         return TrafficCounters(
@@ -426,20 +374,8 @@ class SyncHandler:
             for optimizer in filter(self.keeps_replicas_equal, self.optimizers)
             for p in get_trainable_shards(optimizer)
         )
-        params = {str(index): p for index, p in enumerate(trained)}
         shard = 0 if self.config.mesh is None else int(self.config.mesh.mesh.min())
-        fingerprints = replicas.compute_param_fingerprints(params.values())
-        digests = self.gather((shard, zlib.crc32(fingerprints.numpy().tobytes())))
-        if len(set(digests)) == len(dict(digests)):  # one for each shard: the usual case, in one message
-            return []
-        every = self.gather((shard, fingerprints))
-        first = dict(reversed(every))
-        found = [
-            k
-            for k, (part, own) in enumerate(every)
-            if replicas.find_replica_drift(params, [first[part], own])
-        ]
-        if found:
+        if found := replicas.find_drifted_ranks(trained, shard, self.gather):
             self.request_replica_check()
         return found
 

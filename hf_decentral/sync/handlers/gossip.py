@@ -16,7 +16,8 @@ from hf_decentral.sync.gossip import consensus, registry, stopping
 from hf_decentral.sync.gossip.attach import decentralize
 from hf_decentral.sync.gossip.averaging import rules
 from hf_decentral.sync.gossip.handle import Gossip
-from hf_decentral.sync.handlers.base import SyncConfig, SyncHandler
+from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.handlers.gathered_loss import watch_for_gathered_loss
 from hf_decentral.sync.replicas.initial_weights import get_named_tensors, synchronize_over_transport
 from hf_decentral.sync.replicas.local_tensors import is_worker_local

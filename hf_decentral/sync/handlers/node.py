@@ -15,7 +15,7 @@ from hf_decentral.sync.allreduce.reducer.join import NodeJoin, announce_collecti
 from hf_decentral.sync.allreduce.reducer.wrapper import name_feature_of_torch_reducer
 from hf_decentral.sync.gossip.ddp_node.moments import is_elementwise
 from hf_decentral.sync.gossip.ddp_node.slices import DDPSlices
-from hf_decentral.sync.handlers.base import SyncConfig
+from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.handlers.gossip import GossipHandler
 from hf_decentral.sync.transport.nodes import Node, find_nodes
 from hf_decentral.sync.transport.spare import open_transport_between_nodes

@@ -19,7 +19,7 @@ from hf_decentral.sync.gossip import consensus, registry
 from hf_decentral.sync.gossip.attach import gossip
 from hf_decentral.sync.gossip.handle import Gossip
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
-from hf_decentral.sync.handlers.base import SyncConfig
+from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.handlers.gossip import GossipHandler
 from hf_decentral.topology.base import Hosts, Topology
 

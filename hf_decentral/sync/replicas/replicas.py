@@ -8,8 +8,9 @@ left out, and nothing is checked under ``join_uneven_inputs``.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Mapping, Sequence
-from typing import NamedTuple
+import zlib
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -77,6 +78,22 @@ def find_replica_drift(params: Mapping[str, Tensor], fingerprints: Sequence[Tens
     largest = dict(zip(params, distances.amax(0).tolist(), strict=True))
     worst = max(largest, key=largest.__getitem__)
     return ReplicaDrift(replicas, [name for name in largest if largest[name] > 0], worst, largest[worst])
+
+
+def find_drifted_ranks(params: Iterable[Tensor], shard: int, gather: Callable[[Any], list[Any]]) -> list[int]:
+    """Return the ranks whose parameters differ from those of the first rank with that shard. Collective."""
+    named = {str(index): p for index, p in enumerate(params)}
+    fingerprints = compute_param_fingerprints(named.values())
+    digests = gather((shard, zlib.crc32(fingerprints.numpy().tobytes())))
+    if len(set(digests)) == len(dict(digests)):  # one for each shard: the usual case, in one message
+        return []
+    gathered = gather((shard, fingerprints))
+    first = dict(reversed(gathered))
+    return [
+        rank
+        for rank, (its_shard, its_fingerprints) in enumerate(gathered)
+        if find_replica_drift(named, [first[its_shard], its_fingerprints])
+    ]
 
 
 def warn_replicas_resynchronized(

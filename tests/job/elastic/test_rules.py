@@ -23,7 +23,7 @@ from hf_decentral.job.elastic.configs import describe_model_configs
 from hf_decentral.plugin.dealing import shard_dataset
 from hf_decentral.plugin.elastic import make_elastic_handler
 from hf_decentral.plugin.loop import iterate_step_batches
-from hf_decentral.sync.handlers.base import SyncConfig
+from hf_decentral.sync.handlers.config import SyncConfig
 
 OLD, NEW = [4, 4, "group"], [5, 5, "group"]
 STORES = [f"192.0.2.{slot}:1" for slot in range(3)]

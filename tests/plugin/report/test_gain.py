@@ -11,7 +11,7 @@ from transformers import TrainerCallback
 from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.plugin.elastic import ElasticRunLifecycle, make_elastic_handler
 from hf_decentral.sync.handlers import job_clock, tally
-from hf_decentral.sync.handlers.base import SyncConfig
+from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.handlers.job_clock import JobClock, Lap, estimate_pass_seconds
 from tests.job.elastic import hosts
 from tests.job.elastic.loops import Model, prepared, take_step

@@ -28,7 +28,8 @@ from hf_decentral.plugin.report.start_line import describe_loop_optimizer, descr
 from hf_decentral.script_patches import plain_loop
 from hf_decentral.sync.allreduce import reduction
 from hf_decentral.sync.codecs.gradients.formats import build_format
-from hf_decentral.sync.handlers.base import SyncConfig, SyncHandler
+from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.handlers.job_clock import JobTimes
 from hf_decentral.sync.handlers.tally import HostFaultCounts, TrainingTotals
 from hf_decentral.sync.transport.collectives import WorkerPosition

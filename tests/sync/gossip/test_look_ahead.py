@@ -14,7 +14,7 @@ from hf_decentral.errors import SettingsError
 from hf_decentral.sync.allreduce import offsets
 from hf_decentral.sync.allreduce.look_ahead import OFFSET, LookAhead
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
-from hf_decentral.sync.handlers.base import SyncConfig
+from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.utils.log import warn_once
 from tests.operations import Operations
 

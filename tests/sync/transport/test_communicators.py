@@ -15,7 +15,8 @@ from torch.nn.parallel import DistributedDataParallel
 from hf_decentral import decentralize, gossip
 from hf_decentral.errors import MismatchError
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
-from hf_decentral.sync.handlers.base import SyncConfig, SyncHandler
+from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.transport import ProcessTransport
 from tests.launch.rig import Machines, needs_namespaces
 from tests.processes import run

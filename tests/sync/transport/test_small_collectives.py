@@ -17,7 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.testing import assert_close
 
 from hf_decentral.plugin.sync_config import check_workers_agree
-from hf_decentral.sync.handlers.base import SyncConfig
+from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.transport import frames, interception, messages
 from hf_decentral.sync.transport.lost import is_connection_error
 from hf_decentral.sync.transport.script_totals import script_collectives
