@@ -12,8 +12,7 @@ COMMANDS = [
     for line in block.replace("\\\n", " ").splitlines()
 ]
 LAUNCHES = [words for words in COMMANDS if words[:2] == ["accelerate", "launch"]]
-# These runs take few steps, and each of their processes would compute a checksum of all 8,192 samples.
-EXAMPLE = (ROOT / "scripts/examples/train.py").read_text().replace("make_rows(8192", "make_rows(1024")
+EXAMPLE = (ROOT / "scripts/examples/train.py").read_text()
 SHARDS_ON_CPUS = f"""
 import os, sys
 os.environ["DS_ACCELERATOR"] = "cpu"

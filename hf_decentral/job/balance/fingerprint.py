@@ -179,14 +179,14 @@ class _Checksum:
         if isinstance(value, bytes):
             self.state.update(value)
             self.cost += len(value)
+        elif isinstance(value, Tensor):
+            self.add(b"%d," % compute_tensor_checksum(value))
+            self.cost += value.numel() * value.itemsize + 9 * _OBJECT_BYTES
         elif isinstance(value, str | PurePath):
             text = str(value)
             self.add((PurePath(text).name if _PATH.fullmatch(text) else text).encode(errors="replace"))
         elif isinstance(value, Number):
             self.add(f"{value},".encode())
-        elif isinstance(value, Tensor):
-            self.add(compute_tensor_checksum(value))
-            self.cost += value.numel() * value.itemsize + 8 * _OBJECT_BYTES
         elif isinstance(value, np.ndarray):
             self.add(value.tolist() if value.dtype.kind in "OUT" else value.tobytes())
         elif isinstance(value, pa.Table):

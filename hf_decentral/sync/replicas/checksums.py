@@ -4,11 +4,23 @@ from __future__ import annotations
 
 import torch
 import xxhash
-from torch import Tensor
+from torch import Tensor, nn
 
 from hf_decentral.sync.transport.link.chunks import split_into_views
 
-_PIECE_BYTES = 1 << 20  # the most that is copied from a GPU at once
+_CHUNK_BYTES = 1 << 20  # the most that is copied from a GPU at once
+_NUMPY_DTYPES = frozenset(
+    (
+        torch.bool,
+        torch.uint8,
+        torch.int16,
+        torch.int32,
+        torch.int64,
+        torch.float16,
+        torch.float32,
+        torch.float64,
+    )
+)
 
 
 def compute_tensor_checksum(tensor: Tensor) -> int:
@@ -16,12 +28,20 @@ def compute_tensor_checksum(tensor: Tensor) -> int:
 
     Of a DTensor it covers the local shard. It detects accidents, not forgery.
     """
+    if _is_contiguous_array(tensor):  # for a data set's small tensors, the views below cost more than hashing
+        return xxhash.xxh3_64_intdigest(tensor.numpy(force=True).data) >> 1
     checksum = xxhash.xxh3_64()
     for plain in list_plain_tensors(tensor):
-        for piece in split_into_views(plain, _PIECE_BYTES):
-            dense = piece.cpu().resolve_conj().resolve_neg().contiguous()
+        for chunk in split_into_views(plain, _CHUNK_BYTES):
+            dense = chunk.cpu().resolve_conj().resolve_neg().contiguous()
             checksum.update(dense.as_strided((dense.numel(),), (1,)).view(torch.uint8).numpy().data)
     return checksum.intdigest() >> 1
+
+
+def _is_contiguous_array(tensor: Tensor) -> bool:
+    """Return whether NumPy can read a tensor's values from its memory, in their order."""
+    is_ordinary = type(tensor) in (Tensor, nn.Parameter) and tensor.layout is torch.strided
+    return is_ordinary and tensor.is_cpu and tensor.dtype in _NUMPY_DTYPES and tensor.is_contiguous()
 
 
 def list_plain_tensors(tensor: Tensor) -> list[Tensor]:

@@ -4,6 +4,7 @@ import queue
 
 import pytest
 import torch
+import xxhash
 
 from hf_decentral.sync.replicas import checksums, progress
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum as checksum
@@ -18,9 +19,15 @@ def test_a_checksum_depends_on_values_and_their_order_but_not_on_strides(dtype, 
     values = torch.arange(120.0).view(4, 30)
     tensor = values.to(getattr(torch, dtype))
     whole = checksum(tensor)
-    monkeypatch.setattr(checksums, "_PIECE_BYTES", 16)
+    monkeypatch.setattr(checksums, "_CHUNK_BYTES", 16)
     assert checksum(tensor.t().contiguous().t()) == whole != checksum(values.flip(0).to(tensor.dtype))
     assert checksum(tensor[0, 0]) == checksum(tensor[:1, 0]) != checksum(tensor[0, 1])
+
+
+def test_a_contiguous_tensor_is_hashed_without_views_to_the_value_that_checkpoints_store(monkeypatch):
+    monkeypatch.delattr(checksums, "split_into_views")
+    samples = torch.arange(12, dtype=torch.uint8).view(3, 4)
+    assert checksum(samples[1]) == xxhash.xxh3_64_intdigest(bytes([4, 5, 6, 7])) >> 1
 
 
 def test_unusual_tensors_have_checksums():
