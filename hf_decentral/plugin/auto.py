@@ -480,13 +480,17 @@ class TopologyChooser:
         return self._hosts
 
     def _set_chosen_topology(self, choice: AutoTopologyChoice) -> None:
-        if self.chosen is None:  # a stream's new period continues the report's totals
+        is_first_choice = self.chosen is None
+        if is_first_choice:  # a stream's new period continues the report's totals
             self.on_choice()
         self.chosen = choice
         for trial in self._trials:
             trial.stop_timing()
         if self._first:
             print_status(f"topology auto: {choice.topology}, {choice.averaging} averaging: {choice.why}")
+            will_save = self._state.saves_after_failure and is_stream(choice.averaging)
+            if is_first_choice and self._state.machines.num_hosts > 1 and not will_save:
+                print_status("this run writes no checkpoint when a machine fails, so save regularly")
 
 
 def _describe_workers_per_host(hosts: Sequence[int]) -> str:

@@ -365,6 +365,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
 
         Trainable parameters and floating-point buffers are averaged. On exit each worker's own values are
         restored exactly, so writes inside the context are lost. Under All-Reduce it does nothing.
+        Under streamed gossip, which ``auto`` may choose, the lagging shared model stands in for the mean.
 
         Raises:
             ParameterError: this model was not prepared.

@@ -76,7 +76,7 @@ def test_a_machine_fails_in_an_evaluation_a_step_and_the_catch_up_and_the_other_
         first, other = two.launch_all("--optim accumadam --balance equal train.py")
         step, saved = kill_other_and_read(two, first, other)
         local, chosen, _ = torch.load(alpha / "13.pt")
-        assert step == 13 and chosen.startswith("stream(")
+        assert step == 13 and chosen.startswith("stream(") and "writes no checkpoint" not in first.output
         assert torch.equal(saved, local), "the shared model, which was being evaluated, lags behind"
 
         first, other = paste_resume_line(two, 0, first)

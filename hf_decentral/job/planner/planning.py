@@ -307,8 +307,6 @@ def recommend_gossip(job: Job) -> Recommendation:
             "step, overlapped with compute, and each matrix has its turn every "
             f"{schedule.steps_between_turns} steps. "
         )
-    else:
-        why += "This gossip writes no checkpoint when a machine fails, so save regularly. "
     why += f"Expect about {row.steps_to_same_loss:.2f} times the steps for All-Reduce's loss"
     tuned = replace(job, is_fine_tuning=True).estimate_step_ratio(row.topology, row.codec)
     if tuned < row.steps_to_same_loss:  # a run does not know whether its model is pretrained

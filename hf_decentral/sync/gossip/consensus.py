@@ -216,7 +216,7 @@ def averaged(model: nn.Module) -> Iterator[nn.Module]:
 
     All floating-point parameters and buffers that differ between workers are averaged, including untrained
     ones such as an EMA copy. On exit each worker gets its own values back, bit for bit; anything written
-    inside the context is lost. Under streamed gossip, the shared model stands in for the mean.
+    inside the context is lost. Under streamed gossip, the lagging shared model stands in for the mean.
     """
     fsdp_modules = find_fsdp_modules(model)
     reshard_fsdp_modules(fsdp_modules)

@@ -99,7 +99,10 @@ class Gossip(GossipStep):
         )
 
     def averaged(self, model: nn.Module) -> AbstractContextManager[nn.Module]:
-        """Return a context in which the model holds the mean of all workers. Collective."""
+        """Return a context in which the model holds the mean of all workers. Collective.
+
+        Under streamed gossip, the lagging shared model stands in for the mean.
+        """
         return consensus.averaged(model)
 
     @torch.no_grad()

@@ -233,7 +233,10 @@ class SyncHandler:
         return True
 
     def averaged(self, model: nn.Module) -> AbstractContextManager[nn.Module]:
-        """Return a context in which the model holds the mean of all workers. Collective."""
+        """Return a context in which the model holds the mean of all workers. Collective.
+
+        Under streamed gossip, the lagging shared model stands in for the mean.
+        """
         return nullcontext(model)
 
     def try_showing_common_model(self, may_be_last: bool) -> bool:

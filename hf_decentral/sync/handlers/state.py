@@ -96,6 +96,7 @@ class RunState:
         planned_steps: the run's length, or 0 if it is unknown.
         differences: phrases for how the machines differ, by "script", "data" and "arguments".
         has_other_data: whether all workers know that the machines' data differ, which rules out balancing.
+        saves_after_failure: whether a Trainer is ready to write a checkpoint if another machine fails.
     """
 
     machines: Machines = Machines()
@@ -111,6 +112,7 @@ class RunState:
     planned_steps: int = 0
     differences: dict[str, list[str]] = field(default_factory=dict)
     has_other_data: bool = False
+    saves_after_failure: bool = False
     stock: StockJob = StockJob()
     looks_ahead: bool = True  # by default, in other formats than split
 

@@ -138,6 +138,8 @@ class LastStepRescuer:
                     (trainer, "_load_best_model", self._load_best_model),
                 ):
                     stack.enter_context(_wrap(owner, name, wrapper))
+                state = trainer.plugin.handler.state
+                stack.enter_context(temporarily_set_attributes(state, saves_after_failure=True))
                 threading.Thread(target=self._save_on_request, name="rescue", daemon=True).start()
                 stack.callback(self._stop_watching)
             try:
