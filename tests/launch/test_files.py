@@ -14,7 +14,10 @@ SHARDED = CONFIGS / "sharded_workers.yaml"
 
 
 def test_every_launch_file_gives_its_variables_and_settings(tmp_path):
-    for path in CONFIGS.glob("*.yaml"):
+    zero = CONFIGS / "auto_deepspeed.yaml"
+    with pytest.raises(SettingsError, match="start this file with `accelerate launch`"):
+        config_file.read_accelerate_variables(str(zero))
+    for path in set(CONFIGS.glob("*.yaml")) - {zero}:
         assert "ACCELERATE_MIXED_PRECISION" in config_file.read_accelerate_variables(str(path))
     found = config_file.read_accelerate_variables(str(SHARDED))
     assert (found["FSDP_VERSION"], found["FSDP_STATE_DICT_TYPE"]) == ("2", "FULL_STATE_DICT")

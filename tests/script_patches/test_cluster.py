@@ -3,6 +3,7 @@
 import re
 
 import pytest
+import yaml
 from safetensors.torch import load_file
 
 from hf_decentral.job.config.sources import resolve_settings
@@ -75,6 +76,7 @@ def test_the_guide_trains_on_two_nodes_of_two_workers(tmp_path):
         assert [node.end() for node in nodes] == [0, 0], nodes[0].output + nodes[1].output
     output = nodes[0].output
     assert "still waiting for node 1 (workers 2, 3)" in output and "still waiting" not in nodes[1].output
+    assert output.count("writes no checkpoint when a machine fails") == 1
     start, report = read_blocks(PAGE, "text")
     for line in (*start.splitlines(), *report.splitlines()):
         for phrase in re.split(r"\.\.\.|[\d.]+(?: m?s| [kM]B|%)?", line):
@@ -91,16 +93,15 @@ def test_the_guide_trains_on_two_nodes_of_two_workers(tmp_path):
 @needs_fsdp_on_cpus
 @pytest.mark.processes
 @pytest.mark.parametrize("block", [FSDP_BLOCK, DEEPSPEED_BLOCK], ids=["fsdp", "deepspeed"])
-def test_the_guide_trains_sharded_jobs(tmp_path, block):
+def test_the_shipped_files_train_sharded_jobs(tmp_path, block):
     script = EXAMPLE.replace(
         "    trainer.train(", "    print(trainer.accelerator.distributed_type)\n    trainer.train("
     )
-    file = DDP_FILE.replace("distributed_type: MULTI_GPU\n", block)
+    file = (ROOT / f"accelerate_configs/auto_{block.split()[1].lower()}.yaml").read_text()
+    file = file.replace("num_processes: 8", "num_processes: 4")
     with Machines(tmp_path) as machines:
         nodes = [
-            start_node(
-                machines, node, SHARDS_ON_CPUS + script, TWO_LINES, [*words, "--max_steps=13"], file=file
-            )
+            start_node(machines, node, SHARDS_ON_CPUS + script, "", [*words, "--max_steps=13"], file=file)
             for node, words in enumerate(LAUNCHES)
         ]
         assert [node.end() for node in nodes] == [0, 0], nodes[0].output + nodes[1].output
@@ -171,6 +172,15 @@ def test_a_node_that_attaches_the_plugin_late_trains_with_the_others(tmp_path):
         assert [node.end() for node in nodes] == [0, 0], nodes[0].output + nodes[1].output
     assert "still waiting for node 1" in nodes[0].output
     assert nodes[0].expect("weights .*") == nodes[1].expect("weights .*")
+
+
+@pytest.mark.parametrize(
+    ("library", "block"), [("ddp", ""), ("fsdp", FSDP_BLOCK), ("deepspeed", DEEPSPEED_BLOCK)]
+)
+def test_the_shipped_files_have_the_guides_settings(library, block):
+    shipped = yaml.safe_load((ROOT / f"accelerate_configs/auto_{library}.yaml").read_text())
+    shown = yaml.safe_load(DDP_FILE + block + TWO_LINES)
+    assert {name for name in shown if shown[name] != shipped[name]} <= {"num_processes", "mixed_precision"}
 
 
 def test_the_readme_has_the_same_two_lines():

@@ -74,7 +74,8 @@ def test_launch_files_are_ones_that_accelerate_accepts(path: Path) -> None:
     config = load_config_from_file(str(path))
     assert config.num_processes % config.num_machines == 0
     # Anything but MULTI_GPU starts a single process on a machine without GPU, and says nothing.
-    kind = "FSDP" if path.stem == "sharded_workers" else "MULTI_GPU"
+    sharded = {"sharded_workers": "FSDP", "auto_fsdp": "FSDP", "auto_deepspeed": "DEEPSPEED"}
+    kind = sharded.get(path.stem, "MULTI_GPU")
     assert config.distributed_type == kind and config.use_cpu == (path.stem == "cpu_one_host")
 
 

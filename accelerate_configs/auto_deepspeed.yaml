@@ -1,0 +1,25 @@
+# A ZeRO-3 job on 2 nodes with 4 GPUs each. Each node is one worker, and the run chooses its gossip for the link.
+# Copy this file to both nodes, set machine_rank to 0 and 1, and main_process_ip to the address of node 0.
+# Start it with `accelerate launch`, and give the script `--optim accumadam`; see docs/cluster.md.
+compute_environment: LOCAL_MACHINE
+distributed_type: DEEPSPEED
+num_machines: 2
+num_processes: 8
+machine_rank: 0
+main_process_ip: 192.0.2.1    # replace it
+main_process_port: 29500
+main_training_function: main
+mixed_precision: bf16
+downcast_bf16: 'no'
+rdzv_backend: static
+same_network: true
+use_cpu: false
+gpu_ids: all
+deepspeed_config:
+  deepspeed_multinode_launcher: standard
+  zero_stage: 3
+  zero3_save_16bit_model: true            # or a Trainer writes no model.safetensors
+# Where hf-decentral is installed, these settings apply to any script that is launched with this file. They are
+# under mpirun_config because Accelerate has no section for other packages.
+mpirun_config:
+  decentral_topology: auto
