@@ -17,7 +17,7 @@ from safetensors.torch import load_file
 from transformers import GPT2Config, GPT2LMHeadModel
 
 from tests import warm
-from tests.manual import find_example, read_blocks
+from tests.manual import find_example, read_blocks, read_page
 from tests.plugin.loops import accelerator
 from tests.processes import run
 from tests.scripts.launches import environment
@@ -26,7 +26,8 @@ ROOT = Path(__file__).resolve().parents[2]
 README = (ROOT / "README.md").read_text(encoding="utf-8")
 COMMANDS = [
     shlex.split(line, comments=True)
-    for block in re.findall(r"```bash\n(.*?)```", README, flags=re.S)
+    for page in (ROOT / "README.md", "quickstart.md")  # the second has the baseline
+    for block in read_blocks(page, "bash")
     for line in block.replace("\\\n", " ").splitlines()
     if not line.startswith("#")
 ]
@@ -55,7 +56,7 @@ def measure_accuracy(model):
     ids=["gossip", "baseline", "accumadam"],
 )
 def test_the_launch_files_train_the_example(tmp_path, folder, python, synchronization):
-    [words] = [words for words in COMMANDS if words[:2] == ["accelerate", "launch"] and folder in words]
+    words = next(words for words in COMMANDS if words[:2] == ["accelerate", "launch"] and folder in words)
     steps = 150  # the example's own, which the launch with the real Python keeps
     if python == warm.PYTHON:
         steps, words = 100, [*words, "--max_steps=100"]
@@ -75,6 +76,8 @@ def test_the_launch_files_train_the_example(tmp_path, folder, python, synchroniz
     groups = torch.load(last / "optimizer.pt")["param_groups"]
     assert ("accum" in groups[0]) == ("accumadam" in words)
     if "gossip" in synchronization:
+        promised = "Optimizer: accumadam" if "accumadam" in words else "workers on 1 machine gossip on aer"
+        assert promised in README and promised in ended.stderr
         assert json.loads((last / "decentral.json").read_text())["topology"] == "aer"
 
 
@@ -139,3 +142,12 @@ def test_every_make_target_exists():
     assert targets
     ended = subprocess.run(["make", "--dry-run", *targets], cwd=ROOT, capture_output=True, text=True)
     assert ended.returncode == 0, ended.stderr
+
+
+def test_a_figure_in_a_table_stands_in_the_section_that_its_row_links_to():
+    rows = re.findall(r"^\|.*\]\(docs/results\.md#([\w-]+)\)(.*)", README, flags=re.M)
+    sections = re.split(r"^##+ ", read_page("results.md"), flags=re.M)
+    by_anchor = {section.splitlines()[0].lower().replace(" ", "-"): section for section in sections}
+    assert rows
+    for anchor, cells in rows:
+        assert all(figure in by_anchor[anchor] for figure in re.findall(r"\d[\d.]*\d", cells)), anchor

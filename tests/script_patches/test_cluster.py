@@ -189,7 +189,7 @@ def test_the_readme_has_the_same_two_lines():
 
 def test_the_readme_has_the_papers_losses_and_an_example_for_a_short_run():
     readme = read_page(ROOT / "README.md")
-    assert "a loss of {1} against {0}".format(*re.findall(r"2\.8\d{3}", read_page(PAGE))) in readme
+    assert "| validation loss | {} | {} |".format(*re.findall(r"2\.8\d{3}", read_page(PAGE))) in readme
     assert f'horizon="{choose_horizon(100)}")' in find_example(ROOT / "README.md", "DecentralizedPlugin")
 
 
