@@ -12,6 +12,7 @@ another job, which must print "RESULT SECONDS STEP_SECONDS LOSS". Needs root, ip
     alone        the stock script on one machine
     half_batch   the same with one pass in a step, which needs no second machine
     accumadam    all machines, with --same-batch --optim accumadam
+    scaled       the same with step_scale=0.71, which suits two machines at a high learning rate
     default      all machines, with --same-batch and the launcher's defaults
 """
 
@@ -42,6 +43,7 @@ RIVALS = {
     "alone": [],
     "half_batch": [],
     "accumadam": ["--same-batch", "--optim=accumadam"],
+    "scaled": ["--same-batch", "--optim=accumadam"],
     "default": ["--same-batch"],
 }
 
@@ -74,6 +76,7 @@ def write_job(folder: Path, rival: str, seed: int, options: argparse.Namespace) 
         "seed": seed,
         "per_device_train_batch_size": BLOCKS_PER_PASS,
         "gradient_accumulation_steps": 1 if rival == "half_batch" else PASSES,
+        "optim_args": "step_scale=0.71" if rival == "scaled" else None,
     }
     job = {"folder": str(folder), "arguments": arguments, "sample_seconds": options.sample_seconds}
     write_json(folder / "job.json", job)
@@ -134,8 +137,8 @@ def main() -> None:
     parser.add_argument("--verbose", action="store_true", help="show the runs' output, with times")
     parser.add_argument("--json", type=Path, help="written after each run, with its output")
     options = parser.parse_args()
-    if options.script and ("half_batch" in options.rivals or len(options.seeds) > 1):
-        parser.error("--script has its own batch and seed; leave out half_batch and --seeds")
+    if options.script and ({"half_batch", "scaled"} & {*options.rivals} or len(options.seeds) > 1):
+        parser.error("--script has its own arguments; leave out half_batch, scaled and --seeds")
     if options.machines > len(os.sched_getaffinity(0)) and not (options.sample_seconds or options.script):
         parser.error(f"--machines {options.machines} needs as many cores; or give --sample_seconds")
     logging.disable_progress_bar()

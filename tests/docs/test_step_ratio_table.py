@@ -5,7 +5,7 @@ import re
 from hf_decentral.sync.chooser.table import STEP_RATIOS
 from tests.manual import ROOT
 
-PAGE = ROOT / "docs/planner.md"
+PAGE = ROOT / "benchmarks/RESULTS.md"
 HEAD = "| Method | Optimizers | At | Step ratio | Source |\n|---|---|---|---|---|\n"
 
 

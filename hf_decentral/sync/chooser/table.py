@@ -1,6 +1,6 @@
 """List every step ratio: the steps that a method needs for All-Reduce's loss, over All-Reduce's steps.
 
-After a change, ``python -m tests.docs.test_step_ratio_table`` writes the table of docs/planner.md.
+After a change, ``python -m tests.docs.test_step_ratio_table`` writes it to benchmarks/RESULTS.md.
 """
 
 from __future__ import annotations
