@@ -19,7 +19,7 @@ HORIZONS = ("windows", "steps")
 LONG_RUN_STEPS = 10_000
 """The length from which windows are the better horizon. benchmarks/RESULTS.md has the runs."""
 STEP_SCALE = "step_scale"
-"""The key of a param group that shortens AccumAdam's steps. A group without it takes whole steps."""
+"""The key of a param group that shortens AccumAdam's steps. A group without it takes unscaled steps."""
 ACCUM_WARMUP = "accum_warmup"
 """The key of a param group with the number of first steps whose windows have one step. Without it, none."""
 _WARMUP_STEPS, _WARMUP_SHARE = 16, 1 / 8  # at most, of a run

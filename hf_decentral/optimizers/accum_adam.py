@@ -41,7 +41,7 @@ from hf_decentral.sync.gossip.bucket import defer_interrupt
 from hf_decentral.sync.replicas.deferred import (
     APPLIES_AVERAGES,
     AVERAGES,
-    RATE_FACTOR,
+    LR_FACTOR,
     DeferredAverage,
     apply_without_update,
 )
@@ -184,7 +184,7 @@ class AccumAdam(Optimizer):
             by_step.setdefault(int(state["step"].add_(_ONE)), []).append(operands)
         for step, parameters in by_step.items():
             rule = StepRule.for_step(step, group, self._decoupled or group.get(DECOUPLED, False))
-            rule = rule._replace(rate=rule.rate * vars(self).get(RATE_FACTOR, 1.0))
+            rule = rule._replace(rate=rule.rate * vars(self).get(LR_FACTOR, 1.0))
             _step_parameters(rule, parameters, group["foreach"] is not False, step >= fused_from)
         increment_version(params)  # Adam's kernel does not tell autograd that it has written
 
@@ -304,7 +304,7 @@ def _check_param_group(group: dict[str, Any], optimizer: str) -> None:
         if not 0 <= float(value) < float("inf"):
             raise out_of_range_error(name, value, "a finite number that is not negative", "give 0 or more")
     if not 0 < (scale := group.get(STEP_SCALE, 1.0)) < float("inf"):
-        raise out_of_range_error(STEP_SCALE, scale, "a finite number above 0", "1 takes whole steps")
+        raise out_of_range_error(STEP_SCALE, scale, "a finite number above 0", "1 takes unscaled steps")
     betas = group["betas"]
     if len(betas) != 2 or not all(0 <= float(beta) < 1 for beta in betas):
         raise out_of_range_error("betas", betas, "two numbers, each in [0, 1)", "Adam's are (0.9, 0.999)")

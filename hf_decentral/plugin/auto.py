@@ -30,7 +30,7 @@ from hf_decentral.job.planner.measured import ClusterProfile, read_cluster_file,
 from hf_decentral.job.planner.planning import USUAL_TOPOLOGY, choose_gossip, recommend_gossip
 from hf_decentral.plugin import stream_choice
 from hf_decentral.plugin.running_job import read_job
-from hf_decentral.plugin.stream_choice import AutoTopologyChoice, StreamReview
+from hf_decentral.plugin.stream_choice import AutoTopologyChoice, PeriodTuner
 from hf_decentral.plugin.trial import (
     MIN_RESUMED_STEPS,
     TRIAL_STEPS,
@@ -67,7 +67,7 @@ class TopologyChooser:
     def __init__(self, settings: Settings, workers: int, first: bool, state: RunState | None = None) -> None:
         self._settings = settings
         self._state = state or RunState()
-        self._reviews: weakref.WeakKeyDictionary[StepTimingTrial, StreamReview] = weakref.WeakKeyDictionary()
+        self._tuners: weakref.WeakKeyDictionary[StepTimingTrial, PeriodTuner] = weakref.WeakKeyDictionary()
         self._replicas = workers
         self._first = first
         self._trials: list[StepTimingTrial] = []
@@ -259,20 +259,20 @@ class TopologyChooser:
             )
 
     def _follow_step(self, trial: StepTimingTrial) -> None:
-        """Choose or review the topology after an optimizer's step. Collective at some steps."""
+        """Choose the topology or retune its period after an optimizer's step. Collective at some steps."""
         if trial.is_active:
             self._switch_topology_when_ready(trial)
         elif isinstance(exchange := trial.handle.exchange, Stream) and trial.handle in list_gossip_handles():
-            self._review_stream(trial, exchange)
+            self._retune_period(trial, exchange)
 
-    def _review_stream(self, trial: StepTimingTrial, exchange: Stream) -> None:
+    def _retune_period(self, trial: StepTimingTrial, exchange: Stream) -> None:
         if self._settings.is_explicitly_set("averaging") or self.chosen is None:
             return
         if trial.handle.plan.averaging == self.chosen.averaging:  # else another optimizer has changed it
-            if trial not in self._reviews:
-                self._reviews[trial] = StreamReview(self.read_waited_seconds)
+            if trial not in self._tuners:
+                self._tuners[trial] = PeriodTuner(self.read_waited_seconds)
             trials = list(dict.fromkeys((trial, *self._trials)))
-            if (choice := self._reviews[trial].record_step(trial.handle, exchange, trials)) is not None:
+            if (choice := self._tuners[trial].record_step(trial.handle, exchange, trials)) is not None:
                 self._set_chosen_topology(choice)
         if trial.handle.plan.averaging != self.chosen.averaging:
             self._switch_to_choice(trial, self.chosen, exchange.release_model())

@@ -1,6 +1,6 @@
-"""Give a loop's model equal weights on all workers, at the places where a script for DDP expects them.
+"""Give a loop's model equal weights on all workers, wherever a script for DDP expects them.
 
-Plain gossip takes the workers' mean there. Streamed gossip shows its shared model, which sends no weights,
+Plain gossip takes the workers' mean there. Streamed gossip swaps in its shared model, which sends no weights,
 and the local weights return with the next training pass. The end of a training catches up.
 
 Many loops do not declare their end. So a call that may follow the last step gets a preview: a copy of the
@@ -57,17 +57,17 @@ class CommonModel:
         install_wrappers(accelerator, self._wait_for_everyone, self._check_backward_pass)
         add_step_listener(self)
 
-    def show_after_epoch(self) -> None:
+    def swap_in_after_epoch(self) -> None:
         """Give the models equal weights after a training loader's last batch. Collective."""
         self._epochs += 1
-        self._show(may_be_last=False)
+        self._swap_in(may_be_last=False)
 
-    def show_for_evaluation(self, is_inside_epoch: bool) -> None:
+    def swap_in_for_evaluation(self, is_inside_epoch: bool) -> None:
         """Give the models equal weights for an evaluation. Collective."""
         if self._epochs <= 1 and not self._first_validated_at and not is_inside_epoch:
             self._first_validated_at = self._step
         is_periodic = is_inside_epoch or self._calls.record_call("evaluation", self._step)
-        self._show(may_be_last=not (is_periodic or self._step == self._first_validated_at))
+        self._swap_in(may_be_last=not (is_periodic or self._step == self._first_validated_at))
         self.record_use("evaluation")
 
     def prepare_save(self, kind: str) -> None:
@@ -118,14 +118,14 @@ class CommonModel:
     def _step(self) -> int:
         return max((handle.step for handle in self._handler.handles), default=0)
 
-    def _show(self, may_be_last: bool) -> None:
+    def _swap_in(self, may_be_last: bool) -> None:
         """Give the prepared models equal weights, at least until their training continues."""
         if self._is_inside_averaged:
             self._average_parameters()  # of any other model
             return
-        is_shown = self._handler.try_showing_common_model(may_be_last)
+        is_swapped_in = self._handler.try_swap_in_common_model(may_be_last)
         self._remove_hook()
-        if is_shown:
+        if is_swapped_in:
             self._watch_forward_passes()
         else:
             self._average_parameters()
@@ -135,7 +135,7 @@ class CommonModel:
         """Wait for all workers and give them equal weights, since scripts usually save the model next."""
         original()
         is_periodic = self._calls.record_call("wait", self._step)
-        self._show(may_be_last=not is_periodic)
+        self._swap_in(may_be_last=not is_periodic)
 
     def before_optimizer_step(self, optimizer: Optimizer) -> None:
         """Record that training continues, and whether the models are in evaluation mode at this step."""

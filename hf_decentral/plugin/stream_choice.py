@@ -1,4 +1,4 @@
-"""Measure what ``topology="auto"`` needs to weigh streamed gossip, and review its schedule later."""
+"""Measure what ``topology="auto"`` needs to weigh streamed gossip, and retune its period later."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ _TIMED_SCHEDULES = StreamSchedule(16, 2), StreamSchedule(48, 2, 16)
 _DECODING_SIGNS = 0.5
 _DECODING_FACTORS = 0.15
 _CODEC_SECONDS = 0.1  # for timing bf16
-_MIN_REVIEWED_STEPS = 16
+_MIN_STEPS_TO_RETUNE = 16
 _FAST_LINK = 5e9  # bits per second, at which an exact mean takes hardly longer than a copy to the host
 
 
@@ -147,7 +147,7 @@ def _time_turn(model: SharedModel, schedule: StreamSchedule, conditions: StreamC
     return min(seconds, default=0.0) * steps * conditions.estimate_turn_seconds(1.0, decoding)
 
 
-class StreamReview:
+class PeriodTuner:
     """Times one optimizer's streamed steps, and at a few fixed steps fits its schedule to the link again.
 
     Args:
@@ -158,16 +158,16 @@ class StreamReview:
     def __init__(self, read_waited_seconds: Callable[[], float]) -> None:
         self._read_waited_seconds = read_waited_seconds
         self._schedule: StreamSchedule | None = None
-        self._steps: deque[tuple[float, float]] = deque(maxlen=stream_review.REVIEWED_STEPS)  # time and wait
+        self._steps: deque[tuple[float, float]] = deque(maxlen=stream_review.TIMED_STEPS)  # time and wait
         self._step_ended = self._waited_before = self._late_before = 0.0
         self._changed_at: int | None = None
 
     def record_step(
         self, handle: Gossip, stream: Stream, trials: Sequence[StepTimingTrial]
     ) -> AutoTopologyChoice | None:
-        """Record a step's duration and wait. Collective at the steps that review the schedule.
+        """Record a step's duration and wait. Collective at the steps that retune the schedule.
 
-        Return a choice with the new schedule if a review has changed it, else None.
+        Return a choice with the new schedule if retuning has changed it, else None.
 
         Args:
             trials: all optimizers, which share the link.
@@ -180,8 +180,8 @@ class StreamReview:
         if stream.schedule != self._schedule:
             self._schedule = stream.schedule
             self._steps.clear()
-        is_due = stream_review.is_review_due(handle.step, self._changed_at)
-        if not is_due or len(self._steps) < _MIN_REVIEWED_STEPS or stream.model is None:
+        is_due = stream_review.is_retuning_due(handle.step, self._changed_at)
+        if not is_due or len(self._steps) < _MIN_STEPS_TO_RETUNE or stream.model is None:
             return None
         pace = self._gather_pace(handle, stream)
         local = [to_local(p) for each in trials for p in each.handle.exchanged_slices]
@@ -192,7 +192,7 @@ class StreamReview:
         stream.model.move_to_gpu_if_fits()  # as after an evaluation
         conditions = _add_quantizing_times(conditions, stream.model, handle.transport)
         time_exchange = partial(_time_exchange, handle, stream, stream.model.device, payload)
-        schedule = stream_review.review_schedule(
+        schedule = stream_review.retune_schedule(
             stream.schedule, conditions, pace.waiting_share, time_exchange
         )
         if schedule == stream.schedule:

@@ -103,33 +103,33 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
             bool(self.handles)
             and self.handles[0].workers > 1
             and self._total_optimizer_steps != self._equal_at
-            and not self._shows_lagging_model
+            and not self._holds_lagging_model
         )
 
     @property
-    def _shows_lagging_model(self) -> bool:
-        return any(handle.exchange.is_showing for handle in self.handles)
+    def _holds_lagging_model(self) -> bool:
+        return any(handle.exchange.is_swapped_in for handle in self.handles)
 
-    def _show_common_model(self, show: Callable[[CommonModel], None]) -> None:
+    def _swap_in_common_model(self, swap_in: Callable[[CommonModel], None]) -> None:
         """Give the replicas equal weights, for an evaluation or a save that may follow. Collective."""
         if self._rendezvous is not None:
             self._rendezvous.record_collective()
         if self._common_model is not None:
-            show(self._common_model)
+            swap_in(self._common_model)
         self._note_equal_weights()
 
-    def _show_for_evaluation(self) -> None:
+    def _swap_in_for_evaluation(self) -> None:
         is_inside_epoch = any(iteration.loop is not None for iteration in self._passes)
-        self._show_common_model(lambda common: common.show_for_evaluation(is_inside_epoch))
+        self._swap_in_common_model(lambda common: common.swap_in_for_evaluation(is_inside_epoch))
 
     def _meet_over_lagging_model(self, reason: _Reason) -> None:
-        """Give a worker that saves or evaluates the shown model the progress of all, if the others join.
+        """Give a worker that saves or evaluates the shared model the progress of all, if the others join.
 
         Often the main process saves alone. That is the script's result if the other workers end meanwhile.
         If they begin another step instead, the lagging model will do.
         """
         common, rendezvous = self._common_model, self._rendezvous
-        if common is None or rendezvous is None or not self._shows_lagging_model:
+        if common is None or rendezvous is None or not self._holds_lagging_model:
             return
         can_communicate = dist.is_initialized() and threading.current_thread() is threading.main_thread()
         if can_communicate and rendezvous.do_all_ranks_meet(self._total_optimizer_steps):
@@ -153,7 +153,7 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
         elif reasons <= _MODEL_SAVES:
             common.prepare_save("model")
         elif reasons == {"evaluation"}:
-            self._show_for_evaluation()
+            self._swap_in_for_evaluation()
 
     def _holds_exchanged_params(self) -> bool:
         """Return whether the models still have their trained parameters, unlike after merging an adapter."""
@@ -177,7 +177,7 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
         """Note that the weights are equal for the evaluation after this step's ``model.eval()``."""
         self._warn_if_evaluated_unaveraged()
         self._eval_at = None
-        if self._shows_lagging_model:
+        if self._holds_lagging_model:
             self._warn_of_local_copies()
         else:
             self._equal_at = self._total_optimizer_steps
@@ -279,12 +279,12 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
                 continue
             # Some workers may have collected a plugin that is no longer in use, and others not.
             in_use = plugin is self or plugin._total_optimizer_steps != plugin._superseded_at
-            if in_use and plugin._shows_lagging_model:
+            if in_use and plugin._holds_lagging_model:
                 if plugin._is_surely_evaluating():
                     plugin._meet_over_lagging_model("evaluation")
             elif in_use and plugin._needs_averaging and plugin._is_evaluating():
                 if plugin._is_called_on_all_ranks("evaluation"):
-                    plugin._show_for_evaluation()
+                    plugin._swap_in_for_evaluation()
                 else:
                     plugin._warn_of_unaveraged_weights("An evaluation that not all workers joined used")
             plugin._passes.append(iteration)
@@ -293,10 +293,10 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
     def _average_if_epoch_ended(self, iteration: LoaderIteration, first_step: int) -> None:
         if (
             self._total_optimizer_steps != first_step
-            and (self._needs_averaging or self._shows_lagging_model)
+            and (self._needs_averaging or self._holds_lagging_model)
             and iteration.ends_epoch(self._passes)
         ):
-            self._show_common_model(CommonModel.show_after_epoch)
+            self._swap_in_common_model(CommonModel.swap_in_after_epoch)
 
     def _is_evaluating(self) -> bool:
         trained = filter(self.exchanges_parameters, self.accelerator._models)

@@ -46,7 +46,7 @@ def check(hosts, dtype, averaging="stream(8, 2)"):
     waits = [key for key in events.steps[-2] if key.startswith("sync")]
     with handle.averaged(model):
         record_peak("evaluation")
-    handle.exchange.show_until_next_step()
+    handle.exchange.swap_in_until_step()
     handle.exchange.restore_local_weights()
     record_peak("a loop's evaluation")
     if (shared := handle.exchange.release_model()) is not None:  # as when auto changes the schedule

@@ -57,11 +57,11 @@ def catch_up_model_files(folder: Path, staged: Path, rename: Callable[[str], str
     total = len(list_ranks_by_worker(read_manifest(folder)))
     progress = sum(stream["progress"] for stream in streams)
     if len(workers) < total and is_close_enough(distance, progress, total / len(workers)):
-        return _UNCHANGED  # it has averaged out noise that a part of the workers still has
-    gain = _read_gain(workers)
-    if gain != 1 and len(workers) == total:  # of a part of the workers, it would also multiply the noise
+        return _UNCHANGED  # it has averaged out noise that a subset of the workers still has
+    outer_lr = _read_outer_lr(workers)
+    if outer_lr != 1 and len(workers) == total:  # with fewer workers, it would also multiply the noise
         for mean, old in pairs:
-            mean.add_((mean - old).nan_to_num_(0.0), alpha=gain - 1)  # inf - inf is NaN
+            mean.add_((mean - old).nan_to_num_(0.0), alpha=outer_lr - 1)  # inf - inf is NaN
     for path, weights in saved.items():
         _write_weights(weights | means[path], path)
     return f"Its model is the mean of {len(workers)} of the {total} workers, since the checkpoint's lags."
@@ -79,8 +79,8 @@ def read_exact_weights(folder: Path, number: int, read_saved: Callable[[], State
         return {}
     workers = [[read_state(path, mmap=True) for path in paths] for paths in files[:count]]
     lags = not all(stream["has_caught_up"] for stream in list_stream_states(workers[0][0]))
-    gain = _read_gain(workers) if lags else 1.0
-    means, shared = {}, read_saved() if gain != 1 else {}
+    outer_lr = _read_outer_lr(workers) if lags else 1.0
+    means, shared = {}, read_saved() if outer_lr != 1 else {}
     for name, first in workers[0][0]["models"][number].items():
         if isinstance(first, Tensor) and first.is_floating_point():
             mean = torch.zeros(first.shape, dtype=torch.float64)
@@ -88,12 +88,12 @@ def read_exact_weights(folder: Path, number: int, read_saved: Callable[[], State
                 mean += place_shards([], *(process["models"][number].get(name) for process in worker))
             mean /= count
             if name in shared:
-                mean.add_((mean - shared[name]).nan_to_num_(0.0), alpha=gain - 1)
+                mean.add_((mean - shared[name]).nan_to_num_(0.0), alpha=outer_lr - 1)
             means[name] = mean.float()
     return means
 
 
-def _read_gain(workers: list[list[State]]) -> float:
+def _read_outer_lr(workers: list[list[State]]) -> float:
     """Return the factor by which all streams would multiply the workers' differences."""
     streams = (stream for worker in workers for process in worker for stream in list_stream_states(process))
     return min(1.0 if stream.get("edited") else float(stream.get("gain", 1.0)) for stream in streams)

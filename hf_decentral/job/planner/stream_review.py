@@ -1,7 +1,7 @@
 """Refit streamed gossip's schedule during a run, after a lasting change of bandwidth or step time.
 
 Waiting alone is no measure of the link: an outage or a paused machine also makes steps wait, and a link that
-has become faster does not show at all. So a review times messages on the link as it is now.
+has become faster does not show at all. So retuning times messages on the link as it is now.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from typing import NamedTuple
 from hf_decentral.job.planner.stream import StreamConditions, compute_least_period, fit_stream
 from hf_decentral.sync.gossip.averaging.base import StreamSchedule
 
-REVIEWED_STEPS = 32
-"""How many of the latest steps a review looks at, and how soon it checks a schedule that it has changed."""
-_EARLY_REVIEWS, _REVIEW_EVERY = (32, 64, 128), 256
+TIMED_STEPS = 32
+"""How many of the latest steps retuning looks at, and how soon it checks a schedule that it has changed."""
+_EARLY_RETUNE_STEPS, _RETUNE_EVERY = (32, 64, 128), 256
 _BLOCK_STEPS = 4  # waits are summed over these, since they come in bursts
 _TOO_MUCH_WAITING = 0.1  # of a step
 _CLEARLY_LONGER = 1.4  # a period within this factor of the least one stays
@@ -33,12 +33,12 @@ class Pace(NamedTuple):
     busy_seconds: float
 
 
-def is_review_due(step: int, changed_at: int | None) -> bool:
-    """Return whether streamed gossip's schedule is reviewed after ``step``.
+def is_retuning_due(step: int, changed_at: int | None) -> bool:
+    """Return whether streamed gossip's schedule is retuned after ``step``.
 
-    ``changed_at`` is the step at which a review last changed the schedule, or None.
+    ``changed_at`` is the step at which retuning last changed the schedule, or None.
     """
-    return step in _EARLY_REVIEWS or step % _REVIEW_EVERY == 0 or step - REVIEWED_STEPS == changed_at
+    return step in _EARLY_RETUNE_STEPS or step % _RETUNE_EVERY == 0 or step - TIMED_STEPS == changed_at
 
 
 def summarize_steps(durations: Sequence[float], waits: Sequence[float]) -> Pace:
@@ -49,7 +49,7 @@ def summarize_steps(durations: Sequence[float], waits: Sequence[float]) -> Pace:
     return Pace(share, max(busy, median(durations) / 100))
 
 
-def review_schedule(
+def retune_schedule(
     schedule: StreamSchedule, conditions: StreamConditions, waiting_share: float, time_exchange: TimeExchange
 ) -> StreamSchedule:
     """Return a schedule fitted to the present link, or ``schedule`` unless that clearly no longer fits.

@@ -175,7 +175,7 @@ class Partition:
             if part.param not in unchanged:
                 part.view_in_model().copy_(master)
 
-    def copy_model_aside(self) -> Callable[[], None]:
+    def back_up_model(self) -> Callable[[], None]:
         """Copy the weights that come from other processes; return a function that restores the model.
 
         That function does not communicate. Call it when the master weights have their present values again.

@@ -106,7 +106,7 @@ class MasterSlices(WeightSlices):
     def restore_on_exit(self) -> Iterator[None]:
         """Return a context that gives the model its present weights back, without communicating."""
         self.refresh()
-        restore_model = self._partition.copy_model_aside()
+        restore_model = self._partition.back_up_model()
         try:
             yield
         finally:

@@ -310,7 +310,7 @@ class BucketExchange(WeightExchange):
         return self._means.compute_means(buckets)
 
     @contextmanager
-    def show_common_model(self) -> Iterator[None]:
+    def swap_in_common_model(self) -> Iterator[None]:
         """Return a context in which the parameters hold the workers' mean."""
         self._gossip.reshard()
         with self._gossip.slices.restore_on_exit(), ExitStack() as stack:

@@ -226,7 +226,7 @@ def averaged(model: nn.Module) -> Iterator[nn.Module]:
     with ExitStack() as stack:
         stack.callback(reshard_fsdp_modules, fsdp_modules)
         for owner in owners:
-            stack.enter_context(owner.show_mean())
+            stack.enter_context(owner.swap_in_mean())
         # Not the oldest of all: that of an earlier run may be garbage collected on only some workers.
         handles = owners or handles[-1:]
         for tensor in find_diverged_tensors(model, handles[0].replica_transport) if handles else ():

@@ -3,7 +3,7 @@
 There are two exchanges: ``bucket_exchange.py`` sends all weights in a round, and ``stream.py`` a fragment in
 each step. Both have a *common model*, which is equal on all workers. For buckets that is the workers' mean.
 For streamed gossip it is the shared model, which every worker holds already, but which lags behind training.
-To *show* the common model is to put it into the parameters, as for an evaluation or a save.
+To *swap in* the common model is to put it into the parameters, as for an evaluation or a save.
 """
 
 # ruff: noqa: B027
@@ -27,12 +27,12 @@ class WeightExchange(ABC):
     A method without a body is an event that an exchange may ignore.
 
     Attributes:
-        holds_common_model: whether each worker has the common model, so that showing it sends no weights.
+        holds_common_model: whether each worker has the common model, so that swapping it in sends no weights.
         waits_before_step: whether :meth:`wait_until_step_can_run` leaves a step nothing to wait for.
         writes_before_update: whether :meth:`before_step` usually changes the weights.
         writes_after_update: whether a step may change them in another way than by that and the optimizer.
         unchanged: slices that the last :meth:`after_step` is known to have left as they were.
-        can_show_until_next_step: whether :meth:`show_until_next_step` may replace :meth:`end_training`.
+        can_swap_in_until_step: whether :meth:`swap_in_until_step` may replace :meth:`end_training`.
         waiting_since: when the current interruptible wait began, or None. Other threads read it.
         rewrites: how often a lagging common model has made the exchange write weights between two steps.
     """
@@ -42,7 +42,7 @@ class WeightExchange(ABC):
     writes_before_update = False
     writes_after_update = True
     unchanged: frozenset[Tensor] = frozenset()
-    can_show_until_next_step = False
+    can_swap_in_until_step = False
     waiting_since: float | None = None
     rewrites = 0
 
@@ -105,43 +105,43 @@ class WeightExchange(ABC):
         return 0
 
     @abstractmethod
-    def show_common_model(self) -> AbstractContextManager[None]:
+    def swap_in_common_model(self) -> AbstractContextManager[None]:
         """Return a context in which the parameters hold the common model. Training is not affected."""
 
     def catch_up(self) -> None:
         """Bring a lagging common model close to the workers' mean."""
 
     def preview_catch_up(self) -> None:
-        """Catch up a copy of a lagging common model, which is shown in its place until the next step."""
+        """Catch up a copy of a lagging common model, which is swapped in instead until the next step."""
 
     @abstractmethod
     def end_training(self) -> None:
         """Catch up, and give every worker the common model for good."""
 
-    def show_until_next_step(self) -> None:
+    def swap_in_until_step(self) -> None:
         """Give the parameters the common model, for a script that does not say how long it needs it."""
         self.end_training()
 
-    # ---- while the common model is shown (none communicates) ----
+    # ---- while the common model is swapped in (none communicates) ----
 
     @property
-    def is_showing(self) -> bool:
-        """Whether :meth:`show_until_next_step` has set local weights aside, with which training continues."""
+    def is_swapped_in(self) -> bool:
+        """Whether :meth:`swap_in_until_step` has backed up local weights, with which training continues."""
         return False
 
     def restore_local_weights(self) -> None:
         """Give the parameters this worker's local weights back, if they hold its copy of the common model."""
 
     def use_local_weights(self) -> AbstractContextManager[None]:
-        """Return a context in which the local weights replace the model of :meth:`show_until_next_step`."""
+        """Return a context in which the local weights replace the model of :meth:`swap_in_until_step`."""
         return nullcontext()
 
     def lacks_progress(self) -> bool:
         """Return whether the common model is far behind this worker."""
         return False
 
-    def is_shown_model_changed(self) -> bool:
-        """Return whether the script has written or converted weights since :meth:`show_until_next_step`."""
+    def is_swapped_model_changed(self) -> bool:
+        """Return whether the script has written or converted weights since :meth:`swap_in_until_step`."""
         return False
 
     # ---- changed parameters ----

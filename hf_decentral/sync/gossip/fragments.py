@@ -81,14 +81,14 @@ class FragmentQueue:
     def iterate_sent_chunks(self) -> Iterator[tuple[Chunk, Tensor]]:
         """Yield each chunk in flight between three or more machines, with the local workers' payloads."""
         for message in self._messages.values():
-            payloads = owners.remove_gains(self._split(message.fragment), message.payload)
+            payloads = owners.strip_headers(self._split(message.fragment), message.payload)
             yield from zip(message.fragment, split_message(message.fragment, payloads), strict=True)
 
-    def encode(self, model: SharedModel, fragment: Fragment, gain: float) -> Tensor:
+    def encode(self, model: SharedModel, fragment: Fragment, outer_lr: float) -> Tensor:
         """Return each local worker's message for a fragment, ``[local workers, bytes]``."""
         if not self._machines.owners:
             return model.encode(fragment)
-        return owners.encode_parts(model, self._split(fragment), model.compute_gains(gain))
+        return owners.encode_parts(model, self._split(fragment), model.compute_outer_lrs(outer_lr))
 
     def send(
         self, model: SharedModel, fragment: Fragment, payload: Tensor, step: int, can_postpone: bool = False
@@ -131,9 +131,9 @@ class FragmentQueue:
         for sent in list(self._messages):
             self._apply(self._messages.pop(sent))
 
-    def exchange_now(self, model: SharedModel, fragment: Fragment, gain: float) -> None:
+    def exchange_now(self, model: SharedModel, fragment: Fragment, outer_lr: float) -> None:
         """Send a fragment, wait for it and apply it. All other transfers must have arrived."""
-        payload = self.encode(model, fragment, gain)
+        payload = self.encode(model, fragment, outer_lr)
         message = self._prepare_message(model, fragment, payload, self._gossip.step)
         self._reply(message)
         self._apply(message)
@@ -201,7 +201,7 @@ class FragmentQueue:
                 model.apply(message.fragment, received, self._shares, local)
                 return
             parts = self._split(message.fragment)
-            model.apply_mean(message.fragment, received, owners.remove_gains(parts, message.payload))
+            model.apply_mean(message.fragment, received, owners.strip_headers(parts, message.payload))
             replies = received.split_with_sizes(list(map(count_message_bytes, parts)))
             for _, owner, messages in self._iterate_collected(parts, message.collected):
                 owners.update_residuals(model, parts[owner], messages, self._shares, replies[owner])

@@ -129,11 +129,11 @@ class Gossip(GossipStep):
             self.exchange.catch_up()
 
     @contextmanager
-    def show_mean(self) -> Iterator[None]:
+    def swap_in_mean(self) -> Iterator[None]:
         """Return a context in which the exchanged parameters hold the workers' mean or, under streamed
         gossip, the shared model. Collective.
         """
-        with self.exchange.show_common_model(), self.suspend():
+        with self.exchange.swap_in_common_model(), self.suspend():
             yield
 
     @contextmanager
@@ -218,14 +218,14 @@ class Gossip(GossipStep):
 
     @contextmanager
     def use_local_weights(self) -> Iterator[None]:
-        """Return a context in which the local weights replace streamed gossip's shared model, if shown.
+        """Return a context in which the local weights replace a swapped-in shared model.
 
         Collective inside the worker.
         """
-        if not any(self.transport.gather_in_shard_group(self.exchange.is_showing)):
+        if not any(self.transport.gather_in_shard_group(self.exchange.is_swapped_in)):
             yield
             return
-        # Closing the stack hides an error from the exchange, which then shows the common model again.
+        # Closing the stack hides an error from the exchange, which then swaps the common model in again.
         with self.slices.restore_on_exit(), closing(ExitStack()) as stack:
             stack.enter_context(self.exchange.use_local_weights())
             self.slices.publish()
@@ -235,7 +235,7 @@ class Gossip(GossipStep):
     def save_alone(self) -> Iterator[None]:
         """Return a context for saving this worker's replica after a failure, for all workers to resume from.
 
-        The model gets its local weights back, even if another thread still waits inside :meth:`show_mean`.
+        The model gets its local weights back, even if another thread still waits inside :meth:`swap_in_mean`.
         :meth:`state_dict` leaves out the shared model and the fragments in flight.
         """
         self.exchange.restore_local_weights()

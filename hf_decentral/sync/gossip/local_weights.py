@@ -1,4 +1,4 @@
-"""Set a worker's local weights aside while a script evaluates or saves the shared model in their place."""
+"""Back up a worker's local weights while the shared model is swapped in for an evaluation or a save."""
 
 from __future__ import annotations
 
@@ -12,59 +12,59 @@ from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
 from hf_decentral.sync.replicas.parameters import to_local
 
 SavedWeights = dict[int, tuple[int, Tensor]]
-"""By a parameter's place in its optimizer: the checksum of its shown values, and its local weights."""
+"""By a parameter's index in its optimizer: the checksum of its swapped-in values, and its local weights."""
 
 
 class LocalWeights:
     """Keeps a worker's local weights while its parameters hold the shared model. No method communicates.
 
     Args:
-        skipped: the places of the parameters that never get the shared model's values.
+        skipped: the indices of the parameters that never get the shared model's values.
 
     Attributes:
-        is_set_aside: whether the parameters hold the shared model.
+        is_backed_up: whether the parameters hold the shared model.
         has_loaded: whether the script has called ``load_state_dict`` meanwhile.
-        was_written: whether :meth:`accept_writes` has found weights that the script has written.
-        is_replaced: whether those were a whole model.
+        was_written: whether :meth:`keep_script_writes` has found weights that the script has written.
+        is_replaced: whether those were a full model.
     """
 
     def __init__(self, model: SharedModel, skipped: set[int]) -> None:
-        self.is_set_aside = self.has_loaded = self.was_written = self.is_replaced = False
+        self.is_backed_up = self.has_loaded = self.was_written = self.is_replaced = False
         self._model = model
-        self._places = set(range(len(model.params))) - skipped
+        self._indices = set(range(len(model.params))) - skipped
         self._kept: dict[int, Tensor] = {}
 
     @torch.no_grad()
-    def set_aside(self) -> None:
+    def swap_out(self) -> None:
         """Move the local weights to the host's memory, and give the parameters the shared model's values."""
-        for k in self._places - self._kept.keys():
+        for k in self._indices - self._kept.keys():
             weights = to_local(self._model.params[k])
             self._kept[k] = weights.to("cpu", copy=True)
-            weights.copy_(self._model.shown_values[k])
-        self.is_set_aside = True
+            weights.copy_(self._model.eval_values[k])
+        self.is_backed_up = True
 
     def find_written(self) -> set[int]:
-        """Return the indices of the parameters that the script has changed since :meth:`set_aside`."""
+        """Return the indices of the parameters that the script has changed since :meth:`swap_out`."""
         now = {k: to_local(self._model.params[k]) for k in self._kept}
         alike = {
             k for k, x in now.items() if (x.shape, x.dtype) == (self._kept[k].shape, self._kept[k].dtype)
         }
         written = (now.keys() - alike) | self._model.find_unequal(alike)
-        # A loaded model stays whole, also where it happens to equal the shared one.
+        # A loaded model is kept in full, also where it happens to equal the shared one.
         return set(now) if written and self.has_loaded else written
 
     @torch.no_grad()
     def restore(self) -> None:
         """Put the local weights back, except where the script has written others.
 
-        There the local weights stay aside, since the script may undo its change, as after saving an EMA.
+        There the local weights stay backed up, since the script may undo its change, as after an EMA's save.
         """
         for k in self._kept.keys() - self.find_written():
             # Through `.data`, since a forward pass may have begun, and autograd would refuse its backward.
             to_local(self._model.params[k]).data.copy_(self._kept.pop(k))
-        self.is_set_aside = False
+        self.is_backed_up = False
 
-    def accept_writes(self) -> None:
+    def keep_script_writes(self) -> None:
         """Keep the weights that the script has written, and drop the local weights that they replace."""
         self.was_written = bool(self._kept)
         self.is_replaced = self.was_written and (

@@ -36,16 +36,16 @@ class ModelSwap:
 
     @property
     def awaits_step(self) -> bool:
-        """Whether :meth:`show_until_next_step` has run since the last step. Equal on all workers."""
+        """Whether :meth:`swap_in_until_step` has run since the last step. Equal on all workers."""
         return self._local is not None
 
     @property
-    def is_showing(self) -> bool:
-        """Whether this worker's parameters still hold what :meth:`show_until_next_step` gave them."""
-        return self._local is not None and self._local.is_set_aside
+    def is_swapped_in(self) -> bool:
+        """Whether this worker's parameters still hold what :meth:`swap_in_until_step` gave them."""
+        return self._local is not None and self._local.is_backed_up
 
     def reset(self) -> None:
-        """Forget the last :meth:`show_until_next_step`, with any local weights that it has backed up."""
+        """Forget the last :meth:`swap_in_until_step`, with any local weights that it has backed up."""
         self._local = None
 
     # ---- swapping in (all collective) ----
@@ -59,7 +59,7 @@ class ModelSwap:
                 self.context.callback(weights.copy_, weights.to("cpu", copy=True))
             weights.copy_(shared)
 
-    def show_until_next_step(self, model: SharedModel | None, params: Sequence[Tensor]) -> None:
+    def swap_in_until_step(self, model: SharedModel | None, params: Sequence[Tensor]) -> None:
         """Swap the shared model in until :meth:`restore`, and back up the local weights.
 
         Parameters that the script edits get the workers' exact mean instead, and keep it.
@@ -74,9 +74,9 @@ class ModelSwap:
         if model is not None:
             if any(self._transport.gather_in_shard_group(bool(edited))):
                 self._slices.publish()
-            self._slices.set_aside()
+            self._slices.back_up()
             self._local = LocalWeights(model, skipped=edited)
-            self._local.set_aside()
+            self._local.swap_out()
 
     def _iterate_shared_values(
         self, model: SharedModel | None, params: Sequence[Tensor]
@@ -87,7 +87,7 @@ class ModelSwap:
         if model is not None:
             model.edits.detect()
             edited = {id(model.params[k]) for k in model.gather_edited()}
-            shared = {id(p): z for p, z in zip(model.params, model.shown_values, strict=True)}
+            shared = {id(p): z for p, z in zip(model.params, model.eval_values, strict=True)}
         for p in find_differing(params, self._transport):
             weights = view_with_worker_axis(p, self._transport)
             if id(p) in shared and id(p) not in edited:
@@ -103,25 +103,25 @@ class ModelSwap:
     # ---- swapping out ----
 
     def restore(self) -> None:
-        """End an active :meth:`show_until_next_step`. Weights that the script has written stay."""
+        """End an active :meth:`swap_in_until_step`. Weights that the script has written stay."""
         if self._local is None:
             return
         self._gossip.reshard()
         self._local.restore()
-        self._local.accept_writes()
+        self._local.keep_script_writes()
         self._slices.restore()
 
     @contextmanager
     def use_local_weights(self, get_model: Callable[[], SharedModel | None]) -> Iterator[None]:
-        """Return a context that interrupts :meth:`show_until_next_step`, for good if the model is rebuilt."""
-        model, local = get_model(), self._local if self.is_showing else None
+        """Return a context that interrupts :meth:`swap_in_until_step`, for good if the model is rebuilt."""
+        model, local = get_model(), self._local if self.is_swapped_in else None
         if local is not None:
             self._gossip.reshard()
             local.restore()
         yield
         if local is not None and get_model() is model:
             self._gossip.reshard()
-            local.set_aside()
+            local.swap_out()
 
     def state_dict(self, params: Sequence[Tensor]) -> SavedWeights:
         """Return the local weights that are backed up, for a checkpoint whose model is the shared one."""
@@ -131,12 +131,12 @@ class ModelSwap:
 
     def after_weights_load(self) -> None:
         """Record that the script has loaded weights, so that the backup does not overwrite them."""
-        if self._local is not None and self.is_showing:
+        if self._local is not None and self.is_swapped_in:
             self._local.has_loaded = True
 
     def is_changed(self) -> bool:
         """Return whether the script has written or converted the weights that are swapped in."""
-        return self._local is not None and self.is_showing and bool(self._local.find_written())
+        return self._local is not None and self.is_swapped_in and bool(self._local.find_written())
 
     def is_changed_on_any_worker(self) -> bool:
         """Return whether any worker's script has, so that the weights must stay as they are. Collective."""

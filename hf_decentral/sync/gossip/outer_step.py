@@ -1,18 +1,18 @@
 """Shorten AccumAdam's local steps and scale up their mean, in streamed gossip on three or more machines.
 
-Each of many machines has a small batch, so whole steps take it far from the others, where its gradients say
-little about the shared model. Dividing the steps by a *gain* keeps the machines closer, and multiplying their
-differences by it lets the shared model move as far as before. DiLoCo calls it the outer learning rate.
-Other optimizers keep whole steps: on small batches theirs are shorter than AccumAdam's already. So do 16-bit
+Each of many machines has a small batch, so full steps take it far from the others, where its gradients say
+little about the shared model. Dividing the steps by an *outer learning rate* (DiLoCo's term) keeps the
+machines closer, and multiplying their differences by it lets the shared model move as far as before.
+Other optimizers keep full steps: on small batches theirs are shorter than AccumAdam's already. So do 16-bit
 weights, in which shorter steps would round away.
 
-A run begins with whole steps. Its first gradients point the same way on all machines, so shorter steps would
-only delay that progress until the messages have arrived. Whenever the gain changes, a machine rescales the
-steps that it has not sent, so that they still move the shared model as far.
+A run begins with full steps. Its first gradients point the same way on all machines, so shorter steps would
+only delay that progress until the messages have arrived. Whenever the outer learning rate changes, a machine
+rescales the steps that it has not sent, so that they still move the shared model as far.
 
-A machine returns to whole steps for good in two cases. Messages carry their gain, so machines need not agree.
+Messages carry their outer learning rate, so machines need not agree. One resets it to 1 for good if:
 
-- Its script writes weights. The gain must only multiply what the optimizer has added.
+- Its script writes weights. The outer learning rate must only multiply what the optimizer has added.
 - A period changes the weights by much of their size, as early in pre-training. Extrapolating is poor then.
 """
 
@@ -26,22 +26,22 @@ import torch.distributed as dist
 from torch.optim import Optimizer
 
 from hf_decentral.sync.gossip.shared_model import SharedModel
-from hf_decentral.sync.replicas.deferred import APPLIES_AVERAGES, RATE_FACTOR
+from hf_decentral.sync.replicas.deferred import APPLIES_AVERAGES, LR_FACTOR
 from hf_decentral.sync.replicas.parameters import get_params, get_script_optimizer
 from hf_decentral.sync.transport import Transport
 from hf_decentral.sync.transport.combine import HALF_DTYPES
 from hf_decentral.utils.log import print_notice_once
 
-# Exact in bfloat16. Where the machines converge within a period, the shared model overshoots by GAIN - 1.
-GAIN = 1.5
+# Exact in bfloat16. Where machines converge within a period, the shared model overshoots by OUTER_LR - 1.
+OUTER_LR = 1.5
 _MAX_CHANGE = 0.1  # of the matrices' norm in a period; benchmarks/RESULTS.md has runs on both sides
 _CHECK_EVERY = 16  # steps; a check makes the host wait for the GPU
-_WARM_UP_PERIODS = 2  # without a gain, at the start of a run
-_PAUSE_PERIODS = 6  # without a gain, in which the shared model catches up with loaded weights
+_WARM_UP_PERIODS = 2  # of unscaled steps, at the start of a run
+_PAUSE_PERIODS = 6  # of unscaled steps, in which the shared model catches up with loaded weights
 
 
 class OuterStep:
-    """Decides the gain, the factor on a machine's differences from the shared model.
+    """Decides the outer learning rate, the factor on a machine's differences from the shared model.
 
     It divides the optimizer's learning rate by the same factor.
     """
@@ -53,47 +53,47 @@ class OuterStep:
         is_accumadam = getattr(type(self._optimizer).step, APPLIES_AVERAGES, False)
         has_half = any(p.requires_grad and p.dtype in HALF_DTYPES for p in get_params(self._optimizer))
         self._applies = has_owners and is_accumadam and not has_half
-        self._paused_until = 0  # there is no gain up to this step
+        self._paused_until = 0  # the outer learning rate is 1 up to this step
         self._periods = 0.0  # since the shared model was created
 
     def restart(self) -> None:
-        """Reset the gain's pause and the count of periods, since gossip starts from a new shared model."""
+        """Reset the pause in scaling and the count of periods, since gossip has a new shared model."""
         self._paused_until, self._periods = 0, 0.0
 
-    def get_gain(self, step: int) -> float:
+    def get_outer_lr(self, step: int) -> float:
         """Return the factor on this machine's differences from the shared model after step ``step``."""
         is_warmed_up = round(self._periods, 6) > _WARM_UP_PERIODS  # a sum of fractions has rounding errors
-        return GAIN if self._applies and is_warmed_up and step > self._paused_until else 1.0
+        return OUTER_LR if self._applies and is_warmed_up and step > self._paused_until else 1.0
 
     def before_update(self, model: SharedModel | None, step: int, period: int) -> float:
-        """Divide the learning rate of the optimizer's next update by the gain.
+        """Divide the learning rate of the optimizer's next update by the outer learning rate.
 
-        Every few steps it checks whether to give up the gain, which is collective inside the node.
+        Every few steps it checks whether to stop scaling the steps, which is collective inside the node.
 
         Returns:
-            The previous gain divided by the new one.
+            The previous outer learning rate divided by the new one.
         """
         if fit_warmup := getattr(self._optimizer, "_fit_warmup_to_period", None):
             fit_warmup(period, step)
         if not self._applies:
             return 1.0
-        previous = self.get_gain(step)
+        previous = self.get_outer_lr(step)
         self._periods += 1 / period
-        if (step + 1) % _CHECK_EVERY == 0 and (reason := self._find_reason_for_whole_steps(model)):
+        if (step + 1) % _CHECK_EVERY == 0 and (reason := self._find_reason_to_stop_scaling(model)):
             self._paused_until = sys.maxsize
             if dist.is_initialized() and dist.get_rank() == 0:
-                print_notice_once(f"streamed gossip takes whole local steps without a gain, since {reason}")
-        gain = self.get_gain(step + 1)
-        vars(self._optimizer)[RATE_FACTOR] = 1 / gain
-        return previous / gain
+                print_notice_once(f"streamed gossip sets its outer learning rate to 1, since {reason}")
+        outer_lr = self.get_outer_lr(step + 1)
+        vars(self._optimizer)[LR_FACTOR] = 1 / outer_lr
+        return previous / outer_lr
 
     def after_update(self) -> None:
         """Remove the learning rate's factor, since streamed gossip may end before the next step."""
-        vars(self._optimizer).pop(RATE_FACTOR, None)
+        vars(self._optimizer).pop(LR_FACTOR, None)
 
-    def _find_reason_for_whole_steps(self, model: SharedModel | None) -> str:
+    def _find_reason_to_stop_scaling(self, model: SharedModel | None) -> str:
         local = 0, 0.0, 0.0
-        # Once the gain has ended there is nothing to measure, but the node's other processes may gather.
+        # Once scaling has ended there is nothing to measure, but the node's other processes may gather.
         if model is not None and self._paused_until != sys.maxsize:
             squared_change = float(model.progress) / self._periods
             local = len(model.edits.list_edited()), squared_change, model.measure_squared_size()
@@ -103,14 +103,14 @@ class OuterStep:
         return "the weights change quickly" if change > _MAX_CHANGE**2 * size else ""
 
     def state_dict(self, model: SharedModel) -> dict[str, Any]:
-        """Return the gain's pause, the count of periods, and norms that identify the local weights."""
+        """Return the pause in scaling, the count of periods, and norms that identify the local weights."""
         if not self._applies:
             return {}
         norms = model.edits.copy_norms()
         return {"paused_until": self._paused_until, "periods": self._periods, "norms": norms}
 
     def load_state_dict(self, state: Mapping[str, Any], model: SharedModel, step: int, period: int) -> None:
-        """Restore the gain's state, and pause the gain if the weights are not those saved with it.
+        """Restore the state, and pause the scaling of steps if the weights are not those saved with it.
 
         Collective inside the node.
         """

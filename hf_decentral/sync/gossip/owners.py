@@ -1,7 +1,7 @@
 """Average the parts of the shared model that this machine owns, on three or more machines.
 
-A message to an owner has each chunk's gain, and then the chunks' payloads. The owner's reply has only
-payloads. ``averaging/stream.py`` states the rule.
+A message to an owner has each chunk's outer learning rate, and then the chunks' payloads. The owner's reply
+has only payloads. ``averaging/stream.py`` states the rule.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from torch import Tensor
 from hf_decentral.sync.gossip.averaging.stream import Chunk, Fragment, count_message_bytes, split_message
 from hf_decentral.sync.gossip.shared_model import SharedModel
 
-_GAIN_DTYPE = torch.bfloat16
+_OUTER_LR_DTYPE = torch.bfloat16
 # The share of the residual that each reply includes. Machines that converge within a period send again what
 # the residual still holds, so the whole residual would count twice, and the shared model would oscillate.
 _FEEDBACK = 0.5
@@ -22,25 +22,27 @@ _FEEDBACK = 0.5
 
 def count_part_bytes(part: Fragment) -> int:
     """Return the size of one machine's message to the owner of these chunks."""
-    return len(part) * _GAIN_DTYPE.itemsize + count_message_bytes(part)
+    return len(part) * _OUTER_LR_DTYPE.itemsize + count_message_bytes(part)
 
 
-def encode_parts(model: SharedModel, parts: Sequence[Fragment], gains: Tensor) -> Tensor:
+def encode_parts(model: SharedModel, parts: Sequence[Fragment], outer_lrs: Tensor) -> Tensor:
     """Return each local worker's messages to all owners, one after the other, ``[local workers, bytes]``.
 
     Args:
-        gains: for each parameter, the factor on this machine's difference in the mean.
+        outer_lrs: for each parameter, the factor on this machine's difference in the mean.
     """
     blocks = []
     for part in filter(None, parts):
         payloads = model.encode(part)
-        header = torch.stack([gains[chunk.parameter] for chunk in part]).to(_GAIN_DTYPE).view(torch.uint8)
+        header = (
+            torch.stack([outer_lrs[chunk.parameter] for chunk in part]).to(_OUTER_LR_DTYPE).view(torch.uint8)
+        )
         blocks += [header.expand(len(payloads), -1), payloads]
     return torch.cat(blocks, 1)
 
 
-def remove_gains(parts: Sequence[Fragment], messages: Tensor) -> Tensor:
-    """Return the messages of :func:`encode_parts` without the gains that precede each owner's payloads."""
+def strip_headers(parts: Sequence[Fragment], messages: Tensor) -> Tensor:
+    """Return the messages of :func:`encode_parts` without their headers of outer learning rates."""
     blocks = messages.split_with_sizes(list(map(count_part_bytes, parts)), 1)
     return torch.cat([_split_header(part, block)[1] for part, block in zip(parts, blocks, strict=True)], 1)
 
@@ -67,7 +69,7 @@ def update_residuals(
 
 
 def _split_header(part: Fragment, messages: Tensor) -> tuple[Tensor, Tensor]:
-    boundary = len(part) * _GAIN_DTYPE.itemsize
+    boundary = len(part) * _OUTER_LR_DTYPE.itemsize
     return messages[:, :boundary], messages[:, boundary:]
 
 
@@ -76,9 +78,9 @@ def _iterate_sums(
 ) -> Iterator[tuple[Chunk, Tensor]]:
     """Yield each chunk with the machines' weighted differences, plus ``feedback`` times its residual."""
     header, body = _split_header(part, messages)
-    by_chunk = zip(part, header.view(_GAIN_DTYPE).T, split_message(part, body), strict=True)
-    for chunk, gains, payloads in by_chunk:
+    by_chunk = zip(part, header.view(_OUTER_LR_DTYPE).T, split_message(part, body), strict=True)
+    for chunk, outer_lrs, payloads in by_chunk:
         total = model.residuals.view(chunk).to(messages.device, non_blocking=True) * feedback
-        for payload, gain, share in zip(payloads, gains.to(total.dtype), shares, strict=True):
-            total.addcmul_(chunk.decode(payload, total.dtype), gain, value=share)
+        for payload, outer_lr, share in zip(payloads, outer_lrs.to(total.dtype), shares, strict=True):
+            total.addcmul_(chunk.decode(payload, total.dtype), outer_lr, value=share)
         yield chunk, total

@@ -74,7 +74,7 @@ class SharedModel:
         self.chunk_elements = choose_chunk_elements(sum(z.numel() for z in self.values))
 
     @property
-    def shown_values(self) -> list[Tensor]:
+    def eval_values(self) -> list[Tensor]:
         """The values that an evaluation or a save gets: the preview, if any, else the shared values."""
         return self.preview or self.values
 
@@ -110,26 +110,26 @@ class SharedModel:
         self.cache, self.chunk_elements = old.cache, old.chunk_elements
         return old.residuals.tensors if list(map(id, old.params)) == list(map(id, self.params)) else {}
 
-    def accept_preview(self, gain: float) -> None:
+    def accept_preview(self, outer_lr: float) -> None:
         """Make the preview, a copy that has caught up, the shared model.
 
-        The local weights move too, by the part of that change that is due to ``gain``.
+        The local weights move too, by the part of that change that is due to ``outer_lr``.
         """
-        if gain != 1:
+        if outer_lr != 1:
             self.edits.detect()
             edited = set(self.edits.list_edited())
             for chunk in self.list_chunks():
                 if chunk.parameter not in edited:
                     x, stored = self._view_chunk(chunk)
-                    move = self._view_chunk(chunk, self.shown_values)[1] - stored
-                    x.add_(move.nan_to_num_(0.0).to(x.device), alpha=1 - 1 / gain)  # inf - inf is NaN
+                    move = self._view_chunk(chunk, self.eval_values)[1] - stored
+                    x.add_(move.nan_to_num_(0.0).to(x.device), alpha=1 - 1 / outer_lr)  # inf - inf is NaN
             self.edits.record_weights()
-        torch._foreach_copy_(self.values, self.shown_values)
+        torch._foreach_copy_(self.values, self.eval_values)
         self.preview = None
 
     def scale_unsent(self, factor: float, sent: Iterator[tuple[Chunk, Tensor]]) -> None:
         """Multiply the weights' differences from this model, less the payloads ``sent``, by ``factor``."""
-        edited = set(self.edits.list_edited())  # they never have a gain
+        edited = set(self.edits.list_edited())  # their outer learning rate is always 1
         chunks = [chunk for chunk in self.list_chunks() if chunk.parameter not in edited]
         for chunk, difference in zip(chunks, self._iterate_differences(chunks), strict=True):
             x, _ = self._view_chunk(chunk)
@@ -191,16 +191,18 @@ class SharedModel:
         payloads = map(Chunk.encode, fragment, self._iterate_differences(fragment))
         return torch.cat([payload.to(self.device) for payload in payloads], 1)
 
-    def compute_gains(self, gain: float) -> Tensor:
-        """Return each parameter's gain, which is 1 if the script has written it. It waits for no GPU."""
-        return torch.full_like(self.edits.mask, gain, dtype=torch.float32).masked_fill_(self.edits.mask, 1.0)
+    def compute_outer_lrs(self, outer_lr: float) -> Tensor:
+        """Return each parameter's outer learning rate, or 1 if the script wrote it. It waits for no GPU."""
+        return torch.full_like(self.edits.mask, outer_lr, dtype=torch.float32).masked_fill_(
+            self.edits.mask, 1.0
+        )
 
     def apply(
         self, fragment: Fragment, messages: Tensor, shares: Sequence[float], machines: Sequence[int]
     ) -> None:
         """Add the machines' mean difference for a fragment to the shared model.
 
-        Each local worker's weights gain that mean, and lose the difference that its machine has sent.
+        Each local worker adds that mean to its weights, and subtracts the difference that its machine sent.
 
         Args:
             messages: each machine's result of :meth:`encode`, ``[machines, bytes]``.
@@ -253,12 +255,12 @@ class SharedModel:
                 total += norm.square().nan_to_num(0.0, 0.0).to(self.device)
         return float(total)
 
-    def is_close_on_all_machines(self, machines: int, gain: float) -> bool:
+    def is_close_on_all_machines(self, machines: int, outer_lr: float) -> bool:
         """Return whether the shared model is near enough to all workers to stop catching up. Collective.
 
         The owners' residuals count towards the distance.
         """
-        distance = gain**2 * self.measure_squared_distance()  # this also waits for a GPU's writes
+        distance = outer_lr**2 * self.measure_squared_distance()  # this also waits for a GPU's writes
         local = distance, self.residuals.measure_squared_norm(), float(self.progress)
         of_worker = tuple(map(sum, zip(*self._transport.gather_in_shard_group(local), strict=True)))
         distances, residuals, progress = zip(*self._transport.gather(of_worker), strict=True)
@@ -266,11 +268,11 @@ class SharedModel:
         return is_close_enough(lacking, min(progress), machines)
 
     def find_unequal(self, places: Collection[int]) -> set[int]:
-        """Return the indices, among ``places``, of the parameters that differ from :attr:`shown_values`."""
+        """Return the indices, among ``places``, of the parameters that differ from :attr:`eval_values`."""
         unequal = set()
         for chunk in self.list_chunks():
             if chunk.parameter in places:
-                x, stored = self._view_chunk(chunk, self.shown_values)
+                x, stored = self._view_chunk(chunk, self.eval_values)
                 if not torch.equal(x, stored.to(x).expand_as(x)):
                     unequal.add(chunk.parameter)
         return unequal

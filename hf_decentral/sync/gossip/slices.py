@@ -103,7 +103,7 @@ class WeightSlices:
     def after_step(self, has_averaged: bool, unchanged: Container[Tensor] = ()) -> None:
         """Bring the model up to date after a step. Gossip may have averaged all but ``unchanged`` again."""
 
-    def set_aside(self) -> None:
+    def back_up(self) -> None:
         """Note that the slices are about to hold a common model, until :meth:`restore`."""
 
     def restore(self) -> None:

@@ -54,7 +54,7 @@ class Stream(WeightExchange):
 
     holds_common_model = True
     waits_before_step = True
-    can_show_until_next_step = True
+    can_swap_in_until_step = True
 
     def __init__(self, gossip: GossipStep, schedule: StreamSchedule, previous: WeightExchange | None) -> None:
         self.schedule = schedule
@@ -66,7 +66,7 @@ class Stream(WeightExchange):
             self._in_flight.stopwatch = previous._in_flight.stopwatch
             if previous.machines.owners == self.machines.owners:
                 self._outer = previous._outer
-            self.can_show_until_next_step = previous.can_show_until_next_step
+            self.can_swap_in_until_step = previous.can_swap_in_until_step
         self._gossip = gossip
         self._transport = gossip.transport
         self._slices = gossip.slices
@@ -77,8 +77,8 @@ class Stream(WeightExchange):
         self._swap: ModelSwap = ModelSwap(gossip)
 
     @property
-    def _gain(self) -> float:
-        return self._outer.get_gain(self._gossip.step)
+    def _outer_lr(self) -> float:
+        return self._outer.get_outer_lr(self._gossip.step)
 
     @contextmanager
     def _use_params(self, is_step: bool = False) -> Iterator[list[Tensor]]:
@@ -99,10 +99,10 @@ class Stream(WeightExchange):
     # ---- a step ----
 
     def before_step(self) -> None:
-        """Restore the local weights, create the shared model if there is none, and set the update's gain."""
+        """Restore the local weights, create the shared model if needed, and set the outer learning rate."""
         self._gossip.start_postponed_exchange()
         with self._use_params(is_step=True) as params:
-            if self._swap.awaits_step and not self.can_show_until_next_step:
+            if self._swap.awaits_step and not self.can_swap_in_until_step:
                 warn_once(
                     "The script has written or loaded weights over the shared model of streamed gossip, "
                     f"which lacked up to {self.lag_steps} steps. From now on that model catches up after "
@@ -140,7 +140,7 @@ class Stream(WeightExchange):
         self._in_flight.advance(step)
         model.edits.record_weights()
         if fragment := self._turns.get_fragment(step):
-            payload = self._in_flight.encode(model, fragment, self._gain)
+            payload = self._in_flight.encode(model, fragment, self._outer_lr)
             self._in_flight.send(model, fragment, payload, step, can_postpone=True)
 
     def peek_round(self) -> Round:
@@ -266,7 +266,7 @@ class Stream(WeightExchange):
                 return
             if model.preview is not None:
                 self._gossip.discard_exchange()  # the preview has their content
-                model.accept_preview(self._gain)
+                model.accept_preview(self._outer_lr)
             else:
                 self._apply_all_messages()
                 self._run_rounds(model)
@@ -301,13 +301,13 @@ class Stream(WeightExchange):
             if self._is_close_enough(model):
                 break
             for fragment in fragments:
-                self._in_flight.exchange_now(model, fragment, self._gain)
+                self._in_flight.exchange_now(model, fragment, self._outer_lr)
 
     def _is_close_enough(self, model: SharedModel) -> bool:
-        return model.is_close_on_all_machines(len(self.machines), self._gain)
+        return model.is_close_on_all_machines(len(self.machines), self._outer_lr)
 
     @contextmanager
-    def show_common_model(self) -> Iterator[None]:
+    def swap_in_common_model(self) -> Iterator[None]:
         """Return a context in which the parameters hold the shared model, and get their values back after."""
         # The parameters already hold the shared model, or the script's edits of it.
         if self._gossip.is_suspended or self._swap.is_changed_on_any_worker():
@@ -318,7 +318,7 @@ class Stream(WeightExchange):
             is_rebuilt = any(self._transport.gather_in_shard_group(self.model is not model))
         if is_rebuilt:
             self._slices.publish()
-        is_backed_up = self._slices.restores_slices and not self.is_showing
+        is_backed_up = self._slices.restores_slices and not self.is_swapped_in
         # Closing ends the contexts alike after an error.
         with closing(self._swap.context), ExitStack() as stack:
             stack.enter_context(self._slices.restore_on_exit())
@@ -329,27 +329,27 @@ class Stream(WeightExchange):
             self._slices.publish()
             yield
 
-    def show_until_next_step(self) -> None:
+    def swap_in_until_step(self) -> None:
         """Put the shared model into the parameters until the next step, and back up the local weights."""
-        if self._swap.awaits_step and all(gather_from_all_processes(self._transport, self.is_showing)):
+        if self._swap.awaits_step and all(gather_from_all_processes(self._transport, self.is_swapped_in)):
             return
         self.rewrites += 1
         with self._slices.publish_on_exit(), self._use_params() as params:
-            self._swap.show_until_next_step(self.model, params)
+            self._swap.swap_in_until_step(self.model, params)
 
     @property
-    def is_showing(self) -> bool:
-        """Whether the parameters still hold what :meth:`show_until_next_step` gave them."""
-        return self._swap.is_showing
+    def is_swapped_in(self) -> bool:
+        """Whether the parameters still hold what :meth:`swap_in_until_step` gave them."""
+        return self._swap.is_swapped_in
 
     def use_local_weights(self) -> AbstractContextManager[None]:
-        """Return a context in which the local weights replace the model of :meth:`show_until_next_step`."""
+        """Return a context in which the local weights replace the model of :meth:`swap_in_until_step`."""
         return self._swap.use_local_weights(lambda: self.model)
 
     def restore_local_weights(self) -> None:
         """Give the parameters this worker's weights back, if they hold the shared model."""
         self._swap.context.close()
-        if self.is_showing:
+        if self.is_swapped_in:
             self.rewrites += 1
             self._swap.restore()
 
@@ -358,23 +358,23 @@ class Stream(WeightExchange):
         self.restore_local_weights()
         was_written, is_replaced = self._swap.gather_writes()
         if was_written:  # each such write would lose the progress that the shared model lacks
-            self.can_show_until_next_step = False
+            self.can_swap_in_until_step = False
         if is_replaced:
             self._gossip.discard_exchange()
             self.model = None
 
     def lacks_progress(self) -> bool:
-        """Return whether the shown model is far behind this worker."""
+        """Return whether the swapped-in model is far behind this worker."""
         if self.model is None or self._has_caught_up or self.model.preview is not None:
             return False
-        if self.is_shown_model_changed():  # it cannot be compared
+        if self.is_swapped_model_changed():  # it cannot be compared
             return True
         with self.use_local_weights():
-            distance = self._gain**2 * self.model.measure_squared_distance()
+            distance = self._outer_lr**2 * self.model.measure_squared_distance()
         return not is_close_enough(distance, float(self.model.progress), len(self.machines))
 
-    def is_shown_model_changed(self) -> bool:
-        """Return whether the script has written or converted weights since :meth:`show_until_next_step`."""
+    def is_swapped_model_changed(self) -> bool:
+        """Return whether the script has written or converted weights since :meth:`swap_in_until_step`."""
         return self._swap.is_changed()
 
     def end_training(self) -> None:
@@ -395,7 +395,7 @@ class Stream(WeightExchange):
         A state for all workers has neither, since gossip then restarts from the saved weights.
         """
         state = {} if is_for_all_workers else self._collect_state()
-        if state and self.is_showing:
+        if state and self.is_swapped_in:
             state["local"] = self._swap.state_dict(self._list_optimized())
         return {"combined": False, "schedule": {}, "states": [state], "under_way": {}}
 
@@ -406,7 +406,7 @@ class Stream(WeightExchange):
         state = {**self.model.state_dict(), "sent": sent, "has_caught_up": self._has_caught_up}
         if self.machines.owners:
             residuals = dict(self.model.residuals.tensors)
-            state |= {"owners": self.machines.owners, "residuals": residuals, "gain": self._gain}
+            state |= {"owners": self.machines.owners, "residuals": residuals, "gain": self._outer_lr}
         return state | self._outer.state_dict(self.model)
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:

@@ -239,7 +239,7 @@ class SyncHandler:
         """
         return nullcontext(model)
 
-    def try_showing_common_model(self, may_be_last: bool) -> bool:
+    def try_swap_in_common_model(self, may_be_last: bool) -> bool:
         """Give the trained models equal weights until the next step, without sending them. Collective.
 
         Returns False if that needs :meth:`average_parameters`, as it always does at the end of a training.
@@ -259,7 +259,7 @@ class SyncHandler:
 
     @contextmanager
     def use_local_weights(self) -> Iterator[None]:
-        """Return a context that interrupts :meth:`try_showing_common_model`, to save this worker's state.
+        """Return a context that interrupts :meth:`try_swap_in_common_model`, to save this worker's state.
 
         Collective inside the worker.
         """
@@ -271,7 +271,7 @@ class SyncHandler:
     def average_parameters(self, model: nn.Module) -> None:
         """Give every worker the mean of all workers' values of a model, permanently. Collective."""
         for handle in self.handles:
-            if handle.exchange.is_showing:
+            if handle.exchange.is_swapped_in:
                 handle.exchange.restore_local_weights()
         are_hidden = (handle.slices.has_hidden_differences(handle.transport) for handle in self.handles)
         if self.find_diverged_tensors(model, whole=True) or any(are_hidden):

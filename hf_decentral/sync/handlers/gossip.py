@@ -116,15 +116,15 @@ class GossipHandler(SyncHandler):
             with consensus.averaged(model) if self.config.workers > 1 else nullcontext():
                 yield model
 
-    def try_showing_common_model(self, may_be_last: bool) -> bool:
-        """Show a lagging common model until the next step; False if there is none, or no step. Collective."""
-        if not all(handle.exchange.can_show_until_next_step for handle in self._list_lagging_handles()):
+    def try_swap_in_common_model(self, may_be_last: bool) -> bool:
+        """Swap in a lagging common model until the next step; False without one, or a step. Collective."""
+        if not all(handle.exchange.can_swap_in_until_step for handle in self._list_lagging_handles()):
             return False
         if not self.catch_up_if_ended(may_be_last):
             return False
         with torch.inference_mode(False), torch.no_grad():
             for handle in self.handles:
-                handle.exchange.show_until_next_step()
+                handle.exchange.swap_in_until_step()
             self._average_untrained_tensors()
         return True
 

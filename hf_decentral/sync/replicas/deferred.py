@@ -16,7 +16,7 @@ APPLIES_AVERAGES = "applies_deferred_averages"
 """The attribute that marks a ``step`` function which applies such averages."""
 AVERAGES = "_deferred_averages"
 """The optimizer's attribute that holds them until that step, by the ``id`` of their parameters."""
-RATE_FACTOR = "_gossip_rate_factor"
+LR_FACTOR = "_gossip_rate_factor"
 """The attribute by which streamed gossip multiplies such an optimizer's learning rates during a step."""
 
 

@@ -43,13 +43,13 @@ class History:
         self.arrivals.append(self.link_free_at + self.latency)
         self.steps.append((self.now - began, self.now - computed))
 
-    def run_to_review(self):
+    def run_to_retuning(self):
         self.take_step()
-        while not stream_review.is_review_due(self.step, self.changed_at):
+        while not stream_review.is_retuning_due(self.step, self.changed_at):
             self.take_step()
-        pace = stream_review.summarize_steps(*zip(*self.steps[-stream_review.REVIEWED_STEPS :], strict=True))
+        pace = stream_review.summarize_steps(*zip(*self.steps[-stream_review.TIMED_STEPS :], strict=True))
         unknown_link = StreamConditions(2, 0.0, 1.0, 1.0, 0.0, pace.busy_seconds)
-        new = stream_review.review_schedule(
+        new = stream_review.retune_schedule(
             self.schedule, unknown_link, pace.waiting_share, self.time_exchange
         )
         self.now, self.probe_outages = max(self.now, self.link_free_at), []
@@ -69,7 +69,7 @@ class History:
 def test_an_outage_of_fifteen_seconds_leaves_a_period_of_four():
     history = History(1.8e6)
     history.outages[40] = 15.0
-    assert [history.run_to_review().period for _ in range(4)] == [4] * 4
+    assert [history.run_to_retuning().period for _ in range(4)] == [4] * 4
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -79,7 +79,7 @@ def test_outages_and_pauses_change_nothing(seed):
     for _ in range(6):
         history.disturb_briefly()
         history.disturb_briefly()
-        assert history.run_to_review() == first
+        assert history.run_to_retuning() == first
 
 
 @pytest.mark.parametrize("seed", range(60))
@@ -93,16 +93,16 @@ def test_two_reviews_after_a_lasting_change_the_period_fits_the_link(seed):
         else:
             history.compute = STEP * 2 ** history.random.uniform(-1, 2)
         history.disturb_briefly()
-        history.run_to_review()
+        history.run_to_retuning()
         needed = compute_least_period(history.describe(history.compute))
-        assert needed / 1.5 <= history.run_to_review().period <= 1.5 * needed
+        assert needed / 1.5 <= history.run_to_retuning().period <= 1.5 * needed
 
 
 def test_a_longer_round_trip_lengthens_the_delay_and_not_the_period():
     history = History(3e5)
     first, history.latency = history.schedule, 1.0
-    reviewed = history.run_to_review()
-    assert reviewed.delay >= 5 and reviewed.period <= 1.2 * first.period
+    retuned = history.run_to_retuning()
+    assert retuned.delay >= 5 and retuned.period <= 1.2 * first.period
 
 
 @pytest.mark.parametrize("burst", [4e3, 16e3, 64e3])
@@ -117,18 +117,18 @@ def test_a_links_burst_is_not_taken_for_its_bandwidth(burst):
         return history.latency + max(0, missing) / bytes_per_second
 
     history.time_exchange = time_exchange
-    assert history.run_to_review() == first
+    assert history.run_to_retuning() == first
 
 
 def test_waits_for_round_trips_neither_lengthen_the_period_nor_keep_it_long():
     history = History(5e5)
     arguments = history.schedule, history.describe(STEP), 0.3, history.time_exchange
-    assert stream_review.review_schedule(*arguments) == history.schedule
+    assert stream_review.retune_schedule(*arguments) == history.schedule
     history.bandwidth *= 3
-    assert stream_review.review_schedule(*arguments).period < history.schedule.period / 2
+    assert stream_review.retune_schedule(*arguments).period < history.schedule.period / 2
 
 
 def test_a_stream_that_its_encoding_limits_sends_no_probe():
     conditions = StreamConditions(2, 32 * PAYLOAD, PAYLOAD, 1e9, 0.0, STEP, quantizing_seconds=0.1)
     schedule = fit_stream(conditions)
-    assert stream_review.review_schedule(schedule, conditions, 0.0, pytest.fail) == schedule
+    assert stream_review.retune_schedule(schedule, conditions, 0.0, pytest.fail) == schedule

@@ -63,7 +63,7 @@ def resume_from_export(folder, checkpoint, **options):
 
 
 @skip_warm_up
-def train_and_resume_with_gain(folder, **options):
+def train_and_resume_with_outer_lr(folder, **options):
     return runs.train_and_resume(folder, **options)
 
 

@@ -53,7 +53,7 @@ def pairs(root):
 
 @pytest.fixture(scope="module")
 def triples(root):
-    three_nodes = scenarios.train_and_resume_with_gain, {"stage": 2, "nodes": 3, **STREAM}
+    three_nodes = scenarios.train_and_resume_with_outer_lr, {"stage": 2, "nodes": 3, **STREAM}
     return runs.run_on_nodes(3, root, STAGES | {"three nodes": three_nodes})
 
 

@@ -77,10 +77,10 @@ def means(weights):
     return [x.mean(0) for x in weights]
 
 
-def find_destination(training, gain=1.0):
+def find_destination(training, outer_lr=1.0):
     """Return the mean and the owners' residuals, at which the stream would arrive without updates."""
     model = training.handle.exchange.model
-    found = [z + gain * (x.detach().mean(0) - z) for x, z in zip(model.params, model.values, strict=True)]
+    found = [z + outer_lr * (x.detach().mean(0) - z) for x, z in zip(model.params, model.values, strict=True)]
     for chunk in model.residuals.chunks:
         rows = found[chunk.parameter].view(-1, chunk.columns).narrow(0, chunk.first_row, chunk.rows)
         rows += model.residuals.view(chunk)
@@ -93,7 +93,7 @@ def quantize(d, chunk):
     return approximate_by_signs(d, chunk.has_column_scales)
 
 
-def follow_rule(hosts, schedule, steps, shapes, owners, direction=lambda g: g, gain=1.0):
+def follow_rule(hosts, schedule, steps, shapes, owners, direction=lambda g: g, outer_lr=1.0):
     """Return each worker's weights and the shared model, by the formulas of the manual."""
     machines = [[w for w, host in enumerate(hosts) if host == m] for m in dict.fromkeys(hosts)]
     z = [p.numpy().reshape(math.prod(p.shape[:1]), -1).copy() for p in parameters(torch.float64, shapes)]
@@ -102,7 +102,7 @@ def follow_rule(hosts, schedule, steps, shapes, owners, direction=lambda g: g, g
     last = len(shapes) - 1  # parameters are sent in the order of the backward pass
     turns = Turns(shapes[::-1], schedule, owners)
     in_flight = defaultdict(list)
-    gains = [1.0] * (2 * schedule.period + 1) + [gain] * steps  # by step, counted from 1
+    outer_lrs = [1.0] * (2 * schedule.period + 1) + [outer_lr] * steps  # by step, counted from 1
     for t in range(1, steps + 1):
         unsent = [weights - shared for weights, shared in zip(x, z, strict=True)]
         for k, rows, _, sent in chain.from_iterable(in_flight.values()):
@@ -111,14 +111,14 @@ def follow_rule(hosts, schedule, steps, shapes, owners, direction=lambda g: g, g
         for k, shape in enumerate(shapes):
             for w, weights in enumerate(x[k]):
                 g = gradient(torch.from_numpy(weights).view(shape), w, t - 1, k)
-                weights += (gains[t - 1] / gains[t] - 1) * unsent[k][w]
-                weights -= LR / gains[t] * direction(g).numpy().reshape(weights.shape)
+                weights += (outer_lrs[t - 1] / outer_lrs[t] - 1) * unsent[k][w]
+                weights -= LR / outer_lrs[t] * direction(g).numpy().reshape(weights.shape)
             for machine in machines:
                 x[k][machine] = x[k][machine].mean(0)
         for k, rows, chunk, sent in in_flight.pop(t - schedule.delay, ()):
             mean = sum(len(machine) / len(hosts) * q for machine, q in zip(machines, sent, strict=True))
             if owners:
-                exact = gains[t - schedule.delay] * mean
+                exact = outer_lrs[t - schedule.delay] * mean
                 mean = quantize(exact + residuals[k][rows] / 2, chunk)
                 residuals[k][rows] += exact - mean
             z[k][rows] += mean

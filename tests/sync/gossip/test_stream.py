@@ -325,7 +325,7 @@ def test_any_edited_row_or_column_of_a_large_matrix_is_found_from_a_small_part(w
 def test_a_weight_that_is_written_over_the_shown_model_stays_and_the_others_return():
     training = Training((0, 1)).train(4)
     local, shared = training.weights(), training.evaluated()
-    training.handle.exchange.show_until_next_step()
+    training.handle.exchange.swap_in_until_step()
     assert are_equal(training.weights(), shared)
     training.model[0].data[:, 0] = shared[0][:, 0] = 0
     training.handle.exchange.restore_local_weights()

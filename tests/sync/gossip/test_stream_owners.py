@@ -34,7 +34,7 @@ from tests.sync.gossip.streaming import (
 )
 
 FOUR = (0, 1, 2, 3)
-GAIN = 1.5
+OUTER_LR = 1.5
 WARM_UP = 10  # steps, which are two periods
 EPS = 4.0  # so that a period changes the weights little, as in a fine-tune
 
@@ -61,7 +61,7 @@ def send_without_updates(training, steps):
 
 def measure_scale(training):
     """Return the length of a step over the learning rate's, from the elements that no fragment changes."""
-    before = []  # read after gossip's hook, in which a new gain moves the weights
+    before = []  # read after gossip's hook, in which a new outer learning rate moves the weights
     with training.optimizer.register_step_pre_hook(lambda *_: before.extend(training.weights())):
         after, g = training.train(1).weights()[0], training.model[0].grad
     return round(float(((before[0] - after) * (g.abs() + EPS) / g).median()) / LR, 6)
@@ -73,7 +73,7 @@ def test_accumadam_takes_shorter_steps_and_their_mean_is_lengthened(owners, monk
         use_ssh(monkeypatch)
     rule = FOUR, StreamSchedule(5, 3), 40, LARGER_SHAPES, owners
     training = make().train(40)
-    assert_follows(training, *follow_rule(*rule, lambda g: g / (g.abs() + EPS), GAIN))
+    assert_follows(training, *follow_rule(*rule, lambda g: g / (g.abs() + EPS), OUTER_LR))
     assert training.optimizer.param_groups[0]["lr"] == LR
 
 
@@ -143,19 +143,19 @@ EVENTS = {
 @pytest.mark.parametrize("event", EVENTS)
 def test_no_progress_is_lost(event):
     training = send_without_updates(make(), WARM_UP).train(7)
-    destination = find_destination(training, GAIN)
+    destination = find_destination(training, OUTER_LR)
     lag = distance(means(training.evaluated()), destination)
     EVENTS[event](training)
-    assert distance(find_destination(training, GAIN), destination) < 1e-12
+    assert distance(find_destination(training, OUTER_LR), destination) < 1e-12
     assert distance(means(send_without_updates(training, 150).evaluated()), destination) < 0.1 * lag
 
 
 @pytest.mark.parametrize(
-    ("period", "start", "loads_other_weights", "last_gain"),
-    [(25, 1000.0, False, GAIN), (5, 0.0, False, 1.0), (5, 1000.0, True, GAIN)],
-    ids=["the gain begins", "it ends", "it follows a pause"],
+    ("period", "start", "loads_other_weights", "last_lr"),
+    [(25, 1000.0, False, OUTER_LR), (5, 0.0, False, 1.0), (5, 1000.0, True, OUTER_LR)],
+    ids=["the scaling begins", "it ends", "it follows a pause"],
 )
-def test_a_steady_gradient_moves_the_model_by_60_in_60_steps(period, start, loads_other_weights, last_gain):
+def test_a_steady_gradient_moves_the_model_by_60_in_60_steps(period, start, loads_other_weights, last_lr):
     optimizer = partial(AccumAdamW, lr=1.0, betas=(0.0, 0.0), eps=1e-12, weight_decay=0.0)
     training = Training((0, 1, 2), f"stream({period}, 3)", optimizer, shapes=[(75, 64)])
     (x,) = training.model
@@ -167,17 +167,17 @@ def test_a_steady_gradient_moves_the_model_by_60_in_60_steps(period, start, load
             training.load(training.save())
         x.grad = torch.ones_like(x)
         training.optimizer.step()
-    assert start - float(find_destination(training, last_gain)[0].mean()) == pytest.approx(60, abs=1e-6)
+    assert start - float(find_destination(training, last_lr)[0].mean()) == pytest.approx(60, abs=1e-6)
     send_without_updates(training, 2 * period).handle.average_parameters()
     assert start - float(x.detach().mean()) == pytest.approx(60, abs=0.5)
 
 
 def test_a_run_takes_whole_steps_for_two_periods_also_across_a_resume():
     training = make().load(make().train(WARM_UP - 1).save())
-    assert [measure_scale(training), measure_scale(training)] == [1, round(1 / GAIN, 6)]
+    assert [measure_scale(training), measure_scale(training)] == [1, round(1 / OUTER_LR, 6)]
 
 
-def test_the_whole_steps_before_auto_has_chosen_are_sent_without_a_gain_for_two_periods():
+def test_the_steps_before_auto_has_chosen_are_sent_unscaled_for_two_periods():
     training = make("plain")
     params = training.handle.wait_and_get_buckets().list_untied_params()
     initial = SharedModel(params, training.handle.transport)
@@ -201,19 +201,19 @@ def test_other_weights_beside_a_saved_optimizer_are_not_lengthened():
     assert float(training.weights()[0].mean()) == pytest.approx(100, abs=0.5)
 
 
-def test_the_gain_returns_once_the_shared_model_has_followed_other_weights():
+def test_the_outer_lr_returns_once_the_shared_model_has_followed_other_weights():
     weights, optimizer = make().train(WARM_UP + 4).save()
     weights["0"].mul_(1.01)
     training = make().load((weights, optimizer))
     assert measure_scale(training) == 1
-    assert measure_scale(training.train(30)) == round(1 / GAIN, 6)
+    assert measure_scale(training.train(30)) == round(1 / OUTER_LR, 6)
 
 
 def test_whole_steps_follow_where_a_period_changes_the_weights_much():
     training = make()
     for p in training.model:
         p.data.mul_(0.02)  # as before pre-training
-    assert measure_scale(training.train(14)) == round(1 / GAIN, 6)
+    assert measure_scale(training.train(14)) == round(1 / OUTER_LR, 6)
     assert measure_scale(training) == 1
 
 
@@ -250,8 +250,8 @@ def test_a_run_with_direct_connections_resumes_through_ssh(monkeypatch):
     resumed = make().load(saved)
     assert are_equal(resumed.evaluated(), before)
     assert are_equal(resumed.weights(), whole.weights())
-    destination = find_destination(resumed, GAIN)
-    assert distance(find_destination(send_without_updates(resumed, 9), GAIN), destination) < 1e-12
+    destination = find_destination(resumed, OUTER_LR)
+    assert distance(find_destination(send_without_updates(resumed, 9), OUTER_LR), destination) < 1e-12
 
 
 @pytest.mark.parametrize(("kind", "limit"), [(torch.optim.AdamW, 0.05), (AccumAdamW, 0.2)])

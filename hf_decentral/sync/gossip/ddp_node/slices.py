@@ -44,8 +44,8 @@ class DDPSlices(WeightSlices):
         self.restores_slices = len(node.ranks) > 1
         self._optimizer, self._node = optimizer, node
         self._division = RowDivision(min(sizes), len(node.ranks), node.place)
-        self._aside: list[Tensor] | None = None  # the local weights of the other processes' rows
-        self._shown_checksums: list[int] = []
+        self._backup: list[Tensor] | None = None  # the local weights of the other processes' rows
+        self._swap_checksums: list[int] = []
         self._is_step_sliced = False
         peers = open_peer_memory(node) if slices_moments else None
         self._moments = SlicedMoments(optimizer, self._division, node, peers) if peers else None
@@ -98,19 +98,19 @@ class DDPSlices(WeightSlices):
         for place in range(len(self._node.ranks)) if len(self._node.ranks) > 1 else ():
             if rows := self.list_rows(place):
                 c10d._broadcast_coalesced(self._node.group, rows, _BROADCAST_BYTES, place)
-        if self._aside is not None:
-            self._shown_checksums = list(map(compute_tensor_checksum, self._list_foreign_rows()))
+        if self._backup is not None:
+            self._swap_checksums = list(map(compute_tensor_checksum, self._list_foreign_rows()))
 
     @contextmanager
     def restore_on_exit(self) -> Iterator[None]:
         """Return a context that keeps the weights in the host's memory, and puts them back at its end."""
         self.refresh()
         params = [entry.whole for entry in self._division] if len(self._node.ranks) > 1 else []
-        kept, checksums = copy_to_host(params, self._node.group) if params else [], self._shown_checksums
+        kept, checksums = copy_to_host(params, self._node.group) if params else [], self._swap_checksums
         try:
             yield
         finally:
-            self._shown_checksums = checksums
+            self._swap_checksums = checksums
             for p, values in zip(params, kept, strict=True):
                 if p.shape == values.shape:
                     p.data.copy_(values)
@@ -138,24 +138,26 @@ class DDPSlices(WeightSlices):
         if has_averaged or self._is_step_sliced:
             self.publish()
 
-    def set_aside(self) -> None:
+    def back_up(self) -> None:
         """Copy the other processes' rows to the host, so that :meth:`restore` needs no communication."""
         places = range(len(self._node.ranks))
         tagged = [(place, rows) for place in places for rows in self.list_rows(place) if len(places) > 1]
         pairs = zip(tagged, copy_to_host([rows for _, rows in tagged], self._node.group), strict=True)
-        self._aside = [kept for (place, _), kept in pairs if place != self._node.place]
-        self._shown_checksums = []
+        self._backup = [kept for (place, _), kept in pairs if place != self._node.place]
+        self._swap_checksums = []
 
     @torch.no_grad()
     def restore(self) -> None:
-        """Put back the rows that :meth:`set_aside` copied, unless the script has overwritten them since.
+        """Put back the rows that :meth:`back_up` copied, unless the script has overwritten them since.
 
         It does not communicate.
         """
-        aside, self._aside = self._aside or [], None
+        backup, self._backup = self._backup or [], None
         self.refresh()
-        for rows, kept, shown in zip(self._list_foreign_rows(), aside, self._shown_checksums, strict=False):
-            if rows.shape == kept.shape and compute_tensor_checksum(rows) == shown:
+        for rows, kept, checksum in zip(
+            self._list_foreign_rows(), backup, self._swap_checksums, strict=False
+        ):
+            if rows.shape == kept.shape and compute_tensor_checksum(rows) == checksum:
                 rows.copy_(kept)
 
     # ---- checkpoints ----
@@ -167,7 +169,7 @@ class DDPSlices(WeightSlices):
 
     def fit_state(self, state: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return what this process can use of a saved gossip state. Collective inside the node."""
-        self._aside = None
+        self._backup = None
         if all(self._node.gather(state.get(ROWS) == self.state_dict()[ROWS])):
             return state
         if ROWS not in state and is_stream(state.get("averaging", "")) and any(state.get("states") or ()):
