@@ -87,7 +87,7 @@ def read_moments(entry: Mapping[str, Any], group: Mapping[str, Any]) -> Moments:
         decay = (1 - _compute_corrections(group, 1)[0]) ** filled
         mean = decay * mean + (1 - decay) * recent
         weight = decay * weight + (1 - decay)
-        if not windows:  # the mean of fewer steps has more noise than a whole window's
+        if not windows:  # the mean of fewer steps has more noise than a full window's
             square = recent.square() * filled
     return Moments(mean / (weight or 1), square / (square_weight or 1))
 
@@ -95,7 +95,7 @@ def read_moments(entry: Mapping[str, Any], group: Mapping[str, Any]) -> Moments:
 def write_moments(moments: Moments, step: int, group: Mapping[str, Any], dtype: torch.dtype) -> State:
     """Return a parameter's state with these moments, for the optimizer that has the param group ``group``.
 
-    AccumAdam's step is rounded up to a whole window, since the gradients of a begun one are not known.
+    AccumAdam's step is rounded up to a full window, since the gradients of a begun one are not known.
     It adds the empty window when it loads the state.
     """
     group = _get_group_at(group, step)
@@ -182,7 +182,7 @@ def convert_state(state: State, groups: list[State], noise: float = 1.0, in_plac
             group |= {name: value for name, value in current.items() if name in _CLASS_SETTINGS}
             group.pop(ACCUM_WARMUP, None)  # only a new run warms up
         new_groups.append(group)
-        before, after = (compute_mean_window(state | {"param_groups": [own]}) for own in (saved, group))
+        before, after = (compute_mean_window(state | {"param_groups": [g]}) for g in (saved, group))
         factor = noise * before / after
         for index in saved["params"]:
             if entry := entries.get(index):

@@ -223,6 +223,6 @@ def find_embeddings_and_head(model: nn.Module) -> set[int]:
 
 
 def _is_matrix(param: Any) -> bool:
-    from hf_decentral.sync.replicas.parameters import get_whole_shape  # this module loads without torch
+    from hf_decentral.sync.replicas.parameters import get_full_shape  # this module loads without torch
 
-    return len(get_whole_shape(param)) >= 2
+    return len(get_full_shape(param)) >= 2

@@ -24,7 +24,7 @@ from hf_decentral.sync.handlers.state import Machines
 from hf_decentral.sync.replicas.configs import Description, describe_models
 from hf_decentral.sync.replicas.hyperparameters import describe_loop
 from hf_decentral.sync.replicas.machines import get_machine
-from hf_decentral.sync.replicas.parameters import get_whole_shape, to_local
+from hf_decentral.sync.replicas.parameters import get_full_shape, to_local
 from hf_decentral.sync.transport.link_test import measure_link_bandwidth, ring_all_reduce_mean_
 from hf_decentral.sync.transport.places import assign_host_numbers
 from hf_decentral.sync.transport.processes import get_comm_device
@@ -79,7 +79,7 @@ class RunLifecycle:
     def _find_machines(self, model: nn.Module) -> int:
         """Record the machines, and return the bytes of the largest process's trained weights."""
         trained = (to_local(p) for p in model.parameters() if p.requires_grad and not is_lazy(p))
-        size = sum(get_whole_shape(p).numel() * p.itemsize for p in trained)
+        size = sum(get_full_shape(p).numel() * p.itemsize for p in trained)
         gathered = self.handler.gather((get_machine(), size, uuid.uuid4().hex))
         places, sizes, tokens = zip(*gathered, strict=True)
         config = self.handler.config

@@ -20,7 +20,7 @@ from hf_decentral.job.planner.measured import ModelWorkload
 from hf_decentral.job.planner.units import serialize_rate
 from hf_decentral.optimizers.accum_adam import AccumAdam
 from hf_decentral.sync.handlers.state import RunState
-from hf_decentral.sync.replicas.parameters import get_trainable_params, get_trainable_shards, get_whole_shape
+from hf_decentral.sync.replicas.parameters import get_full_shape, get_trainable_params, get_trainable_shards
 from hf_decentral.sync.transport.tunnel import is_tunnelled
 
 # A run does not count its micro-batches, so it suggests All-Reduce only if that wins without overlap.
@@ -36,7 +36,7 @@ def read_job(state: RunState, optimizers: Sequence[Optimizer], hosts: Sequence[i
     processes = len(state.machines.places) or len(hosts)
     shards = processes // (len(state.machines.hosts) or processes)
     size = max(1, shards * sum(shard.nbytes for shard in local))
-    shapes = tuple(tuple(shape) for shape in map(get_whole_shape, params) if shape.numel())
+    shapes = tuple(tuple(shape) for shape in map(get_full_shape, params) if shape.numel())
     has_matrices = any(len(shape) > 1 for shape in shapes)  # ZeRO's parameters are flat
     # A lower bound on the bandwidth already includes the latency.
     latency = 0.0 if state.link is None or state.link.is_lower_bound else state.round_trip / 2

@@ -37,8 +37,8 @@ def patch_trainer_classes() -> None:
     _copy_class_location(ours.DecentralizedTrainer, stock)
     _copy_class_location(ours.DecentralizedSeq2SeqTrainer, ours.DecentralizedSeq2SeqTrainer.__bases__[0])
     _expose_stock_methods(mixin, stock)
-    for home, names in _REPLACED_CLASSES.items():
-        module = import_module(f"transformers.{home}")
+    for module_name, names in _REPLACED_CLASSES.items():
+        module = import_module(f"transformers.{module_name}")
         for name in names:
             setattr(module, name, getattr(ours, f"Decentralized{name}"))
     # Last, because importing a Trainer can replace sys.modules["transformers"]. A later replacement finds

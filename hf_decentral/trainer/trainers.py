@@ -231,18 +231,18 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
     ) -> tuple[int, int]:
         """Initialize the Trainer's state; on data of unknown length, resume in the checkpoint's epoch."""
         per_epoch, epochs, checkpoint = num_update_steps_per_epoch, num_train_epochs, resume_from_checkpoint
-        place = super()._init_training_state(max_steps, per_epoch, epochs, checkpoint, trial)
+        position = super()._init_training_state(max_steps, per_epoch, epochs, checkpoint, trial)
         if self.args.max_steps <= 0:
             data.warn_if_epoch_length_changed(self.state, per_epoch)
         elif epochs != sys.maxsize:
             data.warn_if_position_changed(self.state, per_epoch)
-        if not self._is_plain_ddp and epochs == sys.maxsize and place != (0, 0):
-            place = data.find_stream_resume_position(
+        if not self._is_plain_ddp and epochs == sys.maxsize and position != (0, 0):
+            position = data.find_stream_resume_position(
                 str(checkpoint), self.args.gradient_accumulation_steps, max_steps
             )
             self._stream_end.trained = True
-        self._data_start = place
-        return place
+        self._data_start = position
+        return position
 
     def _prepare_for_training(
         self, max_steps: int, train_dataloader: Any, resume_from_checkpoint: str | None

@@ -74,7 +74,7 @@ REFUSED = {
     },
     FSDP2: {
         "a changing topology": Conflict(
-            "a switch to All-Reduce, and auto with a cluster file, need whole models",
+            "a switch to All-Reduce, and auto with a cluster file, need unsharded models",
             "name one, such as 'aer', or give auto no file",
         ),
         "All-Reduce in bf16": Conflict(
@@ -110,7 +110,7 @@ REFUSED = {
         ),
         "Muon": Conflict("it needs full matrices, and ZeRO's slices are flat", "use `--optim accumadam`"),
         "a changing topology": Conflict(
-            "a switch to All-Reduce, and auto with a cluster file, need whole models",
+            "a switch to All-Reduce, and auto with a cluster file, need unsharded models",
             "write `decentral_topology: auto`, and give it no file",
         ),
         "All-Reduce in bf16": Conflict(

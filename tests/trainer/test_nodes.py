@@ -145,7 +145,7 @@ def check_stock_files_are_whole(folder):
     saved = torch.load(f"{folder}/checkpoint-3/optimizer.pt")["state"]
     params = [p for group in trainer.optimizer.param_groups for p in group["params"]]
     assert [entry["exp_avg"].shape for entry in saved.values()] == [p.shape for p in params]
-    with trainer.plugin.handles[0].slices.moments.use_whole(None):
+    with trainer.plugin.handles[0].slices.moments.use_full(None):
         sliced = deepcopy(trainer.optimizer.state_dict())  # as a script of 0.5.0 has saved it
     with pytest.raises(CheckpointError, match="another process's slice"):
         trainer.optimizer.load_state_dict(trainer.plugin.gather(sliced)[0])

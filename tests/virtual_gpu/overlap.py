@@ -12,7 +12,7 @@ import torch
 from transformers import TrainerCallback
 
 from hf_decentral.errors import LaunchError
-from hf_decentral.plugin.deepspeed.partition import Part
+from hf_decentral.plugin.deepspeed.partition import Shard
 from hf_decentral.plugin.running_job import read_job
 from hf_decentral.sync.transport import ProcessTransport, groups
 from hf_decentral.sync.transport.collectives import CollectivePipeline
@@ -84,11 +84,11 @@ def check_offload():
         def on_step_end(self, *args, **kwargs):
             counts.append(views.call_count)
             partition = trainer.plugin.handles[0].slices._partition
-            for part, master in partition.list_masters():
-                assert torch.equal(part.view_in_model().cpu(), master.bfloat16())
+            for shard, master in partition.list_masters():
+                assert torch.equal(shard.view_in_model().cpu(), master.bfloat16())
 
     with (
-        spy_on(Part, "view_in_model") as views,
+        spy_on(Shard, "view_in_model") as views,
         open_trainer("zero3", "stream", zero=OFFLOAD) as (trainer, _),
     ):
         trainer.add_callback(CountCasts())

@@ -33,16 +33,16 @@ def list_stream_states(process: State) -> list[State]:
 
 def write_common_state(state: State, handler: SyncHandler, folder: Path, rank: int) -> None:
     """Replace parts of ``state`` by references to a file that the first node writes."""
-    places: list[tuple[State, str]] = [(stream, "values") for stream in list_stream_states(state)]
+    entries: list[tuple[State, str]] = [(stream, "values") for stream in list_stream_states(state)]
     if not handler.replicas_differ:
-        places += [(optimizer, "state") for optimizer in state["optimizers"]]
+        entries += [(optimizer, "state") for optimizer in state["optimizers"]]
         for model in state["models"]:  # buffers are not sharded, and may differ
-            places += [(model, name) for name, x in model.items() if is_dtensor(x) or isinstance(x, dict)]
+            entries += [(model, name) for name, x in model.items() if is_dtensor(x) or isinstance(x, dict)]
     layout = ShardLayout.from_mesh(handler.config.mesh)
     first = layout.ranks_by_worker[0][layout.shard]
-    if places and rank == first:
-        write_state({"items": [parent[key] for parent, key in places]}, folder / COMMON.format(first))
-    for index, (parent, key) in enumerate(places):
+    if entries and rank == first:
+        write_state({"items": [parent[key] for parent, key in entries]}, folder / COMMON.format(first))
+    for index, (parent, key) in enumerate(entries):
         parent[key] = make_reference(COMMON.format(first), index)
 
 

@@ -101,7 +101,7 @@ def _verify_checkpoint(folder: Path) -> None:
             changed += [name for name in common if name not in present]
         layout.verify_file_checksums(folder, present, True, changed)
     elif not layout.is_checkpoint_complete(folder) and not any(folder.glob("random_states_*.pkl")):
-        raise UnusableCheckpointError(f"it has neither {layout.MANIFEST} nor a whole {TRAINER_STATE}")
+        raise UnusableCheckpointError(f"it has neither {layout.MANIFEST} nor a complete {TRAINER_STATE}")
 
 
 def _copy_stock_files(folder: Path, staged: Path, model_only: bool) -> None:
@@ -121,8 +121,8 @@ def _write_model(folder: Path, staged: Path) -> list[str]:
     """Write the weights if only the workers' files hold them."""
     manifest = read_manifest(folder)
     if layout.SHARDS in manifest:
-        parts = [state["weights"] for state in _read_rescued_shards(folder)]
-        return _write_trainer_weights(place_shards([], *parts), staged)
+        shards = [state["weights"] for state in _read_rescued_shards(folder)]
+        return _write_trainer_weights(place_shards([], *shards), staged)
     if layout.REPLICAS not in manifest:
         if not any(edits.holds_weights(path.name) for path in folder.rglob("*")):
             sharded_export.join_model_shards(folder, staged)
@@ -261,8 +261,8 @@ def _read_training_state(folder: Path, scratch: Path) -> tuple[State, str]:
     if (folder / "optimizer.pt").is_file():
         return {"optimizers": [read_state(folder / "optimizer.pt", mmap=True)]}, one + whose
     if state:  # of a sharded worker, whose kind of state has no mean
-        parts = (read_state(path, mmap=True)["optimizers"] for path in files[min(files)])
-        joined = place_shards([], *([own | {STATE_KEY: {}} for own in part] for part in parts))
+        by_rank = (read_state(path, mmap=True)["optimizers"] for path in files[min(files)])
+        joined = place_shards([], *([opt | {STATE_KEY: {}} for opt in opts] for opts in by_rank))
         return state | {"optimizers": joined}, one + whose
     if optimizers := sharded_export.read_library_optimizers(folder, scratch):
         return {"optimizers": optimizers}, one + whose

@@ -51,7 +51,7 @@ SHARDS = "shards"  # in the manifest of a rescued FSDP2 checkpoint: the files th
 LACKS = "lacks"  # in the manifest of a rescue: the files of scheduled saves that it could not write
 SKIPPED = "skipped"  # in that of a rescue before any scheduled save: the script's methods that did not run
 RECEIVED = "received"  # in the manifest: the files that came from another machine
-REPLACED_SUFFIX = ".replaced"  # of a file in whose place another disk's copy was put
+REPLACED_SUFFIX = ".replaced"  # of a file that another disk's copy has replaced
 NO_MODEL_NOTE = "NO_MODEL_HERE.txt"  # in a checkpoint without the mean
 FROZEN_WEIGHTS = "frozen_weights.pt"  # beside it in a Trainer's: those that the workers' files omit
 TRAINER_STATE = "trainer_state.json"
@@ -122,7 +122,7 @@ class CheckpointWriter:
     If one rank fails, all raise a CheckpointError that names it, and the previous checkpoint is restored.
 
     Args:
-        in_place: write directly to ``target`` and move the previous checkpoint aside, for code that knows
+        in_place: write directly to ``target`` and back up the previous checkpoint, for code that knows
             only that path. Otherwise the files go to a hidden folder, which the commit renames.
         is_stock: leave the folder to the stock Trainer, and add no manifest. It needs ``in_place``.
 
@@ -146,7 +146,7 @@ class CheckpointWriter:
         self.wait_for_disks: Callable[[], None] = lambda: None
         self._checksums: dict[str, int] | None = None
         self._is_kept = False  # whether the save goes into a folder that a script has made
-        # For the rollback: the previous checkpoint was moved aside; the target is ours; it is complete.
+        # For the rollback: the previous checkpoint was backed up; the target is ours; it is complete.
         self._moved = self._placed = self._complete = False
 
     def begin_save(self) -> None:

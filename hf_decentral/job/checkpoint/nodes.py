@@ -29,7 +29,7 @@ _FIRST_RANK = "first_rank"  # in a file that lacks what this rank's file has
 
 def drop_common_state(state: State, accelerator: Accelerator, node: Node) -> State:
     """Return a process's state without what the first process of its node saves."""
-    if node.place == 0:
+    if node.local_rank == 0:
         return state
     models, optimizers = [], []
     for model, weights in zip(get_models(accelerator), state["models"], strict=True):

@@ -1,6 +1,6 @@
 """Checkpoints that hold each worker's replica but not their mean, as saved after a signal under gossip.
 
-Averaging would send the whole model, which a slow link cannot do before the launcher kills the run. So the
+Averaging would send the full model, which a slow link cannot do before the launcher kills the run. So the
 mean is computed at load time, and only if the run does not resume each replica. Such a folder has no file
 that ``from_pretrained`` reads. Its manifest lists the files of all processes, including those on other disks.
 
@@ -192,25 +192,25 @@ class _StateDictAverager:
         exact = not (like.is_floating_point() or like.is_complex())
         wide = torch.int64 if exact else torch.complex128 if like.is_complex() else torch.float64
         total = torch.zeros(like.shape, dtype=wide)
-        parts = prod(count for _, _, count in self._layout["cuts"].get(name, ()))
+        shards = prod(count for _, _, count in self._layout["cuts"].get(name, ()))
         if flat_shards.find_start(like) is not None:
-            parts = self._processes // self._workers
-        processes = parts if exact or name in self._layout["private"] else self._processes
+            shards = self._processes // self._workers
+        processes = shards if exact or name in self._layout["private"] else self._processes
         for process, values, layout in self._added:
             if process < processes:
                 _add_shard(total, values[name], layout["cuts"].get(name, ()))
         if all_reduce_device is not None:
             total = total.to(all_reduce_device)
             rings.sum_(total)
-        return (total.div_(processes // parts) if processes > parts else total).to("cpu", like.dtype)
+        return (total.div_(processes // shards) if processes > shards else total).to("cpu", like.dtype)
 
 
 def _add_shard(total: Tensor, saved: Tensor, cuts: Iterable[tuple[int, int, int]]) -> None:
-    part: Any = getattr(saved, "local", saved)  # of a SavedShard
+    shard: Any = getattr(saved, "local", saved)  # of a SavedShard
     if (start := flat_shards.find_start(saved)) is not None:
-        total = total.view(-1)[start : start + len(part)]
+        total = total.view(-1)[start : start + len(shard)]
     for dim, index, count in cuts:
         size = total.shape[dim]
-        total = total.narrow(dim, min(size, index * -(-size // count)), part.shape[dim])
-    if part.numel():
-        total += part.to(total.dtype)
+        total = total.narrow(dim, min(size, index * -(-size // count)), shard.shape[dim])
+    if shard.numel():
+        total += shard.to(total.dtype)

@@ -132,7 +132,7 @@ def place_shards(models: Sequence[nn.Module], *states: Any) -> Any:
         if flat_shards.find_start(first) is not None:
             return flat_shards.join_shards([first, *others])
         dim = first.placements[-1].get("dim")
-        data = first.local if dim is None else torch.cat([part.local for part in (first, *others)], dim)
+        data = first.local if dim is None else torch.cat([shard.local for shard in (first, *others)], dim)
         if mesh is None:
             return data
         # The mesh has a first axis across the workers only where FSDP2 itself averages between them.

@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 
 from hf_decentral.sync.gossip.registry import STATE_KEY
 from hf_decentral.sync.replicas.local_tensors import is_worker_local
-from hf_decentral.sync.replicas.parameters import get_script_optimizer, get_whole_shape, is_dtensor, to_local
+from hf_decentral.sync.replicas.parameters import get_full_shape, get_script_optimizer, is_dtensor, to_local
 from hf_decentral.utils.shard_reads import keep_state_dict_sharded, read_local_state
 
 if TYPE_CHECKING:
@@ -86,7 +86,7 @@ def build_compatibility_fingerprint(accelerator: Accelerator) -> dict[str, str]:
     for k, model in enumerate(get_models(accelerator)):
         for name, tensor in read_local_state(model, keep_vars=True).items():
             if isinstance(tensor, torch.Tensor):
-                fingerprint[f"{name} of model {k}"] = f"{list(get_whole_shape(tensor))} of {tensor.dtype}"
+                fingerprint[f"{name} of model {k}"] = f"{list(get_full_shape(tensor))} of {tensor.dtype}"
     for kind, objects in (
         ("optimizer", [get_script_optimizer(o.optimizer) for o in accelerator._optimizers]),
         ("scheduler", [getattr(s, "scheduler", s) for s in accelerator._schedulers]),
@@ -111,11 +111,11 @@ def list_frozen_parameter_keys(model: nn.Module, local_tensors: Iterable[torch.T
     Only those that are equal on all workers are listed. That excludes parameters marked as worker-local, and
     the tensors passed in ``local_tensors``.
     """
-    own = {id(tensor) for tensor in local_tensors}
+    local_ids = {id(tensor) for tensor in local_tensors}
     state = read_local_state(model, keep_vars=True)  # its keys lack the names of checkpointing wrappers
     parameters = [*model.named_parameters(remove_duplicate=False)]
     parameters += [(name, p) for name, p in state.items() if isinstance(p, nn.Parameter)]
-    names = [n for n, p in parameters if not (p.requires_grad or id(p) in own or is_worker_local(p))]
+    names = [n for n, p in parameters if not (p.requires_grad or id(p) in local_ids or is_worker_local(p))]
     exact, within = set(names), tuple(f"{name}." for name in names)
     return {name for name in state if name in exact or name.startswith(within)}
 
@@ -151,22 +151,22 @@ def get_full_state_dict(model: nn.Module, is_receiver: bool, names: Collection[s
 
 
 def gather_tensor(tensor: Tensor) -> Tensor:
-    """Return the whole of a tensor that may be sharded, and offloaded. Collective inside a node."""
+    """Return the full value of a tensor that may be sharded, and offloaded. Collective inside a node."""
     if not is_dtensor(tensor):
         return tensor.detach()
     on_device: Any = tensor.to(tensor.device_mesh.device_type)
-    whole: Tensor = on_device.full_tensor()
-    return whole.detach()
+    full: Tensor = on_device.full_tensor()
+    return full.detach()
 
 
 @torch.no_grad()
 def gather_tensors(state: State, is_receiver: bool, gather: Callable[[Tensor], Tensor]) -> State:
-    """Replace a state's tensors by whole copies on the CPU, one at a time. Tied ones stay tied."""
+    """Replace a state's tensors by full copies on the CPU, one at a time. Tied ones stay tied."""
     copies = {}
     for tensor in dict.fromkeys(filter(torch.is_tensor, state.values())):
-        whole = gather(tensor)
+        full = gather(tensor)
         if is_receiver:
-            copies[id(tensor)] = whole.to("cpu", copy=True)
+            copies[id(tensor)] = full.to("cpu", copy=True)
     state.update({name: copies.get(id(item), item) for name, item in state.items()})
     return state if is_receiver else {}
 
@@ -265,21 +265,21 @@ def load_weights_strict(model: nn.Module, state_dict: State) -> None:
 
 def load_weights_non_strict(model: nn.Module, state_dict: State) -> list[str]:
     """Load weights into a model that may be sharded, and return the keys that ``state_dict`` lacks."""
-    own, values = read_local_state(model), copy(state_dict)  # a copy keeps the modules' versions
+    current, values = read_local_state(model), copy(state_dict)  # a copy keeps the modules' versions
     loaded = ModelWeights.find(model).load_outside_model(values)
     for name in loaded:
         values.pop(name, None)
-    values.update({name: shard_like_dtensor(own.get(name), value) for name, value in values.items()})
+    values.update({name: shard_like_dtensor(current.get(name), value) for name, value in values.items()})
     missing, unread = model.load_state_dict(values, strict=False)
     # A 4-bit layer saves its scales but cannot load them, so it must have them already.
-    if unexpected := [n for n in unread if n not in own or not own[n].cpu().equal(values[n].cpu())]:
+    if unexpected := [n for n in unread if n not in current or not current[n].cpu().equal(values[n].cpu())]:
         raise KeyError(f"unexpected weights {unexpected}")
     return [name for name in missing if name not in loaded]
 
 
 def select_local(param: Any, full: Any) -> Any:
     """Return this process's shard of a parameter's weights or moment, so that the rest can be freed."""
-    if not (torch.is_tensor(param) and torch.is_tensor(full)) or full.shape != get_whole_shape(param):
+    if not (torch.is_tensor(param) and torch.is_tensor(full)) or full.shape != get_full_shape(param):
         return full  # loading reports what does not fit
     if (elements := getattr(param, LOCAL_RANGE, None)) is not None:
         return full.reshape(-1)[elements].clone()

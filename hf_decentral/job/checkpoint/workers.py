@@ -394,8 +394,8 @@ def _average_worker_states(plugin: CheckpointablePlugin, folder: Path, state: St
     state["scaler"] = plugin.handler.gather(state["scaler"])[0]
     if not count:
         return "the consensus with new moments, since the saved optimizer states cannot be averaged"
-    is_whole = count == len(list_ranks_by_worker(read_manifest(folder)))
-    return f"the consensus with the mean moments of {'all' if is_whole else count} of them"
+    has_all = count == len(list_ranks_by_worker(read_manifest(folder)))
+    return f"the consensus with the mean moments of {'all' if has_all else count} of them"
 
 
 def describe_partly_loaded_checkpoint(folder: Path) -> tuple[str, str, str]:

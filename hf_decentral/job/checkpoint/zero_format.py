@@ -1,6 +1,6 @@
 """Read and write the checkpoint files of stock DeepSpeed, for any number of processes.
 
-Each process has a file with its part of every flat buffer. Stages 1 and 2 join a param group's parameters and
+Each process has a file with its shard of each flat buffer. Stages 1 and 2 join a param group's parameters and
 cut the result. Stage 3 cuts every parameter, and joins the shards. DeepSpeed's own converter is not used,
 since it writes a second copy, which a job loads only after a change of its config.
 """
@@ -57,12 +57,12 @@ class ZeroReader:
         self._masters, self._optimizers = ([file[key] for file in files] for key in _KEYS[self.is_stage_3])
         self._scaler = vars(files[0]["loss_scaler"]) if files[0].get("dynamic_loss_scale") else {}
         self.shapes: dict[str, torch.Size] = {}
-        self._places: dict[str, tuple[int, int]] = {}  # each parameter's buffer, and its offset there
+        self._locations: dict[str, tuple[int, int]] = {}  # each parameter's buffer, and its offset there
         paddings = files[0].get("param_alignment_paddings")
         for buffer, shapes in enumerate(self.engine["param_shapes"]):
             offset = 0
             for k, (name, shape) in enumerate(shapes.items()):
-                self.shapes[name], self._places[name] = shape, (buffer, offset)
+                self.shapes[name], self._locations[name] = shape, (buffer, offset)
                 offset += self._count_stored(name) + (paddings[buffer][k] if paddings else 0)
 
     def _load(self, name: str) -> Any:
@@ -74,14 +74,14 @@ class ZeroReader:
         return math.ceil(self.shapes[name].numel() / (len(self._ranks) if self.is_stage_3 else 1))
 
     def _read(self, flats: Sequence[Tensor], name: str, elements: slice) -> Tensor:
-        _, offset = self._places[name]
+        _, offset = self._locations[name]
         if self.is_stage_3:
             flats, offset = [flat[offset:][: self._count_stored(name)] for flat in flats], 0
         return _cut(flats, offset + elements.start, elements.stop - elements.start)
 
     def read_master(self, name: str, elements: slice) -> Tensor:
         """Return some elements of a parameter's master weights."""
-        return self._read([flats[self._places[name][0]] for flats in self._masters], name, elements)
+        return self._read([flats[self._locations[name][0]] for flats in self._masters], name, elements)
 
     def iter_frozen_weights(self) -> Iterator[tuple[str, Tensor]]:
         """Yield the buffers, and the frozen parameters that were saved."""
@@ -101,7 +101,7 @@ class ZeroReader:
         """Return an optimizer's state with some elements of each parameter, given by group and name."""
         first = self._optimizers[0]
         saved = [group for group in first["param_groups"] if group["params"]]
-        members = [{n for n, (buffer, _) in self._places.items() if buffer in g["params"]} for g in saved]
+        members = [{n for n, (buffer, _) in self._locations.items() if buffer in g["params"]} for g in saved]
         if members != list(map(set, groups)):
             raise UnusableCheckpointError("its optimizer has other parameter groups than this job's")
         engine = {
@@ -116,7 +116,7 @@ class ZeroReader:
         }
 
     def _read_entry(self, name: str, elements: slice) -> State:
-        buffer, _ = self._places[name]
+        buffer, _ = self._locations[name]
         entries = [optimizer["state"].get(buffer, {}) for optimizer in self._optimizers]
         entry = dict(entries[0])
         for key, value in entries[0].items():
@@ -124,7 +124,7 @@ class ZeroReader:
             if isinstance(value, dict) or (is_moment and not value.is_floating_point()):
                 raise UnusableCheckpointError("its quantized moments fit only the processes that saved them")
             if is_moment:
-                entry[key] = self._read([own[key] for own in entries], name, elements)
+                entry[key] = self._read([moments[key] for moments in entries], name, elements)
         return entry
 
 
@@ -166,7 +166,7 @@ class ZeroWriter:
                 yield buffer
                 buffer, size = [], 0
 
-    def _partition(self, tensors: list[Tensor], rank: int) -> Tensor:
+    def _build_shard(self, tensors: list[Tensor], rank: int) -> Tensor:
         if self._is_stage_3:
             sizes = (math.ceil(x.numel() / self._processes) for x in tensors)
             return torch.cat([_cut([x], rank * n, n) for x, n in zip(tensors, sizes, strict=True)])
@@ -207,7 +207,7 @@ class ZeroWriter:
             "shared_params": {key: first for key, first in layout["keys"].items() if key != first},
             "param_shapes": [{name: weights[name].shape for name in names} for names in self._buffers],
             "frozen_param_shapes": {name: weights[name].shape for name in frozen} or None,
-            "frozen_param_fragments": {name: self._partition([weights[name]], rank) for name in frozen}
+            "frozen_param_fragments": {name: self._build_shard([weights[name]], rank) for name in frozen}
             or None,
             "lr_scheduler": engine["scheduler"],
             "dp_world_size": self._processes,
@@ -226,7 +226,7 @@ class ZeroWriter:
                     for key, x in entry.items()
                     if getattr(x, "shape", None) == self._weights[names[0]].shape
                 ]:
-                    entry[key] = self._partition([own[key] for own in saved], rank)
+                    entry[key] = self._build_shard([moments[key] for moments in saved], rank)
         groups = [
             {"bias_correction": True, **group, "params": [next(indices) for _ in buffers]}
             for group, buffers in zip(self._optimizer["param_groups"], self._groups, strict=True)
@@ -234,7 +234,7 @@ class ZeroWriter:
         masters, inner = _KEYS[self._is_stage_3]
         return {
             masters: [
-                self._partition([self._weights[n] for n in names], rank).float() for names in self._buffers
+                self._build_shard([self._weights[n] for n in names], rank).float() for names in self._buffers
             ],
             inner: {"state": entries, "param_groups": groups},
             "loss_scaler": scaler,

@@ -345,7 +345,7 @@ def merge_equivalent_formats(
     Returns:
         The candidates, and the reason for each of ``averagings`` that is no longer among them.
     """
-    reduced = [own.averaging for own in candidates if own.topology == ALLREDUCE]
+    reduced = [method.averaging for method in candidates if method.topology == ALLREDUCE]
     exact = {fmt: find_most_exact_equivalent(profile, fmt) for fmt in reduced}
     merged = [CandidateStrategy(ALLREDUCE, fmt) for fmt in dict.fromkeys(exact.values())]
     reasons = {
@@ -353,7 +353,7 @@ def merge_equivalent_formats(
         for fmt, other in exact.items()
         if fmt != other and fmt in averagings
     }
-    return merged + [own for own in candidates if own.topology != ALLREDUCE], reasons
+    return merged + [method for method in candidates if method.topology != ALLREDUCE], reasons
 
 
 def _list_gradient_formats(profile: ClusterProfile, asked: Sequence[str]) -> list[str]:

@@ -94,9 +94,9 @@ class ZeroBackend(NodeBackend):
         self._handler.state.stock = _describe_stock_job(engine, self._accelerator.num_processes, self.workers)
         self._handler.state.looks_ahead = False
         partition = Partition(engine)
-        for part, _ in partition.list_masters():
-            setattr(part.param, IS_TRAINED, True)
-            setattr(part.param, LOCAL_RANGE, slice(part.start, part.start + part.size))
+        for shard, _ in partition.list_masters():
+            setattr(shard.param, IS_TRAINED, True)
+            setattr(shard.param, LOCAL_RANGE, slice(shard.start, shard.start + shard.size))
         slices = MasterSlices(partition, self._groups.inside)
         weights.trained = partition, slices
         optimizer = files.optimizer = ZeroOptimizer(engine, partition, slices)

@@ -95,13 +95,13 @@ def _check_offload(config: Config) -> None:
 
 
 def check_optimizer_name(name: str) -> None:
-    """Refuse Muon, which needs whole matrices."""
+    """Refuse Muon, which needs unsharded matrices."""
     if "muon" in name.lower():
         raise make_zero_refusal("Muon", f"DeepSpeed was given the optimizer {name}")
 
 
 def check_settings(settings: Settings) -> None:
-    """Refuse settings that need whole parameters or their gradients."""
+    """Refuse settings that need unsharded parameters or their gradients."""
     strategy = settings.strategy
     if strategy.switch_step is not None or settings.cluster or settings.write_cluster:
         raise make_zero_refusal("a changing topology", f"DeepSpeed was given topology={settings.topology!r}")
@@ -130,7 +130,7 @@ def fit_config_to_node(config: Config) -> Config:
         warn_once(f"DeepSpeed's {', '.join(dropped)} is not used, since ZeRO stays inside each node.")
     if zero.get("stage") == 3:
         zero = {key: value for key, value in zero.items() if key not in _GATHER_ALIASES}
-        zero[_GATHERS_ON_SAVE] = True  # every checkpoint has a whole model
+        zero[_GATHERS_ON_SAVE] = True  # every checkpoint has a full model
     config = {"train_micro_batch_size_per_gpu": 1} | config  # DeepSpeed needs a size, but loads no data here
     return {key: value for key, value in config.items() if key != "train_batch_size"} | {ZERO: zero}
 

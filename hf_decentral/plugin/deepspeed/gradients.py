@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from torch import nn
 
 from hf_decentral.plugin.deepspeed.partition import Partition
-from hf_decentral.sync.replicas.parameters import get_whole_shape
+from hf_decentral.sync.replicas.parameters import get_full_shape
 
 if TYPE_CHECKING:
     from hf_decentral.plugin.deepspeed.optimizer import ZeroOptimizer
@@ -19,7 +19,7 @@ def average_before_steps(
 ) -> None:
     """Make each step of an engine use the mean of all nodes' gradients. Collective."""
     names = {p: name for name, p in engine.module.named_parameters()}
-    shapes = {names[part.param]: get_whole_shape(part.param) for part, _ in partition.list_masters()}
+    shapes = {names[shard.param]: get_full_shape(shard.param) for shard, _ in partition.list_masters()}
     # The handler compares and repairs the master weights, and not the model's copies of them.
     reducer = handler.prepare_slices(nn.ParameterList(optimizer.local_slices))
     reducer._prepare_slices(shapes, sum(rows.numel() for rows in optimizer.local_slices), engine.device)
@@ -28,9 +28,9 @@ def average_before_steps(
     def average() -> None:
         gradients = partition.list_gradients()
         rows = {
-            names[part.param] + suffix: view
-            for part, gradient in gradients
-            for suffix, view in part.split_into_rows(gradient).items()
+            names[shard.param] + suffix: view
+            for shard, gradient in gradients
+            for suffix, view in shard.split_into_rows(gradient).items()
         }
         reducer._average_slices(rows, engine.device)
         partition.record_changed_gradients(gradients)

@@ -10,7 +10,7 @@ from torch import nn
 
 from hf_decentral.plugin.deepspeed.config import is_optimizer_offloaded, resolve_aliases
 from hf_decentral.plugin.node_memory import Footprint, Part
-from hf_decentral.sync.replicas.parameters import get_whole_shape
+from hf_decentral.sync.replicas.parameters import get_full_shape
 
 OFFLOAD_LINE = "offload_optimizer_device: cpu"
 _SHARDED_BY_STAGE: tuple[Part, ...] = ("optimizer", "gradients", "weights")  # each stage adds one
@@ -32,7 +32,7 @@ def compute_footprint(model: nn.Module, config: Mapping[str, Any], copies: int) 
     }
     is_half = any(config.get(name, {}).get("enabled") for name in ("bf16", "fp16"))
     size = (torch.bfloat16 if is_half else torch.float32).itemsize
-    counts = {p: get_whole_shape(p).numel() for p in model.parameters()}
+    counts = {p: get_full_shape(p).numel() for p in model.parameters()}
     at_once = zero.get("sub_group_size", _SUB_GROUP_SIZE) if "weights" in sharded else sum(counts.values())
     at_once = _SUB_GROUP_SIZE if at_once == "auto" else int(float(at_once))
     return Footprint(

@@ -93,7 +93,7 @@ class ZeroFiles(StockFiles):
         return self._accelerator._optimizers[0]
 
     def load_optimizer(self, folder: Path, scheduler: Any, load_stock: Callable[[], None]) -> None:
-        """Load this process's part of an unsharded optimizer's state, and the schedule. Collective."""
+        """Load this process's shard of an unsharded optimizer's state, and the schedule. Collective."""
 
         def load() -> None:
             for name, target in {_OPTIMIZER: self._accelerator._optimizers[0], _SCHEDULER: scheduler}.items():
@@ -137,8 +137,8 @@ def _read_adapters(model: Any, folder: Path) -> State:
     adapters = model.active_adapters
     with deepspeed.zero.GatheredParameters(trained.values()):
         for adapter in adapters() if callable(adapters) else adapters:
-            home = folder / adapter if (folder / adapter).is_dir() else folder
-            saved = load_file(home / "adapter_model.safetensors")
+            source = folder / adapter if (folder / adapter).is_dir() else folder
+            saved = load_file(source / "adapter_model.safetensors")
             # PEFT may add the frozen embeddings, which are not gathered.
             set_peft_model_state_dict(model, {n: t for n, t in saved.items() if n not in frozen}, adapter)
         return {name: p.detach().to("cpu", copy=True) for name, p in trained.items()}

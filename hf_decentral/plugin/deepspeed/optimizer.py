@@ -14,11 +14,11 @@ from torch.optim import Optimizer
 
 from hf_decentral.job.checkpoint.flat_shards import ENGINE_KEY, FLAT_STATE_KEY, SHARD, State
 from hf_decentral.job.checkpoint.zero_format import COUNTERS, LOSS_SCALE
-from hf_decentral.plugin.deepspeed.partition import FlatBuffer, Part, Partition
+from hf_decentral.plugin.deepspeed.partition import FlatBuffer, Partition, Shard
 from hf_decentral.plugin.deepspeed.weights import (
     MasterSlices,
-    encode_part,
-    find_saved_part,
+    encode_shard,
+    find_saved_shard,
     make_layout_error,
 )
 from hf_decentral.sync.gossip.registry import find_gossip_handle
@@ -46,7 +46,7 @@ class ZeroOptimizer(Optimizer):
         self._slices = slices
         self.flat_optimizer: Optimizer = self._zero.optimizer
         self.before_step: Callable[[], None] = lambda: None
-        super().__init__([part.param for part, _ in partition.list_masters()], {})
+        super().__init__([shard.param for shard, _ in partition.list_masters()], {})
         self._follow_param_groups()
         self.flat_optimizer.register_load_state_dict_post_hook(lambda _: self._follow_param_groups())
         self.local_slices = slices.list_slices(get_params(self))
@@ -63,7 +63,7 @@ class ZeroOptimizer(Optimizer):
         """
         self.param_groups = []
         for k, group in enumerate(self.flat_optimizer.param_groups):
-            params = [part.param for buffer in self._list_buffers(k) for part in buffer.parts]
+            params = [shard.param for buffer in self._list_buffers(k) for shard in buffer.shards]
             self.param_groups.append(cast(State, ChainMap({"params": params}, group)))
 
     def _step_with_hooks(self, closure: None = None) -> None:
@@ -90,10 +90,10 @@ class ZeroOptimizer(Optimizer):
         state: State = {"state": {}, "param_groups": groups, ENGINE_KEY: self._read_engine_state()}
         entries = [self.flat_optimizer.state.get(buffer.weights, {}) for buffer in self._buffers]
         if all(map(_is_elementwise, self._buffers, entries)):
-            split = (entry for parts in map(_split_entry, self._buffers, entries) for entry in parts)
+            split = (entry for shards in map(_split_entry, self._buffers, entries) for entry in shards)
             state["state"] = {index: entry for index, entry in enumerate(split) if entry}
         else:  # as for 8-bit moments, whose blocks ignore the parameters' borders
-            state[FLAT_STATE_KEY] = {"parts": self._describe_parts(), "entries": entries}
+            state[FLAT_STATE_KEY] = {"parts": self._describe_shards(), "entries": entries}
         for hook in self._optimizer_state_dict_post_hooks.values():
             state = hook(self, state) or state
         return state
@@ -106,18 +106,18 @@ class ZeroOptimizer(Optimizer):
                 "Checkpoints lack this optimizer's moments, which need `--save_workers true` under ZeRO."
             )
             state["state"] = {}
-        parts = [part for buffer in self._buffers for part in buffer.parts]
+        shards = [shard for buffer in self._buffers for shard in buffer.shards]
         for index, entry in state["state"].items():
             for name in [name for name, value in entry.items() if isinstance(value, dict)]:
-                values, part = entry[name][SHARD], parts[index]
+                values, shard = entry[name][SHARD], shards[index]
                 full = values.new_zeros(entry[name]["shape"], device=self._engine.device)
-                full.view(-1)[part.start : part.start + part.size] = values
+                full.view(-1)[shard.start : shard.start + shard.size] = values
                 dist.all_reduce(full, group=group)
                 entry[name] = full.cpu() if is_receiver else None
         return state
 
     def load_state_dict(self, state_dict: State) -> None:
-        """Load this process's own state, or its part of an unsharded optimizer's."""
+        """Load this process's own state, or its shard of an unsharded optimizer's."""
         # The hooks may convert the moments, which takes less memory for one parameter at a time.
         is_flat = FLAT_STATE_KEY in state_dict
         state = self._select_local_state(state_dict)
@@ -136,35 +136,37 @@ class ZeroOptimizer(Optimizer):
             self._load_engine_state(saved)
 
     def _select_local_state(self, state: State) -> State:
-        """Return an optimizer state with flat views of this process's part of each moment."""
+        """Return an optimizer state with flat views of this process's shard of each moment."""
         saved = [group for group in state["param_groups"] if group["params"]]  # as DeepSpeed does
         if [len(group["params"]) for group in saved] != [len(group["params"]) for group in self.param_groups]:
             raise make_layout_error("the optimizer's param groups")
         indices = (index for group in saved for index in group["params"])
-        pairs = zip(indices, (part for buffer in self._buffers for part in buffer.parts), strict=True)
-        entries = {index: _select_entry(part, state["state"].get(index) or {}) for index, part in pairs}
+        pairs = zip(indices, (shard for buffer in self._buffers for shard in buffer.shards), strict=True)
+        entries = {index: _select_entry(shard, state["state"].get(index) or {}) for index, shard in pairs}
         return state | {"state": {k: entry for k, entry in entries.items() if entry}, "param_groups": saved}
 
     def _flatten_state(self, state: State) -> State:
         """Convert a local state with an entry for each parameter to one for each of ZeRO's buffers."""
         saved = state["param_groups"]
         entries = (state["state"].get(index) for group in saved for index in group["params"])
-        joined = [_join_entries(buffer, [next(entries) for _ in buffer.parts]) for buffer in self._buffers]
+        joined = [_join_entries(buffer, [next(entries) for _ in buffer.shards]) for buffer in self._buffers]
         indices = count()
         groups = [
             group | {"params": [next(indices) for _ in self._list_buffers(k)]}
             for k, group in enumerate(saved)
         ]
         if unsplit := state.get(FLAT_STATE_KEY):
-            if unsplit.get("parts") != self._describe_parts():
+            if unsplit.get("parts") != self._describe_shards():
                 raise make_layout_error("the optimizer's moments")
             joined = unsplit["entries"]
         flat = {index: entry for index, entry in enumerate(joined) if entry}
         return state | {"state": flat, "param_groups": groups}
 
-    def _describe_parts(self) -> list[list[tuple[int, int, int]]]:
+    def _describe_shards(self) -> list[list[tuple[int, int, int]]]:
         """Return which elements of the parameters each of this process's buffers holds."""
-        return [[(part.start, part.size, part.offset) for part in buffer.parts] for buffer in self._buffers]
+        return [
+            [(shard.start, shard.size, shard.offset) for shard in buffer.shards] for buffer in self._buffers
+        ]
 
     def _read_engine_state(self) -> State:
         engine, scaler = self._engine, vars(self._zero.loss_scaler)
@@ -193,16 +195,16 @@ def _is_elementwise(buffer: FlatBuffer, entry: State) -> bool:
 def _split_entry(buffer: FlatBuffer, entry: State) -> list[State]:
     """Split a flat buffer's optimizer state into one entry for each of its parameters."""
     return [
-        {name: encode_part(part, part.view_in(x)) if _is_moment(x) else x for name, x in entry.items()}
-        for part in buffer.parts
+        {name: encode_shard(shard, shard.view_in(x)) if _is_moment(x) else x for name, x in entry.items()}
+        for shard in buffer.shards
     ]
 
 
-def _select_entry(part: Part, entry: State) -> State:
+def _select_entry(shard: Shard, entry: State) -> State:
     local = dict(entry)
     for name, saved in entry.items():
         if name != "step" and isinstance(saved, Tensor | dict):
-            if (values := find_saved_part(part, saved)) is not None:
+            if (values := find_saved_shard(shard, saved)) is not None:
                 local[name] = values
             elif _is_moment(saved):
                 raise make_layout_error(f"the optimizer's {name}")
@@ -212,12 +214,12 @@ def _select_entry(part: Part, entry: State) -> State:
 def _join_entries(buffer: FlatBuffer, entries: list[State | None]) -> State:
     """Return a buffer's optimizer state, given that of each parameter; an unused one may have none."""
     joined: State = {}
-    for part, entry in zip(buffer.parts, entries, strict=True):
+    for shard, entry in zip(buffer.shards, entries, strict=True):
         for name, saved in (entry or {}).items():
             if name == "step" or not _is_moment(saved):
                 joined[name] = saved.clone() if isinstance(saved, Tensor) else saved
                 continue
             if name not in joined:
                 joined[name] = torch.zeros_like(buffer.weights)
-            part.view_in(joined[name]).copy_(saved)
+            shard.view_in(joined[name]).copy_(saved)
     return joined

@@ -1,4 +1,4 @@
-"""Find this process's part of each parameter in ZeRO's flat buffers. Only this module knows their layout.
+"""Find this process's shard of each parameter in ZeRO's flat buffers. Only this module knows their layout.
 
 Stages 1 and 2 join a param group's parameters and cut the result, so most belong to a single process.
 Stage 3 cuts every parameter. Neither cuts at the end of a row.
@@ -18,11 +18,11 @@ import torch
 from torch import Tensor
 
 from hf_decentral.sync.replicas.node_copy import copy_to_host
-from hf_decentral.sync.replicas.parameters import get_whole_shape
+from hf_decentral.sync.replicas.parameters import get_full_shape
 from hf_decentral.sync.replicas.partitioned import is_gathered
 
 
-class Part(NamedTuple):
+class Shard(NamedTuple):
     """The consecutive elements of a parameter that this process updates; there may be none.
 
     Attributes:
@@ -36,53 +36,53 @@ class Part(NamedTuple):
     offset: int = 0
 
     def view_in(self, flat: Tensor) -> Tensor:
-        """Return a view of this part in a flat buffer of master weights, gradients or moments."""
+        """Return a view of this shard in a flat buffer of master weights, gradients or moments."""
         return flat.data[self.offset : self.offset + self.size]
 
     def view_in_model(self) -> Tensor:
-        """Return a view of this part in the weights that the model computes with."""
+        """Return a view of this shard in the weights that the model computes with."""
         is_partitioned = hasattr(self.param, "ds_tensor")
         values: Tensor = self.param.ds_tensor if is_partitioned else self.param.data.view(-1)[self.start :]
         return values.data[: self.size]
 
     def split_into_rows(self, values: Tensor) -> dict[str, Tensor]:
-        """Split this part's flat values into views of its whole rows and of a partial row at each end.
+        """Split this shard's flat values into views of its full rows and of a partial row at each end.
 
         The keys are suffixes for the parameter's name.
         The codecs scale and factorize matrices, and would send a flat tensor almost uncompressed.
         """
-        row_shape = get_whole_shape(self.param)[1:]
+        row_shape = get_full_shape(self.param)[1:]
         width = max(1, math.prod(row_shape))
         head = min(-self.start % width, self.size)
         rows, tail = divmod(self.size - head, width)
-        first, whole, last = values.split_with_sizes([head, rows * width, tail])
-        views = {".head": first, "": whole.view(rows, *row_shape), ".tail": last}
+        first, full, last = values.split_with_sizes([head, rows * width, tail])
+        views = {".head": first, "": full.view(rows, *row_shape), ".tail": last}
         return {suffix: view for suffix, view in views.items() if view.numel()}
 
 
 class FlatBuffer(NamedTuple):
-    """A tensor of master weights that ZeRO's optimizer updates, with its param group and its parts."""
+    """A tensor of master weights that ZeRO's optimizer updates, with its param group and its shards."""
 
     weights: Tensor
     group: int
-    parts: list[Part]
+    shards: list[Shard]
 
 
-def find_stored_part(param: Any, offset: int = 0) -> Part:
-    """Return this process's part of a ZeRO-3 parameter, without the padding."""
+def find_stored_shard(param: Any, offset: int = 0) -> Shard:
+    """Return this process's shard of a ZeRO-3 parameter, without the padding."""
     padded = param.partition_numel()
     start = min(param.ds_process_group.rank() * padded, param.ds_numel)
-    return Part(param, start, min(padded, param.ds_numel - start), offset)
+    return Shard(param, start, min(padded, param.ds_numel - start), offset)
 
 
-def _find_overlap(param: Tensor, owned: Tensor) -> Part:
-    """Return a parameter's part in ``owned``, this process's range of the buffer that both are views of.
+def _find_overlap(param: Tensor, owned: Tensor) -> Shard:
+    """Return a parameter's shard in ``owned``, this process's range of the buffer that both are views of.
 
-    ZeRO's own table of these parts has the wrong order with ``round_robin_gradients``.
+    ZeRO's own table of these shards has the wrong order with ``round_robin_gradients``.
     """
     position = (param.data_ptr() - owned.data_ptr()) // param.itemsize
     first, end = max(position, 0), min(position + param.numel(), len(owned))
-    return Part(param, first - position, end - first, first) if first < end else Part(param, 0, 0)
+    return Shard(param, first - position, end - first, first) if first < end else Shard(param, 0, 0)
 
 
 class Partition:
@@ -102,18 +102,18 @@ class Partition:
         if self._is_stage_3:
             for k, params in enumerate(zero.fp16_groups):
                 offsets = accumulate((p.partition_numel() for p in params), initial=0)
-                parts = list(map(find_stored_part, params, offsets))
+                shards = list(map(find_stored_shard, params, offsets))
                 weights = zero.fp32_partitioned_groups_flat[k]
-                self.buffers.append(FlatBuffer(weights, zero.sub_group_to_group_id[k], parts))
+                self.buffers.append(FlatBuffer(weights, zero.sub_group_to_group_id[k], shards))
         else:
             for k, params in enumerate(zero.bit16_groups):
                 owned = zero.parallel_partitioned_bit16_groups[k][zero.dp_process_group.rank()]
-                parts = [_find_overlap(p, owned) for p in params]
-                self.buffers.append(FlatBuffer(zero.single_partition_of_fp32_groups[k], k, parts))
+                shards = [_find_overlap(p, owned) for p in params]
+                self.buffers.append(FlatBuffer(zero.single_partition_of_fp32_groups[k], k, shards))
 
-    def list_masters(self) -> list[tuple[Part, Tensor]]:
-        """Return the part of every trained parameter, with its master weights."""
-        return [(part, part.view_in(buffer.weights)) for buffer in self.buffers for part in buffer.parts]
+    def list_masters(self) -> list[tuple[Shard, Tensor]]:
+        """Return the shard of every trained parameter, with its master weights."""
+        return [(shard, shard.view_in(buffer.weights)) for buffer in self.buffers for shard in buffer.shards]
 
     @contextmanager
     def gather_after_step(self) -> Iterator[None]:
@@ -151,11 +151,11 @@ class Partition:
         """Give the model the master weights of all processes. Collective inside the node.
 
         Args:
-            unchanged: parameters of which the model already has this process's part.
+            unchanged: parameters of which the model already has this process's shard.
         """
         from deepspeed.runtime.utils import all_gather_dp_groups
 
-        self._copy_masters_to_stored_parts(unchanged)
+        self._copy_masters_to_stored_shards(unchanged)
         if self._is_stage_3:
             self._gather_persistent_parameters()
             return
@@ -168,12 +168,12 @@ class Partition:
             zero.allgather_bucket_size,
         )
 
-    def _copy_masters_to_stored_parts(self, unchanged: Container[Tensor] = ()) -> None:
+    def _copy_masters_to_stored_shards(self, unchanged: Container[Tensor] = ()) -> None:
         if self._is_stage_3:
             self._zero.checkpoint_event_prologue()  # frees the gathered parameters, which would be stale
-        for part, master in self.list_masters():
-            if part.param not in unchanged:
-                part.view_in_model().copy_(master)
+        for shard, master in self.list_masters():
+            if shard.param not in unchanged:
+                shard.view_in_model().copy_(master)
 
     def back_up_model(self) -> Callable[[], None]:
         """Copy the weights that come from other processes; return a function that restores the model.
@@ -184,38 +184,38 @@ class Partition:
             gathered = [(p, p.data, p.ds_status) for p in self._persistent if is_gathered(p)]
             return partial(self._restore_partitioned_model, gathered)
         kept = copy_to_host(self._zero.bit16_groups_flat, self._zero.dp_process_group)
-        return partial(self._restore_whole_model, kept)
+        return partial(self._restore_full_model, kept)
 
     def _restore_partitioned_model(self, gathered: list[tuple[Any, Tensor, Any]]) -> None:
-        self._copy_masters_to_stored_parts()
+        self._copy_masters_to_stored_shards()
         for p, values, status in gathered:  # a model may read these small parameters outside their layers
             p.data, p.ds_status = values, status
 
-    def _restore_whole_model(self, kept: list[Tensor]) -> None:
+    def _restore_full_model(self, kept: list[Tensor]) -> None:
         for flat, values in zip(self._zero.bit16_groups_flat, kept, strict=True):
             flat.data.copy_(values)
 
-    def list_gradients(self) -> list[tuple[Part, Tensor]]:
-        """Return each part that has elements, with the node's gradient. Call it just before ZeRO's step."""
+    def list_gradients(self) -> list[tuple[Shard, Tensor]]:
+        """Return each shard that has elements, with the node's gradient. Call it just before ZeRO's step."""
         if self._is_offloaded and torch.accelerator.is_available():
             torch.accelerator.synchronize()  # ZeRO copies them to the host without waiting
         found = []
         for k, buffer in enumerate(self.buffers):
-            parts = [part for part in buffer.parts if part.size]
-            pieces = [] if self._is_offloaded else self._zero.averaged_gradients[k]
-            flat = buffer.weights.grad if self._is_offloaded else getattr(pieces, "flat_partition", None)
+            shards = [shard for shard in buffer.shards if shard.size]
+            chunks = [] if self._is_offloaded else self._zero.averaged_gradients[k]
+            flat = buffer.weights.grad if self._is_offloaded else getattr(chunks, "flat_partition", None)
             if flat is not None:
-                found += [(part, part.view_in(flat)) for part in parts]
+                found += [(shard, shard.view_in(flat)) for shard in shards]
                 continue
-            by_offset = dict(zip(accumulate(map(torch.numel, pieces), initial=0), pieces, strict=False))
-            found += [(part, by_offset[part.offset].data.view(-1)[: part.size]) for part in parts]
+            by_offset = dict(zip(accumulate(map(torch.numel, chunks), initial=0), chunks, strict=False))
+            found += [(shard, by_offset[shard.offset].data.view(-1)[: shard.size]) for shard in shards]
         return found
 
-    def record_changed_gradients(self, gradients: list[tuple[Part, Tensor]]) -> None:
+    def record_changed_gradients(self, gradients: list[tuple[Shard, Tensor]]) -> None:
         """Recompute ZeRO's norms of offloaded gradients, after the nodes have averaged those gradients.
 
         ZeRO clips by these norms, which it took before offloading.
         """
-        for part, gradient in gradients if self._is_offloaded else ():
+        for shard, gradient in gradients if self._is_offloaded else ():
             norm = torch.linalg.vector_norm(gradient, dtype=torch.float64)
-            self._zero.norm_for_param_grads[self._zero.get_param_id(part.param)] = norm
+            self._zero.norm_for_param_grads[self._zero.get_param_id(shard.param)] = norm

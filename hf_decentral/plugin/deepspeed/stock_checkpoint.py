@@ -10,11 +10,11 @@ from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.job.checkpoint.folder import make_run_mismatch_error, run_on_all_ranks
 from hf_decentral.job.checkpoint.snapshot import LOCAL_RANGE
 from hf_decentral.job.checkpoint.zero_format import ZeroReader
-from hf_decentral.sync.replicas.parameters import get_whole_shape
+from hf_decentral.sync.replicas.parameters import get_full_shape
 
 
 class StockCheckpoint:
-    """The files of one tag. Opening and loading them is collective, and a process reads only its parts."""
+    """The files of one tag. Opening and loading them is collective, and a process reads only its shards."""
 
     def __init__(self, folder: Path, model: Any, gather: Gather) -> None:
         self._folder, self._model, self._gather = folder, model, gather
@@ -28,10 +28,10 @@ class StockCheckpoint:
 
     def _open(self) -> ZeroReader:
         reader = ZeroReader(self._folder)
-        shapes = {name: get_whole_shape(p) for name, p in self._trained.items()}
+        shapes = {name: get_full_shape(p) for name, p in self._trained.items()}
         for name in (*shapes, *reader.shapes):
             saved, present = (
-                str(list(own[name])) if name in own else "not trained" for own in (reader.shapes, shapes)
+                str(list(side[name])) if name in side else "not trained" for side in (reader.shapes, shapes)
             )
             if saved != present:
                 raise make_run_mismatch_error(name, saved, present)

@@ -14,13 +14,13 @@ from hf_decentral.job.checkpoint import flat_shards
 from hf_decentral.job.checkpoint.flat_shards import State
 from hf_decentral.job.checkpoint.snapshot import ModelWeights, gather_tensors
 from hf_decentral.plugin.deepspeed.config import make_zero_refusal
-from hf_decentral.plugin.deepspeed.partition import Part, Partition, find_stored_part
+from hf_decentral.plugin.deepspeed.partition import Partition, Shard, find_stored_shard
 from hf_decentral.sync.gossip.registry import list_gossip_handles
 from hf_decentral.sync.gossip.slices import WeightSlices
 from hf_decentral.sync.replicas.checks import Describe
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
 from hf_decentral.sync.replicas.handshake import SettingRows
-from hf_decentral.sync.replicas.parameters import get_whole_shape, mark_as_slice
+from hf_decentral.sync.replicas.parameters import get_full_shape, mark_as_slice
 from hf_decentral.sync.transport import Transport, messages
 
 
@@ -30,14 +30,16 @@ class MasterSlices(WeightSlices):
     def __init__(self, partition: Partition, node: Any) -> None:
         self._partition = partition
         self._rows: dict[Tensor, list[Tensor]] = {
-            part.param: [mark_as_slice(nn.Parameter(view)) for view in part.split_into_rows(master).values()]
-            for part, master in partition.list_masters()
+            shard.param: [
+                mark_as_slice(nn.Parameter(view)) for view in shard.split_into_rows(master).values()
+            ]
+            for shard, master in partition.list_masters()
         }
         self._addresses = self._list_addresses()
         self._is_in_step = False
         self._model_checksums: list[int] | None = None  # None after a step, when the model has the masters
         if not all(messages.gather(any(self._rows.values()), node)):
-            count = sum(get_whole_shape(p).numel() for p in self._rows)
+            count = sum(get_full_shape(p).numel() for p in self._rows)
             raise make_zero_refusal(
                 "too few trained weights",
                 f"ZeRO gives one of a node's {node.size()} processes none of the {count} trained elements",
@@ -52,15 +54,15 @@ class MasterSlices(WeightSlices):
         return list(self._rows)
 
     def describe(self, slices: list[Tensor], get_name: Describe) -> SettingRows:
-        """Return the whole shapes of the parameters, since a node's processes hold different slices."""
+        """Return the full shapes of the parameters, since a node's processes hold different slices."""
         return tuple(
-            (f"the shape of {get_name(p)}", f"{list(get_whole_shape(p))} of {p.dtype}") for p in self._rows
+            (f"the shape of {get_name(p)}", f"{list(get_full_shape(p))} of {p.dtype}") for p in self._rows
         )
 
     def has_hidden_differences(self, transport: Transport) -> bool:
         """Return whether the nodes' master weights differ. Collective."""
-        own = [compute_tensor_checksum(master) for _, master in self._partition.list_masters()]
-        return any(transport.gather_in_shard_group(any(other != own for other in transport.gather(own))))
+        local = [compute_tensor_checksum(master) for _, master in self._partition.list_masters()]
+        return any(transport.gather_in_shard_group(any(other != local for other in transport.gather(local))))
 
     @contextmanager
     def watch_step(self) -> Iterator[None]:
@@ -80,9 +82,9 @@ class MasterSlices(WeightSlices):
         """
         if self._addresses != self._list_addresses():  # as after engine.offload_states()
             self._addresses = self._list_addresses()
-            for part, master in self._partition.list_masters():
-                views = part.split_into_rows(master).values()
-                for rows, view in zip(self._rows[part.param], views, strict=True):
+            for shard, master in self._partition.list_masters():
+                views = shard.split_into_rows(master).values()
+                for rows, view in zip(self._rows[shard.param], views, strict=True):
                     rows.data = view
         if not self._is_in_step:
             self._take_up_edits()
@@ -90,10 +92,10 @@ class MasterSlices(WeightSlices):
     def _take_up_edits(self) -> None:
         """Copy the script's edits of the model to the master weights, or :meth:`publish` would undo them."""
         before, self._model_checksums = self._model_checksums, self._compute_model_checksums()
-        for k, (part, master) in enumerate(self._partition.list_masters()):
+        for k, (shard, master) in enumerate(self._partition.list_masters()):
             if before is None or before[k] != self._model_checksums[k]:
-                shown = part.view_in_model().to(master.device)
-                master.copy_(torch.where(shown == master.to(shown.dtype), master, shown))
+                in_model = shard.view_in_model().to(master.device)
+                master.copy_(torch.where(in_model == master.to(in_model.dtype), master, in_model))
 
     def publish(self) -> None:
         """Give the model the master weights. Collective inside the node."""
@@ -125,23 +127,23 @@ class MasterSlices(WeightSlices):
         return [buffer.weights.data_ptr() for buffer in self._partition.buffers]
 
     def _compute_model_checksums(self) -> list[int]:
-        return [compute_tensor_checksum(part.view_in_model()) for part, _ in self._partition.list_masters()]
+        return [compute_tensor_checksum(shard.view_in_model()) for shard, _ in self._partition.list_masters()]
 
 
-def encode_part(part: Part, values: Tensor) -> State:
-    """Return a part's weights or moments as a shard for a checkpoint, with its place in the parameter."""
-    return flat_shards.encode_shard(values, get_whole_shape(part.param), part.start)
+def encode_shard(shard: Shard, values: Tensor) -> State:
+    """Return a shard's weights or moments encoded for a checkpoint, with its offset in the parameter."""
+    return flat_shards.encode_shard(values, get_full_shape(shard.param), shard.start)
 
 
-def find_saved_part(part: Part, saved: Any) -> Tensor | None:
-    """Return a part's values from a whole tensor or a saved shard; None if that has other elements."""
-    if type(saved) is Tensor and saved.shape == (part.size,):  # selected already
+def find_saved_shard(shard: Shard, saved: Any) -> Tensor | None:
+    """Return a shard's values from a full tensor or a saved shard; None if that has other elements."""
+    if type(saved) is Tensor and saved.shape == (shard.size,):  # selected already
         return saved
-    return flat_shards.find_range(saved, get_whole_shape(part.param), part.start, part.size)
+    return flat_shards.find_range(saved, get_full_shape(shard.param), shard.start, shard.size)
 
 
 def make_layout_error(subject: str) -> CheckpointError:
-    """Return the error for a saved tensor that lacks this process's part."""
+    """Return the error for a saved tensor that lacks this process's shard."""
     return CheckpointError(
         f"the checkpoint has {subject} in another shape or in other slices than this run",
         "expected the same model and, on the same processes, the same ZeRO stage",
@@ -168,20 +170,20 @@ class ZeroWeights(ModelWeights):
         self._node = node
         self.trained: tuple[Partition, MasterSlices] | None = None
 
-    def _find_stored(self) -> dict[str, tuple[Part, Tensor]]:
-        """Return the part and the values of each sharded parameter, under all of its names."""
+    def _find_stored(self) -> dict[str, tuple[Shard, Tensor]]:
+        """Return the shard and the values of each sharded parameter, under all of its names."""
         masters = self.trained[0].list_masters() if self.trained else []
-        stored = {part.param: (part, master) for part, master in masters}
+        stored = {shard.param: (shard, master) for shard, master in masters}
         for p in self._model.parameters():
             if p not in stored and hasattr(p, "ds_tensor"):
-                part = find_stored_part(p)
-                stored[p] = part, part.view_in_model()
+                shard = find_stored_shard(p)
+                stored[p] = shard, shard.view_in_model()
         state = self._model.state_dict(keep_vars=True)
         return {name: stored[p] for name, p in state.items() if torch.is_tensor(p) and p in stored}
 
     def get_local_state(self) -> State:
         """Return the model's state, with this process's shards in place of the sharded parameters."""
-        shards = {name: encode_part(*stored) for name, stored in self._find_stored().items()}
+        shards = {name: encode_shard(*stored) for name, stored in self._find_stored().items()}
         return self._model.state_dict() | shards
 
     def gather_state(self, is_receiver: bool, names: Collection[str] | None) -> State:
@@ -190,10 +192,10 @@ class ZeroWeights(ModelWeights):
         return gather_tensors(self._read_state(names, keep_vars=True), is_receiver, _gather_partitioned)
 
     def select_local_state(self, items: Iterable[tuple[str, Any]]) -> State:
-        """Return a state with only this process's parts of the sharded parameters."""
+        """Return a state with only this process's shards of the sharded parameters."""
         stored, state = self._find_stored(), {}
         for name, full in items:
-            values = find_saved_part(stored[name][0], full) if name in stored else None
+            values = find_saved_shard(stored[name][0], full) if name in stored else None
             state[name] = full if values is None else values.clone()
         return state
 
@@ -201,7 +203,7 @@ class ZeroWeights(ModelWeights):
         """Load the sharded parameters of a state, and return all their names. Collective inside the node."""
         stored = self._find_stored()
         saved = {
-            name: find_saved_part(part, state[name]) for name, (part, _) in stored.items() if name in state
+            name: find_saved_shard(shard, state[name]) for name, (shard, _) in stored.items() if name in state
         }
         found = {name: values for name, values in saved.items() if values is not None}
         if unfit := max(messages.gather(min(saved.keys() - found.keys(), default=""), self._node)):
@@ -216,4 +218,4 @@ class ZeroWeights(ModelWeights):
             handle.after_weights_load()
         if self.trained:
             self.trained[1].publish()
-        return {name for name, (part, _) in stored.items() if id(part.param) in loaded}
+        return {name for name, (shard, _) in stored.items() if id(shard.param) in loaded}

@@ -272,10 +272,10 @@ def _read_group_sizes(folder: Path) -> list[int]:
 
 def _list_missing_shards(folder: Path) -> list[str]:
     missing = []
-    for part in filter(Path.is_dir, (folder / f"{FSDP_MODEL}_0", folder / "optimizer_0")):
-        index = part / ".metadata"  # searched without unpickling
+    for sub in filter(Path.is_dir, (folder / f"{FSDP_MODEL}_0", folder / "optimizer_0")):
+        index = sub / ".metadata"  # searched without unpickling
         names = re.findall(rb"__\d+_\d+\.distcp", index.read_bytes()) if index.is_file() else [b".metadata"]
-        missing += [f"{part.name}/{name}" for name in map(bytes.decode, names) if not (part / name).is_file()]
+        missing += [f"{sub.name}/{name}" for name in map(bytes.decode, names) if not (sub / name).is_file()]
     return missing
 
 
@@ -290,10 +290,10 @@ def _read_fsdp1_adapter(folder: Path, model: Any) -> State:
 
 
 def shard_loaded_weights(module: nn.Module, state: State, prefix: str, *_: Any) -> None:
-    """Shard the whole tensors that a sharded model is about to load. It is a pre-hook of loading."""
+    """Shard the full tensors that a sharded model is about to load. It is a pre-hook of loading."""
     if not prefix:  # else a parent has done so
-        own: State = module.state_dict(destination={})
-        state.update({name: shard_like_dtensor(own.get(name), value) for name, value in state.items()})
+        current: State = module.state_dict(destination={})
+        state.update({name: shard_like_dtensor(current.get(name), value) for name, value in state.items()})
 
 
 @contextmanager
@@ -348,7 +348,7 @@ def _make_stand_in(optimizer: AccumAdam) -> AdamW:
 
 
 def _read_group_keys(folder: Path, index: int, is_fsdp2: bool) -> set[str]:
-    """Return the keys of the param groups in an optimizer's FSDP files; none if it loads a whole state."""
+    """Return the keys of the param groups in an optimizer's FSDP files; none if it loads a full state."""
     if (path := folder / f"optimizer_{index}" / ".metadata").is_file():
         return {key.decode() for key in _INDEXED_GROUP_KEY.findall(path.read_bytes())}  # without unpickling
     path = folder / (f"optimizer_{index}.bin" if index else FSDP_OPTIMIZER)

@@ -51,13 +51,13 @@ class Fsdp1Preparation:
     def prepare(self, original: Method, *args: Any, device_placement: list[Any] | None = None) -> Any:
         """Prepare the models, then the optimizers, and then the rest by ``original``."""
         items = [self._shard(item) if isinstance(item, nn.Module) else item for item in args]
-        places = list(enumerate(zip(args, device_placement or [None] * len(args), strict=True)))
-        for index, (item, placement) in places:
+        indexed = list(enumerate(zip(args, device_placement or [None] * len(args), strict=True)))
+        for index, (item, placement) in indexed:
             if isinstance(item, Optimizer):
                 self._replace_parameters(item)
                 items[index] = self._accelerator.prepare_optimizer(item, device_placement=placement)
                 items[index]._is_accelerate_prepared = True
-        for index, (item, placement) in places:
+        for index, (item, placement) in indexed:
             if not isinstance(item, nn.Module | Optimizer):
                 items[index] = original(item, device_placement=[placement])
         return items[0] if len(items) == 1 else tuple(items)
@@ -101,8 +101,8 @@ class Fsdp1Preparation:
         for unit in find_fsdp_modules(model):
             if isinstance(unit, nn.Embedding) and not getattr(model, "can_generate", lambda: False)():
                 unit.set_reshard_after_forward(False)
-        for layer, name, whole in slots:
-            self._record_shard(whole, layer, name)
+        for layer, name, full in slots:
+            self._record_shard(full, layer, name)
         WholeWeights(
             prepared, self._handler, accelerator.state.fsdp_plugin.transformer_cls_names_to_wrap or ()
         )
@@ -123,9 +123,9 @@ class Fsdp1Preparation:
         ):
             accelerator.prepare_model(model, evaluation_mode=True)
 
-    def _record_shard(self, whole: Tensor, layer: nn.Module, name: str) -> None:
+    def _record_shard(self, full: Tensor, layer: nn.Module, name: str) -> None:
         shard = getattr(layer, name)
-        if self._shards.setdefault(whole, shard) is not shard:
+        if self._shards.setdefault(full, shard) is not shard:
             raise ParameterError(
                 f"sharding has untied {type(layer).__name__}.{name} from a layer that shared it",
                 "FSDP2 keeps a weight tied inside one wrapped layer, or outside all of them",

@@ -48,10 +48,10 @@ class RunSummary:
         totals: the steps, seconds and bytes of each process that has reported, grouped by host or worker.
         compute_seconds: the time of a step without waiting, by host or worker index.
         names: the display names, by host or worker index.
-        note: a remark on which hosts the numbers cover, if not all.
+        note: a remark on which hosts the figures cover, if not all.
         is_ddp: whether the run itself is plain DDP.
         is_complete: whether every process has reported; otherwise sums and comparisons are left out.
-        shares: the part of the last step's rows that each host or worker computed, if they were balanced.
+        shares: the share of the last step's samples that each host or worker computed, if they were balanced.
         equal_reason: why they were not, although the settings ask for it.
         loads: the usual rows of each one's workers, as a multiple of an equal share.
         differences: how the machines differ, as in the ``RunState``.
@@ -214,7 +214,7 @@ def _find_slowest_host(seconds: Mapping[int, float]) -> dict[str, float]:
 
 
 def get_one_connection_bandwidth(link: LinkBandwidth) -> LinkBandwidth:
-    """Return the part of a link's rate that traffic gets if it is not striped."""
+    """Return the share of a link's bandwidth that traffic gets if it is not striped."""
     one = read_launch_info().one_connection
     return LinkBandwidth(one, False) if 0 < one < link.bits_per_second else link
 
@@ -227,14 +227,14 @@ def _estimate_ddp_step_time(
     The lower bound assumes that the gradient transfer overlaps with backward. The upper bound assumes no
     overlap, and adds this run's other waiting: latency, uneven steps, evaluations and checkpoints.
     DDP has one connection. The launcher's test of it may end before the first lost packet, so the upper bound
-    also takes the rate that TCP keeps at the measured loss.
+    also takes the bandwidth that TCP keeps at the measured loss.
 
     Args:
         busy: the seconds of a step without waiting, on the slowest process.
         traffic: a factor on DDP's bytes, for another stock job.
     """
     info, one = read_launch_info(), get_one_connection_bandwidth(link)
-    lasting_rate = min(one.bits_per_second, estimate_tcp_rate(info.round_trip, info.loss))
+    tcp_bandwidth = min(one.bits_per_second, estimate_tcp_rate(info.round_trip, info.loss))
     if summary.faults or summary.shares:  # the totals are only this host's, or not those of equal shares
         busy = max([busy, *summary.compute_seconds.values()])
     busy /= 1 - summary.tokens.saved_time_share  # DDP computes all padding
@@ -244,7 +244,7 @@ def _estimate_ddp_step_time(
     if link.is_lower_bound:  # on a faster link, bytes beyond DDP's may have cost nothing
         own_transfer = min(own_transfer, transfer)
     exposed = 0.0 if one.is_lower_bound else max(0.0, transfer - _BACKWARD_SHARE * busy)
-    return busy + exposed, max(busy, metrics["step_seconds"] - own_transfer) + bits / lasting_rate
+    return busy + exposed, max(busy, metrics["step_seconds"] - own_transfer) + bits / tcp_bandwidth
 
 
 def _estimate_stock_steps(
@@ -417,8 +417,8 @@ def _describe_transfers(metrics: Mapping[str, float]) -> str:
 def _describe_link_bandwidth(link: LinkBandwidth | None) -> str:
     if link is None or read_launch_info().round_trip:  # the launcher's table has shown the links
         return ""
-    rate = format_with_unit(link.bits_per_second, "bit/s")
-    return f"{'at least ' * link.is_lower_bound}{rate}, measured before training"
+    bandwidth = format_with_unit(link.bits_per_second, "bit/s")
+    return f"{'at least ' * link.is_lower_bound}{bandwidth}, measured before training"
 
 
 def _describe_slowest_host(summary: RunSummary, metrics: Mapping[str, float]) -> str:

@@ -6,7 +6,7 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 
 from hf_decentral.sync.codecs.gradients.tiles import Shapes, choose_chunk_size
-from hf_decentral.sync.replicas.parameters import get_whole_shape, to_local
+from hf_decentral.sync.replicas.parameters import get_full_shape, to_local
 
 
 def suggest_bucket_mb(model: nn.Module) -> float:
@@ -26,5 +26,5 @@ def count_trainable_elements(model: nn.Module) -> int:
 def get_trainable_shapes(model: nn.Module) -> Shapes:
     """Return the whole shape of each trained parameter, also of one that is sharded."""
     return {
-        name: get_whole_shape(p) for name, p in model.named_parameters() if p.requires_grad and not is_lazy(p)
+        name: get_full_shape(p) for name, p in model.named_parameters() if p.requires_grad and not is_lazy(p)
     }

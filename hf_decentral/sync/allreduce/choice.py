@@ -96,39 +96,39 @@ class FormatChooser:
 
     def choose(self, averaging: str, timed: str) -> str:
         """Return the same format on all workers after steps in ``timed``, and say why. Collective."""
-        rate, is_unknown, steps = self._find_largest(
+        bandwidth, is_unknown, steps = self._find_largest(
             [
                 self.conditions.link_rate,
                 not self.conditions.has_known_optimizer,
                 self.conditions.planned_steps,
             ]
         )
-        rate, names = rate or self._measure_link_rate(), formats.list_choices(averaging)
+        bandwidth, names = bandwidth or self._measure_bandwidth(), formats.list_choices(averaging)
         may_go_lower = self.rank and not is_unknown
         if may_go_lower:
             names += formats.ADAPTER_CHOICES
         elif averaging == formats.AUTO_FORMAT and not self.rank:
             names += (formats.SPLIT,)
-        seconds = self._predict(timed, names, rate)
+        seconds = self._predict(timed, names, bandwidth)
         training = Training(
             self.position.hosts, steps=int(steps), rank=self.rank, is_known_adapter=self.is_measured
         )
         usual = choose_format(averaging, {name: x for name, x in seconds.items() if name != formats.SPLIT})
         chosen = choose_format(averaging, seconds, training if may_go_lower else None)
         if chosen != usual:
-            announce(self._describe_low_bit_choice(chosen, usual, seconds, rate, training))
+            announce(self._describe_low_bit_choice(chosen, usual, seconds, bandwidth, training))
             return chosen
         suggests = chosen == formats.AUTO_CHOICES[-1] and not may_go_lower
-        smaller = self._predict(timed, self._list_smaller(chosen), rate) if suggests else {}
+        smaller = self._predict(timed, self._list_smaller(chosen), bandwidth) if suggests else {}
         savings = _describe_savings(seconds[chosen], smaller)
-        announce(_describe_choice(averaging, chosen, seconds, rate) + savings)
+        announce(_describe_choice(averaging, chosen, seconds, bandwidth) + savings)
         return chosen
 
     def _describe_low_bit_choice(
-        self, chosen: str, usual: str, seconds: Mapping[str, float], rate: float, training: Training
+        self, chosen: str, usual: str, seconds: Mapping[str, float], bandwidth: float, training: Training
     ) -> str:
-        evidence = _describe_times((usual, formats.SPLIT, *formats.ADAPTER_CHOICES), seconds, rate)
-        numel = sum(sum(own.sizes.values()) for own in self.reducers)
+        evidence = _describe_times((usual, formats.SPLIT, *formats.ADAPTER_CHOICES), seconds, bandwidth)
+        numel = sum(sum(reducer.sizes.values()) for reducer in self.reducers)
         bits = 8 * self._count_bytes(chosen) / numel
         subject = "adapter" if self.rank else "model"
         is_measured = self.is_measured or not self.rank
@@ -150,7 +150,7 @@ class FormatChooser:
         sizes = self._find_largest([step_model.count_message_bytes(self.reducers, name) for name in names])
         return [name for k, name in enumerate(names) if k and sizes[k] < formats.SAME_BYTES * min(sizes[:k])]
 
-    def _predict(self, timed: str, names: Sequence[str], rate: float) -> dict[str, float]:
+    def _predict(self, timed: str, names: Sequence[str], bandwidth: float) -> dict[str, float]:
         """Return the slowest worker's step time in each format that all workers can use."""
         if not names:
             return {}
@@ -159,7 +159,7 @@ class FormatChooser:
         balanced = 1 / float(self._gather([step.seconds]).reciprocal().mean())
         scale = balanced / step.seconds if self.conditions.is_balanced else 1.0
         step = step.scaled(scale)
-        per_byte = 8 * self._shards * compute_ring_traffic_factor(self.position.hosts) / rate
+        per_byte = 8 * self._shards * compute_ring_traffic_factor(self.position.hosts) / bandwidth
         timed_work = scale * self._estimate_work(timed)
         # FSDP2 waits for each module's mean. Only under NCCL does backward go on meanwhile.
         overlaps = len(self.reducers) == 1 or (self._like.is_cuda and not get_staged_backend())
@@ -176,8 +176,8 @@ class FormatChooser:
             stall = max(0.0, early - min(step.ready.values(), default=step.seconds))
             return step.seconds + work + stall + transfer
 
-        own = [predict(name) if self._can_use(name, timed) else math.inf for name in names]
-        return {name: x for name, x in zip(names, self._find_largest(own), strict=True) if x < math.inf}
+        local = [predict(name) if self._can_use(name, timed) else math.inf for name in names]
+        return {name: x for name, x in zip(names, self._find_largest(local), strict=True) if x < math.inf}
 
     def _estimate_work(self, name: str) -> float:
         seconds = step_model.measure_work_seconds(self.reducers, name, self.position, bool(self.rank))
@@ -206,36 +206,36 @@ class FormatChooser:
             return False
         if not step_model.count_residual_bytes(self.reducers, formats.SPLIT):
             return False  # all matrices are too thin for it
-        needed = formats.SPLIT_BYTES * sum(sum(own.sizes.values()) for own in self.reducers)
+        needed = formats.SPLIT_BYTES * sum(sum(reducer.sizes.values()) for reducer in self.reducers)
         # An optimizer may be offloaded to the host.
         return has_free_host_memory(needed) and (
             not self._like.is_cuda or needed <= read_spare_gpu_bytes(self._like.device, MEMORY_MARGIN)
         )
 
     def _has_memory_for_residuals(self) -> bool:
-        numel, device = sum(sum(own.sizes.values()) for own in self.reducers), self._like.device
+        numel, device = sum(sum(reducer.sizes.values()) for reducer in self.reducers), self._like.device
         if device.type != "cuda" or self.reducers[0].offloads:
             return fits_host_memory(numel, self.position.workers_per_host)
         copies = 1 + 1 / self.position.workers_per_host  # one is for a checkpoint
         return copies * numel * self._like.itemsize <= read_spare_gpu_bytes(device, 0.0)
 
-    def _measure_link_rate(self) -> float:
+    def _measure_bandwidth(self) -> float:
         def average_(values: Tensor) -> None:
-            part = values[: math.ceil(len(values) / self._shards)]  # a model's shards share the link
-            reducer = QuantizedReducer({"": part.shape}, None, self.position, part.device)
-            self.run(reducer.iter_all_reduce_collectives(chunk, {"": part}) for chunk in reducer.chunks)
+            shard = values[: math.ceil(len(values) / self._shards)]  # a model's shards share the link
+            reducer = QuantizedReducer({"": shard.shape}, None, self.position, shard.device)
+            self.run(reducer.iter_all_reduce_collectives(chunk, {"": shard}) for chunk in reducer.chunks)
             values[:1] = self.gather_shards(values[:1]).mean()
 
         (size,) = self._find_largest([step_model.count_message_bytes(self.reducers, formats.PLAIN)])
         link = measure_link_bandwidth(average_, self.position.hosts, int(size), self._like.device)
         return link.bits_per_second
 
-    def _find_largest(self, numbers: Sequence[float]) -> list[float]:
+    def _find_largest(self, values: Sequence[float]) -> list[float]:
         """Return the maximum of each number over all processes."""
-        return self._gather(numbers).amax(0).tolist()
+        return self._gather(values).amax(0).tolist()
 
-    def _gather(self, numbers: Sequence[float]) -> Tensor:
-        return self.gather_shards(gather_rows(self._like.new_tensor([numbers]), self.position, self.run))
+    def _gather(self, values: Sequence[float]) -> Tensor:
+        return self.gather_shards(gather_rows(self._like.new_tensor([values]), self.position, self.run))
 
 
 def choose_first_format(
@@ -250,13 +250,13 @@ def choose_first_format(
     """
     usual, smallest = formats.AUTO_CHOICES[-1], formats.ADAPTER_CHOICES[-1]
     is_allowed = conditions.has_known_optimizer and formats.build_format(smallest).runs_on(like.device)
-    own = like.new_tensor([[conditions.link_rate, is_allowed]], dtype=torch.float32)
-    rates, allowed = gather_rows(own, position, run).T.tolist()
-    if not max(rates) or not all(allowed):
+    local = like.new_tensor([[conditions.link_rate, is_allowed]], dtype=torch.float32)
+    bandwidths, allowed = gather_rows(local, position, run).T.tolist()
+    if not max(bandwidths) or not all(allowed):
         return formats.AUTO_FORMAT
     workers, numel = position.hosts * position.workers_per_host, sum(map(math.prod, shapes.values()))
     bits = numel * compute_bits_per_element(shapes, workers, formats.build_format(usual))
-    if (seconds := bits * compute_ring_traffic_factor(position.hosts) / max(rates)) < _SLOW_TRANSFER:
+    if (seconds := bits * compute_ring_traffic_factor(position.hosts) / max(bandwidths)) < _SLOW_TRANSFER:
         return formats.AUTO_FORMAT
     announce(
         f"{formats.AUTO_FORMAT} sends this adapter in {smallest} until it has chosen, since {usual} would "
@@ -285,19 +285,19 @@ def gather_rows(row: Tensor, position: WorkerPosition, run: Callable[[Iterable[S
     return rows
 
 
-def _describe_choice(averaging: str, chosen: str, seconds: Mapping[str, float], rate: float) -> str:
+def _describe_choice(averaging: str, chosen: str, seconds: Mapping[str, float], bandwidth: float) -> str:
     slack = formats.get_slack(averaging)
-    evidence = _describe_times(formats.list_choices(averaging), seconds, rate)
+    evidence = _describe_times(formats.list_choices(averaging), seconds, bandwidth)
     return f"{averaging} chose {chosen}, the most exact format within {slack:.0%} of the fastest: {evidence}"
 
 
-def _describe_times(names: Iterable[str], seconds: Mapping[str, float], rate: float) -> str:
+def _describe_times(names: Iterable[str], seconds: Mapping[str, float], bandwidth: float) -> str:
     times = ", ".join(f"{format_seconds(seconds[name])} in {name}" for name in names if name in seconds)
-    return f"at {format_with_unit(rate, 'bit/s')} a step would take about {times}."
+    return f"at {format_with_unit(bandwidth, 'bit/s')} a step would take about {times}."
 
 
 def _describe_savings(seconds: float, smaller: Mapping[str, float]) -> str:
-    savings = {name: 1 - own / seconds for name, own in smaller.items()}
+    savings = {name: 1 - shorter / seconds for name, shorter in smaller.items()}
     worth = [f"{x:.0%} with --averaging {name}" for name, x in savings.items() if x >= _WORTH_SUGGESTING]
     return f" You could save {' or '.join(worth)}, but compare the loss." if worth else ""
 

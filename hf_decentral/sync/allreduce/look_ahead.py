@@ -1,4 +1,4 @@
-"""Keep the weights a part of a step ahead of the optimizer, which offsets the lag of one-bit gradients.
+"""Keep the weights a fraction of a step ahead of the optimizer, which offsets the lag of one-bit gradients.
 
 Error feedback delivers a part of each gradient about a step late. So with ``x`` the optimizer's own iterate,
 the model holds ``x + share * (x - x_before)``, and the next gradient is taken there. That point is also the
@@ -29,9 +29,9 @@ from hf_decentral.sync.allreduce.offsets import extrapolate, subtract_offsets
 from hf_decentral.sync.codecs.gradients import formats
 from hf_decentral.sync.replicas.parameters import (
     find_trained_models,
+    get_full_shape,
     get_params,
     get_script_optimizer,
-    get_whole_shape,
     is_dtensor,
     to_local,
 )
@@ -131,7 +131,7 @@ class LookAhead:
         self._resets.apply_to_offsets(optimizer)
         stepped = dict.fromkeys(get_params(optimizer))  # a tied weight may be listed twice
         self._buffers = {p: _pop_look_ahead_offset(optimizer, p) for p in stepped if p.grad is not None}
-        self._zero_offsets_at_rate_zero(optimizer)
+        self._zero_offsets_at_zero_lr(optimizer)
         # A fused optimizer learns of an overflow on the device, and the host must not wait for that.
         found_inf = getattr(optimizer, "found_inf", None)
         self._taken = to_local(found_inf).reshape(()) == 0 if isinstance(found_inf, Tensor) else None
@@ -153,14 +153,14 @@ class LookAhead:
         self._frame, self._buffers = None, {}
         _stepping.discard(self)
 
-    def _zero_offsets_at_rate_zero(self, optimizer: Optimizer) -> None:
+    def _zero_offsets_at_zero_lr(self, optimizer: Optimizer) -> None:
         """Make the weights the iterate in groups whose learning rate is 0, so that they do not move."""
         for group in optimizer.param_groups:
-            rate = group.get("lr")
-            on_device = isinstance(rate, Tensor) and not rate.is_cpu  # the host must not wait for it
-            if (on_device or rate == 0) and (stepped := [p for p in group["params"] if p in self._buffers]):
+            lr = group.get("lr")
+            on_device = isinstance(lr, Tensor) and not lr.is_cpu  # the host must not wait for it
+            if (on_device or lr == 0) and (stepped := [p for p in group["params"] if p in self._buffers]):
                 offsets = [to_local(self._buffers[p]) for p in stepped]
-                torch._foreach_mul_(offsets, torch.as_tensor(rate != 0).reshape(()).to(offsets[0]))
+                torch._foreach_mul_(offsets, torch.as_tensor(lr != 0).reshape(()).to(offsets[0]))
 
     def _finish_loading(self, optimizer: Optimizer) -> None:
         """Drop a dummy step's offsets if the checkpoint had none, since offsets turn the default on."""
@@ -319,7 +319,7 @@ def _trains_adapter(optimizer: Optimizer, models: Iterable[nn.Module]) -> bool:
 
     names = {id(p): name for model in models for name, p in model.named_parameters()}
     trained = (p for p in get_params(optimizer) if p.requires_grad and not is_lazy(p))
-    return find_adapter_rank({names.get(id(p), str(id(p))): get_whole_shape(p) for p in trained}) > 0
+    return find_adapter_rank({names.get(id(p), str(id(p))): get_full_shape(p) for p in trained}) > 0
 
 
 def _list_formats(handler: _SyncHandlerProtocol) -> list[str]:
@@ -365,7 +365,7 @@ def _list_states_with_offsets(optimizer: Optimizer) -> list[dict[str, Tensor]]:
 def zero_look_ahead_offsets(optimizers: list[Optimizer], params: list[Tensor]) -> bool:
     """Zero these parameters' offsets, and return whether they had any.
 
-    Replicas whose weights were made equal would otherwise part again in the next step.
+    Replicas whose weights were made equal would otherwise diverge again in the next step.
     """
     states = (held.state.get(p, {}) for held in map(_unwrap_optimizer, optimizers) for p in params)
     return bool([to_local(state[OFFSET]).zero_() for state in states if OFFSET in state])

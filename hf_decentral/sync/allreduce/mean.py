@@ -43,7 +43,7 @@ from hf_decentral.utils.log import warn_once
 
 MIN_ELEMENTS_TO_COMPILE = 1 << 25  # gradient elements per process; with fewer, compiling does not pay off
 _WITHOUT_RESIDUALS = "bf16"
-_PIECE = 1 << 20  # elements of a kept residual that are brought to the device at a time
+_COPY_ELEMENTS = 1 << 20  # elements of a kept residual that are brought to the device at a time
 # Checkpoint keys: before the configured format, before a unit's name, and after a parameter's name.
 _FORMAT, _TURN, _CARRIED = ":format after ", ":turn of ", ":0:carried"
 
@@ -51,7 +51,7 @@ _FORMAT, _TURN, _CARRIED = ":format after ", ":turn of ", ":0:carried"
 class HostMean:
     """Replaces flat gradients by their mean over all workers, in place.
 
-    A *unit* is a set of gradients that are planned together: a whole model, named "", or a module of FSDP2.
+    A *unit* is a set of gradients that are planned together: a full model, named "", or a module of FSDP2.
 
     Args:
         averaging: the gradient format between hosts.
@@ -93,13 +93,13 @@ class HostMean:
         self._preparations: list[Callable[[], object]] = []
 
     def set_model_shapes(self, shapes: Shapes) -> None:
-        """Take the whole model's shapes, which are the same on all processes, before the first plan."""
+        """Take the full model's shapes, which are the same on all processes, before the first plan."""
         self._rank, self._is_measured = find_adapter_rank(shapes), is_measured_adapter(shapes)
         self._unstarted = shapes if self._rank and self._runner.position.hosts > 1 else {}
         self._select_format(self.chosen or None)
 
     def change_model_shapes(self, shapes: Shapes, numel: int) -> None:
-        """Plan a whole model again, whose trained parameters have changed. If their number has more than
+        """Plan a full model again, whose trained parameters have changed. If their number has more than
         doubled, ``auto`` chooses again, since a format that suits a head may take minutes for all layers.
         """
         (_, device, numel_before), before = self._plans[""], self._format
@@ -113,10 +113,10 @@ class HostMean:
             self._replan(before, self._initial)
         else:
             self._select_format(self.chosen or None)  # forgets the steps that were timed
-        self.choose_place_of_residuals(numel)
+        self.choose_residual_device(numel)
         self.plan(shapes, device, numel)
 
-    def choose_place_of_residuals(self, numel: int) -> None:
+    def choose_residual_device(self, numel: int) -> None:
         """Keep a GPU's residuals of ``numel`` gradient elements in host memory, if they fit there."""
         self._offloads = fits_host_memory(numel, self._runner.position.workers_per_host)
 
@@ -125,7 +125,7 @@ class HostMean:
         lacks the memory, ``auto`` begins without any on all workers. Collective.
         """
         position = self._runner.position
-        self.choose_place_of_residuals(numel)
+        self.choose_residual_device(numel)
         self._reserve_solver_handles(like.device)  # FSDP2 plans only during backward
         if self._configured != formats.AUTO_FORMAT or position.hosts == 1:
             return
@@ -260,7 +260,7 @@ class HostMean:
 
     def finish_step(
         self,
-        gather_shards: Callable[[Tensor], Tensor] = lambda own: own,
+        gather_shards: Callable[[Tensor], Tensor] = lambda local: local,
         while_planning: Callable[[], AbstractContextManager[object]] = nullcontext,
     ) -> None:
         """Reset the residuals if a mean overflowed, and let a format that measures choose. Collective.
@@ -269,15 +269,15 @@ class HostMean:
             gather_shards: joins a tensor of all processes that share this worker's model.
             while_planning: the context of a change of format, which may compile for a minute.
         """
-        own = [reducer.checksum for reducer in self.reducers.values()]
-        checksums = gather_shards(own[0] if len(own) == 1 else torch.stack(own).sum(0))
+        local = [reducer.checksum for reducer in self.reducers.values()]
+        checksums = gather_shards(local[0] if len(local) == 1 else torch.stack(local).sum(0))
         if self._timer is not None or self.averaging == formats.SPLIT:
             self._guard.count_mean(checksums, is_timed=self._timer is not None)
         for unit in self.reducers:  # a name for a reducer would keep its residuals through a change of format
             self.reducers[unit].finish_step(checksums)
         if self._timer is None:
             return
-        self._timer.finish_step(own[0].device)
+        self._timer.finish_step(local[0].device)
         if len(self._timer.steps) >= TIMED_STEPS:
             chosen = self._choose_format(self._timer, gather_shards)
             with while_planning():
@@ -402,7 +402,7 @@ class HostMean:
         self._turns = Counter(turns)
 
     def split_stored_residual(self, key: str, sizes: Mapping[str, int]) -> None:
-        """Divide a loaded residual of a whole buffer, if there is one, among the buffer's parameters."""
+        """Divide a loaded residual of a full buffer, if there is one, among the buffer's parameters."""
         if key in self._stored:
             self._stored.update(split_by_parameter(self._stored.pop(key), sizes))
 
@@ -433,9 +433,9 @@ def _add_by_name(totals: dict[str, Tensor], tensors: Mapping[str, Tensor]) -> No
 
 
 def _add_across_devices(total: Tensor, other: Tensor) -> None:
-    size = len(total) if other.device == total.device else _PIECE
-    for target, piece in zip(torch.split(total, size), torch.split(other, size), strict=True):
-        target.add_(piece.to(total.device))
+    size = len(total) if other.device == total.device else _COPY_ELEMENTS
+    for target, chunk in zip(torch.split(total, size), torch.split(other, size), strict=True):
+        target.add_(chunk.to(total.device))
 
 
 def _run_after(preparations: Sequence[Callable[[], object]], collectives: Steps) -> Steps:

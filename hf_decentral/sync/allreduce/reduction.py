@@ -4,10 +4,10 @@ Gradients are split into chunks, and every host owns one shard of each chunk. Fo
 :meth:`QuantizedReducer.iter_all_reduce_collectives` yields these collectives::
 
     hop             between          sends                          the receiver then
-    SCATTER_INSIDE  a host's workers float32, a part to each        sums its part exactly
+    SCATTER_INSIDE  a host's workers float32, a slice to each       sums its slice exactly
     SCATTER         hosts            quantized shard k to host k    adds them to its own shard, quantizes
-    GATHER          hosts            the quantized sum, to all      has its part of the chunk
-    GATHER_INSIDE   a host's workers that part, still quantized     decodes the mean into the gradients
+    GATHER          hosts            the quantized sum, to all      has its slice of the chunk
+    GATHER_INSIDE   a host's workers that slice, still quantized    decodes the mean into the gradients
 
 The two inner hops are skipped if each host has one worker. Both quantizations keep their rounding error as a
 residual, and add it to the next step's gradient (error feedback). All workers decode the same bytes, so their
@@ -40,7 +40,7 @@ from hf_decentral.sync.allreduce.residuals import (
     Residual,
     make_zeros,
     order_by_receiver,
-    remove_own_part,
+    remove_own_shard,
     unpack_nonzero_rows,
 )
 from hf_decentral.sync.codecs.gradients import tiles as tiling
@@ -92,15 +92,15 @@ class QuantizedReducer:
     Args:
         shapes: the gradients' shapes, by name.
         fmt: the format of the matrices; None leaves them unquantized.
-        position: this worker's host, and its place in that host.
+        position: this worker's host, and its local rank in that host.
         device: the gradients' device.
-        numbers: the whole model's number of gradient elements, which sets the chunk size; by default the
+        numel: the full model's number of gradient elements, which sets the chunk size; by default the
             total of ``shapes``.
         dtype: what unquantized chunks are sent in between hosts.
         splits_last_chunks: send a small model's last gradients in smaller chunks.
 
     Attributes:
-        chunks: the pieces into which the gradients are split; each is sent as one message.
+        chunks: what the gradients are split into; each chunk is sent as one message.
         sizes: the number of elements of each gradient.
         turn: the number of earlier means, which the owner counts.
         checksum: a one-element tensor that is not finite if any averaged gradient of this step is not. See
@@ -115,7 +115,7 @@ class QuantizedReducer:
         fmt: TileFormat | None,
         position: WorkerPosition,
         device: torch.device,
-        numbers: int | None = None,
+        numel: int | None = None,
         dtype: torch.dtype = torch.float32,
         splits_last_chunks: bool = False,
     ) -> None:
@@ -129,14 +129,14 @@ class QuantizedReducer:
         self._position, self._workers = position, position.hosts * position.workers_per_host
         self._one_hop = count_hops_between_hosts(position.hosts) == 1
         self._shapes, self._dtype = shapes, dtype
-        self._chunk_size = tiling.choose_chunk_size(numbers or sum(self.sizes.values()), device.type == "cpu")
+        self._chunk_size = tiling.choose_chunk_size(numel or sum(self.sizes.values()), device.type == "cpu")
         self._splits = splits_last_chunks and position.hosts > 1 and self._chunk_size <= tiling.SMALLEST_CHUNK
         self.chunks = self.plan_chunks(fmt if position.hosts > 1 else None)
         self.checksum = torch.zeros(1, dtype=torch.float32, device=device)
         self._quantizers = {
             p: _get_quantizer(p.format, *p.shape[1:], device) for p in self.chunks if p.format
         }
-        self._home = torch.device("cpu") if self.offloads else device
+        self._state_device = torch.device("cpu") if self.offloads else device
         store = OffloadedResidual if self.offloads else Residual
         self._residuals = {
             p: store((position.hosts, p.shape[0] // self._workers, *p.shape[1:]), self.checksum)
@@ -303,8 +303,8 @@ class QuantizedReducer:
 
     def _sum_own_shard(self, chunk: GradientChunk, own_shard: Tensor, received: Tensor) -> Tensor:
         """Return this host's own shard of a chunk plus the quantized ones that the other hosts have sent."""
-        parts = remove_own_part(received, self._position)
-        others = _sum_over_senders(self._quantizers[chunk].decode(parts.flatten(0, 1)), len(parts))
+        shards = remove_own_shard(received, self._position)
+        others = _sum_over_senders(self._quantizers[chunk].decode(shards.flatten(0, 1)), len(shards))
         return others.add_(own_shard)
 
     def _quantize_with_residuals(
@@ -331,12 +331,14 @@ class QuantizedReducer:
 
     def copy_residuals(self) -> dict[str, Tensor]:
         """Return a flat copy of each gradient's error-feedback residual by name, and the format's state."""
-        flat = {name: make_zeros(size, self._home) for name, size in self.sizes.items()}
+        flat = {name: make_zeros(size, self._state_device) for name, size in self.sizes.items()}
         for chunk, residual in self._residuals.items():
-            unpack_nonzero_rows(chunk, self._zero_pad_to_full_chunk(residual.read().to(self._home)), flat)
-            for kind, own in self._states[chunk].items():
-                parts = _split_state_by_parameter(chunk, kind, self._zero_pad_to_full_chunk(own))
-                flat |= {key: x.to(self._home, copy=True) for key, x in parts.items()}
+            unpack_nonzero_rows(
+                chunk, self._zero_pad_to_full_chunk(residual.read().to(self._state_device)), flat
+            )
+            for kind, local in self._states[chunk].items():
+                parts = _split_state_by_parameter(chunk, kind, self._zero_pad_to_full_chunk(local))
+                flat |= {key: x.to(self._state_device, copy=True) for key, x in parts.items()}
         return flat
 
     def load_residuals(
@@ -366,18 +368,18 @@ class QuantizedReducer:
         self._load_states(residuals, estimates_state)
         for name in self.sizes.keys() & rest.keys():
             if (unused := rest.pop(name)).any():
-                rest[name] = unused.to(self._home, torch.float32, copy=True).flatten()
+                rest[name] = unused.to(self._state_device, torch.float32, copy=True).flatten()
         return rest
 
     def _take_residual(
         self, chunk: GradientChunk, rest: dict[str, Tensor], saved: Mapping[str, Tensor]
     ) -> None:
-        """Move this worker's part of a chunk out of ``rest``, leaving the tensors of ``saved`` unchanged."""
+        """Move this worker's slice of a chunk out of ``rest``, leaving the tensors of ``saved`` unchanged."""
         for name, *_ in chunk.parts:
             if name not in rest:
-                rest[name] = self.checksum.new_zeros(self.sizes[name], device=self._home)
+                rest[name] = self.checksum.new_zeros(self.sizes[name], device=self._state_device)
             elif rest[name] is saved.get(name):
-                rest[name] = saved[name].to(self._home, torch.float32, copy=True).flatten()
+                rest[name] = saved[name].to(self._state_device, torch.float32, copy=True).flatten()
         with self._residuals[chunk].edit() as residual:
             tiles = chunk.pack_into_tiles(rest, residual.dtype).view(-1, *residual.shape)
             residual.copy_(self._swap_own_and_last_shard(tiles[self._position.local]))
@@ -385,20 +387,20 @@ class QuantizedReducer:
         chunk.unpack_from_tiles(tiles, rest)
         for name, first, height, width in chunk.parts:
             if (first + height) * width == self.sizes[name] and not rest[name].any():
-                del rest[name]  # or the copies would add up to a whole model
+                del rest[name]  # or the copies would add up to a full model
 
     def _load_states(self, saved: Mapping[str, Tensor], estimates: bool) -> None:
-        """Restore the format's state of each tile that the checkpoint has in the same place."""
+        """Restore the format's state of each tile that the checkpoint has at the same position."""
         for chunk, state in self._states.items():
             for kind, initial in (self._make_state(chunk) if estimates else state).items():
-                whole = self._zero_pad_to_full_chunk(initial)
-                for key, part in _split_state_by_parameter(chunk, kind, whole).items():
+                full = self._zero_pad_to_full_chunk(initial)
+                for key, part in _split_state_by_parameter(chunk, kind, full).items():
                     if key in saved and saved[key].shape == part.shape:
                         part.copy_(saved[key])
-                state[kind].copy_(self._swap_own_and_last_shard(whole[self._position.local]))
+                state[kind].copy_(self._swap_own_and_last_shard(full[self._position.local]))
 
     def _zero_pad_to_full_chunk(self, local_state: Tensor) -> Tensor:
-        """Expand this worker's quantization state to the layout of a whole gradient
+        """Expand this worker's quantization state to the layout of a full gradient
         chunk, with zeros for what the host's other workers hold.
         """
         tiles = local_state.new_zeros(self._position.workers_per_host, *local_state.shape)
@@ -479,8 +481,8 @@ class SimulatedAllReduce:
         for chunk in self.workers[0].chunks:
             simulate_collectives(
                 [
-                    worker.iter_all_reduce_collectives(chunk, own)
-                    for worker, own in zip(self.workers, rows, strict=True)
+                    worker.iter_all_reduce_collectives(chunk, local)
+                    for worker, local in zip(self.workers, rows, strict=True)
                 ]
             )
         for worker in self.workers:

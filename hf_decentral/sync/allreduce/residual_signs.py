@@ -16,7 +16,7 @@ from hf_decentral.sync.allreduce.residuals import (
     SPIKE,
     Residual,
     order_by_receiver,
-    remove_own_part,
+    remove_own_shard,
 )
 from hf_decentral.sync.codecs.gradients.low_bit import compute_tile_norms
 from hf_decentral.sync.codecs.gradients.split import SplitQuantizer, view_flags
@@ -31,7 +31,7 @@ class ResidualSigns:
     """
 
     _scattered: Tensor  # of the shards that other hosts sum
-    _own: Tensor  # this worker's part of the gathered message
+    _payload: Tensor  # this worker's shard of the gathered message
     _gathered: Tensor
 
     def __init__(self, quantizer: SplitQuantizer, position: WorkerPosition, has_one_hop: bool) -> None:
@@ -45,15 +45,15 @@ class ResidualSigns:
         if inside > 1:  # nothing to sum, but all chunks in flight must take the same hops
             yield CollectiveRequest(CollectiveKind.SCATTER_INSIDE, like.new_zeros(inside))
         if self._has_one_hop:
-            self._own = self._codec.encode(residual.read().flatten(0, 1))
+            self._payload = self._codec.encode(residual.read().flatten(0, 1))
         else:
             self._scattered = self._codec.encode(residual.read(OTHER_SHARDS).flatten(0, 1))
             received = yield CollectiveRequest(
                 CollectiveKind.SCATTER, order_by_receiver(self._scattered, self._position)
             )
-            self._received = remove_own_part(received, self._position).unbind()
-            self._own = self._codec.encode(self._add_received_(residual.read(OWN_SHARD)[0].clone()))
-        self._gathered = yield CollectiveRequest(CollectiveKind.GATHER, self._own)
+            self._received = remove_own_shard(received, self._position).unbind()
+            self._payload = self._codec.encode(self._add_received_(residual.read(OWN_SHARD)[0].clone()))
+        self._gathered = yield CollectiveRequest(CollectiveKind.GATHER, self._payload)
         if inside > 1:
             self._gathered = yield CollectiveRequest(CollectiveKind.GATHER_INSIDE, self._gathered)
 
@@ -71,7 +71,7 @@ class ResidualSigns:
             return self._quantizer.encode(tiles, residual, norms, basis, turn)
         # DDP discards the mean of an unused parameter, and the rest of a spike would undo its clipping.
         is_applied = (SPIKE * compute_tile_norms(tiles) > norms).flatten(1)
-        self._codec.add_decoded_(self._add_received_(residual), self._own, -is_applied.float())
+        self._codec.add_decoded_(self._add_received_(residual), self._payload, -is_applied.float())
         message = self._quantizer.encode(tiles, residual, norms, basis, turn)
         view_flags(message).copy_(is_applied)
         return message

@@ -1,7 +1,7 @@
 """Keep a chunk's residual on its device, or in the host's memory while a GPU does not work on it.
 
 A residual is as large as a float32 gradient, and DDP has none. Offloaded, it crosses the bus twice a step,
-which is little beside a link that is worth quantizing for. The arithmetic is the same in both places.
+which is little beside a link that is worth quantizing for. The arithmetic is the same on both devices.
 """
 
 from __future__ import annotations
@@ -72,17 +72,17 @@ class OffloadedResidual(Residual):
 
 
 def order_by_receiver(message: Tensor, position: WorkerPosition) -> Tensor:
-    """Return the message of ``OTHER_SHARDS`` with a part for each host. This host's part is never read."""
+    """Return the message of ``OTHER_SHARDS`` with a shard for each host. This host's shard is never read."""
     length = len(message) // (position.hosts - 1)
     last = min(position.host, position.hosts - 2) * length
     return torch.cat([message, message[last : last + length]])
 
 
-def remove_own_part(received: Tensor, position: WorkerPosition) -> Tensor:
-    """Return the other hosts' parts ``[hosts - 1, tiles, ...]`` of a scatter's result, in its memory."""
-    parts = torch.unflatten(received, 0, (position.hosts, -1))
-    parts[position.host] = parts[-1]
-    return parts[:-1]
+def remove_own_shard(received: Tensor, position: WorkerPosition) -> Tensor:
+    """Return the other hosts' shards ``[hosts - 1, tiles, ...]`` of a scatter's result, in its memory."""
+    shards = torch.unflatten(received, 0, (position.hosts, -1))
+    shards[position.host] = shards[-1]
+    return shards[:-1]
 
 
 def fits_host_memory(numel: int, workers_per_host: int) -> bool:

@@ -49,7 +49,7 @@ class SplitGuard:
     def check_optimizers(self, optimizers: Sequence[Optimizer], look_ahead: float | None) -> None:
         """Demand one optimizer that may look ahead, and no hook on a gradient, which may be a mask."""
         self.is_suitable &= len(optimizers) == 1 and look_ahead != 0
-        self.is_suitable &= not any(_has_script_hook(p) for own in optimizers for p in get_params(own))
+        self.is_suitable &= not any(_has_script_hook(p) for opt in optimizers for p in get_params(opt))
 
 
 def _has_script_hook(p: Tensor) -> bool:

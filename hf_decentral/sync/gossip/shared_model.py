@@ -41,7 +41,7 @@ class SharedModel:
     """Streamed gossip's copy of the parameters that is equal on all workers, in at least float32.
 
     Args:
-        values: those of an earlier or a saved model, by the place of their parameter; they are not copied.
+        values: those of an earlier or a saved model, by the index of their parameter; they are not copied.
             Each other parameter must be equal on all workers, and gives its present values.
 
     Attributes:
@@ -267,11 +267,11 @@ class SharedModel:
         lacking = max(distances) + machines * sum(residuals)  # residuals do not cancel in a mean
         return is_close_enough(lacking, min(progress), machines)
 
-    def find_unequal(self, places: Collection[int]) -> set[int]:
-        """Return the indices, among ``places``, of the parameters that differ from :attr:`eval_values`."""
+    def find_unequal(self, indices: Collection[int]) -> set[int]:
+        """Return those of ``indices`` whose parameters differ from :attr:`eval_values`."""
         unequal = set()
         for chunk in self.list_chunks():
-            if chunk.parameter in places:
+            if chunk.parameter in indices:
                 x, stored = self._view_chunk(chunk, self.eval_values)
                 if not torch.equal(x, stored.to(x).expand_as(x)):
                     unequal.add(chunk.parameter)
@@ -342,7 +342,7 @@ def find_differing(params: Sequence[Tensor], transport: Transport) -> list[Tenso
 
 
 def view_chunk_of_weights(param: Tensor, chunk: Chunk, transport: Transport) -> Tensor:
-    """Return a chunk's part of a parameter, ``[local workers, rows, ...]``."""
+    """Return a chunk's slice of a parameter, ``[local workers, rows, ...]``."""
     x = view_with_worker_axis(param, transport)
     return x[:, None] if x.dim() == 1 else x.narrow(1, chunk.first_row, chunk.rows)
 

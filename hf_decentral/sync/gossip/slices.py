@@ -1,4 +1,4 @@
-"""The interface through which a library gives gossip this process's part of a worker's weights.
+"""The interface through which a library gives gossip this process's slice of a worker's weights.
 
 A worker may span the GPUs of a node. Its library averages the gradients inside the node, and each process
 exchanges only its *slices* of the weights with the other nodes. FSDP2 needs no adapter, since the optimizer's
@@ -27,9 +27,9 @@ class WeightSlices:
 
     Attributes:
         replica_transport: sends the model's other tensors, such as buffers; None if gossip's own can.
-        updates_slices: whether the optimizer's step works on the slices, and not on whole parameters.
+        updates_slices: whether the optimizer's step works on the slices, and not on full parameters.
         restores_slices: whether :meth:`restore_on_exit` also puts the slices' values back.
-        worker_shares: each worker's part of the processes; None if all have equally many.
+        worker_shares: each worker's share of the processes; None if all have equally many.
     """
 
     replica_transport: Transport | None = None

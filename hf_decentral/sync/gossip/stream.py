@@ -4,7 +4,7 @@
     network:             <-- fragment 1 -->        <-- fragment 2 -->                 <-- fragment 3 -->
 
 A fragment is applied at a fixed step, however early it has arrived, so timing never changes a result. Nothing
-here sends the whole model, except for parameters that the script itself has written. ``model_swap.py`` puts
+here sends the full model, except for parameters that the script itself has written. ``model_swap.py`` puts
 the shared model into the parameters for an evaluation.
 """
 
@@ -23,7 +23,7 @@ from hf_decentral.rounds import Round
 from hf_decentral.sync.gossip import consensus
 from hf_decentral.sync.gossip.averaging import build, is_stream
 from hf_decentral.sync.gossip.averaging.base import StreamSchedule, make_complex_parameters_error
-from hf_decentral.sync.gossip.averaging.stream import Turns, plan_whole_round
+from hf_decentral.sync.gossip.averaging.stream import Turns, plan_full_round
 from hf_decentral.sync.gossip.bucket import BucketTransfer, ParameterBuckets
 from hf_decentral.sync.gossip.exchange import WeightExchange
 from hf_decentral.sync.gossip.fragments import FragmentQueue
@@ -296,7 +296,7 @@ class Stream(WeightExchange):
 
     def _run_rounds(self, model: SharedModel) -> None:
         max_bytes = _CATCH_UP_BYTES // len(self.machines)
-        fragments = plan_whole_round(model.list_chunks(), self.machines.owners, max_bytes)
+        fragments = plan_full_round(model.list_chunks(), self.machines.owners, max_bytes)
         for _ in range(_MAX_CATCH_UP_ROUNDS):
             if self._is_close_enough(model):
                 break

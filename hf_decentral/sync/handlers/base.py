@@ -253,7 +253,7 @@ class SyncHandler:
             may_be_last: whether to catch up a copy of it, if the end of training is unknown.
 
         Returns:
-            Whether training may continue with a lagging common model, so that no whole model should be sent.
+            Whether training may continue with a lagging common model, so that no full model should be sent.
         """
         return False
 
@@ -355,7 +355,7 @@ class SyncHandler:
     # ---- checkpoints ----
 
     def gather_moments(self) -> AbstractContextManager[None]:
-        """Return the context of a checkpoint, in which sliced moments can be saved whole. Collective."""
+        """Return the context of a checkpoint, in which sliced moments can be saved in full. Collective."""
         return nullcontext()
 
     def state_dict(self) -> list[dict[str, Tensor]]:
@@ -433,7 +433,7 @@ class SyncHandler:
     def _find_open_transport(self) -> ProcessTransport | None:
         # An optimizer's comes first: it knows in which round the others wait.
         transports = (handle.transport for handle in self.handles)
-        return next((own for own in transports if isinstance(own, ProcessTransport)), self._transport)
+        return next((t for t in transports if isinstance(t, ProcessTransport)), self._transport)
 
 
 def _expose_inner_step_hooks(optimizer: Any) -> None:

@@ -46,5 +46,5 @@ def _map_tensors(path: str, keys: list[_Key]) -> dict[_Key, Tensor]:
     if not any(padded):
         return {}
     os.truncate(path, sum(padded))
-    parts = torch.split(torch.from_file(path, True, sum(padded), dtype=torch.uint8), padded)
-    return {key: x[: sizes[key]].view(key[2]).view(key[1]) for key, x in zip(sizes, parts, strict=True)}
+    chunks = torch.split(torch.from_file(path, True, sum(padded), dtype=torch.uint8), padded)
+    return {key: x[: sizes[key]].view(key[2]).view(key[1]) for key, x in zip(sizes, chunks, strict=True)}

@@ -46,7 +46,7 @@ def to_local(tensor: Tensor) -> Tensor:
     return tensor
 
 
-def get_whole_shape(tensor: Tensor) -> torch.Size:
+def get_full_shape(tensor: Tensor) -> torch.Size:
     """Return a tensor's shape, also if it is a parameter that ZeRO-3 has emptied."""
     return getattr(tensor, "ds_shape", tensor.shape)
 
@@ -116,7 +116,7 @@ def find_trained_models(optimizer: Optimizer, models: Sequence[nn.Module]) -> li
 def count_trained_bytes(optimizer: Optimizer) -> int:
     """Return the bytes of an optimizer's trainable parameters on this process."""
     params = (p for group in optimizer.param_groups for p in group["params"] if p.requires_grad)
-    return sum(get_whole_shape(to_local(p)).numel() * p.element_size() for p in params)
+    return sum(get_full_shape(to_local(p)).numel() * p.element_size() for p in params)
 
 
 def get_gradients(optimizer: Optimizer) -> list[Tensor]:

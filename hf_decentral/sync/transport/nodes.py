@@ -44,14 +44,14 @@ class Node:
     Attributes:
         all_ranks: the ranks of each node of the run.
         ranks: those of this node.
-        place: this process's place among them.
+        local_rank: this process's index among them.
         group: their process group, which carries nothing between nodes.
     """
 
     def __init__(self, all_ranks: NodeRanks, comm_timeout: float) -> None:
         self.all_ranks = all_ranks
         self.ranks = next(ranks for ranks in all_ranks if dist.get_rank() in ranks)
-        self.place = self.ranks.index(dist.get_rank())
+        self.local_rank = self.ranks.index(dist.get_rank())
         self._timeout = timedelta(seconds=comm_timeout)
         self.group = self.create_group(owner=self)
 

@@ -14,7 +14,7 @@ from hf_decentral.optimizers import get_window
 from hf_decentral.sync.codecs.gradients.formats import is_quantized
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.replicas.machines import get_machine
-from hf_decentral.sync.replicas.parameters import get_whole_shape
+from hf_decentral.sync.replicas.parameters import get_full_shape
 from hf_decentral.trainer.checkpoints import saving
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.utils.log import print_status
@@ -68,7 +68,7 @@ def _count_new_checkpoints(trainer: PluginTrainer) -> int:
 def estimate_checkpoint_bytes(trainer: PluginTrainer, disks: int) -> float:
     """Return the size of a checkpoint on each of some equal disks. Only Adam's kind of state is known."""
     plugin, args, files = trainer.plugin, trainer.args, trainer.plugin.stock_files
-    counts = {p: get_whole_shape(p).numel() for p in trainer.model.parameters() if not is_lazy(p)}
+    counts = {p: get_full_shape(p).numel() for p in trainer.model.parameters() if not is_lazy(p)}
     trained = sum(n * p.itemsize for p, n in counts.items() if p.requires_grad)
     wide = _FLOAT32 * sum(n for p, n in counts.items() if p.requires_grad)
     model = (

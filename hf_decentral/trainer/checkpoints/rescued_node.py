@@ -44,5 +44,5 @@ def collect_rows(trainer: PluginTrainer, writer: CheckpointWriter, place: int, c
                     rows.copy_(saved)
             if slices.moments is not None:
                 whole = join_moments([part["moments"][number] for part in parts])
-                stack.enter_context(slices.moments.use_whole(whole))
+                stack.enter_context(slices.moments.use_full(whole))
         yield

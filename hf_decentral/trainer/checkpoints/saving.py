@@ -50,7 +50,7 @@ from hf_decentral.job.checkpoint.snapshot import read_full_weights as read_full_
 from hf_decentral.job.config.strategy import ALLREDUCE
 from hf_decentral.optimizers import ACCUMADAM_NAMES
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.sync.replicas.parameters import get_whole_shape
+from hf_decentral.sync.replicas.parameters import get_full_shape
 from hf_decentral.utils.shard_reads import read_local_state
 
 logger = logging.getLogger(__name__)
@@ -269,6 +269,6 @@ def _check_saved_weight_shapes(plugin: DecentralizedPlugin, state: State) -> Non
             if name in absent or not isinstance(tensor, torch.Tensor):
                 continue
             saved = values.get(name)
-            if saved is None or saved.shape != get_whole_shape(tensor):
+            if saved is None or saved.shape != get_full_shape(tensor):
                 was = "not there" if saved is None else str(list(saved.shape))
-                raise make_run_mismatch_error(name, was, str(list(get_whole_shape(tensor))))
+                raise make_run_mismatch_error(name, was, str(list(get_full_shape(tensor))))

@@ -294,13 +294,13 @@ class TrainerCheckpoints:
         self, writer: CheckpointWriter, gather: disks.Gather, before: set[Path]
     ) -> SaveOutcome:
         is_renamed = not before.issuperset(writer.target.parent.glob(f"{TRAINER_PREFIX}*"))
-        own = SaveOutcome(
+        local = SaveOutcome(
             has_files=is_renamed or writer.has_shared_files(),
             has_state=(writer.path / TRAINER_STATE).is_file(),
             has_called_stock=self._has_called_stock,
             is_moved=not self.is_stock and not writer.path.is_dir(),
         )
-        return SaveOutcome(*map(any, zip(*gather(own), strict=True)))
+        return SaveOutcome(*map(any, zip(*gather(local), strict=True)))
 
     def _raise_on_all_ranks(self, writer: CheckpointWriter, errors: list[Exception]) -> None:
         def raise_first() -> None:

@@ -46,7 +46,7 @@ class Joinable(Protocol):
         """Take part in the exchange that follows another process's backward pass."""
 
     def broadcast_gradients(self, source: int) -> None:
-        """Give all processes the gradients of the one at place ``source`` in the node. Collective."""
+        """Give all processes the gradients of the one with local rank ``source``. Collective."""
 
 
 class NodeJoin:
@@ -128,7 +128,7 @@ class NodeJoin:
         """Take the gradients of a process that ran the last pass, since the others may have clipped early."""
         joined = self._gather(self._joined)
         for number in sorted(set().union(*joined)):
-            source = next(place for place, numbers in enumerate(joined) if number not in numbers)
+            source = next(local_rank for local_rank, numbers in enumerate(joined) if number not in numbers)
             self._models[number].broadcast_gradients(source)
         self._joined.clear()
 

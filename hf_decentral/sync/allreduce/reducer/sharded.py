@@ -84,7 +84,7 @@ def list_fsdp_groups(model: nn.Module) -> list[Any]:
 
 
 def list_gathered_parameters(models: Sequence[nn.Module]) -> Iterator[tuple[str, Tensor | None]]:
-    """Yield the whole parameters that autograd sees, which FSDP2 keeps apart from the model's shards."""
+    """Yield the unsharded parameters that autograd sees, which FSDP2 keeps apart from the model's shards."""
     for group in (group for model in models for group in list_fsdp_groups(model)):
         for param in group.fsdp_params:
             yield param._param_fqn, getattr(param, "_unsharded_param", None)

@@ -60,15 +60,15 @@ class SignCodec:
 
     def __init__(self, height: int, width: int, device: torch.device) -> None:
         self._sides = [height, width]
-        places = 2 ** torch.arange(8, device=device)
-        self._places = places.float()
-        self._signs = (torch.arange(256, device=device)[:, None] // places % 2 * 2 - 1).float()
+        bit_values = 2 ** torch.arange(8, device=device)
+        self._bit_values = bit_values.float()
+        self._signs = (torch.arange(256, device=device)[:, None] // bit_values % 2 * 2 - 1).float()
 
     def encode(self, tiles: Tensor) -> Tensor:
         """Return the message ``[N, bytes]`` for tiles ``[N, height, width]``, which stay unchanged."""
         with low_bit.without_autocast(tiles):
             rows, columns = low_bit.fit_row_column_scales(tiles, scratch := torch.empty_like(tiles))
-            words = torch.ge(tiles, 0, out=scratch).view(-1, 8) @ self._places
+            words = torch.ge(tiles, 0, out=scratch).view(-1, 8) @ self._bit_values
         # No sign is zero, so rows and columns of zeros get a scale of zero.
         rows = torch.threshold(rows, low_bit.SMALLEST_ROW, 0.0)
         columns = torch.threshold(columns, low_bit.SMALLEST_COLUMN, 0.0)

@@ -204,7 +204,7 @@ def split_by_owner(fragment: Fragment, machines: int) -> list[Fragment]:
     return [[chunk for chunk in fragment if chunk.owner == machine] for machine in range(machines)]
 
 
-def plan_whole_round(chunks: Sequence[Chunk], owners: int, max_bytes: int) -> list[Fragment]:
+def plan_full_round(chunks: Sequence[Chunk], owners: int, max_bytes: int) -> list[Fragment]:
     """Return fragments that send every chunk once, with about ``max_bytes`` for each owner at most."""
     by_owner = [group_chunks(part, max_bytes) for part in assign_owners(chunks, owners)]
     return [list(chain(*parts)) for parts in zip_longest(*by_owner, fillvalue=())]

@@ -39,7 +39,7 @@ SLICED = "hf_decentral_rows"
 _STEP = "step"  # the only entry of a parameter's state that has no rows
 
 Moments = dict[int, dict[str, Tensor]]
-"""The state of each parameter, by its place in the optimizer."""
+"""The state of each parameter, by its index in the optimizer."""
 
 
 def is_elementwise(optimizer: Optimizer) -> bool:
@@ -57,7 +57,7 @@ class SlicedMoments:
     def __init__(self, optimizer: Optimizer, division: RowDivision, node: Node, peers: PeerMemory) -> None:
         self._optimizer, self._division, self._node, self._peers = optimizer, division, node, peers
         self.is_sliced = True
-        self._whole: Moments | None = None
+        self._full: Moments | None = None
         self._is_saving = self._is_updating = self._has_moments = self._was_used = False
         self._lazy = LazyState(dict)
         self._rows: defaultdict[Tensor, Any] = defaultdict(dict)
@@ -77,7 +77,7 @@ class SlicedMoments:
         add_step_listener(self)
 
     def remove(self) -> None:
-        """Make the optimizer update whole parameters again. Collective inside the node."""
+        """Make the optimizer update full parameters again. Collective inside the node."""
         if self.is_sliced:
             self._keep_full_moments(self._read_rows())
         while self._hooks:
@@ -97,13 +97,13 @@ class SlicedMoments:
         return {
             k: {name: x for name, x in values.items() if name == _STEP or _has_rows(name, x, entry.local)}
             for k, entry in self._iterate_sliced()
-            if _STEP in (values := state.get(entry.whole, {}))
+            if _STEP in (values := state.get(entry.full, {}))
         }
 
     def _read_rows(self) -> defaultdict[Tensor, Any]:
         """Return the optimizer's state for this process's rows, with what the script has changed in it."""
         if self._is_updating:  # after an error inside the step
-            self._replace_params(attrgetter("whole"))
+            self._replace_params(attrgetter("full"))
             self._optimizer.state, self._is_updating = self._visible, False
         if not self._is_visible_full():
             return self._rows
@@ -127,7 +127,7 @@ class SlicedMoments:
         if not self.is_sliced:
             return
         optimizer = self._optimizer
-        self._replace_params(attrgetter("whole"))
+        self._replace_params(attrgetter("full"))
         self._rows, self._is_updating = optimizer.state, False
         if self._was_used:
             warn_once(
@@ -169,7 +169,7 @@ class SlicedMoments:
 
     def _keep_full_moments(self, rows: dict[Tensor, Any]) -> None:
         """Stop slicing, and put all processes' rows into the optimizer's state. Collective in the node."""
-        full = join_moments(self._gather_parts(self._number_moments(rows), receives=True))
+        full = join_moments(self._gather_slices(self._number_moments(rows), receives=True))
         self.is_sliced, self._lazy.fetch = False, None
         self._peers.close()
         state, params = self._optimizer.state, get_params(self._optimizer)
@@ -207,9 +207,9 @@ class SlicedMoments:
     def _replace_params(self, choose: Callable[[SlicedParameter], Tensor]) -> None:
         state = self._optimizer.state
         for group in self._optimizer.param_groups:
-            for place, old in enumerate(group["params"]):
+            for index, old in enumerate(group["params"]):
                 if (entry := self._division.find(old)) is not None and (new := choose(entry)) is not old:
-                    group["params"][place] = new
+                    group["params"][index] = new
                     if old in state:
                         state[new] = state.pop(old)
 
@@ -217,24 +217,24 @@ class SlicedMoments:
 
     @contextmanager
     def gather(self) -> Iterator[None]:
-        """Return a context in which the node's first process saves whole moments. Collective in the node."""
-        is_first = self._node.place == 0
+        """Return a context in which the node's first process saves full moments. Collective in the node."""
+        is_first = self._node.local_rank == 0
         params = get_trainable_params(self._optimizer)
         needed = 2 * sum(p.nbytes for p in params)  # the window, and a copy while it is joined or rounded
         has_room = any(
             p.is_cuda and needed <= read_spare_gpu_bytes(p.device, MEMORY_MARGIN) for p in params[:1]
         )
-        parts = self._gather_parts(self.get_local(), is_first, on_gpu="accum_grad" if has_room else "")
-        with self.use_whole(join_moments(parts) if is_first else None):
+        slices = self._gather_slices(self.get_local(), is_first, on_gpu="accum_grad" if has_room else "")
+        with self.use_full(join_moments(slices) if is_first else None):
             yield
 
     @contextmanager
-    def use_whole(self, moments: Moments | None) -> Iterator[None]:
+    def use_full(self, moments: Moments | None) -> Iterator[None]:
         """Return a context in which ``state_dict()`` has these moments; None if another rank saves them."""
-        with temporarily_set_attributes(self, _whole=moments, _is_saving=True):
+        with temporarily_set_attributes(self, _full=moments, _is_saving=True):
             yield
 
-    def _gather_parts(self, local: Moments, receives: bool, on_gpu: str = "") -> list[Moments]:
+    def _gather_slices(self, local: Moments, receives: bool, on_gpu: str = "") -> list[Moments]:
         """Return each process's moments on the CPU, one tensor at a time, so that no GPU holds all.
 
         Args:
@@ -242,22 +242,22 @@ class SlicedMoments:
         """
         entries = dict(self._iterate_sliced())
         outline = {k: (list(state), state[_STEP].cpu(), state[_STEP].is_cpu) for k, state in local.items()}
-        parts: list[Moments] = []
-        for place, held in enumerate(self._node.gather(outline)):
-            parts.append(part := {})
+        slices: list[Moments] = []
+        for local_rank, held in enumerate(self._node.gather(outline)):
+            slices.append(sliced := {})
             for index, (names, step, is_step_on_cpu) in held.items():
-                like = entries[index].slices[place]
-                part[index] = {_STEP: step if is_step_on_cpu else step.to(like.device)}
+                like = entries[index].slices[local_rank]
+                sliced[index] = {_STEP: step if is_step_on_cpu else step.to(like.device)}
                 for name in (name for name in names if name != _STEP):
-                    is_sender = place == self._node.place
+                    is_sender = local_rank == self._node.local_rank
                     moment = (
                         local[index][name].to(like).contiguous() if is_sender else like.new_empty(like.shape)
                     )
-                    dist.broadcast(moment, self._node.ranks[place], self._node.group)
+                    dist.broadcast(moment, self._node.ranks[local_rank], self._node.group)
                     if receives:  # a fused optimizer needs the parameter's memory layout
                         device = like.device if name == on_gpu else "cpu"
-                        part[index][name] = torch.empty_like(like, device=device).copy_(moment)
-        return parts
+                        sliced[index][name] = torch.empty_like(like, device=device).copy_(moment)
+        return slices
 
     def _list_ranges(self) -> list[list[int]]:
         return [list(entry.local_range) for _, entry in self._iterate_sliced()]
@@ -271,8 +271,8 @@ class SlicedMoments:
         if not self._is_saving:
             return saved
         optimizer.state = self._visible
-        if self._whole is not None:
-            return saved | {"state": dict(sorted((saved["state"] | self._whole).items()))}
+        if self._full is not None:
+            return saved | {"state": dict(sorted((saved["state"] | self._full).items()))}
         return saved | {SLICED: self._list_ranges()}
 
     def _slice_loaded_state(self, _: Optimizer, saved: dict[str, Any]) -> dict[str, Any]:
@@ -284,7 +284,7 @@ class SlicedMoments:
         if any(self._node.gather(saved[SLICED] != self._list_ranges())):
             raise CheckpointError(
                 "the optimizer's state has only another process's slice of the moments",
-                "expected whole moments, or those that this process has saved on the same nodes",
+                "expected full moments, or those that this process has saved on the same nodes",
                 "resume from a checkpoint of the Trainer, or save and load one file for each process",
             )
         self._was_used |= not self.is_sliced  # the slices are then joined again after the load
@@ -292,18 +292,18 @@ class SlicedMoments:
         return saved
 
     def select_rows(self, param: Tensor, moment: Tensor) -> Tensor:
-        """Return this process's rows of a full moment, which loading takes in its place."""
+        """Return this process's rows of a full moment, which loading takes instead."""
         entry = self._division.find(param)
         return entry.view_rows(moment).clone() if entry and moment.shape == param.shape else moment
 
-    def _slice_moments(self, whole: Moments) -> Moments:
-        sliced = dict(whole)
+    def _slice_moments(self, full: Moments) -> Moments:
+        sliced = dict(full)
         for index, entry in self._iterate_sliced():
             state = sliced.pop(index, None)
             if state and entry.local.numel():
-                # Copies, since a view would keep the whole tensor alive.
+                # Copies, since a view would keep the full tensor alive.
                 sliced[index] = {
-                    n: entry.view_rows(x).clone() if _has_rows(n, x, entry.whole) else x
+                    n: entry.view_rows(x).clone() if _has_rows(n, x, entry.full) else x
                     for n, x in state.items()
                 }
         return sliced
@@ -314,16 +314,16 @@ def _has_rows(name: str, value: object, like: Tensor) -> bool:
     return name != _STEP and isinstance(value, Tensor) and value.shape == like.shape
 
 
-def join_moments(parts: Sequence[Moments]) -> Moments:
-    """Return whole moments, given those of each process of a node in their order.
+def join_moments(slices: Sequence[Moments]) -> Moments:
+    """Return full moments, given those of each process of a node in their order.
 
-    The parts are emptied meanwhile, so that the host does not hold the moments twice.
+    The slices are emptied meanwhile, so that the host does not hold the moments twice.
     """
-    whole: Moments = {}
-    for index in sorted(set().union(*parts)):
-        first, *others = (part.pop(index) for part in parts if index in part)
-        whole[index] = {
+    full: Moments = {}
+    for index in sorted(set().union(*slices)):
+        first, *others = (sliced.pop(index) for sliced in slices if index in sliced)
+        full[index] = {
             name: x if name == _STEP or not others else torch.cat([x, *(other[name] for other in others)])
             for name, x in first.items()
         }
-    return whole
+    return full

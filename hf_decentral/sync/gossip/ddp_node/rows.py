@@ -20,45 +20,47 @@ class SlicedParameter:
 
     Args:
         cuts: the first row of each process's slice, and the end of the last one.
-        place: this process's place in the node.
+        local_rank: this process's rank in the node.
 
     Attributes:
         slices: a view of each process's rows. Most are empty.
         local: this process's rows, as the parameter that gossip sends.
     """
 
-    def __init__(self, whole: Tensor, cuts: Sequence[int], place: int) -> None:
-        self.whole = whole
-        self._place = place
-        self.local = mark_as_slice(nn.Parameter(whole.new_empty(0)))
+    def __init__(self, full: Tensor, cuts: Sequence[int], local_rank: int) -> None:
+        self.full = full
+        self._local_rank = local_rank
+        self.local = mark_as_slice(nn.Parameter(full.new_empty(0)))
         self.set_cuts(cuts)
 
     def set_cuts(self, cuts: Sequence[int]) -> None:
         """Divide the parameter among the processes; ``cuts`` has each slice's first row and the row count."""
         self._ranges = list(pairwise(cuts))
         self._rows = cuts[-1]
-        self.shape = self.whole.shape
+        self.shape = self.full.shape
         self._view_slices()
 
     @property
     def local_range(self) -> tuple[int, int]:
         """The first row of this process's slice, and the one after its last."""
-        return self._ranges[self._place]
+        return self._ranges[self._local_rank]
 
     def refresh(self) -> None:
         """Rebuild the slices' views if the parameter has new memory, as after ``model.half()``."""
-        if (self.whole.data_ptr(), self.whole.dtype) != self._memory:
+        if (self.full.data_ptr(), self.full.dtype) != self._memory:
             self._view_slices()
 
     def _view_slices(self) -> None:
-        self._memory = self.whole.data_ptr(), self.whole.dtype
+        self._memory = self.full.data_ptr(), self.full.dtype
         with torch.inference_mode(False):
-            self.slices = [self.view_rows(self.whole.data, place) for place in range(len(self._ranges))]
-            self.local.data = self.slices[self._place]
+            self.slices = [
+                self.view_rows(self.full.data, local_rank) for local_rank in range(len(self._ranges))
+            ]
+            self.local.data = self.slices[self._local_rank]
 
-    def view_rows(self, tensor: Tensor, place: int | None = None) -> Tensor:
+    def view_rows(self, tensor: Tensor, local_rank: int | None = None) -> Tensor:
         """Return a process's rows of a tensor with the parameter's shape; by default this process's."""
-        start, end = self._ranges[self._place if place is None else place]
+        start, end = self._ranges[self._local_rank if local_rank is None else local_rank]
         if start == end:
             return tensor.new_empty(0)
         return tensor if end - start == self._rows else tensor[start:end]
@@ -70,11 +72,11 @@ class RowDivision:
     Args:
         senders: how many of the node's processes get rows. Each needs a partner on every other node.
         processes: the size of the node.
-        place: this process's place in the node.
+        local_rank: this process's rank in the node.
     """
 
-    def __init__(self, senders: int, processes: int, place: int) -> None:
-        self._senders, self._processes, self._place = senders, processes, place
+    def __init__(self, senders: int, processes: int, local_rank: int) -> None:
+        self._senders, self._processes, self._local_rank = senders, processes, local_rank
         self._params: list[SlicedParameter] = []
         self._by_id: dict[int, SlicedParameter] = {}
 
@@ -91,14 +93,14 @@ class RowDivision:
         The other parameters keep their division, so that their moments need not move.
         """
         new = [p for p in trained if id(p) not in self._by_id]
-        new += [entry.whole for entry in self._params if entry.shape != entry.whole.shape]
+        new += [entry.full for entry in self._params if entry.shape != entry.full.shape]
         for p, cuts in zip(new, compute_cuts(new, self._senders), strict=True):
             padded = cuts + cuts[-1:] * (self._processes - self._senders)
             if (entry := self.find(p)) is not None:
                 entry.set_cuts(padded)
                 continue
             with torch.inference_mode(False):
-                self._params.append(entry := SlicedParameter(p, padded, self._place))
+                self._params.append(entry := SlicedParameter(p, padded, self._local_rank))
             self._by_id[id(p)] = self._by_id[id(entry.local)] = entry
         for entry in self._params:
             entry.refresh()
@@ -106,7 +108,7 @@ class RowDivision:
     def slice_gradients(self) -> None:
         """Give each local slice a view of its rows of the gradient; an empty slice gets none."""
         for entry in self._params:
-            gradient = entry.whole.grad if entry.local.numel() else None
+            gradient = entry.full.grad if entry.local.numel() else None
             entry.local.grad = None if gradient is None else entry.view_rows(gradient.to_dense())
 
 

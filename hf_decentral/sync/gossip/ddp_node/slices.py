@@ -32,7 +32,7 @@ class DDPSlices(WeightSlices):
 
     Args:
         replica_transport: joins all processes of the run.
-        slices_moments: whether each process updates only its rows. Otherwise all take the same whole step.
+        slices_moments: whether each process updates only its rows. Otherwise all take the same full step.
     """
 
     def __init__(
@@ -43,7 +43,7 @@ class DDPSlices(WeightSlices):
         self.worker_shares = [size / sum(sizes) for size in sizes]
         self.restores_slices = len(node.ranks) > 1
         self._optimizer, self._node = optimizer, node
-        self._division = RowDivision(min(sizes), len(node.ranks), node.place)
+        self._division = RowDivision(min(sizes), len(node.ranks), node.local_rank)
         self._backup: list[Tensor] | None = None  # the local weights of the other processes' rows
         self._swap_checksums: list[int] = []
         self._is_step_sliced = False
@@ -61,7 +61,7 @@ class DDPSlices(WeightSlices):
         return self.moments is not None
 
     def detach(self, optimizer: Optimizer) -> None:
-        """Give an optimizer that stops gossiping its whole moments back. Collective inside the node."""
+        """Give an optimizer that stops gossiping its full moments back. Collective inside the node."""
         super().detach(optimizer)
         if self._moments is not None:
             self._moments.remove()
@@ -69,25 +69,25 @@ class DDPSlices(WeightSlices):
     # ---- which tensors are sent ----
 
     def list_slices(self, params: list[Tensor]) -> list[Tensor]:
-        """Return this process's rows of each parameter; one that gossip has never sent stays whole."""
+        """Return this process's rows of each parameter; one that gossip has never sent is not sliced."""
         self.refresh()
         return [entry.local if (entry := self._division.find(p)) else p for p in params]
 
     def list_model_params(self, slices: list[Tensor]) -> list[Tensor]:
         """Return the parameter of each slice."""
-        return [entry.whole if (entry := self._division.find(part)) else part for part in slices]
+        return [entry.full if (entry := self._division.find(rows)) else rows for rows in slices]
 
     def refresh(self) -> None:
         """Update the slices of parameters that were added, resized or moved to other memory."""
         self._division.update(get_trainable_params(self._optimizer))
 
-    def list_rows(self, place: int) -> list[Tensor]:
+    def list_rows(self, local_rank: int) -> list[Tensor]:
         """Return views of the weights that one process of the node sends."""
-        return [rows for entry in self._division if (rows := entry.slices[place]).numel()]
+        return [rows for entry in self._division if (rows := entry.slices[local_rank]).numel()]
 
     def _list_foreign_rows(self) -> list[Tensor]:
-        others = (place for place in range(len(self._node.ranks)) if place != self._node.place)
-        return [rows for place in others for rows in self.list_rows(place)]
+        others = (k for k in range(len(self._node.ranks)) if k != self._node.local_rank)
+        return [rows for k in others for rows in self.list_rows(k)]
 
     # ---- from the slices to the model ----
 
@@ -95,9 +95,9 @@ class DDPSlices(WeightSlices):
     def publish(self) -> None:
         """Send this process's rows to the others of the node, and receive theirs."""
         self.refresh()
-        for place in range(len(self._node.ranks)) if len(self._node.ranks) > 1 else ():
-            if rows := self.list_rows(place):
-                c10d._broadcast_coalesced(self._node.group, rows, _BROADCAST_BYTES, place)
+        for local_rank in range(len(self._node.ranks)) if len(self._node.ranks) > 1 else ():
+            if rows := self.list_rows(local_rank):
+                c10d._broadcast_coalesced(self._node.group, rows, _BROADCAST_BYTES, local_rank)
         if self._backup is not None:
             self._swap_checksums = list(map(compute_tensor_checksum, self._list_foreign_rows()))
 
@@ -105,7 +105,7 @@ class DDPSlices(WeightSlices):
     def restore_on_exit(self) -> Iterator[None]:
         """Return a context that keeps the weights in the host's memory, and puts them back at its end."""
         self.refresh()
-        params = [entry.whole for entry in self._division] if len(self._node.ranks) > 1 else []
+        params = [entry.full for entry in self._division] if len(self._node.ranks) > 1 else []
         kept, checksums = copy_to_host(params, self._node.group) if params else [], self._swap_checksums
         try:
             yield
@@ -127,7 +127,7 @@ class DDPSlices(WeightSlices):
         self._division.slice_gradients()
 
     def before_update(self, has_averaged: bool) -> None:
-        """Give an optimizer that updates whole parameters the averages of all rows."""
+        """Give an optimizer that updates full parameters the averages of all rows."""
         if has_averaged and self.moments is None:
             self.publish()
 
@@ -140,10 +140,10 @@ class DDPSlices(WeightSlices):
 
     def back_up(self) -> None:
         """Copy the other processes' rows to the host, so that :meth:`restore` needs no communication."""
-        places = range(len(self._node.ranks))
-        tagged = [(place, rows) for place in places for rows in self.list_rows(place) if len(places) > 1]
+        ranks = range(len(self._node.ranks))
+        tagged = [(rank, rows) for rank in ranks for rows in self.list_rows(rank) if len(ranks) > 1]
         pairs = zip(tagged, copy_to_host([rows for _, rows in tagged], self._node.group), strict=True)
-        self._backup = [kept for (place, _), kept in pairs if place != self._node.place]
+        self._backup = [kept for (rank, _), kept in pairs if rank != self._node.local_rank]
         self._swap_checksums = []
 
     @torch.no_grad()
@@ -177,7 +177,7 @@ class DDPSlices(WeightSlices):
         return drop_state_of_slices(state)
 
     def _slice_stream(self, stream: Mapping[str, Any]) -> dict[str, Any]:
-        """Return this process's rows of a state of streamed gossip that has the whole shared model.
+        """Return this process's rows of a state of streamed gossip that has the full shared model.
 
         The fragments in flight are left out. Their content is sent at its next turn.
         """
