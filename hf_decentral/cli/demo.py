@@ -9,7 +9,7 @@ from hf_decentral.job.config.options import option
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.optimizers import choose_horizon
 from hf_decentral.tools.bench.cores import list_cores
-from hf_decentral.tools.experiments.catalog import ALONE, GOSSIP
+from hf_decentral.tools.experiments.catalog import ALONE, GOSSIP, UNTUNED
 from hf_decentral.tools.experiments.reproduce_settings import VARIANTS_HELP, ReproduceSettings
 from hf_decentral.tools.experiments.runner import ExperimentRunner
 from hf_decentral.utils.files import make_console
@@ -45,7 +45,7 @@ class DemoCommand:
         batch = max(_GLOBAL_BATCH, 8 * self.workers)
         flags = [f"--global_batch_size={batch}", f"--batch_size={batch}", "--one_core=true", f"--lr={_LR}"]
         default = {"seconds": DEFAULT_SECONDS} if self.steps is None and self.seconds is None else {}
-        experiment = ReproduceSettings("gpt2", flags, **vars(self) | default).build_experiment()
+        experiment = ReproduceSettings("gpt2", flags, UNTUNED, **vars(self) | default).build_experiment()
         console = make_console()
         console.out(f"# {_describe_cores(self.workers)} A step has {batch} samples in all.", highlight=False)
         if GOSSIP in experiment.variants:

@@ -53,7 +53,7 @@ KEYS = {
 SMALL_DEMO = """
 from hf_decentral.cli import main
 from hf_decentral.tools.experiments.catalog import TASKS
-TASKS["gpt2"].sizes["tiny"].flags.update(n_layer=1, n_embd=32, tokenizer="bpe:300", eval_contexts=16)
+TASKS["gpt2"].sizes["tiny-untuned"].flags.update(n_layer=1, n_embd=32, tokenizer="bpe:300", eval_contexts=16)
 main()
 """
 

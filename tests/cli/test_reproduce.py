@@ -185,6 +185,9 @@ def test_translation_is_trained_compared_and_resumed():
     assert "AccumAdam on aer" in output and "paired bootstrap" in output
     assert "27.79" not in output  # the paper's score, which is of other data
     assert "Warning" not in output
+    loss, larger, time, demo = output.splitlines()[-4:]
+    assert "BLEU is near 0" in loss and commands(larger.partition("hf-decentral reproduce ")[2])
+    assert "no network wait" in time and demo.endswith("hf-decentral demo")
     baseline, gossip = json.loads(Path("out/report.json").read_text())["runs"]
     assert (baseline["optim"], gossip["optim"]) == ("adam", "accumadam")
     assert baseline["workers"] == 2 and baseline["seconds_to_baseline_loss"] > 0
@@ -220,9 +223,11 @@ def test_equal_seconds_give_more_steps_to_the_method_that_sends_less(monkeypatch
         "-- --n_layer 1 --n_embd 16 --block_size 16 --tokenizer bpe:300 --eval_contexts 8"
     )
     # Two workers on aer exchange in every second step, and the 20th counts the tenth model.
-    assert "in the same time, with 20 steps instead of 10" in reproduce(same)
+    output = reproduce(same)
+    assert "in the same time, with 20 steps instead of 10" in output and "no network wait" not in output
+    assert commands(output.splitlines()[-1].partition("hf-decentral reproduce ")[2])
     for run in json.loads(Path("out/report.json").read_text())["runs"]:
-        assert run["learning_rate"] == pytest.approx(run["settings"]["lr"] / 10, rel=0.25)
+        assert run["learning_rate"] == pytest.approx(run["settings"]["min_lr"], rel=0.25)
     with pytest.raises(CheckpointError, match=r"max_seconds was 2700\.0 and is 9\.0"):
         reproduce(same.replace("2700", "9"))
 
@@ -230,7 +235,7 @@ def test_equal_seconds_give_more_steps_to_the_method_that_sends_less(monkeypatch
 def test_an_edited_recipe_from_init_is_not_ignored_silently():
     CliRunner().invoke(build_app("init"), ["init"], catch_exceptions=False)
     assert "is not used" not in reproduce("gpt2 --dry-run")
-    recipe = Path("scripts/recipes/gpt2_tiny.yaml")
+    recipe = Path("scripts/recipes/gpt2_tiny_tuned.yaml")
     recipe.write_text("lr: 1")
     assert f"Your {recipe} differs" in reproduce("gpt2 --dry-run")
     assert "is not used" not in reproduce(f"gpt2 --dry-run --recipe {recipe}")

@@ -92,6 +92,13 @@ def test_recipes_hold_flags_only(path: Path) -> None:
         assert type(getattr(settings, name)) is type(value)
 
 
+@pytest.mark.parametrize(("flags", "last"), [([], 2e-4), (["--lr=1e-4"], 2e-5), (["--min_lr=0"], 0)])
+def test_the_tuned_recipe_decays_whatever_learning_rate_is_given(flags, last):
+    recipe = f"--recipe={ROOT / 'scripts/recipes/gpt2_tiny_tuned.yaml'}"
+    settings = parse_flags_and_recipe(script().Settings, [recipe, "--topology=allreduce", *flags])
+    assert settings.min_lr == pytest.approx(last)
+
+
 def test_every_setting_of_the_plugin_is_a_flag() -> None:
     flags = {field.name for field in fields(script().Settings)}
     assert flags >= set(SettingsKwargs.__annotations__) >= {"algorithm", "join_timeout"}

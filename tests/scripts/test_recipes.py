@@ -21,6 +21,7 @@ PAPER = f"--recipe={RECIPES / 'gpt2_small_paper.yaml'}"
     ("name", "beta2"),
     [
         ("transformer_tiny", 0.98),
+        ("transformer_tiny_tuned", 0.98),
         ("transformer_small", 0.98),
         ("transformer_base_paper", 0.98),
         ("t5_small", 0.999),
@@ -40,12 +41,14 @@ def test_no_recipe_leaves_its_window_or_horizon_to_a_default():
     }
     assert {name: (values.get("accum"), values.get("horizon")) for name, values in recipes.items()} == {
         "gpt2_tiny.yaml": (4, "windows"),
+        "gpt2_tiny_tuned.yaml": (2, "steps"),
         "gpt2_10m.yaml": (4, "windows"),
         "gpt2_medium.yaml": (2, "steps"),
         "gpt2_long.yaml": (4, "windows"),
         "gpt2_small_paper.yaml": (8, "windows"),
         "t5_small.yaml": (4, "steps"),
         "transformer_tiny.yaml": (4, "steps"),
+        "transformer_tiny_tuned.yaml": (2, "steps"),
         "transformer_small.yaml": (4, "steps"),
         "transformer_base_paper.yaml": (8, "windows"),
         "transformer_base_times.yaml": (8, "windows"),

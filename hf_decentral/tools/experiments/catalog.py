@@ -67,6 +67,7 @@ VARIANTS = {
     "untouched": TrainingVariant("untouched", "allreduce", flags={"eval_only": True}),
 }
 _USUAL_VARIANTS = ("allreduce", "aer", "allreduce+int4")
+_TINY_GPT2_VARIANTS = ("allreduce", "allreduce+bf16", "allreduce+int4", "aer")
 _TABLE_2 = ("allreduce", "aer", "complete", "dadam", "dadam_complete")  # the paper's rows for translation
 
 
@@ -100,6 +101,7 @@ class ModelSizePreset:
         gossip_flags: further overrides for the methods that gossip with the AccumAdam optimizer.
         needs_data: whether the user must give a dataset, because the bundled sample is too small.
         former_variants: earlier releases' default methods, for the folders that they began.
+        former_size: the size that has this one's settings of earlier releases, for the same folders.
     """
 
     recipe: str
@@ -110,6 +112,7 @@ class ModelSizePreset:
     gossip_flags: Flags = field(default_factory=dict)
     needs_data: bool = False
     former_variants: tuple[str, ...] = ()
+    former_size: str | None = None
 
 
 @dataclass(frozen=True)
@@ -124,15 +127,17 @@ class TaskDefinition:
     sizes: Mapping[str, ModelSizePreset]
 
 
+TINY, UNTUNED = "tiny", "tiny-untuned"
 TASKS = {
     "gpt2": TaskDefinition(
         "pretrain_gpt2.py",
         "eval_every",
         RUN_FOLDER_PREFIX,
         {
-            "tiny": ModelSizePreset(
+            TINY: ModelSizePreset("gpt2_tiny_tuned.yaml", _TINY_GPT2_VARIANTS, former_size=UNTUNED),
+            UNTUNED: ModelSizePreset(
                 "gpt2_tiny.yaml",
-                ("allreduce", "allreduce+bf16", "allreduce+int4", "aer"),
+                _TINY_GPT2_VARIANTS,
                 flags={"max_steps": 200, "eval_every": 20, "eval_contexts": 256, "embedding_scale": 4},
                 gossip_flags={"horizon": "steps"},  # the published horizon suits long runs
             ),
@@ -157,7 +162,8 @@ TASKS = {
         "eval_steps",
         TRAINER_PREFIX,
         {
-            "tiny": ModelSizePreset("transformer_tiny.yaml"),
+            TINY: ModelSizePreset("transformer_tiny_tuned.yaml", former_size=UNTUNED),
+            UNTUNED: ModelSizePreset("transformer_tiny.yaml"),
             "small": ModelSizePreset(
                 "t5_small.yaml",
                 ("allreduce", "aer", "allreduce+int4", "untouched"),

@@ -1,7 +1,8 @@
 """Continue a comparison that an earlier release began, with the defaults that it had then.
 
 A recipe whose settings have changed names its predecessor as ``former_recipe``. So a run's record, which
-holds the recipe's settings, lacks that name if the run is older.
+holds the recipe's settings, lacks that name if the run is older. A size that has got another recipe names
+its predecessor as ``former_size``, and a record's section for All-Reduce tells the two recipes apart.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from hf_decentral.job.checkpoint.directory import CheckpointDir
+from hf_decentral.job.config.strategy import ALLREDUCE
 from hf_decentral.tools.experiments import catalog
 from hf_decentral.tools.experiments.records import FORMER_RECIPE, RECORD, read_record, strip_seed
 from hf_decentral.utils.files import read_config_dict
@@ -31,6 +33,13 @@ def choose_size_preset(
     runs = list_begun_runs(output_dir, catalog.TASKS[task].checkpoint_prefix)
     if not runs:
         return preset
+    earlier = catalog.TASKS[task].sizes.get(preset.former_size or "")
+    if earlier and recipe is None and _has_run_of_size(runs, earlier):
+        warn_once(
+            f"{str(output_dir)!r} holds runs with the settings of --size {preset.former_size}, so all its "
+            f"runs keep those. For the present --size {size}, give another --output-dir."
+        )
+        return earlier
     try:
         settings = read_config_dict(recipe or _locate_recipe(preset.recipe), lambda _: None)
     except ValueError:
@@ -66,3 +75,13 @@ def _has_run_of_former_recipe(folders: list[Path], former: str) -> bool:
     records = filter(None, map(read_record, folders))  # checking a run's settings reports a damaged record
     expected = set(read_config_dict(_locate_recipe(former))) - {"paper_protocol"}  # older runs lack that one
     return any(FORMER_RECIPE not in record and expected <= record.keys() for record in records)
+
+
+def _has_run_of_size(folders: list[Path], preset: catalog.ModelSizePreset) -> bool:
+    """Return whether a run has this size's recipe. Flags may have changed any value, but not a section."""
+    settings = read_config_dict(_locate_recipe(preset.recipe))
+    expected = set(settings) - {"accum", "horizon"}  # older runs lack those
+    return any(
+        expected <= record.keys() and str(record.get(ALLREDUCE)) == str(settings.get(ALLREDUCE))
+        for record in filter(None, map(read_record, folders))
+    )

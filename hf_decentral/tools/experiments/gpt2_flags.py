@@ -63,6 +63,7 @@ class Flags(SettingFlags):  # type: ignore[misc]
     global_batch_size: int | None = option("Contexts in a step of all workers; makes --batch_size a maximum.")
     lr: float = option("Highest learning rate.", 1e-3)
     min_lr: float | None = option("Last learning rate; default: a tenth of --lr.")
+    min_lr_ratio: float | None = option("The same as a share of --lr, unless --min_lr is given.")
     warmup_steps: int = option("Steps in which the learning rate rises to --lr.", 20)
     embedding_scale: float | None = option("Multiplies --lr for the embeddings; try the worker count.")
     step_scale: float | None = option("Multiplies AccumAdam's steps, but not its weight decay; default: 1.")
@@ -84,12 +85,16 @@ class Flags(SettingFlags):  # type: ignore[misc]
     auto_resume: bool = option("Resume if there is a checkpoint, else start; for jobs that restart.", False)
     report_to: str = option("Comma-separated Accelerate trackers: tensorboard, wandb; or none.", "none")
 
+    def __post_init__(self) -> None:
+        if self.min_lr is None and self.min_lr_ratio is not None:
+            self.min_lr = self.min_lr_ratio * self.lr
+
 
 def check_settings(s: Flags) -> None:
     """Reject invalid settings before the data is downloaded and tokenized."""
     check_minimums(s, 1, (*COUNTS, "global_batch_size"))
     check_minimums(s, 0, ("warmup_steps", "eval_every", "eval_contexts", "save_every", "average_every"))
-    check_minimums(s, 0, ("lr", "min_lr", "weight_decay", "seed"))
+    check_minimums(s, 0, ("lr", "min_lr_ratio", "min_lr", "weight_decay", "seed"))
     for name in ("beta1", "beta2", "dropout"):
         if not 0 <= getattr(s, name) < 1:
             raise out_of_range_error(

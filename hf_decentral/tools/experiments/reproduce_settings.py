@@ -32,7 +32,8 @@ VARIANTS_HELP = (
     f"{', '.join(catalog.VARIANTS)}."
 )
 SIZE_HELP = (
-    "tiny: minutes, on bundled data; small: on your --data; medium (gpt2): the paper's comparison in under "
+    "tiny: minutes, on bundled data; tiny-untuned: the same with generic hyperparameters; "
+    "small: on your --data; medium (gpt2): the paper's comparison in under "
     "an hour on two cores, on your --data; long (gpt2): the same with a very small model and many steps; "
     "times (translation): the paper's step times, in minutes, without a download; "
     "paper: on a cluster; paper-en-fr (translation): the same for English-French with the big model."
@@ -47,7 +48,7 @@ class ReproduceSettings:
     script_flags: list[str] | None = option(
         "After --: flags of the training script, for all runs.", positional=True
     )
-    size: str = option(SIZE_HELP, "tiny")
+    size: str = option(SIZE_HELP, catalog.TINY)
     variants: str | None = option(VARIANTS_HELP)
     seeds: int = option("Runs of each variant.", 1)
     seed: int = option("The first seed.", 0)

@@ -16,6 +16,7 @@ from hf_decentral.tools.bench.launch import exit_on_signals
 from hf_decentral.tools.experiments import catalog, launchers, report
 from hf_decentral.tools.experiments.brief import get_plain_name
 from hf_decentral.tools.experiments.experiment import Experiment, TrainingJob
+from hf_decentral.tools.experiments.first_result import explain_tiny_result
 from hf_decentral.tools.experiments.former_defaults import list_begun_runs
 from hf_decentral.tools.experiments.launchers import LocalLauncher
 from hf_decentral.tools.experiments.locks import lock_folder
@@ -425,6 +426,8 @@ class ExperimentRunner:
         if self.json is not None:
             self._print(f"JSON: {self.json}")
         self._print(f"logs{'' if self._is_only_timed else ' and models'}: {output}")
+        if lines := explain_tiny_result(self.experiment, comparison.methods):
+            self._print("\n".join(("", *lines)))
 
 
 def _get_label(variant: str, optim: str) -> str:

@@ -1,4 +1,4 @@
-"""The paper's runs that release 0.2.0 began keep its settings; see fixtures/write_paper_runs.py."""
+"""The runs that an earlier release began keep its settings; see fixtures/write_paper_runs.py."""
 
 import json
 import shlex
@@ -79,6 +79,22 @@ def test_a_run_in_4_bits_stays_in_the_comparison_of_its_folder(task, recipe):
     assert list_variants() == (*rows, "allreduce+int4")
     Path("out/allreduce_int4/summary.json").unlink()  # as if it had never started
     assert list_variants() == rows
+
+
+@pytest.mark.parametrize(
+    ("task", "recipe", "checkpoint"),
+    [("gpt2", "gpt2_tiny", "checkpoints/step_00000005"), ("translation", "transformer_tiny", "checkpoint-5")],
+)
+def test_a_tiny_run_from_before_the_tuning_resumes_with_its_settings(caplog, task, recipe, checkpoint):
+    same = f"{task} --size tiny --hosts 2 --variants aer"  # with which 0.5.0 has written the record
+    assert f"{recipe}_tuned.yaml" in reproduce(f"{same} --dry-run")
+    run = Path(f"runs/{task}-tiny/aer")
+    (run / checkpoint).mkdir(parents=True)
+    (run / checkpoint / "decentral.json").write_text("{}")
+    shutil.copy(ROOT / f"tests/fixtures/released_0.5.0/{task}_tiny_job.json", run / "job.json")
+    resumed, added = map(shlex.join, commands(f"{same} --seeds 2"))
+    assert "--resume" in resumed and f"{recipe}.yaml" in resumed and f"{recipe}.yaml" in added
+    assert "--size tiny-untuned" in caplog.text
 
 
 @pytest.mark.processes
