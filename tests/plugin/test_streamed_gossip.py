@@ -1,4 +1,4 @@
-"""Streamed gossip in a loop: its settings, the choice and review by ``auto``, and overflows."""
+"""Streamed gossip in a loop: its settings, the choice and retuning by ``auto``, and overflows."""
 
 from types import SimpleNamespace
 from unittest.mock import patch
@@ -69,6 +69,7 @@ def _are_equal(plugin, pairs):
 
 @forbid_exact_means()
 def _resume_a_loop(rank, folder):
+    log = listen()
     with launched(SLOW):
         whole = Run("auto", hosts="1,1")
         whole.train(2)
@@ -82,6 +83,8 @@ def _resume_a_loop(rank, folder):
         for batch in batches:
             again.step(*batch)
     assert averaging.startswith("stream(") and again.plugin.averaging == averaging
+    # A loop cannot save after a failure, although it streams. The new run and the resumed one say so.
+    assert rank or sum("writes no checkpoint" in record.getMessage() for record in log.buffer) == 2
     assert same(whole.state(), again.state())
     with launched(0.0, [2]):
         one_machine = Run(None)

@@ -89,6 +89,8 @@ def test_a_job_switches_to_two_nodes_and_back(tmp_path, subtests):
     for name in ("DDP", "FSDP1", "ZeRO-3 bf16"):
         jobs[f"{name} unexported"] = [JOBS[name], str(root / f"{name} gossip on 2" / CHECKPOINT)]
     jobs["as DDP unexported"] = [{}, str(root / "ZeRO-2 exact on 2" / CHECKPOINT)]
+    export_checkpoint(root / "FSDP2 exact on 2" / CHECKPOINT, root / "unsharded export", unsharded=True)
+    jobs["FSDP2 as DDP"] = [{}, str(root / "unsharded export")]
     stock = run_without_package(root, jobs)
     switched = run_on_nodes(root, lambda name: str(root / name / CHECKPOINT))
     for name, method in PAIRS:
@@ -104,4 +106,5 @@ def test_a_job_switches_to_two_nodes_and_back(tmp_path, subtests):
             assert switched[case][0] == pytest.approx(stock[name], rel=tolerance)
     assert all("Error" in result for name, result in stock.items() if name.endswith("unexported"))
     assert "run_hf_decentral_export" in stock["DDP unexported"]
+    assert stock["FSDP2 as DDP"] == pytest.approx(ours["FSDP2 exact"][0], rel=1e-5)
     check_master_weights(root)
