@@ -9,7 +9,7 @@ machine_rank: 0
 main_process_ip: 192.0.2.1    # replace it
 main_process_port: 29500
 main_training_function: main
-mixed_precision: bf16
+mixed_precision: 'no'         # bf16 is faster on most GPUs
 downcast_bf16: 'no'
 rdzv_backend: static
 same_network: true

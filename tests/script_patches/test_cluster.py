@@ -180,7 +180,7 @@ def test_a_node_that_attaches_the_plugin_late_trains_with_the_others(tmp_path):
 def test_the_shipped_files_have_the_guides_settings(library, block):
     shipped = yaml.safe_load((ROOT / f"accelerate_configs/auto_{library}.yaml").read_text())
     shown = yaml.safe_load(DDP_FILE + block + TWO_LINES)
-    assert {name for name in shown if shown[name] != shipped[name]} <= {"num_processes", "mixed_precision"}
+    assert {name for name in shown if shown[name] != shipped[name]} == {"num_processes"}
 
 
 def test_the_readme_has_the_same_two_lines():
