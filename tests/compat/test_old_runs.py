@@ -34,6 +34,7 @@ STEPS_AFTER_RESUME = {
     "nodes_plain": [[8, 9, 10]],
     "nodes_stream": [[8, 9, 10]],
     "nodes_owners": [[12, 13, 14]],
+    "warmup": [[7, 8, 9, 10]],
 }
 ARCHIVES = sorted(
     path
