@@ -41,7 +41,8 @@ def test_research_scripts_are_copied_on_request(tmp_path):
         "slurm",
         "examples",
     }
-    assert {path.name for path in (tmp_path / "scripts/examples").iterdir()} == {"lora.py", "train.py"}
+    examples = {path.name for path in (tmp_path / "scripts/examples").iterdir()}
+    assert examples == {"lora.py", "paper_method.py", "train.py"}
     init.InitCommand(tmp_path, all=True).run()
     for name in ("fault_drill.py", "examples/gan.py", "plans/codecs.yaml"):
         assert (tmp_path / "scripts" / name).is_file()

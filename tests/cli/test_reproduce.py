@@ -14,6 +14,9 @@ from hf_decentral.cli.app import build_app
 from hf_decentral.errors import CheckpointError, DecentralizedError, LaunchError
 from hf_decentral.tools.experiments import launchers
 from hf_decentral.tools.experiments.catalog import TASKS
+from hf_decentral.tools.experiments.first_result import explain_tiny_result
+from hf_decentral.tools.experiments.report import load_comparison
+from hf_decentral.tools.experiments.reproduce_settings import ReproduceSettings
 from tests.cli.reproduce_command import commands, in_empty_folder, reproduce  # noqa: F401
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "reproducing.md"
@@ -175,6 +178,32 @@ def test_a_checkpoint_is_resumed_only_with_its_own_settings(file, flags, message
     assert "--resume" not in reproduce(f"{same} --overwrite {flags}") and not checkpoint.exists()
 
 
+@pytest.mark.parametrize(
+    ("flags", "recipe"),
+    [
+        *((flags, "gpt2_tiny_tuned") for flags in ("", "--seeds 2 --workers 4", "--set aer:lr=1e-3")),
+        *(
+            (flags, "gpt2_tiny")
+            for flags in ("--data mine", "--steps 5000", "--seconds 60", "--workers 2", "-- --lr 1")
+        ),
+    ],
+)
+def test_the_tuned_recipe_serves_only_the_run_for_which_it_was_tuned(flags, recipe):
+    for command in commands(f"gpt2 {flags}"):
+        assert f"/{recipe}.yaml" in " ".join(command) and "=runs/gpt2-tiny/" in command[-1]
+
+
+def check_last_lines_of_tiny_runs(methods):
+    def explain(task, methods=methods, **flags):
+        return explain_tiny_result(ReproduceSettings(task, **flags).build_experiment(), methods)
+
+    for task in TASKS:
+        loss, larger, time, demo = explain(task)
+        assert commands(larger.partition("hf-decentral reproduce ")[2])
+        assert "no network wait" in time and demo.endswith("hf-decentral demo")
+        assert explain(task, link="100mbit") == [loss, larger] and not explain(task, methods[:1])
+
+
 @pytest.mark.processes
 def test_translation_is_trained_compared_and_resumed():
     same = (
@@ -185,9 +214,8 @@ def test_translation_is_trained_compared_and_resumed():
     assert "AccumAdam on aer" in output and "paired bootstrap" in output
     assert "27.79" not in output  # the paper's score, which is of other data
     assert "Warning" not in output
-    loss, larger, time, demo = output.splitlines()[-4:]
-    assert "BLEU is near 0" in loss and commands(larger.partition("hf-decentral reproduce ")[2])
-    assert "no network wait" in time and demo.endswith("hf-decentral demo")
+    assert "Loss: " not in output  # those lines are about the unchanged tiny run
+    check_last_lines_of_tiny_runs(load_comparison([Path("out")]).methods)
     baseline, gossip = json.loads(Path("out/report.json").read_text())["runs"]
     assert (baseline["optim"], gossip["optim"]) == ("adam", "accumadam")
     assert baseline["workers"] == 2 and baseline["seconds_to_baseline_loss"] > 0
@@ -223,11 +251,9 @@ def test_equal_seconds_give_more_steps_to_the_method_that_sends_less(monkeypatch
         "-- --n_layer 1 --n_embd 16 --block_size 16 --tokenizer bpe:300 --eval_contexts 8"
     )
     # Two workers on aer exchange in every second step, and the 20th counts the tenth model.
-    output = reproduce(same)
-    assert "in the same time, with 20 steps instead of 10" in output and "no network wait" not in output
-    assert commands(output.splitlines()[-1].partition("hf-decentral reproduce ")[2])
+    assert "in the same time, with 20 steps instead of 10" in reproduce(same)
     for run in json.loads(Path("out/report.json").read_text())["runs"]:
-        assert run["learning_rate"] == pytest.approx(run["settings"]["min_lr"], rel=0.25)
+        assert run["learning_rate"] == pytest.approx(run["settings"]["lr"] / 10, rel=0.25)
     with pytest.raises(CheckpointError, match=r"max_seconds was 2700\.0 and is 9\.0"):
         reproduce(same.replace("2700", "9"))
 

@@ -25,6 +25,7 @@ _ESSENTIAL = (
     "scripts/benchmark.py",
     "scripts/examples/train.py",
     "scripts/examples/lora.py",
+    "scripts/examples/paper_method.py",
     "scripts/recipes/",
     "scripts/slurm/",
 )

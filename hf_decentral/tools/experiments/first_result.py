@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from hf_decentral.tools.experiments import catalog
-from hf_decentral.tools.experiments.experiment import DATA_FLAGS, Experiment
+from hf_decentral.tools.experiments.experiment import Experiment
 from hf_decentral.tools.experiments.headline import describe_gossip
 from hf_decentral.tools.experiments.results import MethodRuns
 
@@ -23,9 +23,8 @@ _LIMITS = {
 
 
 def explain_tiny_result(experiment: Experiment, methods: Sequence[MethodRuns]) -> list[str]:
-    """Return the last lines of a tiny comparison of gossip; none for other sizes, models or data."""
-    is_custom = experiment.recipe or any(map(experiment.flags.get, (*DATA_FLAGS, "model")))
-    if experiment.size != catalog.TINY or is_custom or not describe_gossip(methods):
+    """Return the last lines of a tiny comparison of gossip; none for any other comparison."""
+    if experiment.size != catalog.TINY or experiment.recipe or not describe_gossip(methods):
         return []
     limit, larger = _LIMITS[experiment.task]
     lines = [f"Loss: {limit}.", f"  For a fuller comparison, run: hf-decentral reproduce {larger}"]

@@ -62,7 +62,7 @@ class Flags(SettingFlags):  # type: ignore[misc]
     )
     global_batch_size: int | None = option("Contexts in a step of all workers; makes --batch_size a maximum.")
     lr: float = option("Highest learning rate.", 1e-3)
-    min_lr: float | None = option("Last learning rate; default: a tenth of --lr.")
+    min_lr: float | None = option("Last learning rate; default: by --min_lr_ratio.")
     warmup_steps: int = option("Steps in which the learning rate rises to --lr.", 20)
     embedding_scale: float | None = option("Multiplies --lr for the embeddings; try the worker count.")
     step_scale: float | None = option("Multiplies AccumAdam's steps, but not its weight decay; default: 1.")
@@ -83,7 +83,7 @@ class Flags(SettingFlags):  # type: ignore[misc]
     resume: bool = option("Resume from the last complete checkpoint in --output_dir.", False)
     auto_resume: bool = option("Resume if there is a checkpoint, else start; for jobs that restart.", False)
     report_to: str = option("Comma-separated Accelerate trackers: tensorboard, wandb; or none.", "none")
-    min_lr_ratio: float | None = option("Last learning rate as a share of --lr, unless --min_lr is given.")
+    min_lr_ratio: float | None = option("Last learning rate as a share of --lr; default: a tenth.")
 
     def __post_init__(self) -> None:
         if self.min_lr is None and self.min_lr_ratio is not None:

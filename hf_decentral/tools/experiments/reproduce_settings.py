@@ -32,7 +32,8 @@ VARIANTS_HELP = (
     f"{', '.join(catalog.VARIANTS)}."
 )
 SIZE_HELP = (
-    "tiny: minutes, on bundled data; tiny-untuned: the same with generic hyperparameters; "
+    "tiny: minutes, on bundled data; tiny-untuned: the same with generic hyperparameters, which tiny also "
+    "takes with other data, lengths, workers or script flags; "
     "small: on your --data; medium (gpt2): the paper's comparison in under "
     "an hour on two cores, on your --data; long (gpt2): the same with a very small model and many steps; "
     "times (translation): the paper's step times, in minutes, without a download; "
@@ -89,7 +90,7 @@ class ReproduceSettings:
             _check_variant_name(name, workers)
         return Experiment(
             self.task,
-            self.size,
+            self._choose_size(has_default_workers=workers == size.workers),
             output_dir,
             variants,
             workers,
@@ -112,6 +113,11 @@ class ReproduceSettings:
             elif value is not None and not field.metadata.get("positional"):
                 words += [f"{flag}={item}" for item in (value if isinstance(value, list) else [value])]
         return [*words, "--", *self.script_flags] if self.script_flags else words
+
+    def _choose_size(self, has_default_workers: bool) -> str:
+        """Return the size whose recipe the runs take. That of ``tiny`` is tuned for just one run."""
+        is_changed = self._collect_shared_flags() or self.seconds or not has_default_workers
+        return catalog.UNTUNED if self.size == catalog.TINY and is_changed else self.size
 
     def _check_size(self) -> None:
         sizes = catalog.TASKS[self.task].sizes

@@ -86,7 +86,7 @@ def test_a_run_in_4_bits_stays_in_the_comparison_of_its_folder(task, recipe):
     [("gpt2", "gpt2_tiny", "checkpoints/step_00000005"), ("translation", "transformer_tiny", "checkpoint-5")],
 )
 def test_a_tiny_run_from_before_the_tuning_resumes_with_its_settings(caplog, task, recipe, checkpoint):
-    same = f"{task} --size tiny --hosts 2 --variants aer"  # with which 0.5.0 has written the record
+    same = f"{task} --size tiny --hosts 2 --workers 4 --variants aer"  # with which 0.5.0 wrote the record
     assert f"{recipe}_tuned.yaml" in reproduce(f"{same} --dry-run")
     run = Path(f"runs/{task}-tiny/aer")
     (run / checkpoint).mkdir(parents=True)
