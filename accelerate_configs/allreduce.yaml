@@ -1,5 +1,5 @@
 # The baseline: 4 workers on this machine, with DDP's uncompressed All-Reduce. This package's reducer sends the
-# gradients. To time torch's own, delete the last two lines.
+# gradients. To time torch's own on four GPUs, delete the last two lines.
 compute_environment: LOCAL_MACHINE
 distributed_type: MULTI_GPU   # the launcher's name for "one process per worker"; CPUs and gloo work too
 num_machines: 1

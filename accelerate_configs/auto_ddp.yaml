@@ -2,7 +2,7 @@
 # Copy this file to both nodes, set machine_rank to 0 and 1, and main_process_ip to the address of node 0.
 # Start it with `accelerate launch`, and give the script `--optim accumadam`; see docs/cluster.md.
 compute_environment: LOCAL_MACHINE
-distributed_type: MULTI_GPU   # the launcher's name for "one process per worker"; CPUs and gloo work too
+distributed_type: MULTI_GPU   # the launcher's name for "one process per GPU"; CPUs and gloo work too
 num_machines: 2
 num_processes: 8
 machine_rank: 0
