@@ -7,12 +7,15 @@ import pytest
 import torch
 
 from hf_decentral import AccumAdam
+from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.job.planner.codec_costs import guess_transformer_shapes
 from hf_decentral.job.planner.plan_settings import PlanSettings
 from hf_decentral.job.planner.planning import choose_gossip, plan, recommend_gossip
+from hf_decentral.plugin.auto import TopologyChooser
 from hf_decentral.plugin.report.format_bits import FormatBits
 from hf_decentral.plugin.report.gossip_advice import GossipOffer
 from hf_decentral.plugin.running_job import add_step_time, read_job
+from hf_decentral.plugin.stream_choice import AutoTopologyChoice
 from hf_decentral.sync.gossip import averaged, decentralize
 from hf_decentral.sync.handlers.state import Machines, RunState
 from hf_decentral.sync.transport import InMemoryTransport
@@ -147,11 +150,17 @@ def test_one_bit_is_advised_without_overlap_and_only_where_it_looks_ahead():
 @pytest.mark.parametrize(
     ("bits", "stream_ratio", "expected"), [(25, 1.02, "stream"), (25, 1.05, "bf16"), (100, 1.02, "plain")]
 )
-def test_a_near_tie_on_a_slow_link_keeps_the_checkpoint_after_a_failure(bits, stream_ratio, expected):
+def test_a_near_tie_on_a_slow_link_keeps_the_checkpoint_after_a_failure(caplog, bits, stream_ratio, expected):
     ratios = {"gossip+plain": 1.0, "gossip+bf16": 1.0, "gossip": stream_ratio}
     chosen = recommend_gossip(replace(describe_twice(2, bits)[1], given_ratios=ratios))
     assert chosen.codec.startswith(expected)
-    assert ("no checkpoint when a machine fails" in chosen.why) == (expected != "stream")
+    for can_save in (True, False):
+        state = RunState(Machines(hosts=(0, 1)), saves_after_failure=can_save)
+        chooser = TopologyChooser(resolve_settings({"topology": "auto"}, {}), 2, True, state)
+        caplog.clear()
+        with caplog.at_level("INFO", "hf_decentral"):
+            chooser._set_chosen_topology(AutoTopologyChoice(chosen.topology, chosen.codec, chosen.why))
+        assert ("no checkpoint when a machine fails" in caplog.text) == (expected != "stream" or not can_save)
 
 
 def test_a_run_gives_the_ratio_that_the_plan_has_for_fine_tuning():
