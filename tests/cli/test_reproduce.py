@@ -73,6 +73,7 @@ def test_documented_commands_are_accepted():
         ("gpt2 --set aer:lr=fast", "aer", "invalid float value: 'fast'"),
         ("gpt2 --hosts 2 -- --dropout 2", "allreduce", "--dropout=2.0"),
         ("gpt2 --set aer:step_scale=0", "aer", "--step_scale=0.0"),
+        ("gpt2 -- --min_lr_ratio -1", "allreduce", "--min_lr_ratio=-1.0"),
         ("gpt2 -- --embedding_scale -1", "allreduce", "--embedding_scale=-1.0"),
         ("translation --size paper --submit -- --lr 1", "allreduce", "mean '--learning_rate'?"),
         ("translation -- --max_tokens 0", "allreduce", "--max_tokens=0"),
@@ -205,7 +206,7 @@ def check_last_lines_of_tiny_runs(methods):
 
 
 @pytest.mark.processes
-def test_translation_is_trained_compared_and_resumed():
+def test_translation_is_trained_compared_and_resumed(caplog):
     same = (
         "translation --workers 2 --steps 2 --variants allreduce,aer --output-dir out -- --max_samples 16 "
         "--max_tokens 200 --max_target_length 8 --save_strategy steps --save_steps 1"
@@ -220,7 +221,7 @@ def test_translation_is_trained_compared_and_resumed():
     assert (baseline["optim"], gossip["optim"]) == ("adam", "accumadam")
     assert baseline["workers"] == 2 and baseline["seconds_to_baseline_loss"] > 0
     assert 0 < gossip["bleu_p_value"] <= 1
-    assert commands(same) == []
+    assert commands(same) == [] and "another --output-dir" not in caplog.text
     with pytest.raises(CheckpointError, match="max_steps was 2 and is 3"):
         reproduce(same.replace("--steps 2", "--steps 3"))
     Path("out/allreduce/summary.json").unlink()

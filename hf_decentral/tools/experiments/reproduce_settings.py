@@ -78,9 +78,14 @@ class ReproduceSettings:
         self._check_size()
         check_flag_minimums(self, steps=1, workers=1, hosts=1, seeds=1, seed=0)
         output_dir = self.output_dir or Path("runs", f"{self.task}-{self.size}")
-        size = choose_size_preset(self.task, self.size, output_dir, self.recipe)
-        hosts = self.hosts or size.hosts
-        workers = self.workers or hosts * size.workers // size.hosts
+        named = catalog.TASKS[self.task].sizes[self.size]
+        hosts = self.hosts or named.hosts
+        workers = self.workers or hosts * named.workers // named.hosts
+        flags = self._collect_shared_flags()
+        # The recipe of `tiny` is tuned for just one run.
+        is_changed = flags or self.seconds or workers != named.workers
+        size_name = catalog.UNTUNED if self.size == catalog.TINY and is_changed else self.size
+        size = choose_size_preset(self.task, size_name, output_dir, self.recipe)
         defaults = [name for name in size.variants if hosts == 1 or name != catalog.ALONE]
         # A command of an earlier release may tune a method that is no longer a default.
         tuned = self._parse_variant_flags()
@@ -90,7 +95,7 @@ class ReproduceSettings:
             _check_variant_name(name, workers)
         return Experiment(
             self.task,
-            self._choose_size(has_default_workers=workers == size.workers),
+            size_name,
             output_dir,
             variants,
             workers,
@@ -98,8 +103,8 @@ class ReproduceSettings:
             link=self.link,
             seeds=range(self.seed, self.seed + self.seeds),
             recipe=self.recipe,
-            flags=self._collect_shared_flags(),
-            variant_flags=self._parse_variant_flags(),
+            flags=flags,
+            variant_flags=tuned,
             seconds=self.seconds,
         )
 
@@ -113,11 +118,6 @@ class ReproduceSettings:
             elif value is not None and not field.metadata.get("positional"):
                 words += [f"{flag}={item}" for item in (value if isinstance(value, list) else [value])]
         return [*words, "--", *self.script_flags] if self.script_flags else words
-
-    def _choose_size(self, has_default_workers: bool) -> str:
-        """Return the size whose recipe the runs take. That of ``tiny`` is tuned for just one run."""
-        is_changed = self._collect_shared_flags() or self.seconds or not has_default_workers
-        return catalog.UNTUNED if self.size == catalog.TINY and is_changed else self.size
 
     def _check_size(self) -> None:
         sizes = catalog.TASKS[self.task].sizes
