@@ -37,3 +37,7 @@ def read_table(page, member):
     ]
     [rows] = [rows for rows in tables if any(member in row[0] for row in rows)]
     return rows
+
+
+def make_anchor(heading: str) -> str:
+    return re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")

@@ -20,7 +20,7 @@ from hf_decentral.launch.settings import make_settings_environment
 from hf_decentral.sync.codecs.gradients.formats import ADAPTER_CHOICES, FORMATS
 from hf_decentral.trainer.arguments import DecentralizedArguments
 from hf_decentral.utils.network import JOIN_TIMEOUT, LIGHTHOUSE_COMM_TIMEOUT
-from tests.manual import DOCS, ROOT, read_blocks, read_commands, read_page, read_table
+from tests.manual import DOCS, ROOT, make_anchor, read_blocks, read_commands, read_page, read_table
 
 BENCHMARKS = ROOT / "benchmarks"
 PAGES = [
@@ -30,10 +30,6 @@ PAGES = [
     BENCHMARKS / "RESULTS.md",
     BENCHMARKS / "README.md",
 ]
-
-
-def make_anchor(heading: str) -> str:
-    return re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
 
 
 def anchors(page: Path) -> set[str]:

@@ -17,7 +17,7 @@ from safetensors.torch import load_file
 from transformers import GPT2Config, GPT2LMHeadModel
 
 from tests import warm
-from tests.manual import find_example, read_blocks, read_page
+from tests.manual import find_example, make_anchor, read_blocks, read_page
 from tests.plugin.loops import accelerator
 from tests.processes import run
 from tests.scripts.launches import environment
@@ -56,7 +56,9 @@ def measure_accuracy(model):
     ids=["gossip", "baseline", "accumadam"],
 )
 def test_the_launch_files_train_the_example(tmp_path, folder, python, synchronization):
-    words = next(words for words in COMMANDS if words[:2] == ["accelerate", "launch"] and folder in words)
+    [words] = {
+        tuple(words) for words in COMMANDS if words[:2] == ["accelerate", "launch"] and folder in words
+    }
     steps = 150  # the example's own, which the launch with the real Python keeps
     if python == warm.PYTHON:
         steps, words = 100, [*words, "--max_steps=100"]
@@ -147,7 +149,7 @@ def test_every_make_target_exists():
 def test_a_figure_in_a_table_stands_in_the_section_that_its_row_links_to():
     rows = re.findall(r"^\|.*\]\(docs/results\.md#([\w-]+)\)(.*)", README, flags=re.M)
     sections = re.split(r"^##+ ", read_page("results.md"), flags=re.M)
-    by_anchor = {section.splitlines()[0].lower().replace(" ", "-"): section for section in sections}
+    by_anchor = {make_anchor(section.splitlines()[0]): section for section in sections}
     assert rows
     for anchor, cells in rows:
         assert all(figure in by_anchor[anchor] for figure in re.findall(r"\d[\d.]*\d", cells)), anchor
