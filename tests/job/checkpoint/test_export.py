@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 from safetensors.torch import load_file
+from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 from torch.utils._pytree import tree_map_only
 
 from hf_decentral.errors import SettingsError
@@ -21,6 +22,14 @@ ARCHIVES = [
 ]
 
 
+def read_optimizer(folder):
+    if (shards := folder / "optimizer_0").is_dir():  # FSDP's sharded state dict
+        dcp_to_torch_save(shards, joined := folder.with_name("joined.pt"))
+        return torch.load(joined, weights_only=True)["optimizer"]
+    path = max(folder.glob("optimizer.*"))  # FSDP's optimizer.bin stands beside optimizer.pt
+    return torch.load(path, weights_only=True)
+
+
 @pytest.mark.parametrize("archive", ARCHIVES, ids=lambda path: f"{path.parent.name}-{path.stem}")
 def test_a_released_checkpoint_becomes_a_stock_one(archive, tmp_path):
     shutil.unpack_archive(archive, tmp_path / "saved")
@@ -29,8 +38,7 @@ def test_a_released_checkpoint_becomes_a_stock_one(archive, tmp_path):
     assert not list(output.glob("decentral*"))
     weights = [tensor for path in output.glob("*.safetensors") for tensor in load_file(path).values()]
     assert weights and all(tensor.isfinite().all() for tensor in weights)
-    path = max(output.glob("optimizer.*"))  # FSDP's optimizer.bin stands beside optimizer.pt
-    state = torch.load(path, weights_only=True)
+    state = read_optimizer(output)
     assert state.keys() == {"state", "param_groups"} and "accum" not in state["param_groups"][0]
     assert all("accum_grad" not in entry for entry in state["state"].values())
 
