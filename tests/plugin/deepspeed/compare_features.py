@@ -122,8 +122,9 @@ def test_8_bit_moments_resume_on_the_same_nodes_and_are_never_called_a_mean(laun
     assert "with new moments" in warnings
     launch(scenarios.refuse_other_stage, checkpoint=launch.checkpoint, **options | {"stage": 3})
     notes = export_checkpoint(root / launch.checkpoint, tmp_path / "exported")
-    assert "with new moments" in notes[-1]
+    assert "with new moments" in notes[-2] and "Stock ZeRO-2 resumes" in notes[-1]
     launch(runs.train, checkpoint=tmp_path / "exported", **options | {"stage": 3})
+    launch(scenarios.resume_stock_deepspeed, checkpoint=tmp_path / "exported", **options)
 
 
 def test_stage_2_saves_by_hand_and_keeps_an_edit(launch):

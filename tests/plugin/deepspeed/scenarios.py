@@ -212,6 +212,24 @@ def use_stock_deepspeed(folder):
     return weights
 
 
+def resume_stock_deepspeed(folder, checkpoint, **options):
+    """Check that one engine over all processes starts from the export of step 2, and trains on."""
+    exported = load_file(checkpoint / "model.safetensors")
+
+    class CheckStart(TrainerCallback):
+        def on_train_begin(self, args, state, control, model, **_):
+            weights = read_weights(model)
+            assert_close(weights, {name: exported[name] for name in weights})
+            assert state.global_step == 2
+
+    trainer = make_trainer(folder, topology="allreduce", callbacks=[CheckStart()], **options)
+    trainer.train(str(checkpoint))
+    assert trainer.deepspeed.dp_world_size == dist.get_world_size()
+    assert trainer.deepspeed.global_steps == runs.STEPS
+    moved = max((weight - exported[name]).abs().max() for name, weight in read_weights(trainer.model).items())
+    assert 0 < moved < 2 * trainer.args.learning_rate
+
+
 def refuse_before_loading(folder):
     for options, text in (
         ({"hosts": "3,1"}, "3, 1 processes"),
