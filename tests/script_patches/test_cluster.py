@@ -52,6 +52,12 @@ p._PATIENCE_SECONDS = 1; p._GRACE_SECONDS = 0.5; p._WATCH_SECONDS = 0.2
 """
 
 
+def read_shipped_file(library):
+    """Return a shipped config file, with the guide's number of processes."""
+    file = (ROOT / f"accelerate_configs/auto_{library}.yaml").read_text()
+    return file.replace("num_processes: 8", "num_processes: 4")
+
+
 def start_node(machines, node, script, lines, words, *launcher_flags, has_hook=True, file=DDP_FILE):
     """Start a command of the guide, with its config file and these further lines."""
     folder = machines.folders[node]
@@ -68,9 +74,10 @@ def test_the_guide_trains_on_two_nodes_of_two_workers(tmp_path):
     late = "import time; time.sleep(4)\n" + EXAMPLE.replace(
         "    set_seed(args", "    time.sleep(2)\n    set_seed(args"
     )
+    file = read_shipped_file("ddp")
     with Machines(tmp_path) as machines:
         nodes = [
-            start_node(machines, node, script, TWO_LINES, [*LAUNCHES[node], "--max_steps=20"])
+            start_node(machines, node, script, "", [*LAUNCHES[node], "--max_steps=20"], file=file)
             for node, script in enumerate([SHORT_WAITS + EXAMPLE, late])
         ]
         assert [node.end() for node in nodes] == [0, 0], nodes[0].output + nodes[1].output
@@ -97,8 +104,7 @@ def test_the_shipped_files_train_sharded_jobs(tmp_path, block):
     script = EXAMPLE.replace(
         "    trainer.train(", "    print(trainer.accelerator.distributed_type)\n    trainer.train("
     )
-    file = (ROOT / f"accelerate_configs/auto_{block.split()[1].lower()}.yaml").read_text()
-    file = file.replace("num_processes: 8", "num_processes: 4")
+    file = read_shipped_file(block.split()[1].lower())
     with Machines(tmp_path) as machines:
         nodes = [
             start_node(machines, node, SHARDS_ON_CPUS + script, "", [*words, "--max_steps=13"], file=file)
