@@ -74,6 +74,7 @@ def test_documented_commands_are_accepted():
         ("gpt2 --hosts 2 -- --dropout 2", "allreduce", "--dropout=2.0"),
         ("gpt2 --set aer:step_scale=0", "aer", "--step_scale=0.0"),
         ("gpt2 -- --min_lr_ratio -1", "allreduce", "--min_lr_ratio=-1.0"),
+        ("gpt2 -- --min_lr_ratio 10", "allreduce", "--min_lr_ratio=10.0"),
         ("gpt2 -- --embedding_scale -1", "allreduce", "--embedding_scale=-1.0"),
         ("translation --size paper --submit -- --lr 1", "allreduce", "mean '--learning_rate'?"),
         ("translation -- --max_tokens 0", "allreduce", "--max_tokens=0"),

@@ -94,7 +94,9 @@ def check_settings(s: Flags) -> None:
     """Reject invalid settings before the data is downloaded and tokenized."""
     check_minimums(s, 1, (*COUNTS, "global_batch_size"))
     check_minimums(s, 0, ("warmup_steps", "eval_every", "eval_contexts", "save_every", "average_every"))
-    check_minimums(s, 0, ("lr", "min_lr_ratio", "min_lr", "weight_decay", "seed"))
+    if not 0 <= (s.min_lr_ratio or 0) <= 1:
+        raise out_of_range_error("--min_lr_ratio", s.min_lr_ratio, "0 to 1", "write 10 % as 0.1")
+    check_minimums(s, 0, ("lr", "min_lr", "weight_decay", "seed"))
     for name in ("beta1", "beta2", "dropout"):
         if not 0 <= getattr(s, name) < 1:
             raise out_of_range_error(
