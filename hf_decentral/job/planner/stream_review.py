@@ -21,6 +21,11 @@ _BLOCK_STEPS = 4  # waits are summed over these, since they come in bursts
 _TOO_MUCH_WAITING = 0.1  # of a step
 _CLEARLY_LONGER = 1.4  # a period within this factor of the least one stays
 _PROBE_GROWTH = 4
+# The sizes, in fragments, of the test messages that must all call for a change. A traffic shaper lets a burst
+# pass after each pause, so a short message overrates the link. It only rules out a faster link cheaply.
+_PROBE_FRAGMENTS = (1, 2, 4)
+_PROBE_FRAGMENTS_WHEN_WAITING = (4, 4)  # two, since an outage can falsify one
+_LONG_PROBE_SECONDS = 5.0  # outlasts a burst; several fragments of long steps could reach the timeout
 
 TimeExchange = Callable[[float], float]
 """Returns the seconds in which all machines exchange a share of a period's messages."""
@@ -62,9 +67,10 @@ def retune_schedule(
     if not is_waiting and schedule.period <= _CLEARLY_LONGER * shortest:
         return schedule  # encoding leaves no time for more, whatever the link
     sends_less, sends_more = is_waiting, True  # steps may also wait for round trips on an idle link
-    proposals = []
-    probed_period = float(schedule.period)
-    for _ in range(2):  # an outage, or a link's burst, can falsify one measurement
+    most_fragments = max(1.0, _LONG_PROBE_SECONDS * (1 - waiting_share) / conditions.step_seconds)
+    proposals, fitted = [], schedule
+    for fragments in _PROBE_FRAGMENTS_WHEN_WAITING if is_waiting else _PROBE_FRAGMENTS:
+        probed_period = fitted.period / min(fragments, most_fragments)
         measured = _measure_link(conditions, probed_period, shortest, time_exchange)
         fitted = fit_stream(measured)
         is_full = measured.period_transfer_seconds > schedule.period * measured.step_seconds
@@ -73,7 +79,6 @@ def retune_schedule(
         if not (sends_less or sends_more):
             return schedule
         proposals.append(fitted)
-        probed_period = fitted.period / 2  # twice the new fragment, which outlasts what is left of a burst
     return max(proposals) if sends_more else min(proposals)
 
 

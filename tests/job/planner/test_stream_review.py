@@ -105,19 +105,45 @@ def test_a_longer_round_trip_lengthens_the_delay_and_not_the_period():
     assert retuned.delay >= 5 and retuned.period <= 1.2 * first.period
 
 
-@pytest.mark.parametrize("burst", [4e3, 16e3, 64e3])
-def test_a_links_burst_is_not_taken_for_its_bandwidth(burst):
-    history, credit = History(5e5), burst
-    first, bytes_per_second = history.schedule, history.bandwidth / 8
+def add_token_bucket(history, burst, credit, slow_start=0.0, idle=0.0):
+    """Let test messages pass a traffic shaper, whose credit grows while the link is idle."""
+    bytes_per_second = history.bandwidth / 8
 
     def time_exchange(share):
         nonlocal credit
         missing = share * PAYLOAD - credit
-        credit = min(burst, max(0, -missing) + history.latency * bytes_per_second)
-        return history.latency + max(0, missing) / bytes_per_second
+        credit = min(burst, max(0, -missing) + (history.latency + idle) * bytes_per_second)
+        return history.latency + max(slow_start * bool(share), missing / bytes_per_second)
 
     history.time_exchange = time_exchange
+
+
+@pytest.mark.parametrize(("slow_start", "idle"), [(0.0, 0.0), (0.08, 0.05), (0.1, 0.05), (0.15, 0.05)])
+@pytest.mark.parametrize("burst", [4e3, 16e3, 64e3])
+def test_a_links_burst_is_not_taken_for_its_bandwidth(burst, slow_start, idle):
+    history = History(5e5)
+    first = history.schedule
+    add_token_bucket(history, burst, burst, slow_start, idle)
     assert history.run_to_retuning() == first
+
+
+@pytest.mark.parametrize("period", [6, 7, 8])
+def test_a_links_burst_does_not_hide_that_the_link_is_full(period):
+    history = History(5e5)
+    history.schedule = history.schedule._replace(period=period)
+    add_token_bucket(history, 64e3, credit=8e3, idle=0.05)
+    retuned = history.run_to_retuning()
+    assert 0.7 * STEP < history.describe(STEP).period_transfer_seconds / retuned.period < STEP
+
+
+@pytest.mark.parametrize(("step_seconds", "bandwidth"), [(60.0, 1e3), (STEP, 5e3)])
+def test_a_probe_of_long_steps_sends_one_fragment(step_seconds, bandwidth):
+    history, shares = History(5e5), []
+    first, time_exchange = history.schedule, history.time_exchange
+    history.compute, history.bandwidth = step_seconds, bandwidth
+    history.time_exchange = lambda share: shares.append(share) or time_exchange(share)
+    assert history.run_to_retuning().period > first.period
+    assert max(shares) == 1 / first.period
 
 
 def test_waits_for_round_trips_neither_lengthen_the_period_nor_keep_it_long():
