@@ -21,10 +21,7 @@ _BLOCK_STEPS = 4  # waits are summed over these, since they come in bursts
 _TOO_MUCH_WAITING = 0.1  # of a step
 _CLEARLY_LONGER = 1.4  # a period within this factor of the least one stays
 _PROBE_GROWTH = 4
-# The sizes, in fragments, of the test messages that must all call for a change. A traffic shaper lets a burst
-# pass after each pause, so a short message overrates the link. It only rules out a faster link cheaply.
-_PROBE_FRAGMENTS = (1, 2, 4)
-_PROBE_FRAGMENTS_WHEN_WAITING = (4, 4)  # two, since an outage can falsify one
+_LONG_PROBE_FRAGMENTS = 4
 _LONG_PROBE_SECONDS = 5.0  # outlasts a burst; several fragments of long steps could reach the timeout
 
 TimeExchange = Callable[[float], float]
@@ -67,11 +64,9 @@ def retune_schedule(
     if not is_waiting and schedule.period <= _CLEARLY_LONGER * shortest:
         return schedule  # encoding leaves no time for more, whatever the link
     sends_less, sends_more = is_waiting, True  # steps may also wait for round trips on an idle link
-    most_fragments = max(1.0, _LONG_PROBE_SECONDS * (1 - waiting_share) / conditions.step_seconds)
-    proposals, fitted = [], schedule
-    for fragments in _PROBE_FRAGMENTS_WHEN_WAITING if is_waiting else _PROBE_FRAGMENTS:
-        probed_period = fitted.period / min(fragments, most_fragments)
-        measured = _measure_link(conditions, probed_period, shortest, time_exchange)
+    proposals = []
+    for fragments in _list_probe_fragments(conditions.step_seconds, waiting_share):
+        measured = _measure_link(conditions, schedule.period, fragments, shortest, time_exchange)
         fitted = fit_stream(measured)
         is_full = measured.period_transfer_seconds > schedule.period * measured.step_seconds
         sends_less &= is_full or fitted.delay > schedule.delay
@@ -82,18 +77,35 @@ def retune_schedule(
     return max(proposals) if sends_more else min(proposals)
 
 
+def _list_probe_fragments(busy_seconds: float, waiting_share: float) -> list[float]:
+    """Return the sizes, in fragments, of the test messages that must all call for a change.
+
+    A traffic shaper lets a burst pass after each pause, so a short message overrates the link. It serves only
+    to rule out a faster link cheaply. Of the two long ones, an outage or a burst can falsify one.
+    """
+    steps = _LONG_PROBE_SECONDS * (1 - waiting_share) / busy_seconds
+    long = [max(1.0, min(steps, _LONG_PROBE_FRAGMENTS))] * 2
+    return long if waiting_share > _TOO_MUCH_WAITING else [1.0, *long]
+
+
 def _measure_link(
-    conditions: StreamConditions, period: float, shortest: float, time_exchange: TimeExchange
+    conditions: StreamConditions,
+    period: float,
+    fragments: float,
+    shortest: float,
+    time_exchange: TimeExchange,
 ) -> StreamConditions:
     """Return ``conditions`` with a measured bandwidth and round trip.
 
-    It times a message of one fragment at ``period``, then larger ones while they arrive too soon to tell.
+    It times a message of some ``fragments`` at ``period``, then larger ones while they arrive too soon to
+    tell. None is larger than a whole period's messages.
     """
+    period = max(1.0, period / fragments)
     latency = time_exchange(0.0)
     if latency > conditions.step_seconds / 2:  # an outage here would make the link seem fast
         latency = min(latency, time_exchange(0.0))
     seconds = time_exchange(1 / period) - latency
-    while seconds < conditions.step_seconds / _PROBE_GROWTH and period > shortest:
+    while seconds < fragments * conditions.step_seconds / _PROBE_GROWTH and period > shortest:
         period = max(shortest, period / _PROBE_GROWTH)
         seconds = time_exchange(1 / period) - latency
     bits = replace(conditions, bandwidth=1.0).period_transfer_seconds / period

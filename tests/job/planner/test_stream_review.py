@@ -106,16 +106,21 @@ def test_a_longer_round_trip_lengthens_the_delay_and_not_the_period():
 
 
 def add_token_bucket(history, burst, credit, slow_start=0.0, idle=0.0):
-    """Let test messages pass a traffic shaper, whose credit grows while the link is idle."""
-    bytes_per_second = history.bandwidth / 8
+    """Let test messages pass a traffic shaper, whose credit grows while the link is idle.
+
+    Returns the list that collects their seconds.
+    """
+    bytes_per_second, seconds = history.bandwidth / 8, []
 
     def time_exchange(share):
         nonlocal credit
         missing = share * PAYLOAD - credit
         credit = min(burst, max(0, -missing) + (history.latency + idle) * bytes_per_second)
-        return history.latency + max(slow_start * bool(share), missing / bytes_per_second)
+        seconds.append(history.latency + max(slow_start * bool(share), missing / bytes_per_second))
+        return seconds[-1]
 
     history.time_exchange = time_exchange
+    return seconds
 
 
 @pytest.mark.parametrize(("slow_start", "idle"), [(0.0, 0.0), (0.08, 0.05), (0.1, 0.05), (0.15, 0.05)])
@@ -123,8 +128,9 @@ def add_token_bucket(history, burst, credit, slow_start=0.0, idle=0.0):
 def test_a_links_burst_is_not_taken_for_its_bandwidth(burst, slow_start, idle):
     history = History(5e5)
     first = history.schedule
-    add_token_bucket(history, burst, burst, slow_start, idle)
+    seconds = add_token_bucket(history, burst, burst, slow_start, idle)
     assert history.run_to_retuning() == first
+    assert sum(seconds) < 8 * STEP
 
 
 @pytest.mark.parametrize("period", [6, 7, 8])
