@@ -21,8 +21,7 @@ _BLOCK_STEPS = 4  # waits are summed over these, since they come in bursts
 _TOO_MUCH_WAITING = 0.1  # of a step
 _CLEARLY_LONGER = 1.4  # a period within this factor of the least one stays
 _PROBE_GROWTH = 4
-_LONG_PROBE_FRAGMENTS = 4
-_LONG_PROBE_SECONDS = 5.0  # outlasts a burst; several fragments of long steps could reach the timeout
+_LONG_PROBE_SECONDS = 2.0  # a long test message has the fragments of this much training
 
 TimeExchange = Callable[[float], float]
 """Returns the seconds in which all machines exchange a share of a period's messages."""
@@ -84,7 +83,7 @@ def _list_probe_fragments(busy_seconds: float, waiting_share: float) -> list[flo
     to rule out a faster link cheaply. Of the two long ones, an outage or a burst can falsify one.
     """
     steps = _LONG_PROBE_SECONDS * (1 - waiting_share) / busy_seconds
-    long = [max(1.0, min(steps, _LONG_PROBE_FRAGMENTS))] * 2
+    long = [max(1.0, steps)] * 2
     return long if waiting_share > _TOO_MUCH_WAITING else [1.0, *long]
 
 

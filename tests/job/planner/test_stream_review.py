@@ -133,6 +133,14 @@ def test_a_links_burst_is_not_taken_for_its_bandwidth(burst, slow_start, idle):
     assert sum(seconds) < 8 * STEP
 
 
+def test_the_pauses_between_probes_do_not_shorten_the_period_of_short_steps():
+    history = History(5e5)
+    history.compute = 0.1
+    first = history.schedule = fit_stream(history.describe(history.compute))
+    add_token_bucket(history, 16e3, 16e3, idle=0.05)
+    assert [history.run_to_retuning() for _ in range(4)] == [first] * 4
+
+
 @pytest.mark.parametrize("period", [6, 7, 8])
 def test_a_links_burst_does_not_hide_that_the_link_is_full(period):
     history = History(5e5)
