@@ -1,18 +1,21 @@
-"""What all tests share: which of them are slow, their order, and no needless skips in CI."""
+"""What all tests share: which of them are slow, their order, and the settings of property tests."""
 
 from __future__ import annotations
 
 import gc
-import os
 import signal
 import sys
 from collections import Counter
 from collections.abc import Iterator
 from itertools import groupby
 
+import hypothesis
 import pytest
+from hypothesis.internal.conjecture import providers
 
 from tests import heap, warm
+
+pytest_plugins = ["tests.skips"]
 
 # These support modules assert. Registered, their failures show the values, as those of a test module do.
 pytest.register_assert_rewrite(
@@ -29,13 +32,14 @@ pytest.register_assert_rewrite(
     "tests.trainer.signals",
 )
 
-# A test may be skipped for these reasons and for no other one, or CI would be green without having looked.
-NEEDED_SKIPS = (
-    "needs a GPU",
-    "../shared/data is absent",
-    "needs root and iproute2",
-    "needs the Hugging Face Hub",
+# Property tests draw the same examples in every run, and do not fail because the machine is slow.
+hypothesis.settings.register_profile(
+    "seeded", derandomize=True, deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
 )
+hypothesis.settings.load_profile("seeded")
+# Hypothesis would also draw the literals of every imported module of this project. Parsing those takes
+# seconds, and the examples would depend on which tests have run before.
+providers.is_local_module_file = lambda path: False
 
 # A run in the background (nohup, a script's &) ignores these, and so would every process that a test starts
 # and then ends with them.
@@ -124,26 +128,3 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
         terminalreporter.line(f"{used:7.2f} {test}")
     for (test, variables), count in Counter(map(tuple, warm.read_records("cold"))).items():
         terminalreporter.line(f"{count} new interpreters instead of forks, because of {variables}: {test}")
-
-
-def needless(reason: str) -> bool:
-    """Whether a test should have run."""
-    output = reason.removeprefix("Skipped: ")
-    return not any(output.startswith(needed) for needed in NEEDED_SKIPS)
-
-
-@pytest.hookimpl(trylast=True)
-def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> None:
-    """In CI, fail where a test was skipped without need, or where nothing passed."""
-    reporter = session.config.pluginmanager.get_plugin("terminalreporter")
-    if not os.environ.get("CI") or reporter is None or hasattr(session.config, "workerinput"):
-        return
-    results = []
-    for report in reporter.stats.get("skipped", []):
-        reason = report.longrepr[2] if isinstance(report.longrepr, tuple) else str(report.longrepr)
-        if needless(reason):
-            results.append(f"{report.nodeid}: {reason}")
-    if results:
-        reporter.write_line("\nskipped although CI must run it:\n  " + "\n  ".join(results), red=True)
-    if results or not (reporter.stats.get("passed") or session.config.option.collectonly):
-        session.exitstatus = exitstatus or pytest.ExitCode.TESTS_FAILED

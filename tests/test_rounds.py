@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import torch
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from hf_decentral.rounds import Round
@@ -22,13 +22,11 @@ def symmetric_rounds(draw: st.DrawFn) -> Round:
     return Round.from_matrix(m)
 
 
-@settings(deadline=None)
 @given(symmetric_rounds())
 def test_matrix_and_rows_say_the_same(round: Round) -> None:
     assert Round.from_matrix(round.matrix()) == round
 
 
-@settings(deadline=None)
 @given(symmetric_rounds())
 def test_senders_and_receivers_mirror_each_other(round: Round) -> None:
     for i in range(round.workers):
@@ -36,7 +34,6 @@ def test_senders_and_receivers_mirror_each_other(round: Round) -> None:
         assert all(i in round.get_in_neighbours(j) for j in round.get_out_neighbours(i))
 
 
-@settings(deadline=None)
 @given(symmetric_rounds(), st.data())
 def test_a_lost_weight_goes_back_to_the_receiver(round: Round, data: st.DataObject) -> None:
     dead = data.draw(st.sets(st.integers(0, round.workers - 1), max_size=round.workers - 1))
@@ -70,7 +67,6 @@ def test_directed_weights_have_receivers_of_their_own() -> None:
     assert (round.workers, round.is_idle, round.groups) == (3, False, None)
 
 
-@settings(deadline=None)
 @given(symmetric_rounds())
 def test_matchings_hold_every_pair_once_and_nobody_twice(round: Round) -> None:
     matrix = round.matrix()

@@ -55,6 +55,7 @@ def run_on_gpus(tmp_path_factory):
 
 
 @needs_virtual_gpus
+@pytest.mark.needs("g++")
 @pytest.mark.parametrize("name", [name for name in SCRIPTS if not name.startswith("pitfall_")])
 def test_two_gpus(run_on_gpus, name, tmp_path):
     flags = f"{EXACT} --set balance_loss=mean_over_rows" if name == "book_distillation" else EXACT

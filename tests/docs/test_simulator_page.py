@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 
 from hf_decentral.cli.app import build_app
 from hf_decentral.tools.simulator import plots
-from tests.tools.simulator.digits import DIGITS
+from tests.tools.simulator.digits import DIGITS, needs_digits
 
 TEXT = (Path(__file__).resolve().parents[2] / "docs" / "simulator.md").read_text(encoding="utf-8")
 PYTHON = re.findall(r"```python\n(.*?)```", TEXT, flags=re.S)
@@ -27,7 +27,11 @@ def test_its_python_runs(code: str) -> None:
     exec(compile(code, "docs/simulator.md", "exec"), {"__name__": "page"})
 
 
-@pytest.mark.parametrize("command", COMMANDS, ids=range(len(COMMANDS)))
+@pytest.mark.parametrize(
+    "command",
+    [pytest.param(line, marks=[needs_digits] if "mnist" in line else []) for line in COMMANDS],
+    ids=range(len(COMMANDS)),
+)
 def test_its_commands_run(command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """With few steps, one seed and one x axis: the flags are tested here, what comes out elsewhere."""
     axis = "time" if "--compute" in command else "bytes" if "--link" in command else "steps"
@@ -35,8 +39,6 @@ def test_its_commands_run(command: str, tmp_path: Path, monkeypatch: pytest.Monk
     words = shlex.split(command)[1:]
     if words[0] == "simulate":
         few = ["--steps", "2", "--seeds", "1", "--workers", "4", "--output-dir", str(tmp_path)]
-        if "mnist" in command and not DIGITS.is_file():
-            pytest.skip("../shared/data is absent")
         monkeypatch.setenv("HF_DECENTRAL_MNIST", str(DIGITS))
         words += few
     result = CliRunner().invoke(build_app(), words)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import shlex
-import shutil
 import socket
 import subprocess
 import time
@@ -19,13 +18,8 @@ from hf_decentral.tools.bench import sshd
 from hf_decentral.tools.bench.namespaces import NamespaceHosts
 from tests import warm
 
-needs_namespaces = pytest.mark.skipif(
-    os.geteuid() != 0 or not all(map(shutil.which, ("ip", "tc", "nft", "unshare"))),
-    reason="needs root and iproute2, and nftables",
-)
-needs_sshd = pytest.mark.skipif(
-    not all(map(shutil.which, (sshd.SSHD, "rsync"))), reason="needs root and iproute2, and sshd and rsync"
-)
+needs_namespaces = pytest.mark.needs("root", "iproute2", "nftables", "util-linux")
+needs_sshd = pytest.mark.needs("openssh-client", "openssh-server", "rsync")
 NAMES = ("alpha", "beta", "gamma", "delta")
 VARIABLES = {"OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": "", "HF_HUB_OFFLINE": "1"}
 PATIENCE = 300  # for a test that fails; nothing is timed

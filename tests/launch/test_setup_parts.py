@@ -325,7 +325,13 @@ def test_torchft_is_required_only_by_an_elastic_run(elastic):
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("login", [*filter(shutil.which, ["sh", "bash", "tcsh", "zsh", "fish"])])
+@pytest.mark.parametrize(
+    "login",
+    [
+        pytest.param("tcsh", marks=pytest.mark.needs("tcsh")),
+        *filter(shutil.which, ["sh", "bash", "zsh", "fish"]),
+    ],
+)
 def test_words_pass_any_login_shell(login):
     words = ["a!b", "two\nlines", "it's \\\\ %s", "$x `y`", ""]
     command = shell.wrap_script(f"printf '%s|' {shlex.join(words)}")

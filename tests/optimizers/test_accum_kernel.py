@@ -1,7 +1,6 @@
 """AccumAdam's compiled kernel and its slices: equal results, and when it is compiled."""
 
 import logging
-import shutil
 from copy import deepcopy
 from functools import partial
 
@@ -20,7 +19,7 @@ from tests.processes import run
 from tests.trainer import runs
 
 SHAPES = (300, 501), (1 << 15,), (7,)  # several slices, the kernel's smallest tensor, and a smaller one
-needs_compiler = pytest.mark.skipif(not shutil.which("g++"), reason="torch.compile needs a C++ compiler")
+needs_compiler = pytest.mark.needs("g++")  # for torch.compile
 
 
 def make_params(dtype=torch.float64, shapes=SHAPES):

@@ -18,11 +18,7 @@ from tests.scripts.launches import CONFIGS, ROOT, environment
 from tests.slurm import daemons
 
 PATH = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"], "/usr/sbin"])
-PROGRAMS = ("ip", "unshare", "nsenter", "munged", "slurmctld", "slurmd", "sbatch")
-needs_slurm = pytest.mark.skipif(
-    os.geteuid() != 0 or not all(shutil.which(name, path=PATH) for name in PROGRAMS),
-    reason="needs root and iproute2, and slurm-wlm and munge",
-)
+needs_slurm = pytest.mark.needs("root", "iproute2", "util-linux", "slurm-wlm", "munge")
 ENDED = ("COMPLETED", "FAILED", "CANCELLED", "TIMEOUT", "NODE_FAIL")
 PATIENCE = 600  # seconds for any one event
 

@@ -87,7 +87,7 @@ def test_hosts_may_come_in_any_order_under_any_number() -> None:
     assert [round.groups for round in mixed.rounds()] == [((0, 2), (1, 3)), ((0, 1, 2, 3),)]
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=60)
 @given(st.lists(st.integers(1, 4), min_size=2, max_size=12), st.randoms(use_true_random=False))
 def test_uneven_hosts_average_in_groups_and_mix(sizes: list[int], random) -> None:  # type: ignore[no-untyped-def]
     hosts = hosts_of(sizes)

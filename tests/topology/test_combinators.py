@@ -76,7 +76,7 @@ def test_what_must_be_opened_beforehand_is_handed_on() -> None:
     assert every(2, warm).period is None
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=60)
 @given(
     st.sampled_from(
         [(name, n) for name, entry in sorted(TABLE.items()) for n in range(2, 15) if entry.serves(n)]

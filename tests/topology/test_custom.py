@@ -179,7 +179,7 @@ def test_networkx_is_not_imported() -> None:
     assert "networkx" not in (sys.modules["hf_decentral.topology.custom"].__dict__)
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=60)
 @given(st.integers(2, 12), st.data())
 def test_any_connected_graph_mixes_and_keeps_the_mean(workers: int, data: st.DataObject) -> None:
     tree = [(data.draw(st.integers(0, i - 1)), i) for i in range(1, workers)]

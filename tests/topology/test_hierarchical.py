@@ -56,7 +56,7 @@ def test_one_worker_a_host_is_the_base_graph_and_one_host_its_mean() -> None:
     assert build("hierarchical", 4, [1, 0, 1, 0]).rounds()[0].groups == ((0, 1, 2, 3),)
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=60)
 @given(st.lists(st.integers(1, 4), min_size=2, max_size=12), st.randoms(use_true_random=False))
 def test_uneven_hosts_keep_the_mean_and_approach_it(sizes: list[int], random) -> None:  # type: ignore[no-untyped-def]
     hosts = hosts_of(sizes)

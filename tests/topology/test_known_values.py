@@ -118,7 +118,7 @@ def test_a_small_ring_is_complete(workers: int) -> None:
 
 
 @given(st.integers(2, 12), st.integers(0, 2**16))
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=25)
 def test_the_radius_is_that_of_the_eigenvalues(size: int, seed: int) -> None:
     matrix = torch.randn(size, size, dtype=torch.float64, generator=torch.Generator().manual_seed(seed))
     assert spectral_radius(matrix) == pytest.approx(float(torch.linalg.eigvals(matrix).abs().max()), rel=1e-7)

@@ -21,7 +21,7 @@ from tests.virtual_gpu.build import build_extension
 from tests.virtual_gpu.events import MARK
 from tests.virtual_gpu.marks import needs_virtual_gpus
 
-pytestmark = [pytest.mark.processes, needs_virtual_gpus]
+pytestmark = [pytest.mark.processes, needs_virtual_gpus, pytest.mark.needs("g++")]
 HERE = Path(__file__).parent
 TRAIN = "worker.py train --max_steps 6 --learning_rate 1e-2 --per_device_train_batch_size 4 --logging_steps 3"
 

@@ -91,7 +91,7 @@ def test_idle_rounds_and_half_duplex_are_the_clock_too(order: str, late_by: int)
     np.testing.assert_allclose(steps_of(cluster, method, 5), clock_steps(cluster, method, 5), rtol=1e-12)
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=30)
 @given(
     workers=st.integers(3, 12),
     seed=st.integers(0, 99),
@@ -112,7 +112,7 @@ def test_fewer_senders_are_never_slower_on_the_same_draws(workers, seed, text, s
         assert (less <= more + 1e-9).all()
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=40)
 @given(
     st.sampled_from(NAMES),
     st.booleans(),

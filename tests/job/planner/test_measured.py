@@ -78,7 +78,7 @@ def clusters(draw: Any) -> ClusterProfile:
     return ClusterProfile(workers, cluster, work, draw(st.text(CHARACTERS, max_size=20)), spread, about)
 
 
-@settings(deadline=None, max_examples=60, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=60, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(measured=clusters())
 def test_what_is_written_is_read(measured: ClusterProfile, tmp_path: Path):
     path = tmp_path / "cluster.json"

@@ -22,6 +22,11 @@ from tests.launch.lifecycle.rig import Machine, Project
 read_version, get_package_versions = cache(metadata.version), cache(script.get_package_versions)
 
 
+def pytest_itemcollected(item):
+    if "machine" in item.fixturenames:
+        item.add_marker(pytest.mark.needs("rsync"))
+
+
 def start_without_fork(command, preexec_fn, **options):
     """Have setpriv tie a client to its thread. For a ``preexec_fn``, all of pytest would be forked."""
     return subprocess.Popen(["setpriv", "--pdeathsig=KILL", *command] if preexec_fn else command, **options)

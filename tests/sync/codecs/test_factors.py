@@ -36,7 +36,7 @@ def test_the_product_is_exact_in_any_order_of_sums():
     assert torch.equal(send(matrix, 300, torch.float32), send(matrix, 300).float())
 
 
-@settings(max_examples=80, deadline=None, derandomize=True)
+@settings(max_examples=80)
 @given(st.integers(4, 40), st.integers(4, 40), st.integers(1, 40), st.integers(-40, 12), st.floats(0, 6))
 def test_what_is_left_is_never_larger(rows, columns, true_rank, exponent, spread):
     matrix = draw(rows, true_rank) @ draw(true_rank, columns, seed=1)

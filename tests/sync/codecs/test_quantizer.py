@@ -1,6 +1,5 @@
 """The quantizer of gradient tiles, eager and compiled."""
 
-import shutil
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -40,7 +39,7 @@ def test_every_row_and_column_keeps_its_precision_and_zeros_stay(bits, error):
         assert (residual.norm(dim=others) / x.norm(dim=others)).max() < error
 
 
-@pytest.mark.skipif(not shutil.which("g++"), reason="torch.compile needs a C++ compiler")
+@pytest.mark.needs("g++")  # for torch.compile
 @pytest.mark.timeout(900)  # an empty compiler cache on busy cores
 @pytest.mark.slow
 def test_compiled_kernels_run_on_another_thread_and_return_the_eager_bits(monkeypatch):

@@ -56,7 +56,7 @@ def test_they_follow_it_with_factors(hosts, schedule):
     check_against_rule(hosts, schedule, LARGER_SHAPES)
 
 
-@settings(max_examples=60, deadline=None, derandomize=True)
+@settings(max_examples=60)
 @given(
     st.lists(st.lists(st.integers(0, 150), max_size=2), min_size=1, max_size=5),
     st.integers(1, 9),
@@ -92,7 +92,7 @@ def test_the_mean_is_that_of_exact_gossip_on_a_quadratic():
     assert distance(means(streamed.weights()), means(exact.weights())) < 1e-12
 
 
-@settings(max_examples=60, deadline=None, derandomize=True)
+@settings(max_examples=60)
 @given(st.lists(st.lists(st.integers(0, 40), max_size=3), min_size=1, max_size=5), st.integers(1, 30))
 def test_fragments_hold_every_row_once(shapes, count):
     fragments = split_into_fragments(list_chunks(shapes), count)

@@ -103,7 +103,7 @@ def test_the_owners_of_gpt2_get_equal_parts_in_every_step(machines):
             assert 0.85 * even < count_message_bytes(part) < 1.1 * even
 
 
-@settings(max_examples=60, deadline=None, derandomize=True)
+@settings(max_examples=60)
 @given(
     st.lists(st.lists(st.integers(0, 40), max_size=3), min_size=1, max_size=5),
     st.integers(1, 9),

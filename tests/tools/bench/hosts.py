@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-import os
 import re
-import shutil
 import time
 
 import pytest
 
 from hf_decentral.tools.bench import namespaces
 
-shaped = pytest.mark.skipif(
-    os.geteuid() != 0 or not shutil.which("ip") or not shutil.which("tc"), reason="needs root and iproute2"
-)
+shaped = pytest.mark.needs("root", "iproute2")
 
 
 def left_by(pid: int) -> list[str]:

@@ -54,10 +54,8 @@ def test_hosts_reach_each_other_at_their_rates_and_count_what_they_send():
     assert not left_by(os.getpid())
 
 
+@pytest.mark.needs("user namespaces", "iproute2")
 def test_hosts_in_a_user_namespace_are_shaped_and_leave_nothing():
-    probe = "unshare --user --map-root-user --net tc qdisc add dev lo root pfifo"
-    if subprocess.run(probe, shell=True, capture_output=True).returncode:
-        pytest.skip("needs user namespaces and iproute2")
     before = set(psutil.Process().children())
     with RootlessNamespaceHosts(["100mbit", "50mbit"]) as hosts:
         command = hosts.wrap_command(1, [sys.executable, "-c", SEND, "take"])

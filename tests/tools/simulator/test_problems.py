@@ -11,9 +11,7 @@ import torch
 from hf_decentral.errors import DataError, SettingsError
 from hf_decentral.tools.simulator import Problem, problems
 from hf_decentral.tools.simulator.networks import MNIST_VARIABLE
-from tests.tools.simulator.digits import DIGITS
-
-needs_digits = pytest.mark.skipif(not DIGITS.is_file(), reason="../shared/data is absent")
+from tests.tools.simulator.digits import DIGITS, needs_digits
 
 
 def small_digits(path: Path, **changed: np.ndarray) -> Path:

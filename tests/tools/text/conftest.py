@@ -15,6 +15,11 @@ from tests import warm
 SHARED = Path(__file__).resolve().parents[4] / "shared" / "data"
 
 
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if "real" in item.fixturenames:
+        item.add_marker(pytest.mark.needs("../shared/data/en-de"))
+
+
 @pytest.fixture(autouse=True, scope="session")
 def own_caches() -> Iterator[None]:
     """What datasets read of the environment was read before the tests began.
@@ -29,8 +34,6 @@ def own_caches() -> Iterator[None]:
 @pytest.fixture(scope="session")
 def real() -> dict[str, Path]:
     """Files of English-German pairs, by split."""
-    if not (SHARED / "en-de").exists():
-        pytest.skip("../shared/data is absent")
     names = {"train": "train", "validation": "valid", "test": "test"}
     return {split: SHARED / "en-de" / f"{name}.jsonl.gz" for split, name in names.items()}
 

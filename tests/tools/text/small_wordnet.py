@@ -5,8 +5,6 @@ from __future__ import annotations
 import zipfile
 from pathlib import Path
 
-import pytest
-
 FILES = {
     "lexnames": "00\tnoun.artifact\t1\n",
     "index.sense": "auto%1:00:00:: 00000000 1 0\ncar%1:00:00:: 00000000 1 0\n",
@@ -17,13 +15,6 @@ FILES = {
 }
 
 REAL = Path(__file__).resolve().parents[4] / "shared" / "data" / "nltk_data"
-
-
-def real() -> Path:
-    """The folder ``nltk_data`` with the whole WordNet."""
-    if not REAL.is_dir():
-        pytest.skip("../shared/data is absent")
-    return REAL
 
 
 def unpacked(nltk_data: Path) -> Path:

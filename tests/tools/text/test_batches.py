@@ -46,7 +46,7 @@ def numbers(batch: torch.Tensor) -> list[int]:
     return batch[:, 0].tolist()
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=60)
 @given(workers=st.integers(1, 7), size=st.integers(1, 4), extra=st.integers(0, 40), seed=st.integers(0, 9))
 def test_an_epoch_reads_no_context_twice_and_workers_share_none(
     workers: int, size: int, extra: int, seed: int
@@ -86,7 +86,7 @@ def test_the_seed_sets_the_order() -> None:
     assert first(1) == first(1) != first(2)
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=40)
 @given(before=st.integers(0, 30), contexts=st.integers(8, 40))
 def test_resuming_continues_exactly(before: int, contexts: int) -> None:
     whole = PackedSequenceBatches(row(contexts), 4, 2, worker=1, workers=3, seed=5)
@@ -153,7 +153,7 @@ def test_first_tokens_of_a_stream_are_held_out_ones() -> None:
     assert bytes(tokens[:3].tolist()) == b"005" and tokens[3] == 256 and bytes(tokens[4:7].tolist()) == b"015"
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=40)
 @given(workers=st.integers(1, 5), contexts=st.integers(1, 40), limit=st.integers(0, 50))
 def test_validation_is_shared_out_whole(workers: int, contexts: int, limit: int) -> None:
     parts = [
@@ -185,7 +185,7 @@ def dealt(of: Any, max_tokens: int, workers: int, epoch: int = 0, **settings: An
     return results
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=200)
 @given(rows=LENGTHS, max_tokens=st.integers(30, 200), workers=st.integers(1, 6), epoch=st.integers(0, 3))
 def test_token_batches_are_balanced_bounded_and_complete(
     rows: list[tuple[int, int]], max_tokens: int, workers: int, epoch: int
@@ -216,7 +216,7 @@ def test_token_batches_are_balanced_bounded_and_complete(
         assert max(sizes) - min(sizes) <= 1
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=60)
 @given(rows=LENGTHS, max_tokens=st.integers(30, 200), workers=st.integers(1, 4), skipped=st.integers(0, 8))
 def test_skipping_batches_gives_the_rest(
     rows: list[tuple[int, int]], max_tokens: int, workers: int, skipped: int

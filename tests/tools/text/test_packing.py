@@ -38,7 +38,7 @@ def documents_in(tokens: packing.Tokens) -> list[str]:
     return [bytes(piece).decode(errors="replace") for piece in pieces if piece]
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=60)
 @given(texts=st.lists(st.text(CHARACTERS, max_size=20), max_size=60), fraction=st.floats(0.02, 0.5))
 def test_every_document_is_packed_once_whole_and_in_order(
     tmp_path_factory: pytest.TempPathFactory, texts: list[str], fraction: float
@@ -184,10 +184,9 @@ def test_a_tokenizer_that_is_not_there(tmp_path: Path, monkeypatch: pytest.Monke
         tokenizers.load_tokenizer(str(tmp_path / "nothing"), made_of(["a"]), 0.1)
 
 
+@pytest.mark.needs("../shared/data/gpt2-bpe")
 def test_gpt2s_own_two_files_are_enough(tmp_path: Path) -> None:
     data = Path(__file__).parents[4] / "shared" / "data" / "gpt2-bpe"
-    if not data.exists():
-        pytest.skip("../shared/data is absent")
     loaded = tokenizers.load_tokenizer(str(data), made_of(["a"]), 0.1)
     assert loaded("Hello world")["input_ids"] == [15496, 995]
     assert (len(loaded), loaded.eos_token_id) == (50257, 50256)

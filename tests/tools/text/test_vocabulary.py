@@ -38,7 +38,7 @@ def test_odd_text_comes_back(vocabulary: Any, text: str) -> None:
     assert back(vocabulary, text) == normalize_to_one_line(text)
 
 
-@settings(max_examples=100, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=100, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(text=st.text(CHARACTERS))
 def test_any_text_comes_back(vocabulary: Any, text: str) -> None:
     text = normalize_to_one_line(text)
