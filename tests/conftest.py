@@ -15,7 +15,7 @@ from hypothesis.internal.conjecture import providers
 
 from tests import heap, warm
 
-pytest_plugins = ["tests.skips"]
+pytest_plugins = ["tests.cells", "tests.skips"]
 
 # These support modules assert. Registered, their failures show the values, as those of a test module do.
 pytest.register_assert_rewrite(

@@ -243,6 +243,7 @@ def test_without_iproute2_the_runs_fall_back_to_loopback(monkeypatch):
     assert "takes stream(10, 2)" in reproduce("gpt2 --link 200mbit --variants allreduce,gossip --dry-run")
 
 
+@pytest.mark.slow
 @pytest.mark.quick
 @pytest.mark.processes
 def test_equal_seconds_give_more_steps_to_the_method_that_sends_less(monkeypatch):

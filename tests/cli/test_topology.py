@@ -90,6 +90,7 @@ def test_the_spectral_gap_is_reported(typed, tmp_path: Path) -> None:
     assert content["expected_contraction"] is None
 
 
+@pytest.mark.ci_cells("*-3", "aer-1", "ring-1", "hypercube-4", "torus-9")
 @pytest.mark.parametrize(
     ("name", "workers"),
     [(name, n) for name, entry in TABLE.items() for n in (1, 3) if entry.serves(n)]

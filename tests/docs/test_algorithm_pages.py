@@ -72,6 +72,7 @@ def test_the_table_has_every_algorithm_with_its_source_and_limits():
     assert sorted(listed) == sorted(TABLE)
 
 
+@pytest.mark.slow
 def test_the_commands_parse_and_the_simulation_runs_with_every_algorithm(tmp_path: Path):
     from hf_decentral.cli.simulate import SimulateCommand
     from hf_decentral.tools.simulator.sweep import SweepRunner, SweepRunStore

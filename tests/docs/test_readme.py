@@ -45,11 +45,10 @@ def measure_accuracy(model):
 
 
 @pytest.mark.processes
-@pytest.mark.quick
 @pytest.mark.parametrize(
     ("folder", "python", "synchronization"),
     [
-        ("runs/gossip", warm.PYTHON, "gossip on aer"),
+        pytest.param("runs/gossip", warm.PYTHON, "gossip on aer", marks=pytest.mark.quick),
         ("runs/baseline", warm.PYTHON, "plain All-Reduce"),
         ("runs/accumadam", sys.executable, "gossip on aer"),  # the real Python, with the installed hook
     ],

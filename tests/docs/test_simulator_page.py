@@ -27,6 +27,7 @@ def test_its_python_runs(code: str) -> None:
     exec(compile(code, "docs/simulator.md", "exec"), {"__name__": "page"})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [pytest.param(line, marks=[needs_digits] if "mnist" in line else []) for line in COMMANDS],

@@ -242,10 +242,9 @@ KNOWN = {
         "checkpoint-4 from alpha to beta",
     ),
 }
-FIRST, *OTHERS = KNOWN
 
 
-@pytest.mark.parametrize("name", [pytest.param(FIRST, marks=pytest.mark.quick), *OTHERS])
+@pytest.mark.parametrize("name", KNOWN)
 def test_an_interruption_when(name, tmp_path, monkeypatch):
     case, line = KNOWN[name]
     assert line in check_law(case, tmp_path, monkeypatch)

@@ -213,6 +213,7 @@ def test_a_torch_without_a_build_for_cuda_12_needs_a_new_driver():
         choose_builds("far", "2.16.0", "570.1, 8.9")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("editable", [False, True])
 def test_a_local_package_is_sent_as_it_is_installed(tmp_path, monkeypatch, editable):
     (tmp_path / "clone/mine").mkdir(parents=True)
@@ -246,6 +247,7 @@ def list_code(packages):
     return sorted(name for name in wheel.namelist() if "dist-info" not in name)
 
 
+@pytest.mark.slow
 def test_an_editable_package_is_sent_whole_but_for_its_credentials(project, tmp_path, monkeypatch):
     files = dict.fromkeys(["mine/__init__.py", "mine/secrets.yaml", "second/__init__.py"], "")
     install_editable(tmp_path, monkeypatch, tmp_path / "clone", files)

@@ -43,7 +43,6 @@ while not os.path.exists("finish"):
 """
 
 
-@pytest.mark.quick
 def test_three_machines_of_two_workers_train_in_every_mode_and_listen_only_on_loopback(tmp_path):
     with Machines(tmp_path, 3, "50mbit") as machines:
         machines.write("modes.py", EVERY_MODE)

@@ -106,6 +106,7 @@ def _numbers(item: Any) -> int:
     return sum(_numbers(entry) for entry in item) if isinstance(item, list | tuple) else 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", REAL)
 def test_what_is_sent_and_kept(name: str):
     sends, *keeps = COSTS[name]

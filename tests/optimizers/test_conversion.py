@@ -93,6 +93,7 @@ def train_on_noise(optimizers, steps, workers, clip, generator):
     return float(torch.stack(updates[-12:]).mean(1).square().mean().sqrt()), float(norms.mean())
 
 
+@pytest.mark.ci_cells("12-2-workers clip", "2-6-*")
 @pytest.mark.parametrize("clip", [float("inf"), 10.0, 1.0], ids=["unclipped", "workers clip", "all clip"])
 @pytest.mark.parametrize(("workers", "accum"), [(12, 2), (2, 6)])
 def test_the_steps_after_a_switch_are_as_long_as_if_the_method_had_always_run(workers, accum, clip):

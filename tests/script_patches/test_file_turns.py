@@ -7,7 +7,7 @@ from textwrap import dedent
 
 import pytest
 
-pytestmark = [pytest.mark.processes, pytest.mark.quick]
+pytestmark = pytest.mark.processes
 START = """
 import fcntl, json, os, shutil, sys, time
 from pathlib import Path

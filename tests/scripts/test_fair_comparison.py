@@ -59,6 +59,7 @@ def test_translation_declares_the_steps_of_its_epochs_to_accumadam(tmp_path):
     assert trainer.optimizer.optimizer._declared_steps == trainer.state.global_step >= 2
 
 
+@pytest.mark.slow
 def test_gpt2_s_compiled_graph_returns_only_the_stock_model_s_loss_and_has_no_mask(tmp_path):
     gpt2 = launches.script()
     settings = parse_flags_and_recipe(gpt2.Settings, launches.SMALL)

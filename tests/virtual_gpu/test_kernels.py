@@ -9,6 +9,7 @@ from tests.virtual_gpu.kernel_counter import Kernels
 from tests.virtual_gpu.kernels import prepare_step
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("hosts", "most"), [(2, 600), (4, 1000)])
 def test_int1_and_its_look_ahead_stay_in_their_budget(hosts, most):
     step = prepare_step("int1", hosts, torch.device("meta"))

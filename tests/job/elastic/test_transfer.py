@@ -187,6 +187,7 @@ class Allocations(TorchDispatchMode):
         return result
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("dtype", "kind"),
     [(torch.float32, torch.optim.Adam), (torch.bfloat16, partial(Adafactor, beta1=0.9))],

@@ -105,6 +105,7 @@ def test_hosts_tell_one_topology_from_another():
     assert estimate_worker_drift(first, alone(4)) > estimate_worker_drift(second, pairs)
 
 
+@pytest.mark.slow
 def test_the_simulator_finds_the_same_order():
     """The consensus distance of a run on unequal data, a logistic regression, lies in the order predicted. It
     is taken at the end of a step before an average."""

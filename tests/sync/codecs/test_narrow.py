@@ -173,6 +173,7 @@ def test_decoding_is_exact_so_every_device_gets_the_same_bits(size):
     assert torch.equal(send.codec.decode_mean(earlier, send.message)[0], (decoded + later) / 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("widths", [WIDTHS, (2, 1, 1)])
 def test_small_rows_and_columns_arrive_and_unused_ones_stay_zero(widths):
     send, x = Sender(widths), gradient(2) * torch.logspace(-2, 2, RANK)[:, None]
@@ -323,6 +324,7 @@ def test_a_bucket_holds_as_many_gradients_in_bf16():
     assert (suggest_bucket_mb(layer), suggest_bucket_mb(layer.bfloat16())) == (0.25, 0.125)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("messages", [1, 2])
 def test_a_gpu_launches_no_kernel_for_each_matrix_and_never_waits(messages):
     def count_kernels(layers):  # on meta tensors, which raise if the host reads one

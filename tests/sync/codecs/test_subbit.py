@@ -131,6 +131,7 @@ def test_an_overflow_shows_though_its_row_does_not_have_the_turn(value):
     assert not send(x).sum().isfinite() and not send.codec.view_scales(send.message).sum().isfinite()
 
 
+@pytest.mark.ci_cells("*-7", "noise-*")
 @pytest.mark.parametrize("period", [1, 7, 1000])
 @without_leading_directions
 def test_without_leading_directions_nothing_is_dropped_and_the_residual_is_bounded(period, draw):
@@ -140,6 +141,7 @@ def test_without_leading_directions_nothing_is_dropped_and_the_residual_is_bound
     assert missing.norm() < (WIDTH / RANK + min(period, HEIGHT) / 2) * draw(0).norm()
 
 
+@pytest.mark.slow
 def test_the_bits_of_gpt2_and_of_a_7b_llama():
     with torch.device("meta"):
         gpt2, llama = GPT2LMHeadModel(GPT2Config()), LlamaForCausalLM(LlamaConfig())

@@ -163,6 +163,7 @@ def interrupted(stop: int | None, combined: bool, order: str) -> list[Tensor]:
     return [p.detach().clone() for p in params]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["awc", "atc", "cta"])
 def test_a_resumed_run_equals_an_uninterrupted_one(order: str) -> None:
     whole = interrupted(None, False, order)

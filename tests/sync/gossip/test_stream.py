@@ -39,6 +39,7 @@ from tests.sync.gossip.streaming import (
 )
 
 
+@pytest.mark.ci_cells("*-(0, 1)", "1-1-(0, 1, 2)", "3-2-(0, 0, 0, 1)", "5-5-(0, 1, 0, 1, 2)", "25-2-*")
 @pytest.mark.parametrize(
     "hosts", [(0, 1), (0, 1, 2), (0, 0, 0, 1), (0, 1, 0, 1, 2), tuple(range(8))], ids=str
 )
@@ -48,6 +49,7 @@ def test_weights_and_shared_model_follow_the_rule(hosts, period, delay):
 
 
 # Shares of powers of two: where signs cancel in an owner's mean, rounding must not decide the next sign.
+@pytest.mark.ci_cells("*-(0, 1)", "stream(6, 4, 4)-*")
 @pytest.mark.parametrize("hosts", [(0, 1), (0, 1, 0, 2, 3, 3, 3, 3)], ids=str)
 @pytest.mark.parametrize("schedule", [StreamSchedule(7, 2, 3), StreamSchedule(6, 4, 4)], ids=format_stream)
 def test_they_follow_it_with_factors(hosts, schedule):

@@ -140,6 +140,7 @@ EVENTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("event", EVENTS)
 def test_no_progress_is_lost(event):
     training = send_without_updates(make(), WARM_UP).train(7)
@@ -150,6 +151,7 @@ def test_no_progress_is_lost(event):
     assert distance(means(send_without_updates(training, 150).evaluated()), destination) < 0.1 * lag
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("period", "start", "loads_other_weights", "last_lr"),
     [(25, 1000.0, False, OUTER_LR), (5, 0.0, False, 1.0), (5, 1000.0, True, OUTER_LR)],
@@ -217,6 +219,13 @@ def test_whole_steps_follow_where_a_period_changes_the_weights_much():
     assert measure_scale(training) == 1
 
 
+@pytest.mark.ci_cells(
+    "stream(2, 1)-dtype0-1",
+    "stream(2, 1)-dtype1-14",
+    "stream(5, 5)-dtype0-14",
+    "stream(5, 5)-dtype1-6",
+    "stream(6, 3, 3)-dtype0-6",
+)
 @pytest.mark.parametrize("stop", [1, 6, 14])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("averaging", ["stream(2, 1)", "stream(5, 5)", "stream(6, 3, 3)"])
@@ -254,6 +263,7 @@ def test_a_run_with_direct_connections_resumes_through_ssh(monkeypatch):
     assert distance(find_destination(send_without_updates(resumed, 9), OUTER_LR), destination) < 1e-12
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "limit"), [(torch.optim.AdamW, 0.05), (AccumAdamW, 0.2)])
 def test_the_shared_model_settles_where_the_machines_converge_within_a_period(kind, limit):
     torch.manual_seed(0)

@@ -40,6 +40,7 @@ def test_gradients_are_not_shared():
     assert len({p.grad.data_ptr() for p in model.parameters() if p.grad is not None}) == models.LAYERS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["gpt2-nano", "gpt2-tiny", "resnet-50"])
 def test_real_models_train_on_their_batch(name):
     settings = WorkloadSettings(model=name, batch_size=2, block_size=8)

@@ -65,6 +65,7 @@ def test_pairs_resume_bit_for_bit(tmp_path: Path, stop: int) -> None:
     assert again.points == whole.points
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["dpsgd", "dadam", "oldsgd", "choco", "sgp", "ad_psgd"])
 def test_workers_leave_and_come(algorithm: str) -> None:
     run = simulate(

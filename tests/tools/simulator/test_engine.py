@@ -104,6 +104,7 @@ def test_skewed_shards_pull_the_workers_apart():
     assert results[1].consensus_distance > 1.5 * results[0].consensus_distance
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(set(algorithms.names())))
 def test_every_algorithm_learns(name: str):
     steps = max(8, 2 * algorithms.build(name).period + 1)  # at least two rounds

@@ -41,6 +41,7 @@ def stopped(path: Path, stops: list[int], problem: Any, *names: Any, **settings:
     return run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", algorithms.names())
 def test_every_algorithm_resumes(name: str, tmp_path: Path):
     """From a step between two measurements, and from one that is measured."""

@@ -32,6 +32,7 @@ def only_what_a_test_names(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
     metrics._read_wordnet.cache_clear()
 
 
+@pytest.mark.slow
 @pytest.mark.needs("../shared/data/nltk_data")
 def test_the_real_one_gives_published_values_and_synonyms_packed_and_unpacked(tmp_path):
     place = small_wordnet.REAL

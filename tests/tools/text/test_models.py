@@ -168,6 +168,7 @@ def test_what_is_saved_loads_with_its_tokenizer(
     assert loaded.generation_config.decoder_start_token_id == vocabulary.bos_token_id
 
 
+@pytest.mark.slow
 def test_it_learns_to_copy(vocabulary: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """A model that learns nothing, or that sees its own labels, fails here: it copies by generating."""
     torch.manual_seed(0)

@@ -157,6 +157,7 @@ def test_beginning_a_round_changes_nothing(name: str, topology: str) -> None:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "topology"), [*pairs("ring", "complete", "one_peer_exponential"), ("d2", "lazy(ring)")]
 )
