@@ -1,6 +1,7 @@
 # make demo   a small GPT-2 on one machine, and on two with a slow link under DDP, bf16, 4 bits and gossip: table and plot
-# make test   lint, types, and all tests but the slow ones
+# make test   lint, types and the quick tests; those that need a missing program are skipped, and listed
 # make test-all   everything that is checked before a change lands
+# make exhaustive   the further cells of the tests' tables, which test-all leaves out; run it before a release
 # make docs   the manual as a searchable site, in build/site; fails on a broken link
 # make soak   5 hosts train for 20 minutes through 50 random faults; then 300 runs are interrupted and resumed
 # make slurm   the sbatch files and `reproduce --submit` under a real Slurm; needs root, slurm-wlm and munge
@@ -18,18 +19,20 @@ BIN    := $(VENV)/bin
 # Stamps of the two installations: what the demo needs, and that with the test extras.
 BASIC  := $(VENV)/basic
 READY  := $(VENV)/ready
-# Tests side by side, more than there are cores: many of them wait for workers.
+COMPILED := $(VENV)/compiled
+# Slow tests side by side, more than there are cores: many of them wait for workers.
 LANES  ?= 4
 # A test's own timeout is an exception, which a deadlock in C or a waiting `finally` outlasts. This later one
 # prints every thread's stack and ends the lane, so that the test fails by name instead of stalling the run.
 PYTEST := $(BIN)/python -m pytest -o faulthandler_timeout=1000 -o faulthandler_exit_on_timeout=true
+IN_LANES = -n $(LANES) --dist worksteal --durations 30
 # One thread each: several workers share the cores of one machine.
 export OMP_NUM_THREADS ?= 1
 export TOKENIZERS_PARALLELISM ?= false
 # Hundreds of processes import the package: the first one compiles it for all.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo docs test test-all lint types collect virtual-gpu pytest versions oldest newest clients soak slurm install clean
+.PHONY: demo docs test test-all exhaustive lint types quick-tests virtual-gpu versions oldest newest clients soak slurm install clean
 .PHONY: oldest-deepspeed transformers4 libraries frameworks
 
 demo: $(BASIC)
@@ -41,32 +44,39 @@ docs: install
 	$(BIN)/python -m sphinx --quiet --fail-on-warning --conf-dir docsite --doctree-dir build/doctrees . build/site
 	@echo "Open build/site/index.html"
 
+# Side by side, since mypy alone would leave a core idle.
 test: lint
-	$(MAKE) --no-print-directory --jobs 2 types pytest TIER='-m "not slow"'
+	$(MAKE) --no-print-directory --jobs 2 types quick-tests
 
-test-all: lint
-	$(MAKE) --no-print-directory --jobs 2 virtual-gpu collect docs
-	$(MAKE) --no-print-directory --jobs 2 types pytest TIER='-m "not alone"'
+# CI sets BARE to a command that hides the optional programs. The tests that need them run afterwards.
+test-all:
+	$(BARE) $(MAKE) --no-print-directory test
+	$(MAKE) --no-print-directory --jobs 2 virtual-gpu docs
+	$(PYTEST) $(IN_LANES) -m "(slow or needs) and not (alone or exhaustive)" $(ARGS)
 	$(PYTEST) -m alone $(shell grep -rl --include='test_*.py' pytest.mark.alone tests)
+
+exhaustive: virtual-gpu $(COMPILED)
+	$(PYTEST) $(IN_LANES) -m exhaustive $(ARGS)
 
 lint: install
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 
-# Side by side, since mypy alone would leave a core idle.
 types: install
 	$(BIN)/mypy
 
-# Compiles the tests once, which every lane would otherwise do at the same time.
-collect: install
-	$(PYTEST) --collect-only -qq > $(VENV)/collected || { cat $(VENV)/collected; false; }
+# At most one lane for each core: these tests compute, and each lane spends seconds on its imports.
+quick-tests: $(COMPILED)
+	$(PYTEST) --quiet -n logical --maxprocesses $(LANES) --dist worksteal -m "not (slow or exhaustive)" $(ARGS)
+
+# Compiles the tests and what they import, which every lane would otherwise do at the same time.
+$(COMPILED): $(READY)
+	$(PYTEST) --collect-only -qq > $@.log 2>&1 || { cat $@.log; false; }
+	touch $@
 
 # On busy cores, this build could outlast a test's timeout. Where it fails, the tests that need it say why.
 virtual-gpu: install
 	-$(BIN)/python -c 'from tests.virtual_gpu.build import build_extension; build_extension()' 2>/dev/null
-
-pytest: install
-	$(PYTEST) -n $(LANES) --dist worksteal --durations 30 $(TIER) $(ARGS)
 
 # The ranges in pyproject.toml, such as accelerate>=1.11,<2.
 RANGES = $(shell grep -oE '"(accelerate|torch|transformers)>=[^"]+"' pyproject.toml)
@@ -125,14 +135,15 @@ slurm: install
 
 install: $(READY)
 
+# Python compiles the few modules that it imports much sooner than pip compiles all of them.
 $(BASIC): pyproject.toml constraints.txt
 	$(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet --constraint constraints.txt --editable '.[report]'
+	$(BIN)/python -m pip install --quiet --no-compile --constraint constraints.txt --editable '.[report]'
 	touch $(BASIC)
 
 $(READY): pyproject.toml constraints.txt
 	$(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet --constraint constraints.txt --editable '.[test,report]'
+	$(BIN)/python -m pip install --quiet --no-compile --constraint constraints.txt --editable '.[test,report]'
 	touch $(BASIC) $(READY)
 
 clean:

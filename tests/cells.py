@@ -6,11 +6,16 @@ cells CI must keep.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from fnmatch import fnmatchcase
 from typing import Any
 
 import pytest
+
+both_parts = pytest.mark.parametrize(
+    "in_ci", [pytest.param(True, id="ci"), pytest.param(False, id="others", marks=pytest.mark.exhaustive)]
+)
+"""Runs a test that trains many cells in one launch twice: for the cells of CI, and for the others."""
 
 
 @pytest.hookimpl(wrapper=True)
@@ -27,16 +32,6 @@ def pytest_pycollect_makeitem() -> Iterator[None]:
             if not any(fnmatchcase(name, pattern) for pattern in mark.args):
                 cell.add_marker(pytest.mark.exhaustive)
     return made
-
-
-def split_cells(cells: Collection[Any], in_ci: Collection[Any]) -> list[Any]:
-    """Return two parameter values for a test that trains many cells in one launch: CI's, and the others."""
-    if unknown := [cell for cell in in_ci if cell not in cells]:
-        raise ValueError(f"CI should run {unknown}, but the table has only {list(cells)}")
-    return [
-        pytest.param([cell for cell in cells if cell in in_ci], id="ci"),
-        pytest.param([cell for cell in cells if cell not in in_ci], id="others", marks=pytest.mark.exhaustive),
-    ]
 
 
 def list_selected(request: pytest.FixtureRequest, parameter: str) -> list[Any]:

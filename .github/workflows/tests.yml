@@ -30,16 +30,15 @@ jobs:
         run: |
           python -m venv .venv
           .venv/bin/python -m pip install --quiet --constraint constraints.txt uv
-          .venv/bin/uv pip install --quiet --no-cache --compile-bytecode --python .venv/bin/python \
+          .venv/bin/uv pip install --quiet --no-cache --python .venv/bin/python \
               --constraint constraints.txt --torch-backend cpu torch
 
-      # With CI set, a test skipped for lack of a system program would fail the run. test-all installs those.
       - name: Lint, check types and run the quick tests
-        run: env -u CI make test
+        run: make test
 
   test-all:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
         with:

@@ -6,6 +6,7 @@ import inspect
 import math
 import re
 import shutil
+import zipfile
 from functools import cache
 from pkgutil import resolve_name
 
@@ -28,9 +29,8 @@ from tests.scripts.launches import ROOT, begin, summary_of
 from tests.warm import PYTHON
 
 pytestmark = pytest.mark.filterwarnings("ignore:hf_decentral.* moved to:FutureWarning")
-releases = pytest.mark.parametrize(
-    "release", sorted(ROOT.glob("tests/fixtures/released_*")), ids=lambda folder: folder.name
-)
+RELEASES = sorted(ROOT.glob("tests/fixtures/released_*"))
+releases = pytest.mark.parametrize("release", RELEASES, ids=lambda folder: folder.name)
 # Members of exported classes that only the package calls; docs/api.md says so.
 INTERNAL = re.compile(
     r"\.(Gossip\.(__init__|steady|land|leave)|(Prediction|Pending)\.__init__|Transport\.start)$"
@@ -131,6 +131,12 @@ def test_the_api_page_lists_current_names():
     assert all(resolve_name(name) is not None for name in listed)
 
 
+def each_version_of(script):
+    """Return a mark that runs a test for one release of each different text of a script."""
+    by_text = {zipfile.Path(release / "scripts.zip", script).read_bytes(): release for release in RELEASES}
+    return pytest.mark.parametrize("release", by_text.values(), ids=lambda folder: folder.name)
+
+
 def run_copy(release, script, folder, *arguments):
     shutil.unpack_archive(release / "scripts.zip", folder)
     output = folder / "run"
@@ -138,14 +144,14 @@ def run_copy(release, script, folder, *arguments):
     return summary_of(begin(words, output), output)
 
 
-@releases
+@each_version_of("pretrain_gpt2.py")
 @pytest.mark.processes
 def test_a_copy_of_the_pretraining_script_runs(release, tmp_path):
     summary = run_copy(release, "pretrain_gpt2.py", tmp_path, *launches.SMALL, "--save_every=1")
     assert summary["steps"] == 2 and math.isfinite(summary["val_loss"])
 
 
-@releases
+@each_version_of("finetune_translation.py")
 @pytest.mark.processes
 def test_a_copy_of_the_translation_script_runs(release, tmp_path):
     flags = (

@@ -144,6 +144,10 @@ def observe(folder, library, name):
             return str(error), read_warnings()
 
 
-def run_behaviours(root, library, node_size):
-    cases = {f"{library} {name}": (observe, {"library": library, "name": name}) for name in BEHAVIOURS}
+def run_behaviours(root, library, node_size, names=BEHAVIOURS):
+    if {"deleted file", "edited file", "export"}.intersection(
+        names
+    ):  # these change the checkpoint of "resume"
+        names = ["resume", *names]
+    cases = {f"{library} {name}": (observe, {"library": library, "name": name}) for name in names}
     return runs.run_on_nodes(node_size, root, cases)

@@ -11,6 +11,7 @@ import torch
 from transformers import AutoModelForCausalLM, MixtralConfig
 
 from hf_decentral.job.checkpoint.export import export_checkpoint
+from tests.cells import both_parts
 from tests.plugin.backends import stock_job
 from tests.plugin.deepspeed import runs
 from tests.versions import needs_fsdp_on_cpus
@@ -41,6 +42,10 @@ METHODS = {
 }
 GOSSIPING = ["DDP", "FSDP1", "FSDP2 shards", "FSDP2 Mixtral", "ZeRO-3 bf16"]
 PAIRS = [*((name, "exact") for name in JOBS), *((name, "gossip") for name in GOSSIPING)]
+IN_CI = [
+    *((name, "gossip") for name in ("DDP", "FSDP1", "ZeRO-3 bf16")),
+    *((name, "exact") for name in ("FSDP1 flat", "FSDP2", "ZeRO-2")),
+]
 
 
 def run_without_package(root, jobs):
@@ -51,13 +56,13 @@ def run_without_package(root, jobs):
     return json.loads((root / "jobs.out").read_bytes())
 
 
-def run_on_nodes(root, checkpoint_of):
+def run_on_nodes(root, pairs, checkpoint_of):
     cases = {
         f"{name} {method}": (
             stock_job.run,
             {"job": deepcopy(JOBS[name]), "settings": METHODS[method], "checkpoint": checkpoint_of(name)},
         )
-        for name, method in PAIRS
+        for name, method in pairs
     }
     return runs.run_on_nodes(2, root, cases)
 
@@ -73,27 +78,37 @@ def check_master_weights(root):
     assert not torch.equal(weights["lm_head.weight"], weights["lm_head.weight"].bfloat16().float())
 
 
-@pytest.mark.timeout(950)
-def test_a_job_switches_to_two_nodes_and_back(tmp_path, subtests):
-    root, jobs = tmp_path, {name: [job] for name, job in JOBS.items()}
-    runs.write_model(root / "model")
-    runs.write_model(
-        root / "mixtral", MixtralConfig(**runs.SIZES | {"intermediate_size": 24}, num_local_experts=4)
-    )
-    ours = run_on_nodes(root, lambda _: None)
-    for name, method in PAIRS:
-        saved, exported = root / f"{name} {method} on 2" / CHECKPOINT, root / f"{name} {method} export"
-        with subtests.test(f"export {name} {method}"):
-            export_checkpoint(saved, exported)
-            jobs[f"{name} {method}"] = [JOBS[name], str(exported)]
+def prepare_further_stock_jobs(root):
+    """Return stock jobs that resume from checkpoints without an export, or under another library."""
+    jobs = {}
     for name in ("DDP", "FSDP1", "ZeRO-3 bf16"):
         jobs[f"{name} unexported"] = [JOBS[name], str(root / f"{name} gossip on 2" / CHECKPOINT)]
     jobs["as DDP unexported"] = [{}, str(root / "ZeRO-2 exact on 2" / CHECKPOINT)]
     export_checkpoint(root / "FSDP2 exact on 2" / CHECKPOINT, root / "unsharded export", unsharded=True)
     jobs["FSDP2 as DDP"] = [{}, str(root / "unsharded export")]
+    return jobs
+
+
+@pytest.mark.timeout(950)
+@both_parts
+def test_a_job_switches_to_two_nodes_and_back(in_ci, tmp_path, subtests):
+    pairs = [pair for pair in PAIRS if (pair in IN_CI) == in_ci]
+    root, jobs = tmp_path, {name: [JOBS[name]] for name, _ in pairs}
+    runs.write_model(root / "model")
+    runs.write_model(
+        root / "mixtral", MixtralConfig(**runs.SIZES | {"intermediate_size": 24}, num_local_experts=4)
+    )
+    ours = run_on_nodes(root, pairs, lambda _: None)
+    for name, method in pairs:
+        saved, exported = root / f"{name} {method} on 2" / CHECKPOINT, root / f"{name} {method} export"
+        with subtests.test(f"export {name} {method}"):
+            export_checkpoint(saved, exported)
+            jobs[f"{name} {method}"] = [JOBS[name], str(exported)]
+    if in_ci:
+        jobs |= prepare_further_stock_jobs(root)
     stock = run_without_package(root, jobs)
-    switched = run_on_nodes(root, lambda name: str(root / name / CHECKPOINT))
-    for name, method in PAIRS:
+    switched = run_on_nodes(root, pairs, lambda name: str(root / name / CHECKPOINT))
+    for name, method in pairs:
         case = f"{name} {method}"
         tolerance = 1e-2 if method == "gossip" else 1e-3 if "bf16" in name else 1e-5
         with subtests.test(f"from {case} to stock"):
@@ -104,7 +119,8 @@ def test_a_job_switches_to_two_nodes_and_back(tmp_path, subtests):
             continue
         with subtests.test(f"from stock to {case}"):
             assert switched[case][0] == pytest.approx(stock[name], rel=tolerance)
-    assert all("Error" in result for name, result in stock.items() if name.endswith("unexported"))
-    assert "run_hf_decentral_export" in stock["DDP unexported"]
-    assert stock["FSDP2 as DDP"] == pytest.approx(ours["FSDP2 exact"][0], rel=1e-5)
-    check_master_weights(root)
+    if in_ci:
+        assert all("Error" in result for name, result in stock.items() if name.endswith("unexported"))
+        assert "run_hf_decentral_export" in stock["DDP unexported"]
+        assert stock["FSDP2 as DDP"] == pytest.approx(ours["FSDP2 exact"][0], rel=1e-5)
+        check_master_weights(root)
