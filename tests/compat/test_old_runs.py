@@ -12,6 +12,7 @@ from safetensors.torch import load_file
 
 from hf_decentral.job.checkpoint.position import read_position
 from hf_decentral.job.checkpoint.user_files import list_received_files
+from tests.fixtures import write_packed
 from tests.fixtures.write_moved_stream import train_on_stream
 from tests.fixtures.write_runs import count_workers, run_script
 from tests.fixtures.write_states import Net
@@ -35,6 +36,8 @@ STEPS_AFTER_RESUME = {
     "nodes_stream": [[8, 9, 10]],
     "nodes_owners": [[12, 13, 14]],
     "warmup": [[7, 8, 9, 10]],
+    "no_workers": [[8, 9, 10]],
+    "only_model": [[8, 9, 10]],
 }
 ARCHIVES = sorted(
     path
@@ -76,3 +79,12 @@ def test_a_stream_that_has_changed_its_machines_and_batch_resumes_at_its_sample(
     assert read_position(tmp_path / "added/out/checkpoint-3").hosts
     # Two steps of 4 samples and one of 6 have read 14.
     assert run(2, train_on_stream, str(tmp_path), ("first", "added"), 4, 1) == [[14], [15]]
+
+
+def test_residuals_without_their_blocks_of_zeros_are_loaded(tmp_path):
+    shutil.unpack_archive(Path(__file__).parents[1] / "fixtures/released_0.6.0/packed.zip", tmp_path)
+    assert isinstance(torch.load(tmp_path / "checkpoint-3/decentral_owed_0.pt")[0]["hidden.weight"], tuple)
+    states = run(write_packed.PROCESSES, write_packed.train, str(tmp_path), True)
+    for (loaded, _), saved in zip(states, torch.load(tmp_path / "expected.pt"), strict=True):
+        assert saved["residuals"][0]["hidden.weight"].count_nonzero() > 100
+        torch.testing.assert_close(loaded, saved, rtol=0, atol=0)

@@ -38,6 +38,9 @@ def test_a_released_checkpoint_becomes_a_stock_one(archive, tmp_path):
     assert not list(output.glob("decentral*"))
     weights = [tensor for path in output.glob("*.safetensors") for tensor in load_file(path).values()]
     assert weights and all(tensor.isfinite().all() for tensor in weights)
+    assert not any(b"run_hf_decentral_export" in path.read_bytes() for path in output.glob("*.*"))
+    if archive.stem == "only_model":
+        return
     state = read_optimizer(output)
     assert state.keys() == {"state", "param_groups"} and "accum" not in state["param_groups"][0]
     assert all("accum_grad" not in entry for entry in state["state"].values())
