@@ -182,7 +182,7 @@ class BalancedTrainerPatches:
         if step is None:
             return [], None
         if self._is_same_batch and self._started is not None:
-            # At a stream's end they are fewer. One worker then takes no step, and keeps the gradient.
+            # At a stream's end they are fewer. The Trainer then treats them as one worker's last batches.
             number = len(step.batches) // self._started[1].workers
         batches = [
             MicroBatchPlaceholder(dict.fromkeys(self._list_counted_columns(), torch.empty(0)))

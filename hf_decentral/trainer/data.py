@@ -30,7 +30,7 @@ from hf_decentral.sync.replicas.handshake import check_same_on_all_workers
 from hf_decentral.sync.replicas.hyperparameters import describe_training
 from hf_decentral.trainer.compared_arguments import describe_arguments
 from hf_decentral.trainer.interface import PluginTrainer
-from hf_decentral.trainer.upstream import is_overridden
+from hf_decentral.trainer.upstream import TAKES_INCOMPLETE_STEP, is_overridden
 from hf_decentral.utils.combinations import SAME_BATCH
 from hf_decentral.utils.log import warn_once
 
@@ -182,7 +182,7 @@ class EndOfDataSynchronizer:
     def __init__(self, gather: Gather, args: Any) -> None:
         self._gather = gather
         schedule = args.eval_strategy if args.save_strategy == "best" else args.save_strategy
-        self._saves_after_epochs = schedule == "epoch"
+        self._would_save_inside_step = schedule == "epoch" and not TAKES_INCOMPLETE_STEP
         self._exhausted: Any = None
         self._warned = False
         self.trained = False
@@ -190,8 +190,8 @@ class EndOfDataSynchronizer:
     def take_batches(self, iterator: Iterator[Any], num_batches: int) -> list[Any]:
         """Return the batches of one step, or an empty list once any worker has run out. Collective.
 
-        An incomplete last step that all workers share is kept, unless a checkpoint would follow it. The
-        Trainer adds its gradients to the next step's.
+        An incomplete last step that all workers share is kept. The exception is a Trainer that would add its
+        gradients to the next step's, if a checkpoint comes between the two.
 
         Raises:
             DataError: on every worker, if one has too few batches for the run's first step.
@@ -200,8 +200,8 @@ class EndOfDataSynchronizer:
             return []
         batches = list(islice(iterator, num_batches))
         counts = self._gather(len(batches))
-        is_shared = self.trained and min(counts) == max(counts) > 0
-        if min(counts) == num_batches or (is_shared and not self._saves_after_epochs):
+        is_shared = (self.trained or TAKES_INCOMPLETE_STEP) and min(counts) == max(counts) > 0
+        if min(counts) == num_batches or (is_shared and not self._would_save_inside_step):
             self.trained = True
             return batches
         if not self.trained and max(counts) > 0:
@@ -215,7 +215,7 @@ class EndOfDataSynchronizer:
             warn_once(
                 f"An epoch's last step has only {len(batches)} of {num_batches} batches. They are left out, "
                 "since a checkpoint in the middle of a step could not resume exactly. To train on them, as "
-                "the stock Trainer does, set save_strategy=steps."
+                "the stock Trainer does, set save_strategy=steps, or install transformers 5.27.1 or newer."
             )
         if len(batches) > min(counts) and not self._warned:
             self._warned = True

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 import transformers
+from packaging.version import Version
 from transformers import Trainer
 
 from hf_decentral.job.balance.heads import STOCK, is_defined_in
@@ -17,6 +18,8 @@ if TYPE_CHECKING:
 else:
     TrainerMixin = object
 StockTrainer = Trainer  # for modules that load after hf_decentral.run has replaced that name
+# Whether the Trainer steps on the last batches of a stream. Earlier ones carry their gradients over.
+TAKES_INCOMPLETE_STEP = Version(transformers.__version__).release >= (5, 27, 1)
 
 
 def is_overridden(trainer: Trainer, name: str, known: tuple[str, ...] = ()) -> bool:

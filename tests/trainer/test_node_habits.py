@@ -125,12 +125,24 @@ def check_the_state_outlives_the_other_processes_trainers(folder):
         assert_close(read_state(ours.optimizer), expected)
 
 
+def stock_takes_incomplete_step(folder):
+    """Return whether the stock Trainer's second step ends with the first epoch, which has five batches."""
+    return train(folder, gradient_accumulation_steps=3, max_steps=2).state.epoch < 1
+
+
+def check_a_stream_shorter_than_a_step_is_trained_on_where_stock_takes_that_step(folder):
+    options = {"gradient_accumulation_steps": 6, "max_steps": 2}
+    if stock_takes_incomplete_step(folder):
+        assert_close(weights(train(folder, **NODES | options).model), weights(train(folder, **options).model))
+
+
 def check_an_epochs_incomplete_step_is_trained_on(folder):
     for dispatches in (True, False):
         options = {
             "gradient_accumulation_steps": 3,
             "max_steps": 3,
             "accelerator_config": {"dispatch_batches": dispatches},
+            "save_strategy": "epoch" if dispatches and stock_takes_incomplete_step(folder) else "no",
         }
         assert_close(weights(train(folder, **NODES | options).model), weights(train(folder, **options).model))
 
@@ -138,14 +150,18 @@ def check_an_epochs_incomplete_step_is_trained_on(folder):
 def check_a_resume_at_an_incomplete_step_is_exact(folder):
     # The residuals of quantization change in each pass, also in one that no step follows.
     options = {"topology": "allreduce", "averaging": "int4", "hosts": "2,2", "gradient_accumulation_steps": 3}
+    takes_step = stock_takes_incomplete_step(folder)
+    saved = 1 + takes_step  # the first epoch's last step
     for strategy in ("steps", "epoch"):
-        options |= {"save_strategy": strategy, "save_steps": 1, "max_steps": 2}
+        options |= {"save_strategy": strategy, "save_steps": 1, "max_steps": saved + 1}
         with record_warnings() as warnings:
             final = weights(train(f"{folder}/{strategy}", **options).model)
         assert dist.get_rank() or any("only 2 of 3 batches" in text for text in warnings) == (
-            strategy == "epoch"
+            strategy == "epoch" and not takes_step
         )
-        resumed = train(f"{folder}/{strategy}", checkpoint=f"{folder}/{strategy}/checkpoint-1", **options)
+        resumed = train(
+            f"{folder}/{strategy}", checkpoint=f"{folder}/{strategy}/checkpoint-{saved}", **options
+        )
         assert torch.equal(weights(resumed.model), final), strategy
 
 
