@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import statistics
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -13,6 +14,7 @@ from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.sync.gossip import stopping
 from hf_decentral.sync.replicas.parameters import count_ranks_holding_same_shard, get_params, to_local
 from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
+from hf_decentral.utils.log import warn_once
 
 
 class _NetworkTraffic:
@@ -144,7 +146,7 @@ def estimate_consensus_distance(plugin: DecentralizedPlugin) -> float:
 
     The exact value would take an All-Reduce of the whole model. The estimate sends only 2 kB, and does not
     disturb gossip in progress. Its standard error is under 5 % if the workers' differences are spread over
-    many parameters.
+    many parameters. The first result that is not finite gives a warning.
     """
     if not plugin.handler.measures_distance:
         return float("nan")
@@ -166,4 +168,11 @@ def estimate_consensus_distance(plugin: DecentralizedPlugin) -> float:
             )
     sketches = torch.cat(transport.gather(sketch.cpu()))  # one message, where two means take many round trips
     squared = float((sketches - sketches.mean(0)).square().sum(1).mean())
-    return float(sum(transport.gather_in_shard_group(squared)) ** 0.5)
+    distance = float(sum(transport.gather_in_shard_group(squared)) ** 0.5)
+    if not math.isfinite(distance):  # the Trainer's log hides a loss that is not finite
+        warn_once(
+            "The consensus distance is not finite: a worker's weights are NaN or infinite, and training will "
+            "not recover. Stop the run, and resume an earlier checkpoint with a lower learning rate. If this "
+            "is the first log line, check the loaded model; ZeRO-3 on CPUs needs DeepSpeed 0.19.8 or newer."
+        )
+    return distance
