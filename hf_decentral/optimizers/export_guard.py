@@ -1,8 +1,8 @@
 """Stop a job without this package that resumes from a checkpoint which it would misread.
 
-AdamW takes AccumAdam's moments without a word, and then makes steps that are too long. So the schedule's file
-names a function of this module. ``torch.load`` refuses that unless the package is in use, and its error shows
-the name.
+AdamW takes AccumAdam's moments without a word, and then makes steps that are too long. So the files of
+the random states name a function of this module. ``torch.load`` refuses that unless the package is in use,
+and its error shows the name. Checkpoints of 0.6.0 have this guard in ``scheduler.pt``.
 """
 
 from __future__ import annotations
@@ -35,8 +35,12 @@ def save_guarded(state: Any, path: Path) -> None:
 
 def is_placeholder(path: Path) -> bool:
     """Return whether an optimizer's file only serves to stop a stock job, which would resume without one."""
-    is_small = path.is_file() and path.stat().st_size < _PLACEHOLDER_BYTES
-    return is_small and __name__.encode() in path.read_bytes()
+    return path.is_file() and path.stat().st_size < _PLACEHOLDER_BYTES and is_guarded(path)
+
+
+def is_guarded(path: Path) -> bool:
+    """Return whether :func:`save_guarded` wrote a small file."""
+    return __name__.encode() in path.read_bytes()
 
 
 def allow_guarded_files() -> None:

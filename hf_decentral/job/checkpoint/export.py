@@ -14,6 +14,7 @@ from tempfile import TemporaryDirectory
 import numpy as np
 import torch
 from torch import Tensor
+from torch.utils._pytree import tree_any, tree_map_only
 
 from hf_decentral.errors import CheckpointError, out_of_range_error
 from hf_decentral.job.checkpoint import edits, fsdp_format, mean_state, replicas, sharded_export, workers
@@ -26,8 +27,9 @@ from hf_decentral.job.checkpoint.lagging_model import (
     read_exact_weights,
     read_weights_file,
 )
+from hf_decentral.job.checkpoint.random_states import remove_guards
 from hf_decentral.job.checkpoint.sharded_export import ADAPTER_FILE, PEFT_PREFIX, get_peft_name
-from hf_decentral.job.checkpoint.shards import place_shards, read_state
+from hf_decentral.job.checkpoint.shards import SavedShard, place_shards, read_state
 from hf_decentral.job.checkpoint.snapshot import State
 from hf_decentral.job.checkpoint.state import drop_tied_duplicates, get_weights_filename, save_weights
 from hf_decentral.job.checkpoint.switch import Method, Switch
@@ -70,6 +72,7 @@ def export_checkpoint(
         with TemporaryDirectory(prefix=".export-", dir=output.parent) as temporary:
             staged = Path(temporary, "checkpoint")
             _copy_stock_files(folder, staged, model_only)
+            remove_guards(folder, staged)
             notes = _write_model(folder, staged)
             if not model_only:
                 optimizers, note = _write_training_state(folder, staged, max_grad_norm)
@@ -226,7 +229,7 @@ def _write_training_state(folder: Path, staged: Path, max_grad_norm: float | Non
     torch.save(plain[0], staged / "optimizer.pt")
     if "scheduler" in state:
         torch.save(state["scheduler"], staged / "scheduler.pt")
-    elif (folder / "scheduler.pt").is_file():  # without the guard against stock jobs
+    elif (folder / "scheduler.pt").is_file():  # without the guard that 0.6.0 put there
         torch.save(torch.load(folder / "scheduler.pt", weights_only=True), staged / "scheduler.pt")
     return optimizers, note
 
@@ -245,7 +248,9 @@ def _read_training_state(folder: Path, scratch: Path) -> tuple[State, str]:
     state = next((state for state in states if "optimizers" in state), {})
     if any(FLAT_STATE_KEY in saved for saved in state.get("optimizers", ())):
         return state, "Its optimizer starts with new moments, since the saved ones fit only ZeRO's buffers."
-    if state and manifest["topology"] == Method().topology and len(files[min(files)]) == 1:
+    # A node of one process has shards too.
+    is_full = not tree_any(lambda x: isinstance(x, SavedShard), state.get("optimizers"))
+    if state and manifest["topology"] == Method().topology and is_full and len(files[min(files)]) == 1:
         return state, f"{one}."
     if not workers.has_differing_replicas(manifest):
         files = dict(list(files.items())[:1])
@@ -256,13 +261,15 @@ def _read_training_state(folder: Path, scratch: Path) -> tuple[State, str]:
         note = note if workers.has_differing_replicas(manifest) else f"{one}."
         return state | {"optimizers": mean}, note
     whose = ", which is one worker's." if workers.has_differing_replicas(manifest) else "."
-    if state and (len(files[min(files)]) == 1 or layout.NODE_RANKS in manifest):
+    if state and ((is_full and len(files[min(files)]) == 1) or layout.NODE_RANKS in manifest):
         return state, one + whose
     if (folder / "optimizer.pt").is_file():
         return {"optimizers": [read_state(folder / "optimizer.pt", mmap=True)]}, one + whose
     if state:  # of a sharded worker, whose kind of state has no mean
         by_rank = (read_state(path, mmap=True)["optimizers"] for path in files[min(files)])
         joined = place_shards([], *([opt | {STATE_KEY: {}} for opt in opts] for opts in by_rank))
+        # The parameters of one of ZeRO's buffers share a step count, which each would then advance.
+        joined = tree_map_only(Tensor, lambda x: x if x.dim() else x.clone(), joined)
         return state | {"optimizers": joined}, one + whose
     if optimizers := sharded_export.read_library_optimizers(folder, scratch):
         return {"optimizers": optimizers}, one + whose

@@ -13,6 +13,7 @@ from pathlib import Path
 from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.job.checkpoint.file_sums import list_files
 from hf_decentral.job.checkpoint.folder import JIT_MARKER, OWN_PREFIX, REPLACED_SUFFIX, parse_file_rank
+from hf_decentral.job.checkpoint.random_states import UNNUMBERED
 from hf_decentral.job.checkpoint.user_files import MISSING_NOTE, RECEIVED_NOTE, read_note
 
 
@@ -21,7 +22,9 @@ def list_shared_files(folder: Path) -> set[str]:
     with suppress(OSError):  # the script may be moving it
         names = list_files(folder)
         others = (
-            n for n in names if not n.startswith((OWN_PREFIX, JIT_MARKER)) and parse_file_rank(n) is None
+            n
+            for n in names
+            if not n.startswith((OWN_PREFIX, JIT_MARKER, UNNUMBERED)) and parse_file_rank(n) is None
         )
         return {name for name in others if not name.endswith(REPLACED_SUFFIX)}
     return set()

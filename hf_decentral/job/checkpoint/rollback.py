@@ -14,6 +14,7 @@ from hf_decentral.job.checkpoint.directory import CheckpointDir
 from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.job.checkpoint.folder import RESCUED, is_checkpoint_complete, read_manifest
 from hf_decentral.job.checkpoint.position import hash_hostname, read_position
+from hf_decentral.job.checkpoint.random_states import was_saved_by_one_process
 
 
 class _Save(NamedTuple):
@@ -35,7 +36,7 @@ class _Save(NamedTuple):
             hosts=position.hosts,
             is_complete=is_checkpoint_complete(folder),
             is_rescued=RESCUED in manifest,
-            is_of_one_process=manifest.get("processes") == 1 or (folder / "rng_state.pth").exists(),
+            is_of_one_process=was_saved_by_one_process(folder),
         )
 
     def was_written_on(self, host: str, kept: Sequence[_Save]) -> bool:

@@ -19,6 +19,8 @@ from hf_decentral.optimizers.export_guard import is_placeholder
 from hf_decentral.utils.combinations import EDITED_FILES, FALLS_BACK
 from hf_decentral.utils.log import warn_once
 
+EXACT_ADVICE = "For checkpoints that resume exactly, leave out --save_only_model."
+
 
 class Source(Enum):
     """Where the training state comes from."""
@@ -27,6 +29,7 @@ class Source(Enum):
     WORKER_STATES = auto()
     WORKER_WEIGHTS = auto()  # without the optimizer and the schedule, whose stock files were deleted
     RESCUED_SHARDS = auto()
+    MODEL_AND_SCHEDULE = auto()  # of --save_only_model
 
 
 def choose_source(
@@ -44,10 +47,14 @@ def choose_source(
     if has_rescued_shards(folder):
         return Source.RESCUED_SHARDS
     if not _prefers_worker_files(plugin, folder, is_stock):
-        if manifest and not any(name.startswith(("optimizer", "scheduler")) for name in manifest["files"]):
+        is_model_only = bool(manifest) and not any(name.startswith("optimizer") for name in manifest["files"])
+        if all(gather(is_model_only and (folder / "scheduler.pt").is_file())):
+            warn_once(f"{folder} holds only weights and the schedule, so the moments restart. {EXACT_ADVICE}")
+            return Source.MODEL_AND_SCHEDULE
+        if is_model_only and "scheduler.pt" not in manifest["files"]:
             warn_once(
                 f"{folder} holds only weights, so the moments and the learning rate's schedule restart. "
-                "For checkpoints that resume exactly, leave out --save_only_model."
+                + EXACT_ADVICE
             )
         elif workers.has_differing_replicas(manifest) and SURVIVOR not in manifest and not is_stock:
             warn_once(f"{folder} holds no workers' states: all resume from its stock files.")

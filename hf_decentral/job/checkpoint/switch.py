@@ -12,6 +12,7 @@ from accelerate.optimizer import AcceleratedOptimizer
 from torch.optim import Adam, Optimizer
 
 from hf_decentral.job.checkpoint.folder import list_ranks_by_worker, read_manifest
+from hf_decentral.job.checkpoint.random_states import was_saved_by_one_process
 from hf_decentral.job.checkpoint.snapshot import State
 from hf_decentral.job.checkpoint.workers import CheckpointablePlugin
 from hf_decentral.job.config.strategy import ALLREDUCE, SyncStrategy
@@ -33,7 +34,7 @@ class Method(NamedTuple):
     def read(cls, folder: Path) -> Method:
         """Return the method of the run that saved a checkpoint."""
         manifest = read_manifest(folder)
-        was_alone = (folder / "rng_state.pth").is_file()  # several workers number these files
+        was_alone = was_saved_by_one_process(folder)
         return cls(manifest.get("topology", ALLREDUCE), len(list_ranks_by_worker(manifest)) or int(was_alone))
 
     @property

@@ -25,10 +25,12 @@ from transformers.trainer_callback import ExportableState, TrainerControl
 
 from hf_decentral.job.checkpoint.model_saves import allow_save_pretrained_on_any_rank, suspend_model_saver
 from hf_decentral.job.checkpoint.position import ScriptPosition
+from hf_decentral.job.checkpoint.random_states import NUMBERED, UNNUMBERED, guard_random_state
 from hf_decentral.sync.gossip.registry import find_gossip_handle
 from hf_decentral.sync.replicas.parameters import to_local
 from hf_decentral.sync.transport import interception
 from hf_decentral.trainer.checkpoints import unsaved_parameters
+from hf_decentral.trainer.checkpoints.training_state import would_mislead_stock_job
 from hf_decentral.trainer.checkpoints.writer import TrainerCheckpoints
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.upstream import StockTrainer
@@ -49,7 +51,7 @@ class StepProgress:
     def __init__(self, trainer: PluginTrainer, control: TrainerControl, position: ScriptPosition) -> None:
         self.due, self.position = [flag for flag in DUE_FLAGS if getattr(control, flag)], position
         self._state, self._logged = copy.copy(trainer.state), len(trainer.state.log_history)
-        self._random_state = _get_random_state(trainer.args.device)
+        self._trainer, self._random_state = trainer, _get_random_state(trainer.args.device)
         exported = {"TrainerControl": [position.add_to(control.state())]}
         for callback in trainer.callback_handler.callbacks:
             if isinstance(callback, ExportableState):
@@ -61,8 +63,13 @@ class StepProgress:
         """Write the Trainer's state, and this worker's random state as that of ``ranks``."""
         self._state.log_history = self._state.log_history[: self._logged]
         self._state.save_to_json(str(folder / TRAINER_STATE_NAME))
+        needs_guard = would_mislead_stock_job(self._trainer)
         for rank in ranks:
-            torch.save(self._random_state, folder / f"rng_state_{rank}.pth")
+            torch.save(self._random_state, path := folder / NUMBERED.format(rank))
+            if needs_guard:
+                guard_random_state(path, UNNUMBERED)
+        if needs_guard and 0 not in ranks:
+            guard_random_state(folder / UNNUMBERED, NUMBERED.format(0))
 
 
 def _get_random_state(device: torch.device) -> dict[str, Any]:

@@ -222,6 +222,9 @@ class CheckpointLoader:
                 saving.load_worker_states(plugin, folder, trainer.lr_scheduler)
             elif self.source is Source.WORKER_WEIGHTS:
                 saving.load_worker_weights(plugin, folder)
+            elif self.source is Source.MODEL_AND_SCHEDULE:
+                saving.load_schedule(folder, trainer.optimizer, trainer.lr_scheduler)
+                saving.load_residuals(plugin, folder)  # for the format that auto chose
             else:
                 with self._keep_chosen_stream(folder):
                     self._load_common_optimizer(original, folder)

@@ -33,12 +33,13 @@ from hf_decentral.job.checkpoint.folder import (
     was_written_by_hf_decentral,
 )
 from hf_decentral.job.checkpoint.position import read_state_entry
+from hf_decentral.job.checkpoint.random_states import WORLD_SIZE_FILE
 from hf_decentral.job.checkpoint.rescue import RESUME_VARIABLE
 from hf_decentral.job.checkpoint.rollback import find_deleted_checkpoints
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.sync.handlers.base import describe_workers
 from hf_decentral.sync.replicas.machines import get_machine, name_ranks
-from hf_decentral.trainer.checkpoints.saving import RESUME_LATEST, WORLD_SIZE_FILE
+from hf_decentral.trainer.checkpoints.saving import RESUME_LATEST
 from hf_decentral.utils.combinations import SAME_BATCH
 from hf_decentral.utils.log import print_status, warn_once
 

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from transformers.trainer import OPTIMIZER_NAME
+from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME
 from transformers.trainer_utils import sort_checkpoints
 
 from hf_decentral.errors import CheckpointError
@@ -51,13 +51,12 @@ from hf_decentral.job.config.strategy import ALLREDUCE
 from hf_decentral.optimizers import ACCUMADAM_NAMES
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.sync.replicas.parameters import get_full_shape
+from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.shard_reads import read_local_state
 
 logger = logging.getLogger(__name__)
 # Values of resume_from_checkpoint that ask for the latest checkpoint; scripts pass the flag's text.
 RESUME_LATEST = (True, "True", "true", "auto")
-# In a stock checkpoint on several disks, none of which shows how many processes saved it.
-WORLD_SIZE_FILE = "decentral_processes.txt"
 
 
 def collect_worker_state(
@@ -230,6 +229,19 @@ def load_worker_weights(plugin: DecentralizedPlugin, folder: Path) -> None:
     run_on_all_ranks(plugin.handler.gather, load, checkpoint.describe_partly_loaded_checkpoint(folder))
     for handle in plugin.handles:
         handle.average_parameters()
+
+
+def load_schedule(folder: Path, optimizer: Any, scheduler: Any) -> None:
+    """Continue the saved schedule with a new optimizer, unless the run now has another kind of schedule."""
+    state, groups = torch.load(folder / SCHEDULER_NAME, "cpu", weights_only=True), optimizer.param_groups
+    if scheduler.state_dict().keys() - state.keys() or len(state.get("_last_lr", groups)) != len(groups):
+        warn_once(f"{folder} has the schedule of another scheduler or optimizer, so that restarts too.")
+        return
+    scheduler.load_state_dict(state)
+    # The next step's learning rate is in the optimizer's state. DeepSpeed's schedulers compute it again.
+    rates = state.get("_last_lr") or getattr(getattr(scheduler, "scheduler", None), "get_lr", list)()
+    for group, rate in zip(groups, rates, strict=False):
+        group["lr"] = rate
 
 
 def must_keep_adam(folder: Path, optim: str) -> bool:

@@ -22,6 +22,7 @@ from hf_decentral.job.checkpoint.edits import FSDP_OPTIMIZER
 from hf_decentral.job.checkpoint.folder import CheckpointWriter
 from hf_decentral.job.checkpoint.shards import write_state
 from hf_decentral.job.checkpoint.snapshot import State
+from hf_decentral.job.checkpoint.source import EXACT_ADVICE
 from hf_decentral.optimizers import get_window
 from hf_decentral.optimizers.export_guard import save_guarded
 from hf_decentral.sync.gossip.averaging import is_stream
@@ -29,10 +30,19 @@ from hf_decentral.sync.gossip.registry import STATE_KEY
 from hf_decentral.trainer.checkpoints import saving
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.upstream import is_overridden
+from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.method_wrappers import Method
 
 _KNOWN = ("trl.",)  # whose overrides only add files
 _METHODS = "_save_optimizer_and_scheduler", "save_model", "_save", "_load_from_checkpoint", "_load_best_model"
+
+
+def would_mislead_stock_job(trainer: PluginTrainer) -> bool:
+    """Return whether a job without this package would misread the state that is being saved."""
+    plugin, groups = trainer.plugin, getattr(trainer.optimizer, "param_groups", ())
+    has_windows = any("horizon" in group and get_window(group) > 1 for group in groups)
+    has_more_progress = is_stream(plugin.averaging) and saving.saves_workers(trainer.args)
+    return has_windows or has_more_progress or plugin.stock_files.has_foreign_names(trainer.model)
 
 
 class TrainingStateFiles:
@@ -67,8 +77,6 @@ class TrainingStateFiles:
                 for optimizer in (handle.optimizer for handle in trainer.plugin.handles if shrinks):
                     stack.enter_context(optimizer.register_state_dict_post_hook(self._drop_local_state))
                 original(str(folder))
-            if self._would_mislead_stock_job():
-                self._write_schedule(folder)
 
     def _replace_library_files(self, writer: CheckpointWriter, folder: Path) -> None:
         args, files = self._trainer.args, self._files
@@ -84,16 +92,7 @@ class TrainingStateFiles:
 
     def _write_schedule(self, folder: Path) -> None:
         if self._trainer.args.should_save:
-            save = save_guarded if self._would_mislead_stock_job() else torch.save
-            save(self._trainer.lr_scheduler.state_dict(), folder / SCHEDULER_NAME)
-
-    def _would_mislead_stock_job(self) -> bool:
-        trainer = self._trainer
-        has_windows = any(
-            "horizon" in group and get_window(group) > 1 for group in trainer.optimizer.param_groups
-        )
-        has_more_progress = is_stream(trainer.plugin.averaging) and saving.saves_workers(trainer.args)
-        return has_windows or has_more_progress or self._files.has_foreign_names(trainer.model)
+            torch.save(self._trainer.lr_scheduler.state_dict(), folder / SCHEDULER_NAME)
 
     def write_local_files(self, writer: CheckpointWriter, local_tensors: Sequence[torch.Tensor]) -> None:
         """Add this process's state, once the model has its local weights back. Collective in the node."""
@@ -104,6 +103,16 @@ class TrainingStateFiles:
                 self._write_unsharded_optimizer(writer)
             if has_workers:
                 self._write_worker_state(writer, local_tensors)
+            elif self._trainer.args.save_only_model:
+                self._keep_schedule(writer)
+
+    def _keep_schedule(self, writer: CheckpointWriter) -> None:
+        """Write the schedule where the workers' files would hold it, and say what the checkpoints lack."""
+        keeps_schedule = self._files.needs_worker_files(writer.disks > 1)
+        if keeps_schedule and writer.is_writer:
+            torch.save(self._trainer.lr_scheduler.state_dict(), writer.path / SCHEDULER_NAME)
+        lost = "moments" if keeps_schedule else "moments and the schedule"
+        warn_once(f"Checkpoints lack the optimizer's {lost}, so a resume restarts these. {EXACT_ADVICE}")
 
     def _write_worker_state(self, writer: CheckpointWriter, local_tensors: Sequence[torch.Tensor]) -> None:
         trainer, plugin = self._trainer, self._trainer.plugin

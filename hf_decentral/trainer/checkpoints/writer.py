@@ -27,10 +27,16 @@ from hf_decentral.job.checkpoint.model_saves import (
     suspend_model_saver,
 )
 from hf_decentral.job.checkpoint.position import ScriptPosition
+from hf_decentral.job.checkpoint.random_states import (
+    NUMBERED,
+    UNNUMBERED,
+    WORLD_SIZE_FILE,
+    guard_random_state,
+)
 from hf_decentral.sync.replicas.machines import get_machine
 from hf_decentral.trainer.checkpoints import saving
 from hf_decentral.trainer.checkpoints.disk_space import check_disk_space
-from hf_decentral.trainer.checkpoints.training_state import TrainingStateFiles
+from hf_decentral.trainer.checkpoints.training_state import TrainingStateFiles, would_mislead_stock_job
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.upstream import is_overridden
 from hf_decentral.utils.log import warn_once
@@ -293,6 +299,11 @@ class TrainerCheckpoints:
     def _gather_outcome(
         self, writer: CheckpointWriter, gather: disks.Gather, before: set[Path]
     ) -> SaveOutcome:
+        """Return what the save has done on any disk, and give each disk rank 0's guard. Collective."""
+        path, guard = writer.path / NUMBERED.format(0), b""
+        if self._trainer.args.process_index == 0 and self.has_several_disks and self._needs_guard():
+            with suppress(OSError):  # the script has moved or skipped it
+                guard = path.read_bytes()
         is_renamed = not before.issuperset(writer.target.parent.glob(f"{TRAINER_PREFIX}*"))
         local = SaveOutcome(
             has_files=is_renamed or writer.has_shared_files(),
@@ -300,7 +311,11 @@ class TrainerCheckpoints:
             has_called_stock=self._has_called_stock,
             is_moved=not self.is_stock and not writer.path.is_dir(),
         )
-        return SaveOutcome(*map(any, zip(*gather(local), strict=True)))
+        outcomes, guards = zip(*gather((local, guard)), strict=True)
+        if guards[0] and writer.is_writer and writer.path.is_dir() and not path.exists():
+            with self.defer_errors():
+                path.write_bytes(guards[0])
+        return SaveOutcome(*map(any, zip(*outcomes, strict=True)))
 
     def _raise_on_all_ranks(self, writer: CheckpointWriter, errors: list[Exception]) -> None:
         def raise_first() -> None:
@@ -453,7 +468,20 @@ class TrainerCheckpoints:
         with self.defer_errors():
             original(folder)
             if args.should_save and self.has_several_disks and self.is_stock:
-                Path(folder, saving.WORLD_SIZE_FILE).write_text(f"{args.world_size}\n", encoding="utf-8")
+                Path(folder, WORLD_SIZE_FILE).write_text(f"{args.world_size}\n", encoding="utf-8")
+            if self._needs_guard() and args.world_size == 1:
+                guard_random_state(Path(folder, UNNUMBERED), NUMBERED.format(0))
+            elif self._needs_guard():
+                path = Path(folder, NUMBERED.format(args.process_index))
+                guard_random_state(path, UNNUMBERED if self.is_writer else None)
+
+    def _needs_guard(self) -> bool:
+        """Return whether this save has stock files from which a stock job must not resume."""
+        trainer = self._trainer
+        lacks_files = trainer.args.save_only_model or replicas.must_save_without_averaging(
+            trainer.plugin.handler
+        )
+        return not lacks_files and would_mislead_stock_job(trainer)
 
     @contextmanager
     def defer_errors(self) -> Iterator[None]:
