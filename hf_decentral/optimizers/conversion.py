@@ -16,7 +16,7 @@ from torch.utils._pytree import tree_map_only
 
 from hf_decentral.errors import CheckpointError
 from hf_decentral.optimizers import ACCUM_WARMUP, STEP_SCALE, get_window
-from hf_decentral.sync.allreduce.look_ahead import OFFSET
+from hf_decentral.sync.allreduce.look_ahead import OFFSET_KEYS
 from hf_decentral.utils.log import warn_once
 
 State = dict[str, Any]
@@ -56,7 +56,7 @@ def _get_group_at(group: Mapping[str, Any], step: int) -> Mapping[str, Any]:
 
 def has_moments(entry: Mapping[str, Any], group: Mapping[str, Any]) -> bool:
     """Return whether a parameter's state has the form of Adam's or AccumAdam's."""
-    return "betas" in group and entry.keys() - {_WINDOW_MEAN, OFFSET} == _ADAM_STATE
+    return "betas" in group and entry.keys() - {_WINDOW_MEAN, *OFFSET_KEYS} == _ADAM_STATE
 
 
 def is_convertible(state: State) -> bool:

@@ -30,7 +30,12 @@ from hf_decentral.trainer.checkpoints.loading import CheckpointLoader
 from hf_decentral.trainer.checkpoints.resumed_step import ResumedStep
 from hf_decentral.trainer.checkpoints.stopping import TrainerStops
 from hf_decentral.trainer.checkpoints.writer import TrainerCheckpoints
-from hf_decentral.trainer.consensus import WeightAverager, WorkerMetrics
+from hf_decentral.trainer.consensus import (
+    MODEL_SAVE,
+    WeightAverager,
+    WorkerMetrics,
+    keep_zero_ahead_if_unread,
+)
 from hf_decentral.trainer.console import hide_from_console, silence_if_relayed
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.residuals import QuantizationResidualCache
@@ -120,6 +125,8 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
             (lambda: None) if find_zero_groups() else prepare_update,
         )
         install_wrappers(self, self._evaluate_consensus, self._save_consensus, self._set_optimizer_eval_mode)
+        if self.plugin.handler.reduces_gradients:
+            install_wrappers(self, self._look_ahead_for_pass)
         if has_mean:  # an override must see it, wherever it is called
             install_wrappers(self, self._save_on_all_workers)
 
@@ -266,6 +273,8 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         data.compare_data_between_machines(self)
         losses.warn_if_loss_scaled_by_world_size(cast(PluginTrainer, self))
         self._residuals.restore(self.plugin.handler, self.model)
+        if find_zero_groups():
+            keep_zero_ahead_if_unread(self)
         self._worker_metrics.reset(self.plugin)
         self._decentral_checkpoints.prepare_saves()
         return prepared
@@ -336,8 +345,14 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
 
     @wraps_method(TrainerLayer.AVERAGED_WEIGHTS, "save_model")
     def _save_consensus(self, save: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        with self._use_averaged_weights("save_model()"):
+        with self._use_averaged_weights(MODEL_SAVE):
             return save(*args, **kwargs)
+
+    @wraps_method(TrainerLayer.AVERAGED_WEIGHTS, "training_step")
+    def _look_ahead_for_pass(self, train: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Move the weights ahead here, since ``compute_loss`` may bypass the model's ``forward``."""
+        self.plugin.handler.move_weights(self.model, ahead=True)
+        return train(*args, **kwargs)
 
     @wraps_method(TrainerLayer.OPTIMIZER_MODE, "evaluate", "predict")
     def _set_optimizer_eval_mode(self, evaluate: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

@@ -165,6 +165,7 @@ def test_there_is_one_answer_and_it_tops_the_table(typed, tmp_path: Path, second
     assert "start with" not in out and out.count("--topology allreduce") == 1
 
 
+@pytest.mark.slow
 def test_a_large_model_is_sharded_and_one_machine_averages_inside_too(typed, tmp_path: Path):
     job = "--params 7B --hosts 2 --workers-per-host 8 --link 10gbit --step-seconds 4 --accumulation 4"
     job += f" --steps 3000 --fine-tuning --force --write {tmp_path / 'job.yaml'}"
@@ -279,7 +280,7 @@ def test_auto_stands_for_its_formats_and_the_choice_is_named(typed):
     asked = "--hosts", "2", "--link", "100mbit", "--topology", "allreduce", "--averaging", "auto,subbit"
     code, out, _ = typed(*SLOW, *asked)
     assert code == 0 and "allreduce+subbit" in out
-    assert "would take split under Adam or AdamW, and otherwise int4" in out
+    assert "would take split under Adam or AdamW with usual betas, and otherwise int4" in out
 
 
 def test_from_a_calibrated_cluster(typed, file):

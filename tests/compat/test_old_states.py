@@ -41,7 +41,7 @@ def test_weights_optimizer_state_and_residuals_are_loaded(archive, tmp_path):
             del loaded["residuals"][0][f":format after {CASES[name][1]['averaging']}"]
         torch.testing.assert_close(loaded, saved, rtol=0, atol=0)
         if "adafactor" in name:  # a new run would not look ahead
-            assert all(own["look_ahead_offset"].any() for own in later["optimizer"].values())
+            assert all(own["look_ahead_pending"].any() for own in later["optimizer"].values())
         # The next step depends on the quantizer, so only its size is checked; the learning rate is 0.01.
         for before, after in zip(loaded["weights"], later["weights"], strict=True):
             assert 0 < (after - before).abs().max() < 0.05

@@ -16,7 +16,7 @@ from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments, Q
 from hf_decentral.plugin.report.format_bits import FormatBits
 from hf_decentral.sync.allreduce.buckets import get_trainable_shapes
 from hf_decentral.sync.allreduce.choice import RunConditions, are_known_optimizers
-from hf_decentral.sync.allreduce.look_ahead import OFFSET
+from hf_decentral.sync.allreduce.look_ahead import PENDING
 from hf_decentral.sync.allreduce.mean import HostMean
 from hf_decentral.sync.allreduce.reduction import SimulatedAllReduce
 from hf_decentral.sync.chooser.ranking import choose_format
@@ -152,7 +152,7 @@ def train_in_eight_bits(rank, folder):
         args = DecentralizedTrainingArguments(**runs.settings(f"{folder}/{name}", **how))
         trainer = DecentralizedTrainer(model, args, train_dataset=runs.Rows())
         trainer.train(resume_from_checkpoint=resume)
-        return join_trained(model), {OFFSET in state for state in trainer.optimizer.state.values()}
+        return join_trained(model), {PENDING in state for state in trainer.optimizer.state.values()}
 
     whole, looks_ahead = train(make_model(), "whole")
     resumed, _ = train(make_model(), "resumed", f"{folder}/whole/checkpoint-2")
@@ -208,20 +208,22 @@ def choose_and_resume(rank, folder):
         assert "to the same loss with" in printed and "smaller --averaging" not in printed
     resumed, _ = train(f"{folder}/resumed", FAST, f"{folder}/whole/checkpoint-6", hosts="1,1")
     assert torch.equal(join_trained(resumed.model), join_trained(whole.model))
-    assert all(state[OFFSET].any() for state in whole.optimizer.state.values())  # as if it were named
+    assert all(state[PENDING].any() for state in whole.optimizer.state.values())  # as if it were named
     chosen = []
     for rate, changed in (
         (SLOW, {"optim": "adamw_bnb_8bit"}),
         (SLOW, {"optim": "adafactor"}),
         (SLOW, {"variant": "modules_to_save"}),
         (FAST, {}),
+        (SLOW, {"adam_beta1": 0.5}),
     ):
         trainer, printed = train(folder, rate, hosts="1,1", max_steps=5, **changed)
         chosen += trainer.plugin.handler.state.chosen_formats
-        looks_ahead = any(OFFSET in state for state in trainer.optimizer.state.values())
+        looks_ahead = any(PENDING in state for state in trainer.optimizer.state.values())
         assert looks_ahead == (chosen[-1] in ("subbit", "split"))
         assert rank or ("until it has chosen" in printed) == (chosen[-1] == "subbit")
     assert chosen[:3] == ["subbit", "int4", "split"] and chosen[3] in ("plain", "bf16", "int8", "int4")
+    assert chosen[4] == "int4"
     _, printed = train(folder, SLOW, variant="adalora", hosts="1,1", max_steps=6)
     assert rank or ("Its kind has no known cost, so this assumes" in printed and "loss takes" not in printed)
 

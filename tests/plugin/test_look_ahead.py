@@ -18,7 +18,7 @@ from hf_decentral.errors import MismatchError, SettingsError
 from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.script_patches.flags import DecentralFlagExtractor
 from hf_decentral.script_patches.patches import ScriptPatches
-from hf_decentral.sync.allreduce.look_ahead import OFFSET, LookAhead
+from hf_decentral.sync.allreduce.look_ahead import OFFSET, PENDING, LookAhead
 from tests.plugin import loops
 from tests.processes import run
 from tests.trainer import runs
@@ -38,12 +38,13 @@ def test_0_is_a_value_in_every_source():
 
 
 def measure_share(model, optimizer, step):
-    """Return by how much the weights lead after ``step()``, as a share of the iterate's move in it."""
+    """Return how far ahead the gradient after ``step()`` is taken, as a share of the iterate's move in it."""
     p = next(p for p in model.parameters() if p.requires_grad)
     before = p.detach() - optimizer.state.get(p, {}).get(OFFSET, 0)
     step()
-    offset = optimizer.state.get(p, {}).get(OFFSET, torch.zeros(()))
-    return round(float(offset.norm() / (p.detach() - offset - before).norm()), 2)
+    state = optimizer.state.get(p, {})
+    offset = state.get(OFFSET, state.get(PENDING, torch.zeros(())))
+    return round(float(offset.norm() / (p.detach() - state.get(OFFSET, 0) - before).norm()), 2)
 
 
 def measure_loop(**settings):
@@ -129,6 +130,8 @@ def check_second_training(folder):
             LookAhead(trainer.optimizer, 0.5)
         trainer.train()
         trainer.train()
+        for p, state in trainer.optimizer.state.items() if share else ():
+            p.data += state[PENDING]  # the script's own hooks leave the weights ahead
         results.append(runs.weights(trainer.model))
     assert torch.equal(*results)
 
@@ -144,7 +147,7 @@ def check_lora_in_bf16(folder):
     before = trainer.evaluate()["eval_loss"]
     trainer.train()
     assert trainer.evaluate()["eval_loss"] < before and all(torch.equal(*pair) for pair in frozen.items())
-    offsets = [own[OFFSET] for own in trainer.optimizer.state.values()]
+    offsets = [own[PENDING] for own in trainer.optimizer.state.values()]
     assert len(offsets) == 2 and all(offset.dtype == torch.bfloat16 and offset.any() for offset in offsets)
     return runs.weights(model)
 

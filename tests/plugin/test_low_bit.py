@@ -96,7 +96,7 @@ def trained_twice(rank, folder, sharded):
         trainer = make(f"{folder}/{len(results)}", save_steps=2, max_steps=3, **how)
         trainer.train(resume_from_checkpoint=checkpoint)
         assert uses_low_bits(trainer.plugin)
-        assert all("look_ahead_offset" in own for own in trainer.optimizer.state.values())
+        assert all("look_ahead_pending" in own for own in trainer.optimizer.state.values())
         results.append(weights(trainer.model))
     return results
 

@@ -72,6 +72,7 @@ def get_recommended_seconds(planned):
     return row.loss_adjusted_step_seconds
 
 
+@pytest.mark.ci_cells("0", "1", "6")
 @pytest.mark.parametrize("seed", range(10))
 def test_plan_run_and_report_agree(seed):
     flags, running = draw_job(seed)
@@ -92,6 +93,7 @@ def test_plan_run_and_report_agree(seed):
     assert get_recommended_seconds(slower) < 1.15 * get_recommended_seconds(planned)
 
 
+@pytest.mark.ci_cells("10")
 @pytest.mark.parametrize("seed", range(10, 14))
 def test_a_slightly_slower_link_never_makes_the_choice_much_worse(seed):
     _, job = draw_job(seed)
@@ -145,6 +147,7 @@ def test_one_bit_is_advised_without_overlap_and_only_where_it_looks_ahead():
     [row] = [row for row in plan(job, topologies=["allreduce"]).rows if row.codec == "int1"]
     assert row.wire_seconds == pytest.approx(8 * row.sent_bytes / (15 * NUMEL), rel=0.1)
     assert not recommend_gossip(replace(job, looks_ahead=False)).why.endswith(("int1", "int2"))
+    assert not recommend_gossip(replace(job, has_proven_betas=False)).why.endswith(("int1", "int2", "split"))
 
 
 @pytest.mark.parametrize(

@@ -1,14 +1,19 @@
-"""``split`` in Accelerate loops that discard gradients, overflow, roll back, or run a pass on one worker."""
+"""``split`` in Accelerate loops: unusual steps and optimizers, the weights between steps, and the report."""
 
-from contextlib import contextmanager
+import io
+from contextlib import contextmanager, nullcontext, redirect_stderr
+from functools import partial
 from unittest.mock import patch
 
 import pytest
 import torch
 from accelerate import Accelerator
 from torch import nn
+from torch.optim import SGD, AdamW
+from torch.optim.lr_scheduler import OneCycleLR
 
 from hf_decentral import DecentralizedPlugin
+from hf_decentral.sync.allreduce.look_ahead import OFFSET, LookAhead
 from hf_decentral.sync.handlers.state import RunState
 from tests.plugin.deepspeed import runs
 
@@ -16,13 +21,14 @@ pytestmark = pytest.mark.processes
 
 
 class Loop:
-    def __init__(self, averaging):
+    def __init__(self, averaging, make_optimizer=AdamW, **settings):
         runs.start_again(stage=0)
         self.accelerator = Accelerator(cpu=True)
-        self.plugin = DecentralizedPlugin(topology="allreduce", averaging=averaging).attach(self.accelerator)
+        self.plugin = DecentralizedPlugin(topology="allreduce", averaging=averaging, **settings)
+        self.plugin.attach(self.accelerator)
         torch.manual_seed(0)
         model = nn.Linear(256, 256)
-        self.model, self.optimizer = self.accelerator.prepare(model, torch.optim.AdamW(model.parameters()))
+        self.model, self.optimizer = self.accelerator.prepare(model, make_optimizer(model.parameters()))
 
     def compute_loss(self, step):
         seed = torch.Generator().manual_seed(2 * step + runs.get_node())
@@ -39,9 +45,9 @@ class Loop:
 
 
 @contextmanager
-def open_loop(averaging="auto"):
+def open_loop(averaging="auto", *args, **settings):
     with patch.object(RunState, "get_link_rate", lambda _: 1e3):
-        yield Loop(averaging)
+        yield Loop(averaging, *args, **settings)
 
 
 def discard(folder, averaging, first, every=1):
@@ -81,7 +87,143 @@ def run_pass_on_one_worker(folder):
         return reducer._mean.averaging, reducer._pipeline._pending
 
 
+def make_two_groups(params):
+    weight, bias = params
+    return AdamW([{"params": [weight]}, {"params": [bias], "betas": (0.5, 0.999)}])
+
+
+def make_one_cycle(params, **limits):
+    optimizer = AdamW(params)
+    OneCycleLR(optimizer, 1e-3, total_steps=1000, **limits)
+    return optimizer
+
+
+WITHOUT_MOMENTUM = partial(AdamW, betas=(0.0, 0.999))
+OPTIMIZERS = {
+    "beta1 0": (WITHOUT_MOMENTUM, "int4"),
+    "beta2 0.5": (partial(AdamW, betas=(0.9, 0.5)), "int4"),
+    "beta2 0.95": (partial(AdamW, betas=(0.9, 0.95)), "split"),
+    "two groups": (make_two_groups, "int4"),
+    "SGD": (partial(SGD, momentum=0.9), "int4"),
+    "one cycle": (make_one_cycle, "split"),
+    "a wide cycle": (partial(make_one_cycle, base_momentum=0.5), "int4"),
+}
+
+
+def choose(folder, name, averaging="auto"):
+    with open_loop(averaging, OPTIMIZERS[name][0]) as loop, runs.record_warnings() as read_warnings:
+        weight = loop.train(range(7))
+        return loop.plugin.handler.state.chosen_formats, weight, read_warnings()
+
+
+def lower_beta1(folder, averaging):
+    """Return the formats and warnings of a run whose beta1 falls, and of one that resumes from there."""
+    outcomes = []
+    for resumes in (False, True):
+        with open_loop(averaging) as loop, runs.record_warnings() as read_warnings:
+            loop.accelerator.load_state(folder) if resumes else loop.train(range(6))
+            assert not read_warnings().count("proven")
+            for step in range(6, 9):
+                loop.optimizer.param_groups[0]["betas"] = 3 / step, 0.999
+                if step == 6 and not resumes:
+                    loop.accelerator.save_state(folder)
+                weight = loop.train([step])
+            outcomes.append((loop.plugin.handler.state.chosen_formats, read_warnings(), weight))
+    return outcomes
+
+
+def follow_definition(folder):
+    """Return a float64 model's weights after some steps, by a run and by the look-ahead's definition."""
+
+    def make(params):
+        params = list(params)
+        for p in params:
+            p.data = p.data.double()
+        return AdamW(
+            [{"params": params[:1], "betas": (0.7, 0.999)}, {"params": params[1:], "betas": (0.0, 0.999)}]
+        )
+
+    with open_loop("split", make) as loop:
+        model, shares = loop.model.module, (0.5, 0.0)
+        iterate = [nn.Parameter(p.detach().clone()) for p in model.parameters()]
+        optimizer, offsets = make(iterate), [0.0, 0.0]
+        for _ in range(4):
+            loop.optimizer.zero_grad()
+            loop.accelerator.backward(loop.model(torch.ones(4, 256).double()).square().mean())
+            for x, offset, p in zip(iterate, offsets, model.parameters(), strict=True):
+                runs.assert_close(p, x + offset, 1e-12)
+                x.grad = p.grad
+            before = [x.detach().clone() for x in iterate]
+            optimizer.step()
+            loop.optimizer.step()
+            offsets = [share * (x - old) for share, x, old in zip(shares, iterate, before, strict=True)]
+        return [[p.detach() for p in params] for params in (model.parameters(), iterate)]
+
+
+def use_weights_between_steps(folder):
+    """Return the weights of loops that all train alike. The first holds the point ahead all the time."""
+
+    def swap_in_other_weights(loop):
+        weight = loop.model.module.weight
+        kept = weight.detach().clone()
+        weight.data.zero_()
+        with torch.no_grad():
+            assert torch.equal(loop.model.eval()(torch.ones(256)), loop.model.module.bias)
+        weight.data.copy_(kept)
+        loop.model.train()
+
+    def evaluate_with_gradients(loop):
+        before = loop.train([])
+        loop.model.eval()(torch.ones(256))
+        assert torch.equal(loop.train([]), before)
+        loop.model.train()
+
+    def move_back_on_one_worker(loop):
+        loop.compute_loss(0)
+        if runs.get_node():
+            loop.plugin.handler.move_weights(loop.model, ahead=False)
+
+    def stay_in_eval_mode(loop):
+        loop.model.eval()
+
+    with open_loop("split") as loop:
+        LookAhead(loop.optimizer, 1.0)
+        weights = [loop.train(range(3)) - loop.optimizer.state[loop.model.module.weight][OFFSET]]
+    for use in (swap_in_other_weights, evaluate_with_gradients, move_back_on_one_worker, stay_in_eval_mode):
+        with open_loop("split") as loop:
+            loop.model.train(use is not stay_in_eval_mode)
+            for step in range(3):
+                weight = loop.train([step])
+                use(loop)
+            weights.append(weight)
+    return weights
+
+
+def report_passes(folder, averaging, accumulates):
+    """Return the report's metrics and text for steps of four backward passes."""
+    with open_loop(averaging) as loop, redirect_stderr(io.StringIO()) as output:
+        for step in range(3):
+            for k in range(4):
+                with loop.accelerator.no_sync(loop.model) if accumulates and k < 3 else nullcontext():
+                    loop.accelerator.backward(loop.compute_loss(4 * step + k))
+            loop.optimizer.step()
+            loop.optimizer.zero_grad()
+        metrics = loop.plugin.report.finish()
+        loop.accelerator.wait_for_everyone()
+        return metrics, output.getvalue()
+
+
 CASES = {
+    **{name: (choose, {"name": name}) for name in OPTIMIZERS},
+    "beta1 0 in int4": (choose, {"name": "beta1 0", "averaging": "int4"}),
+    "SGD in split": (choose, {"name": "SGD", "averaging": "split"}),
+    **{f"falling {name}": (lower_beta1, {"averaging": name}) for name in ("auto", "split")},
+    **{function.__name__: (function, {}) for function in (follow_definition, use_weights_between_steps)},
+    **{
+        f"passes {name} {accumulates}": (report_passes, {"averaging": name, "accumulates": accumulates})
+        for name in ("split", "plain")
+        for accumulates in (False, True)
+    },
     "from the start": (discard, {"averaging": "auto", "first": 0}),
     "later": (discard, {"averaging": "auto", "first": 7}),
     "now and then": (discard, {"averaging": "auto", "first": 7, "every": 5}),
@@ -115,3 +257,46 @@ def test_a_rollback_after_a_forward_pass_is_exact(results):
 
 def test_under_auto_one_workers_forward_pass_sends_nothing(results):
     assert results["run_pass_on_one_worker"] == [("split", [])] * 2
+
+
+@pytest.mark.parametrize("name", OPTIMIZERS)
+def test_auto_takes_it_only_for_proven_optimizers_and_betas(results, name):
+    for chosen, _, warnings in results[name]:
+        assert chosen == [OPTIMIZERS[name][1]] and "proven" not in warnings
+
+
+def test_without_momentum_auto_trains_as_int4_does(results):
+    runs.assert_close(results["beta1 0"][0][1], results["beta1 0 in int4"][0][1])
+
+
+def test_auto_leaves_it_when_beta1_falls_also_after_a_resume(results):
+    whole, resumed = results["falling auto"][0]
+    for chosen, warnings, _ in (whole, resumed):
+        assert chosen == ["int4"] and "AdamW with betas (0.5, 0.999). auto continues in int4" in warnings
+    runs.assert_close(resumed[2], whole[2])
+
+
+def test_named_with_an_unproven_optimizer_it_trains_and_warns_once(results):
+    for _, warnings, _ in results["falling split"][0]:
+        assert warnings.count("proven") == 1 and "(0.5, 0.999). Compare it with that in int4" in warnings
+    assert results["SGD in split"][0][2].count("not for SGD.") == 1
+
+
+def test_each_group_looks_ahead_by_its_beta1_and_steps_end_at_the_iterate(results):
+    runs.assert_close(*results["follow_definition"][0], 1e-12)
+
+
+def test_what_a_loop_does_between_steps_does_not_change_its_training(results):
+    for ahead, *others in results["use_weights_between_steps"]:
+        runs.assert_close(others[0], ahead, 1e-9)  # tiny weights are rounded by their offsets
+        runs.assert_close(others[1:], others[:1] * 3)
+
+
+@pytest.mark.parametrize("averaging", ["split", "plain"])
+def test_the_report_counts_every_averaged_pass(results, averaging):
+    (several, advice), (one, no_advice) = (results[f"passes {averaging} {x}"][0] for x in (False, True))
+    assert one["sync_ddp_bytes_per_step"] == 4 * 256 * 257
+    assert several["sync_ddp_bytes_per_step"] == 4 * one["sync_ddp_bytes_per_step"]
+    assert several["sync_bytes_per_step"] == pytest.approx(4 * one["sync_bytes_per_step"], rel=0.05)
+    assert "4 times, so run its passes inside accelerator.accumulate(model)" in advice
+    assert "more gradient accumulation" not in advice and "accumulate(" not in no_advice

@@ -151,8 +151,8 @@ class Settings:
         parse=parse_batch_balance_setting,
     )
     look_ahead: float | None = option(
-        "The fraction of a step by which the weights lead the optimizer under All-Reduce. Default: 0.5 for "
-        "Adam and AdamW below 4 bits, 1 in `split`, and otherwise 0.",
+        "The fraction of a step by which training passes lead the optimizer under All-Reduce. Default: 0.5 "
+        "for Adam and AdamW below 4 bits, 1 in `split`, less if beta1 is below 0.8, and otherwise 0.",
         parse=parse_share,
     )
     balance_loss: str | None = option(

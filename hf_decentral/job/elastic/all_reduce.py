@@ -97,6 +97,8 @@ class ElasticAllReduce(ElasticHandler):
     def begin_step(self, step: int) -> None:
         """Admit hosts that wait to join, and reset the record of losses and gradients for a new step."""
         super().begin_step(step)
+        for model in () if self.state.has_trainer else self.models:  # a Trainer does so after its callbacks
+            self.move_weights(model, ahead=True)
         self._reduced = self._queued = False
         self._step, self._losses = step, []
         self._wants_check |= replicas.is_replica_check_due(step)

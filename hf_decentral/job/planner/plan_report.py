@@ -241,7 +241,7 @@ def _describe_auto_choice(plan: PlannerResult) -> list[str]:
     if plan.auto_choice is None:
         return []
     chosen, usual = plan.auto_choice
-    condition = "" if chosen == usual else f" under Adam or AdamW, and otherwise {usual}"
+    condition = "" if chosen == usual else f" under Adam or AdamW with usual betas, and otherwise {usual}"
     return [f"--averaging auto, the default of launch, would take {chosen}{condition}"]
 
 

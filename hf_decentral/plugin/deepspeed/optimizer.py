@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import ChainMap
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from itertools import count
 from typing import Any, cast
 
@@ -78,6 +79,11 @@ class ZeroOptimizer(Optimizer):
             self._slices.publish()
             self._engine.skipped_steps += 1
             self._zero.overflow = False  # or only this node's schedule would wait
+
+    def edit_master_weights(self) -> AbstractContextManager[None]:
+        """Return a context whose changes to the master weights reach the model. Collective in the node."""
+        self._slices.refresh()
+        return self._slices.publish_on_exit()
 
     # ---- checkpoints ----
 

@@ -9,6 +9,7 @@ from statistics import fmean
 from hf_decentral.plugin.report import stock
 from hf_decentral.plugin.report.fastest import NOTICEABLE, WORTHWHILE, Baselines
 from hf_decentral.plugin.report.gain import (
+    advise_on_averaged_passes,
     advise_on_full_link,
     advise_on_late_stream,
     describe_doubt,
@@ -305,6 +306,8 @@ def _advise(summary: RunSummary, times: JobTimes, waits: list[tuple[float, str]]
     cause = explain_small_gain(times, waits)
     if not cause and summary.stream and times.speedup / summary.step_ratio < WORTHWHILE:
         cause = summary.stream.explain_further_steps()
+    local = summary.totals[0][0]
+    cause = advise_on_averaged_passes(cause, local.averaged_passes / max(1, local.steps - 1))
     return "; ".join(filter(None, (cause, leaving_out)))
 
 

@@ -107,6 +107,17 @@ def explain_small_gain(times: JobTimes, waits: list[tuple[float, str]]) -> str:
     return f"{name} took {times.spent[part] / sum(times.spent.values()):.0%} of the time; {advice}"
 
 
+def advise_on_averaged_passes(advice: str, passes: float) -> str:
+    """Return other advice if a step averages several backward passes: more of them would only send more."""
+    if round(passes) < 2:
+        return advice
+    cure = (
+        f"each step averages its gradients {round(passes)} times, so run its passes inside "
+        "accelerator.accumulate(model), or all but the last inside no_sync()"
+    )
+    return cure if "gradient accumulation" in advice else "; ".join(filter(None, (advice, cure)))
+
+
 def advise_on_late_stream(is_automatic: bool) -> str:
     """Return the advice for a streamed run whose steps wait for fragments."""
     cure = _ACCUMULATE if is_automatic else "let --topology auto choose the stream, without --averaging"

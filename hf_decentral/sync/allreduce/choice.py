@@ -47,12 +47,13 @@ class RunConditions(NamedTuple):
     Attributes:
         link_rate: the bits per second between hosts; 0 to have them measured.
         is_balanced: whether rows move from slower to faster workers.
-        has_known_optimizer: whether the step ratios of adapters were measured with the run's optimizer.
+        has_known_optimizer: whether the step ratios of adapters hold for the run's optimizer and betas.
         can_use_idle_link: whether the start of each step is reported to ``HostMean.send_residuals``.
         step_costs: this worker's recent steps as multiples of an average one, by their tokens; latest first.
         planned_steps: the run's length, or 0 if it is unknown.
-        has_adam: whether all optimizers are Adam or AdamW, with which ``split`` was measured.
+        has_adam: whether all optimizers are Adam or AdamW, with betas with which ``split`` was measured.
         suits_split: whether the script's steps allow that format; see split_guard.py.
+        optimizer: its name for messages, with any betas that were not measured; empty if it is unknown.
     """
 
     link_rate: float = 0.0
@@ -63,6 +64,13 @@ class RunConditions(NamedTuple):
     planned_steps: int = 0
     has_adam: bool = False
     suits_split: bool = False
+    optimizer: str = ""
+
+    def describe_unproven(self, subject: str, is_adapter: bool) -> str:
+        """Return a sentence if the loss below 4 bits is not proven for the optimizer; else nothing."""
+        if not self.optimizer or self.has_adam or (is_adapter and self.has_known_optimizer):
+            return ""
+        return f"The loss {subject} is proven only for {formats.PROVEN_OPTIMIZERS}, not for {self.optimizer}."
 
 
 @dataclass
@@ -121,7 +129,8 @@ class FormatChooser:
         suggests = chosen == formats.AUTO_CHOICES[-1] and not may_go_lower
         smaller = self._predict(timed, self._list_smaller(chosen), bandwidth) if suggests else {}
         savings = _describe_savings(seconds[chosen], smaller)
-        announce(_describe_choice(averaging, chosen, seconds, bandwidth) + savings)
+        unproven = self.conditions.describe_unproven("below 4 bits", bool(self.rank)) if savings else ""
+        announce(f"{_describe_choice(averaging, chosen, seconds, bandwidth)}{savings} {unproven}".rstrip())
         return chosen
 
     def _describe_low_bit_choice(

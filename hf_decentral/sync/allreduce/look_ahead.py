@@ -1,8 +1,9 @@
 """Keep the weights a fraction of a step ahead of the optimizer, which offsets the lag of one-bit gradients.
 
 Error feedback delivers a part of each gradient about a step late. So with ``x`` the optimizer's own iterate,
-the model holds ``x + share * (x - x_before)``, and the next gradient is taken there. That point is also the
-one that is evaluated and saved; the weights equal ``x`` only inside ``optimizer.step()``.
+the next gradient is taken at ``x + share * (x - x_before)``. A run moves the weights there when a training
+pass begins, so evaluations and saves between two steps see ``x``. If nothing reports the passes, as with a
+script's own ``LookAhead``, each step ends at the point ahead.
 
 The offset from ``x`` is kept in ``optimizer.state``, so that checkpoints and joining hosts get it with the
 moments. This module is loaded with a run's first optimizer.
@@ -13,6 +14,7 @@ from __future__ import annotations
 import os
 import weakref
 from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, nullcontext
 from functools import cache, partial
 from types import FrameType
 from typing import Any, Protocol
@@ -28,11 +30,13 @@ from hf_decentral.errors import out_of_range_error
 from hf_decentral.sync.allreduce.offsets import extrapolate, subtract_offsets
 from hf_decentral.sync.codecs.gradients import formats
 from hf_decentral.sync.replicas.parameters import (
+    find_fsdp_modules,
     find_trained_models,
     get_full_shape,
     get_params,
     get_script_optimizer,
     is_dtensor,
+    reshard_fsdp_modules,
     to_local,
 )
 from hf_decentral.sync.replicas.steps import (
@@ -46,6 +50,9 @@ from hf_decentral.utils.log import print_status, warn_once
 
 OFFSET = "look_ahead_offset"
 """The key in ``optimizer.state[p]`` of the weights minus the optimizer's iterate."""
+PENDING = "look_ahead_pending"
+"""The key of the same offset while the weights are the iterate, until the next training pass adds it."""
+OFFSET_KEYS = OFFSET, PENDING
 
 _ATTACHED = "_look_ahead"  # the attribute of an optimizer that holds its LookAhead
 _Call = tuple[tuple[Any, ...], dict[str, Any]]
@@ -69,6 +76,10 @@ class LookAhead:
         SettingsError: ``share`` is not between 0 and 1.
     """
 
+    _fits_beta1 = False
+    _sees_passes = False  # whether move_weights() is called before them
+    _returns = False  # whether a step then ends at the iterate
+
     def __init__(
         self, optimizer: Optimizer, share: float, is_active: Callable[[Optimizer], bool] = lambda _: True
     ) -> None:
@@ -83,6 +94,7 @@ class LookAhead:
         self._buffers: dict[Tensor, Tensor] = {}  # during a step, each parameter's value before it
         self._taken: Tensor | None = None
         self._resets, self._is_dummy_step = _MomentumResets(), False
+        self._dummy_keys: list[str] = []
         before = optimizer.register_step_pre_hook(self._undo_look_ahead_before_step)
         after = optimizer.register_step_post_hook(self._apply_look_ahead_after_step)
         # Innermost, so that the user's hooks read and write the weights that the model keeps.
@@ -112,10 +124,13 @@ class LookAhead:
             return None
         self._frame, self._buffers = None, {}  # left over if the last step raised
         if not self._is_active(optimizer):
+            if self._sees_passes and self._cleaner.is_due:
+                _shift_weights(optimizer, _list_params_with(optimizer, OFFSET), ahead=False)
             self._cleaner.drop_offsets(optimizer)
             return None
         self._is_dummy_step = not optimizer.state and is_dummy_step()
-        if self._is_dummy_step and not can_load_state_entry(OFFSET):
+        self._dummy_keys = [key for key in OFFSET_KEYS if self._is_dummy_step and can_load_state_entry(key)]
+        if self._is_dummy_step and not self._dummy_keys:
             return None
         self._cleaner.is_due = True
         self._frame = frame
@@ -125,17 +140,22 @@ class LookAhead:
             warn_once(f"look_ahead is not used with {type(optimizer).__name__}: {reason}.")
             return None
         if not self._is_dummy_step:
-            _print_look_ahead_notice(self._share)
+            _print_look_ahead_notice(
+                self._share, any(self._fit_share(g) < self._share for g in optimizer.param_groups)
+            )
             _warn_if_step_unknown(optimizer)
         call = None if closure is None else _evaluate_closure(closure, args, kwargs)
         self._resets.apply_to_offsets(optimizer)
-        stepped = dict.fromkeys(get_params(optimizer))  # a tied weight may be listed twice
-        self._buffers = {p: _pop_look_ahead_offset(optimizer, p) for p in stepped if p.grad is not None}
-        self._zero_offsets_at_zero_lr(optimizer)
+        stepped = dict.fromkeys(p for p in get_params(optimizer) if p.grad is not None)  # tied ones once
+        if [optimizer.state[p].pop(PENDING) for p in stepped if PENDING in optimizer.state.get(p, ())]:
+            self._sees_passes = False  # the script has bypassed the prepared model's forward()
+        self._buffers = {p: _pop_look_ahead_offset(optimizer, p) for p in stepped}
+        if not self._sees_passes:
+            self._zero_offsets_at_zero_lr(optimizer)
         # A fused optimizer learns of an overflow on the device, and the host must not wait for that.
         found_inf = getattr(optimizer, "found_inf", None)
         self._taken = to_local(found_inf).reshape(()) == 0 if isinstance(found_inf, Tensor) else None
-        for params, buffers in self._group_by_device_and_dtype():
+        for params, buffers in _group_by_device_and_dtype(self._buffers):
             subtract_offsets(params, buffers, self._taken)
         return call
 
@@ -143,15 +163,34 @@ class LookAhead:
     def _apply_look_ahead_after_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         if find_optimizer_step_frame() is not self._frame:
             return
-        for params, buffers in self._group_by_device_and_dtype():
-            extrapolate(params, buffers, self._taken, self._share)
+        returns = self._sees_passes and self._returns and not self._is_dummy_step
+        adds = not returns or self._taken is not None
+        for share, buffers_by_param in self._group_by_share(optimizer).items():
+            for params, buffers in _group_by_device_and_dtype(buffers_by_param):
+                extrapolate(params, buffers, self._taken, share, adds)
         for p, offset in self._buffers.items():
-            optimizer.state[p][OFFSET] = offset
-            if self._is_dummy_step:
-                to_local(offset).fill_(-0.0)  # marks it as not loaded, and does no harm if it stays
+            if self._is_dummy_step:  # -0 marks it as not loaded, and does no harm if it stays
+                optimizer.state[p].update({key: offset.zero_().neg() for key in self._dummy_keys})
+            else:
+                optimizer.state[p][OFFSET if adds else PENDING] = offset
+        if returns:  # those without a gradient too
+            ahead = [p for p in get_params(optimizer) if OFFSET in optimizer.state.get(p, ())]
+            _shift_weights(optimizer, ahead, ahead=False)
         self._resets.record(optimizer)
         self._frame, self._buffers = None, {}
         _stepping.discard(self)
+
+    def _fit_share(self, group: dict[str, Any]) -> float:
+        if not self._fits_beta1 or "betas" not in group:
+            return self._share
+        return formats.fit_look_ahead(self._share, float(group["betas"][0]))
+
+    def _group_by_share(self, optimizer: Optimizer) -> dict[float, dict[Tensor, Tensor]]:
+        groups: dict[float, dict[Tensor, Tensor]] = {}
+        for group in optimizer.param_groups:
+            stepped = {p: self._buffers[p] for p in group["params"] if p in self._buffers}
+            groups.setdefault(self._fit_share(group), {}).update(stepped)
+        return groups
 
     def _zero_offsets_at_zero_lr(self, optimizer: Optimizer) -> None:
         """Make the weights the iterate in groups whose learning rate is 0, so that they do not move."""
@@ -165,27 +204,18 @@ class LookAhead:
     def _finish_loading(self, optimizer: Optimizer) -> None:
         """Drop a dummy step's offsets if the checkpoint had none, since offsets turn the default on."""
         self._resets.record(optimizer)
-        if self._is_dummy_step:
-            states = _list_states_with_offsets(optimizer)
-            offsets = (to_local(state[OFFSET]).real for state in states)
+        for key in self._dummy_keys:
+            states = [optimizer.state[p] for p in _list_params_with(optimizer, key)]
+            offsets = (to_local(state[key]).real for state in states)
             if all(not offset.any() and offset.signbit().all() for offset in offsets):
                 for state in states:
-                    del state[OFFSET]
+                    del state[key]
 
     def _is_outer_optimizer_step(self, frame: FrameType, optimizer: Optimizer) -> bool:
         """Return whether a step on the same parameters runs inside this one's, as ``super().step()`` does."""
         if self._frame is None or not is_called_from(frame, self._frame):
             return False
         return not self._buffers or any(p in self._buffers for p in get_params(optimizer))
-
-    def _group_by_device_and_dtype(self) -> list[tuple[list[Tensor], list[Tensor]]]:
-        """Return this process's parameters and buffers by device and dtype, as foreach kernels need them."""
-        groups: dict[object, tuple[list[Tensor], list[Tensor]]] = {}
-        for p, buffer in self._buffers.items():
-            params, buffers = groups.setdefault((p.device, p.dtype), ([], []))
-            params.append(to_local(p.detach()))
-            buffers.append(to_local(buffer))
-        return list(groups.values())
 
 
 class _RunLookAhead(LookAhead):
@@ -214,7 +244,8 @@ class _MomentumResets:
         """Zero the offsets wherever the script has zeroed the momentum since the last step."""
         for p, held, version in self._seen:
             if (momentum := held()) is not None and momentum._version != version:
-                offset = optimizer.state.get(p, {}).get(OFFSET)
+                state = optimizer.state.get(p, {})
+                offset = state.get(OFFSET, state.get(PENDING))
                 if offset is not None and offset.shape == momentum.shape:
                     offset.mul_(momentum.ne(0).to(offset.device))
 
@@ -232,7 +263,8 @@ class _OffsetCleaner:
         if self.is_due and not is_dummy_step():
             self.is_due = False
             for state in _list_states_with_offsets(optimizer):
-                del state[OFFSET]
+                state.pop(OFFSET, None)
+                state.pop(PENDING, None)
 
     @_disable_dynamo
     def __call__(self, optimizer: Optimizer, *_: Any) -> None:
@@ -247,6 +279,8 @@ class _SyncHandlerProtocol(Protocol):
     models: list[nn.Module]
     reduces_gradients: bool
     state: Any
+    stays_ahead: bool
+    while_moving_weights: Callable[[], AbstractContextManager[object]]
 
     def keeps_replicas_equal(self, optimizer: Optimizer) -> bool: ...
 
@@ -311,7 +345,58 @@ def attach_look_ahead(optimizer: Optimizer, step_fraction: float, handler: _Sync
             active = alive.keeps_replicas_equal(optimizer) and (given or is_default(optimizer, alive))
         return active
 
-    return _RunLookAhead(optimizer, step_fraction, is_active)
+    look_ahead = _RunLookAhead(optimizer, step_fraction, is_active)
+    look_ahead._fits_beta1 = not given
+    return look_ahead
+
+
+def can_move_weights(optimizer: Optimizer) -> bool:
+    """Return whether a run looks ahead with this optimizer, and may move its weights between two steps."""
+    is_run = isinstance(vars(_unwrap_optimizer(optimizer)).get(_ATTACHED), _RunLookAhead)
+    return is_run and not hasattr(optimizer, "consolidate_state_dict")  # that one knows only its own shard
+
+
+@_disable_dynamo
+def move_weights(optimizer: Optimizer, model: nn.Module, ahead: bool, handler: _SyncHandlerProtocol) -> None:
+    """Move the weights ahead or back to the iterate, if the optimizer trains ``model``.
+
+    Neither direction changes the training. Under ZeRO, a move is collective inside the node.
+    """
+    if not can_move_weights(optimizer):  # the script has attached its own since
+        return
+    inner = _unwrap_optimizer(optimizer)
+    look_ahead, params = vars(inner)[_ATTACHED], _list_params_with(inner, PENDING if ahead else OFFSET)
+    if params and handler.config.mesh is not None:
+        reshard_fsdp_modules(find_fsdp_modules(model))  # an evaluation leaves some gathered
+    if not (params or ahead) or not find_trained_models(optimizer, [model]):
+        return
+    if ahead:
+        look_ahead._sees_passes, look_ahead._returns = True, not handler.stays_ahead
+    if params:
+        with handler.while_moving_weights(), getattr(optimizer, "edit_master_weights", nullcontext)():
+            look_ahead._resets.apply_to_offsets(inner)
+            _shift_weights(inner, params, ahead)
+
+
+def _shift_weights(optimizer: Optimizer, params: list[Tensor], ahead: bool) -> None:
+    """Add or subtract these parameters' offsets, and note that in their keys."""
+    old, new = (PENDING, OFFSET) if ahead else (OFFSET, PENDING)
+    offsets = {p: _pop_look_ahead_offset(optimizer, p, old) for p in dict.fromkeys(params)}
+    for weights, values in _group_by_device_and_dtype(offsets):
+        # Through .data, since the script may have used a weight before the model's forward().
+        torch._foreach_add_([weight.data for weight in weights], values, alpha=1 if ahead else -1)
+    for p, offset in offsets.items():
+        optimizer.state[p][new] = offset
+
+
+def _group_by_device_and_dtype(by_param: dict[Tensor, Tensor]) -> list[tuple[list[Tensor], list[Tensor]]]:
+    """Return this process's parameters and buffers by device and dtype, as foreach kernels need them."""
+    groups: dict[object, tuple[list[Tensor], list[Tensor]]] = {}
+    for p, buffer in by_param.items():
+        params, buffers = groups.setdefault((p.device, p.dtype), ([], []))
+        params.append(to_local(p.detach()))
+        buffers.append(to_local(buffer))
+    return list(groups.values())
 
 
 def _trains_adapter(optimizer: Optimizer, models: Iterable[nn.Module]) -> bool:
@@ -359,7 +444,16 @@ def _is_measured_adam(optimizer: Optimizer) -> bool:
 def _list_states_with_offsets(optimizer: Optimizer) -> list[dict[str, Tensor]]:
     # On a DDP node, values() would fetch the other processes' moments.
     list_states = getattr(optimizer.state, "list_held_values", optimizer.state.values)
-    return [state for state in list_states() if isinstance(state, dict) and OFFSET in state]
+    return [
+        state for state in list_states() if isinstance(state, dict) and (OFFSET in state or PENDING in state)
+    ]
+
+
+def _list_params_with(optimizer: Optimizer, key: str) -> list[Tensor]:
+    if not any(key in state for state in _list_states_with_offsets(optimizer)):
+        return []
+    # Not from the groups, which ZeRO-3 leaves empty between two steps.
+    return [p for p, state in optimizer.state.items() if isinstance(state, dict) and key in state]
 
 
 def zero_look_ahead_offsets(optimizers: list[Optimizer], params: list[Tensor]) -> bool:
@@ -368,7 +462,7 @@ def zero_look_ahead_offsets(optimizers: list[Optimizer], params: list[Tensor]) -
     Replicas whose weights were made equal would otherwise diverge again in the next step.
     """
     states = (held.state.get(p, {}) for held in map(_unwrap_optimizer, optimizers) for p in params)
-    return bool([to_local(state[OFFSET]).zero_() for state in states if OFFSET in state])
+    return bool([to_local(state[key]).zero_() for state in states for key in OFFSET_KEYS if key in state])
 
 
 def _unwrap_optimizer(optimizer: Any) -> Optimizer:
@@ -395,9 +489,12 @@ def _is_stepping_in_no_sync(optimizer: Optimizer, models: list[nn.Module]) -> bo
 
 
 @cache
-def _print_look_ahead_notice(step_fraction: float) -> None:
+def _print_look_ahead_notice(step_fraction: float, is_reduced: bool) -> None:
     if os.environ.get("RANK", "0") == "0":
-        print_status(f"hf-decentral: the weights are kept {step_fraction:g} of a step ahead (look_ahead).")
+        exception = ", or less with a low beta1" * is_reduced
+        print_status(
+            f"hf-decentral: gradients are taken {step_fraction:g} of a step ahead{exception} (look_ahead)."
+        )
 
 
 def _warn_if_step_unknown(optimizer: Optimizer) -> None:
@@ -428,9 +525,9 @@ def _evaluate_closure(closure: Callable[[], Any], args: tuple[Any, ...], kwargs:
     return (args[0], lambda: loss, *args[2:]), kwargs
 
 
-def _pop_look_ahead_offset(optimizer: Optimizer, p: Tensor) -> Tensor:
+def _pop_look_ahead_offset(optimizer: Optimizer, p: Tensor, key: str = OFFSET) -> Tensor:
     """Take a parameter's offset out of the state, since optimizers initialize a state only if it is empty."""
-    offset: Tensor | None = optimizer.state.get(p, {}).pop(OFFSET, None)
+    offset: Tensor | None = optimizer.state.get(p, {}).pop(key, None)
     if offset is None or offset.shape != p.shape or is_dtensor(offset) != is_dtensor(p):
         return torch.zeros_like(p.detach())
     return offset if (offset.device, offset.dtype) == (p.device, p.dtype) else offset.to(p.device, p.dtype)

@@ -43,6 +43,7 @@ from hf_decentral.utils.log import warn_once
 
 MIN_ELEMENTS_TO_COMPILE = 1 << 25  # gradient elements per process; with fewer, compiling does not pay off
 _WITHOUT_RESIDUALS = "bf16"
+_CHOICES_BELOW_4_BITS = formats.SPLIT, *formats.ADAPTER_CHOICES
 _COPY_ELEMENTS = 1 << 20  # elements of a kept residual that are brought to the device at a time
 # Checkpoint keys: before the configured format, before a unit's name, and after a parameter's name.
 _FORMAT, _TURN, _CARRIED = ":format after ", ":turn of ", ":0:carried"
@@ -64,6 +65,7 @@ class HostMean:
         chosen: the format that has replaced the configured one, or an empty string.
         get_conditions: is asked when a format is chosen.
         reducers: each unit's chunks and residuals.
+        passes: how often the gradients have been averaged.
     """
 
     def __init__(
@@ -83,8 +85,8 @@ class HostMean:
         self._stored: dict[str, Tensor] = {}  # residuals that no reducer holds
         self._carried: dict[str, Tensor] = {}  # an earlier format's residuals, sent with the next gradient
         self._accumulated: dict[str, Tensor] = {}
-        self._has_averaged = False
-        self._guard = SplitGuard()
+        self._has_averaged = self._warned_of_optimizer = False
+        self._guard, self.passes = SplitGuard(), 0
         self._sent_residuals: set[str] = set()  # the units that have, since their last mean began
         # Of the unit in progress:
         self._unit = ""
@@ -269,6 +271,7 @@ class HostMean:
             gather_shards: joins a tensor of all processes that share this worker's model.
             while_planning: the context of a change of format, which may compile for a minute.
         """
+        self.passes += 1
         local = [reducer.checksum for reducer in self.reducers.values()]
         checksums = gather_shards(local[0] if len(local) == 1 else torch.stack(local).sum(0))
         if self._timer is not None or self.averaging == formats.SPLIT:
@@ -276,12 +279,29 @@ class HostMean:
         for unit in self.reducers:  # a name for a reducer would keep its residuals through a change of format
             self.reducers[unit].finish_step(checksums)
         if self._timer is None:
+            self._check_optimizer(while_planning)
             return
         self._timer.finish_step(local[0].device)
         if len(self._timer.steps) >= TIMED_STEPS:
             chosen = self._choose_format(self._timer, gather_shards)
             with while_planning():
                 self.set_format(chosen)
+
+    def _check_optimizer(self, while_planning: Callable[[], AbstractContextManager[object]]) -> None:
+        """Warn of ``split`` with an unproven optimizer. ``auto`` leaves any format below 4 bits then, which
+        a checkpoint may have brought, or which it chose before a schedule changed the betas.
+        """
+        fallback = formats.AUTO_CHOICES[-1]
+        is_chosen = self._configured == formats.AUTO_FORMAT and self.averaging in _CHOICES_BELOW_4_BITS
+        if not (is_chosen or (self.averaging == formats.SPLIT and not self._warned_of_optimizer)):
+            return
+        if unproven := self.get_conditions().describe_unproven(f"in {self.averaging}", bool(self._rank)):
+            self._warned_of_optimizer = True
+            advice = f"auto continues in {fallback}." if is_chosen else f"Compare it with that in {fallback}."
+            warn_once(f"{unproven} {advice}")
+            if is_chosen:
+                with while_planning():
+                    self.set_format(fallback)
 
     def record_optimizer_step(self, optimizers: Sequence[Optimizer], look_ahead: float | None) -> None:
         """Check before each step that the script suits ``split``. If ``auto`` has chosen that, it may end."""

@@ -75,8 +75,10 @@ class AllReduceHandler(SyncHandler):
         self._found_hosts: Hosts = None
         self._counters: list[RemovableHandle] = []
         self._times_ddp = self._warned_of_local_steps = False
+        self._is_pass_training = self._steps_in_training_mode = False
         self.on_forward: Callable[[], None] = lambda: None
         self._reductions: weakref.WeakKeyDictionary[nn.Module, int] = weakref.WeakKeyDictionary()
+        self._counted_passes: weakref.WeakKeyDictionary[Optimizer, int] = weakref.WeakKeyDictionary()
         self._unchecked: weakref.WeakSet[nn.Module] = weakref.WeakSet()
         self._guards: weakref.WeakKeyDictionary[nn.Module, ReducerGuard] = weakref.WeakKeyDictionary()
 
@@ -246,8 +248,17 @@ class AllReduceHandler(SyncHandler):
         if model is None or not torch.is_grad_enabled():
             return
         self._guards[model].is_wrapper_used = True
+        self._look_ahead_if_training(model)
         if not self._defers_residuals:
             self._send_residuals(model)  # only now, or the buffers would queue behind them
+
+    @_disable_dynamo
+    def _look_ahead_if_training(self, model: nn.Module) -> None:
+        """Move the weights ahead before a forward pass that trains. Some loops never call ``train()``."""
+        if torch.is_grad_enabled():
+            self._is_pass_training = getattr(model, "module", model).training
+            if self._is_pass_training or not self._steps_in_training_mode:
+                self.move_weights(model, ahead=True)
 
     @property
     def _defers_residuals(self) -> bool:
@@ -267,6 +278,8 @@ class AllReduceHandler(SyncHandler):
         wrappers = [model for model in map(unwrap_compiled, self.models) if model in self._guards]
         if len(wrappers) == 1 and (self._defers_residuals or not self._guards[wrappers[0]].is_wrapper_used):
             self._send_residuals(wrappers[0])
+        if len(wrappers) == 1 and self.uses_stock_all_reduce and wrappers[0].require_backward_grad_sync:
+            self._reductions[wrappers[0]] = self._reductions.get(wrappers[0], 0) + 1  # no hook counts it
         if wrappers and self.tally.remote is not None and loss.device.type in ("cpu", "cuda"):
             times_itself = all(map(find_synchronizer, wrappers))
             self._times_ddp |= times_itself or time_ddp_all_reduce_wait(loss, self.stopwatch)
@@ -298,9 +311,18 @@ class AllReduceHandler(SyncHandler):
     def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
         """Register an optimizer, and count the gradient bytes that are all-reduced for each of its steps."""
         super().prepare_optimizer(optimizer, models)
+        self._counted_passes[optimizer] = self._count_passes_for(optimizer)
         self._counters.append(optimizer.register_step_pre_hook(self._check_gradients_are_averaged))
         self._counters.append(optimizer.register_step_pre_hook(self._record_optimizer_step))
         self._counters.append(optimizer.register_step_post_hook(self._count_gradient_bytes))
+        if self._looking_ahead and self.config.mesh is not None:  # no DDP wrapper reports the passes
+
+            @_disable_dynamo
+            def before_forward(module: nn.Module, _: Any) -> None:  # a copy of the model would copy a method
+                self._look_ahead_if_training(module)
+
+            for model in map(unwrap_compiled, find_trained_models(optimizer, models)):
+                self._counters.append(model.register_forward_pre_hook(before_forward, prepend=True))
 
     def _warn_if_step_in_no_sync(self, optimizer: Optimizer) -> None:
         """Warn that the configured gradient compression is unused if the optimizer steps inside DDP's
@@ -332,7 +354,8 @@ class AllReduceHandler(SyncHandler):
         if self.quantized_all_reduces:
             return  # it counts its own bytes
         for p in get_trainable_shards(optimizer):
-            self._gradient_bytes += p.numel() * min(p.itemsize, (self._wire_dtype or p.dtype).itemsize)
+            width = min(p.itemsize, (self._wire_dtype or p.dtype).itemsize)
+            self._gradient_bytes += self.tally.passes * p.numel() * width
 
     def release_models_and_optimizers(self) -> None:
         """Drop the references to the prepared models and optimizers, and stop counting their gradient
@@ -387,10 +410,24 @@ class AllReduceHandler(SyncHandler):
         self._record_chosen_formats()
 
     @_disable_dynamo
-    def _record_optimizer_step(self, *_: object) -> None:
+    def _record_optimizer_step(self, optimizer: Optimizer, *_: object) -> None:
+        passes = self._count_passes_for(optimizer)
+        self.tally.passes = max(1, passes - self._counted_passes.get(optimizer, passes))
+        self._counted_passes[optimizer] = passes
+        self._steps_in_training_mode = self._is_pass_training
         for reducer in self.quantized_all_reduces:
             reducer._mean.record_optimizer_step(self.optimizers, self.config.look_ahead)
         self._record_chosen_formats()
+
+    def _count_passes_for(self, optimizer: Optimizer) -> int:
+        models = self.models if len(self.models) == 1 else find_trained_models(optimizer, self.models)
+        return max(map(self._count_averaged_passes, map(unwrap_compiled, models)), default=0)
+
+    def _count_averaged_passes(self, model: nn.Module) -> int:
+        if model not in self._guards:  # it is sharded
+            return self._reducers[model]._mean.passes if model in self._reducers else 0
+        synchronizer = find_synchronizer(model)
+        return synchronizer.averager.passes if synchronizer else self._reductions.get(model, 0)
 
     def _record_chosen_formats(self) -> None:
         self.state.chosen_formats = [reducer._mean.chosen for reducer in self.quantized_all_reduces]

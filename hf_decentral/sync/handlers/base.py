@@ -5,6 +5,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from functools import partial
 from statistics import fmean
 from typing import TYPE_CHECKING, Any
 
@@ -70,11 +71,14 @@ class SyncHandler:
             wait for other hosts.
         has_training_ended: returns whether this worker has taken its last step; None if that is unknown.
         stopwatch: the time waited in torch's and the Trainer's own collectives, for the final report.
+        stays_ahead: whether steps end at the look-ahead's point, since only a Trainer reads the weights.
+        while_moving_weights: returns the context in which the look-ahead moves them outside a step.
     """
 
     replicas_differ = False
     reduces_gradients = False
     measures_distance = True
+    stays_ahead = False
     node: Node | None = None
 
     def __init__(self, config: SyncConfig) -> None:
@@ -85,6 +89,8 @@ class SyncHandler:
         self.tally, self.stopwatch = StepStatistics(), Stopwatch()
         self.save_on_signal: Callable[[], object] | None = None
         self.has_training_ended: Callable[[], bool | None] = lambda: None
+        self.while_moving_weights: Callable[[], AbstractContextManager[object]] = nullcontext
+        self._looking_ahead: list[Callable[[nn.Module, bool, Any], None]] = []
         self._clear_offsets: Callable[[list[Optimizer], list[Tensor]], bool] = lambda *_: False
         self._step_hooks: list[RemovableHandle] = []
         self._reducers: weakref.WeakKeyDictionary[nn.Module, QuantizedAllReduce] = weakref.WeakKeyDictionary()
@@ -145,14 +151,25 @@ class SyncHandler:
 
     def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
         """Register a new optimizer for synchronization; ``models`` are all models prepared so far."""
-        from hf_decentral.sync.allreduce.look_ahead import configure_look_ahead, zero_look_ahead_offsets
+        from hf_decentral.sync.allreduce import look_ahead
 
         _expose_inner_step_hooks(optimizer)
         self._step_hooks += self.tally.watch_optimizer(optimizer, self.read_traffic_counters)
         self.optimizers.append(optimizer)
         self.state.optimizer_types = [type(get_script_optimizer(o)) for o in self.optimizers]
-        self._step_hooks.append(configure_look_ahead(optimizer, models, self))
-        self._clear_offsets = zero_look_ahead_offsets
+        self.state.optimizer_refs = list(map(weakref.ref, self.optimizers))
+        self._step_hooks.append(look_ahead.configure_look_ahead(optimizer, models, self))
+        self._clear_offsets = look_ahead.zero_look_ahead_offsets
+        if look_ahead.can_move_weights(optimizer):
+            self._looking_ahead.append(partial(look_ahead.move_weights, optimizer))
+
+    def move_weights(self, model: nn.Module, ahead: bool) -> None:
+        """Give a model the look-ahead's point for a training pass, or else its optimizer's own weights.
+
+        Collective inside a node of ZeRO, if they have to move.
+        """
+        for move in self._looking_ahead:
+            move(model, ahead, self)
 
     def quantizes_gradients_of(self, optimizer: Optimizer) -> bool:
         """Return whether this optimizer's gradients are quantized between hosts."""
@@ -169,7 +186,7 @@ class SyncHandler:
         self._accumulate_traffic_totals()
         while self._step_hooks:
             self._step_hooks.pop().remove()
-        self.models, self.optimizers = [], []
+        self.models, self.optimizers, self._looking_ahead = [], [], []
 
     def close(self) -> None:
         """Stop synchronizing the current models, and free the threads and process groups. New models may be
@@ -270,6 +287,7 @@ class SyncHandler:
 
     def average_parameters(self, model: nn.Module) -> None:
         """Give every worker the mean of all workers' values of a model, permanently. Collective."""
+        self.move_weights(model, ahead=False)
         for handle in self.handles:
             if handle.exchange.is_swapped_in:
                 handle.exchange.restore_local_weights()

@@ -8,11 +8,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from statistics import fmean
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
+from weakref import ref
 
 import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore, Store
 
+from hf_decentral.sync.codecs.gradients.formats import are_proven_betas
 from hf_decentral.sync.replicas.machines import name_machines
 from hf_decentral.sync.transport.link_test import LinkBandwidth
 from hf_decentral.sync.transport.places import Place
@@ -109,6 +111,7 @@ class RunState:
     shares: Shares = field(default_factory=Shares)
     has_trainer: bool = False
     optimizer_types: list[type] = field(default_factory=list)
+    optimizer_refs: list[ref[Any]] = field(default_factory=list)  # since a schedule may change their betas
     planned_steps: int = 0
     differences: dict[str, list[str]] = field(default_factory=dict)
     has_other_data: bool = False
@@ -135,19 +138,36 @@ class RunState:
         """Return the bits per second between hosts, or 0 if they were not measured."""
         return self.link.bits_per_second if self.link else 0.0
 
+    def find_unproven_betas(self) -> tuple[float, ...] | None:
+        """Return a group's betas if they rule out the formats below 4 bits; empty if it has none."""
+        optimizers = filter(None, (held() for held in self.optimizer_refs))
+        for group in (group for optimizer in optimizers for group in optimizer.param_groups):
+            betas = tuple(map(float, group.get("betas", ())))
+            # OneCycleLR and CyclicLR move beta1 between these two.
+            limits = [(group[key], *betas[1:]) for key in ("base_momentum", "max_momentum") if key in group]
+            for candidate in (betas, *limits):
+                if not are_proven_betas(candidate):
+                    return betas and candidate
+        return None
+
     def get_run_conditions(self, link_users: float = 1.0, can_use_idle_link: bool = False) -> RunConditions:
         """Return what the choice of a format needs, if so many senders share the link."""
         from hf_decentral.sync.allreduce.choice import RunConditions, are_known_optimizers
         from hf_decentral.sync.allreduce.look_ahead import is_adam
 
+        betas, names = (
+            self.find_unproven_betas(),
+            " and ".join(kind.__name__ for kind in self.optimizer_types),
+        )
         return RunConditions(
             self.get_link_rate() / link_users,
             self.shares.is_balanced,
-            are_known_optimizers(self.optimizer_types),
+            betas is None and are_known_optimizers(self.optimizer_types),
             can_use_idle_link,
             tuple(self.shares.list_relative_costs()),
             self.planned_steps,
-            bool(self.optimizer_types) and all(map(is_adam, self.optimizer_types)),
+            betas is None and bool(names) and all(map(is_adam, self.optimizer_types)),
+            optimizer=f"{names} with betas ({', '.join(f'{beta:g}' for beta in betas)})" if betas else names,
         )
 
     def warn_of_equal_shares(self, reason: str) -> None:

@@ -58,6 +58,7 @@ class TrainingTotals:
     averaged_bytes: float = 0.0
     transfer_bytes: int = 0
     transfer_seconds: float = 0.0
+    averaged_passes: int = 0
 
 
 @dataclass
@@ -85,6 +86,7 @@ class StepStatistics:
         rows: each live worker's samples or tokens in the recent steps, if batches are balanced.
         tokens: the padded tokens of the steps, if their samples differ in length.
         clock: the times for the comparison with one machine; None unless this process prints that.
+        passes: how many backward passes were averaged for the optimizer's step in progress.
         on_step: a function to call after each step.
     """
 
@@ -93,6 +95,7 @@ class StepStatistics:
         self.on_step: Callable[[], None] = lambda: None
         self.remote: frozenset[int] | None = None
         self.ring_leaves = False
+        self.passes = 1
         self.faults: HostFaultCounts | None = None
         self.others: dict[int, float] = {}
         self.reset()
@@ -140,7 +143,7 @@ class StepStatistics:
                     waited = counters.waited_seconds + script_collectives.seconds
                     counters = counters._replace(waited_seconds=waited)
                 sizes = [shard.nbytes for shard in get_trainable_shards(optimizer)]
-                self._ddp_bytes += counters.ddp_share * sum(sizes)
+                self._ddp_bytes += self.passes * counters.ddp_share * sum(sizes)
                 self._first_optimizer_id = self._first_optimizer_id or id(optimizer)
                 if self._first_optimizer_id == id(optimizer):
                     self._record_step_statistics(time.perf_counter(), counters)
@@ -177,6 +180,7 @@ class StepStatistics:
         totals.sent_bytes += counters.sent_bytes - before.sent_bytes
         totals.averaged_bytes += counters.averaged_bytes - before.averaged_bytes
         totals.ddp_bytes += ddp_bytes
+        totals.averaged_passes += self.passes
         if counters.waited_seconds is None or before.waited_seconds is None or totals.waited_seconds is None:
             totals.waited_seconds = None
         else:

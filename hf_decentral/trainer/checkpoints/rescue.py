@@ -140,6 +140,10 @@ class LastStepRescuer:
                     stack.enter_context(_wrap(owner, name, wrapper))
                 state = trainer.plugin.handler.state
                 stack.enter_context(temporarily_set_attributes(state, saves_after_failure=True))
+                handler = trainer.plugin.handler
+                stack.enter_context(
+                    temporarily_set_attributes(handler, while_moving_weights=self._follow_move)
+                )
                 threading.Thread(target=self._save_on_request, name="rescue", daemon=True).start()
                 stack.callback(self._stop_watching)
             try:
@@ -202,6 +206,13 @@ class LastStepRescuer:
             self._sampled_catch_ups = self._count_catch_ups()
             if self._device.type == "cuda":
                 self._updated = torch.cuda.current_stream(self._device).record_event()
+
+    @contextmanager
+    def _follow_move(self) -> Iterator[None]:
+        """Return the context in which the look-ahead moves the weights, which no rescue may see halfway."""
+        with self._lock:
+            yield
+            self._sample_weights()
 
     def _count_catch_ups(self) -> int:
         return sum(handle.exchange.rewrites for handle in self._trainer.plugin.handles)

@@ -217,7 +217,7 @@ class Absence(TrainerCallback):
     def on_step_end(self, args, state, control, **kwargs):
         self.steps.append(state.global_step)
         if state.global_step == 8:  # the first step of the host that returns, before any repair of replicas
-            assert any("look_ahead_offset" in own for own in kwargs["optimizer"].state.values())
+            assert any("look_ahead_pending" in own for own in kwargs["optimizer"].state.values())
             self.store.set(f"weights {self.rank}", str(weights(kwargs["model"]).tolist()))
             assert self.store.get(f"weights {self.rank}") == self.store.get("weights 0")
         if state.global_step == 7:

@@ -110,7 +110,7 @@ def test_the_gain_and_the_choice_of_auto_count_the_step_ratio(predict, rank, hos
         assert row["steps_to_same_loss"] == estimate_format_ratio(Training(hosts, rank=rank), name)
         assert f"allreduce+{name} ".replace("+plain", "") in out
     chosen = choose_format("auto", get_seconds(rows), Training(hosts, rank=rank))
-    assert f"would take {chosen} under Adam or AdamW, and otherwise int4" in out
+    assert f"would take {chosen} under Adam or AdamW with usual betas, and otherwise int4" in out
     best = rows[out.partition("--averaging ")[2].partition(")")[0]]
     assert (
         f"same loss {9.2 / best['step_seconds'] / best['steps_to_same_loss']:.2f} times as fast as one" in out

@@ -5,14 +5,16 @@ from unittest.mock import patch
 
 import pytest
 import torch
+from safetensors.torch import load_file
 from transformers import LlamaConfig, TrainerCallback
 
-from hf_decentral.sync.allreduce.look_ahead import OFFSET
+from hf_decentral.sync.allreduce.look_ahead import PENDING
 from hf_decentral.sync.allreduce.reduction import QuantizedReducer
 from hf_decentral.sync.handlers.state import RunState
 from hf_decentral.sync.replicas.parameters import get_script_optimizer
 from tests.plugin.backends import jobs
 from tests.plugin.deepspeed import runs, scenarios
+from tests.plugin.fsdp import jobs as fsdp_jobs
 from tests.versions import needs_fsdp_on_cpus
 
 pytestmark = [pytest.mark.processes, needs_fsdp_on_cpus]
@@ -79,13 +81,58 @@ def choose(folder, library=jobs.UNSHARDED, bandwidth=SLOW, is_masked=False, has_
         trainer.train()
         handler = trainer.plugin.handler
         states = get_script_optimizer(handler.optimizers[0]).state.values()
-        looks_ahead = any(OFFSET in state for state in states)
+        looks_ahead = any(PENDING in state for state in states)
         return *handler.state.chosen_formats, looks_ahead, jobs.read_weights(trainer.model)
 
 
 def choose_and_resume(folder, library):
     whole = choose(folder, library, save_strategy="steps", save_steps=6)
     return *whole, jobs.train(folder, library, folder / "checkpoint-6", **AUTO)
+
+
+class ScriptCallback(TrainerCallback):
+    """May read the weights, so ZeRO's steps must end at the optimizer's own."""
+
+
+def evaluate_and_save(folder, library, **options):
+    """Return the first step's validation loss and saved model, and the last step's weights."""
+    each_step = {"eval_strategy": "steps", "eval_steps": 1, "save_strategy": "steps", "save_steps": 1}
+    with jobs.open_trainer(folder, library, **SPLIT | each_step | options) as trainer:
+        trainer.train()
+        loss = next(line["eval_loss"] for line in trainer.state.log_history if "eval_loss" in line)
+        return loss, load_file(folder / "checkpoint-1/model.safetensors"), jobs.read_weights(trainer.model)
+
+
+def run_loop(folder, library, resumes=False, evaluates=False):
+    """Return the weights after each step."""
+    version, options = jobs.LIBRARIES[library]
+    with fsdp_jobs.launch(version):
+        settings = {"topology": "allreduce", "averaging": "split", "look_ahead": 1.0}
+        plugin, model, optimizer, loader = runs.prepare_loop(options["stage"], **settings)
+        accelerator, weights = plugin.accelerator, []
+        if resumes:
+            accelerator.load_state(folder)
+        for batch in list(loader)[resumes:3]:
+            model.train()
+            runs.take_step(accelerator, model, optimizer, batch)
+            weights.append(jobs.read_weights(accelerator.unwrap_model(model)))
+            if evaluates:
+                if len(weights) == 1:
+                    accelerator.save_state(folder)
+                model.eval()
+                with torch.no_grad():
+                    model(**batch)
+        return weights
+
+
+def evaluate_and_resume_loop(folder, library):
+    return [run_loop(folder, library, **options) for options in ({}, {"evaluates": True}, {"resumes": True})]
+
+
+def take_first_step_of_loop(folder):
+    plugin, model, optimizer, loader = runs.prepare_loop(0, topology="allreduce")
+    runs.take_step(plugin.accelerator, model, optimizer, next(iter(loader)))
+    return runs.read_weights(model.module)
 
 
 def continue_as_gossip(folder):
@@ -101,7 +148,14 @@ BY_LIBRARY = {
     "bf16": (train_and_resume, WIDE | {"bf16": True, "max_steps": 3}),
     "auto": (choose_and_resume, {}),
 }
+ADAM_SECTION = {"type": "AdamW", "params": {"torch_adam": True, "lr": "auto", "betas": [0.5, 0.999]}}
 WITHOUT_SPLIT = {
+    "a low beta1 in DeepSpeed's config": {
+        "library": "ZeRO-2",
+        "config": {"optimizer": ADAM_SECTION},
+        "adam_beta1": 0.5,
+        "max_steps": 5,
+    },
     "a fast link": {"bandwidth": FAST},
     "another optimizer": {"optim": "adafactor"},
     "a masked gradient": {"is_masked": True},
@@ -109,12 +163,24 @@ WITHOUT_SPLIT = {
     "a node without memory": {"has_memory": False},
 }
 EXACT = {"library": jobs.UNSHARDED, "averaging": "plain", "look_ahead": 1.0}
+EVALUATED = {
+    jobs.UNSHARDED: {},
+    "FSDP2": {},
+    "ZeRO-2": {},
+    "ZeRO-3": {"callbacks": [ScriptCallback]},
+}
+LOOPS = "FSDP2", "ZeRO-2"  # tests/plugin/test_split_loops.py has DDP's
 CASES = {
+    **{f"evaluated {name}": (evaluate_and_save, how | {"library": name}) for name, how in EVALUATED.items()},
+    **{f"loop {library}": (evaluate_and_resume_loop, {"library": library}) for library in LOOPS},
+    "first step": (evaluate_and_save, {"library": jobs.UNSHARDED, "look_ahead": 0.0, "max_steps": 1}),
+    "first step of a loop": (take_first_step_of_loop, {}),
     **{
         f"{name} {library}": (function, options | {"library": library})
         for library in LIBRARIES
         for name, (function, options) in BY_LIBRARY.items()
     },
+    "unquantized ZeRO-3": (jobs.train, SPLIT | EVALUATED["ZeRO-3"] | {"library": "ZeRO-3"}),
     **{name: (choose, options) for name, options in WITHOUT_SPLIT.items()},
     "exact": (jobs.train, SPLIT | EXACT),
     "exact wide": (jobs.train, WIDE | EXACT | {"gradient_accumulation_steps": 2}),
@@ -181,6 +247,27 @@ def test_auto_takes_it_on_a_slow_link_and_resumes_exactly(results, library):
 def test_auto_does_not_take_it_with(results, case):
     ((chosen, looks_ahead),) = {own[:2] for own in results[case]}
     assert chosen != "split" and not looks_ahead
+
+
+@pytest.mark.parametrize("library", EVALUATED)
+def test_a_trainer_evaluates_and_saves_the_optimizers_own_weights(results, library):
+    """The first gradient is taken before any look-ahead, so a run without one has those weights."""
+    expected = results["first step"][0]
+    for (loss, saved, last), undisturbed in zip(
+        results[f"evaluated {library}"], results[f"unquantized {library}"], strict=True
+    ):
+        assert loss == pytest.approx(expected[0], abs=1e-5)
+        runs.assert_close(saved, expected[1], 1e-5)
+        runs.assert_close(last, undisturbed)
+
+
+@pytest.mark.parametrize("library", LOOPS)
+def test_a_sharded_loop_has_the_optimizers_own_weights_between_steps(results, library):
+    for undisturbed, evaluated, resumed in results[f"loop {library}"]:
+        runs.assert_close(undisturbed[0], results["first step of a loop"][0], 1e-5)
+        runs.assert_close(evaluated, undisturbed)
+        runs.assert_close(resumed, undisturbed[1:])
+    runs.assert_close(undisturbed, results[f"loop {LOOPS[0]}"][0][0], 1e-5)
 
 
 def test_a_checkpoint_continues_as_gossip_with_its_moments(results):

@@ -347,3 +347,13 @@ def test_packed_tensors_get_the_bits_of_single_ones(taken, dtype):
     offsets.extrapolate(params, buffers, taken, 0.5)
     for x, p, offset in zip(iterates, params, buffers, strict=True):
         assert torch.equal(offset, x.lerp(0.9 * x, 1.5) - 0.9 * x) and torch.equal(p, 0.9 * x + offset)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_subtracting_an_offset_and_adding_it_again_are_exact(dtype):
+    seed = torch.Generator().manual_seed(0)
+    before, p = (torch.randn(2, 100_000, generator=seed) * 10 ** torch.randn(2, 100_000, generator=seed)).to(
+        dtype
+    )
+    offsets.extrapolate([p], [offset := before], None, 1.0)
+    assert torch.equal((p - offset).double(), p.double() - offset.double())

@@ -46,6 +46,7 @@ class BucketAverager:
     Attributes:
         parameters: those whose gradients are averaged.
         group: the process group of the plain All-Reduce.
+        passes: how often the gradients have been averaged.
         has_averaged: whether the first backward pass is over. That pass sends no bucket early, since it
             shows which parameters are trained, and which gradients come from reentrant checkpoints.
         is_applied: whether an optimizer has stepped since the last exchange.
@@ -59,6 +60,7 @@ class BucketAverager:
         self._in_flight: list[torch.futures.Future[Any]] = []
         self.parameters = AveragedParameters(model, run)
         self.has_averaged = False
+        self.passes = 0
         self._is_reordered = False  # since the last pass began
         self._step = 1
         self.is_applied = True
@@ -118,6 +120,7 @@ class BucketAverager:
         if self._needs_order and not usage.has_new:  # the arrivals of new parameters were not watched
             self._order_buckets(list(arrivals.reached))
         self.has_averaged = True
+        self.passes += 1
         self.is_applied = False
 
     def record_step(self) -> None:

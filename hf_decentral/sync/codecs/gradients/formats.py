@@ -6,6 +6,7 @@ Settings, handlers, the planner, benchmarks and experiments all read this table.
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import lru_cache
@@ -25,6 +26,10 @@ AUTO_CHOICES = PLAIN, "bf16", "int8", "int4"
 """The formats among which ``auto`` chooses, the most exact first."""
 AUTO_SUGGESTIONS = "int1", "subbit"
 """The formats that ``auto`` names if they would be faster, where it may not take them."""
+PROVEN_BETA1, PROVEN_BETA2 = (0.8, 0.95), (0.95, 0.999)
+"""The ranges of Adam's betas in which ``auto`` may go below 4 bits, by benchmarks/late_gradients.py."""
+PROVEN_OPTIMIZERS = "Adam or AdamW with beta1 {}-{} and beta2 {}-{}".format(*PROVEN_BETA1, *PROVEN_BETA2)
+_LEAST_BETA1 = 0.6  # up to which no look-ahead is best
 SAME_BYTES = 0.9
 """Advice names a format only if it sends less than this share of the current one's bytes."""
 DENSE = "-dense"
@@ -275,6 +280,20 @@ def count_hops_between_hosts(hosts: int) -> int:
 def resolve_look_ahead_setting(averaging: str, explicit_value: float | None) -> float:
     """Return the setting ``look_ahead`` if it is given, and otherwise the default of ``averaging``."""
     return parse_format(averaging).row.look_ahead if explicit_value is None else explicit_value
+
+
+def fit_look_ahead(default: float, beta1: float) -> float:
+    """Return a format's look-ahead for Adam's ``beta1``. With little momentum it amplifies oscillations."""
+    return default * min(1.0, max(0.0, (beta1 - _LEAST_BETA1) / (PROVEN_BETA1[0] - _LEAST_BETA1)))
+
+
+def are_proven_betas(betas: Sequence[float]) -> bool:
+    """Return whether the formats below 4 bits are known to reach All-Reduce's loss with Adam's ``betas``."""
+    ranges = PROVEN_BETA1, PROVEN_BETA2
+    # Rounded, since a schedule may miss its own limit by a bit.
+    return len(betas) == 2 and all(
+        low <= round(beta, 6) <= high for beta, (low, high) in zip(betas, ranges, strict=True)
+    )
 
 
 def check_all_reduce_averaging(averaging: str) -> None:
