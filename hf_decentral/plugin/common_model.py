@@ -10,7 +10,8 @@ shared model that has caught up. That costs traffic, but does not change the tra
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, Literal
 
 import torch
@@ -23,9 +24,11 @@ from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.plugin.call_intervals import CallIntervals
 from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.sync.handlers.skipped_steps import skipped_steps
 from hf_decentral.sync.replicas.step_listeners import add_step_listener
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
+from hf_decentral.utils.patching import temporarily_set_attributes
 
 
 class CommonModel:
@@ -54,11 +57,12 @@ class CommonModel:
         self._hook: RemovableHandle | None = None
         self._missed_passes = 0  # in a row
         handler.has_training_ended = self._has_loop_ended
-        install_wrappers(accelerator, self._wait_for_everyone, self._check_backward_pass)
+        install_wrappers(accelerator, self._wait_for_everyone, self._check_backward_pass, self._no_sync)
         add_step_listener(self)
 
     def swap_in_after_epoch(self) -> None:
         """Give the models equal weights after a training loader's last batch. Collective."""
+        skipped_steps.meet()
         self._epochs += 1
         self._swap_in(may_be_last=False)
 
@@ -75,6 +79,7 @@ class CommonModel:
 
         If that is unknown, catch up a copy of it, except for a periodic save inside an epoch.
         """
+        skipped_steps.meet()
         is_periodic = self._calls.record_call(kind, self._step)
         self._handler.catch_up_if_ended(may_be_last=not is_periodic or self._is_between_epochs)
         self.record_use("save")
@@ -134,6 +139,7 @@ class CommonModel:
     def _wait_for_everyone(self, original: Method) -> None:
         """Wait for all workers and give them equal weights, since scripts usually save the model next."""
         original()
+        skipped_steps.meet()
         is_periodic = self._calls.record_call("wait", self._step)
         self._swap_in(may_be_last=not is_periodic)
 
@@ -156,6 +162,13 @@ class CommonModel:
             )
         self._remove_hook()
         original(*args, **kwargs)
+
+    @wraps_method(AcceleratorLayer.PLUGIN, "no_sync")
+    @contextmanager
+    def _no_sync(self, original: Method, *args: Any, **kwargs: Any) -> Iterator[None]:
+        """Mark the backward passes inside as this worker's own, which others need not run."""
+        with original(*args, **kwargs), temporarily_set_attributes(skipped_steps, is_local=True):
+            yield
 
     @property
     def _is_inside_averaged(self) -> bool:

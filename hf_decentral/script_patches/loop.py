@@ -31,6 +31,7 @@ from hf_decentral.script_patches.followers import WeightCopyTracker
 from hf_decentral.script_patches.passes import LoaderIteration
 from hf_decentral.script_patches.rendezvous import AllRanksCallDetector
 from hf_decentral.sync.gossip.consensus import COPY_STAYS_LOCAL
+from hf_decentral.sync.handlers.skipped_steps import END, skipped_steps
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.method_wrappers import (
     AcceleratorLayer,
@@ -96,6 +97,14 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
     @property
     def _total_optimizer_steps(self) -> int:
         return sum(handle.step for handle in self.handles)
+
+    @property
+    def _scripts_steps(self) -> int:
+        return self._total_optimizer_steps - skipped_steps.empty_turns
+
+    def _catch_up(self, call: str, may_wait: bool = True) -> None:
+        """Take the turns of skipped steps, since the workers find each other's calls by their steps."""
+        skipped_steps.catch_up(call, may_wait * min(GRACE_SECONDS, self.settings.comm_timeout / 4))
 
     @property
     def _needs_averaging(self) -> bool:
@@ -255,10 +264,11 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
         """
         iteration = LoaderIteration.from_calling_generator()
         refs = weakref.ref(self), *other_plugins  # an epoch must not keep the earlier models of a sweep alive
+        self._catch_up("loader")
         begun = list(self._begin_loader_iteration(iteration, refs))
         try:
             yield from batches
-            # All workers step together, so all get here.
+            # All workers read the same number of batches, so all get here.
             for ref, first_step in begun:
                 if (plugin := ref()) is not None:
                     plugin._average_if_epoch_ended(iteration, first_step)
@@ -291,11 +301,12 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
             yield ref, plugin._total_optimizer_steps
 
     def _average_if_epoch_ended(self, iteration: LoaderIteration, first_step: int) -> None:
-        if (
-            self._total_optimizer_steps != first_step
-            and (self._needs_averaging or self._holds_lagging_model)
-            and iteration.ends_epoch(self._passes)
-        ):
+        def has_trained() -> bool:
+            differs = self._needs_averaging or self._holds_lagging_model
+            return self._total_optimizer_steps != first_step and differs
+
+        self._catch_up("epoch", may_wait=not has_trained())  # else it catches up in the collective below
+        if has_trained() and iteration.ends_epoch(self._passes):
             self._swap_in_common_model(CommonModel.swap_in_after_epoch)
 
     def _is_evaluating(self) -> bool:
@@ -315,7 +326,7 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
             model
         ):
             self._warn_if_evaluated_unaveraged()
-            self._eval_at = self._total_optimizer_steps if self._needs_averaging else None
+            self._eval_at = self._scripts_steps if self._needs_averaging else None
 
     def warn_if_state_dict_unaveraged(self, module: nn.Module) -> None:
         """Warn if the script calls ``state_dict()`` on a trained module while the workers' weights differ."""
@@ -351,17 +362,18 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
             return original(*args, **kwargs)
 
     def _warn_if_evaluated_unaveraged(self) -> None:
-        if self._eval_at not in (None, self._total_optimizer_steps):
+        if self._eval_at not in (None, self._scripts_steps):
             self._warn_of_unaveraged_weights("An evaluation without a prepared DataLoader used")
 
     def warn_if_never_averaged(self) -> None:
         """Warn at the script's end if its final weights were never averaged over the workers."""
+        self._catch_up(END)
         self._meet_over_lagging_model("end")
         if self._common_model is not None:
             self._common_model.warn_if_result_lags()
         self._warn_if_evaluated_unaveraged()
         if self._needs_averaging and (
-            self._saved_at != self._total_optimizer_steps or self._eval_at == self._total_optimizer_steps
+            self._saved_at != self._total_optimizer_steps or self._eval_at == self._scripts_steps
         ):
             self._warn_of_unaveraged_weights(
                 "What the script evaluated or saved by itself after the last step was"
@@ -379,6 +391,7 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
 
     @wraps_method(AcceleratorLayer.UNMODIFIED_SCRIPT, "get_state_dict")
     def _get_state_dict(self, original: Method, model: nn.Module, unwrap: bool = True) -> Any:
+        self._catch_up("weights")
         self._meet_over_lagging_model("get_state_dict")
         if self._needs_averaging and self.exchanges_parameters(model):
             if self._is_called_on_all_ranks("weights"):
@@ -391,6 +404,7 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
 
     @wraps_method(AcceleratorLayer.UNMODIFIED_SCRIPT, "save_state")
     def _save_state(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        self._catch_up("state")
         self._meet_over_lagging_model("save_state")
         if self._is_called_on_all_ranks("state"):
             self._saved_at = self._total_optimizer_steps

@@ -20,6 +20,7 @@ from torch.optim import Optimizer
 
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.sync.handlers.skipped_steps import skipped_steps
 from hf_decentral.sync.transport import interception
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
@@ -65,7 +66,8 @@ class AllRanksCallDetector:
 
     @wraps_method(AcceleratorLayer.CALL_TRACKING, "gather", "reduce", "wait_for_everyone", "end_training")
     def _record_and_run_collective(self, method: Method, *args: Any, **kwargs: Any) -> Any:
-        self.record_collective()
+        # end_training() may follow an error, and then must wait for no other worker.
+        self.record_collective(may_wait=getattr(method, "__name__", "") != "end_training")
         return method(*args, **kwargs)
 
     @wraps_method(AcceleratorLayer.CALL_TRACKING, "join_uneven_inputs")
@@ -88,10 +90,12 @@ class AllRanksCallDetector:
         return method(*args, **kwargs)
 
     @_disable_dynamo
-    def record_collective(self) -> None:
+    def record_collective(self, may_wait: bool = True) -> None:
         """Record that this process has reached another collective call, which advances its position in the
         script.
         """
+        if may_wait:  # empty turns belong before the collective
+            skipped_steps.meet(is_scripts=True)
         self._publish_script_progress([self._position[0] + 1, 0])
 
     @_disable_dynamo

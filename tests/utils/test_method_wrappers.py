@@ -208,7 +208,8 @@ def use_loop(called, accelerator, folder, has_uneven_inputs=False):
             accelerator.backward(model(loops.data()[:4][0]).sum())
         accelerator.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
-        accelerator.reduce(accelerator.gather(torch.ones(1)))
+        with accelerator.no_sync(model):
+            accelerator.reduce(accelerator.gather(torch.ones(1)))
         accelerator.wait_for_everyone()
         accelerator.save_state(f"{folder}/state")
         accelerator.wait_for_everyone()

@@ -20,10 +20,13 @@ from hf_decentral.sync.gossip.step import GossipStep
 from hf_decentral.sync.gossip.stream import Stream
 from hf_decentral.sync.replicas.checks import Describe
 from hf_decentral.sync.replicas.parameters import (
+    drop_gradients,
     find_fsdp_modules,
+    get_params,
 )
 from hf_decentral.sync.transport import Transport
 from hf_decentral.topology.base import Topology
+from hf_decentral.utils.patching import temporarily_set_attributes
 
 
 class Gossip(GossipStep):
@@ -33,12 +36,14 @@ class Gossip(GossipStep):
 
     Attributes:
         process: the PID of the training process, to tell it from its forks.
+        before_collective: lets a worker that has skipped steps catch up with the others.
     """
 
     def __init__(self, optimizer: Optimizer, name: Describe, transport: Transport, plan: GossipPlan) -> None:
         super().__init__(optimizer, name, transport, plan)
         self.process = os.getpid()
         self._remove_hooks: Callable[[], None] = lambda: None
+        self.before_collective: Callable[[], None] = lambda: None
         self._is_saving_alone = False
         self.exchange = _create_exchange(self)
         registry.register_gossip_handle(self)
@@ -64,6 +69,24 @@ class Gossip(GossipStep):
         """
         self.exchange.apply_round()
         self.slices.publish()
+
+    def take_empty_turn(self) -> None:
+        """Run a step's hooks, and so its exchange, without an update. The gradients stay as they are."""
+        params = get_params(self.optimizer)
+        gradients = [p.grad for p in params]
+        drop_gradients(self.optimizer)
+        with (
+            torch.inference_mode(False),
+            temporarily_set_attributes(self, is_turn_empty=True),
+            # A GradScaler may have set these for the step that follows.
+            temporarily_set_attributes(self.optimizer, found_inf=None, grad_scale=None),
+            # A forward pass may have saved the weights for its backward pass.
+            torch.autograd._unsafe_preserve_version_counter(tuple(params)),
+        ):
+            Optimizer.profile_hook_step(lambda _: None)(self.optimizer)
+            self.slices.publish()
+        for p, gradient in zip(params, gradients, strict=True):
+            p.grad = gradient
 
     @contextmanager
     def postpone_exchange(self) -> Iterator[None]:
@@ -92,6 +115,7 @@ class Gossip(GossipStep):
         """Return the consensus distance: the root mean square of the Euclidean distances between each
         worker's parameters and the mean of all workers. Collective.
         """
+        self.before_collective()
         return (
             0.0
             if self._is_alone
@@ -113,6 +137,7 @@ class Gossip(GossipStep):
         """
         if self._is_alone:
             return
+        self.before_collective()
         with torch.inference_mode(False):
             self.exchange.end_training()
             self.slices.publish()
@@ -126,6 +151,8 @@ class Gossip(GossipStep):
         if the last period has changed little. Under other averaging methods it does nothing.
         """
         if not (self._is_alone or self.is_suspended):
+            if self.exchange.lag_steps:
+                self.before_collective()
             self.exchange.catch_up()
 
     @contextmanager
@@ -133,6 +160,7 @@ class Gossip(GossipStep):
         """Return a context in which the exchanged parameters hold the workers' mean or, under streamed
         gossip, the shared model. Collective.
         """
+        self.before_collective()
         with self.exchange.swap_in_common_model(), self.suspend():
             yield
 

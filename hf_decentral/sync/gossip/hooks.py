@@ -168,6 +168,7 @@ class GossipHooks:
     def _can_defer_average(self) -> bool:
         applies_averages = getattr(type(self._optimizer).step, APPLIES_AVERAGES, False)
         applies_averages = applies_averages and self._gossip.slices.updates_slices
+        applies_averages = applies_averages and not self._gossip.is_turn_empty
         return (
             applies_averages and can_defer(self._gossip.plan) and not self._has_custom_hooks_around_update()
         )

@@ -39,6 +39,8 @@ def agree_on_pending_exchanges(gather: Callable[[Any], list[Any]]) -> None:
     it could not finish otherwise. If any worker has abandoned one, all abandon it.
     """
     handles = registry.get_gossip_handles_by_id()
+    for handle in list(handles.values())[-1:]:
+        handle.before_collective()
     transfers = {(n, k): own for n, handle in handles.items() for k, own in handle.exchange.transfers.items()}
     own_started = {key for key, transfer in transfers.items() if not transfer.held}
     started, given_up = zip(*gather((own_started, {n: h.gave_up for n, h in handles.items()})), strict=True)

@@ -62,6 +62,7 @@ class GossipStep:
         buckets: the exchanged parameters, as :meth:`rebuild_buckets_if_stale` last found them.
         postponed: the transfers that ``postpone_exchange`` holds back; None outside that context.
         is_suspended: whether the model is inside ``suspend()``.
+        is_turn_empty: whether the present step only exchanges, since the script has skipped its update.
     """
 
     exchange: WeightExchange
@@ -79,7 +80,7 @@ class GossipStep:
         self.deferral: AverageDeferral | None = None
         self.buckets: ParameterBuckets | None = None
         self.postponed: list[BucketTransfer] | None = None
-        self.is_suspended = self._retired = False
+        self.is_suspended = self.is_turn_empty = self._retired = False
         self._checked: list[Tensor] | None = None  # what required gradients when the buckets last matched
         self._synchronized: dict[int, Tensor] = {}
         self._fsdp_modules: list[FSDPModule] = []

@@ -19,6 +19,7 @@ from hf_decentral.sync.gossip.handle import Gossip
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.handlers.gathered_loss import watch_for_gathered_loss
+from hf_decentral.sync.handlers.skipped_steps import skipped_steps
 from hf_decentral.sync.replicas.initial_weights import get_named_tensors, synchronize_over_transport
 from hf_decentral.sync.replicas.local_tensors import is_worker_local
 from hf_decentral.sync.replicas.parameters import find_trained_models
@@ -62,6 +63,10 @@ class GossipHandler(SyncHandler):
             self._decentralize_optimizer(optimizer, model, options)
             _decentralized.add(optimizer)
         super().prepare_optimizer(optimizer, models)
+        if not self.state.has_trainer and self.separate_workers > 1:  # a Trainer skips no step
+            trained = find_trained_models(optimizer, models)
+            if trained and (handle := registry.find_gossip_handle(optimizer)):
+                skipped_steps.watch(handle, trained[0], self.gather, self.config.comm_timeout)
         watch_for_gathered_loss(self)
 
     def _decentralize_optimizer(
@@ -84,11 +89,17 @@ class GossipHandler(SyncHandler):
         tensors = {name: t for name, t in get_named_tensors(model).items() if not is_worker_local(t)}
         synchronize_over_transport(tensors, self.transport, model)
 
+    def release_models_and_optimizers(self) -> None:
+        """Drop the references to models and optimizers, and stop following their skipped steps."""
+        skipped_steps.forget(self.handles)
+        super().release_models_and_optimizers()
+
     def close(self) -> None:
         """Stop gossip: finish the pending parameter exchanges, remove the gossip hooks from the optimizers,
         and free the process groups.
         """
         self._accumulate_traffic_totals()
+        skipped_steps.forget(self.handles)
         for handle in self.handles:
             handle.remove()
             handle.transport.release()
@@ -111,6 +122,7 @@ class GossipHandler(SyncHandler):
     @contextmanager
     def averaged(self, model: nn.Module) -> Iterator[nn.Module]:
         """Return a context in which the model holds the mean of all workers. Collective."""
+        self._meet()
         with self.around_mean():
             self._catch_up_if_ended()
             with consensus.averaged(model) if self.config.workers > 1 else nullcontext():
@@ -164,8 +176,23 @@ class GossipHandler(SyncHandler):
 
     def average_parameters(self, model: nn.Module) -> None:
         """Give every worker the mean of all workers' values of a model, permanently. Collective."""
+        self._meet()
         with self.around_mean():
             super().average_parameters(model)
+
+    def find_diverged_tensors(self, model: nn.Module, whole: bool = False) -> list[Tensor]:
+        """Return a model's tensors that differ between workers, after any skipped steps. Collective."""
+        self._meet()
+        return super().find_diverged_tensors(model, whole)
+
+    def gather(self, value: Any) -> list[Any]:
+        """Gather a value from every process, after any skipped steps. Collective."""
+        skipped_steps.meet(is_scripts=True)
+        return super().gather(value)
+
+    def _meet(self) -> None:
+        if self.handles:  # else the caller sends nothing, and one worker may call it alone
+            skipped_steps.meet()
 
     @property
     def handles(self) -> list[Gossip]:

@@ -21,6 +21,7 @@ from hf_decentral.sync.gossip.handle import Gossip
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.handlers.gossip import GossipHandler
+from hf_decentral.sync.handlers.skipped_steps import GRACE_SECONDS, skipped_steps
 from hf_decentral.topology.base import Hosts, Topology
 
 
@@ -93,6 +94,9 @@ class GossipThenAllReduceHandler(GossipHandler, AllReduceHandler):
         All-Reduce.
         """
         super().before_backward(loss, scaler)
+        for handle in self.handles:  # a worker that has skipped steps must not switch after the others
+            if handle.step < self._switch_step <= handle.step + skipped_steps.count_dropped(handle):
+                skipped_steps.catch_up("switch", GRACE_SECONDS)
         if (
             scaler is not None
             and not self._scale_is_shared

@@ -48,6 +48,11 @@ def is_nested_step() -> bool:
     return any(code is steps[0] for code in steps[1:])
 
 
+def is_inside_step() -> bool:
+    """Return whether the caller runs inside any optimizer's step, or in one of its hooks."""
+    return any(map(_is_step, _walk_stack()))
+
+
 def is_dummy_step() -> bool:
     """Return whether torch.distributed.checkpoint takes this step, only to create the optimizer's state."""
     return any(_get_module(frame) == _CHECKPOINTING for frame in _walk_stack())

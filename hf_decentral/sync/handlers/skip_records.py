@@ -1,0 +1,135 @@
+"""What a process records and publishes, so that it can tell a step that it has skipped from one that all did.
+
+An *attempt* is a run of backward passes whose gradients are then applied or dropped together. Its *kind*
+tells the training loss from others, such as a saliency map that one worker computes alone. A *position* is
+the latest attempt's kind and count, and is equal on workers that are at the same point of their loop.
+"""
+
+from __future__ import annotations
+
+import json
+import weakref
+import zlib
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+from torch import Tensor, nn
+
+from hf_decentral.sync.gossip.registry import list_gossip_handles
+from hf_decentral.sync.replicas.parameters import get_params
+
+if TYPE_CHECKING:
+    from hf_decentral.sync.gossip.handle import Gossip
+
+Position = list[int]
+PassKey = tuple[int, ...]  # a kind, and the optimizers that got gradients
+_KIND_DEPTH = 4  # operations before the loss
+
+
+class Step(NamedTuple):
+    """A step that a process has begun. ``meetings``, ``position`` and ``calls`` are as in its Progress.
+
+    Attributes:
+        is_waiting: whether the process may still take another optimizer's empty turn first.
+    """
+
+    optimizer: int
+    number: int
+    meetings: int
+    position: Position
+    calls: int
+    is_waiting: bool = False
+
+
+class Progress(NamedTuple):
+    """How far a process has got.
+
+    Attributes:
+        meetings: the collectives of all processes that it has reached.
+        calls: the evaluations and saves that it has reached since its last backward pass.
+        call: the name of the latest of them; empty if it has stepped since.
+        steps: its latest steps, oldest first.
+    """
+
+    meetings: int
+    position: Position
+    calls: int
+    call: str
+    steps: list[Step]
+
+    @classmethod
+    def decode(cls, text: bytes) -> Progress:
+        """Return the progress that a process has published as JSON."""
+        progress = cls(*json.loads(text))
+        return progress._replace(steps=[Step(*step) for step in progress.steps])
+
+
+def classify_pass(losses: Sequence[Tensor], flags: Sequence[bool]) -> int:
+    """Return the kind of a backward pass, from the last operations of its loss and the script's modes."""
+    node, names = losses[0].grad_fn if losses else None, list[str]()
+    while node is not None and len(names) < _KIND_DEPTH:
+        names.append(node.name())
+        node = next((child for child, _ in node.next_functions if child is not None), None)
+    return zlib.crc32(f"{names} {flags}".encode())
+
+
+class Attempts:
+    """The attempts of one optimizer that no step has followed.
+
+    Attributes:
+        turns: its steps so far, with the empty ones.
+        missed: the earlier attempts for which another worker may have stepped.
+        pending: the latest attempt, unless a step has followed it.
+        follows: the optimizers that have stepped between a backward pass and its step.
+    """
+
+    def __init__(self, handle: Gossip, model: nn.Module) -> None:
+        self._handle, self.find_model = weakref.ref(handle), weakref.ref(model)
+        self.turns = self.missed = 0
+        self.pending: PassKey | None = None
+        self.follows: set[int] = set()
+        self.stepped_at = -1
+        self._stepped, self._unstepped, self._harmless = set[PassKey](), set[PassKey](), set[PassKey]()
+        self._collectives = 0  # of the script, since the last pass
+        self._early: int | None = None  # so many of them have preceded every step
+
+    def find_handle(self) -> Gossip | None:
+        """Return the optimizer's handle, unless it has stopped gossiping."""
+        return handle if (handle := self._handle()) in list_gossip_handles() else None
+
+    def list_gradients(self) -> list[Tensor]:
+        """Return the optimizer's present gradients."""
+        params = get_params(handle.optimizer) if (handle := self.find_handle()) else []
+        return [p.grad for p in params if p.grad is not None]
+
+    def has_dropped_gradients(self) -> bool:
+        """Return whether the script has cleared the gradients. It waits for the device."""
+        return not any(gradient.any() for gradient in self.list_gradients())
+
+    def record_pass(self, key: PassKey, is_new_attempt: bool) -> None:
+        """Record a pass that gave the optimizer gradients, unless such passes only ever preceded others."""
+        self._collectives = 0
+        if key not in self._harmless:
+            if self.pending and is_new_attempt:
+                self.missed += 1
+                self._unstepped.add(self.pending)
+            self.pending = key
+
+    def record_collective(self) -> bool:
+        """Count a collective of the script, and return whether the step is known to come after it."""
+        self._collectives += 1
+        return self._collectives <= (self._early or 0)
+
+    def record_step(self, earlier: Sequence[int]) -> None:
+        """Record a step of the script, which these optimizers have preceded since the last pass."""
+        if self.pending:
+            self._stepped.add(self.pending)
+            self._harmless = self._unstepped - self._stepped
+            self._early = min(self._collectives, self._collectives if self._early is None else self._early)
+        self.follows.update(earlier)
+        self.pending = None
+
+    def record_empty_turn(self) -> None:
+        """Record that the oldest attempt without a step has had its turn."""
+        self.pending = self.pending if self.missed else None
+        self.missed = max(0, self.missed - 1)

@@ -1,0 +1,361 @@
+"""Give a step that only some workers of a loop have skipped its turn of gossip.
+
+Scripts branch on values that DDP makes equal everywhere, such as the gradient's norm. Under gossip a worker
+that skips sends nothing, and the others wait for it. But it cannot know by itself whether they have stepped.
+
+So each process publishes its progress to the process group's store, which sends no reply. A process that has
+gradients without a step reads the others' progress wherever it could otherwise wait for them forever:
+
+- before a collective of all processes;
+- before an evaluation or a save that the others may join;
+- before the step of another optimizer.
+
+For each step that another worker took before that point, it takes an *empty turn*: an exchange without an
+update. Which turns it takes there follows from the script, and not from timing.
+"""
+
+from __future__ import annotations
+
+import atexit
+import json
+import logging
+import sys
+import threading
+import time
+import uuid
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from itertools import takewhile
+from typing import TYPE_CHECKING, Any
+from weakref import WeakSet
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch._compile import _disable_dynamo
+from torch.optim import Optimizer
+
+from hf_decentral.sync.allreduce.reducer.join import announce_collective
+from hf_decentral.sync.handlers.skip_records import Attempts, Position, Progress, Step, classify_pass
+from hf_decentral.sync.replicas.backward import add_backward_listener, call_after_gradients_are_averaged
+from hf_decentral.sync.replicas.steps import is_dummy_step, is_inside_step, is_nested_step
+from hf_decentral.sync.transport import interception
+
+if TYPE_CHECKING:
+    from hf_decentral.sync.gossip.handle import Gossip
+
+logger = logging.getLogger(__name__)
+END = "end"
+"""The call after which a script takes no step."""
+GRACE_SECONDS = 30.0
+_PUBLISHED_STEPS = 16
+_POLL_SECONDS = 0.005
+_EMPTY_TURN = (
+    "Worker %d has skipped an optimizer step that others took, so it exchanges its weights without an "
+    "update. Under gossip, values such as the gradient's norm differ between workers. Step the scheduler "
+    "outside such a condition, so that the learning rates stay equal."
+)
+_Others = dict[int, Progress]  # by rank
+
+
+class SkippedSteps:
+    """Follows this process's backward passes, steps and collectives, and takes its empty turns.
+
+    Attributes:
+        is_local: whether the script is inside ``accelerator.no_sync()``.
+        empty_turns: how many this process has taken.
+    """
+
+    def __init__(self) -> None:
+        self.is_local, self.empty_turns = False, 0
+        self._optimizers: dict[int, Attempts] = {}  # by a number that is equal on all processes
+        self._world = WeakSet[Any]()
+        self._progress = Progress(0, [0, 0], 0, "", [])
+        self._counts = Counter[int]()  # of attempts, by kind
+        self._steps = deque[Step](maxlen=_PUBLISHED_STEPS)
+        self._stepped: list[int] = []  # since the last pass
+        self._stepping: int | None = None
+        self._marks: dict[int, list[tuple[int, int]]] = {}
+        self._timed_out: set[str] = set()
+
+    def watch(
+        self, handle: Gossip, model: nn.Module, gather: Callable[[Any], list[Any]], timeout: float
+    ) -> None:
+        """Follow a decentralized optimizer too, and wait up to ``timeout`` seconds for others. Collective."""
+        self._timeout, self._has_warned = timeout, False
+        # The store may outlive a restart of the workers.
+        self._name = f"hf_decentral/steps/{gather(uuid.uuid4().hex)[0]}"
+        self._node, self._thread = handle.transport.shard_group, threading.get_ident()
+        self._is_sharded = len(self._node) > 1 and handle.slices.replica_transport is None
+        self._world.add(dist.group.WORLD)
+        self._progress, self._counts, self._timed_out = Progress(0, [0, 0], 0, "", []), Counter(), set()
+        self._steps.clear()
+        number = max(self._optimizers, default=0) + 1
+        attempts = self._optimizers[number] = Attempts(handle, model)
+        hook = handle.optimizer.register_step_pre_hook(partial(self._before_step, number, attempts))
+        handle.optimizer._optimizer_step_pre_hooks.move_to_end(hook.id, last=False)  # type: ignore[attr-defined]
+        handle.before_collective = self.meet
+        self._publish()
+        add_backward_listener(self)
+        interception.wrap_process_group_methods()
+        if self._observe not in interception.waiting_observers:
+            interception.waiting_observers.insert(0, self._observe)
+            atexit.register(self._end)
+
+    def forget(self, handles: Sequence[Gossip]) -> None:
+        """Stop following these optimizers. All processes must do so at the same point."""
+        self._optimizers = {n: own for n, own in self._optimizers.items() if own.find_handle() not in handles}
+
+    @property
+    def _is_active(self) -> bool:
+        is_running = bool(self._optimizers) and dist.is_initialized() and dist.group.WORLD in self._world
+        return is_running and threading.get_ident() == self._thread
+
+    @property
+    def _is_in_script(self) -> bool:
+        return self._is_active and torch._C._current_graph_task_id() == -1 and not is_inside_step()
+
+    # ---- what the script does ----
+
+    @contextmanager
+    def watch_backward(self, losses: Sequence[Tensor]) -> Iterator[None]:
+        """Return the context of a backward pass, which begins or continues an attempt."""
+        if not self._is_active:
+            yield
+            return
+        model = self._optimizers[max(self._optimizers)].find_model()
+        kind, before = classify_pass(losses, [self.is_local, model is None or model.training]), self._mark()
+        is_new = bool(self._stepped) or kind != self._progress.position[0]
+        is_new |= before != self._marks or not any(before.values())
+        self._counts[kind] += is_new
+        self._stepped = []
+        self._publish(position=[kind, self._counts[kind]], calls=0, call="")
+
+        def record_pass() -> None:
+            after = self._marks = self._mark()
+            # A process may hold none of a sharded model's gradients, and must still act as its node does.
+            reached = [number for number in after if self._is_sharded or after[number] != before.get(number)]
+            for number in reached:
+                self._optimizers[number].record_pass((kind, *reached), is_new)
+
+        call_after_gradients_are_averaged(record_pass)
+        yield
+
+    def _mark(self) -> dict[int, list[tuple[int, int]]]:
+        """Return, for each optimizer, values that change whenever its gradients do."""
+        alive = {number: own for number, own in self._optimizers.items() if own.find_handle()}
+        return {n: [(id(g), g._version) for g in own.list_gradients()] for n, own in alive.items()}
+
+    @_disable_dynamo
+    def _before_step(self, number: int, own: Attempts, optimizer: Optimizer, *_: Any) -> None:
+        handle = own.find_handle()
+        if (
+            not self._is_active
+            or self._optimizers.get(number) is not own
+            or not handle
+            or handle.is_turn_empty
+        ):
+            return
+        if (own.stepped_at == handle.step and is_nested_step()) or (not optimizer.state and is_dummy_step()):
+            return
+        others = [each for each in self._optimizers.values() if each is not own and each.find_handle()]
+        if any(each.missed or (each.pending and number not in each.follows) for each in others):
+            self._catch_up_before_step(number, own)
+        own.record_step(self._stepped)
+        own.stepped_at = handle.step
+        self._stepped.append(number)
+        self._log(self._make_step(number), call="")
+
+    def _observe(self, name: str, group: dist.ProcessGroup) -> None:
+        if group is dist.group.WORLD and not name.startswith(("send", "recv", "monitored")):
+            self.meet(is_scripts=True)
+
+    def _end(self) -> None:
+        if getattr(sys, "last_type", None) is None:  # after an error, wait for no other worker
+            self.catch_up(END, GRACE_SECONDS)
+
+    # ---- where a process catches up ----
+
+    @_disable_dynamo
+    def meet(self, is_scripts: bool = False) -> None:
+        """Take the turns of the steps that other workers took before this point. Collective.
+
+        Args:
+            is_scripts: whether the script's own collective follows, which may precede every step.
+        """
+        if not self._is_in_script:
+            return
+        meetings, all_attempts = self._progress.meetings, self._optimizers.values()
+        self._publish(meetings=meetings + 1)
+        if len(self._node) > 1:  # its other processes may need this one for further passes
+            announce_collective("meeting")
+        early = [own for own in all_attempts if is_scripts and own.record_collective()]
+        if any(own.missed or (own.pending and own not in early) for own in all_attempts):
+            self._take_due_turns(
+                lambda other: (step for step in other.steps if step.meetings <= meetings),
+                lambda other: other.meetings > meetings,
+            )
+
+    def _catch_up_before_step(self, number: int, own: Attempts) -> None:
+        """Take the turns that precede an optimizer's step, so that all exchange in the same order."""
+        position = self._progress.position
+
+        def is_this_step(step: Step) -> bool:
+            is_next = step.number > own.turns and not own.missed
+            return step.optimizer == number and (is_next or step.position == position)
+
+        def is_earlier(step: Step) -> bool:
+            other = self._optimizers.get(step.optimizer)
+            if step.position != position or not step.is_waiting or other is None:
+                return self._has_reached(step.position)
+            return step.optimizer in own.follows or (step.optimizer < number and number not in other.follows)
+
+        self._stepping = number
+        try:
+            self._publish()
+            self._take_due_turns(
+                lambda other: filter(is_earlier, takewhile(lambda step: not is_this_step(step), other.steps)),
+                lambda other: self._is_ahead(other) or any(map(is_this_step, other.steps)),
+            )
+        finally:
+            self._stepping = None
+
+    def _take_due_turns(
+        self, list_due: Callable[[Progress], Iterable[Step]], is_settled: Callable[[Progress], bool]
+    ) -> None:
+        """Take the others' due steps as empty turns, until no other can follow."""
+        deadline = time.monotonic() + self._timeout
+        while self._has_unstepped and (others := self._read()) and time.monotonic() < deadline:
+            if step := self._find_lacking(step for other in others.values() for step in list_due(other)):
+                self._take_empty_turn(step)
+            elif all(map(is_settled, others.values())):
+                for own in self._optimizers.values():
+                    own.missed = 0
+                return
+            else:
+                time.sleep(_POLL_SECONDS)
+
+    @_disable_dynamo
+    def catch_up(self, call: str, seconds: float) -> None:
+        """Take the turns that precede a call which the others may not make, such as a save."""
+        if not self._is_in_script:
+            return
+        self._publish(calls=self._progress.calls + 1, call=call)
+        deadline = time.monotonic() + (0 if call in self._timed_out else seconds)
+        while self._has_unstepped and (others := self._read()):
+            due = (step for other in others.values() for step in other.steps if self._precedes(step, other))
+            is_node_here = all(self._is_in_call(others[rank]) for rank in self._node if rank in others)
+            step = self._find_lacking(due) if is_node_here else None
+            if not (
+                step
+                or any(map(self._is_ahead, others.values()))
+                or all(map(self._is_in_call, others.values()))
+            ):
+                if time.monotonic() < deadline:
+                    time.sleep(_POLL_SECONDS)
+                    continue
+                if seconds:  # the others wait unseen, and would do so again
+                    self._timed_out.add(call)
+            if (step := self._agree_in_node(step)) is None:
+                return
+            self._take_empty_turn(step)
+
+    def count_dropped(self, handle: Gossip) -> int:
+        """Return at most how many turns this worker lacks, between a step and the next backward pass."""
+        found = (own for own in self._optimizers.values() if own.find_handle() is handle)
+        return sum(own.missed + bool(own.pending and own.has_dropped_gradients()) for own in found)
+
+    # ---- comparing with the others ----
+
+    @property
+    def _has_unstepped(self) -> bool:
+        return any(own.missed or own.pending for own in self._optimizers.values() if own.find_handle())
+
+    def _has_reached(self, position: Position) -> bool:
+        return position[1] <= self._counts[position[0]]
+
+    def _is_ahead(self, other: Progress) -> bool:
+        return other.meetings > self._progress.meetings or not self._has_reached(other.position)
+
+    def _is_in_call(self, other: Progress) -> bool:
+        return (
+            bool(other.call)
+            and other.position[1] == self._counts[other.position[0]]
+            and not self._is_ahead(other)
+        )
+
+    def _precedes(self, step: Step, other: Progress) -> bool:
+        """Return whether another's step came before this process's present call."""
+        progress, own = self._progress, self._optimizers.get(step.optimizer)
+        if own is None or step.number <= own.turns or not self._has_reached(step.position):
+            return False
+        if step.position != progress.position or progress.call == END:
+            return True
+        # With its gradients in place, this process may still take that step itself.
+        is_same_call = (other.position, other.calls, other.call) == progress[1:4]
+        return (is_same_call and step.calls < other.calls) or own.has_dropped_gradients()
+
+    def _find_lacking(self, steps: Iterable[Step]) -> Step | None:
+        """Return the first of these steps for which this process has had gradients, but no turn."""
+        for step in steps:
+            own = self._optimizers.get(step.optimizer)
+            if own and own.find_handle() and step.number > own.turns and (own.missed or own.pending):
+                return step
+        return None
+
+    def _agree_in_node(self, step: Step | None) -> Step | None:
+        """Return the step that the first of this node's processes to decide has chosen here, if any."""
+        if len(self._node) == 1:
+            return step
+        turns = [own.turns for own in self._optimizers.values()]
+        key = f"{self._name}/node {self._node[0]}/{self._progress[:2]} {turns}"
+        chosen = json.loads(_get_store().compare_set(key, "", json.dumps(step)))
+        return Step(*chosen) if chosen else None
+
+    def _take_empty_turn(self, step: Step) -> None:
+        own = self._optimizers[step.optimizer]
+        if (handle := own.find_handle()) is None:
+            return
+        if not self._has_warned and dist.get_rank() == self._node[0]:  # it may not be its host's first
+            logger.warning(_EMPTY_TURN, handle.worker)
+        self._has_warned = True
+        own.record_empty_turn()
+        self.empty_turns += 1
+        # Until the optimizers' order is known, a worker may have taken a turn too many, which all must match.
+        for each in self._optimizers.values():
+            each.missed = max(each.missed, int(each is not own))
+        self._log(step._replace(number=own.turns + 1, is_waiting=False))
+        handle.take_empty_turn()
+
+    # ---- the store ----
+
+    def _make_step(self, number: int, is_waiting: bool = False) -> Step:
+        return Step(number, self._optimizers[number].turns + 1, *self._progress[:3], is_waiting)
+
+    def _log(self, step: Step, **changes: Any) -> None:
+        self._optimizers[step.optimizer].turns += 1
+        self._steps.append(step)
+        self._publish(**changes)
+
+    def _publish(self, **changes: Any) -> None:
+        steps = [*self._steps, *([] if self._stepping is None else [self._make_step(self._stepping, True)])]
+        self._progress = self._progress._replace(steps=steps, **changes)
+        with suppress(RuntimeError):  # training without skips does not need the store
+            _get_store().set(f"{self._name}/{dist.get_rank()}", json.dumps(self._progress))
+
+    def _read(self) -> _Others:
+        """Return the other processes' progress; none if the store is gone, as after a machine failure."""
+        ranks = [rank for rank in range(dist.get_world_size()) if rank != dist.get_rank()]
+        with suppress(RuntimeError):
+            texts = _get_store().multi_get([f"{self._name}/{rank}" for rank in ranks])
+            return dict(zip(ranks, map(Progress.decode, texts), strict=True))
+        return {}
+
+
+def _get_store() -> Any:
+    return dist.distributed_c10d._get_default_store()
+
+
+skipped_steps = SkippedSteps()
