@@ -43,11 +43,12 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     reasons = Counter(map(_get_reason, terminalreporter.stats.get("skipped", [])))
     if not reasons:
         return
+    terminalreporter.ensure_newline()
     terminalreporter.section("skipped tests, which are no failures")
     for reason, count in reasons.most_common():
-        terminalreporter.line(f"{count:4}  {reason}")
+        terminalreporter.write_line(f"{count:4}  {reason}")
     for remedy in needs.list_remedies({need for reason in reasons for need in _parse_missing(reason)}):
-        terminalreporter.line(remedy)
+        terminalreporter.write_line(remedy)
 
 
 @pytest.hookimpl(trylast=True)
