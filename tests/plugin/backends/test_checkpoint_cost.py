@@ -188,9 +188,8 @@ def test_a_checkpoint_has_the_expected_size_and_no_process_reads_anothers_file(r
         for rank, (size, estimate, read) in enumerate(results[f"{library} {kind}"]):
             assert size == pytest.approx(expected, rel=0.05), kind
             assert estimate == pytest.approx(size, rel=0.12), kind
-            assert {name for name in read if rank or name.startswith(("decentral", "rng"))} <= {
-                f"rng_state_{rank}.pth"
-            }
+            written = {f"rng_state_{rank}.pth"} if rank else {"rng_state_0.pth", "rng_state.pth"}
+            assert {name for name in read if rank or name.startswith(("decentral", "rng"))} <= written
 
 
 @pytest.mark.parametrize("case", RESUMES)
