@@ -188,10 +188,11 @@ def _observe_torch_collectives() -> None:
             return
         for detector, reference in list(_gossiping.items()):
             if (handler := reference()) and any(handle.exchange.lag_steps for handle in handler.handles):
-                detector.record_collective()
+                detector.record_collective(may_wait=False)  # it may be asynchronous
 
     interception.wrap_process_group_methods()
     interception.observers.append(observe)
+    interception.waiting_observers.append(observe)  # again, since empty turns may have come between
 
 
 def _get_call_site_id() -> str:

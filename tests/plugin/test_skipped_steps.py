@@ -84,9 +84,7 @@ def check_cell(processes, exchange):
     gossips = EXCHANGES[exchange].get("topology") != "allreduce"
     check_one_model(processes, [STEPS] * gossips)
     assert processes[0]["empty turns"] == 0
-    assert (
-        sum("skipped an optimizer step" in text for own in processes for text in own["warnings"]) == gossips
-    )
+    assert sum("skipped an optimizer step" in str(own["warnings"]) for own in processes) == gossips
     for own in processes:
         if exchange == "auto":
             assert own["averaging"].startswith("stream")

@@ -81,7 +81,7 @@ class Gossip(GossipStep):
             # A GradScaler may have set these for the step that follows.
             temporarily_set_attributes(self.optimizer, found_inf=None, grad_scale=None),
             # A forward pass may have saved the weights for its backward pass.
-            torch.autograd._unsafe_preserve_version_counter(tuple(params)),
+            torch.autograd._unsafe_preserve_version_counter(tuple(params)),  # type: ignore[attr-defined]
         ):
             Optimizer.profile_hook_step(lambda _: None)(self.optimizer)
             self.slices.publish()
