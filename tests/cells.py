@@ -6,7 +6,7 @@ cells CI must keep.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Mapping
 from fnmatch import fnmatchcase
 from typing import Any
 
@@ -34,15 +34,15 @@ def pytest_pycollect_makeitem() -> Iterator[None]:
     return made
 
 
-def list_selected(request: pytest.FixtureRequest, parameter: str) -> list[Any]:
-    """Return the values of a parameter in the selected tests that use a module's fixture.
+def select_cases(
+    request: pytest.FixtureRequest, cases: Mapping[Any, Any], exhaustive: Collection[Any]
+) -> dict[Any, Any]:
+    """Return the cases that a module's fixture should train in its launch.
 
-    A fixture that trains a whole table in one launch calls this, to leave out the cells that nobody reads.
+    The ``exhaustive`` ones are left out, unless a selected test of this module is exhaustive too.
     """
-    values = []
-    for item in request.session.items:
-        if item.module is request.module and request.fixturename in item.fixturenames:
-            params = item.callspec.params if hasattr(item, "callspec") else {}
-            if parameter in params and params[parameter] not in values:
-                values.append(params[parameter])
-    return values
+    if unknown := [name for name in exhaustive if name not in cases]:
+        raise ValueError(f"{unknown} should be exhaustive, but the launch has only {list(cases)}")
+    tests = [item for item in request.session.items if item.path == request.path]
+    wants_all = any(test.get_closest_marker("exhaustive") for test in tests)
+    return {name: case for name, case in cases.items() if wants_all or name not in exhaustive}

@@ -11,11 +11,11 @@ from tests import needs, skips
 
 TESTS = """
     import pytest
-    from tests.cells import list_selected
+    from tests.cells import select_cases
 
     @pytest.fixture(scope="module")
     def trained(request):
-        return list_selected(request, "name")
+        return list(select_cases(request, dict.fromkeys(["a", "ab", "b", "bc", "c"]), ["ab", "c"]))
 
     @pytest.mark.ci_cells("a", "b*")
     @pytest.mark.parametrize("name", ["a", "ab", "b", "bc", "c"])
