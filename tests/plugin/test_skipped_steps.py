@@ -23,7 +23,8 @@ EXCHANGES = {
 USUAL = {("DDP", "stream"), ("FSDP1", "bf16"), ("FSDP2", "stream"), ("GPUs", "aer"), ("GPUs", "compressed")}
 USUAL |= {("DDP", "auto"), ("DDP", "split")}
 CELLS = [(library, name) for library in ("DDP", "FSDP1", "FSDP2", "GPUs") for name in EXCHANGES]
-RARE = [cell for cell in CELLS if cell not in USUAL and not (cell[0] == "GPUs" and cell[1] == "split")]
+# The first is the stock job, and the second repeats DDP's cell.
+RARE = [cell for cell in CELLS if cell not in {*USUAL, ("FSDP1", "allreduce"), ("GPUs", "split")}]
 KEPT = [step for step in range(STEPS) if step not in SKIPS]
 UNMODIFIED = loops.train_unmodified
 # On two processes.
@@ -88,6 +89,8 @@ def check_cell(processes, exchange):
     for own in processes:
         if exchange == "auto":
             assert own["averaging"].startswith("stream")
+        elif exchange == "allreduce":  # on four processes its resume rounds differently, also without skips
+            torch.testing.assert_close(own["resumed"], own["weights"], atol=1e-7, rtol=0)
         else:
             assert_equal(own["resumed"], own["weights"])
 
