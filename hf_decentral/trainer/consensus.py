@@ -17,7 +17,6 @@ from hf_decentral.trainer.lockstep import make_desync_detecting_gather
 from hf_decentral.utils.log import warn_once
 
 MODEL_SAVE = "save_model()"
-_LIBRARIES = "transformers.", "trl.", "hf_decentral."
 _BEFORE_FIRST_STEP = ("on_init_end", "on_train_begin")
 _state_dict_checks: list[Callable[[nn.Module], None]] = []
 
@@ -161,13 +160,6 @@ class WeightAverager:
     def mark_synchronized(self, model: nn.Module | None) -> None:
         """Record that all workers hold the same weights in ``model``; None clears the record."""
         self._synchronized = None if model is None else _get_parameter_versions(model)
-
-
-def keep_zero_ahead_if_unread(trainer: Any) -> None:
-    """Spare ZeRO a second gather in each step, if only the Trainer itself reads the weights. Collective."""
-    readers = trainer, *trainer.callback_handler.callbacks
-    is_unread = all(type(reader).__module__.startswith(_LIBRARIES) for reader in readers)
-    trainer.plugin.handler.stays_ahead = all(trainer.plugin.handler.gather(is_unread))
 
 
 @cache

@@ -30,12 +30,7 @@ from hf_decentral.trainer.checkpoints.loading import CheckpointLoader
 from hf_decentral.trainer.checkpoints.resumed_step import ResumedStep
 from hf_decentral.trainer.checkpoints.stopping import TrainerStops
 from hf_decentral.trainer.checkpoints.writer import TrainerCheckpoints
-from hf_decentral.trainer.consensus import (
-    MODEL_SAVE,
-    WeightAverager,
-    WorkerMetrics,
-    keep_zero_ahead_if_unread,
-)
+from hf_decentral.trainer.consensus import MODEL_SAVE, WeightAverager, WorkerMetrics
 from hf_decentral.trainer.console import hide_from_console, silence_if_relayed
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.residuals import QuantizationResidualCache
@@ -98,6 +93,8 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         self._take_over_checkpoints()
         if not self._is_plain_ddp:
             self._keep_workers_in_lockstep()
+        if self.plugin.handler.reduces_gradients and (self.plugin.elastic or not self._is_plain_ddp):
+            install_wrappers(self, self._look_ahead_for_pass)
         self._deferred_metrics = trl_patches.patch_after_init(cast("TrlTrainer", self)) if is_trl else None
         self._patch_for_balance_and_lost_hosts()
         install_wrappers(self, self._time_evaluation, self._time_model_save)
@@ -125,8 +122,6 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
             (lambda: None) if find_zero_groups() else prepare_update,
         )
         install_wrappers(self, self._evaluate_consensus, self._save_consensus, self._set_optimizer_eval_mode)
-        if self.plugin.handler.reduces_gradients:
-            install_wrappers(self, self._look_ahead_for_pass)
         if has_mean:  # an override must see it, wherever it is called
             install_wrappers(self, self._save_on_all_workers)
 
@@ -273,8 +268,6 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         data.compare_data_between_machines(self)
         losses.warn_if_loss_scaled_by_world_size(cast(PluginTrainer, self))
         self._residuals.restore(self.plugin.handler, self.model)
-        if find_zero_groups():
-            keep_zero_ahead_if_unread(self)
         self._worker_metrics.reset(self.plugin)
         self._decentral_checkpoints.prepare_saves()
         return prepared

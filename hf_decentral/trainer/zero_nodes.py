@@ -16,6 +16,7 @@ from hf_decentral.utils.method_wrappers import Method, TrainerLayer, install_wra
 from hf_decentral.utils.patching import temporarily_set_attributes
 
 _LAYER = TrainerLayer.DEEPSPEED
+_LIBRARIES = "transformers.", "trl.", "hf_decentral."
 
 
 class ZeroTrainerPatches:
@@ -36,6 +37,10 @@ class ZeroTrainerPatches:
             prepared = original(*args, **kwargs)
         for handle in self._trainer.plugin.handles:
             handle.optimizer.before_step = self._prepare_update
+        # If none of the script's code reads the weights, the look-ahead can spare a gather in each step.
+        handler, callbacks = self._trainer.plugin.handler, self._trainer.callback_handler.callbacks
+        is_unread = all(type(x).__module__.startswith(_LIBRARIES) for x in (self._trainer, *callbacks))
+        handler.stays_ahead = all(handler.gather(is_unread))
         return prepared
 
     @wraps_method(_LAYER, "_load_best_model")

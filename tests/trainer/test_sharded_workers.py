@@ -151,7 +151,7 @@ def _resume_with_look_ahead(rank: int, folder: str) -> list[Tensor]:
     def train(name: str, share: float | None, checkpoint: str | None = None) -> Tensor:
         config = {"transformer_layer_cls_to_wrap": ["GPT2Block"], "state_dict_type": "SHARDED_STATE_DICT"}
         how = {"topology": "allreduce", "averaging": "int1", "hosts": "2,2", "look_ahead": share}
-        how |= {"fsdp_config": config, "max_steps": 2, "save_strategy": "no" if checkpoint else "steps"}
+        how |= {"fsdp_config": config, "max_steps": 3, "save_strategy": "no" if checkpoint else "steps"}
         run = trainer(f"{folder}/{name}", **how, save_steps=1)
         run.train(checkpoint and f"{folder}/{checkpoint}/checkpoint-1")
         return weights(run.model)

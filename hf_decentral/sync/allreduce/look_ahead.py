@@ -366,7 +366,7 @@ def move_weights(optimizer: Optimizer, model: nn.Module, ahead: bool, handler: _
         return
     inner = _unwrap_optimizer(optimizer)
     look_ahead, params = vars(inner)[_ATTACHED], _list_params_with(inner, PENDING if ahead else OFFSET)
-    if params and handler.config.mesh is not None:
+    if params:
         reshard_fsdp_modules(find_fsdp_modules(model))  # an evaluation leaves some gathered
     if not (params or ahead) or not find_trained_models(optimizer, [model]):
         return

@@ -315,14 +315,15 @@ class AllReduceHandler(SyncHandler):
         self._counters.append(optimizer.register_step_pre_hook(self._check_gradients_are_averaged))
         self._counters.append(optimizer.register_step_pre_hook(self._record_optimizer_step))
         self._counters.append(optimizer.register_step_post_hook(self._count_gradient_bytes))
-        if self._looking_ahead and self.config.mesh is not None:  # no DDP wrapper reports the passes
+        if self._looking_ahead and self.config.workers > 1:
 
             @_disable_dynamo
             def before_forward(module: nn.Module, _: Any) -> None:  # a copy of the model would copy a method
                 self._look_ahead_if_training(module)
 
             for model in map(unwrap_compiled, find_trained_models(optimizer, models)):
-                self._counters.append(model.register_forward_pre_hook(before_forward, prepend=True))
+                if not isinstance(model, DistributedDataParallel):  # that wrapper reports its passes already
+                    self._counters.append(model.register_forward_pre_hook(before_forward, prepend=True))
 
     def _warn_if_step_in_no_sync(self, optimizer: Optimizer) -> None:
         """Warn that the configured gradient compression is unused if the optimizer steps inside DDP's

@@ -1,17 +1,22 @@
 """``averaging=split`` in a Trainer under every library, and when ``auto`` takes it."""
 
+import os
 import re
 from unittest.mock import patch
 
 import pytest
 import torch
+import torch.distributed as dist
 from safetensors.torch import load_file
 from transformers import LlamaConfig, TrainerCallback
 
+from hf_decentral.errors import PeerLost
+from hf_decentral.job.checkpoint.rescue import RescueFolder
 from hf_decentral.sync.allreduce.look_ahead import PENDING
 from hf_decentral.sync.allreduce.reduction import QuantizedReducer
 from hf_decentral.sync.handlers.state import RunState
 from hf_decentral.sync.replicas.parameters import get_script_optimizer
+from hf_decentral.utils.launched import FOLDER_VARIABLE
 from tests.plugin.backends import jobs
 from tests.plugin.deepspeed import runs, scenarios
 from tests.plugin.fsdp import jobs as fsdp_jobs
@@ -103,6 +108,25 @@ def evaluate_and_save(folder, library, **options):
         return loss, load_file(folder / "checkpoint-1/model.safetensors"), jobs.read_weights(trainer.model)
 
 
+def fail_inside_step_and_resume(folder):
+    variables = {FOLDER_VARIABLE: folder / f"launcher{runs.get_node()}"}
+    (rescue := RescueFolder(str(variables[FOLDER_VARIABLE]))).path.mkdir(parents=True, exist_ok=True)
+
+    def fail(*_):
+        if trainer.state.global_step == 2:
+            raise PeerLost("the other node has failed", "expected an answer", "resume")
+
+    with jobs.open_trainer(folder, jobs.UNSHARDED, variables, **SPLIT) as trainer:
+        trainer.model.model.norm.register_forward_hook(fail)
+        with pytest.raises(PeerLost):
+            trainer.train()
+    statuses = [None] * dist.get_world_size()
+    dist.all_gather_object(statuses, rescue.read_statuses()[os.getpid()])
+    saved = [status.staged for status in statuses if status.is_rescued]
+    assert saved, statuses
+    return jobs.train(folder, jobs.UNSHARDED, saved[0], **SPLIT)
+
+
 def run_loop(folder, library, resumes=False, evaluates=False):
     """Return the weights after each step."""
     version, options = jobs.LIBRARIES[library]
@@ -174,6 +198,7 @@ CASES = {
     **{f"evaluated {name}": (evaluate_and_save, how | {"library": name}) for name, how in EVALUATED.items()},
     **{f"loop {library}": (evaluate_and_resume_loop, {"library": library}) for library in LOOPS},
     "first step": (evaluate_and_save, {"library": jobs.UNSHARDED, "look_ahead": 0.0, "max_steps": 1}),
+    "machine failure": (fail_inside_step_and_resume, {}),
     "first step of a loop": (take_first_step_of_loop, {}),
     **{
         f"{name} {library}": (function, options | {"library": library})
@@ -268,6 +293,10 @@ def test_a_sharded_loop_has_the_optimizers_own_weights_between_steps(results, li
         runs.assert_close(evaluated, undisturbed)
         runs.assert_close(resumed, undisturbed[1:])
     runs.assert_close(undisturbed, results[f"loop {LOOPS[0]}"][0][0], 1e-5)
+
+
+def test_a_machine_failure_at_the_point_ahead_is_resumed_exactly(results):
+    runs.assert_close(results["machine failure"], results[f"unquantized {jobs.UNSHARDED}"])
 
 
 def test_a_checkpoint_continues_as_gossip_with_its_moments(results):
