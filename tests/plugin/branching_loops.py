@@ -55,6 +55,8 @@ class Script:
             self.accelerator.scaler = torch.amp.GradScaler("cpu", init_scale=16.0)
         if library == "GPUs":
             settings["gossip_between"] = "gpus"
+        elif library == "DDP" and dist.get_world_size() > 2 and settings.get("topology") != "allreduce":
+            settings["gossip_between"] = "nodes"
         kind = UnmodifiedScriptPlugin if is_unmodified else DecentralizedPlugin
         self.plugin = kind(**{"topology": "complete", "comm_timeout": 20} | settings).attach(self.accelerator)
         size = 1 if library == "GPUs" else dist.get_world_size() // 2
