@@ -71,7 +71,7 @@ class ShardedWorker:
         )
 
 
-@wraps_method(AcceleratorLayer.PLUGIN, "no_sync")
+@wraps_method(AcceleratorLayer.BACKEND, "no_sync")
 @contextmanager
 def _accumulate_in_shards(original: Method, model: Any) -> Iterator[None]:
     """Postpone only the exchange between nodes. Accelerate would keep whole gradients on every GPU."""
