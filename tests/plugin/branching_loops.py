@@ -2,6 +2,7 @@
 
 import os
 from contextlib import nullcontext
+from itertools import count
 
 import torch
 import torch.distributed as dist
@@ -244,4 +245,45 @@ def save_alone(folder, **options):
                 script.backward(step)
             script.optimizer.zero_grad()
             script.accelerator.get_state_dict(script.model)
+    return script.finish()
+
+
+def use_weights(script, folder, use):
+    """Evaluate or save on all workers, or save on the main process while the others train on."""
+    if use == "evaluate":
+        script.plugin.record_eval_call(script.model.eval())
+        list(script.plugin.iterate_loader_with_averaging(iter([0])))
+        script.model.train()
+    elif use == "save":
+        script.accelerator.save_state(folder / "state")
+    elif script.accelerator.is_main_process:
+        script.accelerator.get_state_dict(script.model)
+
+
+def probe_gradient(folder, use, **options):
+    """Let the main process alone compute the training loss's gradient once more, and discard it."""
+    script = Script(is_unmodified=True, skips=(), **options)
+    for step in range(STEPS):
+        script.step(step)
+        if step % 4 == 1:
+            if script.accelerator.is_main_process:
+                script.backward(step, script.accelerator.unwrap_model(script.model))
+                script.optimizer.zero_grad()
+            use_weights(script, folder, use)
+    return script.finish()
+
+
+def count_taken_steps(folder, use, **options):
+    """Replace each batch whose gradient is large by the next, so that all workers take equally many steps."""
+    script, batches = Script(is_unmodified=True, who=0, **options), count()
+    for step in range(STEPS):
+        for batch in batches:
+            script.optimizer.zero_grad()
+            script.backward(batch)
+            if script.is_small():
+                break
+        script.optimizer.step()
+        script.optimizer.zero_grad()
+        if step % 4 == 1:
+            use_weights(script, folder, use)
     return script.finish()

@@ -47,6 +47,12 @@ LOOPS = {
     "unmodified stream": (UNMODIFIED, {"clears_first": True, **STREAM}),
     "saves alone": (loops.save_alone, {"skips": (), "comm_timeout": 12}),
 }
+# Loops whose workers all take the same steps, after different numbers of backward passes.
+EXTRA_PASSES = {
+    f"{loop.__name__}, {use}": (loop, {"use": use, **options})
+    for loop in (loops.probe_gradient, loops.count_taken_steps)
+    for use, options in {"evaluate": STREAM, "save": {}, "save alone": {"comm_timeout": 8}}.items()
+}
 # On two nodes of two processes.
 NODE_LOOPS = {
     "unmodified nodes": (UNMODIFIED, STREAM),
@@ -66,7 +72,7 @@ def list_cases(cells):
 @pytest.fixture(scope="module")
 def results(tmp_path_factory):
     on_nodes = launch(4, tmp_path_factory.mktemp("nodes"), list_cases(sorted(USUAL)) | NODE_LOOPS)
-    return on_nodes | launch(2, tmp_path_factory.mktemp("pair"), LOOPS)
+    return on_nodes | launch(2, tmp_path_factory.mktemp("pair"), LOOPS | EXTRA_PASSES)
 
 
 def assert_equal(weights, expected):
@@ -152,3 +158,11 @@ def test_an_unmodified_loop_evaluates_and_saves_the_common_model(results, name):
 def test_what_only_resembles_a_skip_takes_no_empty_turn(results, name, turns):
     check_one_model(results[name], turns)
     assert not any(own["empty turns"] for own in results[name])
+
+
+@pytest.mark.parametrize("name", EXTRA_PASSES)
+def test_one_workers_extra_passes_take_no_turn_at_an_evaluation_or_save(results, name):
+    check_one_model(results[name], [STEPS])
+    for own in results[name]:
+        assert not own["empty turns"]
+        assert "alone" in name or not [text for text in own["warnings"] if "one worker's" in text]

@@ -1,4 +1,4 @@
-"""What a process records and publishes, so that it can tell a step that it has skipped from one that all did.
+"""Record a process's progress, so that it can tell a step that it alone has skipped from one that all have.
 
 An *attempt* is a run of backward passes whose gradients are then applied or dropped together. Its *kind*
 tells the training loss from others, such as a saliency map that one worker computes alone. A *position* is
@@ -8,6 +8,8 @@ the latest attempt's kind and count, and is equal on workers that are at the sam
 from __future__ import annotations
 
 import json
+import sys
+import traceback
 import weakref
 import zlib
 from collections.abc import Sequence
@@ -24,12 +26,15 @@ if TYPE_CHECKING:
 Position = list[int]
 PassKey = tuple[int, ...]  # a kind, and the optimizers that got gradients
 _KIND_DEPTH = 4  # operations before the loss
+_LIBRARIES = {"accelerate", "deepspeed", "hf_decentral", "torch", "transformers", *sys.stdlib_module_names}
 
 
 class Step(NamedTuple):
     """A step that a process has begun. ``meetings``, ``position`` and ``calls`` are as in its Progress.
 
     Attributes:
+        optimizer: the number of its optimizer, which is equal on all processes.
+        number: that optimizer's turns, including this one.
         is_waiting: whether the process may still take another optimizer's empty turn first.
     """
 
@@ -49,6 +54,7 @@ class Progress(NamedTuple):
         calls: the evaluations and saves that it has reached since its last backward pass.
         call: the name of the latest of them; empty if it has stepped since.
         steps: its latest steps, oldest first.
+        sites: how often it has reached an evaluation or save, by the script's call site.
     """
 
     meetings: int
@@ -56,6 +62,7 @@ class Progress(NamedTuple):
     calls: int
     call: str
     steps: list[Step]
+    sites: dict[str, int]
 
     @classmethod
     def decode(cls, text: bytes) -> Progress:
@@ -64,13 +71,23 @@ class Progress(NamedTuple):
         return progress._replace(steps=[Step(*step) for step in progress.steps])
 
 
+def find_call_site() -> str:
+    """Return the line numbers of the script's frames on the stack.
+
+    Libraries' frames are left out, since their versions and wrappers may differ between processes.
+    """
+    frames = traceback.walk_stack(sys._getframe())
+    packages = ((str(frame.f_globals.get("__name__")).partition(".")[0], line) for frame, line in frames)
+    return ".".join(str(line) for package, line in packages if package not in _LIBRARIES)
+
+
 def classify_pass(losses: Sequence[Tensor], flags: Sequence[bool]) -> int:
-    """Return the kind of a backward pass, from the last operations of its loss and the script's modes."""
+    """Return the kind of a backward pass, from its call site, its loss's last operations and the modes."""
     node, names = losses[0].grad_fn if losses else None, list[str]()
     while node is not None and len(names) < _KIND_DEPTH:
         names.append(node.name())
         node = next((child for child, _ in node.next_functions if child is not None), None)
-    return zlib.crc32(f"{names} {flags}".encode())
+    return zlib.crc32(f"{find_call_site()} {names} {flags}".encode())
 
 
 class Attempts:
@@ -81,6 +98,7 @@ class Attempts:
         missed: the earlier attempts for which another worker may have stepped.
         pending: the latest attempt, unless a step has followed it.
         follows: the optimizers that have stepped between a backward pass and its step.
+        stepped_at: the handle's count of steps when the script's latest step began.
     """
 
     def __init__(self, handle: Gossip, model: nn.Module) -> None:
@@ -89,9 +107,10 @@ class Attempts:
         self.pending: PassKey | None = None
         self.follows: set[int] = set()
         self.stepped_at = -1
-        self._stepped, self._unstepped, self._harmless = set[PassKey](), set[PassKey](), set[PassKey]()
+        # The passes that a step has followed, that another attempt has followed, and only the latter.
+        self._stepped, self._unstepped, self._never_stepped = set[PassKey](), set[PassKey](), set[PassKey]()
         self._collectives = 0  # of the script, since the last pass
-        self._early: int | None = None  # so many of them have preceded every step
+        self._early: int | None = None  # the fewest of them between a pass and its step
 
     def find_handle(self) -> Gossip | None:
         """Return the optimizer's handle, unless it has stopped gossiping."""
@@ -107,9 +126,9 @@ class Attempts:
         return not any(gradient.any() for gradient in self.list_gradients())
 
     def record_pass(self, key: PassKey, is_new_attempt: bool) -> None:
-        """Record a pass that gave the optimizer gradients, unless such passes only ever preceded others."""
+        """Record a pass that gave the optimizer gradients, unless its kind is known to lead to no step."""
         self._collectives = 0
-        if key not in self._harmless:
+        if key not in self._never_stepped:
             if self.pending and is_new_attempt:
                 self.missed += 1
                 self._unstepped.add(self.pending)
@@ -121,10 +140,10 @@ class Attempts:
         return self._collectives <= (self._early or 0)
 
     def record_step(self, earlier: Sequence[int]) -> None:
-        """Record a step of the script, which these optimizers have preceded since the last pass."""
+        """Record a step of the script, and the ``earlier`` optimizers that stepped since the last pass."""
         if self.pending:
             self._stepped.add(self.pending)
-            self._harmless = self._unstepped - self._stepped
+            self._never_stepped = self._unstepped - self._stepped
             self._early = min(self._collectives, self._collectives if self._early is None else self._early)
         self.follows.update(earlier)
         self.pending = None

@@ -38,7 +38,14 @@ from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 
 from hf_decentral.sync.allreduce.reducer.join import announce_collective
-from hf_decentral.sync.handlers.skip_records import Attempts, Position, Progress, Step, classify_pass
+from hf_decentral.sync.handlers.skip_records import (
+    Attempts,
+    Position,
+    Progress,
+    Step,
+    classify_pass,
+    find_call_site,
+)
 from hf_decentral.sync.replicas.backward import add_backward_listener, call_after_gradients_are_averaged
 from hf_decentral.sync.replicas.steps import is_dummy_step, is_inside_step, is_nested_step
 from hf_decentral.sync.transport import interception
@@ -49,6 +56,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 END = "end"
 """The call after which a script takes no step."""
+_CALLS_OF_ALL = END, "epoch", "switch"
 GRACE_SECONDS = 30.0
 _PUBLISHED_STEPS = 16
 _POLL_SECONDS = 0.005
@@ -72,13 +80,13 @@ class SkippedSteps:
         self.is_local, self.empty_turns = False, 0
         self._optimizers: dict[int, Attempts] = {}  # by a number that is equal on all processes
         self._world = WeakSet[Any]()
-        self._progress = Progress(0, [0, 0], 0, "", [])
+        self._progress = Progress(0, [0, 0], 0, "", [], {})
         self._counts = Counter[int]()  # of attempts, by kind
         self._steps = deque[Step](maxlen=_PUBLISHED_STEPS)
-        self._stepped: list[int] = []  # since the last pass
-        self._stepping: int | None = None
-        self._marks: dict[int, list[tuple[int, int]]] = {}
-        self._timed_out: set[str] = set()
+        self._stepped: list[int] = []  # the optimizers that have stepped since the last pass
+        self._stepping: int | None = None  # the optimizer whose step waits for earlier turns
+        self._versions: dict[int, list[tuple[int, int]]] = {}
+        self._timed_out: set[tuple[str, bool]] = set()  # a call, and whether it may have been made alone
 
     def watch(
         self, handle: Gossip, model: nn.Module, gather: Callable[[Any], list[Any]], timeout: float
@@ -90,7 +98,7 @@ class SkippedSteps:
         self._node, self._thread = handle.transport.shard_group, threading.get_ident()
         self._is_sharded = len(self._node) > 1 and handle.slices.replica_transport is None
         self._world.add(dist.group.WORLD)
-        self._progress, self._counts, self._timed_out = Progress(0, [0, 0], 0, "", []), Counter(), set()
+        self._progress, self._counts, self._timed_out = Progress(0, [0, 0], 0, "", [], {}), Counter(), set()
         self._steps.clear()
         number = max(self._optimizers, default=0) + 1
         attempts = self._optimizers[number] = Attempts(handle, model)
@@ -126,15 +134,18 @@ class SkippedSteps:
             yield
             return
         model = self._optimizers[max(self._optimizers)].find_model()
-        kind, before = classify_pass(losses, [self.is_local, model is None or model.training]), self._mark()
+        kind, before = (
+            classify_pass(losses, [self.is_local, model is None or model.training]),
+            self._list_gradient_versions(),
+        )
         is_new = bool(self._stepped) or kind != self._progress.position[0]
-        is_new |= before != self._marks or not any(before.values())
+        is_new |= before != self._versions or not any(before.values())
         self._counts[kind] += is_new
         self._stepped = []
         self._publish(position=[kind, self._counts[kind]], calls=0, call="")
 
         def record_pass() -> None:
-            after = self._marks = self._mark()
+            after = self._versions = self._list_gradient_versions()
             # A process may hold none of a sharded model's gradients, and must still act as its node does.
             reached = [number for number in after if self._is_sharded or after[number] != before.get(number)]
             for number in reached:
@@ -143,7 +154,7 @@ class SkippedSteps:
         call_after_gradients_are_averaged(record_pass)
         yield
 
-    def _mark(self) -> dict[int, list[tuple[int, int]]]:
+    def _list_gradient_versions(self) -> dict[int, list[tuple[int, int]]]:
         """Return, for each optimizer, values that change whenever its gradients do."""
         alive = {number: own for number, own in self._optimizers.items() if own.find_handle()}
         return {n: [(id(g), g._version) for g in own.list_gradients()] for n, own in alive.items()}
@@ -225,9 +236,9 @@ class SkippedSteps:
     def _take_due_turns(
         self, list_due: Callable[[Progress], Iterable[Step]], is_settled: Callable[[Progress], bool]
     ) -> None:
-        """Take the others' due steps as empty turns, until no other can follow."""
+        """Take an empty turn for each due step of the others, until the progress of all is settled."""
         deadline = time.monotonic() + self._timeout
-        while self._has_unstepped and (others := self._read()) and time.monotonic() < deadline:
+        while self._may_lack_turns and (others := self._read()) and time.monotonic() < deadline:
             if step := self._find_lacking(step for other in others.values() for step in list_due(other)):
                 self._take_empty_turn(step)
             elif all(map(is_settled, others.values())):
@@ -242,22 +253,26 @@ class SkippedSteps:
         """Take the turns that precede a call which the others may not make, such as a save."""
         if not self._is_in_script:
             return
-        self._publish(calls=self._progress.calls + 1, call=call)
-        deadline = time.monotonic() + (0 if call in self._timed_out else seconds)
-        while self._has_unstepped and (others := self._read()):
+        site, sites, deadline = f"{call} {find_call_site()}", self._progress.sites, time.monotonic() + seconds
+        count = sites.get(site, 0) + 1
+        self._publish(calls=self._progress.calls + 1, call=call, sites=sites | {site: count})
+
+        def has_arrived(other: Progress) -> bool:
+            # A worker that has repeated a backward pass has another position in the same call.
+            return self._is_in_call(other) or (other.call == call and other.sites.get(site) == count)
+
+        while self._may_lack_turns and (others := self._read()):
+            may_be_alone = self._may_call_alone(site, others)
             due = (step for other in others.values() for step in other.steps if self._precedes(step, other))
-            is_node_here = all(self._is_in_call(others[rank]) for rank in self._node if rank in others)
-            step = self._find_lacking(due) if is_node_here else None
-            if not (
-                step
-                or any(map(self._is_ahead, others.values()))
-                or all(map(self._is_in_call, others.values()))
-            ):
-                if time.monotonic() < deadline:
+            is_node_here = all(has_arrived(others[rank]) for rank in self._node if rank in others)
+            step = self._find_lacking(due) if is_node_here and not may_be_alone else None
+            is_behind = any(self._is_ahead(other) and not has_arrived(other) for other in others.values())
+            if not (step or is_behind or all(map(has_arrived, others.values()))):
+                if time.monotonic() < deadline and (call, may_be_alone) not in self._timed_out:
                     time.sleep(_POLL_SECONDS)
                     continue
-                if seconds:  # the others wait unseen, and would do so again
-                    self._timed_out.add(call)
+                if seconds:  # the others are blocked elsewhere, and would be the next time too
+                    self._timed_out.add((call, may_be_alone))
             if (step := self._agree_in_node(step)) is None:
                 return
             self._take_empty_turn(step)
@@ -270,21 +285,33 @@ class SkippedSteps:
     # ---- comparing with the others ----
 
     @property
-    def _has_unstepped(self) -> bool:
+    def _may_lack_turns(self) -> bool:
         return any(own.missed or own.pending for own in self._optimizers.values() if own.find_handle())
 
     def _has_reached(self, position: Position) -> bool:
         return position[1] <= self._counts[position[0]]
 
     def _is_ahead(self, other: Progress) -> bool:
+        """Return whether another process is at a collective or attempt that this one has not reached."""
         return other.meetings > self._progress.meetings or not self._has_reached(other.position)
 
     def _is_in_call(self, other: Progress) -> bool:
+        """Return whether another process evaluates or saves after the same attempts as this one."""
         return (
             bool(other.call)
             and other.position[1] == self._counts[other.position[0]]
             and not self._is_ahead(other)
         )
+
+    def _may_call_alone(self, site: str, others: _Others) -> bool:
+        """Return whether the main process has stepped since its skips, and makes a call that no other has.
+
+        Its loop may count only the steps that it takes. The others' further steps then belong after this
+        call, and an empty turn for one of them would leave this worker a turn ahead.
+        """
+        if dist.get_rank() or self._progress.call in _CALLS_OF_ALL or not self._stepped:
+            return False
+        return not any(site in other.sites for other in others.values())
 
     def _precedes(self, step: Step, other: Progress) -> bool:
         """Return whether another's step came before this process's present call."""
