@@ -25,7 +25,9 @@ LANES  ?= 4
 # A test's own timeout is an exception, which a deadlock in C or a waiting `finally` outlasts. This later one
 # prints every thread's stack and ends the lane, so that the test fails by name instead of stalling the run.
 PYTEST := $(BIN)/python -m pytest -o faulthandler_timeout=1000 -o faulthandler_exit_on_timeout=true
-IN_LANES = -n $(LANES) --dist worksteal --durations 30
+# A lane takes whole files, in the order of tests/conftest.py, since the tests of a file share launches.
+BY_FILE := --dist loadfile --no-loadscope-reorder
+IN_LANES = -n $(LANES) $(BY_FILE) --durations 30
 # One thread each: several workers share the cores of one machine.
 export OMP_NUM_THREADS ?= 1
 export TOKENIZERS_PARALLELISM ?= false
@@ -67,7 +69,7 @@ types: install
 
 # At most one lane for each core: these tests compute, and each lane spends seconds on its imports.
 quick-tests: $(COMPILED)
-	$(PYTEST) --quiet -n logical --maxprocesses $(LANES) --dist worksteal -m "not (slow or exhaustive)" $(ARGS)
+	$(PYTEST) --quiet -n logical --maxprocesses $(LANES) $(BY_FILE) -m "not (slow or exhaustive)" $(ARGS)
 
 # Compiles the tests and what they import, which every lane would otherwise do at the same time.
 $(COMPILED): $(READY)
@@ -114,7 +116,7 @@ oldest newest oldest-deepspeed transformers4 libraries: install
 	$(call create_environment,build/$@)
 	build/$@/bin/python -m pip install --quiet --no-compile --upgrade $(WANTED)
 	build/$@/bin/python -m pip list --local
-	build/$@/bin/python -m pytest -n $(LANES) --dist worksteal $(TESTS) $(ARGS)
+	build/$@/bin/python -m pytest -n $(LANES) $(BY_FILE) $(TESTS) $(ARGS)
 
 frameworks: build/llamafactory/ready build/axolotl/ready build/swift/ready
 	$(BIN)/python -m pytest -raP tests/clients/compare_frameworks.py $(ARGS)

@@ -6,11 +6,13 @@ cells CI must keep.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Any
 
 import pytest
+
+_LEFT_OUT = pytest.StashKey[list[pytest.Item]]()
 
 both_parts = pytest.mark.parametrize(
     "in_ci", [pytest.param(True, id="ci"), pytest.param(False, id="others", marks=pytest.mark.exhaustive)]
@@ -34,15 +36,34 @@ def pytest_pycollect_makeitem() -> Iterator[None]:
     return made
 
 
+def pytest_deselected(items: Sequence[pytest.Item]) -> None:
+    """Remember the exhaustive tests that this run leaves out."""
+    for item in items:
+        if item.get_closest_marker("exhaustive"):
+            item.config.stash.setdefault(_LEFT_OUT, []).append(item)
+
+
+def _collect_names(tests: Iterable[pytest.Item]) -> set[str]:
+    """Return the parameter values of these tests that are strings."""
+    parametrized = (test for test in tests if hasattr(test, "callspec"))
+    return {
+        value for test in parametrized for value in test.callspec.params.values() if isinstance(value, str)
+    }
+
+
 def select_cases(
-    request: pytest.FixtureRequest, cases: Mapping[Any, Any], exhaustive: Collection[Any]
+    request: pytest.FixtureRequest, cases: Mapping[Any, Any], exhaustive: Collection[Any] = ()
 ) -> dict[Any, Any]:
     """Return the cases that a module's fixture should train in its launch.
 
-    The ``exhaustive`` ones are left out, unless a selected test of this module is exhaustive too.
+    If no exhaustive test of the module is selected, this leaves out each case whose name is a parameter
+    value of only such tests, and the cases that ``exhaustive`` names.
     """
     if unknown := [name for name in exhaustive if name not in cases]:
         raise ValueError(f"{unknown} should be exhaustive, but the launch has only {list(cases)}")
-    tests = [item for item in request.session.items if item.path == request.path]
-    wants_all = any(test.get_closest_marker("exhaustive") for test in tests)
-    return {name: case for name, case in cases.items() if wants_all or name not in exhaustive}
+    selected = [test for test in request.session.items if test.path == request.path]
+    if any(test.get_closest_marker("exhaustive") for test in selected):
+        return dict(cases)
+    left_out = [test for test in request.config.stash.get(_LEFT_OUT, []) if test.path == request.path]
+    unread = _collect_names(left_out) - _collect_names(selected)
+    return {name: case for name, case in cases.items() if name not in unread and name not in exhaustive}

@@ -7,7 +7,6 @@ import signal
 import sys
 from collections import Counter
 from collections.abc import Iterator
-from itertools import groupby
 
 import hypothesis
 import pytest
@@ -30,6 +29,11 @@ pytest.register_assert_rewrite(
     "tests.trainer.evaluation_cases",
     "tests.trainer.sharded_runs",
     "tests.trainer.signals",
+)
+
+# The folders whose files take minutes.
+LONGEST = tuple(
+    f"tests/{name}/" for name in ("virtual_gpu", "slurm", "twins", "plugin/backends", "plugin/deepspeed")
 )
 
 # Property tests draw the same examples in every run, and do not fail because the machine is slow.
@@ -70,25 +74,13 @@ def pytest_collection() -> Iterator[None]:
         heap.use_huge_pages()
 
 
-def order_for_lanes(items: list[pytest.Item], lanes: int) -> list[pytest.Item]:
-    """Return the tests so that each lane starts with files that start processes and ends with quick ones.
+def order_for_lanes(items: list[pytest.Item]) -> list[pytest.Item]:
+    """Return the tests with the longest files first, so that no core idles behind a last long launch.
 
-    ``--dist worksteal`` gives each lane an equal slice, and idle lanes take the ends of the others'. With
-    quick tests there, no core idles behind a last long launch, and no module's launch is repeated.
+    ``--dist loadfile`` gives the next file to a lane that is free. So no module's launch is repeated.
     """
-    slow, quick = [], []
-    for _, group in groupby(items, key=lambda item: item.path):
-        file = list(group)
-        if any(item.get_closest_marker("processes") for item in file):
-            slow.append(file)
-        else:
-            quick += file
-    ordered = []
-    for lane in range(lanes):
-        ordered += [item for file in slow[lane::lanes] for item in file]
-        room = max(0, len(items) * (lane + 1) // lanes - len(ordered))
-        ordered, quick = ordered + quick[:room], quick[room:]
-    return ordered
+    launching = {item.path for item in items if item.get_closest_marker("processes")}
+    return sorted(items, key=lambda item: (item.path not in launching, not item.nodeid.startswith(LONGEST)))
 
 
 @pytest.hookimpl(wrapper=True)
@@ -99,7 +91,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(pytest.mark.slow)
     yield  # -m and -k select here
     if hasattr(config, "workerinput"):
-        items[:] = order_for_lanes(items, config.workerinput["workercount"])
+        items[:] = order_for_lanes(items)
 
 
 def report_forgotten_marks(terminalreporter: pytest.TerminalReporter) -> None:

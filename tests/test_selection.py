@@ -15,7 +15,7 @@ TESTS = """
 
     @pytest.fixture(scope="module")
     def trained(request):
-        return list(select_cases(request, dict.fromkeys(["a", "ab", "b", "bc", "c"]), ["ab", "c"]))
+        return list(select_cases(request, dict.fromkeys(["a", "ab", "b", "bc", "c", "d"]), exhaustive=["d"]))
 
     @pytest.mark.ci_cells("a", "b*")
     @pytest.mark.parametrize("name", ["a", "ab", "b", "bc", "c"])

@@ -123,13 +123,12 @@ def test_workers_do_not_see_what_a_test_left_in_the_environment(monkeypatch) -> 
     assert run(1, variable) == [None]
 
 
-@pytest.mark.parametrize("lanes", [1, 2, 3, 20])
-def test_lanes_get_every_test_once_and_launches_first(lanes: int) -> None:
+def test_lanes_get_whole_files_and_the_longest_first() -> None:
     def item(name):
-        return SimpleNamespace(name=name, path=name[0], get_closest_marker=lambda _: name in ("B1", "D2"))
+        path = {"a": "cli/a", "b": "cli/b", "c": "twins/c", "d": "twins/d"}[name[0].lower()]
+        return SimpleNamespace(
+            name=name, path=path, nodeid=f"tests/{path}::{name}", get_closest_marker=lambda _: name.isupper()
+        )
 
-    names = ["a1", "a2", "B1", "B2", "c1", "c2", "D1", "D2"]
-    ordered = [test.name for test in order_for_lanes(list(map(item, names)), lanes)]
-    assert sorted(ordered) == sorted(names)
-    if lanes == 2:
-        assert ordered == ["B1", "B2", "a1", "a2", "D1", "D2", "c1", "c2"]
+    ordered = order_for_lanes(list(map(item, ["a1", "a2", "B1", "b2", "c1", "d1", "D2"])))
+    assert [test.name for test in ordered] == ["d1", "D2", "B1", "b2", "c1", "a1", "a2"]

@@ -98,6 +98,7 @@ def test_a_plan_is_read_like_other_configuration_files(tmp_path: Path) -> None:
             script().read_plan(path)
 
 
+@pytest.mark.ci_cells("time")
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("words", "key"),

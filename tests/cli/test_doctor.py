@@ -50,6 +50,7 @@ def only(result) -> CheckResult:
     return check
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_a_healthy_machine(tmp_path: Path):
     output = run_doctor("--json", str(tmp_path / "sub" / "doctor.json"))

@@ -25,6 +25,7 @@ JOBS = {
 }
 
 
+@pytest.mark.ci_cells("one worker", "a schedule", "sharded gossip")
 @needs_namespaces
 @needs_fsdp_on_cpus
 @pytest.mark.processes

@@ -69,6 +69,7 @@ def test_a_pickle_with_an_old_path_loads():
     assert b"hf_decentral.timing.cluster" in stored and pickle.loads(stored) is Cluster
 
 
+@pytest.mark.ci_cells("run")
 @pytest.mark.processes
 @pytest.mark.parametrize("module", ["bench.verify", "run"])
 def test_a_released_module_runs_as_a_program(module):

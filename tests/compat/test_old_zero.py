@@ -16,6 +16,7 @@ ARCHIVES = sorted(
 )
 
 
+@pytest.mark.ci_cells("released_0.5.0/sharded", "released_0.6.0/zero")
 @pytest.mark.parametrize("archive", ARCHIVES, ids=lambda path: f"{path.parent.name}/{path.stem}")
 def test_flat_shards_resume_and_end_at_the_released_weights(archive, tmp_path):
     shutil.unpack_archive(archive, tmp_path)

@@ -102,6 +102,7 @@ def test_a_shapers_burst_does_not_count_as_a_slow_links_bandwidth(tmp_path):
     assert 0 < seen["upload"] < 600e3 and 0 < seen["download"] < 600e3, output
 
 
+@pytest.mark.ci_cells("--tunnel")
 @on_machines
 @pytest.mark.parametrize("route", ["--tunnel", "--no-tunnel"])
 def test_loss_is_measured_and_every_connection_carries_its_share(tmp_path, route):

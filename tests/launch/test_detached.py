@@ -150,6 +150,7 @@ print("resumes from", os.environ.get("HF_DECENTRAL_RESUME"))
 """
 
 
+@pytest.mark.exhaustive
 def test_a_loop_that_saves_to_one_name_outside_the_folder(tmp_path):
     with Machines(tmp_path, 2, "50mbit") as machines:
         (home, far), (server,) = machines.folders, machines.rent_with_own_homes()

@@ -37,6 +37,7 @@ def test_training_survives_a_killed_machine_which_returns_with_the_same_line(tmp
     assert (machines.folders[0] / "runs/first/model.safetensors").exists()
 
 
+@pytest.mark.exhaustive
 def test_restarts_a_vanished_machine_and_the_return_of_the_first(tmp_path):
     with Machines(tmp_path, 3) as machines:
         machines.write("slot.py", SLOT)

@@ -168,11 +168,13 @@ def check_law(case, folder, monkeypatch):
     return launchers[host].output + resumed[0].output
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(DRAWS))
 def test_a_drawn_interruption(seed, tmp_path, monkeypatch):
     check_law(draw_case_with_habits(seed), tmp_path, monkeypatch)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(1 + DRAWS // 10))
 def test_a_drawn_loss_of_the_majority(seed, tmp_path, monkeypatch):
     """Of two machines under --elastic, the second cannot train without the first."""

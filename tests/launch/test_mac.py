@@ -121,6 +121,7 @@ def test_triton_beside_a_cpu_build_is_left_to_the_remote_torch(tmp_path, monkeyp
     assert "triton>=0.5" in found.additions.dependencies
 
 
+@pytest.mark.exhaustive
 @needs_namespaces
 @needs_sshd
 @pytest.mark.processes

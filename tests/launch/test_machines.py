@@ -37,6 +37,7 @@ def start_waiting(machines, flags=""):
     return launchers
 
 
+@pytest.mark.exhaustive
 def test_a_stock_trainer_script_trains_stops_and_resumes_on_two_disks(two):
     two.write("train.py", EXAMPLE.read_text())
     line = (

@@ -56,6 +56,7 @@ def test_plain_ddp_loses_its_link_and_then_its_first_machine_and_ends_as_if_undi
         assert torch.equal(weights, expected) and evaluated == [4, 8]
 
 
+@pytest.mark.exhaustive
 def test_a_balanced_quantized_run_loses_its_writer_in_a_save_and_resumes_on_one_machine(two):
     alpha, beta = two.folders
     (alpha / "plan/save-5-0").touch()

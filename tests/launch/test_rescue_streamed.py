@@ -130,6 +130,7 @@ def test_a_node_saves_whole_local_weights_and_moments_when_the_other_fails_in_an
         assert first.end() == 0 and "2 workers of 2 + 1 processes" in first.output, first.output
 
 
+@pytest.mark.exhaustive
 def test_the_first_of_three_machines_averages_through_ssh_and_saves_when_the_last_fails(tmp_path):
     script = SCRIPT.replace("sum(handle.transport.averaged_to)", "handle.transport.sent_to")
     with Machines(tmp_path, 3) as three:

@@ -103,6 +103,7 @@ def test_far_files_come_home_and_the_last_line_says_whether_all_have(two, tmp_pa
     ]
 
 
+@pytest.mark.exhaustive
 def test_a_closed_terminal_leaves_a_log_and_a_gossip_checkpoint_that_resumes_without_the_machine(two):
     (home, far), _ = two.folders, two.rent_with_own_homes()
     (home / ".hold2").touch()
@@ -146,6 +147,7 @@ with open("data/seen" + os.environ["RANK"], "w") as file:
 """
 
 
+@pytest.mark.exhaustive
 def test_variables_and_the_files_around_the_folder_arrive(two, tmp_path):
     (home, far), _ = two.folders, two.rent_with_own_homes()
     (two.home(1) / ".bashrc").write_text("echo A greeting for every command")

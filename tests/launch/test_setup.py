@@ -141,6 +141,7 @@ def test_files_and_secrets_reach_a_machine_whose_environment_fits(two, tmp_path)
     assert "Not all files could be copied" in output and "Read-only file system" in output
 
 
+@pytest.mark.exhaustive
 def test_an_interrupted_setup_resumes_on_the_torch_of_an_activated_environment(two, index, tmp_path):
     (tmp_path / "fewer").mkdir()
     for wheel in index.glob("*.whl"):
@@ -183,6 +184,7 @@ def test_an_interrupted_setup_resumes_on_the_torch_of_an_activated_environment(t
     assert not list(image.home.glob(".cache/*"))
 
 
+@pytest.mark.exhaustive
 def test_each_failure_names_its_cause_and_leaves_nothing(two, index, tmp_path):
     def fail(flags=""):
         output = launch(two, f"--setup --tunnel {flags} train.py", 2)

@@ -30,6 +30,7 @@ def bloat_queue(machines, host):
     machines.run(host, "sh -c 'echo reno > /proc/sys/net/ipv4/tcp_congestion_control'")  # BBR spares queues
 
 
+@pytest.mark.exhaustive
 def test_a_full_link_drops_no_machine_and_only_the_first_shows_progress(tmp_path):
     machines = Machines(tmp_path, 2, "5mbit")
     machines.network.latency = 0.1

@@ -82,6 +82,7 @@ open("carried.json", "w").write(json.dumps(carried))
 BOTH = {"quantized gradients", "gossip"}
 
 
+@pytest.mark.ci_cells("elastic")
 @pytest.mark.parametrize(
     ("flags", "kinds"),
     [

@@ -282,6 +282,7 @@ def two_processes():
     return run(2, train_in_all_ways, timeout=850)
 
 
+@pytest.mark.exhaustive
 @needs_compiler
 @pytest.mark.processes
 @pytest.mark.timeout(900)
@@ -293,6 +294,7 @@ def test_the_kernel_updates_the_shards_of_fsdp2(two_processes, workers, rows):
         torch.testing.assert_close(fused, unfused, rtol=0, atol=1e-6)
 
 
+@pytest.mark.exhaustive
 @needs_compiler
 @pytest.mark.processes
 @pytest.mark.timeout(900)

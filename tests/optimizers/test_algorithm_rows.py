@@ -246,6 +246,7 @@ def _all_trained(rank: int) -> dict[str, tuple[list[float], float]]:
     return results | {"random ring": _trained(rank, build("dpsgd").with_settings("awc"), "random_ring")}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_every_algorithm_trains_with_four_workers():
     for result in run(4, _all_trained):

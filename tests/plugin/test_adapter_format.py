@@ -127,7 +127,11 @@ def train_on_hosts(rank, hosts, variants):
 
 @pytest.fixture(
     scope="module",
-    params=[((0, 1), list(VARIANTS)), ((0, 1, 2), ["dora"]), ((0, 0, 1, 1), ["mixed ranks"])],
+    params=[
+        ((0, 1), list(VARIANTS)),
+        pytest.param(((0, 1, 2), ["dora"]), marks=pytest.mark.exhaustive),
+        pytest.param(((0, 0, 1, 1), ["mixed ranks"]), marks=pytest.mark.exhaustive),
+    ],
     ids=["two hosts", "three hosts", "two hosts of two"],
 )
 def replicas(request):

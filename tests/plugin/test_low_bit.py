@@ -73,6 +73,7 @@ def saved_and_resumed(rank, folder, topology, stop):
     return [continued(r), *(resumed(rank, folder, topology, code) for code in ("int1", "int2", "int4"))]
 
 
+@pytest.mark.ci_cells("then(ring, 2, allreduce)-3")
 @pytest.mark.processes
 @pytest.mark.parametrize(("topology", "stop"), [("allreduce", 2), (SWITCH, 1), (SWITCH, 3)])
 def test_accelerate_resumes_exactly_and_with_other_bits_or_workers(tmp_path, topology, stop):
@@ -101,6 +102,7 @@ def trained_twice(rank, folder, sharded):
     return results
 
 
+@pytest.mark.ci_cells("DDP")
 @pytest.mark.processes
 @pytest.mark.parametrize(
     "sharded", [False, pytest.param(True, marks=needs_fsdp_on_cpus)], ids=["DDP", "FSDP2"]

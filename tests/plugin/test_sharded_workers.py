@@ -121,6 +121,7 @@ def results(folder: Path) -> dict[tuple[str, str], list[Any]]:
     return results
 
 
+@pytest.mark.exhaustive
 def test_workers_of_two_processes_train_as_whole_ones_and_resume_from_each_other(results, folder: Path):
     whole, sharded = results["before", "gossip"], results["sharded", "gossip"]
     for rank, result in enumerate(sharded):
@@ -173,6 +174,7 @@ def reduced(rank: int, averaging: str, hosts: int, folder: str, width: int) -> d
     return result
 
 
+@pytest.mark.exhaustive
 def test_gradients_travel_in_codes_between_workers(results):
     (exact, *_), coded, together = (results["sharded", name] for name in ("exact", "coded", "together"))
     assert torch.equal(exact["again"], exact["later"]) and exact["workers"] == 2
@@ -201,6 +203,7 @@ def saved_and_resumed_sharded(rank: int, folder: str) -> list[torch.Tensor]:
     return [saved, *(resumed_reducing(rank, 2, "int8", f"{folder}/{name}") for name in ("plain", "whole"))]
 
 
+@pytest.mark.exhaustive
 def test_all_reduce_goes_on_from_what_others_saved(results):
     whole, sharded = results["before", "allreduce"][0], results["sharded", "allreduce"]
     saved = sharded[0][0]

@@ -67,6 +67,7 @@ def trained_twice(rank, folder, sharded):
     return results
 
 
+@pytest.mark.ci_cells("False")
 @pytest.mark.parametrize("sharded", [False, pytest.param(True, marks=needs_fsdp_on_cpus)])
 def test_the_trainer_keeps_one_replica_and_resumes_exactly(tmp_path, sharded):
     results = run(4 if sharded else 2, trained_twice, str(tmp_path), sharded)

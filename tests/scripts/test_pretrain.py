@@ -49,6 +49,7 @@ def check(output: Path, summary: dict[str, Any], workers: int, steps: int) -> No
     assert len(tokenizer) == model["transformer.wte.weight"].shape[0] == 300
 
 
+@pytest.mark.ci_cells("decentralized_aer*")
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("config", "topology", "workers"),
@@ -147,6 +148,7 @@ def test_one_plain_process(tmp_path: Path) -> None:
     assert summary["settings"]["dataset"] == str(text)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_workers_that_share_their_model_among_processes(tmp_path: Path):
     """The launch file, on one machine: 2 workers of 2 processes, in bf16, that average in 4 bits."""

@@ -33,6 +33,7 @@ def same(a: Any, b: Any) -> bool:
     return bool((a == b).all()) if hasattr(a, "shape") else bool(a == b)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_four_workers_resume_bit_for_bit_and_two_from_the_consensus(tmp_path: Path) -> None:
     whole, stopped, fewer = (tmp_path / name for name in ("whole", "stopped", "fewer"))

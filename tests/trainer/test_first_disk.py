@@ -13,6 +13,7 @@ from safetensors.torch import load_file, save_file
 from transformers.trainer_utils import get_last_checkpoint
 
 from hf_decentral.job.checkpoint.folder import MANIFEST, RESCUED, read_manifest, write_manifest
+from tests.cells import select_cases
 from tests.job.checkpoint.numbered_folders import make_numbered_run
 from tests.plugin.loops import same
 from tests.processes import run_cases
@@ -150,11 +151,12 @@ CASES = {f"{law.__name__}-{mode}": (law, mode) for law, modes in LAWS.items() fo
 
 
 @pytest.fixture(scope="module")
-def passed(tmp_path_factory):
+def passed(request, tmp_path_factory):
     cases = {name: (str(tmp_path_factory.mktemp("first")), *case) for name, case in CASES.items()}
-    return run_cases(2, check, cases)
+    return run_cases(2, check, select_cases(request, cases))
 
 
+@pytest.mark.ci_cells(*(f"{law.__name__}-{modes.split()[-1]}" for law, modes in LAWS.items()))
 @pytest.mark.parametrize("name", CASES)
 def test_a_user_of_two_disks_may(passed, name):
     assert passed[name] == [name.partition("-")[0]] * 2

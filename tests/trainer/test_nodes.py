@@ -256,14 +256,15 @@ def launch(processes, folder, functions):
     return run_cases(processes, call, {f.__name__: (f, str(folder / f.__name__)) for f in functions})
 
 
-def test_nodes_of_two_and_three_train_and_store_what_two_single_workers_do(tmp_path):
+@pytest.mark.ci_cells("4")
+@pytest.mark.parametrize("processes", [4, 6])
+def test_nodes_of_two_and_three_train_and_store_what_two_single_workers_do(tmp_path, processes):
     single = launch(2, tmp_path / "2", [train_for_comparison, measure_state])
-    for processes in (4, 6):
-        cases = [train_for_comparison, measure_state, check_resumes, check_three_nodes]
-        nodes = launch(processes, tmp_path / str(processes), cases)
-        expected, found = (each["train_for_comparison"][0] for each in (single, nodes))
-        torch.testing.assert_close(found, expected, rtol=0, atol=1e-5)
-        assert nodes["measure_state"][0] == pytest.approx(single["measure_state"][0], rel=0.03)
+    cases = [train_for_comparison, measure_state, check_resumes, check_three_nodes]
+    nodes = launch(processes, tmp_path / str(processes), cases)
+    expected, found = (each["train_for_comparison"][0] for each in (single, nodes))
+    torch.testing.assert_close(found, expected, rtol=0, atol=1e-5)
+    assert nodes["measure_state"][0] == pytest.approx(single["measure_state"][0], rel=0.03)
 
 
 def test_checkpoints_auto_and_the_setting_on_four_processes(tmp_path):

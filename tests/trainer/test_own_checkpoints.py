@@ -16,6 +16,7 @@ from hf_decentral import DecentralizedTrainer
 from hf_decentral.errors import CheckpointError
 from hf_decentral.job.checkpoint.folder import is_checkpoint_complete
 from hf_decentral.job.checkpoint.preemption import Preempted
+from tests.cells import select_cases
 from tests.processes import run_cases
 from tests.trainer import runs
 from tests.trainer.custom_saves import SAVES, WORST, after_save, check, log, train, was_logged
@@ -271,11 +272,12 @@ CASES = {f"{law.__name__}-{mode}": (law, mode) for law, modes in LAWS.items() fo
 
 
 @pytest.fixture(scope="module")
-def passed(tmp_path_factory):
+def passed(request, tmp_path_factory):
     cases = {name: (str(tmp_path_factory.mktemp("own")), *case) for name, case in CASES.items()}
-    return run_cases(2, check, cases)
+    return run_cases(2, check, select_cases(request, cases))
 
 
+@pytest.mark.ci_cells(*(f"{law.__name__}-{modes.split()[-1]}" for law, modes in LAWS.items()))
 @pytest.mark.parametrize("name", CASES)
 def test_a_script_on_two_disks_may(passed, name):
     assert passed[name] == [name.partition("-")[0]] * 2

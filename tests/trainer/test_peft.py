@@ -76,6 +76,7 @@ def _close_to_the_mean(file: Path, workers: list[Adapter]) -> None:
         torch.testing.assert_close(value, mean, atol=1e-6, rtol=0)
 
 
+@pytest.mark.ci_cells("aer")
 @pytest.mark.parametrize("topology", ["aer", "complete"])
 def test_adapters_alone_travel_and_are_saved_and_gone_on_with(tmp_path: Path, topology: str) -> None:
     whole = run(2, _trained, str(tmp_path / "whole"), topology, False)

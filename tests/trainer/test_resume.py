@@ -87,6 +87,7 @@ def test_three_workers_resume_bit_for_bit(tmp_path: Path) -> None:
             assert all(map(torch.equal, before[at:], after)), name
 
 
+@pytest.mark.exhaustive
 def test_other_numbers_of_workers_resume_from_the_consensus(tmp_path: Path) -> None:
     whole = run(3, _seen, str(tmp_path), None, {"max_steps": 3})
     mean = torch.stack([seen[2] for seen in whole]).mean(0)

@@ -94,7 +94,7 @@ def alone(tmp_path_factory):
     return {name: run for name, (run,) in run_all_cases(1, str(tmp_path_factory.mktemp("alone"))).items()}
 
 
-@pytest.fixture(scope="module", params=[2, 3])
+@pytest.fixture(scope="module", params=[2, pytest.param(3, marks=pytest.mark.exhaustive)])
 def shared(request, tmp_path_factory):
     return run_all_cases(request.param, str(tmp_path_factory.mktemp("shared")))
 
@@ -236,6 +236,7 @@ def sharded(tmp_path_factory):
     return processes.run_cases(2, train_sharded, one) | processes.run_cases(4, train_sharded, two)
 
 
+@pytest.mark.exhaustive
 @needs_fsdp_on_cpus
 @pytest.mark.processes
 def test_sharded_workers_take_the_steps_of_one_sharded_worker(sharded):

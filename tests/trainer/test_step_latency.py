@@ -134,6 +134,7 @@ def _observe(rank, folder):
     return {name: own.read_last_step() for name, own in marks.items()}
 
 
+@pytest.mark.ci_cells("2-*")
 @pytest.mark.parametrize(("hosts", "trips", "logged"), [(2, 1.0, 2.0), (3, 2.0, 2.5)])
 def test_a_steady_step_takes_few_round_trips_and_no_collective(tmp_path, hosts, trips, logged):
     for worker in run(hosts, _observe, str(tmp_path)):

@@ -14,6 +14,7 @@ from transformers import TrainerCallback
 from hf_decentral.trainer.trl import patches as trl_patches
 from hf_decentral.trainer.trl import table as trl_table
 from tests import processes
+from tests.cells import select_cases
 from tests.job.balance.tiny_models import build, trl
 from tests.trainer import runs
 from tests.trainer.trl_trainers import UNTESTED, call, make_data, make_trainer
@@ -159,14 +160,20 @@ CASES = {
 }
 
 
+in_ci = pytest.mark.ci_cells("SFT", "DPO", "DPO, balanced", "reward", "KTO without KL", "GRPO")
+
+
 @pytest.fixture(scope="module")
-def results(tmp_path_factory):
+def results(request, tmp_path_factory):
     folder = str(tmp_path_factory.mktemp("trl"))
     cases = {name: (compare, folder, *case[:3]) for name, case in CASES.items()}
-    return processes.run_cases(2, call, cases | {"separate disks": (check_precomputing, folder)})
+    return processes.run_cases(
+        2, call, select_cases(request, cases) | {"separate disks": (check_precomputing, folder)}
+    )
 
 
 @pytest.mark.processes
+@in_ci
 @pytest.mark.parametrize("case", CASES)
 def test_logs_and_weights_are_those_of_ddp(results, case):
     for stock, ours in results[case]:
@@ -180,6 +187,7 @@ def test_logs_and_weights_are_those_of_ddp(results, case):
 
 
 @pytest.mark.processes
+@in_ci
 @pytest.mark.parametrize("case", CASES)
 def test_exchanges_of_a_logged_step(results, case):
     (stock, ours), limit = results[case][0], CASES[case][4]

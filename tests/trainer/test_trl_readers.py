@@ -12,6 +12,7 @@ from transformers import TrainerCallback
 
 from hf_decentral.utils import log
 from tests import processes
+from tests.cells import select_cases
 from tests.job.balance.tiny_models import trl
 from tests.trainer.trl_trainers import UNTESTED, call, make_trainer
 
@@ -215,17 +216,22 @@ def evaluate_alone(rank, folder):
     return rank or trainer.evaluation_loop(trainer.get_eval_dataloader())
 
 
+# Each kind of reader once. The others repeat one on a single rank, or with another trainer or setting.
+IN_CI = [case for case in CASES if "," not in case or case == "steps, one rank"]
+
+
 @pytest.fixture(scope="module")
-def results(tmp_path_factory):
+def results(request, tmp_path_factory):
     folder = str(tmp_path_factory.mktemp("readers"))
     cases = {case: (compare, folder, case) for case in CASES | OTHERS}
-    return processes.run_cases(2, call, cases | {"alone": (evaluate_alone, folder)})
+    return processes.run_cases(2, call, select_cases(request, cases) | {"alone": (evaluate_alone, folder)})
 
 
 def approximate(readings):
     return [pytest.approx(seen, rel=1e-4, abs=1e-5) for seen in readings]
 
 
+@pytest.mark.ci_cells(*IN_CI, "own loop")
 @pytest.mark.parametrize("case", [*CASES, "own loop"])
 def test_a_script_reads_the_values_of_ddp(results, case):
     for stock, ours in results[case]:
@@ -233,11 +239,13 @@ def test_a_script_reads_the_values_of_ddp(results, case):
         assert ours["seen"] == approximate(stock["seen"])
 
 
+@pytest.mark.ci_cells(*(case for case in IN_CI if CASES[case][3] is not None))
 @pytest.mark.parametrize("case", [case for case, row in CASES.items() if row[3] is not None])
 def test_metrics_are_exchanged_only_as_often_as_they_can_be_read(results, case):
     assert [ours["exchanges"] for _, ours in results[case]] == [CASES[case][3]] * 2
 
 
+@pytest.mark.ci_cells(*IN_CI)
 @pytest.mark.parametrize("case", CASES)
 def test_the_first_worker_names_the_cause_once(results, case):
     (_, first), (_, second) = results[case]

@@ -106,6 +106,7 @@ def test_all_collectives_and_methods_work_through_ssh_until_a_machine_is_lost(ma
     assert output.count("outlived the other machine") == 2
 
 
+@pytest.mark.exhaustive
 @needs_namespaces
 @needs_sshd
 def test_a_launch_file_starts_sharded_workers_through_ssh(machines):
@@ -118,6 +119,7 @@ def test_a_launch_file_starts_sharded_workers_through_ssh(machines):
     assert (machines.folders[0] / "runs/first/model.safetensors").exists()
 
 
+@pytest.mark.exhaustive
 def test_scripts_for_one_gpu_train_on_two(python, tmp_path):
     (alone,) = processes.run(1, run_alone, str(tmp_path), {})
     torch.save(alone, tmp_path / "alone.pt")
@@ -141,6 +143,7 @@ def launch_same_batch(python, folder, workers, script, argument, gpus):
     return output
 
 
+@pytest.mark.ci_cells("2-loss")
 @pytest.mark.parametrize(("workers", "place"), [(1, "loss"), (2, "loss"), (2, "callback")])
 def test_under_same_batch_spare_gpus_late_indices_and_old_random_states_work(
     workers, place, python, tmp_path
@@ -150,6 +153,7 @@ def test_under_same_batch_spare_gpus_late_indices_and_old_random_states_work(
         assert f"worker {rank} has GPU {3 - rank} and {3 - workers}" in output
 
 
+@pytest.mark.ci_cells("for_one_gpu")
 @pytest.mark.parametrize("habit", ["for_one_gpu", "by_rank"])
 def test_under_same_batch_every_name_of_a_gpu_means_the_workers(habit, python, tmp_path):
     output = launch_same_batch(python, tmp_path, 2, "device_names.py", habit, "3,2")
@@ -182,11 +186,13 @@ def test_accumadam_averages_in_its_step_and_survives_an_overflow(python):
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
 
 
+@pytest.mark.exhaustive
 def test_a_second_pass_needs_free_memory(python):
     ended = run_on_two_gpus(python, "second_pass.py")
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
 
 
+@pytest.mark.exhaustive
 def test_regrouping_keeps_ddps_steps_and_needs_free_memory(python, tmp_path):
     ended = run_on_two_gpus(python, "regrouping.py", tmp_path)
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
@@ -197,11 +203,13 @@ def test_residuals_and_queued_chunks_take_little_gpu_memory(python):
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
 
 
+@pytest.mark.exhaustive
 def test_offloaded_gossip_takes_little_gpu_memory_and_changes_no_bit(python):
     ended = run_on_two_gpus(python, "gossip_memory.py")
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
 
 
+@pytest.mark.ci_cells("2")
 @pytest.mark.parametrize("machines", [2, 3])
 def test_streamed_gossip_takes_little_gpu_memory_and_no_host_wait(python, machines):
     ended = run_on_gpus(machines, python, "stream.py")
@@ -214,6 +222,7 @@ def test_no_library_waits_for_the_device_while_messages_are_in_flight(python, tm
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
 
 
+@pytest.mark.exhaustive
 def test_zero_3_takes_the_manuals_memory_and_split_no_more_than_the_stream(python, tmp_path):
     ended = run_on_gpus(4, python, "sharded_memory.py", tmp_path, "zero3:stream", "zero3:split")
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
@@ -226,11 +235,13 @@ def test_fsdp_nodes_train_and_resume(python, tmp_path):
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
 
 
+@pytest.mark.exhaustive
 def test_a_trainer_on_nodes_of_four_gpus_takes_no_more_memory_than_stock_ddp(python, tmp_path):
     ended = run_on_gpus(8, python, "nodes.py", tmp_path)
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
 
 
+@pytest.mark.ci_cells("--tunnel-*")
 @needs_namespaces
 @needs_sshd
 @pytest.mark.parametrize(("route", "gpus"), [("", "0"), ("--tunnel", "0,1")])
@@ -264,6 +275,7 @@ def test_doctor_reports_on_two_gpus_despite_an_error_and_a_hang(python, tmp_path
     assert whole["distance"] > 0 and whole["peak_mib"] > 1.2  # 16 bytes for each of 80,000 parameters
 
 
+@pytest.mark.exhaustive
 @needs_namespaces
 @needs_sshd
 def test_a_laptop_without_a_gpu_gets_the_adapter_of_two_rented_gpus(tmp_path, python):

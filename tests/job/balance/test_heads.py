@@ -84,6 +84,7 @@ def compare_heads(rank, folder):
     assert_equals_stock(partial(make_trainer, folder, answers, rows.copy, TWO_STEPS), "answers", "7,1")
 
 
+@pytest.mark.exhaustive
 def test_heads_give_ddps_gradient(tmp_path):
     processes.run(2, compare_heads, str(tmp_path), timeout=200)
 

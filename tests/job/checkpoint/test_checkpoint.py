@@ -127,6 +127,7 @@ def _elsewhere(rank: int, folder: str) -> dict[str, Any]:
     }
 
 
+@pytest.mark.ci_cells("2-after1")
 @pytest.mark.parametrize(("before", "after"), [(4, [2]), (2, [4, 1])])
 def test_another_number_of_workers_starts_from_the_consensus(
     tmp_path: Path, before: int, after: list[int]

@@ -281,6 +281,7 @@ def _unsharded(rank, root, replicas):
         assert torch.equal(first_weights("out", block=True, seed=1), mean(replicas))
 
 
+@pytest.mark.exhaustive
 def test_sharded_workers_on_two_disks(tmp_path):
     replicas = run(4, _sharded, str(tmp_path), timeout=400)[0]
     run(2, _unsharded, str(tmp_path), replicas)

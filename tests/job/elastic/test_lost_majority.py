@@ -59,6 +59,7 @@ def _resumed(rank, store, folder, settings, crash):
     store.wait(["1 ended"])
 
 
+@pytest.mark.ci_cells("settings0-crash0")
 @pytest.mark.parametrize(
     ("settings", "crash"),
     [(BY_STEP, (5, True)), (BY_EPOCH, (6, False)), (BY_STEP | {"topology": "ring"}, (4, False))],

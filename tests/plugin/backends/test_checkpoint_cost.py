@@ -22,6 +22,7 @@ from hf_decentral.job.checkpoint.shards import read_state
 from hf_decentral.sync.replicas.node_copy import copy_to_host
 from hf_decentral.trainer.checkpoints.disk_space import estimate_checkpoint_bytes
 from hf_decentral.trainer.checkpoints.saving import saves_workers
+from tests.cells import select_cases
 from tests.plugin.backends import jobs
 from tests.plugin.deepspeed import runs
 from tests.plugin.deepspeed.runs import INT4, SAVES, STREAM
@@ -168,7 +169,7 @@ OTHERS = (
 
 
 @pytest.fixture(scope="module")
-def results(tmp_path_factory):
+def results(request, tmp_path_factory):
     root = tmp_path_factory.mktemp("cost")
     runs.write_model(root / "model")
     runs.write_model(
@@ -179,17 +180,21 @@ def results(tmp_path_factory):
         f"{name} {kind}": (measure_save, KINDS[kind] | {"library": name}) for name in BYTES for kind in KINDS
     }
     cases["DDP compressed"][1]["library"] = jobs.UNSHARDED
+    further = [f"{name} {kind}" for name in ("ZeRO-3", "DDP") for kind in KINDS if kind != "exact"]
+    cases = select_cases(request, cases, further)
     return runs.run_on_nodes(2, root, cases | RESUMES | {case.__name__: (case, {}) for case in OTHERS})
 
 
+@pytest.mark.ci_cells("FSDP2-*", "*-exact")
+@pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("library", BYTES)
-def test_a_checkpoint_has_the_expected_size_and_no_process_reads_anothers_file(results, library):
-    for kind, expected in zip(KINDS, BYTES[library], strict=True):
-        for rank, (size, estimate, read) in enumerate(results[f"{library} {kind}"]):
-            assert size == pytest.approx(expected, rel=0.05), kind
-            assert estimate == pytest.approx(size, rel=0.12), kind
-            written = {f"rng_state_{rank}.pth"} if rank else {"rng_state_0.pth", "rng_state.pth"}
-            assert {name for name in read if rank or name.startswith(("decentral", "rng"))} <= written
+def test_a_checkpoint_has_the_expected_size_and_no_process_reads_anothers_file(results, library, kind):
+    expected = dict(zip(KINDS, BYTES[library], strict=True))[kind]
+    for rank, (size, estimate, read) in enumerate(results[f"{library} {kind}"]):
+        assert size == pytest.approx(expected, rel=0.05)
+        assert estimate == pytest.approx(size, rel=0.12)
+        written = {f"rng_state_{rank}.pth"} if rank else {"rng_state_0.pth", "rng_state.pth"}
+        assert {name for name in read if rank or name.startswith(("decentral", "rng"))} <= written
 
 
 @pytest.mark.parametrize("case", RESUMES)

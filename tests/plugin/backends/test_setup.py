@@ -171,6 +171,7 @@ def split_two_processes_as_advised(folder):
     return jobs.train(folder, "ZeRO-2", variables=advised), jobs.train(folder, jobs.UNSHARDED)
 
 
+@pytest.mark.exhaustive
 def test_the_advice_for_zero_on_two_processes_works(tmp_path):
     runs.write_model(tmp_path / "model")
     results = runs.run_on_nodes(1, tmp_path, {"advice": (split_two_processes_as_advised, {})})

@@ -17,6 +17,7 @@ from hf_decentral.sync.allreduce.reduction import QuantizedReducer
 from hf_decentral.sync.handlers.state import RunState
 from hf_decentral.sync.replicas.parameters import get_script_optimizer
 from hf_decentral.utils.launched import FOLDER_VARIABLE
+from tests.cells import select_cases
 from tests.plugin.backends import jobs
 from tests.plugin.deepspeed import runs, scenarios
 from tests.plugin.fsdp import jobs as fsdp_jobs
@@ -217,23 +218,30 @@ CASES = {
     "four nodes": (train_and_resume, WIDE | {"library": jobs.UNSHARDED, "nodes": 4}),
     "overflow": (scenarios.overflow_on_one_node, WIDE | {"stage": 3, "zero": runs.OFFLOAD}),
 }
+EXHAUSTIVE = [
+    *("unquantized ZeRO-3", "evaluated ZeRO-3", "loop ZeRO-2", "overflow"),
+    *(f"trace {library}" for library in (jobs.UNSHARDED, "FSDP2", "ZeRO-2")),
+    *(f"auto {library}" for library in ("FSDP2", "ZeRO-2", "ZeRO-3")),
+]
 
 
 @pytest.fixture(scope="module")
-def results(tmp_path_factory):
+def results(request, tmp_path_factory):
     root = tmp_path_factory.mktemp("split")
     runs.write_model(root / "model")
     runs.write_model(
         root / "model-wide", LlamaConfig(**runs.SIZES | {"hidden_size": 128, "intermediate_size": 129})
     )
-    return runs.run_on_nodes(2, root, CASES)
+    return runs.run_on_nodes(2, root, select_cases(request, CASES, EXHAUSTIVE))
 
 
+@pytest.mark.ci_cells("unsharded", "FSDP2", "ZeRO-2")
 @pytest.mark.parametrize("library", LIBRARIES)
 def test_without_quantized_matrices_it_is_all_reduce_that_looks_ahead(results, library):
     runs.assert_close(results[f"unquantized {library}"], results["exact"], 1e-5)
 
 
+@pytest.mark.ci_cells("ZeRO-3")
 @pytest.mark.parametrize("library", LIBRARIES)
 def test_signs_leave_before_a_steps_first_pass_and_the_weights_follow_all_reduce(results, library):
     for events, weights in results[f"trace {library}"]:
@@ -245,6 +253,7 @@ def test_signs_leave_before_a_steps_first_pass_and_the_weights_follow_all_reduce
         assert torch.cosine_similarity(ours - initial, exact - initial, dim=0) > 0.7
 
 
+@pytest.mark.ci_cells("bf16 ZeRO-2", "FSDP1")
 @pytest.mark.parametrize("case", [*(f"bf16 {library}" for library in LIBRARIES), "FSDP1", "four nodes"])
 def test_replicas_stay_equal_and_resume_exactly(results, case):
     runs.assert_resumed_exactly(results[case])
@@ -256,24 +265,28 @@ def test_fsdp_averages_after_backward_unless_a_hook_reads_the_gradients(results)
         runs.assert_close(after[1], during[1])
 
 
+@pytest.mark.exhaustive
 def test_all_nodes_skip_an_overflow_and_resume_exactly(results):
     for counts, weights in results["overflow"]:
         assert counts == (1, 3, 8)
         runs.assert_close(weights, results["overflow"][0][1])
 
 
+@pytest.mark.ci_cells("unsharded")
 @pytest.mark.parametrize("library", LIBRARIES)
 def test_auto_takes_it_on_a_slow_link_and_resumes_exactly(results, library):
     assert {own[:2] for own in results[f"auto {library}"]} == {("split", True)}
     runs.assert_resumed_exactly([own[2:] for own in results[f"auto {library}"]])
 
 
+@pytest.mark.ci_cells("a low beta1*", "a fast link", "a masked gradient")
 @pytest.mark.parametrize("case", WITHOUT_SPLIT)
 def test_auto_does_not_take_it_with(results, case):
     ((chosen, looks_ahead),) = {own[:2] for own in results[case]}
     assert chosen != "split" and not looks_ahead
 
 
+@pytest.mark.ci_cells("unsharded", "FSDP2", "ZeRO-2")
 @pytest.mark.parametrize("library", EVALUATED)
 def test_a_trainer_evaluates_and_saves_the_optimizers_own_weights(results, library):
     """The first gradient is taken before any look-ahead, so a run without one has those weights."""
@@ -286,6 +299,7 @@ def test_a_trainer_evaluates_and_saves_the_optimizers_own_weights(results, libra
         runs.assert_close(last, undisturbed)
 
 
+@pytest.mark.ci_cells("FSDP2")
 @pytest.mark.parametrize("library", LOOPS)
 def test_a_sharded_loop_has_the_optimizers_own_weights_between_steps(results, library):
     for undisturbed, evaluated, resumed in results[f"loop {library}"]:

@@ -21,6 +21,7 @@ def report(folder, library):
         return "\n".join(record.getMessage() for record in log.buffer), job.looks_ahead
 
 
+@pytest.mark.exhaustive
 def test_a_sharded_run_is_compared_with_its_library(tmp_path):
     runs.write_model(tmp_path / "model")
     results = runs.run_on_nodes(2, tmp_path, {name: (report, {"library": name}) for name in ON_ALL_MACHINES})

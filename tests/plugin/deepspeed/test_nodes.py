@@ -5,6 +5,7 @@ import torch
 from safetensors.torch import load_file
 
 from hf_decentral.job.checkpoint.export import export_checkpoint
+from tests.cells import select_cases
 from tests.plugin.deepspeed import runs, scenarios, unmodified
 from tests.plugin.deepspeed.runs import INT4, OFFLOAD, STREAM, assert_close, assert_resumed_exactly
 from tests.versions import needs_exact_losses
@@ -31,7 +32,7 @@ def unsharded(root):
 
 
 @pytest.fixture(scope="module")
-def pairs(root):
+def pairs(request, root):
     cases = {
         "best": (scenarios.load_best_model, {"stage": 3, "has_lora": True}),
         "overflow": (scenarios.overflow_on_one_node, {"stage": 2}),
@@ -48,13 +49,19 @@ def pairs(root):
         "signal": (scenarios.stop_by_signal, {"stage": 2, "zero": OFFLOAD | {"round_robin_gradients": True}}),
         "unmodified": (unmodified.run_scripts, {}),  # last, since its patches stay
     }
-    return runs.run_on_nodes(2, root, STAGES | RESUMED | cases)
+    return runs.run_on_nodes(
+        2, root, select_cases(request, STAGES | RESUMED | cases, ["stage 2", "error 2", "stock"])
+    )
 
 
 @pytest.fixture(scope="module")
-def triples(root):
+def triples(request, root):
     three_nodes = scenarios.train_and_resume_with_outer_lr, {"stage": 2, "nodes": 3, **STREAM}
-    return runs.run_on_nodes(3, root, STAGES | {"three nodes": three_nodes})
+    return runs.run_on_nodes(
+        3,
+        root,
+        select_cases(request, STAGES | {"three nodes": three_nodes}, ["stage 1", "stage 3", "three nodes"]),
+    )
 
 
 def test_a_model_may_load_before_the_arguments(pairs):
@@ -66,10 +73,12 @@ def test_accumadam_replaces_the_optimizer_that_a_loop_leaves_to_the_config(pairs
         torch.testing.assert_close(result["dummy"], result["own"], rtol=0, atol=0)
 
 
+@pytest.mark.exhaustive
 def test_three_nodes_stream_through_owners_and_resume_bitwise(triples):
     assert_resumed_exactly(triples["three nodes"])
 
 
+@pytest.mark.ci_cells("stage 1-pairs", "stage 3-pairs", "stage 2-triples")
 @pytest.mark.parametrize("nodes", ["pairs", "triples"])
 @pytest.mark.parametrize("stage", STAGES)
 def test_nodes_train_as_two_unsharded_workers_and_resume_bitwise(unsharded, request, nodes, stage):
@@ -100,6 +109,7 @@ def test_the_codecs_get_rows(pairs, unsharded):
     assert sum(pairs["stream bytes"][:2]) == pytest.approx(unsharded["stream bytes"], rel=0.1)
 
 
+@pytest.mark.exhaustive
 def test_a_checkpoint_does_not_grow_with_the_processes(pairs, triples, root):
     def count_elements(size):
         states = map(torch.load, (root / f"stage 2 on {size}").glob("checkpoint-2/decentral_worker_*"))
@@ -136,6 +146,7 @@ def test_a_partitioned_teacher_is_averaged(pairs):
         assert not torch.equal(inside[0], before[0])
 
 
+@pytest.mark.ci_cells("3")
 @pytest.mark.parametrize("stage", [2, 3])
 def test_an_error_inside_the_mean_leaves_the_training_unchanged(pairs, stage):
     for interrupted, plain in pairs[f"error {stage}"]:
@@ -156,6 +167,7 @@ def test_all_processes_refuse_before_the_model_loads(pairs):
     assert pairs["refusals"] == [None] * 4
 
 
+@pytest.mark.exhaustive
 @needs_exact_losses
 def test_stock_deepspeed_still_trains_as_ddp(pairs, unsharded):
     assert_close(pairs["stock"][0], unsharded["allreduce"], 1e-5)

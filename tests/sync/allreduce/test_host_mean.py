@@ -85,6 +85,7 @@ def change_formats(rank, hosts):
     return torch.cat(means)
 
 
+@pytest.mark.ci_cells("hosts0")
 @pytest.mark.parametrize("hosts", [(0, 1), (0, 0, 1, 1)])
 def test_a_change_of_format_loses_no_residual_and_is_resumed(hosts):
     first, *others = run(len(hosts), change_formats, hosts)

@@ -92,6 +92,7 @@ def test_nothing_is_lost_and_a_parameter_without_gradient_gets_none(hosts):
         )
 
 
+@pytest.mark.ci_cells("2", "3")
 @HOSTS
 def test_residuals_stay_bounded(hosts):
     simulator = build(hosts)

@@ -121,6 +121,7 @@ def resumed(worker: int) -> tuple[dict[str, list[Tensor]], dict[str, list[Tensor
     return on_processes(worker, list(CASES), TINY, True), on_processes(worker, summed, TINY, False)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_resume_is_bitwise_and_many_buckets_equal_the_simulator() -> None:
     results = run(WORKERS, resumed)

@@ -43,6 +43,7 @@ def one_worker(worker: int, hosts: list[int]) -> list[tuple[list[Tensor], float]
     return results
 
 
+@pytest.mark.ci_cells("uneven")
 @pytest.mark.parametrize("layout", HOSTS)
 def test_processes_equal_the_simulator(layout: str) -> None:
     hosts = HOSTS[layout]

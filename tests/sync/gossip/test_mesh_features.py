@@ -249,6 +249,7 @@ def results(rank: int, devices: int) -> dict[str, dict[str, Any]]:
     return ends
 
 
+@pytest.mark.exhaustive
 def test_features_work_as_with_workers_of_one_process():
     plain, parts = run(WORKERS, results, 1), run(2 * WORKERS, results, 2)
 

@@ -135,6 +135,7 @@ def results(rank: int, cases: list[dict[str, Any]]) -> list[tuple[Tensor, float]
     return [sharded(rank, mesh, how, wire) for how in cases]
 
 
+@pytest.mark.exhaustive
 def test_workers_of_two_processes_average_as_whole_ones_do():
     processes = run(WORKERS * DEVICES, results, list(cases()), timeout=240)
 

@@ -114,6 +114,7 @@ def test_every_algorithm_runs_on_a_ring():
     assert fitting("ring") == SYNCHRONOUS
 
 
+@pytest.mark.ci_cells("aer-True")
 @pytest.mark.processes
 @pytest.mark.parametrize(("topology", "whole"), [("ring", True), ("aer", True), ("ring", False)])
 def test_processes_end_where_the_simulator_does(topology: str, whole: bool):

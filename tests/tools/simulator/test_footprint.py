@@ -55,6 +55,7 @@ def measured(algorithm: str, dim: int) -> tuple[int, int, int]:
     return output, took, whole
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_64_workers_of_a_million_parameters_take_what_is_reported_and_less_than_6_gb():
     output, took, whole = measured("accumadamw", 1_000_000)

@@ -168,16 +168,34 @@ def run_cases(workers, folder, settings, names=CASES):
     return processes.run_cases(workers, run_case, {name: (str(folder), name, settings) for name in names})
 
 
-def test_one_and_two_workers_take_the_scripts_steps(tmp_path, subtests):
-    alone = run_cases(1, tmp_path, None)
+IN_CI = (
+    *("causal", "SFT", "multiples of 8", "a stream", "a hook from step 3 on", "classes"),
+    *("DPO", "left padding", "a layer of torch", "a custom loss"),
+)
+
+
+def compare_with_the_script(names, tmp_path, subtests):
+    """Check the steps of one and of two workers, and return the script's own runs."""
+    alone, by_workers = run_cases(1, tmp_path, None, names), []
     for workers, balance in (1, "speed"), (2, "5,4"):
-        found = run_cases(workers, tmp_path, SHARED | {"balance": balance})
+        by_workers.append(found := run_cases(workers, tmp_path, SHARED | {"balance": balance}, names))
         for name, (expected,) in alone.items():
             with subtests.test(name, workers=workers):
                 for run in found[name]:
                     assert_same_run(run, expected)
                 share = count_tokens(*found[name]) / count_tokens(expected)
                 assert share == 1 if name in PADDED or (name in SPLIT and workers == 1) else share < 1
+    return alone, by_workers
+
+
+@pytest.mark.exhaustive
+def test_further_scripts_keep_their_steps(tmp_path, subtests):
+    compare_with_the_script([name for name in CASES if name not in IN_CI], tmp_path, subtests)
+
+
+def test_one_and_two_workers_take_the_scripts_steps(tmp_path, subtests):
+    alone, by_workers = compare_with_the_script(IN_CI, tmp_path, subtests)
+    for found in by_workers:
         assert {length % 8 for _, length in found["multiples of 8"][0]["shapes"]} == {0}
         assert "TransformerEncoderLayer may read it" in found["a layer of torch"][0]["warnings"][0]
         assert not found["SFT"][0]["warnings"]

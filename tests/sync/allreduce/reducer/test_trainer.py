@@ -8,6 +8,7 @@ from accelerate import ParallelismConfig
 
 from hf_decentral import DecentralizedError
 from tests import processes
+from tests.cells import both_parts
 from tests.job.elastic import hosts
 from tests.sync.allreduce.reducer.habits import HABITS, make_trainer, measure_error, run_alone, train
 from tests.versions import needs_fsdp_on_cpus
@@ -17,6 +18,9 @@ pytestmark = pytest.mark.processes
 FORMATS = {"plain": 1e-5, "int8": 0.01, "bf16": 0.01, "auto": 0.1, "int4": 0.1, "int1": 0.5, "subbit": 0.9}
 HARDEST = "InnerModel", "ReentrantAndEverDeeper", "RarelyUsedLayer", "Unfreezes", "WeightsOutside"
 CASES = [(name, code) for code in FORMATS for name in (HABITS if code in ("plain", "int8") else HARDEST)]
+IN_CI = [
+    case for case in CASES if case[1] == "plain" or case[0] == "Unfreezes" or case == ("InnerModel", "int4")
+]
 # Without clipping, the mean of SGD's steps is the step for the mean gradient.
 LINEAR = {"optim": "sgd", "learning_rate": 0.02, "weight_decay": 0.0, "max_grad_norm": 1e9}
 SECOND_OPTIMIZER = {"SecondOptimizer": (1, "64 parameters outside the model")}
@@ -43,8 +47,10 @@ def assert_follows(workers, alone, tolerance, name):
     torch.testing.assert_close(workers[0]["logs"], alone["logs"], rtol=10 * tolerance, atol=0)
 
 
-def test_two_machines_follow_the_script_alone_in_every_format(alone, tmp_path):
-    cases = {case: (str(tmp_path), case[0], {"averaging": case[1], "hosts": "1,1"}) for case in CASES}
+@both_parts
+def test_two_machines_follow_the_script_alone_in_every_format(alone, in_ci, tmp_path):
+    chosen = [case for case in CASES if (case in IN_CI) == in_ci]
+    cases = {case: (str(tmp_path), case[0], {"averaging": case[1], "hosts": "1,1"}) for case in chosen}
     for (name, code), workers in processes.run_cases(2, run_habit, cases).items():
         assert_follows(workers, alone[name], FORMATS[code], (name, code))
 
@@ -67,6 +73,7 @@ def resume(rank, folder, name):
     assert torch.equal(run(None)["weights"], run(f"{folder}/checkpoint-3")["weights"])
 
 
+@pytest.mark.exhaustive
 def test_a_resumed_run_equals_the_undisturbed_one(tmp_path):
     names = "InnerModel", "Reentrant", "RarelyUsedLayer", "Unfreezes", "AlternatesLayers"
     processes.run_cases(2, resume, {name: (str(tmp_path / name), name) for name in names})

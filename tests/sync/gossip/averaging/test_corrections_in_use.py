@@ -81,6 +81,7 @@ def one_worker(worker: int) -> list[list[Tensor]]:
     return [results[case] for case in CASES]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_four_processes_equal_the_simulator() -> None:
     """To the last bit where workers talk in pairs; a mean over three and more is summed in another order."""
