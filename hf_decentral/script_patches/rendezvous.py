@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import json
-import sys
 import time
-import traceback
 import weakref
 from collections import Counter
 from collections.abc import Iterator
@@ -21,6 +19,7 @@ from torch.optim import Optimizer
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.handlers.skipped_steps import skipped_steps
+from hf_decentral.sync.replicas.call_site import identify_call_site
 from hf_decentral.sync.transport import interception
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
@@ -123,7 +122,7 @@ class AllRanksCallDetector:
         self._calls[anywhere] += 1
         anywhere += f"/{self._calls[anywhere]}"
         self._store.add(anywhere, 1)
-        site = _get_call_site_id()
+        site = identify_call_site()
         together = self._wait_at_call_site(f"{call_name}/{site}", step)
         if not together and self._have_all_processes_arrived(anywhere):
             warn_once(
@@ -193,8 +192,3 @@ def _observe_torch_collectives() -> None:
     interception.wrap_process_group_methods()
     interception.observers.append(observe)
     interception.waiting_observers.append(observe)  # again, since empty turns may have come between
-
-
-def _get_call_site_id() -> str:
-    """Identify the current call by the line numbers on the stack; file paths may differ between hosts."""
-    return ".".join(str(line) for _, line in traceback.walk_stack(sys._getframe()))

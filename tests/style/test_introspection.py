@@ -31,7 +31,7 @@ REMAINING = {
     "sync/replicas/steps.py": "_getframe _getframe _getframe f_locals",
     "script_patches/followers.py": "get_objects",
     "script_patches/passes.py": "_getframe co_code co_code",
-    "script_patches/rendezvous.py": "_getframe walk_stack",
+    "sync/replicas/call_site.py": "_getframe walk_stack",
     "tools/simulator/base.py": "co_code co_names",  # a function's fingerprint, which is only compared
 }
 

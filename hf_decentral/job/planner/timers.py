@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from hf_decentral.sync.gossip.hooks import CopySafeModuleHook
+from hf_decentral.sync.replicas.module_hooks import CopySafeModuleHook
 from hf_decentral.sync.transport.stopwatch import DEVICES_WITH_STREAMS
 
 Timestamp = Any

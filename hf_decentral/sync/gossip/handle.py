@@ -36,13 +36,13 @@ class Gossip(GossipStep):
 
     Attributes:
         process: the PID of the training process, to tell it from its forks.
-        before_collective: lets a worker that has skipped steps catch up with the others.
     """
 
     def __init__(self, optimizer: Optimizer, name: Describe, transport: Transport, plan: GossipPlan) -> None:
         super().__init__(optimizer, name, transport, plan)
         self.process = os.getpid()
         self._remove_hooks: Callable[[], None] = lambda: None
+        # Lets a worker that has skipped steps catch up with the others.
         self.before_collective: Callable[[], None] = lambda: None
         self._is_saving_alone = False
         self.exchange = _create_exchange(self)

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
 from contextlib import nullcontext
-from functools import partial
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
@@ -20,6 +18,7 @@ from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.gossip.deferral import AverageDeferral, can_defer
 from hf_decentral.sync.gossip.registry import STATE_KEY
 from hf_decentral.sync.replicas.deferred import APPLIES_AVERAGES, AVERAGES
+from hf_decentral.sync.replicas.module_hooks import CopySafeModuleHook
 from hf_decentral.sync.replicas.parameters import all_finite, drop_gradients, get_gradients, unscale_gradients
 from hf_decentral.sync.replicas.steps import find_optimizer_step_frame, is_called_from, is_dummy_step
 from hf_decentral.topology.base import group_by_host
@@ -31,22 +30,6 @@ logger = logging.getLogger(__name__)
 
 
 _SCALING = "_step_supports_amp_scaling"  # GradScaler reads this attribute of an optimizer
-
-
-class CopySafeModuleHook:
-    """A module hook that does nothing in a pickled or deep-copied model, since a copy does not gossip."""
-
-    def __init__(self, callback: Callable[..., None]) -> None:
-        self._callback = callback
-
-    @_disable_dynamo
-    def __call__(self, *args: Any) -> None:
-        """Call the wrapped function with the module hook's arguments."""
-        self._callback(*args)
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        # Pickled as a no-op from the standard library, so that the model loads without this package.
-        return partial, (nullcontext().__exit__,)
 
 
 class GossipHooks:

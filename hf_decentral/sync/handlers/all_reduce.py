@@ -35,6 +35,7 @@ from hf_decentral.sync.replicas.ddp import (
     wrap_ddp_pre_forward,
 )
 from hf_decentral.sync.replicas.handshake import broadcast_from_first_worker
+from hf_decentral.sync.replicas.module_hooks import CopySafeModuleHook
 from hf_decentral.sync.replicas.parameters import (
     find_trained_models,
     get_trainable_params,
@@ -316,11 +317,7 @@ class AllReduceHandler(SyncHandler):
         self._counters.append(optimizer.register_step_pre_hook(self._record_optimizer_step))
         self._counters.append(optimizer.register_step_post_hook(self._count_gradient_bytes))
         if self._looking_ahead and self.config.workers > 1:
-
-            @_disable_dynamo
-            def before_forward(module: nn.Module, _: Any) -> None:  # a copy of the model would copy a method
-                self._look_ahead_if_training(module)
-
+            before_forward = CopySafeModuleHook(lambda module, _: self._look_ahead_if_training(module))
             for model in map(unwrap_compiled, find_trained_models(optimizer, models)):
                 if not isinstance(model, DistributedDataParallel):  # that wrapper reports its passes already
                     self._counters.append(model.register_forward_pre_hook(before_forward, prepend=True))

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import json
 import sys
-import traceback
 import weakref
 import zlib
 from collections.abc import Sequence
@@ -18,6 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from torch import Tensor, nn
 
 from hf_decentral.sync.gossip.registry import list_gossip_handles
+from hf_decentral.sync.replicas.call_site import identify_call_site
 from hf_decentral.sync.replicas.parameters import get_params
 
 if TYPE_CHECKING:
@@ -76,9 +76,7 @@ def find_call_site() -> str:
 
     Libraries' frames are left out, since their versions and wrappers may differ between processes.
     """
-    frames = traceback.walk_stack(sys._getframe())
-    packages = ((str(frame.f_globals.get("__name__")).partition(".")[0], line) for frame, line in frames)
-    return ".".join(str(line) for package, line in packages if package not in _LIBRARIES)
+    return identify_call_site(_LIBRARIES)
 
 
 def classify_pass(losses: Sequence[Tensor], flags: Sequence[bool]) -> int:

@@ -93,9 +93,10 @@ class SkippedSteps:
     ) -> None:
         """Follow a decentralized optimizer too, and wait up to ``timeout`` seconds for others. Collective."""
         self._timeout, self._has_warned = timeout, False
+        # Before the gather, which would otherwise meet an earlier model's node.
+        self._node, self._thread = handle.transport.shard_group, threading.get_ident()
         # The store may outlive a restart of the workers.
         self._name = f"hf_decentral/steps/{gather(uuid.uuid4().hex)[0]}"
-        self._node, self._thread = handle.transport.shard_group, threading.get_ident()
         self._is_sharded = len(self._node) > 1 and handle.slices.replica_transport is None
         self._world.add(dist.group.WORLD)
         self._progress, self._counts, self._timed_out = Progress(0, [0, 0], 0, "", [], {}), Counter(), set()
