@@ -123,6 +123,7 @@ def test_a_closed_terminal_leaves_a_log_and_a_gossip_checkpoint_that_resumes_wit
     assert alone.end() == 0 and "step 4" in alone.output and "step 1" not in alone.output, alone.output
 
 
+@pytest.mark.exhaustive
 def test_a_lost_machine_is_not_called_safe(two):
     two.rent_with_own_homes()
     (two.folders[0] / ".hold1").touch()
@@ -172,6 +173,7 @@ def test_variables_and_the_files_around_the_folder_arrive(two, tmp_path):
     assert output.count("Warning: on every machine") == output.count("Warning: only there") == 1, output
 
 
+@pytest.mark.exhaustive
 def test_a_script_with_a_token_and_an_unused_gpu_are_named_before_anything_is_copied(two, tmp_path):
     (home, far), tools = two.folders, tmp_path / "tools"
     tools.mkdir()

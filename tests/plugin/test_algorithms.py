@@ -49,6 +49,7 @@ def trained(worker: int) -> dict[str, tuple[list[float], float, float]]:
     return values
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_each_trains_on_real_processes() -> None:
     for result in run(WORKERS, trained, timeout=240):

@@ -70,6 +70,7 @@ RESUMES = {
 }
 
 
+@pytest.mark.exhaustive
 def test_three_workers_resume_bit_for_bit(tmp_path: Path) -> None:
     def train(folder: str, resume: Any) -> dict[str, list[Any]]:
         saves = {"save_strategy": "no"} if resume else {}

@@ -114,6 +114,7 @@ def compare_sft(rank, folder):
         assert ours.state.total_flos > 0 and not ours._metrics["eval"]
 
 
+@pytest.mark.exhaustive
 def test_sft_trainer_logs_ddps_metrics(tmp_path):
     processes.run(2, compare_sft, str(tmp_path), timeout=200)
 

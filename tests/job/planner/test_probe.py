@@ -101,6 +101,7 @@ def probed(rank: int, hosts: tuple[int, ...], seconds: float) -> tuple[LinkProbe
     return result, messages
 
 
+@pytest.mark.ci_cells("hosts1")
 @pytest.mark.processes
 @pytest.mark.parametrize("hosts", [(0, 1, 2), (0, 0, 1, 1)])
 def test_all_workers_find_the_same(hosts: tuple[int, ...]):

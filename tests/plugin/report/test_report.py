@@ -335,6 +335,7 @@ def _loops_without_a_shared_disk(rank, root):
     return sum("do not share" in record.getMessage() for record in log.buffer)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_loops_resume_exactly_without_a_shared_disk(tmp_path):
     assert run(3, _loops_without_a_shared_disk, str(tmp_path)) == [3, 0, 0]

@@ -65,6 +65,7 @@ def simulated(topology: str, order: str, name: str) -> list[Tensor]:
     return [p.detach().clone() for p in params]
 
 
+@pytest.mark.exhaustive
 def test_four_processes_equal_the_simulator() -> None:
     """To the last bit where workers talk in pairs; a mean over three and more is one collective, which sums
     in an order of its own."""
