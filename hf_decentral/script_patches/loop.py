@@ -31,7 +31,7 @@ from hf_decentral.script_patches.followers import WeightCopyTracker
 from hf_decentral.script_patches.passes import LoaderIteration
 from hf_decentral.script_patches.rendezvous import AllRanksCallDetector
 from hf_decentral.sync.gossip.consensus import COPY_STAYS_LOCAL
-from hf_decentral.sync.handlers.skipped_steps import END, skipped_steps
+from hf_decentral.sync.handlers.skipped_steps import END, GRACE_SECONDS, skipped_steps
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.method_wrappers import (
     AcceleratorLayer,
@@ -42,7 +42,6 @@ from hf_decentral.utils.method_wrappers import (
 )
 from hf_decentral.utils.patching import temporarily_set_attributes
 
-GRACE_SECONDS = 30.0
 _ADVICE = "Call accelerator.wait_for_everyone() on all workers first: it averages the replicas."
 _LAGGING_SAVE = (
     "The script has saved or copied the shared model of streamed gossip, which lacks about one period's "

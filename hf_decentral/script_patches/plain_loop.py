@@ -22,9 +22,9 @@ from hf_decentral.plugin.gradient_sync import GradientSyncPatches
 from hf_decentral.plugin.lifecycle import RunLifecycle
 from hf_decentral.plugin.sync_config import build_sync_config
 from hf_decentral.plugin.wrapping import HandlerPatches
-from hf_decentral.script_patches.loop import GRACE_SECONDS
 from hf_decentral.script_patches.rendezvous import AllRanksCallDetector
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
+from hf_decentral.sync.handlers.skipped_steps import GRACE_SECONDS
 from hf_decentral.sync.replicas.handshake import check_same_on_all_workers
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method

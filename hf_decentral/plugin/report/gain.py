@@ -115,7 +115,7 @@ def advise_on_averaged_passes(advice: str, passes: float) -> str:
         f"each step averages its gradients {round(passes)} times, so run its passes inside "
         "accelerator.accumulate(model), or all but the last inside no_sync()"
     )
-    return cure if "gradient accumulation" in advice else "; ".join(filter(None, (advice, cure)))
+    return cure if _ACCUMULATE in advice else "; ".join(filter(None, (advice, cure)))
 
 
 def advise_on_late_stream(is_automatic: bool) -> str:

@@ -58,6 +58,7 @@ END = "end"
 """The call after which a script takes no step."""
 _CALLS_OF_ALL = END, "epoch", "switch"
 GRACE_SECONDS = 30.0
+"""How long a worker waits for the others in a call that the script may make on that worker alone."""
 _PUBLISHED_STEPS = 16
 _POLL_SECONDS = 0.005
 _EMPTY_TURN = (
