@@ -54,11 +54,11 @@ test: lint
 test-all:
 	$(BARE) $(MAKE) --no-print-directory test
 	$(MAKE) --no-print-directory --jobs 2 virtual-gpu docs
-	$(PYTEST) $(IN_LANES) -m "(slow or needs) and not (alone or exhaustive)" $(ARGS)
-	$(PYTEST) -m alone $(shell grep -rl --include='test_*.py' pytest.mark.alone tests)
+	$(PYTEST) $(IN_LANES) -m "(slow or needs) and not exhaustive" $(ARGS)
 
 exhaustive: virtual-gpu $(COMPILED)
-	$(PYTEST) $(IN_LANES) -m exhaustive $(ARGS)
+	$(PYTEST) $(IN_LANES) -m "exhaustive and not alone" $(ARGS)
+	$(PYTEST) -m alone $(shell grep -rl --include='test_*.py' pytest.mark.alone tests)
 
 lint: install
 	$(BIN)/ruff check .

@@ -26,6 +26,7 @@ class Network:
         collective: how many times longer than its formula an all-reduce takes.
         joining: seconds that a pattern takes longer for the first time.
         noise: relative deviation of all times.
+        waits: the mean seconds that a transfer also waits for a processor, drawn exponentially.
         disturbed: from when to when, by its own clock, everything takes three times as long.
     """
 
@@ -39,6 +40,7 @@ class Network:
     collective: float = 1.0
     joining: float = 0.0
     noise: float = 0.0
+    waits: float = 0.0
     disturbed: tuple[float, float] = (0.0, 0.0)
     backend: str = "none"
     elapsed: float = 0.0
@@ -55,6 +57,8 @@ class Network:
             action()
             longer = 3.0 if self.disturbed[0] <= self.elapsed < self.disturbed[1] else 1.0
             results.append(self._took * longer * np.exp(self.noise * self._luck.standard_normal()))
+            if self.waits:
+                results[-1] += (self._took > 0) * self._luck.exponential(self.waits)
             self.elapsed += float(results[-1].max())
         return np.stack(results, axis=1)
 

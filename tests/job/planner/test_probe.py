@@ -231,6 +231,12 @@ def test_what_disturbs_the_links_for_a_moment_changes_no_rate(began: float):
     assert float(result.link.removesuffix("mbit")) == pytest.approx(200, rel=0.02) and not result.half_duplex
 
 
+def test_a_busy_machines_waits_change_a_slow_links_rate_little():
+    network = Network((0, 1), 2e7, burst=64 * 1024, waits=0.02)
+    result = LinkProbe(network.hosts, network, LARGE_BYTES, lambda what: None).run(2.0).cluster
+    assert float(result.link.removesuffix("mbit")) == pytest.approx(20, rel=0.05) and not result.half_duplex
+
+
 def test_the_time_in_which_workers_first_connect_is_not_taken_from_the_messages():
     network = Network(FOUR, 1e11, joining=0.5)
     results = LinkProbe(network.hosts, network, MAX_MESSAGE_BYTES, lambda what: None).run(0.5)

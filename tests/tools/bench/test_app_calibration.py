@@ -12,7 +12,12 @@ import pytest
 
 from hf_decentral.errors import LaunchError, SettingsError
 from hf_decentral.job.planner.iteration import SyncMethodSpec, simulate_step_breakdown
-from hf_decentral.job.planner.measured import ClusterProfile, read_cluster_file
+from hf_decentral.job.planner.measured import (
+    ClusterProfile,
+    MessageTiming,
+    fit_link_estimate,
+    read_cluster_file,
+)
 from hf_decentral.tools.bench import app
 from hf_decentral.tools.bench.launch import RESULT_FILE_VARIABLE
 from hf_decentral.topology import build
@@ -46,26 +51,33 @@ def calibrated(launcher: list[str], file: Path, *words: str) -> tuple[ClusterPro
 
 @pytest.mark.processes
 @shaped
-@pytest.mark.alone
 def test_shaped_hosts_and_a_slow_worker(tmp_path: Path):
-    words = ["--hosts", "2", "--workers-per-host", "1", "--link", "200mbit", "--seconds", "8"]
-    # A long step, since a busy machine prolongs each of its 32 sleeps.
-    words += ["--emulate-ms", "100", "--emulate-mb", "2", "--slow-worker", "1", "--slowdown", "3"]
+    """The link and the steps are so slow that a wait for a busy processor is small beside them.
+
+    tests/job/planner/test_probe.py checks the estimate's accuracy, on a network with its own clock.
+    """
+    link, step, burst = 20e6, 0.25, 64 * 1024
+    words = ["--hosts", "2", "--workers-per-host", "1", "--link", "20mbit", "--seconds", "8"]
+    words += ["--emulate-ms", "250", "--emulate-mb", "2", "--slow-worker", "1", "--slowdown", "3"]
     result, output = calibrated([PYTHON], tmp_path / "cluster.json", *words)
     assert result.workers == 2 and result.hosts == (0, 1)
-    rate = float(result.cluster.link.removesuffix("mbit"))
-    assert rate == pytest.approx(200, rel=0.1)
-    assert 0.1 <= result.cluster.distribution.mean < 0.3
+    timings = [MessageTiming(**row) for row in result.about["messages"]["link"]]
+    assert all(8 * (row.bytes - burst) / link < row.low for row in timings)  # none can outrun the shaper
+    # The two directions overlap. If they took turns, a message would need about twice the link's time.
+    assert timings[-1].low < 1.75 * 8 * timings[-1].bytes / link
+    rate = float(result.cluster.link.removesuffix("mbit")) * 1e6
+    assert rate == pytest.approx(fit_link_estimate(timings, ()).bits_per_second)
+    assert step <= result.cluster.distribution.mean < 3 * step
     assert set(result.cluster.slow) == {1} and "worker 1" in output
     assert 0.2 < result.work.forward_share < 0.6 and result.work.local_seconds > 0
     assert result.work.parameter_bytes == pytest.approx(2e6, rel=0.01) and len(result.work.pieces) == 16
     assert tuple(result.work.codings) == KINDS
     assert tuple(result.work.gradient_codings) == ("int8", "int4", "int2", "split", "int1", "subbit")
     assert len(result.work.shapes) == 16 and "allreduce+int1" in output
-    assert result.about["backend"] == "gloo" and result.about["messages"]["link"]
-    # What it is for: both directions at once of 2 MB at 200 Mbit/s cannot be shorter than this.
+    assert result.about["backend"] == "gloo"
+    # What it is for: both directions at once of 2 MB at that rate cannot be shorter than this.
     pairs = simulate_step_breakdown(result, SyncMethodSpec(build("ring", 2), order="awc", bucket_bytes=4e6))
-    assert pairs.step_seconds > 0.08
+    assert pairs.step_seconds >= 8 * result.work.parameter_bytes / rate
     assert not left_by_ended()
 
 
