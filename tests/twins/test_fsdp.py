@@ -5,6 +5,7 @@ from importlib.util import find_spec
 import pytest
 import torch
 import torch.distributed as dist
+import torch.distributed._functional_collectives as funcol
 import transformers as hf
 from accelerate import Accelerator, FullyShardedDataParallelPlugin
 from torch import nn
@@ -134,7 +135,14 @@ def check_clipped_norm(variables):
 
 
 def check_clipping_of_offloaded_shards():
-    """Take the path of a job with only NCCL, to which the shards of CPU processes look offloaded."""
+    """Imitate a job with only NCCL, to which the shards of CPU processes look offloaded.
+
+    These processes do have gloo, so the collective with which a DTensor reduces its norm is made to fail.
+    """
+
+    def refuse(*args, **kwargs):
+        raise RuntimeError("No backend type associated with device type cpu")
+
     results = []
     for settings in (None, runs.GOSSIP):
         with jobs.launch(1, FSDP_TRANSFORMER_CLS_TO_WRAP="Block"), pytest.MonkeyPatch.context() as patch:
@@ -142,6 +150,10 @@ def check_clipping_of_offloaded_shards():
             accelerator, _, model, _ = prepare(Branches(), settings)
             accelerator.backward(model(torch.ones(4, 8), 1))
             patch.setattr(dist, "get_backend_config", lambda: "cuda:nccl")
+            patch.setattr(funcol, "all_reduce", refuse)
+            if settings:  # torch's own clipping must fail, or this check proves nothing
+                with pytest.raises(RuntimeError, match="No backend type"):
+                    nn.utils.clip_grad_norm_(model.parameters(), 0.1)
             results.append([accelerator.clip_grad_norm_(model.parameters(), 0.1), model.clip_grad_norm_(1)])
     assert_close(*results, 1e-6)
 
