@@ -1,8 +1,9 @@
 """A Trainer job and a loop that import nothing of hf_decentral, unless they are given its settings.
 
-    torchrun --nproc-per-node 4 -m tests.plugin.backends.stock_job JOBS.json
+    python -m tests.plugin.backends.stock_job JOBS.json
 
-This form runs several jobs where the package cannot be imported, and writes their results beside that file.
+This form runs several jobs on four processes that cannot import the package, and writes their results beside
+that file. The processes are forks, so that only one pays for the imports.
 """
 
 import gc
@@ -10,6 +11,7 @@ import json
 import os
 import sys
 import traceback
+from importlib import import_module
 from pathlib import Path
 from unittest.mock import patch
 
@@ -108,9 +110,11 @@ def run_loop(folder, job, checkpoint, settings):
     return losses[SAVED - STEPS :]
 
 
-if __name__ == "__main__":
-    dist.init_process_group("gloo")
-    path, results = Path(sys.argv[1]), {}
+def run_listed_jobs(rank, path):
+    os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE="4", LOCAL_WORLD_SIZE="4")
+    os.environ.update(GROUP_RANK="0", MASTER_ADDR="127.0.0.1", MASTER_PORT="0", GLOO_SOCKET_IFNAME="lo")
+    dist.init_process_group("gloo", path.with_suffix(".store").as_uri(), rank=rank, world_size=4)
+    results = {}
     for name, arguments in json.loads(path.read_bytes()).items():
         try:
             results[name] = run(path.with_name(name), *arguments)
@@ -119,3 +123,11 @@ if __name__ == "__main__":
             results[name] = repr(error)
     if dist.get_rank() == 0:
         path.with_suffix(".out").write_text(json.dumps(results))
+    dist.barrier()
+
+
+if __name__ == "__main__":
+    for module in ("deepspeed", "transformers.models.llama.modeling_llama"):
+        import_module(module)
+    gc.freeze()
+    torch.multiprocessing.start_processes(run_listed_jobs, (Path(sys.argv[1]),), 4, start_method="fork")

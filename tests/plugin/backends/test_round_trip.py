@@ -50,9 +50,9 @@ IN_CI = [
 
 def run_without_package(root, jobs):
     (root / "jobs.json").write_text(json.dumps(jobs))
-    launch = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1"]
-    command = [*launch, "--nproc-per-node", "4", "-m", stock_job.__name__, root / "jobs.json"]
-    subprocess.run(command, check=True, timeout=500, env=os.environ | {"DS_ACCELERATOR": "cpu"})
+    command = [sys.executable, "-m", stock_job.__name__, root / "jobs.json"]
+    variables = {"DS_ACCELERATOR": "cpu", "OMP_NUM_THREADS": "1"}
+    subprocess.run(command, check=True, timeout=500, env=os.environ | variables)
     return json.loads((root / "jobs.out").read_bytes())
 
 
