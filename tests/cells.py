@@ -20,6 +20,11 @@ both_parts = pytest.mark.parametrize(
 """Runs a test that trains many cells in one launch twice: for the cells of CI, and for the others."""
 
 
+def mark_exhaustive(values: Iterable[Any], exhaustive: Collection[Any]) -> list[Any]:
+    """Return a test's parameter values, with the mark on those that ``exhaustive`` has."""
+    return [pytest.param(x, marks=pytest.mark.exhaustive) if x in exhaustive else x for x in values]
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_pycollect_makeitem() -> Iterator[None]:
     """Mark the cells of a parametrized test as exhaustive, except those that its mark ``ci_cells`` names."""

@@ -62,6 +62,7 @@ def test_an_index_outside_the_list_is_refused(tmp_path: Path):
     assert output.returncode == 1 and "[99]" in output.stderr and "clusters 0 to" in output.stderr
 
 
+@pytest.mark.exhaustive
 @shaped
 @pytest.mark.processes
 def test_one_small_cluster(tmp_path: Path):

@@ -41,6 +41,7 @@ def compared(folder: Path, *words: str) -> str:
     return done.stdout
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_a_plan_becomes_a_table(tmp_path: Path) -> None:
     (tmp_path / "plan.yaml").write_text(PLAN)

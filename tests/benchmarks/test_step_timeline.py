@@ -12,6 +12,7 @@ from tests.warm import PYTHON
 pytestmark = pytest.mark.processes
 
 
+@pytest.mark.exhaustive
 @shaped
 def test_milestones_come_in_order_and_are_drawn(tmp_path):
     plot = tmp_path / "timeline.png"

@@ -67,6 +67,7 @@ def write_qlora_job(home):
         (home / name).write_text("1 2 3 4\n" * 32)
 
 
+@pytest.mark.exhaustive
 def test_qlora_trains_at_the_first_launch_on_an_image_with_another_torch(two, index, tmp_path):
     (home, far), image = two.folders, images.Image(tmp_path, index)
     foreign = {"torch": {"torch.py": ""}, "torchvision": {"torchvision.py": "raise ImportError"}}

@@ -5,7 +5,7 @@ import gc
 import io
 import os
 from contextlib import nullcontext, redirect_stderr, suppress
-from itertools import cycle
+from itertools import cycle, product
 
 import pytest
 import torch
@@ -17,6 +17,7 @@ from hf_decentral import AccumAdamW, DecentralizedPlugin
 from hf_decentral.errors import MismatchError
 from hf_decentral.sync.gossip.mean import MeanCache
 from hf_decentral.sync.gossip.slices import ROWS
+from tests.cells import both_parts
 from tests.processes import run
 from tests.streamed import forbid_exact_means, record_warnings
 from tests.trainer.runs import weights
@@ -100,15 +101,29 @@ def check_oracle(folder):
         torch.testing.assert_close(loop.finish(), compute_oracle(nodes), rtol=0, atol=1e-12)
 
 
-def check_other_methods_resume(folder):
-    methods = [{"averaging": name} for name in ("bf16", "int4", "top_k(0.2)", "stream(6, 2, 2)")]
-    for method in (*methods, {"order": "atc"}, {"order": "cta"}, {"algorithm": "slowmo", "period": 2}):
-        for hosts in ("2,2", "3,1"):
-            loop = Loop(hosts=hosts, **PLAIN | method).train(stop=3)
-            loop.accelerator.save_state(folder)
-            final = loop.train(3).finish()
-            (again := Loop(hosts=hosts, **PLAIN | method)).accelerator.load_state(folder)
-            assert torch.equal(again.train(3).finish(), final), (method, hosts)
+OTHER_METHODS = {
+    **{name: {"averaging": name} for name in ("bf16", "int4", "top_k(0.2)", "stream(6, 2, 2)")},
+    **{name: {"order": name} for name in ("atc", "cta")},
+    "slowmo": {"algorithm": "slowmo", "period": 2},
+}
+# The nodes change from each cell to the next, since a second model on other nodes must not hang.
+RESUMED_IN_CI = [("bf16", "2,2"), ("int4", "3,1"), ("atc", "2,2"), ("slowmo", "3,1")]
+
+
+def resume_other_methods(rank, folder, cells):
+    for name, hosts in cells:
+        settings = PLAIN | OTHER_METHODS[name]
+        loop = Loop(hosts=hosts, **settings).train(stop=3)
+        loop.accelerator.save_state(folder)
+        final = loop.train(3).finish()
+        (again := Loop(hosts=hosts, **settings)).accelerator.load_state(folder)
+        assert torch.equal(again.train(3).finish(), final), (name, hosts)
+
+
+@both_parts
+def test_other_methods_resume(in_ci, tmp_path):
+    cells = [cell for cell in product(OTHER_METHODS, ("2,2", "3,1")) if (cell in RESUMED_IN_CI) == in_ci]
+    run(4, resume_other_methods, str(tmp_path / "saved"), cells)
 
 
 @forbid_exact_means()

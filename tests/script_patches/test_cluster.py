@@ -96,6 +96,7 @@ def test_the_guide_trains_on_two_nodes_of_two_workers(tmp_path):
     assert all(first[name].equal(second[name]) for name in first)
 
 
+@pytest.mark.ci_cells("deepspeed")
 @needs_namespaces
 @needs_fsdp_on_cpus
 @pytest.mark.processes

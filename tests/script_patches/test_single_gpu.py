@@ -308,6 +308,7 @@ def test_a_seed_that_is_too_late_or_out_of_range_is_reported(caplog):
         resolve_settings({}, {"DECENTRAL_SCRIPT_SEED": "4294967296"})
 
 
+@pytest.mark.exhaustive
 @pytest.mark.processes
 def test_an_unseeded_run_of_one_worker_resumes_on_two_of_accelerate_and_ends_alike(tmp_path):
     source = DRAWS + TRAINS.replace('save_strategy="no"', 'save_steps=1, optim="sgd", learning_rate=0.1')

@@ -94,6 +94,7 @@ def test_the_optimizers_flag_needs_no_launcher_and_no_setting(worker, words, sou
     assert startup.build_reexec_arguments(words.split()) is None
 
 
+@pytest.mark.ci_cells("torchrun")
 @pytest.mark.processes
 @pytest.mark.parametrize("workers", [1, 2], ids=["python", "torchrun"])
 def test_the_optimizers_flag_alone_trains_a_stock_script(tmp_path, workers):

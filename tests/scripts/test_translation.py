@@ -54,6 +54,7 @@ def test_a_run_with_scores_that_sacrebleu_finds_again(tmp_path: Path, flags: lis
         )
 
 
+@pytest.mark.exhaustive
 def test_it_resumes_where_it_stopped_and_fine_tunes_what_it_saved(tmp_path: Path) -> None:
     launcher, saving = accelerate("decentralized_aer.yaml", 2), ["--save_strategy=steps", "--save_steps=3"]
     common = ["--topology=ring", "--optim=dadamw", "--generation_max_length=3", *saving]
@@ -151,6 +152,7 @@ def t5_small() -> Path:
     return Path(paths[0]).parent
 
 
+@pytest.mark.exhaustive
 def test_two_workers_fine_tune_the_real_t5_small(tmp_path: Path, t5_small: Path) -> None:
     sentences = {
         "The house is wonderful.": "Das Haus ist wunderbar.",

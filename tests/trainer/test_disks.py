@@ -16,6 +16,7 @@ from transformers import GPT2LMHeadModel, TrainerCallback
 
 from hf_decentral.errors import CheckpointError
 from hf_decentral.job.checkpoint.preemption import Preempted
+from tests.cells import both_parts
 from tests.processes import run
 from tests.trainer import runs
 
@@ -103,18 +104,18 @@ def explicit_flag(rank, mode):
     assert not [name for name in os.listdir(f"final-{mode}") if name.startswith(".")]
 
 
-def _scenarios(rank, root):
+def _scenarios(rank, root, in_ci):
     os.environ.update(GROUP_RANK=str(HOST[rank]), LOCAL_RANK=str(LOCAL[rank]))
     Path(root, DISK[rank]).mkdir(exist_ok=True)
     os.chdir(Path(root, DISK[rank]))
     log = BufferingHandler(1000)
     logging.getLogger("hf_decentral").addHandler(log)
-    for mode in MODES:
+    for mode in ("plain", "gossip") if in_ci else ("plain", "int4", "switch"):  # plain's warning comes first
         resume_and_rotation(rank, mode)
-    for mode in ("plain", "gossip"):
-        best_model(rank, mode)
-        signal(mode)
-        explicit_flag(rank, mode)
+    first, second = ("plain", "gossip") if in_ci else ("gossip", "plain")
+    best_model(rank, second)
+    signal(second)
+    explicit_flag(rank, first)
     own = Path(root, f"home-{DISK[rank]}", "out")  # a path that only this disk's hosts have
     if DISK[rank] == "a":
         assert trained(own, max_steps=1, **MODES["int4"]).args.output_dir == str(own)
@@ -125,7 +126,8 @@ def _scenarios(rank, root):
 
 
 @pytest.mark.processes
-def test_each_disk_gets_what_its_workers_need(tmp_path):
-    first, *others = run(4, _scenarios, str(tmp_path), timeout=280)
+@both_parts
+def test_each_disk_gets_what_its_workers_need(in_ci, tmp_path):
+    first, *others = run(4, _scenarios, str(tmp_path), in_ci, timeout=280)
     assert not any(others) and len(first) == len(set(first))
     assert "'plain'" in first[0] and "each gets" in first[0] and "final model" in first[0]

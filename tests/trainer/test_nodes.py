@@ -95,13 +95,17 @@ def measure_state(folder):
     return sum(shared), sum(moments), count_worker_bytes(f"{folder}/checkpoint-3")
 
 
-def check_resumes(folder):
+def check_resumes(folder, on_equal_nodes=STREAM, on_unequal_nodes=PLAIN):
     unequal = {"hosts": {4: "1,3", 6: "4,2"}[dist.get_world_size()]}
-    for number, method in enumerate((PLAIN, STREAM, PLAIN | unequal, STREAM | unequal)):
+    for number, method in enumerate((on_equal_nodes, on_unequal_nodes | unequal)):
         final = train(trainer := make(f"{folder}/{number}", shallow_model(0.1), **method | SAVES))
         assert trainer.plugin.handles[0].workers == 2
         again = make(f"{folder}/again", shallow_model(0.1), **method)
         assert torch.equal(train(again, f"{folder}/{number}/checkpoint-3"), final), method
+
+
+def check_further_resumes(folder):
+    check_resumes(folder, PLAIN, STREAM)
 
 
 @skip_warm_up
@@ -199,9 +203,9 @@ def check_adapter_in_bf16(folder):
     assert torch.equal(train(make(folder, build(), **STREAM), f"{folder}/checkpoint-3"), final)
 
 
-def check_auto(folder):
+def check_auto(folder, cases=((2e4, (1, 3), "stream"), (FAST, (3, 1), "plain"))):
     options = {"max_steps": TRIAL_STEPS + 4, "save_strategy": "steps", "save_steps": TRIAL_STEPS + 2}
-    for link, sizes, averaging in ((2e4, (2, 2), "stream"), (2e4, (1, 3), "stream"), (FAST, (3, 1), "plain")):
+    for link, sizes, averaging in cases:
         options["hosts"] = ",".join(map(str, sizes))
         with launched(link, sizes):
             final = train(trainer := make(folder, **options))
@@ -209,6 +213,10 @@ def check_auto(folder):
             assert torch.equal(
                 train(make(folder, **options), f"{folder}/checkpoint-{TRIAL_STEPS + 2}"), final
             )
+
+
+def check_auto_on_equal_nodes(folder):
+    check_auto(folder, [(2e4, (2, 2), "stream")])
 
 
 def check_setting(folder):
@@ -273,10 +281,23 @@ def test_checkpoints_auto_and_the_setting_on_four_processes(tmp_path):
         check_stock_files_are_whole,
         check_signal_and_export,
         check_best_model_and_second_train_on_separate_disks,
-        check_adapter_in_bf16,
         check_auto,
         check_an_edit_before_auto_streams_on_three_nodes,
         check_setting,
         check_other_nodes,
     ]
     assert len(launch(4, tmp_path, checks)) == len(checks)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(
+    ("processes", "check"),
+    [
+        (4, check_further_resumes),
+        (6, check_further_resumes),
+        (4, check_auto_on_equal_nodes),
+        (4, check_adapter_in_bf16),
+    ],
+)
+def test_further_methods_and_nodes_resume(tmp_path, processes, check):
+    assert len(launch(processes, tmp_path, [check])) == 1

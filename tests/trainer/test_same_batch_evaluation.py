@@ -20,6 +20,7 @@ from hf_decentral.trainer.evaluation.plan import make_plan
 from hf_decentral.trainer.evaluation.shared_passes import SharedPasses
 from hf_decentral.utils.log import warn_once
 from tests import processes
+from tests.cells import mark_exhaustive, select_cases
 from tests.job.balance.fallbacks import record_fallback_warnings
 from tests.job.balance.tiny_models import build
 from tests.sharding import take_processors_for_accelerators
@@ -159,6 +160,11 @@ TRAINING = {
     "include_num_input_tokens_seen": "non_padding",
 }  # fmt: skip
 TRAINERS = ("BERT", "BERT on one machine", "SFT", "SFT on one machine", "SFT packed", "DPO", "Reward")
+# Of these, CI runs a similar case here or in test_shared_evaluation.py.
+FURTHER = (
+    *("by batch", "generation", "argmax", "plain", "one machine", "random collator", "one row"),
+    *("prediction_step()", "BERT on one machine", "SFT"),
+)
 
 
 def make_classifier(folder, settings, **script):
@@ -190,20 +196,20 @@ def run_case(rank, folder, name, is_ours):
     return (train if name in TRAINERS else predict)(rank, folder, name, is_ours)
 
 
-def run_all_cases(workers, folder):
+def run_all_cases(request, workers, folder):
     names = [*CASES, *TRAINERS, *(COLLECTIVES | WITHOUT_SAME_BATCH if workers > 1 else ())]
     cases = {name: (str(folder), name, workers > 1) for name in names}
-    return processes.run_cases(workers, run_case, cases)
+    return processes.run_cases(workers, run_case, select_cases(request, cases))
 
 
 @pytest.fixture(scope="module")
-def alone(tmp_path_factory):
-    return {name: run for name, (run,) in run_all_cases(1, tmp_path_factory.mktemp("alone")).items()}
+def alone(request, tmp_path_factory):
+    return {name: run for name, (run,) in run_all_cases(request, 1, tmp_path_factory.mktemp("alone")).items()}
 
 
 @pytest.fixture(scope="module")
-def shared(tmp_path_factory):
-    return run_all_cases(3, tmp_path_factory.mktemp("shared"))
+def shared(request, tmp_path_factory):
+    return run_all_cases(request, 3, tmp_path_factory.mktemp("shared"))
 
 
 def assert_same_logs(found, expected):
@@ -212,7 +218,7 @@ def assert_same_logs(found, expected):
         assert {n: line[n] for n in names} == pytest.approx({n: wanted[n] for n in names}, rel=1e-4, abs=1e-5)
 
 
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize("name", mark_exhaustive(CASES, FURTHER))
 def test_predictions_and_metrics_are_those_of_one_process(alone, shared, name):
     for rank, run in enumerate(shared[name]):
         if rank and CASES[name].get("differs"):
@@ -221,7 +227,7 @@ def test_predictions_and_metrics_are_those_of_one_process(alone, shared, name):
             torch.testing.assert_close(run["result"], alone[name])
 
 
-@pytest.mark.parametrize("name", SHARED)
+@pytest.mark.parametrize("name", mark_exhaustive(SHARED, FURTHER))
 def test_only_the_first_batch_is_computed_by_all(shared, name):
     assert [run["passes"] for run in shared[name]] == ([8, 1, 7] if name == "slow host" else [6, 5, 5])
     assert not shared[name][0]["warnings"]
@@ -231,7 +237,7 @@ def test_large_results_do_not_cross_a_slow_link(shared):
     assert [run["passes"] for run in shared["slow link"]] == [BATCHES] * 3
 
 
-@pytest.mark.parametrize("cause", REPEATED)
+@pytest.mark.parametrize("cause", mark_exhaustive(REPEATED, FURTHER))
 def test_a_warning_says_why_batches_are_not_shared(shared, cause):
     first, *others = shared[cause][0]["warnings"]
     assert cause in first and len(others) == (cause == "communicates")
@@ -249,7 +255,7 @@ def test_without_same_batch_a_warning_says_that_predictions_mix_the_machines_dat
     assert "another order" in warning and not shared["equal data"][0]["warnings"]
 
 
-@pytest.mark.parametrize("name", TRAINERS)
+@pytest.mark.parametrize("name", mark_exhaustive(TRAINERS, FURTHER))
 def test_every_logged_number_is_that_of_one_process(alone, shared, name):
     for logs in shared[name]:
         assert_same_logs(logs, alone[name])

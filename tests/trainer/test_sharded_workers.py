@@ -16,6 +16,7 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor
 
 from hf_decentral.job.checkpoint.export import export_checkpoint
+from tests.cells import select_cases
 from tests.job.balance.fallbacks import record_fallback_warnings
 from tests.processes import run, run_cases
 from tests.streamed import forbid_exact_means, launched
@@ -61,7 +62,9 @@ def whole_workers(folder: Path) -> tuple[Tensor, float]:
 
 
 @pytest.fixture(scope="module")
-def sharded(folder: Path, whole_workers: tuple[Tensor, float]) -> dict[str, list[Any]]:
+def sharded(
+    request: pytest.FixtureRequest, folder: Path, whole_workers: tuple[Tensor, float]
+) -> dict[str, list[Any]]:
     """Return each rank's result by scenario. One launch: DTensor's first operations in a process are slow."""
     int4 = {"topology": "allreduce", "averaging": "int4"}
     cases: dict[str, tuple[Any, ...]] = {}
@@ -76,7 +79,7 @@ def sharded(folder: Path, whole_workers: tuple[Tensor, float]) -> dict[str, list
     cases["look-ahead"] = _resume_with_look_ahead, f"{folder}/look-ahead"
     cases["switch"] = _switch_methods, f"{folder}/switch"
     cases["two disks"] = _on_two_disks, str(folder), int4  # last, since it changes the working folder
-    return run_cases(4, _call, cases, timeout=400)
+    return run_cases(4, _call, select_cases(request, cases, ["int4", "int4 again", "stream"]), timeout=400)
 
 
 def test_it_trains_resumes_and_saves_the_consensus(sharded, folder: Path):
@@ -101,6 +104,7 @@ def _train_with_auto_on_a_slow_link(rank: int, folder: str) -> list[dict[str, An
         return [trained(rank, folder, resume, how) for resume in (False, True)]
 
 
+@pytest.mark.exhaustive
 def test_streamed_gossip_resumes_exactly_and_saves_the_final_model(sharded, folder: Path):
     first = sharded["stream"][0][0]
     assert any(line.get("averaging", "").startswith("stream(") for line in first["logs"])
@@ -140,6 +144,7 @@ def test_balancing_keeps_equal_shares_and_says_so(sharded):
     assert torch.equal(trained, sharded["first"][0][0]) and "FSDP" in warning
 
 
+@pytest.mark.exhaustive
 def test_quantized_gradients_resume_bit_for_bit(sharded):
     whole, again = sharded["int4"], sharded["int4 again"]
     for result, other in zip(whole, again, strict=True):

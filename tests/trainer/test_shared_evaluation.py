@@ -17,6 +17,7 @@ from hf_decentral.trainer.evaluation import limits as known_evaluation
 from hf_decentral.trainer.evaluation import rounds as evaluation_rounds
 from hf_decentral.trainer.evaluation.plan import Costs, Delivery, make_plan
 from hf_decentral.trainer.trainers import DecentralizedTrainerMixin
+from tests.cells import mark_exhaustive, select_cases
 from tests.job.balance.tiny_models import build, make_tokenizer, trl
 from tests.processes import run, run_cases
 from tests.trainer.evaluation_cases import (
@@ -34,6 +35,17 @@ from tests.trainer.evaluation_cases import (
 from tests.trainer.runs import settings
 
 TRL = ("SFT", "DPO")
+# Of these, CI runs a similar case here or in test_same_batch_evaluation.py.
+FURTHER = (
+    "loss",
+    "offloaded",
+    "communicating loss",
+    "stream",
+    "drop last",
+    "sampling",
+    "other weights",
+    "SFT",
+)
 MOVING = ("slow host", "slow link")
 
 
@@ -128,13 +140,14 @@ def _without_padding_rows(stock):
 
 
 @pytest.fixture(scope="module")
-def runs(tmp_path_factory):
+def runs(request, tmp_path_factory):
     folder = str(tmp_path_factory.mktemp("run"))
-    return run_cases(WORKERS, _compare, {name: (folder, name) for name in (*CASES, *TRL)})
+    cases = {name: (folder, name) for name in (*CASES, *TRL)}
+    return run_cases(WORKERS, _compare, select_cases(request, cases))
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize("name", mark_exhaustive(CASES, FURTHER))
 def test_predictions_metrics_and_random_state_are_stock(runs, name):
     for worker in runs[name]:
         for condition in worker.keys() - {"stock"}:
@@ -142,7 +155,7 @@ def test_predictions_metrics_and_random_state_are_stock(runs, name):
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("name", MOVABLE)
+@pytest.mark.parametrize("name", mark_exhaustive(MOVABLE, FURTHER))
 def test_batches_go_where_they_are_quickest_without_exchanges_of_their_own(runs, name):
     expected = {"slow host": [7, 1, 7], "slow link": [WORKERS * ROUNDS] * 3}
     for condition, batches in expected.items():
@@ -152,14 +165,14 @@ def test_batches_go_where_they_are_quickest_without_exchanges_of_their_own(runs,
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("name", PINNED)
+@pytest.mark.parametrize("name", mark_exhaustive(PINNED, FURTHER))
 def test_a_batch_that_depends_on_its_worker_stays_there(runs, name):
     assert {worker[condition]["batches"] for worker in runs[name] for condition in MOVING} == {ROUNDS}
     assert name != "argmax" or runs[name][0]["slow host"]["exchanges"] <= 6  # the case of small results
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize("name", mark_exhaustive(CASES, FURTHER))
 def test_one_line_says_why_batches_stay(runs, name):
     said = runs[name][0]["measured"]["said"]
     assert len(said) == (name in CAUSES) and all(CAUSES[name] in line for line in said)
@@ -207,7 +220,7 @@ def test_large_logits_are_kept_for_one_round(runs):
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("name", TRL)
+@pytest.mark.parametrize("name", mark_exhaustive(TRL, FURTHER))
 def test_the_metrics_of_trl_do_not_depend_on_who_computes(runs, name):
     assert [runs[name][0][condition]["batches"] for condition in MOVING] == [7, WORKERS * ROUNDS]
     for worker in runs[name]:

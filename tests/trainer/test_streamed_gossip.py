@@ -14,6 +14,7 @@ from hf_decentral.job.checkpoint.export import export_checkpoint
 from hf_decentral.job.checkpoint.preemption import Preempted
 from hf_decentral.plugin.trial import TRIAL_STEPS
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
+from tests.cells import mark_exhaustive, select_cases
 from tests.processes import run
 from tests.streamed import FAST, forbid_exact_means, launched, record_warnings
 from tests.trainer import runs
@@ -283,11 +284,11 @@ def check_a_hyperparameter_search(folder):
 CHECKS = {name.removeprefix("check_"): check for name, check in globals().items() if "check_" in name}
 
 
-def run_checks(rank, folder):
+def run_checks(rank, folder, names):
     errors = {}
-    for name, check in CHECKS.items():
+    for name in names:
         try:
-            check(f"{folder}/{name}")
+            CHECKS[name](f"{folder}/{name}")
         except Exception:
             errors[name] = traceback.format_exc()
     return errors
@@ -299,11 +300,13 @@ def folder(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def errors(folder):
-    return run(2, run_checks, str(folder), timeout=280)
+def errors(request, folder):
+    return run(2, run_checks, str(folder), list(select_cases(request, CHECKS)), timeout=280)
 
 
-@pytest.mark.parametrize("name", CHECKS)
+@pytest.mark.parametrize(
+    "name", mark_exhaustive(CHECKS, ("bf16_weights", "trl", "unequal_machines_with_the_same_batch"))
+)
 def test_two_machines(errors, name):
     for by_check in errors:
         assert name not in by_check, by_check[name]

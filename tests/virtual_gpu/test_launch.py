@@ -13,6 +13,7 @@ import torch
 from safetensors.torch import load_file
 
 from tests import processes, warm
+from tests.cells import both_parts
 from tests.launch.base_model import save_base_model
 from tests.launch.images import TOOLS
 from tests.launch.rig import VARIABLES, Machines, needs_namespaces, needs_sshd
@@ -216,8 +217,14 @@ def test_streamed_gossip_takes_little_gpu_memory_and_no_host_wait(python, machin
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
 
 
-def test_no_library_waits_for_the_device_while_messages_are_in_flight(python, tmp_path):
-    cases = map(":".join, product(("ddp", "fsdp", "zero2", "zero3"), ("plain", "stream", "split")))
+@both_parts
+def test_no_library_waits_for_the_device_while_messages_are_in_flight(in_ci, python, tmp_path):
+    table = map(":".join, product(("ddp", "fsdp", "zero2", "zero3"), ("plain", "stream", "split")))
+    cases = [
+        case
+        for case in table
+        if (case in ("ddp:stream", "fsdp:split", "zero2:plain", "zero3:stream")) == in_ci
+    ]
     ended = run_on_gpus(4, python, "overlap.py", tmp_path, *cases)
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
 

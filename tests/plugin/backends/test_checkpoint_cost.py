@@ -126,7 +126,14 @@ def resume_moved_folder(folder):
 
 
 def save_adapter(folder):
-    jobs.train(folder, "FSDP2", variables={"FSDP_ACTIVATION_CHECKPOINTING": "true"}, has_lora=True, **SAVES)
+    jobs.train(
+        folder,
+        "FSDP2",
+        variables={"FSDP_ACTIVATION_CHECKPOINTING": "true"},
+        has_lora=True,
+        max_steps=2,
+        **SAVES,
+    )
     return list(read_state(folder / "checkpoint-2" / WORKER.format(0))["models"][0])
 
 
@@ -181,11 +188,13 @@ def results(request, tmp_path_factory):
     }
     cases["DDP compressed"][1]["library"] = jobs.UNSHARDED
     further = [f"{name} {kind}" for name in ("ZeRO-3", "DDP") for kind in KINDS if kind != "exact"]
-    cases = select_cases(request, cases, further)
-    return runs.run_on_nodes(2, root, cases | RESUMES | {case.__name__: (case, {}) for case in OTHERS})
+    cases |= RESUMES | {case.__name__: (case, {}) for case in OTHERS}
+    return runs.run_on_nodes(2, root, select_cases(request, cases, [*further, "FSDP2 exact"]))
 
 
-@pytest.mark.ci_cells("FSDP2-*", "*-exact")
+@pytest.mark.ci_cells(
+    "ZeRO-3-exact", "DDP-exact", "FSDP2-no workers", "FSDP2-only the model", "FSDP2-compressed"
+)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("library", BYTES)
 def test_a_checkpoint_has_the_expected_size_and_no_process_reads_anothers_file(results, library, kind):

@@ -9,6 +9,7 @@ import torch
 from accelerate import ParallelismConfig
 
 from hf_decentral.errors import CheckpointError, LaunchError
+from tests.cells import select_cases
 from tests.plugin.backends import jobs
 from tests.plugin.deepspeed import runs
 from tests.versions import needs_fsdp_on_cpus
@@ -120,7 +121,7 @@ RESUMES = {
 
 
 @pytest.fixture(scope="module")
-def results(tmp_path_factory):
+def results(request, tmp_path_factory):
     root = tmp_path_factory.mktemp("setup")
     runs.write_model(root / "model")
     cases = {"flat": (train_on_flat_mesh, {}), "timeouts": (read_mesh_timeouts, {})}
@@ -128,11 +129,11 @@ def results(tmp_path_factory):
     cases |= {f"{name} penalty": (train_with_weight_penalty, {"library": name}) for name in ("DDP", "FSDP2")}
     cases["left"] = leave_gossip_without_workers_files, {}
     cases["scattered"] = leave_gossip_with_scattered_shards, {}
-    return runs.run_on_nodes(
-        2, root, cases | {name: (count_steps_in_moments, row) for name, row in RESUMES.items()}
-    )
+    cases |= {name: (count_steps_in_moments, row) for name, row in RESUMES.items()}
+    return runs.run_on_nodes(2, root, select_cases(request, cases, ["flat"]))
 
 
+@pytest.mark.exhaustive
 def test_a_mesh_that_only_shards_trains_as_no_mesh(results):
     runs.assert_close(*results["flat"][0])
 

@@ -55,13 +55,9 @@ def pairs(request, root):
 
 
 @pytest.fixture(scope="module")
-def triples(request, root):
+def triples(root):
     three_nodes = scenarios.train_and_resume_with_outer_lr, {"stage": 2, "nodes": 3, **STREAM}
-    return runs.run_on_nodes(
-        3,
-        root,
-        select_cases(request, STAGES | {"three nodes": three_nodes}, ["stage 1", "stage 3", "three nodes"]),
-    )
+    return runs.run_on_nodes(3, root, STAGES | {"three nodes": three_nodes})
 
 
 def test_a_model_may_load_before_the_arguments(pairs):
@@ -78,7 +74,7 @@ def test_three_nodes_stream_through_owners_and_resume_bitwise(triples):
     assert_resumed_exactly(triples["three nodes"])
 
 
-@pytest.mark.ci_cells("stage 1-pairs", "stage 3-pairs", "stage 2-triples")
+@pytest.mark.ci_cells("stage 1-pairs", "stage 3-pairs")
 @pytest.mark.parametrize("nodes", ["pairs", "triples"])
 @pytest.mark.parametrize("stage", STAGES)
 def test_nodes_train_as_two_unsharded_workers_and_resume_bitwise(unsharded, request, nodes, stage):
@@ -87,6 +83,7 @@ def test_nodes_train_as_two_unsharded_workers_and_resume_bitwise(unsharded, requ
     assert_resumed_exactly(results)
 
 
+@pytest.mark.ci_cells("int4", "loop")
 @pytest.mark.parametrize("name", RESUMED)
 def test_other_methods_resume_bitwise(pairs, name):
     assert_resumed_exactly(pairs[name])

@@ -15,13 +15,21 @@ from torch.nn.parallel import DistributedDataParallel
 from hf_decentral.errors import CheckpointError, ParameterError, PeerLost
 from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
 from hf_decentral.sync.codecs.gradients.formats import QUANTIZED
+from tests.cells import mark_exhaustive
 from tests.processes import outcomes
 from tests.sync.allreduce.given_gradients import SIDE, SQUARE, Given, mean_of, noise, wrapped
 from tests.sync.launches import run_among
 
 # With a fixed k, since the default would depend on this machine's load.
 CODES = {name.replace("subbit", "subbit(32)"): bits for name, bits in QUANTIZED.items()}
-pytestmark = [pytest.mark.processes, pytest.mark.parametrize("code", CODES)]
+IN_CI = ["int4", "split", "int1"]
+FURTHER = [code for code in CODES if code not in IN_CI]
+pytestmark = [pytest.mark.processes, pytest.mark.parametrize("code", mark_exhaustive(CODES, FURTHER))]
+
+
+def get_group(code):
+    """Return the formats that share a launch with this one."""
+    return IN_CI if code in IN_CI else FURTHER
 
 
 def spectral(seed):
@@ -47,7 +55,7 @@ def small_beside_large(rank, code):
 
 def test_small_gradients_beside_large_ones_are_trained(code):
     tolerance = 0.1 if code == "split" else 0.01  # its signs add noise even to these exact factors
-    for weights in run_among(CODES, 2, small_beside_large, code):
+    for weights in run_among(get_group(code), 2, small_beside_large, code):
         torch.testing.assert_close(weights, -torch.ones_like(weights), rtol=tolerance, atol=0)
 
 
@@ -78,7 +86,7 @@ OUTPUTS = 2, 64, 512
 
 @pytest.mark.parametrize("outputs", OUTPUTS)
 def test_outputs_with_a_light_loss_are_fitted(code, outputs):
-    stock, ours = run_among(product(CODES, OUTPUTS), 2, light_outputs, code, outputs)[0]
+    stock, ours = run_among(product(get_group(code), OUTPUTS), 2, light_outputs, code, outputs)[0]
     assert ours == pytest.approx(stock, rel=0.1)
 
 
@@ -111,7 +119,7 @@ def in_turns(rank, code):
 
 
 def test_residuals_of_a_sharded_module_belong_to_their_parameters(code):
-    for second, before, after in run_among(CODES, 4, in_turns, code):
+    for second, before, after in run_among(get_group(code), 4, in_turns, code):
         assert abs(second.norm() / probe(code)(1).norm() - 1) < 0.03
         assert before["weights.0"].any() and torch.equal(before["weights.0"], after["weights.0"])
 
@@ -133,7 +141,7 @@ def experts_in_turns(rank, code):
 
 
 def test_spikes_are_judged_per_parameter_when_the_layout_changes(code):
-    lost, ratios, entries = zip(*run_among(CODES, 4, experts_in_turns, code), strict=True)
+    lost, ratios, entries = zip(*run_among(get_group(code), 4, experts_in_turns, code), strict=True)
     assert ratios == pytest.approx([1] * 4, rel=0.03)
     assert all((lost[shard] + lost[shard + 2]).abs().max() < 1e-4 for shard in (0, 1))
     assert all(len(counts) == 1 for counts in entries)
@@ -153,7 +161,7 @@ def after_overflow(rank, code, shards):
 
 @pytest.mark.parametrize("shards", [False, True])
 def test_nothing_of_a_skipped_step_comes_back(code, shards):
-    cases = product(CODES, [shards])
+    cases = product(get_group(code), [shards])
     for first, skipped, following in run_among(cases, 4 if shards else 2, after_overflow, code, shards):
         assert not skipped[1].isfinite().all()
         torch.testing.assert_close(following, first, rtol=0, atol=0)
@@ -174,7 +182,7 @@ SPIKES = {30: 0.15, 1000: 0.03}
 
 @pytest.mark.parametrize(("factor", "tolerance"), SPIKES.items())
 def test_a_spike_on_one_worker_does_not_come_back(code, factor, tolerance):
-    ratios = run_among(product(CODES, SPIKES), 2, after_spike, code, factor)[0]
+    ratios = run_among(product(get_group(code), SPIKES), 2, after_spike, code, factor)[0]
     assert ratios == pytest.approx([1, 1], rel=tolerance)
 
 
@@ -189,7 +197,7 @@ def peaked_in_turns(rank, code):
 
 
 def test_residuals_build_up_beside_peaks_and_while_a_parameter_is_unused(code):
-    (missing, one), (_, other) = run_among(CODES, 2, peaked_in_turns, code)
+    (missing, one), (_, other) = run_among(get_group(code), 2, peaked_in_turns, code)
     torch.testing.assert_close(missing, (one + other) / 2, rtol=0, atol=1e-3)
     if CODES[code] >= 4:
         assert missing.abs().max() < 0.08  # half a step; each entry sums to 0.3
@@ -216,7 +224,7 @@ def unusual(rank, code):
 
 def test_parameters_frozen_after_wrapping_and_complex_ones(code):
     exact = (probe(code)(0) + probe(code)(1)) / 2
-    for one, other in zip(*run_among(CODES, 2, unusual, code), strict=True):
+    for one, other in zip(*run_among(get_group(code), 2, unusual, code), strict=True):
         assert torch.equal(one, other) and (one - exact).norm() < 0.25 * exact.norm()
 
 
@@ -233,7 +241,7 @@ def resumed(rank, code):
 
 
 def test_resume_is_bitwise_whatever_the_buckets(code):
-    assert all(run_among(CODES, 4, resumed, code))
+    assert all(run_among(get_group(code), 4, resumed, code))
 
 
 def foreign_residuals(rank, code):
@@ -247,7 +255,7 @@ def foreign_residuals(rank, code):
 
 def test_residuals_of_another_layout_are_sent_whole(code):
     """The second checkpoint format has residuals of vectors, and divides a host's sum in another way."""
-    matrices, vectors = zip(*run_among(CODES, 4, foreign_residuals, code), strict=True)
+    matrices, vectors = zip(*run_among(get_group(code), 4, foreign_residuals, code), strict=True)
     torch.testing.assert_close(sum(matrices) / 4, noise(0) + 0.01)
     assert vectors[0].tolist() == [1] * 5
 
@@ -281,6 +289,6 @@ def saved_and_closed(rank, code):
 
 
 def test_the_wrapper_can_be_saved_and_a_closed_one_refuses_to_train(code):
-    mean, waited = run_among(CODES, 2, saved_and_closed, code)[0]
+    mean, waited = run_among(get_group(code), 2, saved_and_closed, code)[0]
     torch.testing.assert_close(mean, (noise(0) + noise(1)) / 2)
     assert waited > 0

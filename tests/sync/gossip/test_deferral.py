@@ -87,9 +87,17 @@ CASES = [
 ]
 
 
+IN_CI = [
+    case for case in CASES if case[2] or case[:2] in (("complete", torch.float32), ("ring", torch.bfloat16))
+]
+FURTHER = [case for case in CASES if case not in IN_CI]
+
+
+@pytest.mark.ci_cells(*("-".join(map(str, case)) for case in IN_CI))
 @pytest.mark.parametrize(("topology", "dtype", "habit"), CASES, ids=str)
 def test_a_deferred_average_gives_the_same_bits(topology, dtype, habit):
     share_of_engine = 1 if "hook" in habit else 0
     sums_in_place = (topology, dtype) == ("complete", torch.float32)
-    results = run_among(CASES, 4, compare, topology, dtype, habit)
+    group = IN_CI if (topology, dtype, habit) in IN_CI else FURTHER
+    results = run_among(group, 4, compare, topology, dtype, habit)
     assert results == [(True, share_of_engine, sums_in_place)] * 4

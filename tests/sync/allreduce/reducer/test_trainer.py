@@ -60,6 +60,7 @@ def test_one_launched_worker_equals_the_script_alone(alone, tmp_path):
         assert_follows(workers, alone[name], 0, name)
 
 
+@pytest.mark.exhaustive
 def test_three_unequal_workers_whose_gradients_are_views_of_the_buckets(alone, tmp_path):
     for name, workers in run_all(3, tmp_path, {"balance": "2,1,1"}, has_views=True).items():
         assert_follows(workers, alone[name], FORMATS["plain"], name)
