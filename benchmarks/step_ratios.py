@@ -5,8 +5,8 @@
     python benchmarks/step_ratios.py pretrain TEXT --batch 32 --rates 4e-3 8e-3
 
 The tasks are those of small_tasks.py, with a cut vocabulary. `pretrain` trains a new GPT-2 on 20 tokens for
-each parameter. All runs have the Trainer's betas, clipping and linear schedule, no dropout, and the same
-global batch. The best of --rates is that of one machine with AdamW, on the first seed.
+each parameter. All runs have the Trainer's clipping and linear schedule, no dropout, and the same global
+batch. The best of --rates is that of one machine with AdamW, on the first seed.
 
 --conditions (one machine and the methods are compared under each):
     best               the best learning rate
@@ -14,8 +14,9 @@ global batch. The best of --rates is that of one machine with AdamW, on the firs
     bf16               a tenth, with weights, gradients and moments in bfloat16, and passes in float32
     large              150 steps of 4,096 tokens, at the best of --large_rates; only for `tune`
 
---methods (all but the first three get the period at which a machine sends --bits per parameter and step):
+--methods (all but the first four get the period at which a machine sends --bits per parameter and step):
     half_batch         one machine with half of each batch
+    nesterov           one machine with the horizon `short` and no window: Adam with that rule's momentum
     split              one AdamW with `averaging=split`; its bits are those that a step waits for
     gossip             AccumAdam on `aer`, with one worker on each machine
     stream             AccumAdam with streamed gossip, as `launch --optim accumadam` runs it
@@ -23,7 +24,8 @@ global batch. The best of --rates is that of one machine with AdamW, on the firs
     streaming_diloco   with its defaults, in 4 bits
     sparseloco         with its defaults
 
-AccumAdam has the defaults of `--optim accumadam` in a short run, unless --accum or --step_scale is given.
+AccumAdam has the defaults of `--optim accumadam` in a short run, unless --horizons, --accum or --step_scale
+is given. `--horizons short steps` compares our variant with the paper's rule.
 The step ratio is estimated as in gossip_loss.py, from the loss of one machine with half the steps.
 """
 
@@ -56,7 +58,7 @@ from torch import nn
 from hf_decentral.errors import exit_without_traceback
 from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.job.planner.stream import add_interval, count_model_payload_bytes, format_stream
-from hf_decentral.optimizers import algorithms, choose_warmup
+from hf_decentral.optimizers import HORIZONS, SHORT, algorithms, choose_warmup
 from hf_decentral.optimizers.accum_adam import TrainerAccumAdam
 from hf_decentral.sync.allreduce.look_ahead import LookAhead
 from hf_decentral.sync.allreduce.reduction import SimulatedAllReduce
@@ -65,7 +67,10 @@ from hf_decentral.sync.gossip import averaged, decentralize, gossip
 from hf_decentral.sync.gossip.averaging.base import StreamSchedule
 from hf_decentral.sync.transport import InMemoryTransport
 
-METHODS = ("half_batch", "split", "gossip", "stream", "stream_adamw", "streaming_diloco", "sparseloco")
+ONE_MACHINE = ("half_batch", "nesterov")
+UNPACED = (*ONE_MACHINE, "split", "gossip")  # they have no period
+METHODS = (*UNPACED, "stream", "stream_adamw", "streaming_diloco", "sparseloco")
+WITH_ACCUMADAM = ("gossip", "stream")
 # The factor on the best learning rate, and the weights' dtype.
 CONDITIONS = {"best": (1.0, torch.float32), "tenth": (0.1, torch.float32), "bf16": (0.1, torch.bfloat16)}
 LARGE, LARGE_STEPS, LARGE_BATCH = "large", 150, 64
@@ -85,7 +90,9 @@ class Run(NamedTuple):
     machines: int = 1
     bits: float = 0.0
     window: int | None = None  # AccumAdam's, if it is given
+    horizon: str = SHORT
     step_scale: float = 1.0
+    betas: tuple[float, float] = (0.9, 0.999)
     dtype: torch.dtype = torch.float32
     is_fine_tuning: bool = True
 
@@ -112,15 +119,16 @@ def choose_gossip(run: Run, replicas: nn.ParameterList) -> dict[str, Any]:
 
 
 def build_optimizer(run: Run, replicas: nn.ParameterList) -> torch.optim.Optimizer:
-    if run.method in ("gossip", "stream"):
-        window = resolve_settings({"accum": run.window}, {}).choose_window("steps")
-        if run.is_fine_tuning and run.window is None:
+    settings: dict[str, Any] = {"lr": run.rate, "betas": run.betas, "weight_decay": 0.0}
+    if run.method in WITH_ACCUMADAM:
+        window = resolve_settings({"accum": run.window}, {}).choose_window(run.horizon)
+        if run.is_fine_tuning and run.window is None and run.horizon != "windows":
             window["accum_warmup"] = choose_warmup(window["accum"], run.steps, run.batch)
-        optimizer = TrainerAccumAdam(
-            replicas, run.rate, weight_decay=0.0, step_scale=run.step_scale, **window
-        )
+        optimizer = TrainerAccumAdam(replicas, step_scale=run.step_scale, **window, **settings)
+    elif run.method == "nesterov":
+        optimizer = TrainerAccumAdam(replicas, accum=1, horizon=SHORT, **settings)
     else:
-        optimizer = torch.optim.AdamW(replicas, run.rate, weight_decay=0.0, fused=True)
+        optimizer = torch.optim.AdamW(replicas, fused=True, **settings)
     if run.method == "split":
         LookAhead(optimizer, resolve_look_ahead_setting(run.method, None))
     if run.optimizers == 1:
@@ -216,7 +224,8 @@ def compare(task: Task, args: argparse.Namespace) -> None:
         return {name: mean(scores[name] for scores in every) for name in every[0]}
 
     def tune(rates: list[float], steps: int, batch: int) -> Run:
-        runs = (Run(rate, steps, batch, is_fine_tuning=args.task != "pretrain") for rate in rates)
+        job = {"betas": tuple(args.betas), "is_fine_tuning": args.task != "pretrain"}
+        runs = (Run(rate, steps, batch, **job) for rate in rates)
         return min(runs, key=lambda run: measure(run, args.seeds[0])["loss"])
 
     for name in args.conditions:
@@ -236,12 +245,13 @@ def compare_methods(
     target = measure_means(alone)
     gap = measure_means(alone._replace(steps=alone.steps // 2))["loss"] - target["loss"]
     print(f"{alone}: {format_scores(target)}; half the steps add {gap:.4f}", flush=True)
-    for machines, bits, method in product(args.machines, args.bits, args.methods):
+    for machines, bits, method, horizon in product(args.machines, args.bits, args.methods, args.horizons):
         run = alone._replace(
             method=method,
-            machines=1 if method == "half_batch" else machines,
-            bits=0.0 if method in METHODS[:3] else bits,
+            machines=1 if method in ONE_MACHINE else machines,
+            bits=0.0 if method in UNPACED else bits,
             window=args.accum,
+            horizon=horizon if method in WITH_ACCUMADAM else SHORT,
             step_scale=args.step_scale,
         )
         scores = measure_means(run)
@@ -277,6 +287,8 @@ def main() -> None:
     parser.add_argument("--methods", nargs="+", choices=METHODS, default=["stream"])
     parser.add_argument("--machines", nargs="+", type=int, default=[2])
     parser.add_argument("--bits", nargs="+", type=float, default=[0.05], help="per parameter and step")
+    parser.add_argument("--horizons", nargs="+", choices=HORIZONS, default=[SHORT], help="AccumAdam's rules")
+    parser.add_argument("--betas", nargs=2, type=float, default=[0.9, 0.999], help="of all runs")
     parser.add_argument("--accum", type=int, help="AccumAdam's window")
     parser.add_argument("--step_scale", type=float, default=1.0, help="multiplies AccumAdam's steps")
     parser.add_argument("--conditions", nargs="+", choices=[*CONDITIONS, LARGE], help="default: all")

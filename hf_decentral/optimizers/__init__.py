@@ -14,8 +14,10 @@ from typing import Any
 
 ACCUMADAM_NAMES = ("accumadam", "accumadamw")
 """The values of ``--optim`` that turn a script's Adam or AdamW into AccumAdam."""
-HORIZONS = ("windows", "steps")
-"""What the betas of AccumAdam may count."""
+SHORT = "short"
+"""The horizon of our variant for short runs, in which only the second moment has a window."""
+HORIZONS = ("windows", "steps", SHORT)
+"""AccumAdam's rules: the paper's with betas that count windows or steps, and our variant."""
 LONG_RUN_STEPS = 10_000
 """The length from which windows are the better horizon. benchmarks/RESULTS.md has the runs."""
 STEP_SCALE = "step_scale"
@@ -52,9 +54,21 @@ def describe_window(group: Mapping[str, Any]) -> str:
     return f"accum={group['accum']}{warmup}" + f", {STEP_SCALE}={scale:.2g}" * (scale != 1)
 
 
-def choose_horizon(declared_steps: int) -> str:
+def describe_horizon(group: Mapping[str, Any]) -> str:
+    """Return a phrase for the rule that an AccumAdam's param group follows."""
+    if group["horizon"] == SHORT:
+        ours = f"our variant for runs below {LONG_RUN_STEPS:,} steps"
+        return f"horizon=short ({ours}; horizon=windows is the paper's rule)"
+    counts_steps = group["horizon"] == "steps" or group["accum"] == 1
+    return "its betas count " + ("steps" if counts_steps else f"windows of {group['accum']} steps")
+
+
+def choose_horizon(declared_steps: int, has_custom_window: bool = False) -> str:
     """Return the horizon for betas that a script chose for Adam, given the run's length (0 if unknown).
 
-    Adam's betas count steps. Windows lengthen their memory, which only a long run has the time to repay.
+    Adam's betas count steps. The paper's windows lengthen their memory, which only a long run has the time
+    to repay. A user who has chosen ``accum`` gets the paper's rule, for which that window was meant.
     """
-    return "windows" if declared_steps >= LONG_RUN_STEPS else "steps"
+    if declared_steps >= LONG_RUN_STEPS:
+        return "windows"
+    return "steps" if has_custom_window else SHORT

@@ -7,8 +7,20 @@ The rule is that of arXiv 2410.11998 (algorithm "AccumAdam"), with ``s = accum``
     each s-th      commit: m = b1 m + (1 - b1) a and v = b2 v + (1 - b2) a^2, a = mean gradient of the window
 
 The direction uses the current gradient alone; the window's mean enters only at the commit. With ``accum=1``
-this is Adam. Every operation is elementwise, so that one parameter ``[W, *shape]`` may hold the replicas of
-W workers. Gossip may leave its average to the step; see ``sync/replicas/deferred.py``.
+this is Adam.
+
+Our variant for short runs, ``horizon="short"``, keeps the window for the second moment only. Its step takes a
+further share ``f`` of the newest gradient, as Nesterov's momentum does. With ``B = b2^s``:
+
+    every step     m = b1 m + (1 - b1) g
+                   direction = ((1 - f) m / (1 - b1^t) + f g) / (sqrt(v~ / (1 - B^k)) + eps)
+                   with v~ = B v + (1 - B) (g^2 + a^2), a = sum of the window's earlier gradients over s
+    each s-th      commit: v = B v + (1 - B) a^2, a = mean gradient of the window
+
+Without ``a^2`` in ``v~`` a run can diverge, since ``m`` then holds gradients that the divisor has not seen.
+
+Every operation is elementwise, so that one parameter ``[W, *shape]`` may hold the replicas of W workers.
+Gossip may leave its average to the step; see ``sync/replicas/deferred.py``.
 """
 
 from __future__ import annotations
@@ -31,6 +43,7 @@ from hf_decentral.optimizers import (
     HORIZONS,
     PAPERS_RULE,
     STEP_SCALE,
+    describe_horizon,
     describe_window,
 )
 from hf_decentral.optimizers.accum_kernel import count_repaying_steps, is_large_enough, try_compiled_step
@@ -63,12 +76,12 @@ class AccumAdam(Optimizer):
         betas: decay of the first and second moment, each in [0, 1).
         eps: added to the root of the second moment.
         weight_decay: L2 penalty, added to the gradient, unless a param group sets ``decoupled_weight_decay``.
-        accum: steps in a window, at least 1. With 1 this is ``torch.optim.Adam``.
-        horizon: the unit in which the moments decay. With ``"windows"``, as published, they decay once per
-            window and so average over ``accum`` times as many steps as in Adam.
-            ``"steps"`` raises the betas to the power ``accum`` to match Adam.
-        step_scale: a factor on each step, but not on the weight decay. A window that is longer than the
-            number of workers lengthens the steps, and ``sqrt(workers / accum)`` undoes that.
+        accum: steps in a window, at least 1. With 1, the paper's rule is ``torch.optim.Adam``.
+        horizon: the rule for the moments. With ``"windows"``, as published, they decay once per window and so
+            average over ``accum`` times as many steps as in Adam. ``"steps"`` raises the betas to the power
+            ``accum`` to match Adam. ``"short"`` is our variant for runs below 10,000 steps: the first moment
+            is Adam's, and the newest gradient weighs more, as in Nesterov's momentum.
+        step_scale: a factor on each step, but not on the weight decay.
         foreach: False updates each tensor by itself; by default small ones share their kernels.
         fused: whether ``torch.compile`` makes one kernel of a large tensor's update and gossip's average.
             None does so once the run is known to be long enough; see :meth:`declare_steps`. It holds for all
@@ -177,13 +190,14 @@ class AccumAdam(Optimizer):
         if group.get(ACCUM_WARMUP) and any(parameter.itemsize < 4 for parameter in params):
             group[ACCUM_WARMUP] = 0  # 16-bit weights would round the shorter steps away
         states = [self._get_state(parameter) for parameter in params]
-        by_step: dict[int, list[Operands]] = {}
+        by_step: dict[tuple[int, bool], list[Operands]] = {}
         for parameter, state in zip(params, states, strict=True):
             average = averages.pop(id(parameter), None)
             operands = Operands._make((parameter, parameter.grad, *_get_buffers(state), average))
-            by_step.setdefault(int(state["step"].add_(_ONE)), []).append(operands)
-        for step, parameters in by_step.items():
-            rule = StepRule.for_step(step, group, self._decoupled or group.get(DECOUPLED, False))
+            step = int(state["step"].add_(_ONE))
+            by_step.setdefault((step, parameter.itemsize < 4), []).append(operands)
+        for (step, is_16_bit), parameters in by_step.items():
+            rule = StepRule.for_step(step, group, self._decoupled or group.get(DECOUPLED, False), is_16_bit)
             rule = rule._replace(rate=rule.rate * vars(self).get(LR_FACTOR, 1.0))
             _step_parameters(rule, parameters, group["foreach"] is not False, step >= fused_from)
         increment_version(params)  # Adam's kernel does not tell autograd that it has written
@@ -218,7 +232,7 @@ class AccumAdam(Optimizer):
 class AccumAdamW(AccumAdam):
     """AccumAdam with decoupled weight decay: the parameter shrinks by ``lr * weight_decay`` before the step.
 
-    The arguments, the state and the errors are those of ``AccumAdam``; with ``accum=1`` this is
+    The arguments, the state and the errors are those of ``AccumAdam``; with ``accum=1`` the paper's rule is
     ``torch.optim.AdamW``. In a decentralized run the decay acts on the averaged parameters, as in the
     authors' code.
     """
@@ -247,8 +261,9 @@ class TrainerAccumAdam(AccumAdam):
     """AccumAdam with decoupled weight decay. Unlike ``AccumAdamW``, it keeps a loaded state's L2 penalty.
 
     Args:
-        accum_warmup: the number of first steps that are Adam's, as a multiple of ``accum``. It needs the
-            horizon ``"steps"``. 16-bit weights end it, and so does a stream with a period above ``accum``.
+        accum_warmup: the number of first steps without a window, as a multiple of ``accum``. It needs the
+            horizon ``"short"`` or ``"steps"``. 16-bit weights end it, and so does a stream with a period
+            above ``accum``.
     """
 
     def __init__(self, params: ParamsT, *args: Any, accum_warmup: int = 0, **settings: Any) -> None:
@@ -261,12 +276,6 @@ class TrainerAccumAdam(AccumAdam):
         """Add a group of parameters, by default with decoupled weight decay."""
         param_group.setdefault(DECOUPLED, True)
         super().add_param_group(param_group)
-
-
-def describe_horizon(group: Mapping[str, Any]) -> str:
-    """Return what the betas of an AccumAdam's param group count: ``"steps"``, or windows of how many."""
-    counts_steps = group["horizon"] == "steps" or group["accum"] == 1
-    return "steps" if counts_steps else f"windows of {group['accum']} steps"
 
 
 def warn_if_window_was_loaded(wanted: Mapping[str, Any], loaded: Mapping[str, Any]) -> None:
@@ -316,8 +325,8 @@ def _check_param_group(group: dict[str, Any], optimizer: str) -> None:
     if group["horizon"] not in HORIZONS:
         raise unknown_name_error("horizon", group["horizon"], HORIZONS)
     warmup = group.get(ACCUM_WARMUP, 0)
-    if type(warmup) is not int or warmup < 0 or warmup % accum or (warmup and group["horizon"] != "steps"):
-        expected = f"a multiple of accum={accum}, with horizon='steps'"
+    if type(warmup) is not int or warmup < 0 or warmup % accum or (warmup and group["horizon"] == "windows"):
+        expected = f"a multiple of accum={accum}, with horizon='short' or 'steps'"
         raise out_of_range_error(ACCUM_WARMUP, warmup, expected, "0 gives the paper's rule")
     for parameter in group["params"]:
         if parameter.is_complex():

@@ -30,7 +30,9 @@ REPAYING_UPDATES = {"cpu": 2e10, "cuda": 5e11}
 _MAX_ELEMENTS = 1 << 30  # a GPU's kernel is compiled for indices of 32 bits
 _SAMPLE_ELEMENTS = (1 << 20) + 5  # the compiler tunes for the size that it is shown
 _CHECKED_ELEMENTS = (1 << 18) + 3  # another size, since the kernel must take any
-_CHECKED_RULE = StepRule(0.5, 0.9, 0.8, 1e-3, l2=0.1, decay=0.2, share=0.5, windows=2, commits=False)
+_CHECKED_RULE = StepRule(
+    0.5, 0.9, 0.8, 1e-3, l2=0.1, decay=0.2, share=0.5, windows=2, commits=False, is_short=False, step=3
+)
 # Triton reads and writes 128 bits at once only if it knows that the length is a multiple of 16. So a GPU's
 # kernel takes matrices of that width, and the last few elements of a tensor are updated without it.
 _COLUMNS = {"cuda": 16}
@@ -48,6 +50,7 @@ class _Variant(NamedTuple):
     dtype: torch.dtype
     received_dtype: torch.dtype | None  # None without an average
     fills_received: bool
+    is_short: bool
 
 
 def is_large_enough(tensor: Tensor) -> bool:
@@ -67,7 +70,8 @@ def try_compiled_step(rule: StepRule, parts: Sequence[Operands]) -> bool:
     first, average = parts[0].parameter, parts[0].average
     received_dtype = None if average is None else average.received.dtype
     fills_received = average is not None and average.fills_received
-    kernels = _compile_kernels(_Variant(first.device, first.dtype, received_dtype, fills_received))
+    variant = _Variant(first.device, first.dtype, received_dtype, fills_received, rule.is_short)
+    kernels = _compile_kernels(variant)
     if kernels is not None:
         _run_kernel(kernels[rule.commits], rule, parts)
     return kernels is not None
@@ -93,7 +97,7 @@ def _view_as_matrices(tensors: Sequence[Tensor], columns: int) -> Sequence[Tenso
 
 def _pack_scalars(rule: StepRule, operands: Operands) -> Tensor:
     """Return the kernel's scalars on the parameter's device, in the dtype in which it computes."""
-    correction1 = 1 - rule.beta1**rule.windows
+    old, new, correction1 = rule.compute_numerator()
     correction2 = 1 - rule.beta2**rule.windows
     parameter, average = operands.parameter, operands.average
     values = [
@@ -109,6 +113,8 @@ def _pack_scalars(rule: StepRule, operands: Operands) -> Tensor:
         1 - rule.beta1,  # for a beta near 1 the kernel's float32 would get this difference wrong
         rule.beta2,
         1 - rule.beta2,
+        old,
+        new,
     ]
     scalars = torch.tensor(values, dtype=torch.promote_types(parameter.dtype, torch.float32), device="cpu")
     if parameter.is_cuda:
@@ -116,25 +122,30 @@ def _pack_scalars(rule: StepRule, operands: Operands) -> Tensor:
     return scalars.to(parameter.device, non_blocking=True)
 
 
-def _step(commits: bool, fills_received: bool, scalars: Tensor, *tensors: Tensor) -> tuple[()]:
+def _step(commits: bool, variant: _Variant, scalars: Tensor, *tensors: Tensor) -> tuple[()]:
     """Update the :attr:`Operands.tensors` in place."""
     weight, adds_sent, l2, shrink, step_size, unbias, eps, share = (scalars[k] for k in range(8))
-    beta1, rest1, beta2, rest2 = (scalars[k] for k in range(8, 12))
+    beta1, rest1, beta2, rest2, old, new = (scalars[k] for k in range(8, 14))
     parameter, _, mean, square, window, *buffers = tensors
     x, g, m, v, total, *exchanged = (tensor.to(scalars.dtype) for tensor in tensors)
     if exchanged:
         sent, received = exchanged
         x = (x - sent) + weight * torch.where(adds_sent != 0, received + sent, received)
     g = torch.where(l2 != 0, g + l2 * x, g)  # a parameter may be infinite
-    root = ((beta2 * v + rest2 * g * g) * unbias).sqrt() + eps
-    x = shrink * x - step_size * (beta1 * m + rest1 * g) / root
+    second = beta2 * v + rest2 * g * g
+    if variant.is_short:
+        second = second + rest2 * total * total
+    x = shrink * x - step_size * (old * m + new * g) / ((second * unbias).sqrt() + eps)
     total = total + share * g
-    if commits:
+    if variant.is_short:
+        mean.copy_(beta1 * m + rest1 * g)
+    elif commits:
         mean.copy_(beta1 * m + rest1 * total)
+    if commits:
         square.copy_(beta2 * v + rest2 * total * total)
     window.copy_(torch.zeros_like(total) if commits else total)
     # See copy_for_sending().
-    for target in (parameter, *(buffers if fills_received else buffers[:1])):
+    for target in (parameter, *(buffers if variant.fills_received else buffers[:1])):
         target.copy_(x)
     return ()  # Inductor demands a sequence of outputs
 
@@ -147,7 +158,7 @@ def _compile_kernels(variant: _Variant) -> dict[bool, _Kernel] | None:
     kernels = {}
     try:
         for commits in (False, True):
-            rule = _CHECKED_RULE._replace(commits=commits)
+            rule = _CHECKED_RULE._replace(commits=commits, is_short=variant.is_short)
             with torch.inference_mode(False), torch.no_grad():
                 kernels[commits] = _compile_step(variant, rule)
                 if not _measure_kernel_error(kernels[commits], variant, rule) <= 1:  # it may be NaN
@@ -172,7 +183,7 @@ def _compile_step(variant: _Variant, rule: StepRule) -> _Kernel:
     def step(*inputs: Tensor) -> tuple[()]:
         if columns > 1:  # so that only the number of rows varies
             torch._check(inputs[1].size(1) == columns)  # type: ignore[no-untyped-call]
-        return _step(rule.commits, variant.fills_received, *inputs)
+        return _step(rule.commits, variant, *inputs)
 
     tensors = [tensor.detach() for tensor in _view_as_matrices(sample.tensors, columns)]
     graph = make_fx(step, tracing_mode="symbolic")(_pack_scalars(rule, sample), *tensors)

@@ -8,10 +8,14 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from hf_decentral.optimizers import STEP_SCALE, get_window
+from hf_decentral.optimizers import SHORT, STEP_SCALE, get_window
 from hf_decentral.sync.replicas.deferred import DeferredAverage
 from hf_decentral.sync.replicas.parameters import is_dtensor, is_non_overlapping_and_dense, to_local
 
+NESTEROV_SHARE = 0.15
+"""The share of the newest gradient that a step takes beside the first moment, under the horizon "short"."""
+NESTEROV_SHARE_16_BIT = 0.3
+"""That share for 16-bit weights. They round short steps away, so theirs stay as long as the paper's."""
 _PLAIN_CLASSES = frozenset((Tensor, nn.Parameter))
 
 
@@ -27,25 +31,43 @@ class StepRule(NamedTuple):
     share: float  # 1 / s
     windows: int  # k
     commits: bool
+    is_short: bool  # the first moment is Adam's, and `beta1` its decay in one step
+    step: int  # t
+    nesterov_share: float = NESTEROV_SHARE  # f
 
     @classmethod
-    def for_step(cls, step: int, group: Mapping[str, Any], decoupled: bool) -> StepRule:
-        """Compute a param group's scalars for the 1-based ``step``."""
+    def for_step(cls, step: int, group: Mapping[str, Any], decoupled: bool, is_16_bit: bool) -> StepRule:
+        """Compute the scalars of a param group's weights for the 1-based ``step``."""
         accum, decay = get_window(group, step), float(group["weight_decay"])
         scale = group.get(STEP_SCALE, 1.0)
-        power = accum if group["horizon"] == "steps" else 1
-        beta1, beta2 = (float(beta) ** power for beta in group["betas"])
+        is_short = group["horizon"] == SHORT
+        power = 1 if group["horizon"] == "windows" else accum
+        beta1, beta2 = map(float, group["betas"])
         return cls(
             rate=float(group["lr"]) * scale,
-            beta1=beta1,
-            beta2=beta2,
+            beta1=beta1 if is_short else beta1**power,
+            beta2=beta2**power,
             eps=float(group["eps"]),
             l2=0.0 if decoupled else decay,
             decay=decay / scale if decoupled else 0.0,
             share=1 / accum,
             windows=-(-step // accum),
             commits=step % accum == 0,
+            is_short=is_short,
+            step=step,
+            nesterov_share=NESTEROV_SHARE_16_BIT if is_16_bit else NESTEROV_SHARE,
         )
+
+    def compute_numerator(self) -> tuple[float, float, float]:
+        """Return ``old``, ``new`` and ``correction`` of the step's numerator.
+
+        The numerator is ``(old * m + new * g) / correction``, with the first moment from before this step.
+        """
+        if not self.is_short:
+            return self.beta1, 1 - self.beta1, 1 - self.beta1**self.windows
+        correction = 1 - self.beta1**self.step
+        rest = 1 - self.nesterov_share
+        return rest * self.beta1, rest * (1 - self.beta1) + self.nesterov_share * correction, correction
 
 
 class Operands(NamedTuple):

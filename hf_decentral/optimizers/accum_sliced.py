@@ -3,6 +3,9 @@
 It is a step of Adam whose new moments are thrown away. So torch's fused Adam kernel takes it, on scratch
 copies of the moments. One batch of slices is finished before the next begins, which bounds the scratch
 memory, and on a CPU keeps the slices in the cache.
+
+Under the horizon "short", the kernel's beta1 also covers the further share of the gradient. It updates the
+first moment in place, and that share is then taken out again, which is faster than a copy.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ KERNEL_DEVICES = ("cpu", "cuda")
 _CPU_BATCH = 1 << 17  # elements for each thread
 _GPU_BATCH = 1 << 24  # elements; enough to hide the time that launching a kernel takes
 _VECTOR = 32  # the most elements in a CPU's vector register
+_LEAST_BETA2 = 0.01  # for the horizon "short", whose copy of the second moment is divided by it
 
 
 class _Batch(NamedTuple):
@@ -41,6 +45,10 @@ def step_in_slices(rule: StepRule, parts: Sequence[Operands], foreach: bool) -> 
     Args:
         foreach: whether small tensors share a batch.
     """
+    if rule.is_short and rule.beta2 < _LEAST_BETA2:
+        for part in parts:
+            step_any_tensor(rule, part)
+        return
     first, average = parts[0].parameter, parts[0].average
     limit = _CPU_BATCH * torch.get_num_threads() if first.is_cpu else _GPU_BATCH
     # Once the average is applied its buffers are free, and they are in the cache.
@@ -56,9 +64,12 @@ def step_in_slices(rule: StepRule, parts: Sequence[Operands], foreach: bool) -> 
             gradients = torch._foreach_add(gradients, batch.params, alpha=rule.l2)
         moments = (*batch.means, *batch.squares)
         copies = (*batch.sent, *batch.received) if borrows_buffers else _split_like(scratch, moments)
-        torch._foreach_copy_(copies, moments)
         count = len(gradients)
-        _run_adam(rule, [batch.params, gradients, copies[:count], copies[count:]], step)
+        if rule.is_short:
+            _take_short_step(rule, batch, gradients, copies[:count], step)
+        else:
+            torch._foreach_copy_(copies, moments)
+            _run_adam(rule, [batch.params, gradients, copies[:count], copies[count:]], step)
         if average is not None:
             copy_for_sending(batch.params, batch.sent, batch.received, average.fills_received)
         _add_to_window(rule, batch, gradients)
@@ -66,20 +77,24 @@ def step_in_slices(rule: StepRule, parts: Sequence[Operands], foreach: bool) -> 
 
 def step_any_tensor(rule: StepRule, operands: Operands) -> None:
     """Update a parameter that Adam's kernel cannot take, because of its device, class or memory layout."""
-    parameter, gradient, mean, square, _, average = operands
+    parameter, gradient, mean, square, window, average = operands
     if average is not None:
         average.add_to_parameter()
     if rule.l2:
         gradient = gradient.add(parameter, alpha=rule.l2)
     if rule.decay:
         parameter.mul_(1 - rule.rate * rule.decay)
-    correction1 = 1 - rule.beta1**rule.windows
+    old, new, correction1 = rule.compute_numerator()
     correction2 = 1 - rule.beta2**rule.windows
     root = square.mul(rule.beta2 / correction2)
+    if rule.is_short:
+        root.addcmul_(window, window, value=(1 - rule.beta2) / correction2)
     root.addcmul_(gradient, gradient, value=(1 - rule.beta2) / correction2).sqrt_().add_(rule.eps)
     # m~ is added in its two parts, so that it needs no memory of its own.
-    parameter.addcdiv_(mean, root, value=-rule.rate * rule.beta1 / correction1)
-    parameter.addcdiv_(gradient, root, value=-rule.rate * (1 - rule.beta1) / correction1)
+    parameter.addcdiv_(mean, root, value=-rule.rate * old / correction1)
+    parameter.addcdiv_(gradient, root, value=-rule.rate * new / correction1)
+    if rule.is_short:
+        mean.lerp_(gradient, 1 - rule.beta1)
     if average is not None:
         average.copy_from_parameter()
     _add_to_window(rule, _Batch(*zip(operands.tensors)), (gradient,))
@@ -108,9 +123,29 @@ def _iterate_batches(parts: Sequence[Operands], limit: int, foreach: bool) -> It
     yield _Batch(*zip(*rows, strict=True))
 
 
+def _take_short_step(
+    rule: StepRule, batch: _Batch, gradients: Tensors, scratch: Tensors, step: Tensor
+) -> None:
+    """Update the parameters and their first moments under the horizon "short"."""
+    window_weight = 1 / rule.beta2 - 1  # Adam's kernel multiplies the sum by beta2
+    if step.is_cpu:  # one pass over the memory, where a GPU prefers few kernels
+        for target, square, window in zip(scratch, batch.squares, batch.windows, strict=True):
+            torch.addcmul(square, window, window, value=window_weight, out=target)
+    else:
+        torch._foreach_copy_(scratch, batch.squares)
+        torch._foreach_addcmul_(scratch, batch.windows, batch.windows, value=window_weight)
+    old, new, correction = rule.compute_numerator()
+    beta1 = old / (old + new)
+    scale = (old + new) / correction * (1 - beta1**rule.windows)  # replaces the kernel's bias correction
+    as_adam = rule._replace(beta1=beta1, rate=rule.rate * scale, decay=rule.decay / scale)
+    _run_adam(as_adam, [batch.params, gradients, batch.means, scratch], step)
+    share = rule.nesterov_share
+    torch._foreach_lerp_(batch.means, gradients, -share * correction / (1 - share))
+
+
 def _run_adam(rule: StepRule, columns: list[Tensors], step: Tensor) -> None:
     """Run AdamW's kernel on the parameters, gradients, first and second moments in ``columns``."""
-    params = columns[0]
+    params, _, given_means, _ = columns
     # A CPU rounds otherwise after the last full vector. Padding keeps an element's result independent of its
     # position, so that sharded, stacked and whole parameters agree bitwise.
     ragged = {k: p for k, p in enumerate(params) if p.numel() % _VECTOR and p.is_cpu}
@@ -137,14 +172,17 @@ def _run_adam(rule: StepRule, columns: list[Tensors], step: Tensor) -> None:
     )
     for k, parameter in ragged.items():
         parameter.copy_(moved[k][: parameter.numel()])
+        if rule.is_short:
+            given_means[k].copy_(means[k][: parameter.numel()])
 
 
 def _add_to_window(rule: StepRule, batch: _Batch, gradients: Tensors) -> None:
-    """Add the gradients to the window, and commit it to the moments if it is complete."""
+    """Add the gradients to the window, and commit it to the moments that have one if it is complete."""
     torch._foreach_add_(batch.windows, gradients, alpha=rule.share)
-    if rule.commits:
+    if rule.commits and not rule.is_short:
         torch._foreach_mul_(batch.means, rule.beta1)
         torch._foreach_add_(batch.means, batch.windows, alpha=1 - rule.beta1)
+    if rule.commits:
         torch._foreach_mul_(batch.squares, rule.beta2)
         torch._foreach_addcmul_(batch.squares, batch.windows, batch.windows, value=1 - rule.beta2)
         torch._foreach_zero_(batch.windows)

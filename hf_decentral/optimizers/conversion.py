@@ -15,7 +15,7 @@ from torch.optim import Adam, Optimizer
 from torch.utils._pytree import tree_map_only
 
 from hf_decentral.errors import CheckpointError
-from hf_decentral.optimizers import ACCUM_WARMUP, STEP_SCALE, get_window
+from hf_decentral.optimizers import ACCUM_WARMUP, SHORT, STEP_SCALE, get_window
 from hf_decentral.sync.allreduce.look_ahead import OFFSET_KEYS
 from hf_decentral.utils.log import warn_once
 
@@ -70,7 +70,7 @@ def is_convertible(state: State) -> bool:
 
 def _compute_corrections(group: Mapping[str, Any], windows: int) -> list[float]:
     """Return the bias correction of each moment after a number of complete windows."""
-    power = get_window(group) if group.get("horizon") == "steps" else 1
+    power = get_window(group) if group.get("horizon") in ("steps", SHORT) else 1
     return [1 - float(beta) ** (power * windows) for beta in group["betas"]]
 
 
@@ -85,7 +85,8 @@ def read_moments(entry: Mapping[str, Any], group: Mapping[str, Any]) -> Moments:
         filled = extra_steps / window
         recent = entry[_WINDOW_MEAN].to(dtype) / filled
         decay = (1 - _compute_corrections(group, 1)[0]) ** filled
-        mean = decay * mean + (1 - decay) * recent
+        if group["horizon"] != SHORT:  # whose first moment already holds these steps
+            mean = decay * mean + (1 - decay) * recent
         weight = decay * weight + (1 - decay)
         if not windows:  # the mean of fewer steps has more noise than a full window's
             square = recent.square() * filled

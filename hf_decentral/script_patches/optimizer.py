@@ -11,13 +11,8 @@ from torch.optim import Adam, AdamW, Optimizer
 
 from hf_decentral.job.checkpoint.switch import Method, Switch
 from hf_decentral.job.config.settings import Settings
-from hf_decentral.optimizers import choose_horizon, conversion, describe_window
-from hf_decentral.optimizers.accum_adam import (
-    AccumAdam,
-    AccumAdamW,
-    describe_horizon,
-    warn_if_window_was_loaded,
-)
+from hf_decentral.optimizers import choose_horizon, conversion, describe_horizon, describe_window
+from hf_decentral.optimizers.accum_adam import AccumAdam, AccumAdamW, warn_if_window_was_loaded
 from hf_decentral.utils.log import warn_once
 
 _UNSUPPORTED = ("amsgrad", "maximize", "capturable", "differentiable")
@@ -47,7 +42,8 @@ def convert_to_accumadam(
     optimizer.__class__ = AccumAdamW if decoupled else AccumAdam
     optimizer._patch_step_function()  # torch adds the step hooks to a class when it is first constructed
     vars(optimizer).pop("_step_supports_amp_scaling", None)  # of fused=True
-    window = settings.choose_window(choose_horizon(0))  # a loop declares no length
+    horizon = choose_horizon(0, settings.has_custom_window)  # a loop declares no length
+    window = settings.choose_window(horizon)
     optimizer.defaults.update(window, fused=None)
     for group in groups:
         group.update(window, fused=None)
@@ -62,7 +58,7 @@ def convert_to_accumadam(
     first = optimizer.param_groups[0]
     warn_once(
         f"The script's {name} trains as {type(optimizer).__name__} ({describe_window(first)}), with its own "
-        f"hyperparameters; its betas count {describe_horizon(first)}."
+        f"hyperparameters; {describe_horizon(first)}."
     )
 
 

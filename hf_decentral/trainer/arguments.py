@@ -190,9 +190,10 @@ def get_optimizer_cls_and_kwargs(args: TrainingArguments) -> tuple[Any, dict[str
     steps = getattr(args, "_declared_steps", args.max_steps)  # only train() can turn epochs into steps
     given = _parse_optim_args(args.optim_args)
     papers_horizon = getattr(args, "default_horizon", None)  # the scripts of `reproduce` have one
+    has_custom_window = run.has_custom_window or "accum" in given
     if not row.factory_taking_whole_model:
         values |= {**adam, DECOUPLED: True}  # the Trainer's weight_decay is AdamW's
-        values |= run.choose_window(papers_horizon or choose_horizon(steps))
+        values |= run.choose_window(papers_horizon or choose_horizon(steps, has_custom_window))
     values = {setting: value for setting, value in values.items() if setting in known}
     values |= given
     kind, warmup = row.make, 0
@@ -200,8 +201,7 @@ def get_optimizer_cls_and_kwargs(args: TrainingArguments) -> tuple[Any, dict[str
         from hf_decentral.optimizers.accum_adam import TrainerAccumAdam
 
         kind = TrainerAccumAdam
-        is_given = papers_horizon or run.is_explicitly_set("accum") or "accum" in given
-        if values["horizon"] == "steps" and not is_given:
+        if values["horizon"] != "windows" and not (papers_horizon or has_custom_window):
             warmup = choose_warmup(run.accum, steps, getattr(args, "_fine_tuning_batch", 0))
         warmup = values.pop(ACCUM_WARMUP, warmup)
     table.check_settings(name, values)

@@ -13,16 +13,11 @@ from hf_decentral.optimizers import (
     DECOUPLED,
     LONG_RUN_STEPS,
     PAPERS_RULE,
-    choose_horizon,
+    describe_horizon,
     describe_window,
     table,
 )
-from hf_decentral.optimizers.accum_adam import (
-    AccumAdam,
-    TrainerAccumAdam,
-    describe_horizon,
-    warn_if_window_was_loaded,
-)
+from hf_decentral.optimizers.accum_adam import AccumAdam, TrainerAccumAdam, warn_if_window_was_loaded
 from hf_decentral.optimizers.muon_adamw import MuonAdamW
 from hf_decentral.trainer import arguments
 from hf_decentral.utils.log import PREFIX, print_status, warn_once
@@ -128,7 +123,7 @@ def describe_optimizer(trainer: PluginTrainer, resumes: bool = False) -> str:
     notes = [f"the script's own {other}"] if other else [name, *_list_differences_from_adamw(args, name)]
     if windows := _list_windows(trainer.optimizer):
         # The checkpoint is read after the startup message.
-        notes.insert(1, _describe_betas(trainer, windows) + " unless the checkpoint differs" * resumes)
+        notes.insert(1, _describe_rule(trainer, windows) + " unless the checkpoint differs" * resumes)
         if trainer.plugin.workers > 1:
             notes.insert(1, " or ".join(sorted(set(map(describe_window, windows)))))
     if trainer.gossips and args.max_grad_norm:
@@ -144,13 +139,12 @@ def describe_optimizer(trainer: PluginTrainer, resumes: bool = False) -> str:
     return text
 
 
-def _describe_betas(trainer: PluginTrainer, windows: list[dict[str, Any]]) -> str:
-    """Return what an AccumAdam's betas count, and the rule if that is the default for the run's length."""
-    text = f"its betas count {' or '.join(sorted(set(map(describe_horizon, windows))))}"
-    default = choose_horizon(trainer.state.max_steps)
-    has_rule = not getattr(trainer.args, "default_horizon", None)
-    if has_rule and all(window["horizon"] == default and window["accum"] > 1 for window in windows):
-        text += f" (the default {'below' if default == 'steps' else 'from'} {LONG_RUN_STEPS:,} steps)"
+def _describe_rule(trainer: PluginTrainer, windows: list[dict[str, Any]]) -> str:
+    """Return an AccumAdam's rule, and say so if the run's length has made the paper's the default."""
+    text = " or ".join(sorted(set(map(describe_horizon, windows))))
+    is_long = trainer.state.max_steps >= LONG_RUN_STEPS and not getattr(trainer.args, "default_horizon", None)
+    if is_long and all(window["horizon"] == "windows" and window["accum"] > 1 for window in windows):
+        text += f" (the default from {LONG_RUN_STEPS:,} steps)"
     return text
 
 

@@ -273,7 +273,7 @@ def list_demo_flags(monkeypatch, estimated_times=False, **given):
 
 
 @pytest.mark.parametrize(
-    ("given", "horizon"), [({}, "steps"), ({"workers": 4}, "steps"), ({"steps": 10_000}, "windows")]
+    ("given", "horizon"), [({}, "short"), ({"workers": 4}, "short"), ({"steps": 10_000}, "windows")]
 )
 def test_gossip_has_the_defaults_of_optim_accumadam(given, horizon, monkeypatch):
     alone, gossip = list_demo_flags(monkeypatch, variants="alone,gossip", **given)
@@ -294,7 +294,7 @@ def test_gossip_is_streamed_on_a_slow_link(tmp_path: Path):
     assert output.returncode == 0, output.stdout + output.stderr
     gossip = read_run(tmp_path / "gossip")
     assert gossip.get("averaging").startswith("stream(")
-    assert "accum=4 and horizon=steps" in (tmp_path / "gossip" / "log.txt").read_text()
+    assert "accum=4 and horizon=short" in (tmp_path / "gossip" / "log.txt").read_text()
     assert 0 < gossip.get("sent_bytes") < 4 * gossip.get("parameters")
 
 

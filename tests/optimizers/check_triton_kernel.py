@@ -26,7 +26,14 @@ A100 = SimpleNamespace(
 )  # fmt: skip
 # Lengths and offsets: whole rows, an incomplete last row, and a misaligned view, as in one of DDP's buckets.
 LAYOUTS = (1 << 15, 0), (40_007, 0), (40_007, 3)
-CASES = [(torch.float32, None), (torch.float32, "sum"), (torch.bfloat16, "pair"), (torch.bfloat16, "sum")]
+CASES = [
+    (torch.float32, None, "windows"),
+    (torch.float32, "sum", "windows"),
+    (torch.float32, "sum", "short"),
+    (torch.bfloat16, "pair", "windows"),
+    (torch.bfloat16, "sum", "windows"),
+    (torch.bfloat16, None, "short"),
+]
 BLOCK = 1 << 15  # the interpreter loops over the blocks in Python
 
 
@@ -99,7 +106,7 @@ def replace_driver(assemblies, lengths):
     accum_kernel._COLUMNS["cpu"] = accum_kernel._COLUMNS["cuda"]
 
 
-def train(dtype, average, length, offset, fused):
+def train(dtype, average, horizon, length, offset, fused):
     """Return all that three steps write, of which the second commits a window."""
     torch.manual_seed(0)
 
@@ -107,7 +114,7 @@ def train(dtype, average, length, offset, fused):
         return torch.rand(offset + length).add(0.5).to(dtype)[offset:]
 
     weight, sent = draw(), draw()
-    optimizer = AccumAdamW([weight], lr=0.3, accum=2, fused=fused)
+    optimizer = AccumAdamW([weight], lr=0.3, accum=2, horizon=horizon, fused=fused)
     fills_received = (dtype, average) == (torch.float32, "sum")
     for _ in range(3):
         weight.grad, received = draw(), draw(torch.float32 if average == "sum" else dtype)
@@ -121,10 +128,10 @@ def train(dtype, average, length, offset, fused):
 def check_kernels(rank, cache):
     os.environ.update(TORCHINDUCTOR_CACHE_DIR=cache, TRITON_CACHE_DIR=cache)
     replace_driver(assemblies := [], lengths := [])
-    for dtype, average in CASES:
+    for dtype, average, horizon in CASES:
         for length, offset in LAYOUTS:
             lengths.clear()
-            fused, sliced = (train(dtype, average, length, offset, on) for on in (True, False))
+            fused, sliced = (train(dtype, average, horizon, length, offset, on) for on in (True, False))
             assert not accum_kernel.failures, accum_kernel.failures
             assert lengths.count(length - length % 16) >= 3, lengths
             torch.testing.assert_close(fused, sliced, rtol=0, atol=8 * torch.finfo(dtype).eps)

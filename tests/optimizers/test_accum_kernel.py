@@ -64,11 +64,12 @@ def test_slices_and_layouts_give_the_same_step(kind):
     torch.testing.assert_close(whole, by_formula, rtol=0, atol=1e-12)
 
 
+@pytest.mark.parametrize("horizon", ["windows", "short"])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_an_element_rounds_alike_at_every_position(dtype):
+def test_an_element_rounds_alike_at_every_position(dtype, horizon):
     (whole,) = make_params(dtype, [(640,)])
     pieces = [nn.Parameter(piece.clone()) for piece in whole.data.split(5)]
-    optimizers = AccumAdamW([whole], lr=0.1, accum=2), AccumAdamW(pieces, lr=0.1, accum=2)
+    optimizers = [AccumAdamW(params, lr=0.1, accum=2, horizon=horizon) for params in ([whole], pieces)]
     for _ in range(5):
         whole.grad = torch.randn_like(whole)
         for piece, gradient in zip(pieces, whole.grad.split(5), strict=True):
@@ -142,27 +143,29 @@ class ApproximateArithmetic(TorchFunctionMode):
         return result
 
 
-def measure_kernel_error(kernel, dtype=torch.float32):
-    variant = accum_kernel._Variant(torch.device("cpu"), dtype, dtype, True)
-    rule = accum_kernel._CHECKED_RULE._replace(commits=True)
-    return accum_kernel._measure_kernel_error(partial(kernel, True, True), variant, rule)
+def measure_kernel_error(kernel, is_short, dtype=torch.float32):
+    variant = accum_kernel._Variant(torch.device("cpu"), dtype, dtype, True, is_short)
+    rule = accum_kernel._CHECKED_RULE._replace(commits=True, is_short=is_short)
+    return accum_kernel._measure_kernel_error(partial(kernel, True, variant), variant, rule)
 
 
+@pytest.mark.parametrize("is_short", [False, True])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
-def test_the_self_check_has_a_margin_for_a_gpus_arithmetic(dtype):
+def test_the_self_check_has_a_margin_for_a_gpus_arithmetic(dtype, is_short):
     def step(sign, *args):
         with ApproximateArithmetic(sign):
             accum_kernel._step(*args)
 
-    assert max(measure_kernel_error(partial(step, sign), dtype) for sign in (-1, 1)) <= 0.25
+    assert max(measure_kernel_error(partial(step, sign), is_short, dtype) for sign in (-1, 1)) <= 0.25
 
 
-def test_the_self_check_notices_any_missing_term():
-    def step(missing, commits, fills_received, scalars, *tensors):
+@pytest.mark.parametrize("is_short", [False, True])
+def test_the_self_check_notices_any_missing_term(is_short):
+    def step(missing, commits, variant, scalars, *tensors):
         scalars[missing] = 0
-        accum_kernel._step(commits, fills_received, scalars, *tensors)
+        accum_kernel._step(commits, variant, scalars, *tensors)
 
-    assert min(measure_kernel_error(partial(step, missing)) for missing in range(12)) > 10
+    assert min(measure_kernel_error(partial(step, missing), is_short) for missing in range(14)) > 10
 
 
 def lack_compiler(graph, inputs):
@@ -191,14 +194,15 @@ def test_a_failure_to_compile_costs_one_line_and_no_weights(compiler, stance, re
 @needs_compiler
 @pytest.mark.slow
 @pytest.mark.timeout(900)  # an empty compiler cache on busy cores
-def test_the_kernel_compiles_once_and_agrees_with_the_slices(monkeypatch):
+@pytest.mark.parametrize("horizon", ["steps", "short"])
+def test_the_kernel_compiles_once_and_agrees_with_the_slices(monkeypatch, horizon):
     with compile_quickly():
-        train(AccumAdamW(make_params(), fused=True), range(1))
+        train(AccumAdamW(make_params(), horizon=horizon, fused=True), range(1))
     assert not accum_kernel.failures
     with monkeypatch.context() as patch:
         patch.setattr("torch._inductor.compile", lack_compiler)
         for kind in (AccumAdam, AccumAdamW):
-            settings = {"accum": 3, "weight_decay": 0.3, "horizon": "steps"}
+            settings = {"accum": 3, "weight_decay": 0.3, "horizon": horizon}
             fused, unfused = (kind(make_params(), fused=on, **settings) for on in (True, False))
             first = [train(optimizer, range(4)) for optimizer in (fused, unfused)]
             assert not torch.equal(first[0][0], first[1][0])  # so the kernel has run

@@ -70,7 +70,7 @@ def test_a_state_before_its_first_whole_window_has_moments():
     assert ((update / -GRADIENT.sign() - 1).abs() < 0.3).all()
 
 
-@pytest.mark.parametrize("window", KINDS[1:])
+@pytest.mark.parametrize("window", [*KINDS[1:], {"accum": 4, "horizon": "short"}])
 def test_there_and_back_gives_the_same_state(window):
     old, generator = build({}, 50), torch.Generator().manual_seed(0)
     for _ in range(24):
@@ -93,11 +93,13 @@ def train_on_noise(optimizers, steps, workers, clip, generator):
     return float(torch.stack(updates[-12:]).mean(1).square().mean().sqrt()), float(norms.mean())
 
 
-@pytest.mark.ci_cells("12-2-workers clip", "2-6-*")
+@pytest.mark.ci_cells("12-2-steps-workers clip", "2-6-steps-*", "2-4-short-all clip")
 @pytest.mark.parametrize("clip", [float("inf"), 10.0, 1.0], ids=["unclipped", "workers clip", "all clip"])
-@pytest.mark.parametrize(("workers", "accum"), [(12, 2), (2, 6)])
-def test_the_steps_after_a_switch_are_as_long_as_if_the_method_had_always_run(workers, accum, clip):
-    generator, window = torch.Generator().manual_seed(0), {"accum": accum, "horizon": "steps"}
+@pytest.mark.parametrize(
+    ("workers", "accum", "horizon"), [(12, 2, "steps"), (2, 6, "steps"), (2, 4, "short")]
+)
+def test_the_steps_after_a_switch_are_as_long_as_if_the_method_had_always_run(workers, accum, horizon, clip):
+    generator, window = torch.Generator().manual_seed(0), {"accum": accum, "horizon": horizon}
     methods = Method(), Method("aer", workers)
 
     def start(method):

@@ -55,7 +55,7 @@ def test_a_converted_optimizer_trains_like_one_that_was_built(stock, options, ou
 def test_any_number_of_workers_takes_whole_steps(workers, given, accum):
     converted = start(torch.optim.AdamW)
     convert_to_accumadam(converted[1], resolve_settings(given, {}), workers=workers)
-    built = start(AccumAdamW, accum=accum, horizon="steps")
+    built = start(AccumAdamW, accum=accum, horizon="steps" if given else "short")
     assert torch.equal(train(*converted), train(*built))
 
 
@@ -75,12 +75,22 @@ def test_a_resumed_loop_keeps_its_window_and_scale(caplog, saved_scale, workers)
     assert torch.equal(train(*resumed), train(*saved)) and "This run keeps that" in caplog.text
 
 
-@pytest.mark.parametrize(("given", "note"), [(None, "steps"), ("windows", "windows of 4 steps")])
-def test_the_betas_count_steps_unless_told_otherwise(caplog, given, note):
+@pytest.mark.parametrize(
+    ("given", "note"),
+    [
+        (
+            None,
+            "horizon=short (our variant for runs below 10,000 steps; horizon=windows is the paper's rule)",
+        ),
+        ("steps", "its betas count steps"),
+        ("windows", "its betas count windows of 4 steps"),
+    ],
+)
+def test_a_loop_takes_our_variant_unless_told_otherwise(caplog, given, note):
     _, optimizer, _ = start(torch.optim.AdamW)
     convert_to_accumadam(optimizer, resolve_settings({"horizon": given}, {}))
-    assert optimizer.param_groups[0]["horizon"] == (given or "steps")
-    assert f"its betas count {note}." in caplog.text
+    assert optimizer.param_groups[0]["horizon"] == (given or "short")
+    assert f"{note}." in caplog.text
 
 
 @pytest.mark.parametrize("loads_first", [False, True])

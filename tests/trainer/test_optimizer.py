@@ -69,6 +69,9 @@ def test_another_meaning_is_named(tmp_path, name, more, note):
     assert note in describe_optimizer(trainer)
 
 
+OUR_VARIANT = "horizon=short (our variant for runs below 10,000 steps; horizon=windows is the paper's rule)"
+
+
 def list_horizons(optimizer):
     return {group["horizon"] for group in optimizer.param_groups}
 
@@ -76,9 +79,13 @@ def list_horizons(optimizer):
 @pytest.mark.parametrize(
     ("given", "variable", "horizon", "note"),
     [
-        ({"optim": "accumadam"}, "", "steps", "steps"),
-        ({"optim": "accumadamw"}, "", "steps", "steps"),
-        ({"algorithm": "accumadam"}, "", "steps", "steps"),
+        ({"optim": "accumadam"}, "", "short", OUR_VARIANT),
+        ({"optim": "accumadamw"}, "", "short", OUR_VARIANT),
+        ({"algorithm": "accumadam"}, "", "short", OUR_VARIANT),
+        ({"optim": "accumadam", "accum": 4}, "", "steps", "its betas count steps"),
+        ({"optim": "accumadam", "optim_args": "accum=4"}, "", "steps", "its betas count steps"),
+        ({"optim": "accumadam", "accum": 8, "horizon": "short"}, "", "short", OUR_VARIANT),
+        ({"optim": "accumadam"}, "steps", "steps", "its betas count steps"),
         ({"optim": "accumadam", "horizon": "windows"}, "", "windows", "windows of 4 steps"),
         (
             {"optim": "accumadam", "optim_args": "horizon=windows,accum=2"},
@@ -89,13 +96,13 @@ def list_horizons(optimizer):
         ({"optim": "accumadam"}, "windows", "windows", "windows of 4 steps"),
     ],
 )
-def test_a_trainers_betas_count_steps_unless_told_otherwise(
+def test_a_trainer_takes_our_variant_unless_told_otherwise(
     tmp_path, monkeypatch, given, variable, horizon, note
 ):
     monkeypatch.setenv("DECENTRAL_HORIZON", variable)
     trainer = runs.trainer(tmp_path, **given)
     assert list_horizons(trainer.create_optimizer()) == {horizon}
-    assert f"its betas count {note}" in describe_optimizer(trainer)
+    assert note in describe_optimizer(trainer)
 
 
 class StopAtOnce(TrainerCallback):
@@ -106,10 +113,10 @@ class StopAtOnce(TrainerCallback):
 @pytest.mark.parametrize(
     ("given", "horizon", "note"),
     [
-        ({"max_steps": LONG_RUN_STEPS - 1}, "steps", f"steps (the default below {LONG_RUN_STEPS:,} steps)"),
+        ({"max_steps": LONG_RUN_STEPS - 1}, "short", OUR_VARIANT),
         ({"max_steps": LONG_RUN_STEPS}, "windows", f"4 steps (the default from {LONG_RUN_STEPS:,} steps)"),
         # An epoch has 12 steps.
-        ({"max_steps": -1, "num_train_epochs": LONG_RUN_STEPS // 12}, "steps", "steps)"),
+        ({"max_steps": -1, "num_train_epochs": LONG_RUN_STEPS // 12}, "short", OUR_VARIANT),
         ({"max_steps": -1, "num_train_epochs": LONG_RUN_STEPS // 12 + 1}, "windows", "steps)"),
         ({"max_steps": LONG_RUN_STEPS, "horizon": "steps"}, "steps", "its betas count steps"),
     ],
@@ -173,7 +180,7 @@ def test_the_start_line_and_the_warning_follow_the_optimizer_that_runs(tmp_path,
         assert "trains alone. Optimizer: the script's own AdamW." in said, way
         assert "--optim accumadam is not used: the script gives the Trainer its own AdamW" in said, way
     said = start(OwnGroups)
-    assert "trains alone. Optimizer: accumadam; its betas count steps (" in said and "not used" not in said
+    assert f"trains alone. Optimizer: accumadam; {OUR_VARIANT}" in said and "not used" not in said
     said = start("optimizers", AccumAdam, horizon="steps")
     assert "its betas count windows of 4 steps." in said and "horizon=steps is not used" in said
 
@@ -183,20 +190,20 @@ def test_an_optimizer_that_is_built_after_the_start_line_gets_its_own(tmp_path, 
     with announce_optimizer(trainer, resumes=False):
         trainer.accelerator.prepare(trainer.model)  # the order under FSDP1
         trainer.create_optimizer()
-    assert (
-        "hf-decentral: Optimizer: accumadam; its betas count steps" in caplog.text + capsys.readouterr().err
-    )
+    assert f"hf-decentral: Optimizer: accumadam; {OUR_VARIANT}" in caplog.text + capsys.readouterr().err
 
 
-@pytest.mark.parametrize("topology", ["aer", "allreduce"])
-def test_a_resumed_run_keeps_its_horizon(tmp_path, caplog, topology):
+@pytest.mark.parametrize(
+    ("topology", "horizon"), [("aer", "windows"), ("aer", "steps"), ("allreduce", "windows")]
+)
+def test_a_resumed_run_keeps_its_horizon(tmp_path, caplog, topology, horizon):
     warn_once.cache_clear()
     changed = {"optim": "accumadam", "topology": topology, "save_strategy": "steps", "save_steps": 5}
-    expected = train(runs.shallow_trainer(tmp_path, horizon="windows", **changed))
+    expected = train(runs.shallow_trainer(tmp_path, horizon=horizon, **changed))
     resumed = runs.shallow_trainer(tmp_path, **changed)
     assert torch.equal(train(resumed, str(tmp_path / "checkpoint-5")), expected)
-    assert resumed.plugin.report.optimizer.endswith("steps) unless the checkpoint differs")
-    assert "has accum=4, horizon=windows. This run keeps that" in caplog.text
+    assert resumed.plugin.report.optimizer.endswith(f"{OUR_VARIANT} unless the checkpoint differs")
+    assert f"has accum=4, horizon={horizon}. This run keeps that" in caplog.text
 
 
 def test_rescued_shards_keep_their_horizon(tmp_path):

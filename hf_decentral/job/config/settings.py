@@ -66,9 +66,10 @@ class Settings:
         parse=make_integer_parser("steps"),
     )
     horizon: str = option(
-        "What the betas of accumadam(w) count: windows (as published) or steps. If this is not given, betas "
-        "that a Trainer or an unmodified loop chose for Adam count steps, except in a Trainer's run of "
-        f"{LONG_RUN_STEPS} steps or more.",
+        "The rule of accumadam(w): windows (as published), steps (the betas count steps, as Adam's do), or "
+        "short (our variant for short runs). If this is not given, a Trainer or an unmodified loop takes "
+        f"short, or steps if accum is given. A Trainer's run of {LONG_RUN_STEPS} steps or more takes "
+        "windows.",
         "windows",
         parse=make_choice_parser(lambda: HORIZONS),
     )
@@ -193,6 +194,11 @@ class Settings:
     def build_algorithm(self) -> Algorithm | None:
         """Return the algorithm that the ``algorithm`` setting names, or None if it is not set."""
         return None if self.algorithm is None else import_algorithms_module().build(self.algorithm)
+
+    @property
+    def has_custom_window(self) -> bool:
+        """Whether the user has chosen ``accum``, also in settings that were built without their sources."""
+        return self.is_explicitly_set("accum") or self.accum != Settings.accum
 
     def choose_window(self, default_horizon: str) -> dict[str, Any]:
         """Return the window's settings for an AccumAdam that takes over a script's settings of Adam."""

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 from torch.optim import Optimizer
 
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.strategy import ALLREDUCE, AUTO, SyncStrategy
-from hf_decentral.optimizers import describe_window
+from hf_decentral.optimizers import SHORT, describe_horizon, describe_window
 from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT, PLAIN
 from hf_decentral.sync.handlers.base import describe_workers
 from hf_decentral.sync.replicas.parameters import get_script_optimizer
@@ -55,9 +56,14 @@ def format_start_line(sentence: str, settings: Settings, could_compress: bool = 
 def describe_loop_optimizer(optimizer: Optimizer) -> str:
     """Return an optimizer's name, with the window and the horizon of each kind of group that has them."""
     groups = (group for group in optimizer.param_groups if "accum" in group and "horizon" in group)
-    windows = dict.fromkeys(f"{describe_window(group)} and horizon={group['horizon']}" for group in groups)
+    windows = dict.fromkeys(f"{describe_window(group)} and {_name_horizon(group)}" for group in groups)
     name = type(get_script_optimizer(optimizer)).__name__
     return f"{name} with {', or '.join(windows)}" if windows else name
+
+
+def _name_horizon(group: dict[str, Any]) -> str:
+    """Return an AccumAdam's horizon as a setting, with an explanation if it is not the paper's rule."""
+    return describe_horizon(group) if group["horizon"] == SHORT else f"horizon={group['horizon']}"
 
 
 def describe_strategy(strategy: SyncStrategy, several_hosts: bool) -> str:

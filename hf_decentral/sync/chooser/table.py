@@ -37,6 +37,8 @@ _AUTHORS = "published in WangZesen/tiny-llm"
 _PLAN = "compare_quality.py --dataset TEXT --output_dir found --plan benchmarks/plans/"
 _TUNE = "step_ratios.py tune TEXT --conditions best"
 _MANY = f"{_TUNE} --batch 16 --rates 3e-4 --machines"
+# Rows with this flag were measured only with the paper's rule. The default needed fewer steps in the others.
+_STEPS = "--horizons steps"
 _PRETRAIN = "step_ratios.py pretrain TEXT --conditions best --batch 32 --rates 5.6e-3"
 _ADAPTER = "adapter_loss.py TEXT --model MODEL --task TASK --rates RATES"
 
@@ -51,21 +53,21 @@ STEP_RATIOS = (
     StepRatio(PRETRAINING, 8, 1, 1.50, "assumed from fine-tuning"),
     StepRatio(PRETRAINING, 16, 1, 1.77, _SKETCH),
     StepRatio(PRETRAINING, 4, 20, 1.12, _AUTHORS),
-    StepRatio(PRETRAINING, 8, 20, 1.23, f"{_PRETRAIN} --methods gossip --machines 8"),
+    StepRatio(PRETRAINING, 8, 20, 1.23, f"{_PRETRAIN} --methods gossip --machines 8 {_STEPS}"),
     StepRatio(PRETRAINING, 4, 80, 1.03, _AUTHORS),
     StepRatio(PRETRAINING, 16, 2400, 1.0, "published in arXiv 2410.11998"),
-    StepRatio(FINE_TUNING, 2, 0, 1.07, f"{_TUNE} --rates 2e-4 --methods gossip"),
-    StepRatio(FINE_TUNING, 4, 0, 1.25, f"{_MANY} 4 --methods gossip --seeds 0"),
-    StepRatio(FINE_TUNING, 8, 0, 1.50, f"{_MANY} 8 --methods gossip --seeds 0"),
+    StepRatio(FINE_TUNING, 2, 0, 1.02, f"{_TUNE} --rates 2e-4 --methods gossip"),
+    StepRatio(FINE_TUNING, 4, 0, 1.07, f"{_MANY} 4 --methods gossip"),
+    StepRatio(FINE_TUNING, 8, 0, 1.32, f"{_MANY} 8 --methods gossip --seeds 0"),
     StepRatio(FINE_TUNING, 16, 0, 1.77, _SKETCH),
     StepRatio(ADAPTER_GOSSIP, 4, 16, 1.02, "gossip_loss.py TEXT --lora 16 --rates 2e-3"),
     StepRatio(OTHER_GOSSIP, 2, 0, 1.3, ASSUMED),
-    StepRatio(STREAM, 2, 5, 1.15, f"{_TUNE} --rates 2e-4 --bits 0.25"),
-    StepRatio(STREAM, 2, 25, 1.25, f"{_TUNE} --rates 2e-4"),
-    StepRatio(STREAM, 4, 8, 1.32, f"{_MANY} 4 --bits 0.25"),
-    StepRatio(STREAM, 4, 38, 1.96, f"{_MANY} 4 --seeds 0 1"),
-    StepRatio(STREAM, 8, 9, 1.71, f"{_MANY} 8 --bits 0.25 --seeds 0"),
-    StepRatio(STREAM, 8, 44, 3.40, f"{_MANY} 8 --seeds 0"),
+    StepRatio(STREAM, 2, 5, 1.07, f"{_TUNE} --rates 2e-4 --bits 0.25 --seeds 0"),
+    StepRatio(STREAM, 2, 25, 1.21, f"{_TUNE} --rates 2e-4"),
+    StepRatio(STREAM, 4, 8, 1.32, f"{_MANY} 4 --bits 0.25 {_STEPS}"),
+    StepRatio(STREAM, 4, 38, 1.67, f"{_MANY} 4 --seeds 0"),
+    StepRatio(STREAM, 8, 9, 1.71, f"{_MANY} 8 --bits 0.25 --seeds 0 {_STEPS}"),
+    StepRatio(STREAM, 8, 44, 3.40, f"{_MANY} 8 --seeds 0 {_STEPS}"),
 )
 
 # These assumptions extend the rows to other runs.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
+from itertools import product
 
 from hf_decentral.errors import SettingsError, out_of_range_error, unknown_name_error
 from hf_decentral.job.config.options import option
@@ -202,8 +203,8 @@ class BenchmarkSettings(WorkloadSettings):
     )
     accumadam: bool = option(
         "Let gossip and decent_dp train with their own AccumAdamW, and time the updates. Ours is compiled, "
-        "unless a variant ends in +unfused; the default variants then include complete+unfused. All others "
-        "keep torch's fused AdamW.",
+        "unless a variant ends in +unfused; the default variants then include complete+unfused. +short "
+        "takes our variant for short runs. All others keep torch's fused AdamW.",
         False,
         kw_only=True,
     )
@@ -225,12 +226,13 @@ class BenchmarkSettings(WorkloadSettings):
             raise SettingsError(
                 "--memory was given with --accumadam", "--memory measures SGD", "leave one out"
             )
-        if not self.accumadam and (unfused := [name for name in self.variant_names if "+unfused" in name]):
-            raise SettingsError(
-                f"variant {unfused[0]!r} was given without --accumadam",
-                "+unfused is a switch of AccumAdam",
-                "add --accumadam, or leave +unfused out",
-            )
+        for name, switch in product(self.variant_names, ("+unfused", "+short")):
+            if switch in name and not self.accumadam:
+                raise SettingsError(
+                    f"variant {name!r} was given without --accumadam",
+                    f"{switch} is a switch of AccumAdam",
+                    f"add --accumadam, or leave {switch} out",
+                )
 
     @property
     def variant_names(self) -> list[str]:

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from hf_decentral import topology
 from hf_decentral.errors import LaunchError, SettingsError, unknown_name_error
+from hf_decentral.optimizers import SHORT
 from hf_decentral.sync.codecs.gradients.formats import (
     QUANTIZED,
     check_gossip_averaging,
@@ -50,6 +51,7 @@ WHOLE, SHARDED, EARLY = "whole", "fsdp", "early"
 UNFUSED = "unfused"
 """Switches after a plus sign. ``whole``: use a single bucket. ``fsdp``: each host is one sharded worker.
 ``unfused``: do not compile AccumAdam.
+``short``: give AccumAdam that horizon.
 """
 LEARNING_RATE = 1e-4
 
@@ -260,8 +262,9 @@ def _build_gossip_training(inputs: VariantBuilderInputs) -> WrappedModelAndOptim
         options["mesh"] = _apply_fsdp(inputs, replicate_across_hosts=False)["replicate"]
     elif inputs.apart:
         options["hosts"] = list(range(inputs.workers))
+    horizon = SHORT if SHORT in switches else "windows"
     make = (
-        partial(AccumAdamW, lr=LEARNING_RATE, fused=UNFUSED not in switches)
+        partial(AccumAdamW, lr=LEARNING_RATE, horizon=horizon, fused=UNFUSED not in switches)
         if inputs.accumadam
         else inputs.optimizer
     )
@@ -366,7 +369,7 @@ def parse_variants(names: Sequence[str], hosts: int, workers_per_host: int = 1) 
 def _split_gossip_variant_name(name: str) -> tuple[str, str, list[str]]:
     """Split a name such as ``"aer+int4+fsdp"`` into topology, averaging method and further options."""
     topology_name, *words = [part.strip() for part in name.split("+")]
-    switches = [word for word in words if word in (WHOLE, SHARDED, EARLY, UNFUSED)]
+    switches = [word for word in words if word in (WHOLE, SHARDED, EARLY, UNFUSED, SHORT)]
     methods = [word for word in words if word not in switches]
     for method in methods:
         check_gossip_averaging(method, f"in the variant {name!r}")

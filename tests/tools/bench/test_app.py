@@ -201,7 +201,9 @@ def test_accumadam_is_compared_with_adamw_and_the_rival(tmp_path: Path):
     assert all(0 < case["update_seconds"] < case["step_seconds"] for case in (none, rival, *ours))
 
 
-@pytest.mark.parametrize("words", [["--variants", "aer+unfused"], ["--accumadam", "--memory"]])
+@pytest.mark.parametrize(
+    "words", [["--variants", "aer+unfused"], ["--variants", "aer+short"], ["--accumadam", "--memory"]]
+)
 def test_accumadam_with_flags_that_do_not_fit(words):
     with pytest.raises(SettingsError, match="--accumadam"):
         run("bench", words)
