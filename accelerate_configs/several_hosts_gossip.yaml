@@ -1,8 +1,8 @@
 # Gossip (AER) on a cluster; see docs/cluster.md.
 # 2 machines with 4 GPUs each, joined by an ordinary network. Copy this file to both, set machine_rank to 0
 # and 1, and main_process_ip to the address of machine 0. `hf-decentral launch` needs none of this.
-# The machines average their weights in pairs (AER). With `--optim accumadam` that is the paper's method, and
-# with `--topology allreduce` it is uncompressed All-Reduce.
+# The machines average their weights in pairs (AER). That is the paper's gossip, to use with
+# `--optim accumadam`. With `--topology allreduce` it is uncompressed All-Reduce.
 compute_environment: LOCAL_MACHINE
 distributed_type: MULTI_GPU   # the launcher's name for "one process per worker"; CPUs and gloo work too
 num_machines: 2

@@ -25,7 +25,7 @@ batch. The best of --rates is that of one machine with AdamW, on the first seed.
     sparseloco         with its defaults
 
 AccumAdam has the defaults of `--optim accumadam` in a short run, unless --horizons, --accum or --step_scale
-is given. `--horizons short steps` compares our variant with the paper's rule.
+is given. `--horizons short steps` compares our variant with the paper's rule at Adam's betas.
 The step ratio is estimated as in gossip_loss.py, from the loss of one machine with half the steps.
 """
 

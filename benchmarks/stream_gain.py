@@ -12,7 +12,7 @@ another job, which must print "RESULT SECONDS STEP_SECONDS LOSS". Needs root, ip
     alone        the stock script on one machine
     half_batch   the same with one pass in a step, which needs no second machine
     accumadam    all machines, with --same-batch --optim accumadam
-    scaled       the same with step_scale=0.71, which suits two machines at a high learning rate
+    scaled       the same with step_scale=0.71, as if the learning rate were 0.7 times as high
     default      all machines, with --same-batch and the launcher's defaults
 """
 

@@ -50,7 +50,7 @@ def choose_warmup(accum: int, steps: int, global_batch: int) -> int:
 def describe_window(group: Mapping[str, Any]) -> str:
     """Return the window of an AccumAdam's param group, its warm-up, and the scale of its steps."""
     scale: float = group.get(STEP_SCALE, 1.0)
-    warmup = f" after at most {group[ACCUM_WARMUP]} steps of Adam" if group.get(ACCUM_WARMUP) else ""
+    warmup = f" after at most {group[ACCUM_WARMUP]} steps without a window" if group.get(ACCUM_WARMUP) else ""
     return f"accum={group['accum']}{warmup}" + f", {STEP_SCALE}={scale:.2g}" * (scale != 1)
 
 

@@ -320,14 +320,14 @@ def _check_param_group(group: dict[str, Any], optimizer: str) -> None:
     accum = group["accum"]
     if isinstance(accum, bool) or not isinstance(accum, int) or accum < 1:
         raise out_of_range_error(
-            "accum", accum, "a whole number of steps, at least 1", "1 makes it plain Adam"
+            "accum", accum, "a whole number of steps, at least 1", "1 turns the window off"
         )
     if group["horizon"] not in HORIZONS:
         raise unknown_name_error("horizon", group["horizon"], HORIZONS)
     warmup = group.get(ACCUM_WARMUP, 0)
     if type(warmup) is not int or warmup < 0 or warmup % accum or (warmup and group["horizon"] == "windows"):
         expected = f"a multiple of accum={accum}, with horizon='short' or 'steps'"
-        raise out_of_range_error(ACCUM_WARMUP, warmup, expected, "0 gives the paper's rule")
+        raise out_of_range_error(ACCUM_WARMUP, warmup, expected, "0 turns the warm-up off")
     for parameter in group["params"]:
         if parameter.is_complex():
             raise ParameterError(

@@ -206,6 +206,23 @@ def test_a_resumed_run_keeps_its_horizon(tmp_path, caplog, topology, horizon):
     assert f"has accum=4, horizon={horizon}. This run keeps that" in caplog.text
 
 
+def resume_from_weights(rank, folder):
+    changed = {"optim": "accumadam", "save_strategy": "steps", "save_steps": 2, "save_only_model": True}
+    horizons = []
+    for saved, given in (None, None), ("steps", None), ("steps", "short"):
+        output = folder / f"{saved}-{given}"
+        train(runs.shallow_trainer(output, horizon=saved, max_steps=2, **changed))
+        resumed = runs.shallow_trainer(output, horizon=given, max_steps=3, **changed)
+        train(resumed, str(output / "checkpoint-2"))
+        horizons += list_horizons(resumed.optimizer)
+    return horizons
+
+
+@pytest.mark.processes
+def test_a_checkpoint_without_moments_keeps_the_default_rule_of_its_run(tmp_path):
+    assert run(2, resume_from_weights, tmp_path) == [["short", "steps", "short"]] * 2
+
+
 def test_rescued_shards_keep_their_horizon(tmp_path):
     saved, new = (runs.shallow_trainer(tmp_path, optim="accumadam", horizon=own) for own in ("windows", None))
     for trainer in (saved, new):

@@ -46,7 +46,7 @@ assert accum_kernel.failures
 # Triton is missing, so run the kernel's function as it is, with its scalars on the GPU.
 accum_kernel.failures.clear()
 accum_kernel._compile_kernels.cache_clear()
-accum_kernel._compile_step = lambda kind, rule: partial(accum_kernel._step, rule.commits, kind.fills_received)
+accum_kernel._compile_step = lambda kind, rule: partial(accum_kernel._step, rule.commits, kind)
 torch.testing.assert_close(train(AccumAdamW, fused=True), expected, rtol=0, atol=1e-4)
 assert not accum_kernel.failures
 dist.destroy_process_group()

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from enum import Enum, auto
 from pathlib import Path
+from typing import Any
 
 from hf_decentral.job.checkpoint import edits, workers
 from hf_decentral.job.checkpoint.folder import (
@@ -47,7 +49,7 @@ def choose_source(
     if has_rescued_shards(folder):
         return Source.RESCUED_SHARDS
     if not _prefers_worker_files(plugin, folder, is_stock):
-        is_model_only = bool(manifest) and not any(name.startswith("optimizer") for name in manifest["files"])
+        is_model_only = lacks_optimizer_files(manifest)
         if all(gather(is_model_only and (folder / "scheduler.pt").is_file())):
             warn_once(f"{folder} holds only weights and the schedule, so the moments restart. {EXACT_ADVICE}")
             return Source.MODEL_AND_SCHEDULE
@@ -74,6 +76,11 @@ def choose_source(
             "weights alone, load them with from_pretrained(), and start a new run."
         )
     return Source.WORKER_WEIGHTS if has_lost_optimizer else Source.WORKER_STATES
+
+
+def lacks_optimizer_files(manifest: Mapping[str, Any]) -> bool:
+    """Return whether a checkpoint of this package was saved without the stock files of an optimizer."""
+    return bool(manifest) and not any(name.startswith("optimizer") for name in manifest["files"])
 
 
 def _prefers_worker_files(plugin: CheckpointablePlugin, folder: Path, is_stock: bool) -> bool:

@@ -61,7 +61,7 @@ class Settings:
         parse=parse_topology,
     )
     accum: int = option(
-        "The window of accumadam(w): the optimizer steps from one update of its moments to the next.",
+        "The window of accumadam(w): the optimizer steps from one update of its second moment to the next.",
         4,
         parse=make_integer_parser("steps"),
     )

@@ -37,7 +37,7 @@ _AUTHORS = "published in WangZesen/tiny-llm"
 _PLAN = "compare_quality.py --dataset TEXT --output_dir found --plan benchmarks/plans/"
 _TUNE = "step_ratios.py tune TEXT --conditions best"
 _MANY = f"{_TUNE} --batch 16 --rates 3e-4 --machines"
-# Rows with this flag were measured only with the paper's rule. The default needed fewer steps in the others.
+# Rows with this flag were measured with that horizon, and may overstate the steps that the default needs.
 _STEPS = "--horizons steps"
 _PRETRAIN = "step_ratios.py pretrain TEXT --conditions best --batch 32 --rates 5.6e-3"
 _ADAPTER = "adapter_loss.py TEXT --model MODEL --task TASK --rates RATES"
@@ -50,7 +50,7 @@ STEP_RATIOS = (
     StepRatio(ADAPTER_GRADIENTS, 1, 10, 1.15, _ADAPTER),
     StepRatio(ADAPTER_GRADIENTS, 1, 20, 1.04, _ADAPTER),
     StepRatio(PRETRAINING, 4, 1, 1.3, f"{_PLAN}short_runs.yaml"),
-    StepRatio(PRETRAINING, 8, 1, 1.50, "assumed from fine-tuning"),
+    StepRatio(PRETRAINING, 8, 1, 1.50, f"assumed from fine-tuning with {_STEPS}"),
     StepRatio(PRETRAINING, 16, 1, 1.77, _SKETCH),
     StepRatio(PRETRAINING, 4, 20, 1.12, _AUTHORS),
     StepRatio(PRETRAINING, 8, 20, 1.23, f"{_PRETRAIN} --methods gossip --machines 8 {_STEPS}"),
@@ -65,7 +65,7 @@ STEP_RATIOS = (
     StepRatio(STREAM, 2, 5, 1.07, f"{_TUNE} --rates 2e-4 --bits 0.25 --seeds 0"),
     StepRatio(STREAM, 2, 25, 1.21, f"{_TUNE} --rates 2e-4"),
     StepRatio(STREAM, 4, 8, 1.32, f"{_MANY} 4 --bits 0.25 {_STEPS}"),
-    StepRatio(STREAM, 4, 38, 1.67, f"{_MANY} 4 --seeds 0"),
+    StepRatio(STREAM, 4, 38, 1.96, f"{_MANY} 4 --seeds 0 1 {_STEPS}"),
     StepRatio(STREAM, 8, 9, 1.71, f"{_MANY} 8 --bits 0.25 --seeds 0 {_STEPS}"),
     StepRatio(STREAM, 8, 44, 3.40, f"{_MANY} 8 --seeds 0 {_STEPS}"),
 )

@@ -34,6 +34,7 @@ from hf_decentral.optimizers.export_guard import allow_guarded_files
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.gossip.registry import STATE_KEY
 from hf_decentral.trainer.checkpoints import calls, earlier_runs, resuming, saving, unsaved_parameters
+from hf_decentral.trainer.checkpoints.training_state import restore_horizon
 from hf_decentral.trainer.checkpoints.writer import TrainerCheckpoints
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.utils.log import warn_once
@@ -230,6 +231,8 @@ class CheckpointLoader:
                     self._load_common_optimizer(original, folder)
                 if self.source is Source.RESCUED_SHARDS or not self._checkpoints.is_stock:
                     saving.load_residuals(plugin, folder)  # also for the format that auto chose
+        if self.source in (Source.MODEL_AND_SCHEDULE, Source.STOCK_FILES):
+            restore_horizon(trainer, folder)
         unsaved_parameters.load(trainer.optimizer, folder)
 
     def _load_common_optimizer(self, original: Method, folder: Path) -> None:

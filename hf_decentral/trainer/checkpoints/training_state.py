@@ -19,11 +19,11 @@ from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME
 from hf_decentral.job.balance.heads import is_method_defined_in
 from hf_decentral.job.checkpoint import deduplication, workers
 from hf_decentral.job.checkpoint.edits import FSDP_OPTIMIZER
-from hf_decentral.job.checkpoint.folder import CheckpointWriter
+from hf_decentral.job.checkpoint.folder import CheckpointWriter, read_manifest
 from hf_decentral.job.checkpoint.shards import write_state
 from hf_decentral.job.checkpoint.snapshot import State
-from hf_decentral.job.checkpoint.source import EXACT_ADVICE
-from hf_decentral.optimizers import get_window
+from hf_decentral.job.checkpoint.source import EXACT_ADVICE, lacks_optimizer_files
+from hf_decentral.optimizers import SHORT, get_window
 from hf_decentral.optimizers.export_guard import save_guarded
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.gossip.registry import STATE_KEY
@@ -43,6 +43,29 @@ def would_mislead_stock_job(trainer: PluginTrainer) -> bool:
     has_windows = any("horizon" in group and get_window(group) > 1 for group in groups)
     has_more_progress = is_stream(plugin.averaging) and saving.saves_workers(trainer.args)
     return has_windows or has_more_progress or plugin.stock_files.has_foreign_names(trainer.model)
+
+
+def _list_short_groups(trainer: PluginTrainer) -> list[dict[str, Any]]:
+    return [g for g in getattr(trainer.optimizer, "param_groups", ()) if g.get("horizon") == SHORT]
+
+
+def record_horizon(trainer: PluginTrainer) -> dict[str, Any]:
+    """Return the manifest's entry that names AccumAdam's variant for short runs, if this run follows it."""
+    return {"horizon": SHORT} if _list_short_groups(trainer) else {}
+
+
+def restore_horizon(trainer: PluginTrainer, folder: Path) -> None:
+    """Keep a run's rule if its checkpoint has no optimizer state, which would hold it. Collective.
+
+    Without the manifest's entry, the run took the horizon "steps", which was the default up to 0.6.0.
+    """
+    groups, manifest = _list_short_groups(trainer), read_manifest(folder)
+    if not groups or trainer.plugin.settings.is_explicitly_set("horizon"):
+        return
+    took_steps = lacks_optimizer_files(manifest) and "horizon" not in manifest
+    if trainer.plugin.handler.gather(took_steps)[0]:
+        for group in groups:
+            group["horizon"] = "steps"
 
 
 class TrainingStateFiles:

@@ -36,7 +36,11 @@ from hf_decentral.job.checkpoint.random_states import (
 from hf_decentral.sync.replicas.machines import get_machine
 from hf_decentral.trainer.checkpoints import saving
 from hf_decentral.trainer.checkpoints.disk_space import check_disk_space
-from hf_decentral.trainer.checkpoints.training_state import TrainingStateFiles, would_mislead_stock_job
+from hf_decentral.trainer.checkpoints.training_state import (
+    TrainingStateFiles,
+    record_horizon,
+    would_mislead_stock_job,
+)
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.upstream import is_overridden
 from hf_decentral.utils.log import warn_once
@@ -362,7 +366,7 @@ class TrainerCheckpoints:
             entries = replicas.gather_worker_file_checksums(writer, plugin.processes)
         if request.due or lacks_mean:
             entries["postponed"] = sorted(request.due)
-        return workers.build_manifest(plugin, writer.path, gather) | entries
+        return workers.build_manifest(plugin, writer.path, gather) | record_horizon(self._trainer) | entries
 
     def compare_disks(self, folder: Path) -> set[str]:
         """Return a new checkpoint's files on all disks, and note in each copy what it lacks. Collective."""
