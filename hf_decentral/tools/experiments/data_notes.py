@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from pathlib import Path
 
 from hf_decentral.errors import DecentralizedError
 from hf_decentral.tools.experiments.experiment import DATA_FLAGS, GPT2_BATCH_SIZE, Experiment, is_flag_on
@@ -21,7 +20,7 @@ def list_data_notes(experiment: Experiment) -> list[str]:
     flag = next((name for name in DATA_FLAGS if values.get(name)), None)
     if flag is None or (name := str(values[flag])) == "tiny":
         return []
-    path = Path(name).expanduser()
+    path = hub.locate_dataset(name)
     if flag != "train_file" and not path.exists() and not hub.looks_like_path(name):
         is_given = flag in experiment.flags or experiment.recipe is not None
         return [f"There is no file or folder {name!r} here, so the runs look for it on the Hub."] * is_given

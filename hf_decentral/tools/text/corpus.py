@@ -111,7 +111,7 @@ def open_corpus(
     hub.check_revision_applies(dataset, revision)
     if dataset is None or dataset == "tiny":
         return _open_local_corpus("tiny", TINY, text_column)
-    path = Path(dataset).expanduser()
+    path = hub.locate_dataset(dataset)
     if hub.is_save_to_disk_folder(path):
         return _open_hub_corpus(dataset, dataset, None, text_column, streaming)
     if path.exists():

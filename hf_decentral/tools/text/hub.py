@@ -30,6 +30,13 @@ ALIASES = {
     "wikitext": "Salesforce/wikitext",
 }
 _ANSWER_SECONDS = 20
+_BUNDLED = {f"bundled-{name}": Path(__file__).parent / "small" / name for name in ("prose", "en-de")}
+
+
+def locate_dataset(name: str) -> Path:
+    """Return the path at which a dataset lies if it is local. The user's files precede the bundled data."""
+    path = Path(name).expanduser()
+    return path if path.exists() else _BUNDLED.get(name, path)
 
 
 def resolve_dataset_id(name: str) -> str:
@@ -60,7 +67,9 @@ def get_hub_id(dataset: str | None) -> str | None:
     if not dataset or dataset == "tiny" or looks_like_path(dataset):
         return None
     name = dataset.partition(":")[0]
-    is_local = any(os.path.exists(os.path.expanduser(path)) for path in (dataset, name))
+    is_local = dataset in _BUNDLED or any(
+        os.path.exists(os.path.expanduser(path)) for path in (dataset, name)
+    )
     return None if is_local else resolve_dataset_id(name)
 
 

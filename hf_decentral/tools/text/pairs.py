@@ -259,7 +259,7 @@ def _load_pairs_from_dataset(
 
 def _find_dataset_files(name: str, config: str | None, columns: ColumnSelection) -> dict[str, list[Path]]:
     """Return the files of a dataset by split; an empty dict if `datasets` must load it instead."""
-    path = Path(name).expanduser()
+    path = hub.locate_dataset(name)
     if path.is_file():
         _check_file_is_supported(path, columns)
         return {"train": [path]}
