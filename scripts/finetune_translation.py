@@ -23,6 +23,8 @@ from pathlib import Path
 from typing import Any
 
 import datasets
+import torch
+from rich.console import Console
 from transformers import DataCollatorForSeq2Seq, IntervalStrategy, set_seed
 from transformers.utils.import_utils import is_torch_tf32_available
 
@@ -42,13 +44,17 @@ from hf_decentral.tools.experiments import (
     describe_preparation,
     gather,
     identity,
+    keep_freed_memory,
     kept_flags,
     lacks_averaged_weights,
     make_unsupported_error,
     option,
     parse_flags_and_recipe,
+    pin_to_one_core,
     resolve_training_settings,
+    should_use_cpu,
     step_timing,
+    tables,
     to_jsonable,
     tune_ddp,
     wait_for_data_preparation,
@@ -116,6 +122,7 @@ class Settings(DecentralizedSeq2SeqTrainingArguments):
     eval_only: bool = option("Validate, translate and score without training, as does --max_steps 0.", False)
     prepare_only: bool = option("Download the model and tokenize the data into the cache, then exit.", False)
     time_only: bool = option("Only time --max_steps steps: no validation, checkpoints or scores.", False)
+    one_core: bool = option("Without GPUs, keep each worker on one core, for a fair comparison.", False)
     model: str | None = option("Checkpoint to fine-tune: Marian, T5, mBART ... by name or folder.")
     size: str = option("Transformer to train from scratch: tiny, small, base or big.", "small")
     dropout: float | None = option("Dropout of that transformer; default: that of its size.")
@@ -165,6 +172,11 @@ class Settings(DecentralizedSeq2SeqTrainingArguments):
         if self.tf32 and not is_torch_tf32_available():  # the Trainer would refuse the paper's recipes
             warn_once("--tf32 is not used: it needs a GPU of the Ampere generation or newer.")
             self.tf32 = False
+        # Before the process group starts, whose threads must stay on that core too.
+        if self.one_core and (self.use_cpu or should_use_cpu(self.ddp_backend)):
+            pin_to_one_core()
+            torch.set_num_threads(1)
+            keep_freed_memory(2**30)  # or page faults take a tenth of a small model's step
         super().__post_init__()
 
 
@@ -394,8 +406,20 @@ def save_results(trainer: TranslationTrainer, data: dict[str, Any], timer: Metri
         if about["meteor"] is None:
             print("METEOR is left out: no WordNet found; give --wordnet, or set NLTK_DATA")
     write_json(folder / "summary.json", to_jsonable(about))
-    shown = (*SCORES, "bleu_signature", "val_loss", "tokens", "step_seconds")
-    print("\n".join(f"{name}: {about[name]}" for name in shown if name in about))
+    print_results(about)
+
+
+def print_results(about: dict[str, Any]) -> None:
+    """Print the scores, the validation loss and, after a training, its size and speed."""
+    names = [*SCORES, "val_loss", *(("steps", "tokens", "step_seconds") if about["steps"] else ())]
+    rows = []
+    for name in names:
+        if about.get(name) is not None:
+            row = tables.ROWS[name]
+            rows.append((row.heading, format(about[name] * row.scale, row.format)))
+    Console().print(tables.build_table(("", "result"), rows))
+    if "bleu_signature" in about:
+        print(f"BLEU's signature: {about['bleu_signature']}")
 
 
 def restore_settings(s: Settings, arguments: list[str]) -> Settings:

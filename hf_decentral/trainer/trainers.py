@@ -252,7 +252,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         """Prepare the model and optimizer, restore quantization residuals, and reset traffic counters."""
         from hf_decentral.trainer.optimizer import announce_optimizer, declare_steps  # it loads AccumAdam
 
-        data.state_global_batch(cast(PluginTrainer, self), train_dataloader)
+        self._state_global_batch(train_dataloader)
         keep_stream_position(
             cast(PluginTrainer, self), train_dataloader, resume_from_checkpoint, self._data_start
         )
@@ -271,6 +271,10 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         self._worker_metrics.reset(self.plugin)
         self._decentral_checkpoints.prepare_saves()
         return prepared
+
+    def _state_global_batch(self, loader: Any) -> None:
+        """Put a step's samples into the startup message. A subclass may measure its batches otherwise."""
+        data.state_global_batch(cast(PluginTrainer, self), loader)
 
     def _get_dataloader(self, dataset: Any, *args: Any, **kwargs: Any) -> Any:
         """Build a loader that splits a streaming data set evenly among the workers, by shard or by row."""

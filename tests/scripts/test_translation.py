@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 from pathlib import Path
 
@@ -34,6 +35,10 @@ def test_a_run_with_scores_that_sacrebleu_finds_again(tmp_path: Path, flags: lis
     output = tmp_path / "out"
     saving = ["--save_strategy=steps", "--save_steps=3", "--average_last=2"]
     summary = translated(accelerate("decentralized_aer.yaml", 2), output, *flags, *saving)
+    said = output.with_suffix(".log").read_text()
+    assert "Global batch: up to 300 tokens (150 a batch x accumulation 1 x 2 workers)." in said
+    for heading, figure in (("BLEU", f"{summary['bleu']:.2f}"), ("loss", f"{summary['val_loss']:.4f}")):
+        assert re.search(rf"{heading} +\S +{figure} ", said), said
     assert (summary["workers"], summary["steps"]) == (2, 6)
     assert summary["topology"] == flags[0].split("=")[1]
     for name in ("bleu", "val_loss", "tokens", "step_seconds", "optim", "sent_bytes"):

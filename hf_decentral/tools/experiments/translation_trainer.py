@@ -31,15 +31,28 @@ class TranslationTrainer(DecentralizedSeq2SeqTrainer):
     processing_class: Any
     scorer: TranslationScorer | None = None
 
+    @property
+    def _batch_tokens(self) -> int:
+        """The most tokens in one batch of a worker."""
+        s = self.args
+        return int(max(1, s.max_tokens // (s.world_size * s.gradient_accumulation_steps)))
+
+    def _state_global_batch(self, loader: Any) -> None:
+        tokens, accumulation = self._batch_tokens, self.args.gradient_accumulation_steps
+        workers = self.args.world_size
+        factors = f"{tokens:,} a batch x accumulation {accumulation:,}"
+        if workers > 1:
+            factors += f" x {workers} {'workers' if workers == self.plugin.workers else 'processes'}"
+        total = tokens * accumulation * workers
+        self.plugin.report.state_batch(f"Global batch: up to {total:,} tokens ({factors}).")
+
     def build_sampler(self) -> TokenBudgetBatchSampler:
         """Return the sampler of this worker's batches."""
         s = self.args
-        tokens = s.max_tokens // (s.world_size * s.gradient_accumulation_steps)
+        seed = s.data_seed or s.seed
         sides = get_token_counts(self.train_dataset)
         kind = MixedLengthBatchSampler if s.mixed_lengths else TokenBudgetBatchSampler
-        return kind(
-            sides, max(1, tokens), worker=s.process_index, workers=s.world_size, seed=s.data_seed or s.seed
-        )
+        return kind(sides, self._batch_tokens, worker=s.process_index, workers=s.world_size, seed=seed)
 
     def get_train_dataloader(self) -> Loader:
         """Return a loader of this worker's batches, which Accelerate does not deal again."""
