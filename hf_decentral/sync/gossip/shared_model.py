@@ -25,11 +25,11 @@ from hf_decentral.sync.gossip.averaging.stream import (
 )
 from hf_decentral.sync.gossip.averaging.vectors import get_state_dtype
 from hf_decentral.sync.gossip.edits import EditDetector
-from hf_decentral.sync.gossip.gpu_cache import GpuCache, Slot
 from hf_decentral.sync.gossip.residuals import Residuals
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
 from hf_decentral.sync.replicas.parameters import all_finite, to_local, view_with_worker_axis
 from hf_decentral.sync.transport import Transport
+from hf_decentral.sync.transport.gpu_cache import GpuCache, Slot
 from hf_decentral.sync.transport.pinned import PinnedPool, has_free_host_memory
 from hf_decentral.utils.log import format_with_unit, warn_once
 

@@ -35,11 +35,11 @@ from hf_decentral.sync.gossip.shared_model import SharedModel, find_differing, i
 from hf_decentral.sync.gossip.step import GossipStep
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
 from hf_decentral.sync.replicas.parameters import get_params, to_local
+from hf_decentral.sync.transport.gpu_cache import PLACEMENT_STEPS
 from hf_decentral.sync.transport.processes import gather_from_all_processes
 from hf_decentral.utils.log import warn_once
 
 _MAX_CATCH_UP_ROUNDS = 4
-_PLACEMENT_STEPS = 3  # between two looks at the GPU's peak memory, which the first step does not reach
 _CATCH_UP_BYTES = 1 << 23  # of all machines' messages at once, which a GPU must hold
 
 
@@ -135,7 +135,7 @@ class Stream(WeightExchange):
         self._has_caught_up = False
         model.preview = None
         self._turns_taken += 1
-        if self._turns_taken % _PLACEMENT_STEPS == 0:
+        if self._turns_taken % PLACEMENT_STEPS == 0:
             model.move_to_gpu_if_fits()
         self._in_flight.advance(step)
         model.edits.record_weights()

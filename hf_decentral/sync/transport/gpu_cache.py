@@ -1,7 +1,8 @@
-"""Keep streamed gossip's state on the GPU from step to step, if there is ample memory for it."""
+"""Keep state from the host's memory on the GPU from step to step, if there is ample memory for it."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -12,13 +13,19 @@ from hf_decentral.sync.transport.pinned import read_spare_gpu_bytes
 Slot = tuple[Any, int | str]
 """A list or dict, and the key of a tensor in it."""
 
+PLACEMENT_STEPS = 3  # between two looks at the GPU's peak memory, which the first step does not reach
 _MARGIN = 0.25  # of the GPU's memory. It is wide, since the cache only saves time and a batch may be longer.
 
 
 class GpuCache:
-    """Replaces tensors in the host's memory by copies on a GPU, and writes those back on request."""
+    """Replaces tensors in the host's memory by copies on a GPU, and writes those back on request.
 
-    def __init__(self) -> None:
+    Args:
+        wait_for_writes: makes the current stream wait for others that write the tensors, before they move.
+    """
+
+    def __init__(self, wait_for_writes: Callable[[], None] = lambda: None) -> None:
+        self._wait_for_writes = wait_for_writes
         self._originals: list[tuple[Slot, Tensor]] = []
         self._peak_with_copies = 0
 
@@ -30,6 +37,7 @@ class GpuCache:
         if needed >= read_spare_gpu_bytes(device, _MARGIN):
             self.write_back()
         elif not self._originals:
+            self._wait_for_writes()
             for tensors, key in slots:
                 self._originals.append(((tensors, key), tensors[key]))
                 tensors[key] = tensors[key].to(device, non_blocking=True)
@@ -37,6 +45,7 @@ class GpuCache:
     def write_back(self) -> None:
         """Put the host's tensors back in their slots, with the present values."""
         if self._originals:
+            self._wait_for_writes()
             self._peak_with_copies = torch.cuda.max_memory_allocated()
         while self._originals:
             (tensors, key), original = self._originals.pop()
