@@ -57,6 +57,8 @@ def shared_cache():
     """One cache for all launches of a test session: the small text is tokenized once."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("HF_HOME", warm.HF_HOME)
+        # No test downloads WordNet, even if it turns the Hub's offline mode off.
+        patch.setenv("NLTK_DOWNLOAD_URL", f"file://{warm.HF_HOME}/missing.xml")
         yield
 
 

@@ -14,6 +14,8 @@ import io
 import logging
 import math
 import os
+import queue
+import threading
 import warnings
 import zipfile
 from collections.abc import Iterable, Mapping, Sequence, Set
@@ -50,6 +52,7 @@ _WORDNET_FILES = {
     "lexnames",
     *(name.format(part) for part in _PARTS_OF_SPEECH for name in ("index.{}", "data.{}", "{}.exc")),
 }
+_STALLED_SECONDS = 15  # after which a download that makes no progress is given up
 
 
 def get_metric_script_path(metric: str) -> str:
@@ -253,9 +256,13 @@ def find_wordnet(wordnet: str | Path | None = None) -> Path | None:
 def get_meteor_unavailable_warning(wordnet: str | Path | None = None) -> str | None:
     """Return a warning to show before training if METEOR cannot be computed here, else None.
 
+    A missing WordNet is downloaded first, except offline and on workers other than the first.
+
     Raises:
         SettingsError: nltk is not installed, or ``wordnet`` names a place without a readable WordNet.
     """
+    if wordnet is None and find_wordnet() is None and _may_download():
+        _download_wordnet()
     if wordnet is None and find_wordnet() is None:
         return (
             "WordNet was not found, so METEOR will be left out. To get it, run "
@@ -263,6 +270,39 @@ def get_meteor_unavailable_warning(wordnet: str | Path | None = None) -> str | N
         )
     _load_wordnet(wordnet)
     return None
+
+
+def _may_download() -> bool:
+    from huggingface_hub import constants
+
+    # `evaluate` has a variable of its own, which it reads in this way.
+    is_evaluate_offline = os.environ.get("HF_EVALUATE_OFFLINE", "").upper() in ("1", "ON", "YES", "TRUE")
+    return not (constants.HF_HUB_OFFLINE or is_evaluate_offline) and os.environ.get("RANK", "0") == "0"
+
+
+def _download_wordnet() -> None:
+    """Download WordNet as ``python -m nltk.downloader wordnet`` does, and log the cause if that fails."""
+    nltk = import_optional("nltk.downloader")
+    downloader = nltk.Downloader(os.environ.get("NLTK_DOWNLOAD_URL"))
+    messages: queue.SimpleQueue[Any] = queue.SimpleQueue()
+
+    def download() -> None:
+        try:
+            for message in downloader.incr_download("wordnet"):
+                messages.put(message)
+        except Exception as error:  # as from parsing a proxy's page in place of nltk's index
+            messages.put(nltk.ErrorMessage(None, error))
+        messages.put(None)
+
+    logger.warning("Downloading WordNet for METEOR, once, into %s", downloader.download_dir)
+    # In a thread, because nltk waits for minutes behind a firewall that drops packets.
+    threading.Thread(target=download, daemon=True).start()
+    try:
+        while (message := messages.get(timeout=_STALLED_SECONDS)) is not None:
+            if isinstance(message, nltk.ErrorMessage):
+                logger.warning("The download of WordNet failed: %s", " ".join(message.message.split()))
+    except queue.Empty:
+        logger.warning("The download of WordNet has made no progress for %g s.", _STALLED_SECONDS)
 
 
 def _list_wordnet_search_paths(wordnet: str | Path | None) -> list[Path]:
@@ -296,7 +336,7 @@ def _load_wordnet(wordnet: str | Path | None) -> Any:
     looked = [*(f"{place} (damaged or incomplete)" for place in damaged), *map(str, places)]
     raise SettingsError(
         f"METEOR needs WordNet, which is not in {', '.join(looked) or 'any folder'}",
-        "expected corpora/wordnet or corpora/wordnet.zip in one of these; nothing is downloaded",
+        "expected corpora/wordnet or corpora/wordnet.zip in one of these; scoring downloads nothing",
         "run `python -m nltk.downloader wordnet` where there is a network, or set NLTK_DATA (or the "
         "argument wordnet) to the folder nltk_data or to wordnet.zip",
     )

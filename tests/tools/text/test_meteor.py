@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+import os
 import sys
 import zipfile
 from pathlib import Path
@@ -192,3 +194,53 @@ def test_the_warning_before_training(tmp_path, monkeypatch):
         get_meteor_unavailable_warning(tmp_path)
     small_wordnet.unpacked(tmp_path)
     assert get_meteor_unavailable_warning() is None
+
+
+@pytest.fixture
+def index(tmp_path, monkeypatch):
+    """Return the index of a mirror of nltk's data. It is a file, since nltk refuses servers on loopback."""
+    archive = small_wordnet.packed(tmp_path / "mirror")
+    path = tmp_path / "mirror" / "index.xml"
+    path.write_text(
+        f'<nltk_data><packages><package id="wordnet" subdir="corpora" url="{archive.as_uri()}" unzip="0" '
+        f'size="{archive.stat().st_size}" unzipped_size="{sum(map(len, small_wordnet.FILES.values()))}" '
+        f'checksum="{hashlib.md5(archive.read_bytes()).hexdigest()}" '
+        f'sha256_checksum="{hashlib.sha256(archive.read_bytes()).hexdigest()}"/></packages></nltk_data>'
+    )
+    monkeypatch.setenv("NLTK_DOWNLOAD_URL", path.as_uri())
+    monkeypatch.setattr("nltk.data.path", [str(tmp_path)])
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
+    for name in ("RANK", "HF_EVALUATE_OFFLINE"):
+        monkeypatch.delenv(name, raising=False)
+    return path
+
+
+def test_wordnet_is_downloaded_once_before_training(index, tmp_path, caplog):
+    assert find_wordnet() is None
+    assert get_meteor_unavailable_warning() is get_meteor_unavailable_warning() is None
+    assert find_wordnet().parent == tmp_path / "corpora" and meteor(["auto"], ["car"]) > 0
+    assert caplog.messages == [f"Downloading WordNet for METEOR, once, into {tmp_path}"]
+
+
+@pytest.mark.parametrize("variable", ["HF_HUB_OFFLINE", "HF_EVALUATE_OFFLINE", "RANK"])
+def test_nothing_is_downloaded_offline_or_by_a_further_worker(index, monkeypatch, caplog, variable):
+    monkeypatch.setenv(variable, "1")
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", variable == "HF_HUB_OFFLINE")
+    assert "WordNet was not found" in get_meteor_unavailable_warning()
+    assert not caplog.messages
+
+
+@pytest.mark.parametrize("content", ["<html>Log in", "<nltk_data/>"])
+def test_a_failed_download_only_leaves_meteor_out(index, caplog, content):
+    index.write_text(content)
+    assert "WordNet was not found" in get_meteor_unavailable_warning()
+    assert "download of WordNet failed" in caplog.text
+
+
+def test_a_download_without_an_answer_is_given_up(index, monkeypatch, caplog):
+    monkeypatch.setattr(metrics, "_STALLED_SECONDS", 0.05)
+    index.unlink()
+    os.mkfifo(index)  # opening it blocks
+    assert "WordNet was not found" in get_meteor_unavailable_warning()
+    assert "no progress" in caplog.text
+    os.close(os.open(index, os.O_RDWR))  # lets the thread end
