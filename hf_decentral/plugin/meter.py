@@ -10,8 +10,10 @@ from typing import Any
 import torch
 from torch import nn
 
+from hf_decentral.plugin.core_usage import CoreUsage
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.sync.gossip import stopping
+from hf_decentral.sync.replicas.machines import get_machine
 from hf_decentral.sync.replicas.parameters import count_ranks_holding_same_shard, get_params, to_local
 from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
 from hf_decentral.utils.log import warn_once
@@ -63,16 +65,20 @@ class ThroughputMeter:
         self._extra_bytes = 0.0  # beyond the plugin's count
         self._spans: list[tuple[float, int]] = []  # seconds and number of steps
         self._network = _NetworkTraffic(plugin)
+        self._core = CoreUsage(plugin.accelerator.device.type == "cpu")
+        self._machines: int | None = None
         self.start(0)
 
     def start(self, step: int) -> None:
         """Start the clock; ``step`` is the number of steps taken so far."""
         self._began, self._step = read_clock_after_device_sync(self._plugin.accelerator.device), step
         self._waited_at_start = self._plugin.waited_seconds
+        self._core.start()
 
     def update_totals(self, step: int) -> None:
         """Add the time and bytes up to ``step`` to the totals, without pausing the clock or gossip."""
         began, steps, waited = self._began, step - self._step, self._waited_at_start
+        self._core.update()
         self.start(step)
         self._seconds += self._began - began
         self._waited_seconds += self._waited_at_start - waited
@@ -99,12 +105,17 @@ class ThroughputMeter:
         self._extra_bytes += 2 * (workers - 1) / workers * size
 
     def gather(self, value: Any = None) -> list[Any]:
-        """Return ``value`` from every process, and add up ``network_bytes`` in the same message. Collective.
+        """Return ``value`` from every process, and combine their totals in the same message. Collective.
 
-        A loop that gathers its loss for the log thus gets that total without a further wait.
+        A loop that gathers its loss for the log thus gets those totals without a further wait.
         """
-        values, counts = zip(*self._plugin.handler.gather((value, self._network.count)), strict=True)
+        handler = self._plugin.handler
+        message = value, self._network.count, self._core.disturbed, get_machine()[0]
+        values, counts, disturbed, names = zip(*handler.gather(message), strict=True)
         self._network.add_up(counts)
+        self._core.take_maximum(disturbed)
+        if not handler.state.has_other_launches:  # whose machines the message does not reach
+            self._machines = len(set(names))
         return list(values)
 
     def get_time_and_byte_totals(self) -> dict[str, float]:
@@ -113,12 +124,18 @@ class ThroughputMeter:
         ``network_bytes`` is the mean over the workers of the bytes that left their machines, as the report at
         the end of the run counts them. It is left out unless :meth:`gather` has followed the latest steps,
         and if the run was resumed from totals without it.
+
+        :meth:`gather` also adds ``machines``, the number of host names, in which emulated hosts count as one.
+        On CPUs under Linux, ``idle_seconds`` is the time that the training thread slept, and
+        ``disturbed_seconds`` the longest that a worker waited for a core because other processes used it.
         """
         return {
             "seconds": self._seconds,
             "sent_bytes": self._extra_bytes + self._plugin.sent_bytes,
             "waited_seconds": self._waited_seconds,
             **({} if self._network.total is None else {"network_bytes": self._network.total}),
+            **({} if self._machines is None else {"machines": self._machines}),
+            **self._core.get_totals(),
         }
 
     def restore_totals(self, saved: Mapping[str, Any]) -> None:
@@ -126,6 +143,7 @@ class ThroughputMeter:
         self._seconds, self._waited_seconds = saved.get("seconds", 0.0), saved.get("waited_seconds", 0.0)
         self._extra_bytes = saved.get("sent_bytes", 0.0) - self._plugin.sent_bytes
         self._network.restore(saved.get("network_bytes") if saved else 0.0)
+        self._core.restore(saved)
 
     @property
     def step_seconds(self) -> float:

@@ -119,3 +119,9 @@ def test_bytes_inside_a_machine_do_not_count(on_machines):
     assert get_step_bytes(on_machines["bf16"]) == ring_all_reduce / 4
     assert get_step_bytes(on_machines["int4"]) == get_step_bytes(on_machines["int4"], "sent_bytes")
     assert get_step_bytes(on_machines["one machine"]) == 0
+
+
+def test_emulated_hosts_are_one_machine_and_all_workers_know_the_worst_disturbance(on_machines):
+    totals = [last for _, last, _ in on_machines["ring"]]
+    assert {each["machines"] for each in totals} == {1}
+    assert len({each.get("disturbed_seconds") for each in totals}) == 1
