@@ -55,12 +55,17 @@ def describe_window(group: Mapping[str, Any]) -> str:
 
 
 def describe_horizon(group: Mapping[str, Any]) -> str:
+    """Return what the betas of an AccumAdam's param group count: ``"steps"``, or windows of how many."""
+    counts_steps = group["horizon"] != "windows" or group["accum"] == 1
+    return "steps" if counts_steps else f"windows of {group['accum']} steps"
+
+
+def describe_rule(group: Mapping[str, Any]) -> str:
     """Return a phrase for the rule that an AccumAdam's param group follows."""
     if group["horizon"] == SHORT:
         ours = f"our variant for runs below {LONG_RUN_STEPS:,} steps"
         return f"horizon=short ({ours}; horizon=windows is the paper's rule)"
-    counts_steps = group["horizon"] == "steps" or group["accum"] == 1
-    return "its betas count " + ("steps" if counts_steps else f"windows of {group['accum']} steps")
+    return f"its betas count {describe_horizon(group)}"
 
 
 def choose_horizon(declared_steps: int, has_custom_window: bool = False) -> str:

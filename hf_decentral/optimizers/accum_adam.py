@@ -43,12 +43,13 @@ from hf_decentral.optimizers import (
     HORIZONS,
     PAPERS_RULE,
     STEP_SCALE,
-    describe_horizon,
+    describe_rule,
     describe_window,
 )
+from hf_decentral.optimizers import describe_horizon as describe_horizon  # released in this module
 from hf_decentral.optimizers.accum_kernel import count_repaying_steps, is_large_enough, try_compiled_step
 from hf_decentral.optimizers.accum_rule import Operands, StepRule
-from hf_decentral.optimizers.accum_sliced import KERNEL_DEVICES, step_any_tensor, step_in_slices
+from hf_decentral.optimizers.accum_sliced import get_kernel_device, step_any_tensor, step_in_slices
 from hf_decentral.optimizers.export_guard import allow_guarded_files
 from hf_decentral.sync.gossip.bucket import defer_interrupt
 from hf_decentral.sync.replicas.deferred import (
@@ -190,11 +191,15 @@ class AccumAdam(Optimizer):
         if group.get(ACCUM_WARMUP) and any(parameter.itemsize < 4 for parameter in params):
             group[ACCUM_WARMUP] = 0  # 16-bit weights would round the shorter steps away
         states = [self._get_state(parameter) for parameter in params]
+        if not states:
+            return
+        steps = [state["step"] for state in states]
+        torch._foreach_add_(steps, [_ONE] * len(steps))
         by_step: dict[tuple[int, bool], list[Operands]] = {}
         for parameter, state in zip(params, states, strict=True):
             average = averages.pop(id(parameter), None)
             operands = Operands._make((parameter, parameter.grad, *_get_buffers(state), average))
-            step = int(state["step"].add_(_ONE))
+            step = int(state["step"])
             by_step.setdefault((step, parameter.itemsize < 4), []).append(operands)
         for (step, is_16_bit), parameters in by_step.items():
             rule = StepRule.for_step(step, group, self._decoupled or group.get(DECOUPLED, False), is_16_bit)
@@ -281,7 +286,7 @@ class TrainerAccumAdam(AccumAdam):
 def warn_if_window_was_loaded(wanted: Mapping[str, Any], loaded: Mapping[str, Any]) -> None:
     """Warn if a loaded param group has replaced the run's window, scale or horizon."""
     wanted = {**wanted, ACCUM_WARMUP: loaded.get(ACCUM_WARMUP, 0)}  # a resumed run needs no new warm-up
-    if any(describe(loaded) != describe(wanted) for describe in (describe_window, describe_horizon)):
+    if any(describe(loaded) != describe(wanted) for describe in (describe_window, describe_rule)):
         kept, new = (f"{describe_window(group)}, horizon={group['horizon']}" for group in (loaded, wanted))
         warn_once(f"The checkpoint's optimizer has {kept}. This run keeps that; a new run has {new}.")
 
@@ -290,19 +295,20 @@ def _step_parameters(rule: StepRule, parameters: list[Operands], foreach: bool, 
     """Update parameters that are in the same step, each in the fastest way that fits it."""
     alike: dict[Any, list[Operands]] = {}
     for operands in parameters:
-        flat = operands.flatten() if operands.parameter.device.type in KERNEL_DEVICES else None
-        if flat is None:
+        part = operands.line_up() if get_kernel_device(operands.parameter) else None
+        if part is None:
             step_any_tensor(rule, operands)
-        elif flat.parameter.numel():
-            mixing = flat.average and (
-                flat.average.weight,
-                flat.average.adds_sent,
-                flat.average.fills_received,
-                flat.average.received.dtype,
+            continue
+        parameter, average = part.parameter, part.average
+        if parameter.numel():
+            mixing = average and (
+                average.weight,
+                average.adds_sent,
+                average.fills_received,
+                average.received.dtype,
             )
-            is_compiled = fused and is_large_enough(flat.parameter)
-            kind = (is_compiled, flat.parameter.device, flat.parameter.dtype, mixing)
-            alike.setdefault(kind, []).append(flat)
+            kind = (fused and is_large_enough(parameter), parameter.device, parameter.dtype, mixing)
+            alike.setdefault(kind, []).append(part)
     for (is_compiled, *_), parts in alike.items():
         if not (is_compiled and try_compiled_step(rule, parts)):
             step_in_slices(rule, parts, foreach)

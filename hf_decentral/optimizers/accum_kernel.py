@@ -4,7 +4,7 @@ It includes a deferred average, the copy for sending, and the commit of a window
 scalars come in a tensor, so that neither a new shape nor a new learning rate compiles it again.
 
 The step goes straight to Inductor, the backend of ``torch.compile``. That saves the frontend's checks in each
-call, which take a tenth of the update's time. :class:`_Variant` and ``Operands.flatten`` stand in for them.
+call, which take a tenth of the update's time. :class:`_Variant` and ``Operands.line_up`` stand in for them.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from hf_decentral.optimizers.accum_rule import Operands, StepRule
-from hf_decentral.optimizers.accum_sliced import step_in_slices
+from hf_decentral.optimizers.accum_rule import Operands, StepRule, view_flat
+from hf_decentral.optimizers.accum_sliced import get_kernel_device, step_in_slices
 from hf_decentral.sync.replicas.deferred import DeferredAverage
 
 logger = logging.getLogger(__name__)
@@ -55,7 +55,8 @@ class _Variant(NamedTuple):
 
 def is_large_enough(tensor: Tensor) -> bool:
     """Return whether the kernel takes a tensor of this size and device."""
-    return tensor.numel() >= MIN_ELEMENTS.get(tensor.device.type, float("inf"))
+    kind = get_kernel_device(tensor)
+    return kind is not None and tensor.numel() >= MIN_ELEMENTS[kind]
 
 
 def count_repaying_steps(params: Iterable[Tensor]) -> float:
@@ -66,7 +67,7 @@ def count_repaying_steps(params: Iterable[Tensor]) -> float:
 
 
 def try_compiled_step(rule: StepRule, parts: Sequence[Operands]) -> bool:
-    """Update flat operands of one device, dtype and kind of average; return False if compiling fails."""
+    """Update lined-up operands of one device, dtype and kind of average; return False if compiling fails."""
     first, average = parts[0].parameter, parts[0].average
     received_dtype = None if average is None else average.received.dtype
     fills_received = average is not None and average.fills_received
@@ -88,9 +89,9 @@ def _run_kernel(kernel: _Kernel, rule: StepRule, parts: Sequence[Operands]) -> N
 
 
 def _view_as_matrices(tensors: Sequence[Tensor], columns: int) -> Sequence[Tensor]:
-    """Return the complete rows of equally long flat tensors; with one column, the tensors as they are."""
+    """Return the complete rows of equally shaped, contiguous tensors; with one column, flat views."""
     if columns == 1:
-        return tensors
+        return view_flat(tensors)
     shape = (tensors[0].numel() // columns, columns)
     return [tensor.as_strided(shape, (columns, 1)) for tensor in tensors]
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -85,8 +85,11 @@ class Operands(NamedTuple):
         """The first five fields, and then what was sent and received, if there is an average."""
         return self[:5] if self.average is None else (*self[:5], self.average.sent, self.average.received)
 
-    def flatten(self) -> Operands | None:
-        """Return flat views of the local tensors, or None unless their elements line up in memory."""
+    def line_up(self) -> Operands | None:
+        """Return the local tensors as contiguous ones of one shape, or None if their layouts differ.
+
+        Most tensors are taken as they are. Views of them would cost the host more time than the update.
+        """
         tensors, first = self.tensors, self.parameter
         if is_dtensor(first):
             if any(getattr(tensor, "placements", None) != first.placements for tensor in tensors[:5]):
@@ -104,16 +107,13 @@ class Operands(NamedTuple):
             is_alike = all(tensor.stride() == first.stride() for tensor in tensors)  # as in channels-last
             if not (is_alike and is_non_overlapping_and_dense(first)):
                 return None
-        if len(shape) != 1:
-            size = (first.numel(),)
-            tensors = tuple([tensor.as_strided(size, (1,)) for tensor in tensors])
-        elif first is self.parameter:
-            return self
-        return self._replace_tensors(tensors)
+        elif shape and 1 not in shape:  # else they may differ in strides, which a GPU's kernels compare
+            return self if first is self.parameter else self._replace_tensors(tensors)
+        return self._replace_tensors(view_flat(tensors))
 
     def take_last(self, count: int) -> Operands:
-        """Return views of the last ``count`` elements of flat operands."""
-        return self._replace_tensors(tensor[-count:] for tensor in self.tensors)
+        """Return flat views of the last ``count`` elements of lined-up operands."""
+        return self._replace_tensors(tensor[-count:] for tensor in view_flat(self.tensors))
 
     def _replace_tensors(self, tensors: Iterable[Tensor]) -> Operands:
         parameter, gradient, mean, square, window, *exchanged = tensors
@@ -124,9 +124,17 @@ class Operands(NamedTuple):
         return Operands(parameter, gradient, mean, square, window, average)
 
     def split(self, length: int) -> Iterable[tuple[Tensor, ...]]:
-        """Split flat :attr:`tensors` into slices of at most ``length`` elements."""
+        """Return lined-up :attr:`tensors` whole, or as flat slices of at most ``length`` elements."""
         size = self.parameter.numel()
         if size <= length:
             return [self.tensors]
         lengths = [min(length, size - begin) for begin in range(0, size, length)]
-        return zip(*(tensor.split_with_sizes(lengths) for tensor in self.tensors), strict=True)
+        return zip(*(tensor.split_with_sizes(lengths) for tensor in view_flat(self.tensors)), strict=True)
+
+
+def view_flat(tensors: Sequence[Tensor]) -> Sequence[Tensor]:
+    """Return the elements of equally shaped tensors without gaps, in the order of their memory."""
+    if tensors[0].dim() == 1:
+        return tensors
+    size = (tensors[0].numel(),)
+    return [tensor.as_strided(size, (1,)) for tensor in tensors]

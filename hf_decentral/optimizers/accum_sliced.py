@@ -11,16 +11,17 @@ first moment in place, and that share is then taken out again, which is faster t
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import compress
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
+from torch._utils import _flatten_dense_tensors, _unflatten_dense_tensors
 from torch.nn.functional import pad
 
 from hf_decentral.optimizers.accum_rule import Operands, StepRule
 from hf_decentral.sync.replicas.deferred import Tensors, add_averages, copy_for_sending
 
-KERNEL_DEVICES = ("cpu", "cuda")
 _CPU_BATCH = 1 << 17  # elements for each thread
 _GPU_BATCH = 1 << 24  # elements; enough to hide the time that launching a kernel takes
 _VECTOR = 32  # the most elements in a CPU's vector register
@@ -39,8 +40,13 @@ class _Batch(NamedTuple):
     received: Tensors = ()
 
 
+def get_kernel_device(tensor: Tensor) -> str | None:
+    """Return the type of a tensor's device if the kernels run there. Reading ``device.type`` is slower."""
+    return "cuda" if tensor.is_cuda else "cpu" if tensor.is_cpu else None
+
+
 def step_in_slices(rule: StepRule, parts: Sequence[Operands], foreach: bool) -> None:
-    """Update flat operands of one device, dtype and kind of average.
+    """Update lined-up operands of one device, dtype and kind of average.
 
     Args:
         foreach: whether small tensors share a batch.
@@ -54,7 +60,7 @@ def step_in_slices(rule: StepRule, parts: Sequence[Operands], foreach: bool) -> 
     # Once the average is applied its buffers are free, and they are in the cache.
     borrows_buffers = average is not None and average.received.dtype == first.dtype
     elements = 0 if borrows_buffers else sum(part.parameter.numel() for part in parts)
-    scratch = first.new_empty(2 * min(limit, elements))
+    scratch = first.new_empty((1 if rule.is_short else 2) * min(limit, elements))
     step = torch.full((), rule.windows, dtype=torch.float32, device=first.device)
     for batch in _iterate_batches(parts, limit, foreach):
         if average is not None:
@@ -62,7 +68,7 @@ def step_in_slices(rule: StepRule, parts: Sequence[Operands], foreach: bool) -> 
         gradients = batch.gradients
         if rule.l2:
             gradients = torch._foreach_add(gradients, batch.params, alpha=rule.l2)
-        moments = (*batch.means, *batch.squares)
+        moments = batch.squares if rule.is_short else (*batch.means, *batch.squares)
         copies = (*batch.sent, *batch.received) if borrows_buffers else _split_like(scratch, moments)
         count = len(gradients)
         if rule.is_short:
@@ -101,9 +107,9 @@ def step_any_tensor(rule: StepRule, operands: Operands) -> None:
 
 
 def _split_like(scratch: Tensor, tensors: Tensors) -> Tensors:
-    """Return a part of ``scratch`` for each of these flat tensors."""
-    lengths = [tensor.numel() for tensor in tensors]
-    return scratch.split_with_sizes([*lengths, scratch.numel() - sum(lengths)])[:-1]
+    """Return consecutive parts of flat ``scratch`` in the shapes of these tensors."""
+    parts: Tensors = _unflatten_dense_tensors(scratch, tensors)  # type: ignore[no-untyped-call]
+    return parts
 
 
 def _iterate_batches(parts: Sequence[Operands], limit: int, foreach: bool) -> Iterator[_Batch]:
@@ -145,14 +151,16 @@ def _take_short_step(
 
 def _run_adam(rule: StepRule, columns: list[Tensors], step: Tensor) -> None:
     """Run AdamW's kernel on the parameters, gradients, first and second moments in ``columns``."""
-    params, _, given_means, _ = columns
     # A CPU rounds otherwise after the last full vector. Padding keeps an element's result independent of its
-    # position, so that sharded, stacked and whole parameters agree bitwise.
-    ragged = {k: p for k, p in enumerate(params) if p.numel() % _VECTOR and p.is_cpu}
-    if ragged:
+    # position, so that sharded, stacked and whole parameters agree bitwise. Such tensors are joined, since
+    # padding each of many small ones takes longer than their update.
+    is_ragged = [p.numel() % _VECTOR > 0 for p in columns[0]] if step.is_cpu else []
+    ragged = [list(compress(column, is_ragged)) for column in columns]
+    if ragged[0]:
+        is_whole = [not flag for flag in is_ragged]
         columns = [
-            [pad(x, (0, -x.numel() % _VECTOR)) if k in ragged else x for k, x in enumerate(column)]
-            for column in columns
+            [*compress(column, is_whole), _join_and_pad(others)]
+            for column, others in zip(columns, ragged, strict=True)
         ]
     moved, gradients, means, squares = columns
     torch._fused_adamw_(
@@ -161,7 +169,7 @@ def _run_adam(rule: StepRule, columns: list[Tensors], step: Tensor) -> None:
         means,
         squares,
         [],
-        [step] * len(params),
+        [step] * len(moved),
         lr=rule.rate,
         beta1=rule.beta1,
         beta2=rule.beta2,
@@ -170,10 +178,16 @@ def _run_adam(rule: StepRule, columns: list[Tensors], step: Tensor) -> None:
         amsgrad=False,
         maximize=False,
     )
-    for k, parameter in ragged.items():
-        parameter.copy_(moved[k][: parameter.numel()])
+    if ragged[0]:
+        torch._foreach_copy_(ragged[0], _split_like(moved[-1], ragged[0]))
         if rule.is_short:
-            given_means[k].copy_(means[k][: parameter.numel()])
+            torch._foreach_copy_(ragged[2], _split_like(means[-1], ragged[2]))
+
+
+def _join_and_pad(tensors: Tensors) -> Tensor:
+    """Return a flat copy of these tensors that fills whole vectors."""
+    joined = _flatten_dense_tensors(tensors)  # type: ignore[no-untyped-call]
+    return pad(joined, (0, -len(joined) % _VECTOR))
 
 
 def _add_to_window(rule: StepRule, batch: _Batch, gradients: Tensors) -> None:

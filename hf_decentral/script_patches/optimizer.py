@@ -11,7 +11,7 @@ from torch.optim import Adam, AdamW, Optimizer
 
 from hf_decentral.job.checkpoint.switch import Method, Switch
 from hf_decentral.job.config.settings import Settings
-from hf_decentral.optimizers import choose_horizon, conversion, describe_horizon, describe_window
+from hf_decentral.optimizers import choose_horizon, conversion, describe_rule, describe_window
 from hf_decentral.optimizers.accum_adam import AccumAdam, AccumAdamW, warn_if_window_was_loaded
 from hf_decentral.utils.log import warn_once
 
@@ -58,7 +58,7 @@ def convert_to_accumadam(
     first = optimizer.param_groups[0]
     warn_once(
         f"The script's {name} trains as {type(optimizer).__name__} ({describe_window(first)}), with its own "
-        f"hyperparameters; {describe_horizon(first)}."
+        f"hyperparameters; {describe_rule(first)}."
     )
 
 

@@ -13,7 +13,7 @@ from hf_decentral.optimizers import (
     DECOUPLED,
     LONG_RUN_STEPS,
     PAPERS_RULE,
-    describe_horizon,
+    describe_rule,
     describe_window,
     table,
 )
@@ -123,7 +123,9 @@ def describe_optimizer(trainer: PluginTrainer, resumes: bool = False) -> str:
     notes = [f"the script's own {other}"] if other else [name, *_list_differences_from_adamw(args, name)]
     if windows := _list_windows(trainer.optimizer):
         # The checkpoint is read after the startup message.
-        notes.insert(1, _describe_rule(trainer, windows) + " unless the checkpoint differs" * resumes)
+        notes.insert(
+            1, _describe_rule_and_default(trainer, windows) + " unless the checkpoint differs" * resumes
+        )
         if trainer.plugin.workers > 1:
             notes.insert(1, " or ".join(sorted(set(map(describe_window, windows)))))
     if trainer.gossips and args.max_grad_norm:
@@ -139,9 +141,9 @@ def describe_optimizer(trainer: PluginTrainer, resumes: bool = False) -> str:
     return text
 
 
-def _describe_rule(trainer: PluginTrainer, windows: list[dict[str, Any]]) -> str:
+def _describe_rule_and_default(trainer: PluginTrainer, windows: list[dict[str, Any]]) -> str:
     """Return an AccumAdam's rule, and say so if the run's length has made the paper's the default."""
-    text = " or ".join(sorted(set(map(describe_horizon, windows))))
+    text = " or ".join(sorted(set(map(describe_rule, windows))))
     is_long = trainer.state.max_steps >= LONG_RUN_STEPS and not getattr(trainer.args, "default_horizon", None)
     if is_long and all(window["horizon"] == "windows" and window["accum"] > 1 for window in windows):
         text += f" (the default from {LONG_RUN_STEPS:,} steps)"

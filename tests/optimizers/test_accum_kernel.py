@@ -1,6 +1,7 @@
 """AccumAdam's compiled kernel and its slices: equal results, and when it is compiled."""
 
 import logging
+from collections import defaultdict
 from copy import deepcopy
 from functools import partial
 
@@ -77,6 +78,35 @@ def test_an_element_rounds_alike_at_every_position(dtype, horizon):
         for optimizer in optimizers:
             optimizer.step()
     assert torch.equal(whole, torch.cat(pieces))
+
+
+class CallRecorder(TorchFunctionMode):
+    """Records the arguments of torch's functions, by their names."""
+
+    def __init__(self):
+        self.calls = defaultdict(list)
+
+    def __torch_function__(self, function, types, args=(), kwargs=None):
+        self.calls[function.__name__].append(args)
+        return function(*args, **kwargs or {})
+
+
+@pytest.mark.parametrize(("horizon", "moments"), [("windows", 2), ("short", 1)])
+def test_small_tensors_take_no_views_one_padding_and_only_the_scratch_they_need(horizon, moments):
+    optimizer = AccumAdamW(make_params(shapes=[(8, 8), (3, 5), (7,)] * 5), horizon=horizon)
+    with CallRecorder() as recorder:
+        train(optimizer, range(1))
+    assert not recorder.calls["as_strided"] and len(recorder.calls["pad"]) == 4  # one for each operand
+    assert [size for _, size in recorder.calls["new_empty"]] == [moments * 5 * (64 + 15 + 7)]
+
+
+def test_a_step_follows_weights_that_were_given_other_memory():
+    params = make_params()
+    optimizer = AccumAdamW(params, accum=2)
+    train(optimizer, range(3))
+    params[0].data, params[1].data = params[0].data.T.contiguous().T, params[1].data.clone()
+    expected = train(AccumAdamW(make_params(), accum=2), range(6))
+    torch.testing.assert_close(train(optimizer, range(3, 6)), expected, rtol=0, atol=1e-12)
 
 
 def test_a_step_between_forward_and_backward_is_noticed():

@@ -9,7 +9,7 @@ from torch.optim import Optimizer
 
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.strategy import ALLREDUCE, AUTO, SyncStrategy
-from hf_decentral.optimizers import SHORT, describe_horizon, describe_window
+from hf_decentral.optimizers import SHORT, describe_rule, describe_window
 from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT, PLAIN
 from hf_decentral.sync.handlers.base import describe_workers
 from hf_decentral.sync.replicas.parameters import get_script_optimizer
@@ -63,7 +63,7 @@ def describe_loop_optimizer(optimizer: Optimizer) -> str:
 
 def _name_horizon(group: dict[str, Any]) -> str:
     """Return an AccumAdam's horizon as a setting, with an explanation if it is not the paper's rule."""
-    return describe_horizon(group) if group["horizon"] == SHORT else f"horizon={group['horizon']}"
+    return describe_rule(group) if group["horizon"] == SHORT else f"horizon={group['horizon']}"
 
 
 def describe_strategy(strategy: SyncStrategy, several_hosts: bool) -> str:

@@ -163,6 +163,7 @@ class Bucket:
         self.dtype, self.device = params[0].dtype, params[0].device
         self._has_infinities = not all_finite([p.detach() for p in params])
         self.transfer: BucketTransfer | None = None
+        self._received: tuple[object, list[Tensor]] = None, []
 
     @cached_property
     def x(self) -> Tensor:
@@ -178,6 +179,14 @@ class Bucket:
         """Each parameter's slice of ``x``."""
         with torch.inference_mode(False):
             return [view for _, view in self.iterate_param_views(self.x)]
+
+    def view_received(self, received: Tensor) -> list[Tensor]:
+        """Return each parameter's slice of a receive buffer, which is mostly that of the last step."""
+        # The kept views keep their memory, so no other buffer can have that address.
+        key = received.data_ptr(), received.dtype
+        if key != self._received[0]:
+            self._received = key, [view for _, view in self.iterate_param_views(received)]
+        return self._received[1]
 
     def _allocate_flat(self) -> Tensor:
         return torch.zeros(self._shape, dtype=self.dtype, device=self.device)
@@ -289,20 +298,23 @@ class ParameterBuckets(list[Bucket]):
 
     def matches_param_layout(self, params: Sequence[Tensor]) -> bool:
         """Return whether the buckets still hold these parameters, with the same shapes, dtypes and ties."""
-        if [id(p) for p in params] != [id(p) for p in self.params]:
+        if list(map(id, params)) != list(map(id, self.params)):
             return False
         pointers = set()
         for bucket in self:
             for same, (_, shape) in zip(bucket.tied, bucket.layout, strict=True):
-                first = to_local(same[0])
-                pointer = first.data_ptr()
-                if first.numel() and pointer in pointers:
-                    return False  # tied after the buckets were built
-                pointers.add(pointer)
+                pointer = None  # of the first among tied parameters
                 for p in map(to_local, same):
-                    if p.dtype != bucket.dtype or p.device != bucket.device or p.data_ptr() != pointer:
+                    if p.dtype != bucket.dtype or p.device != bucket.device:
                         return False
                     if (p.shape[1:] if bucket._stack else p.shape) != shape:
+                        return False
+                    if pointer is None:
+                        pointer = p.data_ptr()
+                        if pointer in pointers and p.numel():
+                            return False  # tied after the buckets were built
+                        pointers.add(pointer)
+                    elif p.data_ptr() != pointer:
                         return False
         return True
 

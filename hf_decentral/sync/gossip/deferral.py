@@ -57,8 +57,8 @@ class AverageDeferral:
             return False
         # An All-Reduce is mostly followed by another. Without this copy the transport makes or converts it.
         fills_received = total.is_summed_in_place and total.received.dtype == bucket.dtype
-        views = zip(bucket.views, bucket.iterate_param_views(total.received), strict=True)
-        for sent, ((parameter,), received) in views:
+        views = zip(bucket.tied, bucket.views, bucket.view_received(total.received), strict=True)
+        for (parameter,), sent, received in views:
             self._averages[id(parameter)] = DeferredAverage(
                 to_local(parameter), sent, received, total.weight, total.adds_payload, fills_received
             )

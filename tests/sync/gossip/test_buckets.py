@@ -13,6 +13,7 @@ from hf_decentral import gossip
 from hf_decentral.errors import SettingsError
 from hf_decentral.sync.gossip import decentralize
 from hf_decentral.sync.gossip.averaging import TABLE
+from hf_decentral.sync.gossip.bucket import Bucket
 from hf_decentral.sync.transport import InMemoryTransport
 from hf_decentral.tools.simulator.per_worker import ELEMENTWISE
 from tests.processes import run
@@ -130,3 +131,12 @@ def test_an_error_in_one_bucket_leaves_the_optimizer_usable() -> None:
         step()
     optimizer.param_groups[0]["lr"] = saved
     assert len(optimizer.state_dict()["param_groups"][0]["params"]) == 4
+
+
+def test_a_bucket_keeps_its_views_of_a_receive_buffer_until_another_arrives() -> None:
+    bucket = Bucket([[torch.zeros(2, 3)], [torch.zeros(5)]], stack=0)
+    first = torch.ones_like(bucket.x)
+    assert bucket.view_received(first) is bucket.view_received(first[0])
+    del first  # its address is free for the next, unless the views keep it
+    views = bucket.view_received(torch.full_like(bucket.x, 2))
+    assert [view.tolist() for view in views] == [[[2] * 3] * 2, [2] * 5]
