@@ -22,6 +22,7 @@ from hf_decentral.sync.codecs.gradients import tiles
 from hf_decentral.sync.codecs.gradients.formats import build_format
 from hf_decentral.sync.transport import collectives, pinned
 from hf_decentral.trainer.bucket_views import use_bucket_views_if_safe
+from tests.virtual_gpu import residual_cache
 from tests.virtual_gpu.install import CARD
 
 RANK = int(os.environ["RANK"])
@@ -151,6 +152,7 @@ if __name__ == "__main__":
     stock, ours = measure_peak(True), measure_peak(False)
     assert ours <= stock + 1, (stock, ours)
     assert measure_elastic_peak() < 4 + 3  # the copy for a retry and the chunks in flight; residuals take 4
+    residual_cache.check_all()
     with tempfile.TemporaryDirectory() as folder:
         check_views_only_for_known_code(folder)
         assert choose_in_a_full_container(Path(folder)) == "int4"  # its GPU has room

@@ -65,12 +65,33 @@ def check_overlap(library, method):
             output["loss"].register_hook(lambda _: in_flight.append(count_messages()))
 
         trainer.model.register_forward_hook(watch_backward)
+        events.steps[-1].clear()  # the end of the last case
         trainer.train()
     assert len(in_flight) == 8 and min(in_flight[2:]) > 0, (library, method, in_flight)
     device_waits = [key for step in log.events[1:] for key in step if key.startswith(DEVICE_WAIT)]
     assert not device_waits, (library, method, device_waits)
-    if method == "stream":  # its shared model moves to the GPU in step 3, and stays there
+    if method != "plain":  # the shared model or the residuals move to the GPU in step 3, and stay there
         assert [any("gpu_cache" in key for key in step) for step in log.events] == [False, False, True, False]
+
+
+def check_residuals_leave_for_evaluation():
+    """Check that a Trainer frees their memory, although it evaluates the model without DDP's wrapper."""
+    on_gpu = []
+
+    def record(*_):
+        (reducer,) = trainer.plugin.handler.quantized_all_reduces
+        on_gpu.append(any(parts[k].is_cuda for parts, k in reducer._mean.reducers[""].list_offloaded_slots()))
+
+    class Evaluate(TrainerCallback):
+        def on_step_end(self, args, state, control, **kwargs):
+            if state.global_step == 4:
+                trainer.evaluate(trainer.train_dataset[:1])
+
+    with open_trainer("ddp", "int4", max_steps=5, gradient_accumulation_steps=1) as (trainer, _):
+        trainer.model.register_forward_hook(record)
+        trainer.add_callback(Evaluate())
+        trainer.train()
+    assert on_gpu[:4] == [False, False, False, True] and not any(on_gpu[4:]), on_gpu
 
 
 def check_offload():
@@ -113,5 +134,6 @@ if __name__ == "__main__":
     assert events.count(events.steps[-1], DEVICE_WAIT) == 1
     for case in sys.argv[2:]:
         check_overlap(*case.split(":"))
+    check_residuals_leave_for_evaluation()
     check_offload()
     check_offload_without_gloo()

@@ -163,6 +163,7 @@ class QuantizedAllReduce:
         self._names = {id(module): f"{name}." if name else "" for name, module in model.named_modules()}
         for name, module in groups:
             cast("FSDPModule", module).set_all_reduce_hook(partial(self._reduce_fsdp_gradients, name))
+        self._mean.cache.watch(model, like.device)
         self._send_residuals_before_forward(model)
 
     def prepare_ddp_model(self, model: DistributedDataParallel) -> None:
@@ -203,6 +204,7 @@ class QuantizedAllReduce:
         self._mean.set_model_shapes(shapes := {name: self._shapes[name] for name in reduced})
         self._mean.check_memory(self._numel, like, self._pipeline.gather_in_shard_group)
         self._mean.plan(shapes, like.device, self._numel)
+        self._mean.cache.watch(model, like.device)
         broadcast_buffers_early(model)
         if model.find_unused_parameters and not find_synchronizer(model):
             self._used_parameters = UsedParametersGroup(model, self._pipeline)

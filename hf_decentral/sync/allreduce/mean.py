@@ -31,6 +31,7 @@ from hf_decentral.sync.allreduce.reduction import (
     QuantizedReducer,
     get_param_name_from_state_key,
 )
+from hf_decentral.sync.allreduce.residual_cache import ResidualCache
 from hf_decentral.sync.allreduce.residuals import fits_host_memory
 from hf_decentral.sync.allreduce.solver_handles import reserve_solver_handles
 from hf_decentral.sync.allreduce.split_guard import SplitGuard
@@ -65,6 +66,7 @@ class HostMean:
         chosen: the format that has replaced the configured one, or an empty string.
         get_conditions: is asked when a format is chosen.
         reducers: each unit's chunks and residuals.
+        cache: has offloaded residuals on the GPU while it has room.
         passes: how often the gradients have been averaged.
     """
 
@@ -80,6 +82,7 @@ class HostMean:
         if caution := formats.get_caution(averaging):
             warn_once(caution)
         self.reducers: dict[str, QuantizedReducer] = {}
+        self.cache = ResidualCache()
         self._plans: dict[str, tuple[Shapes, torch.device, int]] = {}
         self._turns: Counter[str] = Counter()  # by unit
         self._stored: dict[str, Tensor] = {}  # residuals that no reducer holds
@@ -119,7 +122,7 @@ class HostMean:
         self.plan(shapes, device, numel)
 
     def choose_residual_device(self, numel: int) -> None:
-        """Keep a GPU's residuals of ``numel`` gradient elements in host memory, if they fit there."""
+        """Give a GPU's residuals of ``numel`` gradient elements host memory, if they fit there."""
         self._offloads = fits_host_memory(numel, self._runner.position.workers_per_host)
 
     def check_memory(self, numel: int, like: Tensor, gather_shards: Callable[[Tensor], Tensor]) -> None:
@@ -166,6 +169,7 @@ class HostMean:
     def _build_reducer(self, unit: str) -> QuantizedReducer:
         (shapes, device, numel), position = self._plans[unit], self._runner.position
         splits = not self._in_order and not unit  # FSDP2 hands over all of a unit at once
+        self.cache.reset()
         self.reducers.pop(unit, None)  # frees its residuals first
         self._sent_residuals.discard(unit)
         self._reserve_solver_handles(device)
@@ -280,6 +284,7 @@ class HostMean:
             self.reducers[unit].finish_step(checksums)
         if self._timer is None:
             self._check_optimizer(while_planning)
+            self.cache.place(self.reducers.values())  # not earlier, since the choice reads the peak memory
             return
         self._timer.finish_step(local[0].device)
         if len(self._timer.steps) >= TIMED_STEPS:
@@ -394,6 +399,7 @@ class HostMean:
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return this process's residuals by parameter name, and any other state under keys with a colon."""
+        self.cache.write_back()
         reducers = self.reducers.values() if self._format else ()
         state = {key: x for reducer in reducers for key, x in reducer.copy_residuals().items()}
         for kept, suffix in ((self._stored, ""), (self._accumulated, ""), (self._carried, _CARRIED)):
@@ -410,6 +416,7 @@ class HostMean:
             CheckpointError: a residual of another size than its parameter.
         """
         self._discard_signs()
+        self.cache.write_back()
         before = self.averaging
         self._select_format(decode_choice(self._configured, state) or None)
         rest = {key: x for key, x in state.items() if not key.startswith(":") and not key.endswith(_CARRIED)}

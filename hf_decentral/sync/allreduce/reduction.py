@@ -60,6 +60,7 @@ from hf_decentral.sync.transport.collectives import (
     WorkerPosition,
     simulate_collectives,
 )
+from hf_decentral.sync.transport.gpu_cache import Slot
 
 logger = logging.getLogger(__name__)
 _Hops = Generator[CollectiveRequest, Tensor, Tensor]
@@ -329,6 +330,10 @@ class QuantizedReducer:
                     kept.masked_fill_(overflow, 0.0)
         self.checksum.zero_()
 
+    def list_offloaded_slots(self) -> list[Slot]:
+        """Return the residuals' tensors that a ``GpuCache`` may move."""
+        return [slot for residual in self._residuals.values() for slot in residual.list_offloaded_slots()]
+
     def copy_residuals(self) -> dict[str, Tensor]:
         """Return a flat copy of each gradient's error-feedback residual by name, and the format's state."""
         flat = {name: make_zeros(size, self._state_device) for name, size in self.sizes.items()}
@@ -380,9 +385,9 @@ class QuantizedReducer:
                 rest[name] = self.checksum.new_zeros(self.sizes[name], device=self._state_device)
             elif rest[name] is saved.get(name):
                 rest[name] = saved[name].to(self._state_device, torch.float32, copy=True).flatten()
-        with self._residuals[chunk].edit() as residual:
-            tiles = chunk.pack_into_tiles(rest, residual.dtype).view(-1, *residual.shape)
-            residual.copy_(self._swap_own_and_last_shard(tiles[self._position.local]))
+        residual = self._residuals[chunk]
+        tiles = chunk.pack_into_tiles(rest, torch.float32).view(-1, *residual.shape)
+        residual.write(self._swap_own_and_last_shard(tiles[self._position.local]))
         tiles[self._position.local] = 0.0
         chunk.unpack_from_tiles(tiles, rest)
         for name, first, height, width in chunk.parts:

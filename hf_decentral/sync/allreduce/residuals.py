@@ -1,26 +1,34 @@
 """Keep a chunk's residual on its device, or in the host's memory while a GPU does not work on it.
 
-A residual is as large as a float32 gradient, and DDP has none. Offloaded, it crosses the bus twice a step,
-which is little beside a link that is worth quantizing for. The arithmetic is the same on both devices.
+A residual is as large as a float32 gradient, and DDP has none. Offloaded, it crosses the bus to the GPU and
+back for each message that changes it, and to the GPU once more for the signs of ``split``. No message waits
+for the way back. A GPU with room spares all of that (residual_cache.py). The arithmetic is always the same.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import cycle
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from hf_decentral.sync.codecs.gradients.tiles import GradientChunk
+from hf_decentral.sync.transport.background import get_side_stream
 from hf_decentral.sync.transport.collectives import WorkerPosition
+from hf_decentral.sync.transport.gpu_cache import Slot
 from hf_decentral.sync.transport.pinned import PinnedTensor, has_free_host_memory
 
 SPIKE = 16
 """A residual's message is not applied after a gradient so many times as large as the next."""
 # Where shards are scattered, this host's and the last one swap places, so that those to send form one tensor.
 OTHER_SHARDS, OWN_SHARD = slice(-1), slice(-1, None)
+# Side streams that copy residuals, apart from the pipeline's and gloo's. Chunks take the pairs in turn, so
+# that one is read while the last is written. The second of a pair is for OWN_SHARD, which waits for the link.
+_COPY_LANES = (-2, -3), (-4, -5)
+_lane_pairs = cycle(_COPY_LANES)
 
 
 class Residual:
@@ -38,6 +46,14 @@ class Residual:
         """Yield some hosts' shards on the device, and keep the caller's changes."""
         yield self._values[shards]
 
+    def write(self, values: Tensor) -> None:
+        """Replace all shards by values from any device."""
+        self._values.copy_(values)
+
+    def list_offloaded_slots(self) -> list[Slot]:
+        """Return the tensors that a ``GpuCache`` may move."""
+        return []
+
     def zero_if(self, condition: Tensor) -> None:
         """Zero the residual if a scalar on the device is true, without waiting for it."""
         self._values.masked_fill_(condition, 0.0)
@@ -50,25 +66,60 @@ class OffloadedResidual(Residual):
         self.shape, self._like = shape, like
         self._shards = [PinnedTensor(shape[1:], like) for _ in range(shape[0])]
         self._is_zero = like.new_ones(shape[0], 1, 1, 1, dtype=torch.bool)  # whatever a shard holds
+        self._lanes = next(_lane_pairs)
 
     def read(self, shards: slice = slice(None)) -> Tensor:
         """Copy some hosts' shards to the GPU."""
-        values = self._like.new_empty(len(self._shards[shards]), *self.shape[1:])
-        for shard, pinned in zip(values, self._shards[shards], strict=True):
-            pinned.read_into(shard)
-        return values.masked_fill_(self._is_zero[shards], 0.0)
+        wait_for_write_backs(self._like.device)
+        return self._copy_in(shards).masked_fill_(self._is_zero[shards], 0.0)
 
     @contextmanager
     def edit(self, shards: slice = slice(None)) -> Iterator[Tensor]:
-        """Yield some hosts' shards on the GPU, and copy them back."""
-        yield (values := self.read(shards))
+        """Yield some hosts' shards on the GPU, and copy them back while the current stream continues."""
+        current = torch.cuda.current_stream(self._like.device)
+        copier = get_side_stream(self._like.device, self._lanes[shards == OWN_SHARD])
+        copier.wait_stream(current)
+        # The stream that uses the values last allocates them. With record_stream instead, a host that runs
+        # ahead of the GPU would take new memory for every chunk.
+        with torch.cuda.stream(copier):
+            values = self._copy_in(shards)
+        current.wait_stream(copier)
+        yield values.masked_fill_(self._is_zero[shards], 0.0)
+        self._is_zero[shards].zero_()
+        copier.wait_stream(current)
+        with torch.cuda.stream(copier):
+            self._copy_out(values, shards)
+
+    def write(self, values: Tensor) -> None:
+        """Replace all shards, on the current stream."""
+        wait_for_write_backs(self._like.device)
+        self._copy_out(values.to(self._like), slice(None))
+        self._is_zero.zero_()
+
+    def _copy_in(self, shards: slice) -> Tensor:
+        values = self._like.new_empty(len(self._shards[shards]), *self.shape[1:])
+        for shard, pinned in zip(values, self._shards[shards], strict=True):
+            pinned.read_into(shard)
+        return values
+
+    def _copy_out(self, values: Tensor, shards: slice) -> None:
         for shard, pinned in zip(values, self._shards[shards], strict=True):
             pinned.write(shard)
-        self._is_zero[shards].zero_()
+
+    def list_offloaded_slots(self) -> list[Slot]:
+        """Return the parts of all shards."""
+        return [(pinned.parts, k) for pinned in self._shards for k in range(len(pinned.parts))]
 
     def zero_if(self, condition: Tensor) -> None:
         """Have the residual read as zero if a scalar on the GPU is true."""
         self._is_zero.logical_or_(condition)
+
+
+def wait_for_write_backs(device: torch.device) -> None:
+    """Make the current stream wait for the copies that :meth:`OffloadedResidual.edit` has queued."""
+    for pair in _COPY_LANES:
+        for lane in pair:
+            torch.cuda.current_stream(device).wait_stream(get_side_stream(device, lane))
 
 
 def order_by_receiver(message: Tensor, position: WorkerPosition) -> Tensor:

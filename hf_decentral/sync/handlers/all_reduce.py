@@ -6,7 +6,7 @@ import logging
 import weakref
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -260,6 +260,21 @@ class AllReduceHandler(SyncHandler):
             self._is_pass_training = getattr(model, "module", model).training
             if self._is_pass_training or not self._steps_in_training_mode:
                 self.move_weights(model, ahead=True)
+
+    def move_weights(self, model: nn.Module, ahead: bool) -> None:
+        """Move the look-ahead's weights. An evaluation or a save follows unless they move ahead."""
+        if not ahead:
+            self._free_gpu_of_residuals()
+        super().move_weights(model, ahead)
+
+    def averaged(self, model: nn.Module) -> AbstractContextManager[nn.Module]:
+        """Return a context for an evaluation or a save. The model already holds the mean."""
+        self._free_gpu_of_residuals()
+        return super().averaged(model)
+
+    def _free_gpu_of_residuals(self) -> None:
+        for reducer in self.quantized_all_reduces:
+            reducer._mean.cache.write_back()
 
     @property
     def _defers_residuals(self) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -22,30 +23,40 @@ _CGROUP_VERSIONS = ("memory.max", "anon"), ("memory/memory.limit_in_bytes", "tot
 
 
 class PinnedTensor:
-    """Pinned memory for a contiguous tensor of the dtype and GPU of ``like``, undefined at first."""
+    """Pinned memory for a contiguous tensor of the dtype and GPU of ``like``, undefined at first.
+
+    Attributes:
+        parts: the flat tensors that hold the values. A ``GpuCache`` may move them to the GPU.
+    """
 
     def __init__(self, shape: tuple[int, ...], like: Tensor) -> None:
         self._shape, self._device = shape, like.device
         # torch rounds each pinned allocation up to a power of two, so all parts but the last are one.
         pages, rest = divmod(math.prod(shape), _PAGE)
         self._sizes = [_PAGE << bit for bit in range(pages.bit_length()) if pages >> bit & 1] + [rest]
-        self._parts = [allocate_on_host([size], like.dtype, for_gpu=True) for size in self._sizes]
+        self.parts = [allocate_on_host([size], like.dtype, for_gpu=True) for size in self._sizes]
 
     def read_into(self, out: Tensor) -> Tensor:
         """Queue a copy to the GPU on the current stream, and return ``out``."""
-        for target, part in zip(torch.split(out.view(-1), self._sizes), self._parts, strict=True):
+        for target, part in self._pair_with_parts(out):
             target.copy_(part, non_blocking=True)
         return out
 
     def write(self, values: Tensor) -> None:
         """Queue a copy from the GPU on the current stream."""
-        for source, part in zip(torch.split(values.view(-1), self._sizes), self._parts, strict=True):
+        for source, part in self._pair_with_parts(values):
             part.copy_(source, non_blocking=True)
+
+    def _pair_with_parts(self, values: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
+        for view, part in zip(torch.split(values.view(-1), self._sizes), self.parts, strict=True):
+            if part.is_cuda:  # the cache may free it before this stream has copied it
+                part.record_stream(torch.cuda.current_stream(self._device))
+            yield view, part
 
     def copy_to_cpu(self) -> Tensor:
         """Wait for the current stream's writes, and return the values as an ordinary tensor."""
         torch.cuda.current_stream(self._device).synchronize()
-        return torch.cat(self._parts).view(self._shape)
+        return torch.cat(self.parts).view(self._shape)
 
 
 class PinnedPool:

@@ -1,6 +1,6 @@
 """The CUDA branches of gossip and of the quantized All-Reduce, on stand-in streams."""
 
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from types import SimpleNamespace
 from unittest.mock import patch
@@ -13,11 +13,14 @@ from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral import decentralize, gossip
 from hf_decentral.errors import LaunchError
+from hf_decentral.sync.allreduce import mean, residuals
 from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
+from hf_decentral.sync.allreduce.reduction import OffloadingReducer
 from hf_decentral.sync.codecs.gradients import tiles
 from hf_decentral.sync.gossip import attach
 from hf_decentral.sync.gossip import step as gossip_step
-from hf_decentral.sync.transport import ProcessTransport, background, collectives
+from hf_decentral.sync.transport import ProcessTransport, background, collectives, pinned
+from hf_decentral.sync.transport.pinned import PinnedTensor
 from hf_decentral.tools.bench.models import EmulatedGPT2
 from tests.cases import each
 from tests.processes import run
@@ -36,6 +39,10 @@ CASES = {
     "All-Reduce in 1 bit": ("allreduce", "int1", APART),
     "All-Reduce in 2 bits, two workers a host": ("allreduce", "int2", PAIRED),
     "All-Reduce below 1 bit": ("allreduce", "subbit(8)", APART),
+}
+OFFLOADED = {
+    "offloaded residuals": ("allreduce", "int4", APART),
+    "offloaded residuals of split": ("allreduce", "split", PAIRED),
 }
 MUTANTS = {
     "gossip ignores events": ("quantized gossip", Stream, "wait_event", lambda *_: None),
@@ -66,7 +73,7 @@ def observed(gpu, handler, step):
 def train(device, topology, averaging, hosts, dtype=torch.float32, steps=3, compute_seconds=0.0, **options):
     with device() as gpu:
         torch.manual_seed(dist.get_rank())
-        low_bit = averaging in ("int2", "int1", "subbit(8)")  # narrow matrices would be sent in 4 bits
+        low_bit = averaging in ("int2", "int1", "subbit(8)", "split")  # these send narrow matrices in 4 bits
         layers, width = (1, 256) if low_bit else (4 if topology == "allreduce" else 2, WIDTH)
         model = nn.Sequential(*(nn.Linear(width, width) for _ in range(layers))).to(dtype)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1, foreach=True)
@@ -97,6 +104,34 @@ def train(device, topology, averaging, hosts, dtype=torch.float32, steps=3, comp
         if topology != "allreduce":
             handler.remove()
         return torch.cat([p.detach().flatten() for p in model.parameters()]), seen
+
+
+@contextmanager
+def offloading_gpu():
+    """A stand-in whose residuals are offloaded. Writing a shard back takes a fourth of a collective."""
+    write = PinnedTensor.write
+
+    def write_slowly(*args):
+        write(*args)
+        gpu.current.seconds += COLLECTIVE_SECONDS / 4
+
+    with (
+        stand_in_gpu() as gpu,
+        patch.object(mean, "QuantizedReducer", OffloadingReducer),
+        patch.object(pinned, "allocate_on_host", lambda shape, dtype, **_: torch.empty(shape, dtype=dtype)),
+        patch.object(PinnedTensor, "write", write_slowly),
+    ):
+        yield gpu
+
+
+def train_with_offloaded_residuals():
+    results = {}
+    for name, case in OFFLOADED.items():
+        results[name, "cpu"] = train(nullcontext, *case, steps=2)[0]
+        results[name, "cuda"], results[name] = train(offloading_gpu, *case, steps=2)
+    with patch.object(residuals, "wait_for_write_backs", lambda device: None):
+        results["signs are read early"] = train(offloading_gpu, "allreduce", "split", PAIRED, steps=2)[1]
+    return results
 
 
 def billion(topology, **options):
@@ -144,7 +179,7 @@ def over_gloo():
 
 def everything(rank):
     tiles.SMALLEST_CHUNK = WIDTH * WIDTH
-    results = {}
+    results = train_with_offloaded_residuals()
     for name, case in CASES.items():
         with (
             patch.object(tiles, "_CHUNKS_PER_MODEL", 2) if "int2" in case or "int1" in case else nullcontext()
@@ -180,6 +215,7 @@ def check_streams_give_the_bits_of_threads_without_a_race_or_a_host_wait(workers
 def check_missing_synchronization_is_caught(workers):
     assert workers[0]["gossip ignores events"].races
     assert workers[0]["stages start early"].races
+    assert workers[0]["signs are read early"].races
     assert workers[0]["no record_stream"].early_frees
 
 
@@ -232,11 +268,12 @@ def test_streams_of_four_workers():
     checks = [
         *(
             partial(check_streams_give_the_bits_of_threads_without_a_race_or_a_host_wait, case=c)
-            for c in CASES
+            for c in CASES | OFFLOADED
         ),
         check_missing_synchronization_is_caught,
         partial(check_all_reduce_is_pipelined, case="All-Reduce", hops=2),
         partial(check_all_reduce_is_pipelined, case="All-Reduce, two workers a host", hops=3),
+        partial(check_all_reduce_is_pipelined, case="offloaded residuals", hops=2),  # no write adds time
         check_on_one_stream_it_would_not_be,
         check_gossip_overlaps_with_a_long_step,
         check_blocking_collectives_do_not_queue_up_against_the_deadline,
