@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from textwrap import fill
 from typing import TYPE_CHECKING
@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from hf_decentral.job.planner.measured import ClusterProfile
     from hf_decentral.job.planner.planning import PlannerResult as PlanResult
     from hf_decentral.job.planner.predict import Prediction
+    from hf_decentral.job.planner.verdict import Verdict
 
 WIDTH = 80  # characters per line
 
@@ -42,9 +43,10 @@ class PlanCommand(PlanSettings):
     hf-decentral plan --params 42M --rank 16 --step-seconds 9 --accumulation 4 --same-batch --hosts 2
     --link 200mbit --uplink 20mbit --round-trip 0.05
 
-    The output begins with the gain over one machine, and with what to launch. If several machines are
-    slower, it recommends one machine. The row auto is the gossip of `hf-decentral launch --optim
-    accumadam`: plain, in bf16 or streamed. A model that does not fit --gpu-memory is sharded.
+    The output begins with the lines to add, and their gain over the best stock choice: the fastest of one
+    machine, DDP with or without bf16 gradients, and hybrid sharding. Below a gain of 3 %, it says "Change
+    nothing". The row auto is the gossip of `hf-decentral launch --optim accumadam`: plain, in bf16 or
+    streamed. A model that does not fit --gpu-memory is sharded.
 
     Decentralized configurations need more steps for All-Reduce's loss. For the paper's method, their number
     follows from --fine-tuning, and from the tokens per parameter that --steps and --step-tokens give.
@@ -57,7 +59,7 @@ class PlanCommand(PlanSettings):
     assume it.
 
     The rows of --json are described by help(hf_decentral.job.planner.Prediction). Its recommendation is the
-    best method on all machines; one machine is faster if speedup_over_one_machine is below 1.
+    best method on all machines, and speedup_over_stock is that method's gain over best_stock_choice.
     """
 
     def run(self) -> None:
@@ -69,6 +71,7 @@ class PlanCommand(PlanSettings):
         from hf_decentral.job.planner.launch_file import format_launch_command, format_launch_file
         from hf_decentral.job.planner.planning import plan
         from hf_decentral.job.planner.scaling import predict_scaling
+        from hf_decentral.job.planner.verdict import ASSUMED_STEPS, Verdict, list_stock_choices
 
         measured = given if given.is_sharded else self._balance(given, notes)  # shards keep equal shares
         averagings = self.parse_list_flag("averaging")
@@ -78,7 +81,7 @@ class PlanCommand(PlanSettings):
             plan,
             topologies=topologies,
             averagings=averagings,
-            steps=self.steps,
+            steps=self.steps or ASSUMED_STEPS,
             global_batch=self.global_batch,
             price=self.price,
             step_tokens=self.step_tokens,
@@ -86,10 +89,16 @@ class PlanCommand(PlanSettings):
             prices=None if self.prices is None else prices.read_steps_to_loss_ratios(self.prices),
         )
         planned = make_plan(measured)
+        if self.steps is None:  # the assumed length gives step ratios, but no hours or cost
+            rows = [replace(row, hours=None, cost=None, hours_to_same_loss=None) for row in planned.rows]
+            planned = replace(planned, rows=rows)
+        job = replace(given, steps=self.steps or 0, is_fine_tuning=self.fine_tuning)
+        verdict = Verdict(job, planned, list_stock_choices(job))
         compares = measured is not given and not self.lengths
         gain = [plan_report.describe_batch_balancing_gain(planned, make_plan(given))] if compares else []
         # These may raise, so compute them before anything is printed.
-        launch = None if self.write is None else format_launch_file(measured, planned.recommendation)
+        advice = replace(planned.recommendation, why=verdict.summarize())
+        launch = None if self.write is None else format_launch_file(measured, advice)
         points = [] if self.png is None else predict_scaling(measured, topologies, averagings)
         console = files.make_console()
         show = partial(console.print, markup=False, soft_wrap=True)
@@ -97,14 +106,8 @@ class PlanCommand(PlanSettings):
         notes = [note for note in notes if note not in warnings]
         head = [
             *(line for warning in warnings for line in (warning, "")),
-            *plan_report.compare_with_one_machine(given, planned),
-            *plan_report.describe_recommendation(given, planned),
-            *plan_report.compare_with_stock(given, planned),
+            *self._describe_verdict(verdict, measured, make_plan),
         ]
-        one_wins = plan_report.is_one_machine_faster(given, planned)
-        if one_wins and not averagings and not find_rank(measured):  # an adapter's plan has every format
-            smallest = make_plan(measured, topologies=["allreduce"], averagings=AUTO_SUGGESTIONS[-1:])
-            head += plan_report.suggest_uncompared_format(given, smallest)
         show(
             _wrap_lines(
                 [*head, "", plan_report.format_cluster_summary(measured if self.lengths else given), ""]
@@ -112,12 +115,14 @@ class PlanCommand(PlanSettings):
         )
         # The user named them, or they decide the gain, as they do for an adapter.
         all_formats = bool(averagings or find_rank(measured))
-        alone = plan_report.predict_one_machine_seconds(given) if one_wins else None
-        table = _build_table(planned, all_formats, self.global_batch is not None, alone)
-        console.print(table, width=WIDTH)
+        console.print(_build_table(verdict, all_formats, self.global_batch is not None), width=WIDTH)
         footnotes = plan_report.list_table_footnotes(planned, notes, all_formats, given)
         show(_wrap_lines(["", *gain, *footnotes]))
         result = {
+            "verdict": verdict.summarize(),
+            "speedup_over_stock": verdict.speedup,
+            "best_stock_choice": verdict.stock[0].name,
+            "assumed_steps": None if self.steps else ASSUMED_STEPS,
             "rows": [asdict(row) for row in planned.rows],
             "recommendation": asdict(planned.recommendation),
             "gossip_break_even": planned.gossip_break_even,
@@ -129,6 +134,26 @@ class PlanCommand(PlanSettings):
         if self.write is not None and launch is not None:
             files.write_text(self.write, launch)
             show(format_launch_command(measured, self.write, planned.recommendation.optim))
+
+    def _describe_verdict(
+        self, verdict: Verdict, measured: ClusterProfile, make_plan: Callable[..., PlanResult]
+    ) -> list[str]:
+        """Return the verdict, and the flags that could change it: another format, or the run's length."""
+        from hf_decentral.job.planner import plan_report
+        from hf_decentral.job.planner.adapters import find_rank
+        from hf_decentral.job.planner.verdict import PAPER_STEPS
+
+        job, planned, lines = verdict.job, verdict.plan, verdict.describe(measured)
+        if verdict.is_worthwhile:
+            lines += plan_report.warn_if_default_is_slower(job, planned)
+        has_all_formats = self.averaging or find_rank(measured)  # an adapter's plan has every format
+        if plan_report.is_one_machine_faster(job, planned) and not has_all_formats:
+            smallest = make_plan(measured, topologies=["allreduce"], averagings=AUTO_SUGGESTIONS[-1:])
+            lines += plan_report.suggest_uncompared_format(job, smallest)
+        if self.steps is None and planned.gossip_break_even is not None:  # else no step ratio matters
+            longer = replace(verdict, plan=make_plan(measured, steps=PAPER_STEPS))
+            lines += ["", verdict.describe_longer_run(longer)]
+        return lines
 
     def _balance(self, given: ClusterProfile, notes: list[str]) -> ClusterProfile:
         from hf_decentral.job.balance.planning import balance_by_tokens, balance_cluster_profile
@@ -143,13 +168,11 @@ def _wrap_lines(lines: Sequence[str]) -> str:
     return "\n".join(fill(line, WIDTH, break_long_words=False, break_on_hyphens=False) for line in lines)
 
 
-def _build_table(plan: PlanResult, all_formats: bool, samples: bool, alone: float | None) -> Table:
-    """Return a row for each selected configuration; omit columns without values.
-
-    Given the seconds of one machine ``alone``, the last column compares with that instead of All-Reduce.
-    """
+def _build_table(verdict: Verdict, all_formats: bool, samples: bool) -> Table:
+    """Return a row for each selected configuration; omit columns without values."""
     from hf_decentral.job.planner import plan_report
 
+    plan, stock_seconds = verdict.plan, verdict.stock[0].step_seconds
     columns: dict[str, Callable[[Prediction], str | None]] = {
         "topology+averaging": lambda row: row.topology + (f"+{row.codec}" if row.codec != "plain" else ""),
         "ms a\nstep": lambda row: plan_report.format_milliseconds(row.step_seconds),
@@ -159,10 +182,7 @@ def _build_table(plan: PlanResult, all_formats: bool, samples: bool, alone: floa
             None if row.hours_to_same_loss is None else format_number(row.hours_to_same_loss)
         ),
         "cost": lambda row: None if row.cost is None else format_number(row.cost * row.steps_to_same_loss),
-        "faster than\nAll-Reduce": lambda row: None if alone else f"x {row.speedup_over_allreduce:.2f}",
-        "slower than\none machine": lambda row: (
-            f"x {row.loss_adjusted_step_seconds / alone:.2f}" if alone else None
-        ),
+        "speedup over\nbest stock": lambda row: f"x {stock_seconds / row.loss_adjusted_step_seconds:.2f}",
     }
     rows, advice = plan_report.select_rows_to_print(plan, all_formats), plan.recommendation
     table = Table(box=box.SIMPLE, padding=(0, 1, 0, 0), show_edge=False)

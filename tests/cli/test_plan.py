@@ -69,7 +69,10 @@ def test_from_plain_figures(typed, tmp_path: Path):
     code, out, _ = typed(*ASSUMED, *output, "--json", str(path), "--write", str(launch))
     assert code == 0
     content = json.loads(path.read_text())
-    assert content.keys() == {"rows", "recommendation", "gossip_break_even", "speedup_over_one_machine"}
+    assert content.keys() == {
+        *("verdict", "speedup_over_stock", "best_stock_choice", "assumed_steps"),
+        *("rows", "recommendation", "gossip_break_even", "speedup_over_one_machine"),
+    }
     assert content["recommendation"].keys() == {"topology", "codec", "why", "speedup_over_allreduce", "optim"}
     assert all(row.keys() >= KEYS for row in content["rows"])
     steps = [row["step_seconds"] * row["steps_to_same_loss"] for row in content["rows"]]
@@ -88,20 +91,22 @@ def test_from_plain_figures(typed, tmp_path: Path):
     assert base["hours"] == pytest.approx(600_000 * base["step_seconds"] / 3600)
     assert base["cost"] == pytest.approx(16 * 1.2 * base["hours"])
     advice = content["recommendation"]
-    assert out.startswith("4 machines reach") and f"global batch recommended: {advice['why']}" in out
+    assert out.startswith(f"To reach the same loss {content['speedup_over_stock']:.2f} times as fast")
+    assert "in 600,000 steps of pre-training" in out and content["assumed_steps"] is None
     assert "allreduce" in out and "samples" in out and "nothing was measured" in out
     assert yaml.safe_load(launch.read_text())["mpirun_config"]["decentral_topology"] == advice["topology"]
     assert f"accelerate launch --config_file {launch} --machine_rank RANK --main_process_ip ADDRESS" in out
 
 
-def test_the_gain_over_one_machine_follows_speeds_round_trip_and_loss(typed):
+def test_the_gain_over_one_machine_follows_speeds_round_trip_and_loss(typed, tmp_path: Path):
     job = "--params 10M --hosts 2 --link 100mbit --step-seconds 2 --step-cv 0"
     job += " --topology allreduce --averaging int4"
+    job += f" --json {tmp_path / 'plan.json'}"
 
     def gain(flags):
         code, out, _ = typed(*f"{job} {flags}".split())
-        assert code == 0 and "4,000 ms for their global batch" in out
-        return float(re.match(r"2 machines reach the same loss (\S+) times as fast as", out)[1])
+        assert code == 0 and "machine alone: 4,000 ms" in out
+        return json.loads((tmp_path / "plan.json").read_text())["speedup_over_one_machine"]
 
     assert 2 > gain("--round-trip 0.2") == gain("--latency 0.1") > 1 > gain("--round-trip 0.2 --loss 0.03")
     assert gain("--speeds 1,3") == pytest.approx(4 / 3, abs=0.03)
@@ -208,35 +213,61 @@ def test_it_recommends_one_machine_if_several_are_slower(typed, tmp_path: Path, 
     job = f"--params 350M --step-seconds 0.6 --hosts 2 --link 5mbit --round-trip 0.03 --steps 200 {flags}"
     _, out, _ = typed(*job.split(), "--json", str(tmp_path / "plan.json"))
     speedup = json.loads((tmp_path / "plan.json").read_text())["speedup_over_one_machine"]
-    assert speedup < 1 and f"recommended: stay on {machine}." in out
-    assert f"2 machines take {1 / speedup:.2f} times as long" in out and f"x {1 / speedup:.2f}" in out
-    assert "If you must use 2 machines" in out.partition("--topology")[0]
+    assert speedup < 1 and out.startswith(f"Change nothing, and stay on {machine}:")
+    assert f"{speedup:.2f} times as fast as the best stock choice ({machine} alone)" in out
+    assert f"x {speedup:.2f}" in out and "recommended:" not in out and "mpirun_config" not in out
     for competing in ("start with", "as fast as All-Reduce", "faster than", "better choice"):
         assert competing not in out
 
 
 @pytest.mark.parametrize(
-    ("flags", "best", "verdict"),
+    ("flags", "best", "opening"),
     [
-        ("--link 1gbit", "DDP on one machine, since DDP with bf16 gradients takes", ""),
-        ("--link 1gbit --sharded", "FSDP or ZeRO on one machine, since FSDP's hybrid sharding", ""),
-        ("--link 10gbit --sharded", "FSDP's hybrid sharding with bf16 gradients takes", ""),
-        ("--link 10gbit --averaging plain", "DDP with bf16 gradients takes", "faster"),
-        ("--link 400gbit", "DDP takes", "as good"),
+        ("--link 100mbit", "one machine alone", "Change nothing, and stay on one machine:"),
+        ("--link 2gbit --sharded", "FSDP or ZeRO on one machine", "To reach"),
+        ("--link 10gbit --sharded", "FSDP's hybrid sharding with bf16 gradients on 2 machines", "To reach"),
+        (
+            "--link 10gbit --averaging plain",
+            "DDP with bf16 gradients on 2 machines",
+            "Change nothing, except",
+        ),
+        ("--link 400gbit --dtype bfloat16", "DDP on 2 machines", "Change nothing:"),
+        ("--hosts 1 --intra-link 10gbit", "DDP with bf16 gradients on one machine", "Change nothing, except"),
+        ("--hosts 1 --sharded", "FSDP or ZeRO on one machine", "Change nothing:"),
     ],
 )
-def test_it_names_the_best_stock_choice_and_says_if_that_wins(typed, flags, best, verdict):
+def test_it_names_the_best_stock_choice_and_says_if_that_wins(typed, flags, best, opening):
     job = "--params 1B --hosts 2 --workers-per-host 2 --intra-link nvlink --step-seconds 2"
     _, out, _ = typed(*f"{job} --topology allreduce {flags}".split())
-    assert f"best stock choice: {best}" in out
-    assert (f"so the stock job is {verdict}" in out) == bool(verdict)
+    assert out.startswith(opening) and out.count(f"the best stock choice ({best})") == 1
+
+
+def test_the_output_and_both_files_record_one_gain_over_the_best_stock_choice(typed, tmp_path: Path):
+    job = "--params 8B --hosts 2 --workers-per-host 8 --link 10gbit --intra-link nvlink --step-seconds 4"
+    path, launch = tmp_path / "plan.json", tmp_path / "launch.yaml"
+    _, out, _ = typed(*job.split(), "--json", str(path), "--write", str(launch))
+    content, written = json.loads(path.read_text()), " ".join(launch.read_text().replace("#", "").split())
+    gain, best = content["speedup_over_stock"], content["best_stock_choice"]
+    assert 1.5 < gain < 2 and content["recommendation"]["speedup_over_allreduce"] > 10
+    for text in (out, written, content["verdict"]):
+        assert re.findall(r"([\d.]+) times as fast", text) == [f"{gain:.2f}"]
+        assert f"the best stock choice ({best}), assuming 10,000 steps" in text
+    lines = re.search(r"mpirun_config: .*?(?= recommended:)", out)[0]
+    assert lines in written and "decentral_averaging" in lines
+    assert content["assumed_steps"] == 10_000 and not any(row["hours"] for row in content["rows"])
+
+
+def test_it_warns_if_the_stock_job_wins_within_the_uncertainty(typed):
+    job = "--params 124M --hosts 2 --step-seconds 1 --same-batch --topology allreduce --averaging int4"
+    assert "may lose" in typed(*job.split(), "--link", "680mbit")[1]
+    assert "may lose" not in typed(*job.split(), "--link", "2gbit")[1]
 
 
 def test_all_weights_on_a_slow_link_get_streamed_gossip(typed, tmp_path: Path):
     job = "--params 350M --step-seconds 0.6 --same-batch --hosts 2 --link 50mbit --round-trip 0.03"
     path, launch = tmp_path / "plan.json", tmp_path / "launch.yaml"
     code, out, _ = typed(*job.split(), "--json", str(path), "--write", str(launch))
-    assert code == 0 and "recommended: streamed gossip (--optim accumadam) reaches" in out
+    assert code == 0 and "recommended: streamed gossip (hf-decentral launch --optim accumadam)" in out
     assert "launch's default, split, would be only 0.07" in out and "Give --steps" in out
     speedup = json.loads(path.read_text())["speedup_over_one_machine"]
     assert speedup == pytest.approx(2 / estimate_stream_ratio(Training(), 30), rel=0.05)
@@ -251,7 +282,7 @@ def test_the_advice_to_stay_on_one_machine_names_subbit_where_that_would_win(typ
     _, out, _ = typed(*job, "4")
     assert "stay on one machine" in out and "subbit may make the machines 1.27 times as fast" in out
     _, out, _ = typed(*job, "4", "--averaging", "auto,subbit")
-    assert "1.27 times as fast as one machine" in out and "stay on" not in out
+    assert "1.27 times as fast as the best stock choice (one machine alone)" in out and "stay on" not in out
     assert "start with" not in out and "reaches one machine's loss with 50 % more steps" in out  # int4 loses
     _, out, _ = typed(*job, "0.1")
     assert "stay on one machine" in out and "subbit" not in out
@@ -260,7 +291,7 @@ def test_the_advice_to_stay_on_one_machine_names_subbit_where_that_would_win(typ
 def test_a_faster_row_with_a_warning_does_not_overrule_one_machine(typed):
     job = "--params 124M --step-seconds 1 --hosts 4 --link 200mbit --averaging plain"
     _, out, _ = typed(*job.split(), "--topology", "every(64, ring)")
-    assert "stay on one machine. With the method that we can advise" in out and "mixes slowly" in out
+    assert "stay on one machine" in out and "the best that we can advise" in out and "mixes slowly" in out
 
 
 def test_it_says_plainly_that_gossip_cannot_win(typed):
@@ -327,7 +358,7 @@ def test_marks_are_reported(typed):
     )
     assert code == 0
     assert "mixes slowly" in out and "every(32, ring)" in out
-    assert "recommended: aer" in out
+    assert "recommended: gossip on aer" in out
 
 
 def test_one_worker(typed, tmp_path: Path):

@@ -20,30 +20,22 @@ from tests import warm
 from tests.manual import ROOT, read_blocks, read_commands
 from tests.scripts.launches import environment
 
-FIRST, *OTHERS = [words for words in read_commands("planner.md") if words[0] == "plan"]
+_, *OTHERS = [words for words in read_commands("planner.md") if words[0] == "plan"]
 
 
 def plan(words):
     result = CliRunner().invoke(build_app("plan"), words)
-    assert result.exit_code == 0 and "recommended:" in result.output, result.output
+    assert result.exit_code == 0 and "best stock choice" in result.output, result.output
     return result.output
 
 
-def extract_facts(output):
-    """Return the first line, the recommended flags, and each table row's name and figures."""
-    flags = re.findall(
-        r"--(?:topology|averaging)\s+([\w+]+)", output.partition("recommended:")[2].splitlines()[0]
-    )
-    return (
-        output.splitlines()[0],
-        flags,
-        [row.split() for row in re.findall(r"^[a-z]\S* {2,}\d.*$", output, flags=re.M)],
-    )
-
-
-def test_the_first_command_prints_what_the_page_shows():
-    shown = extract_facts(read_blocks("planner.md", "text")[0])
-    assert all(shown) and extract_facts(plan(FIRST)) == shown
+@pytest.mark.parametrize(("page", "number"), [("planner.md", 0), ("choosing.md", 0), ("choosing.md", 1)])
+def test_a_command_prints_what_its_page_shows(page, number):
+    words = [words for words in read_commands(page) if words[0] == "plan"][number]
+    shown = [block for block in read_blocks(page, "text") if "best stock choice" in block][number]
+    output = " ".join(plan(words).split())
+    for part in shown.split("...\n"):
+        assert " ".join(part.split()) in output
 
 
 @pytest.mark.processes

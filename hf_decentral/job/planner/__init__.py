@@ -10,6 +10,7 @@ The main modules::
     iteration.py     simulates the duration of a step (clock.py, links.py)
     predict.py       predicts each candidate's step time, and takes its step ratio from sync/chooser/
     planning.py      ranks the candidates, and recommends one (launch_file.py, scaling.py)
+    verdict.py       compares that one with the fastest setup without this package
     stream.py        fits streamed gossip to a link and a step time
 """
 

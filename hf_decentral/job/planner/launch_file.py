@@ -15,7 +15,7 @@ from hf_decentral.sync.codecs.gradients.formats import PLAIN
 from hf_decentral.utils.network import COMM_TIMEOUT
 
 _LAUNCH_TEMPLATE = """\
-# What hf-decentral plan recommends for {machines}: {advice}. Why:
+# The best method that hf-decentral plan found for {machines}: {advice}.
 {why}
 compute_environment: LOCAL_MACHINE
 distributed_type: {distributed}
@@ -70,15 +70,8 @@ def format_launch_command(profile: ClusterProfile, file: Path, optim: str | None
     )
 
 
-def format_launch_file(profile: ClusterProfile, recommendation: Recommendation) -> str:
-    """Return the text of an ``accelerate launch`` config file for the recommended configuration.
-
-    Raises:
-        SettingsError: hosts have unequal numbers of workers.
-    """
-    sizes = count_workers_per_host(profile)
-    check_equal_host_sizes(sizes)
-    several, known = len(sizes) > 1, profile.about.get("mixed_precision")
+def format_setting_lines(profile: ClusterProfile, recommendation: Recommendation) -> list[str]:
+    """Return the lines under ``mpirun_config`` that select the recommended configuration."""
     settings = {
         "topology": f"'{recommendation.topology}'"
         if "(" in recommendation.topology
@@ -92,9 +85,22 @@ def format_launch_file(profile: ClusterProfile, recommendation: Recommendation) 
         settings["balance"] = profile.about["balance"]
     if profile.about.get("same_batch"):
         settings["same_batch"] = "true"
+    return [f"  decentral_{name}: {value}" for name, value in settings.items()]
+
+
+def format_launch_file(profile: ClusterProfile, recommendation: Recommendation) -> str:
+    """Return the text of an ``accelerate launch`` config file for the recommended configuration.
+
+    Raises:
+        SettingsError: hosts have unequal numbers of workers.
+    """
+    sizes = count_workers_per_host(profile)
+    check_equal_host_sizes(sizes)
+    several, known = len(sizes) > 1, profile.about.get("mixed_precision")
     each = f"{sizes[0]} worker{'s' * (sizes[0] > 1)}"
+    settings = format_setting_lines(profile, recommendation)
     if several:
-        settings["comm_timeout"] = f"{COMM_TIMEOUT:g}"
+        settings.append(f"  decentral_comm_timeout: {COMM_TIMEOUT:g}")
     # The launcher's name for one process per worker, on CPUs too. YAML reads a bare NO as false.
     distributed, sharding = "MULTI_GPU" if profile.workers > 1 else "'NO'", ""
     if (job := Job.from_profile(profile)).is_sharded:
@@ -114,4 +120,4 @@ def format_launch_file(profile: ClusterProfile, recommendation: Recommendation) 
         address=_MULTI_HOST_LINES if several else _SINGLE_HOST_LINES,
         precision=f"mixed_precision: '{known}'" if known else _DEFAULT_PRECISION_LINE,
     )
-    return text + "".join(f"  decentral_{name}: {value}\n" for name, value in settings.items())
+    return text + "".join(f"{line}\n" for line in settings)

@@ -8,8 +8,7 @@ from pathlib import Path
 from hf_decentral.job.planner import units
 from hf_decentral.job.planner.adapters import find_rank
 from hf_decentral.job.planner.assumed import count_workers_per_host
-from hf_decentral.job.planner.candidates import CandidateStrategy
-from hf_decentral.job.planner.job import Job, estimate_inside_seconds
+from hf_decentral.job.planner.job import estimate_inside_seconds
 from hf_decentral.job.planner.measured import ClusterProfile
 from hf_decentral.job.planner.planning import (
     PlannerResult,
@@ -17,10 +16,9 @@ from hf_decentral.job.planner.planning import (
     format_method_name,
     pick_best_prediction,
 )
-from hf_decentral.job.planner.predict import Prediction, predict_step_time
+from hf_decentral.job.planner.predict import Prediction
 from hf_decentral.job.planner.scaling import ScalingPoint
 from hf_decentral.job.planner.units import format_number
-from hf_decentral.sync.chooser.ranking import TIE_RATIO
 from hf_decentral.sync.codecs.gradients.formats import get_caution, is_gradient_only, uses_adapter_format
 from hf_decentral.utils import pictures
 
@@ -57,16 +55,11 @@ def predict_one_machine_seconds(profile: ClusterProfile) -> float:
     return passes + profile.work.local_seconds + estimate_inside_seconds(profile)
 
 
-def _get_recommended_row(plan: PlannerResult) -> Prediction:
-    advice = plan.recommendation
-    return next(row for row in plan.rows if (row.topology, row.codec) == (advice.topology, advice.codec))
-
-
 def predict_speedup_over_one_machine(profile: ClusterProfile, plan: PlannerResult) -> float | None:
     """Return the recommendation's speedup over the fastest host alone; None if there is only one host."""
     if len(set(profile.hosts)) == 1:
         return None
-    return predict_one_machine_seconds(profile) / _get_recommended_row(plan).loss_adjusted_step_seconds
+    return predict_one_machine_seconds(profile) / plan.recommended_row.loss_adjusted_step_seconds
 
 
 def is_one_machine_faster(profile: ClusterProfile, plan: PlannerResult) -> bool:
@@ -74,64 +67,9 @@ def is_one_machine_faster(profile: ClusterProfile, plan: PlannerResult) -> bool:
     return (predict_speedup_over_one_machine(profile, plan) or 1.0) < 1
 
 
-def compare_with_one_machine(profile: ClusterProfile, plan: PlannerResult) -> list[str]:
-    """Return a paragraph on what the recommendation gains over the fastest of several hosts alone."""
-    speedup = predict_speedup_over_one_machine(profile, plan)
-    if speedup is None:
-        return []
-    alone = predict_one_machine_seconds(profile)
-    return [
-        f"{len(set(profile.hosts))} machines reach the same loss {speedup:.2f} times as fast as "
-        f"{_name_one_machine(profile)} alone, which takes {format_milliseconds(alone)} ms "
-        "for their global batch",
-        *([] if is_one_machine_faster(profile, plan) else _warn_if_default_is_slower(plan, alone)),
-        "",
-    ]
-
-
-def compare_with_stock(job: Job, plan: PlannerResult) -> list[str]:
-    """Return a paragraph on the fastest way to train on these hosts without this package."""
-    if job.machines == 1:
-        return []
-    library, spread = ("FSDP or ZeRO", "FSDP's hybrid sharding") if job.is_sharded else ("DDP", "DDP")
-    replicas = job.merge_nodes() if job.is_sharded else job
-    alone = predict_one_machine_seconds(job)
-    plain, halved = (
-        predict_step_time(replicas, CandidateStrategy("allreduce", x)) for x in ("plain", "bf16")
-    )
-    together = plain
-    if TIE_RATIO * halved < plain:
-        spread, together = f"{spread} with bf16 gradients", halved
-    spread += f" takes {format_milliseconds(together)} ms a step on all machines"
-    if alone <= together:
-        return ["", f"best stock choice: {library} on {_name_one_machine(job)}, since {spread}"]
-    gain = together / _get_recommended_row(plan).loss_adjusted_step_seconds
-    verdict = f"The recommendation is {gain:.2f} times as fast"
-    if gain < TIE_RATIO:
-        verdict += ", so the stock job is " + ("faster" if TIE_RATIO * gain < 1 else "as good")
-    return ["", f"best stock choice: {spread}. {verdict}"]
-
-
-def _name_one_machine(profile: ClusterProfile) -> str:
+def name_one_machine(profile: ClusterProfile) -> str:
+    """Return the words for the machine that would train alone."""
     return "one machine" if len(set(_sum_host_speeds(profile))) == 1 else "the fastest machine"
-
-
-def describe_recommendation(profile: ClusterProfile, plan: PlannerResult) -> list[str]:
-    """Return the lines that recommend a method, or one machine if that is faster."""
-    if not is_one_machine_faster(profile, plan):
-        return [f"recommended: {plan.recommendation.why}"]
-    row, hosts = _get_recommended_row(plan), len(set(profile.hosts))
-    alone = predict_one_machine_seconds(profile)
-    # A faster row may have been passed over as a near tie, for its memory, or for its warning.
-    is_best = plan.rows[0].loss_adjusted_step_seconds >= alone
-    method = "With the best of the compared methods" if is_best else "With the method that we can advise"
-    return [
-        f"recommended: stay on {_name_one_machine(profile)}. {method}, {hosts} machines "
-        f"take {row.loss_adjusted_step_seconds / alone:.2f} times as long.",
-        "",
-        f"If you must use {hosts} machines, choose {format_method_name(row)} ({format_launch_flags(row)}). "
-        "The rest compares the methods.",
-    ]
 
 
 def suggest_uncompared_format(profile: ClusterProfile, plan: PlannerResult) -> list[str]:
@@ -146,11 +84,14 @@ def suggest_uncompared_format(profile: ClusterProfile, plan: PlannerResult) -> l
     ]
 
 
-def _warn_if_default_is_slower(plan: PlannerResult, alone: float) -> list[str]:
-    """Return a warning if the format that ``launch`` would take loses to one machine's ``alone`` seconds."""
+def warn_if_default_is_slower(profile: ClusterProfile, plan: PlannerResult) -> list[str]:
+    """Return a warning if the format that ``launch`` would take loses to one of several machines."""
+    if len(set(profile.hosts)) == 1:
+        return []
     chosen, _ = plan.auto_choice or (None, None)
+    alone = predict_one_machine_seconds(profile)
     return [
-        f"that needs the recommended flags: launch's default, {chosen}, would be only "
+        f"without the recommended flags, launch's default, {chosen}, would be only "
         f"{alone / row.loss_adjusted_step_seconds:.2f} times as fast as one machine"
         for row in plan.rows
         if (row.topology, row.codec) == ("allreduce", chosen) and row.loss_adjusted_step_seconds > alone
@@ -170,7 +111,7 @@ def select_rows_to_print(plan: PlannerResult, all_formats: bool = False) -> list
     rows = (rows + first)[:MAX_ROWS]
     if all_formats:
         rows += [row for row in others if row.topology == "allreduce" and row not in rows]
-    best = _get_recommended_row(plan)
+    best = plan.recommended_row
     return sorted(rows, key=lambda row: (row is not best, row.loss_adjusted_step_seconds))
 
 
@@ -184,7 +125,7 @@ def list_table_footnotes(
     rows, codec = select_rows_to_print(plan, all_formats), plan.recommendation.codec
     is_measured = profile and uses_adapter_format(codec, find_rank(profile))  # so auto may take it too
     one_machine_wins = profile and is_one_machine_faster(profile, plan)
-    check = [] if one_machine_wins else _suggest_checking_loss(_get_recommended_row(plan))
+    check = [] if one_machine_wins else _suggest_checking_loss(plan.recommended_row)
     cautions = [] if is_measured else [*check, get_caution(codec)]
     return [
         *filter(None, cautions),
@@ -209,7 +150,7 @@ def list_table_footnotes(
 
 def describe_batch_balancing_gain(balanced: PlannerResult, equal: PlannerResult) -> str:
     """Say what the recommendation with balancing gains over the one with equal shares."""
-    after, before = _get_recommended_row(balanced), _get_recommended_row(equal)
+    after, before = balanced.recommended_row, equal.recommended_row
     gain = before.loss_adjusted_step_seconds / after.loss_adjusted_step_seconds
     return (
         f"all rows assume --balance {after.balance}, which is {gain:.2f} times as fast as the best method "
@@ -254,10 +195,9 @@ def _describe_gossip(rows: Sequence[Prediction]) -> list[str]:
             "other launchers also need --topology auto"
         )
     if any(row.optim for row in rows):
-        advice = ". Give --steps, since a short stream gains much less" if rows[0].hours is None else ""
         notes.append(
             "gossip's step ratios assume --optim accumadam, and follow --steps, --step-tokens and "
-            f"--fine-tuning{advice}"
+            "--fine-tuning"
         )
     return notes
 

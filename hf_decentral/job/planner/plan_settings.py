@@ -68,7 +68,7 @@ class PlanSettings:
     )
     slow_worker: str | None = _cluster_option("3=2: worker 3 takes twice as long.", metavar="LIST")
     global_batch: float | None = _run_option("Samples (or tokens) per step, over all workers.")
-    steps: int | None = _run_option("Steps of the run, for its hours. Gossip catches up in a long run.")
+    steps: int | None = _run_option("Steps of the run. Gossip catches up in a long one. Default: 10,000.")
     price: float | None = _run_option("Price of a worker per hour, for the cost.")
     prices: Path | None = _run_option(
         'Steps to the same loss, relative to All-Reduce, in YAML or JSON: {"gossip": 1.1}.', metavar="FILE"

@@ -155,6 +155,12 @@ class PlannerResult:
     gossip_break_even: float | None = None
     auto_choice: tuple[str, str] | None = None
 
+    @property
+    def recommended_row(self) -> Prediction:
+        """The prediction for the recommended configuration."""
+        advice = self.recommendation
+        return next(row for row in self.rows if (row.topology, row.codec) == (advice.topology, advice.codec))
+
 
 def plan(
     measured: ClusterProfile,

@@ -112,9 +112,8 @@ def test_the_gain_and_the_choice_of_auto_count_the_step_ratio(predict, rank, hos
     chosen = choose_format("auto", get_seconds(rows), Training(hosts, rank=rank))
     assert f"would take {chosen} under Adam or AdamW with usual betas, and otherwise int4" in out
     best = rows[out.partition("--averaging ")[2].partition(")")[0]]
-    assert (
-        f"same loss {9.2 / best['step_seconds'] / best['steps_to_same_loss']:.2f} times as fast as one" in out
-    )
+    gain = 9.2 / best["step_seconds"] / best["steps_to_same_loss"]
+    assert f"same loss {gain:.2f} times as fast as the best stock choice (one machine alone)" in out
     assert formats.get_caution("subbit") not in out and "start with" not in out
 
 
@@ -160,8 +159,11 @@ def test_the_recommended_flags_name_the_optimizer_of_the_step_ratio(tmp_path, ra
     files = ["--prices", str(tmp_path / "ratios.json"), "--write", str(tmp_path / "launch.yaml")]
     result = CliRunner().invoke(build_app("plan"), ["plan", *flags.split(), *files])
     out = " ".join(result.output.split())
-    assert "machines, choose aer" in out  # without compression, one machine is faster
-    assert out.count("(--topology aer --optim accumadam)") + out.count("train.py --optim accumadam") == count
+    assert "with this package: gossip on aer" in out  # without compression, one machine is faster
+    assert (
+        out.count("launch --topology aer --optim accumadam)") + out.count("train.py --optim accumadam")
+        == count
+    )
 
 
 def test_a_format_with_the_same_bytes_gives_way_to_the_more_exact_one(predict):

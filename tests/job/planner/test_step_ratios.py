@@ -1,6 +1,7 @@
 """Gossip's step ratio by the kind and length of a run, and the plan for the paper's job."""
 
 import json
+import re
 
 import pytest
 
@@ -140,7 +141,14 @@ def test_a_short_run_on_that_cluster_stays_with_all_reduce_unless_it_fine_tunes(
     rows, _, _ = plan_job(f"{short} --fine-tuning")
     assert rows["aer"]["steps_to_same_loss"] == estimate_gossip_ratio(Training(4, 16, is_fine_tuning=True))
     assert rows["aer"]["optim"] == "accumadam"
-    assert "Give --steps" in plan_job("")[2]
+
+
+def test_without_steps_it_names_its_assumption_and_the_gain_at_the_paper_s_length(plan_job):
+    _, _, output = plan_job("")
+    assert output.startswith("Change nothing:") and "assuming 10,000 steps of pre-training" in output
+    [gain] = re.findall(r"In 600,000 steps, as in the paper, gossip on aer .*? would be (\S+) times", output)
+    assert plan_job("--steps 600000")[2].startswith(f"To reach the same loss {gain} times")
+    assert "Give --steps" in output and "Give --steps" not in plan_job("--steps 10000")[2]
 
 
 @pytest.mark.parametrize(("gpus", "computing"), [(8, 0.117), (16, 0.066), (32, 0.045)])

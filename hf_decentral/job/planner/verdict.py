@@ -1,0 +1,150 @@
+"""Compare a plan with the best stock choice, the fastest setup without this package, and say what to do."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from hf_decentral.job.config.strategy import ALLREDUCE, AUTO
+from hf_decentral.job.planner.adapters import find_rank
+from hf_decentral.job.planner.candidates import CandidateStrategy
+from hf_decentral.job.planner.job import Job
+from hf_decentral.job.planner.launch_file import format_setting_lines
+from hf_decentral.job.planner.measured import ClusterProfile
+from hf_decentral.job.planner.plan_report import (
+    format_milliseconds,
+    name_one_machine,
+    predict_one_machine_seconds,
+)
+from hf_decentral.job.planner.planning import PlannerResult, format_launch_flags, format_method_name
+from hf_decentral.job.planner.predict import Prediction, predict_step_time, shift_profile_by_uncertainty
+from hf_decentral.sync.chooser.ranking import TIE_RATIO
+from hf_decentral.sync.codecs.gradients.formats import PLAIN
+
+ASSUMED_STEPS = 10_000
+"""The run's length if none is given: where AccumAdam's default changes from short runs to long ones."""
+PAPER_STEPS = 600_000
+"""The length of the paper's GPT-2 run, in which gossip catches up with All-Reduce."""
+
+
+@dataclass(frozen=True)
+class StockChoice:
+    """A way to train without this package, and the seconds of its step for the same global batch.
+
+    Attributes:
+        advice: the words that open the verdict if this choice wins.
+    """
+
+    name: str
+    step_seconds: float
+    advice: str = "Change nothing"
+
+
+def list_stock_choices(job: Job) -> list[StockChoice]:
+    """Return the ways to train a job without this package, the fastest first."""
+    is_hybrid = job.is_sharded and job.machines > 1
+    library = "FSDP or ZeRO" if job.is_sharded else "DDP"
+    spread = "FSDP's hybrid sharding" if is_hybrid else library
+    where = f"on {job.machines} machines" if job.machines > 1 else "on one machine"
+    replicas = job.merge_nodes() if is_hybrid else job
+    plain = predict_step_time(replicas, CandidateStrategy(ALLREDUCE, PLAIN))
+    choices = [StockChoice(f"{spread} {where}", plain)]
+    if job.workers > 1 and (is_hybrid or not job.is_sharded):
+        halved = predict_step_time(replicas, CandidateStrategy(ALLREDUCE, "bf16"))
+        advice = "Change nothing" + ", except to send gradients in bf16" * (TIE_RATIO * halved < plain)
+        if halved < plain:
+            choices.append(StockChoice(f"{spread} with bf16 gradients {where}", halved, advice))
+    if job.machines > 1:
+        machine = name_one_machine(job)
+        name = f"{library} on {machine}" if job.is_sharded else f"{machine} alone"
+        advice = f"Change nothing, and stay on {machine}"
+        choices.append(StockChoice(name, predict_one_machine_seconds(job), advice))
+    return sorted(choices, key=lambda choice: choice.step_seconds)
+
+
+@dataclass(frozen=True)
+class Verdict:
+    """A plan's recommendation beside the stock choices.
+
+    Attributes:
+        job: as it is given, with equal shares. Its ``steps`` are 0 if the plan assumes :data:`ASSUMED_STEPS`.
+        stock: the result of :func:`list_stock_choices`.
+    """
+
+    job: Job
+    plan: PlannerResult
+    stock: list[StockChoice]
+
+    @property
+    def speedup(self) -> float:
+        """How many times as fast as the best stock choice the recommendation reaches the same loss."""
+        return self.stock[0].step_seconds / self.plan.recommended_row.loss_adjusted_step_seconds
+
+    @property
+    def is_worthwhile(self) -> bool:
+        """Whether the recommendation is clearly faster than the best stock choice."""
+        return round(self.speedup, 2) >= TIE_RATIO  # as it is printed
+
+    def summarize(self) -> str:
+        """Return the verdict in one sentence."""
+        if self.job.workers == 1:
+            return "Change nothing: one worker has nobody to average with."
+        if self.is_worthwhile:
+            return f"These settings reach {self._describe_gain()}."
+        return f"{self.stock[0].advice}: this package would reach {self._describe_gain()}."
+
+    def describe(self, balanced: ClusterProfile) -> list[str]:
+        """Return the lines that open a plan: the verdict, what to add, and the step times behind it."""
+        row = self.plan.recommended_row
+        if self.job.workers == 1:
+            return [self.summarize()]
+        stock = ["stock choices, with a step's time for the same global batch:"]
+        stock += [f"  {each.name}: {format_milliseconds(each.step_seconds)} ms" for each in self.stock]
+        method = f"{_name_with_flags(row)}, with {format_milliseconds(row.step_seconds)} ms a step"
+        if row.steps_to_same_loss != 1:
+            method += f" and {row.steps_to_same_loss:.3g} times as many steps"
+        if not self.is_worthwhile:
+            return [self.summarize(), "", f"the best that we can advise with this package: {method}", *stock]
+        flag = f", and give your script --optim {row.optim}" if row.optim else ""
+        if row.ddp_bucket_mb is not None:
+            flag += f", and give your script --ddp_bucket_cap_mb {row.ddp_bucket_mb}"
+        return [
+            f"To reach {self._describe_gain()}, add these lines to each machine's accelerate config{flag}:",
+            "",
+            "mpirun_config:",
+            *format_setting_lines(balanced, self.plan.recommendation),
+            "",
+            f"recommended: {method}{self._describe_risk()}",
+            *stock,
+        ]
+
+    def describe_longer_run(self, longer: Verdict) -> str:
+        """Return the advice to give the run's length, and what the paper's length gains if that is more."""
+        advice = "Give --steps, since gossip gains less in a shorter run and more in a longer one."
+        if not longer.is_worthwhile or longer.speedup < TIE_RATIO * self.speedup:
+            return advice
+        method = _name_with_flags(longer.plan.recommended_row)
+        return (
+            f"{advice} In {PAPER_STEPS:,} steps, as in the paper, {method} would be "
+            f"{longer.speedup:.2f} times as fast as the best stock choice."
+        )
+
+    def _describe_gain(self) -> str:
+        length = f"in {self.job.steps:,} steps" if self.job.steps else f"assuming {ASSUMED_STEPS:,} steps"
+        if not find_rank(self.job):
+            length += " of fine-tuning" if self.job.is_fine_tuning else " of pre-training"
+        gain = f"the same loss {self.speedup:.2f} times as fast"
+        return f"{gain} as the best stock choice ({self.stock[0].name}), {length}"
+
+    def _describe_risk(self) -> str:
+        """Return a warning if the stock job wins at either end of the figures' uncertainty."""
+        row = self.plan.recommended_row
+        shifted = (Job.from_profile(shift_profile_by_uncertainty(self.job, sign, sign)) for sign in (-1, 1))
+        low, high = (list_stock_choices(job)[0].step_seconds for job in shifted)
+        percent = round(100 * (1 - min(low / row.low, high / row.high) / row.steps_to_same_loss))
+        return f". Within these figures' uncertainty it may lose {percent} %, so calibrate" * (percent > 0)
+
+
+def _name_with_flags(row: Prediction) -> str:
+    """Return a method's name, and the flags that select it under ``hf-decentral launch``."""
+    kind = "" if row.topology in (ALLREDUCE, AUTO) else "gossip on "
+    return f"{kind}{format_method_name(row)} (hf-decentral launch {format_launch_flags(row)})"
