@@ -2,6 +2,7 @@
 
 import io
 import re
+import socket
 from contextlib import redirect_stderr
 from unittest.mock import patch
 
@@ -13,6 +14,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments, QuantizedAllReduce
+from hf_decentral.plugin import lifecycle
 from hf_decentral.plugin.report.format_bits import FormatBits
 from hf_decentral.sync.allreduce.buckets import get_trainable_shapes
 from hf_decentral.sync.allreduce.choice import RunConditions, are_known_optimizers
@@ -27,6 +29,7 @@ from hf_decentral.sync.chooser.step_ratios import (
 from hf_decentral.sync.codecs.gradients.adapters import find_adapter_rank, is_measured_adapter
 from hf_decentral.sync.codecs.gradients.narrow_format import NarrowFormat
 from hf_decentral.sync.handlers.state import RunState
+from hf_decentral.sync.transport.link_test import LinkBandwidth
 from tests.job.elastic import hosts as elastic_hosts
 from tests.job.elastic.launched import as_launched, meet
 from tests.processes import run
@@ -261,12 +264,17 @@ def test_auto_uses_an_idle_link_from_a_steps_first_pass_on_and_resumes_exactly(t
 
 def report_with_each_optimizer(rank, folder):
     how = {"hosts": "1,1", "averaging": "subbit", "max_steps": 3}
-    return [train(folder, SLOW, optim=optim, **how)[1] for optim in ("adamw_torch", "adafactor")]
+    lifecycle.measure_link_bandwidth = lambda *_: LinkBandwidth(1e9, True)  # as on idle cores
+    on_one_computer = train(folder, SLOW, **how)[1]
+    socket.gethostname = lambda: f"host{rank}"
+    reports = [train(folder, SLOW, optim=optim, **how)[1] for optim in ("adamw_torch", "adafactor")]
+    return on_one_computer, *reports
 
 
 @pytest.mark.processes
 def test_the_report_has_a_step_ratio_only_for_a_measured_optimizer(tmp_path):
-    measured, unmeasured = run(2, report_with_each_optimizer, str(tmp_path))[0]
+    on_one_computer, measured, unmeasured = run(2, report_with_each_optimizer, str(tmp_path))[0]
+    assert "no speedup is estimated" in on_one_computer and "as fast" not in on_one_computer
     assert re.search(r"stock choice .*, or .* to the same loss with", measured)
     assert "times as fast as the best stock choice (DDP" in unmeasured and "same loss" not in unmeasured
 

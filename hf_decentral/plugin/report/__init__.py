@@ -372,12 +372,22 @@ class RunReport:
         run = replace(run, stock_job=state.stock, weight_width=self._weight_width, recent=recent)
         # Whoever launches each node has a stock job, unless same_batch says that it was made for one GPU.
         run = replace(run, compares_with_stock=not (is_under_our_launcher() or self._settings.same_batch))
+        if self._is_one_computer():
+            run = replace(run, is_one_computer=True, compares_with_stock=True)
         if (bits := self._bits) is not None:
             run = replace(run, has_smaller_format=bits.has_smaller_format(self._get_format()))
             conditions = state.get_run_conditions()
             if conditions.has_known_optimizer or conditions.has_adam:
                 run = replace(run, step_ratio=bits.get_step_ratio(self._get_format(), state.planned_steps))
         return self._add_batch_shares_to_summary(self._add_gossip_costs(run, stage))
+
+    def _is_one_computer(self) -> bool:
+        """Return whether the run's machines seem to share one computer, with no measurable link between."""
+        machines, link = self._state.machines, self._state.link
+        # Our launcher reaches its machines by ssh, and rented ones often have the same host name.
+        if machines.num_hosts == 1 or is_under_our_launcher():
+            return False
+        return len({name for name, _ in machines.places}) == 1 and (link is None or link.is_lower_bound)
 
     def _collect_summary(self, stage: str) -> RunSummary:
         from hf_decentral.plugin.report.figures import RunSummary, get_one_connection_bandwidth

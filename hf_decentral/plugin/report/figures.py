@@ -35,6 +35,10 @@ _WORTH_A_LINE = 0.05  # of the bytes sent
 _SAME_SHARE = 0.02  # of the time
 _LONG_TRANSFER = 1.0  # seconds
 _ONE_MACHINE = "one machine has no slow link, so it cannot gain over DDP; that takes several machines"
+_ONE_COMPUTER = (
+    "no speedup is estimated, because all machines have the same host name and no link slows them; "
+    "try the job on separate machines"
+)
 _HOW_TO_MEASURE = (
     "To measure it, run the script without this package and with its usual optimizer, and compare the losses"
 )
@@ -78,6 +82,7 @@ class RunSummary:
         compares_with_stock: whether the reader has a stock job for these machines, and not for one of them.
         weight_width: the bytes of a trained weight, in which ``totals`` count DDP's traffic.
         recent: the times of the last steps.
+        is_one_computer: whether the machines are only launchers on one computer, without an emulated link.
     """
 
     unit: str
@@ -116,6 +121,7 @@ class RunSummary:
     stock_job: StockJob = field(default_factory=StockJob)
     weight_width: int = 4
     recent: Sequence[JobTimes] = ()
+    is_one_computer: bool = False
 
     @property
     def baselines(self) -> Baselines:
@@ -256,6 +262,8 @@ def _estimate_stock_steps(
     """Estimate the stock job's step for the same global batch, on the fastest machine and on all."""
     if summary.link is None or summary.times is None or "ddp_step_seconds_min" not in metrics:
         return {}
+    if summary.is_one_computer:
+        return {}
     job, local = summary.stock_job, summary.totals[0][0]
     usual = JobTimes.add_up(*(summary.recent or [summary.times]))
     fastest = summary.baselines.compute_gain_over_fastest(usual) * sum(usual.spent.values())
@@ -275,13 +283,18 @@ def format_early_line(summary: RunSummary, steps: Sequence[JobTimes]) -> str:
     """Compare some steps with one machine or the stock job, except the longest, which may have compiled."""
     usual = sorted(steps, key=lambda step: sum(step.spent.values()))[:-1]
     times = JobTimes.add_up(*usual)
-    end_seconds = summary.stream.catch_up_seconds if summary.stream else 0.0
-    if summary.compares_with_stock:
-        gain = _compare_step_with_stock(
-            replace(summary, recent=usual), sum(times.spent.values()) / len(usual)
-        )
+    seconds = sum(times.spent.values()) / len(usual)
+    end_share = summary.stream.catch_up_seconds / seconds if summary.stream else 0.0
+    choices = _estimate_usual_stock_steps(replace(summary, recent=usual), seconds)
+    if _leads_with_stock_job(summary, choices):
+        gain = stock.describe_gain_over_stock(seconds, choices, summary.step_ratio, end_share)
+        if not summary.compares_with_stock:
+            gain += f"; this run is {describe_gain(times, summary.baselines)}"
+        elif choices:
+            gain += f"; {stock.describe_stock_steps(choices)}"
     else:
-        gain = describe_gain(times, summary.baselines, len(usual), summary.step_ratio, end_seconds)
+        gain = describe_gain(times, summary.baselines, summary.step_ratio, end_share, bool(choices))
+        gain = f"{format_seconds(seconds)}, {gain}"
     faster = _describe_faster_method(summary, times)
     advice = _advise(summary, times, _list_waits(summary, len(usual), bool(faster)))
     line = f"{PREFIX} for the same global batch, a step takes {gain}{f'; {advice}' if advice else ''}"
@@ -289,17 +302,22 @@ def format_early_line(summary: RunSummary, steps: Sequence[JobTimes]) -> str:
     return f"{line} The steps wait for the link, and {faster}." if faster else line
 
 
-def _compare_step_with_stock(summary: RunSummary, seconds: float) -> str:
-    """Compare a usual step with the stock job's. The run's totals would also count its warm-up."""
+def _leads_with_stock_job(summary: RunSummary, choices: stock.StockSteps) -> bool:
+    """Return whether the first gain is over the stock job's estimated step, and not over a machine alone."""
+    return summary.compares_with_stock or stock.can_all_machines_win(choices)
+
+
+def _estimate_usual_stock_steps(summary: RunSummary, seconds: float) -> stock.StockSteps:
+    """Estimate the stock job beside a usual step. The run's totals would also count its warm-up."""
     known = {name.removeprefix(KEY_PREFIX): value for name, value in compute_run_metrics(summary).items()}
     known["step_seconds"] = seconds
-    choices = _estimate_stock_steps(summary, known, lambda totals: totals.compute_seconds)
-    gain = stock.describe_gain_over_stock(seconds, choices, summary.step_ratio)
-    return f"{gain}; {stock.describe_stock_steps(choices)}" if choices else gain
+    return _estimate_stock_steps(summary, known, lambda totals: totals.compute_seconds)
 
 
 def _advise(summary: RunSummary, times: JobTimes, waits: list[tuple[float, str]]) -> str:
     """Return what to change if the run gains little over the reporting machine, or over the fastest."""
+    if summary.is_one_computer:
+        return _ONE_COMPUTER
     leaving_out = ""
     if not summary.compares_with_stock:
         leaving_out = summary.baselines.advise_leaving_out(times, summary.step_ratio)
@@ -327,12 +345,14 @@ def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
     faster, choices = "", _estimate_stock_steps(summary, known)
     if (times := summary.times) is not None:
         faster = _describe_faster_method(summary, times)
-        if summary.compares_with_stock:
+        head = f"{'train()' if summary.is_trainer else 'training'} took "
+        head += format_seconds(sum(times.spent.values()))
+        if _leads_with_stock_job(summary, choices):
             step = stock.describe_gain_over_stock(known["step_seconds"], choices, summary.step_ratio)
-            gain = f"{format_seconds(sum(times.spent.values()))}; a step takes {step}"
+            head += f"; a step takes {step}"
         else:
-            gain = describe_gain(times, summary.baselines, step_ratio=summary.step_ratio)
-        head = f"{'train()' if summary.is_trainer else 'training'} took {gain}"
+            gain = describe_gain(times, summary.baselines, summary.step_ratio, is_best_stock=bool(choices))
+            head += f"{' as plain DDP' * summary.is_ddp}, {gain}"
         rows = {"time": f"{pace}; {describe_parts(times)}{_describe_mean_wait(times, known)}"}
         pause = known.get("paused_seconds", 0.0), "most of it was the pause for lost or joining machines"
         advice = _advise(summary, times, [*_list_waits(summary, steps, bool(faster)), pause])
@@ -374,11 +394,13 @@ def _describe_comparison(
         return {
             "stock": f"{stock.describe_stock_steps(choices)}. {_HOW_TO_MEASURE}" if choices else "",
             "padding": describe_padding(None, summary.baselines, summary.tokens),
-            "sent": sent if choices else sent + _describe_ddp_step(metrics),
+            "sent": sent if choices or summary.is_one_computer else sent + _describe_ddp_step(metrics),
         }
+    gains = [describe_doubt("wait_share" in metrics, summary.tokens) if summary.unit == "machine" else ""]
+    if summary.times is not None and stock.can_all_machines_win(choices):
+        gains.insert(0, f"the whole job is {describe_gain(summary.times, summary.baselines)}")
     return {
-        "gain": describe_doubt("wait_share" in metrics, summary.tokens) if summary.unit == "machine" else "",
-        "stock": stock.describe_faster_stock(metrics["step_seconds"] * summary.step_ratio, choices),
+        "gain": "; ".join(filter(None, gains)),
         "padding": describe_padding(summary.times, summary.baselines, summary.tokens),
         "sent": sent + _describe_ddp_step(metrics),
     }

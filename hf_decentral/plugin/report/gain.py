@@ -7,7 +7,6 @@ from hf_decentral.sync.handlers.job_clock import JobTimes
 from hf_decentral.sync.handlers.token_totals import TokenTotals
 from hf_decentral.sync.transport.script_totals import script_collectives
 from hf_decentral.utils.launched import read_launch_info
-from hf_decentral.utils.log import format_seconds
 
 _STEPS_TO_LEARN_COSTS = 8
 _ACCUMULATE = "try more gradient accumulation"
@@ -38,25 +37,30 @@ def _get_name_and_advice(part: str) -> tuple[str, str]:
 
 
 def describe_gain(
-    times: JobTimes, baselines: Baselines, steps: int = 1, step_ratio: float = 1.0, end_seconds: float = 0.0
+    times: JobTimes,
+    baselines: Baselines,
+    step_ratio: float = 1.0,
+    end_share: float = 0.0,
+    is_best_stock: bool = False,
 ) -> str:
-    """Return the seconds for one of ``steps``, and the gains over the reporting and the fastest machine.
+    """Return the gains over the fastest machine and over the reporting one, in that order.
 
     Args:
         step_ratio: how many times as many steps the run's method needs for the same loss.
-        end_seconds: each step's share of a wait that is still to come at the end of the run.
+        end_share: a wait that is still to come at the end of the run, as a share of ``times``.
+        is_best_stock: whether the fastest machine alone is known to beat the stock job on all machines.
     """
     gains = [(baselines.own_name, times.speedup)]
     if baselines.faster_name:
-        gains.append((baselines.faster_name, baselines.compute_gain_over_fastest(times)))
-    compared = " and ".join(f"{gain:.2f} times as fast as {name} alone" for name, gain in gains)
-    seconds = sum(times.spent.values()) / steps
-    text = f"{format_seconds(seconds)}, about {compared}"
+        gains.insert(0, (baselines.faster_name, baselines.compute_gain_over_fastest(times)))
+    compared = [f"{gain:.2f} times as fast as {name} alone" for name, gain in gains]
+    compared[0] += " (the best stock choice)" * is_best_stock
+    text = f"about {' and '.join(compared)}"
     if step_ratio == 1:
         return text
-    adjusted = " and ".join(f"{gain / step_ratio / (1 + end_seconds / seconds):.2f}" for _, gain in gains)
+    adjusted = " and ".join(f"{gain / step_ratio / (1 + end_share):.2f}" for _, gain in gains)
     text += f", or {adjusted} to the same loss with {step_ratio:g} times the steps"
-    return text + " and the wait at the end" * bool(end_seconds)
+    return text + " and the wait at the end" * bool(end_share)
 
 
 def describe_padding(times: JobTimes | None, baselines: Baselines, tokens: TokenTotals) -> str:

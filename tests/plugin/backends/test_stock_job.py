@@ -1,5 +1,8 @@
 """The report and the advice of ``auto`` know a run's library."""
 
+import os
+import socket
+
 import pytest
 
 from hf_decentral.plugin.running_job import read_job
@@ -14,6 +17,7 @@ ON_ALL_MACHINES = {"FSDP2": "FSDP's hybrid sharding in bf16", "ZeRO-3": "ZeRO-3"
 
 def report(folder, library):
     log = listen()
+    socket.gethostname = lambda: f"node{os.environ['GROUP_RANK']}"
     with jobs.open_trainer(folder, library, max_steps=3) as trainer:
         trainer.train()
         handler = trainer.plugin.handler

@@ -27,13 +27,13 @@ from hf_decentral.utils.log import warn_once
 LEAVE_OUT = "so leave it out: hf-decentral launch --setup --processes 0 --ssh HOST ..."
 
 
-def make_run(speeds, seconds, **more):
+def make_run(speeds, seconds, rate=1e5, **more):
     """Return a job of ``seconds`` whose passes take a machine of speed 1 alone 100 s."""
     times, computing = JobTimes.add_up(), 100 / sum(speeds)
     times.spent.update(computing=computing, waiting=seconds - computing)
     times.alone["computing"] = 100 / speeds[0]
     totals = [[TrainingTotals(11, seconds, seconds - computing, 1e6, 8e6, computing / 10)]] * len(speeds)
-    names, link = dict(enumerate(["home", "rented", "second"])), LinkBandwidth(2e7, False)
+    names, link = dict(enumerate(["home", "rented", "second"])), LinkBandwidth(rate, False)
     each = {unit: 1 / speed for unit, speed in enumerate(speeds)}
     return RunSummary("machine", totals, each, names, link, times=times, is_trainer=True, **more)
 
@@ -60,16 +60,16 @@ def test_both_lines_compare_with_a_faster_machine(monkeypatch, speeds, seconds, 
     run = make_run(speeds, seconds)
     for text in (describe(run), format_early_line(run, [run.times] * 2)):
         found = re.findall(r"([\d.]+) times as fast as (.+?) alone", text)
-        assert [(float(x), name) for x, name in found] == list(
-            zip(gains, ["this machine", "rented"], strict=False)
-        )
+        fastest_first = list(zip(gains, ["this machine", "rented"], strict=False))[::-1]
+        assert [(float(x), name) for x, name in found] == fastest_first
+        assert text.count("stock") == 1 and f"{found[0][1]} alone (the best stock choice)" in text
         assert advice in text and ("leave" in text) == bool(advice)
     assert compute_run_metrics(run)["sync_speedup_over_fastest"] == pytest.approx(gains[-1], abs=0.006)
 
 
 def test_under_another_launcher_both_lines_compare_with_the_stock_job():
     # DDP sends 400 kB in bf16, which take 160 ms and can hide behind 2 s of computing. The run waits for 1 s.
-    run = replace(make_run((1, 4), 30, compares_with_stock=True), compute_seconds={0: 2.0, 1: 0.5})
+    run = replace(make_run((1, 4), 30, 2e7, compares_with_stock=True), compute_seconds={0: 2.0, 1: 0.5})
     step = JobTimes.add_up()
     step.spent.update(computing=2.0, waiting=1.0)
     step.alone["computing"] = 10.0
@@ -90,12 +90,30 @@ def test_under_another_launcher_both_lines_compare_with_the_stock_job():
     [(1e5, "1.82", "ZeRO-3 on one machine", False), (1e9, "0.91 to 1.00", "ZeRO-3 on all machines", True)],
 )
 def test_the_best_stock_choice_depends_on_the_link(rate, gain, best, does_stock_win):
-    run = make_run((1, 1), 55, stock_job=StockJob("ZeRO-3", "ZeRO-3", 1.5), step_ratio=1.2)
-    run = replace(run, link=LinkBandwidth(rate, False))
+    run = make_run((1, 1), 55, rate, stock_job=StockJob("ZeRO-3", "ZeRO-3", 1.5), step_ratio=1.2)
     text = describe(replace(run, compares_with_stock=True))
     assert f"an estimated {gain} times as fast as the best stock choice ({best})" in text
     assert ("so the stock job is faster" in text) == does_stock_win
-    assert (f"{best} would reach the same loss sooner" in describe(run)) == does_stock_win
+
+
+def test_under_our_launcher_the_gain_over_one_machine_comes_second_if_the_stock_job_needs_all():
+    run = make_run((1, 1), 55, 1e9, step_ratio=1.2)
+    step = JobTimes.add_up()
+    step.spent.update(computing=5.0, waiting=0.5)
+    step.alone["computing"] = 10.0
+    for text in (describe(run), format_early_line(run, [step] * 2)):
+        assert re.findall(r"([\d.]+) times as fast as (the best stock choice|this machine)", text) == [
+            ("1.00", "the best stock choice"),
+            ("1.82", "this machine"),
+        ]
+        assert text.count("so the stock job is faster") == text.count("same loss") == 1
+    assert "took 55 s as plain DDP, about 1.82 times" in describe(replace(run, is_ddp=True))
+
+
+def test_launchers_on_one_computer_claim_no_speed():
+    run = make_run((1, 1), 500, 1e9, compares_with_stock=True, is_one_computer=True)
+    for text in (describe(run), format_early_line(run, [run.times] * 2)):
+        assert "no speedup is estimated" in text and not re.search("as fast|would take", text)
 
 
 def test_only_our_launcher_is_named_in_the_advice_to_leave_a_machine_out():
@@ -106,7 +124,7 @@ def test_only_our_launcher_is_named_in_the_advice_to_leave_a_machine_out():
 def test_the_fastest_machine_alone_takes_as_long_as_the_planner_says():
     flags = "plan --params 1M --hosts 2 --link 1gbit --step-seconds 12.5 --speeds 1,4"
     output = " ".join(CliRunner().invoke(build_app("plan"), flags.split()).output.split())
-    planned = re.search(r"the fastest machine alone, which takes ([\d,]+) ms", output)[1].replace(",", "")
+    planned = re.search(r"the fastest machine alone: ([\d,]+) ms", output)[1].replace(",", "")
     gain = compute_run_metrics(make_run((1, 4), 30))["sync_speedup_over_fastest"]
     assert 30 * gain == pytest.approx(int(planned) / 1000, rel=0.01)
 
@@ -130,7 +148,7 @@ def test_a_machine_is_as_fast_as_all_its_workers():
 
 def test_further_steps_count_against_the_first_machine():
     text = describe(make_run((1, 2), 40, step_ratio=1.3))
-    assert "or 1.92 and 0.96 to the same loss" in text and "this machine slows the job" in text
+    assert "or 0.96 and 1.92 to the same loss" in text and "this machine slows the job" in text
 
 
 def test_a_detached_run_names_its_first_machine(monkeypatch):
@@ -145,9 +163,11 @@ def test_an_ordinary_report_has_few_rows(monkeypatch):
     monkeypatch.setenv(*LaunchInfo(names=["home", "rented"], round_trip=0.05).to_environment().popitem())
     equal = add_row_shares(make_run((1, 1), 60, chosen_format="int4"), [{0: 4, 1: 4}], [0, 1])
     assert describe(equal).splitlines() == [
-        "hf-decentral: train() took 60 s, about 1.67 times as fast as this machine alone.",
+        "hf-decentral: train() took 60 s, about 1.67 times as fast as this machine alone "
+        "(the best stock choice).",
         "  time      11 steps, 6 s each; computing 83%, waiting 17%",
-        "  sent      100 kB per machine and step in int4; DDP sends 8.0 times as much",
+        "  sent      100 kB per machine and step in int4; DDP sends 8.0 times as much, "
+        "and would take 65.7 s to 69 s a step",
     ]
     unequal = replace(make_run((1, 2), 40), shares={0: 1 / 3, 1: 2 / 3}, follows_speeds=True)
     assert [row.split()[0] for row in describe(unequal).splitlines()[1:]] == ["time", "sent", "shares"]

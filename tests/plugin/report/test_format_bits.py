@@ -52,6 +52,6 @@ def test_the_gain_counts_an_adapters_further_steps():
     assert FULL.get_step_ratio("subbit") == estimate_format_ratio(Training(), "subbit") > 1
     times = JobTimes({"computing": 5.0}, {"computing": 10.0})
     gain = describe_gain(times, Baselines({}, {}), step_ratio=1.25)
-    assert gain.startswith("5 s, about 2.00 times") and gain.endswith(
+    assert gain.startswith("about 2.00 times") and gain.endswith(
         "or 1.60 to the same loss with 1.25 times the steps"
     )

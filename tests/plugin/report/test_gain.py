@@ -95,8 +95,8 @@ def _train_beside_a_larger_machine(rank, folder):
 def test_a_run_is_compared_with_its_machine_of_two_workers_too(tmp_path):
     metrics, said = run(3, _train_beside_a_larger_machine, str(tmp_path))[0]
     # Each worker takes 2 rows. Alone the first machine's takes 6, and the other's 3 each.
-    both = r"about (\S+) times as fast as this machine alone and (\S+) times as fast as machine 1"
-    assert re.findall(both, said) == [("2.00", "1.25")] * 2, said
+    both = r"about (\S+) times as fast as machine 1 .*? and (\S+) times as fast as this machine alone"
+    assert re.findall(both, said) == [("1.25", "2.00")] * 2, said
     assert metrics["sync_speedup_over_fastest"] == pytest.approx((3 + 2) / (2 + 2), rel=1e-3)
 
 

@@ -85,18 +85,21 @@ def test_the_first_warning_needs_a_certain_loss_and_a_stream_that_wins():
     assert not make_offer(1600, steps=50).warn_of_slow_link(8e6, 1.0, 2.0)
 
 
-def report_stream(waited=0.0, end=0.0, steps=0, waited_seconds=0.0):
+def report_stream(waited=0.0, end=0.0, steps=0, waited_seconds=0.0, transfer=0.8):
     """Describe a stream whose period's messages take 250 s."""
     job = replace(make_offer(64, steps).job, stream_figures={"payload_bytes": 250e6 / 8})
     stream, ratio = StreamCosts(job, 25, waited_seconds), estimate_stream_ratio(job.training, 25)
-    return describe(0.8, waited, end=end, stream=stream, step_ratio=ratio, has_auto_topology=True)
+    return describe(transfer, waited, end=end, stream=stream, step_ratio=ratio, has_auto_topology=True)
 
 
 def test_a_streamed_gain_counts_the_further_steps_and_the_end():
-    early, report = report_stream(end=2.75, steps=1000)
+    early, report = report_stream(end=2.75, steps=1000, transfer=8)
     ratio = estimate_stream_ratio(Training(steps=1000), 25)
     words = f"or {1.6 / ratio:.2f} to the same loss with {ratio:g} times the steps"
     assert f"{words} and the wait at the end." in early and f"{words}." in report
+    # On a faster link, the stock job takes at least 1 s on all machines.
+    early, _ = report_stream(end=2.75, steps=1000)
+    assert f"or {0.8 / ratio:.2f} to " in early and "the steps and the wait at the end" in early
 
 
 def test_the_advice_of_a_streamed_run_names_its_real_cause():

@@ -6,6 +6,7 @@ import atexit
 import ctypes
 import logging
 import os
+import socket
 import sys
 from pathlib import Path
 
@@ -149,7 +150,7 @@ def test_a_run_that_gains_little_gets_the_cause_and_advice(monkeypatch):
         link, names = LinkBandwidth(rate, False), {0: "a", 1: "b"}
         run = RunSummary("machine", totals, dict(enumerate(seconds)), names, link, times=times, **more)
         text = format_report(run, compute_run_metrics(run))
-        assert f"{alone / 10:.2f} times as fast as this machine alone" in text.splitlines()[0]
+        assert f"{alone / 10:.2f} times as fast as this machine alone" in text
         return text.partition("advice")[2]
 
     assert not advice(alone=12.0) and "round trips" in advice(alone=11.9)
@@ -215,6 +216,7 @@ class Logs(TrainerCallback):
 
 def _three_workers_on_two_hosts(rank, folder):
     os.environ.update(GROUP_RANK=str(rank // 2), LOCAL_RANK=str(rank % 2))
+    socket.gethostname = lambda: f"machine {rank // 2}"
     log, seen = listen(), {}
     for name, settings in {"plain": {}, "int4": INT4, "gossip": {"topology": "one_peer_exponential"}}.items():
         loop = Loop(**settings)
