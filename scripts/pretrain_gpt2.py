@@ -368,7 +368,8 @@ def collect_metrics(run: Run, loss: torch.Tensor, evaluated: bool) -> dict[str, 
 def evaluate(run: Run) -> float:
     """Return the mean loss over the validation contexts of all workers."""
     accelerator = run.accelerator
-    model = accelerator.unwrap_model(run.model)
+    # By default Accelerate would take DDP out of the compiled model in place, and no_sync() with it.
+    model = accelerator.unwrap_model(run.model, keep_torch_compile=False)
     model.eval()
     total = torch.zeros(2, dtype=torch.float32, device=accelerator.device)  # sum of losses, contexts
     # Devices that share a model compute every batch together, so those with fewer add some that do not count.
@@ -391,7 +392,8 @@ def save_results(run: Run, line: dict[str, Any]) -> None:
     weights = accelerator.get_state_dict(run.model)  # the consensus; every worker takes part
     run.plugin.report.finish()  # so that the result is printed last
     if accelerator.is_main_process:
-        accelerator.unwrap_model(run.model).save_pretrained(folder, state_dict=weights)
+        model = accelerator.unwrap_model(run.model, keep_torch_compile=False)
+        model.save_pretrained(folder, state_dict=weights)
         run.tokenizer.save_pretrained(folder)
         if not run.plugin.gossips and line and not line.get("waited_seconds"):
             line["waited_seconds"] = None  # torch's own All-Reduce does not measure it

@@ -28,6 +28,7 @@ from hf_decentral.sync.replicas.steps import is_nested_step
 from hf_decentral.utils.combinations import GOSSIP, make_refusal
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
+from hf_decentral.utils.wrappers import unwrap_compiled
 
 if TYPE_CHECKING:
     from hf_decentral.plugin.auto import TopologyChooser
@@ -42,6 +43,7 @@ class HandlerPatches:
         self._handler = lifecycle.handler
         self._lifecycle = lifecycle
         install_wrappers(accelerator, self._backward, self._release_handler, self._finish_report)
+        install_wrappers(accelerator, _no_sync_in_compiled_model)
 
     @wraps_method(AcceleratorLayer.HANDLER, "backward")
     @_disable_dynamo
@@ -63,6 +65,12 @@ class HandlerPatches:
             self._lifecycle.report.discard_statistics()
         self._lifecycle.report.finish()
         original()
+
+
+@wraps_method(AcceleratorLayer.HANDLER, "no_sync")
+def _no_sync_in_compiled_model(original: Method, model: nn.Module) -> Any:
+    """Use DDP's ``no_sync()`` even after ``unwrap_model`` has hidden it from the compiled model."""
+    return original(model if hasattr(model, "no_sync") else unwrap_compiled(model))
 
 
 class AcceleratorPatches:
@@ -177,7 +185,8 @@ class AcceleratorPatches:
                 self._add_gradient_overflow_hook(prepared)
         new, self._new_models = self._new_models, []
         for model in new:
-            if model not in self._handler.models:
+            # The handler may have the DDP wrapper of a compiled model already.
+            if unwrap_compiled(model) not in map(unwrap_compiled, self._handler.models):
                 self._handler.prepare_model(model)
 
     def _register_optimizer(self, optimizer: Optimizer) -> bool:
