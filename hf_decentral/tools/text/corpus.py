@@ -56,6 +56,7 @@ class Corpus:
     documents: Callable[[int], Iterator[str]]  # documents(n) yields the training split from index n
     held_out: Callable[[], Iterator[str]] | None = None  # yields the validation split, if there is one
     size: int | None = None  # number of `documents`, if known without reading them
+    commit: str | None = None  # of a dataset that was downloaded from the Hub
 
     def iter_train_documents(self, fraction: float, skip: int = 0) -> Iterator[tuple[int, str]]:
         """Yield the index and text of each training document, starting at index ``skip``."""
@@ -87,6 +88,7 @@ class Corpus:
             lambda skip: itertools.islice(itertools.compress(self.documents(0), ~held), skip, None),
             lambda: itertools.compress(self.documents(0), held),
             size - int(held.sum()),
+            self.commit,
         )
 
     def _get_validation_stride(self, validation_fraction: float) -> int:
@@ -253,6 +255,7 @@ def _open_hub_corpus(
         lambda skip: read(train.skip(skip) if skip else train),
         None if held is None or held is train else lambda: read(held),
         getattr(train, "num_rows", None),
+        hub.get_cached_commit(splits) if hub.get_hub_id(label) and not streaming else None,
     )
 
 

@@ -135,12 +135,23 @@ def load_splits(
     return dict(splits)
 
 
+def _get_cache_folder(splits: Any) -> Path:
+    """Return the folder of a dataset's Arrow files, which ends in ``CONFIG/VERSION/COMMIT``."""
+    files = [Path(file["filename"]) for split in splits.values() for file in split.cache_files]
+    return files[0].parent if files else Path()
+
+
+def get_cached_commit(splits: Any) -> str | None:
+    """Return the commit from which the splits of a dataset were downloaded, if its cache names one."""
+    name = _get_cache_folder(splits).name
+    return name if is_commit(name) else None
+
+
 def _select_cached_commit(splits: Any, name: str, commit: str) -> Any:
     """Return the splits of ``commit``. Without the Hub, `datasets` loads its latest copy, of any commit."""
     from datasets.packaged_modules.cache.cache import Cache
 
-    files = [Path(file["filename"]) for split in splits.values() for file in split.cache_files]
-    loaded = files[0].parent if files else Path()  # CONFIG/VERSION/COMMIT
+    loaded = _get_cache_folder(splits)
     if loaded.name == commit or not is_commit(loaded.name):
         return splits
     if not loaded.with_name(commit).is_dir():

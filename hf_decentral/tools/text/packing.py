@@ -1,6 +1,7 @@
 """Pack documents into one flat token array, separated by end-of-text tokens, and cache it on disk.
 
 Each cache entry is built once, under a file lock, in a temporary folder that is renamed when complete.
+A build that records its progress there, as tokenizing does, is continued after an interruption.
 """
 
 from __future__ import annotations
@@ -16,12 +17,12 @@ import socket
 import sys
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 import numpy as np
 import numpy.typing as npt
@@ -42,6 +43,9 @@ TASK_CHARACTERS = 1 << 18
 # Work or waiting that takes less than this is not reported.
 QUIET_SECONDS = 5
 _ABANDONED_SECONDS = 3600
+# For each token file of an unfinished build, the documents and tokens that are safely on disk.
+_PROGRESS = "progress.json"
+_PROGRESS_SECONDS = 60  # between its updates
 
 
 def get_cache_root(cache_dir: str | None = None) -> Path:
@@ -72,9 +76,9 @@ def build_cache_once(folder: Path, build: Callable[[Path], Any], is_complete: Ca
         with _acquire_cache_lock(folder):
             if is_complete(folder):
                 return folder
-            _remove_abandoned_builds(folder)
             temporary = folder.with_name(f"{folder.name}.partial-{os.getpid()}@{socket.gethostname()}")
-            temporary.mkdir()  # this also refreshes NFS's cached answer that the folder is missing
+            _take_over_builds(folder, temporary)
+            temporary.mkdir(exist_ok=True)  # this also refreshes NFS's cached answer that `folder` is missing
             try:
                 if not is_complete(folder):
                     build(temporary)
@@ -82,8 +86,13 @@ def build_cache_once(folder: Path, build: Callable[[Path], Any], is_complete: Ca
                     shutil.rmtree(folder, ignore_errors=True)
                     os.replace(temporary, folder)
             finally:
-                shutil.rmtree(temporary, ignore_errors=True)
+                if is_complete(folder) or not _read_progress(temporary):
+                    shutil.rmtree(temporary, ignore_errors=True)
+            for path in filter(_read_progress, _list_builds(folder)):
+                shutil.rmtree(path, ignore_errors=True)
     except OSError as error:
+        if is_complete(folder):  # another machine has finished first, and removed this build
+            return folder
         raise DataError(
             f"the cache {str(folder.parent)!r} cannot be written ({error})",
             "expected a writable folder with room for 2 to 4 bytes per token",
@@ -92,16 +101,35 @@ def build_cache_once(folder: Path, build: Callable[[Path], Any], is_complete: Ca
     return folder
 
 
-def _remove_abandoned_builds(folder: Path) -> None:
-    """Remove the temporary folders of killed builds. The caller holds the lock.
+def _list_builds(folder: Path) -> list[Path]:
+    return list(folder.parent.glob(f"{glob.escape(folder.name)}.partial-*"))
 
-    On some file systems that lock is local, so another machine's folder stays while it is still written.
+
+def _read_progress(build: Path) -> dict[str, list[int]]:
+    try:
+        return dict(json.loads((build / _PROGRESS).read_text()))
+    except (OSError, ValueError, TypeError):
+        return {}
+
+
+def _take_over_builds(folder: Path, temporary: Path) -> None:
+    """Move the furthest interrupted build to ``temporary``, and remove the others. The caller holds the lock.
+
+    On some file systems that lock is local, so another machine may still be writing. Its folder is copied.
     """
-    for path in folder.parent.glob(f"{glob.escape(folder.name)}.partial-*"):
+    progress = {path: list(_read_progress(path).values()) for path in _list_builds(folder)}
+    furthest = max(filter(progress.get, progress), key=progress.__getitem__, default=None)
+    # The furthest comes last, because another may have the name of `temporary`.
+    for path in sorted(progress, key=lambda path: path == furthest):
         with suppress(OSError):
             written = max(each.stat().st_mtime for each in (path, *path.iterdir()))
             is_local = path.name.partition("@")[2] in ("", socket.gethostname())
-            if is_local or time.time() - written > _ABANDONED_SECONDS:
+            is_abandoned = is_local or time.time() - written > _ABANDONED_SECONDS
+            if path == furthest and is_abandoned:
+                os.replace(path, temporary)
+            elif path == furthest:
+                shutil.copytree(path, temporary)
+            elif is_abandoned:
                 shutil.rmtree(path)
 
 
@@ -193,6 +221,19 @@ def fingerprint_tokenizer(tokenizer: Any) -> str:
     return f"{tokenizer.eos_token_id} {backend.to_str()}"
 
 
+def get_token_folder(
+    corpus: Corpus, tokenizer: Any, validation_fraction: float, cache_dir: str | None = None
+) -> Path:
+    """Return the folder in which a corpus's tokens are cached."""
+    name = make_cache_key(
+        form=2,
+        text=corpus.fingerprint,
+        tokenizer=fingerprint_tokenizer(tokenizer),
+        fraction=validation_fraction,
+    )
+    return get_cache_root(cache_dir) / "tokens" / name
+
+
 def tokenize_and_cache_corpus(
     corpus: Corpus, tokenizer: Any, validation_fraction: float, cache_dir: str | None = None
 ) -> PackedTokens:
@@ -200,17 +241,16 @@ def tokenize_and_cache_corpus(
 
     ``validation_fraction`` is the share held out for validation.
     """
-    name = make_cache_key(
-        form=2,
-        text=corpus.fingerprint,
-        tokenizer=fingerprint_tokenizer(tokenizer),
-        fraction=validation_fraction,
-    )
     folder = build_cache_once(
-        get_cache_root(cache_dir) / "tokens" / name,
+        get_token_folder(corpus, tokenizer, validation_fraction, cache_dir),
         lambda temporary: _write_token_files(corpus, tokenizer, validation_fraction, temporary),
-        _is_token_cache_complete,
+        is_token_cache_complete,
     )
+    return map_tokens(folder)
+
+
+def map_tokens(folder: Path) -> PackedTokens:
+    """Return the memory-mapped tokens of a complete cache folder."""
     kind = json.loads((folder / "about.json").read_text())["type"]
     return PackedTokens(
         *(np.memmap(folder / f"{part}.bin", dtype=kind, mode="r") for part in ("train", "valid"))
@@ -223,15 +263,9 @@ def _write_token_files(corpus: Corpus, tokenizer: Any, validation_fraction: floa
         "train": (text for _, text in corpus.iter_train_documents(validation_fraction)),
         "valid": corpus.iter_valid_documents(validation_fraction),
     }
-    counts = dict.fromkeys(texts, 0)
     with make_progress_bar(f"Tokenizing {corpus.name}", "documents", corpus.size) as bar:
-        for part, documents in texts.items():
-            with (folder / f"{part}.bin").open("wb") as file:
-                for done, tokens in _tokenize_in_parallel(documents, tokenizer, kind):
-                    file.write(tokens.tobytes())
-                    counts[part] += len(tokens)
-                    bar.set_postfix_str(f"{sum(counts.values()):,} tokens", refresh=False)
-                    bar.update(done)
+        counts = _append_tokens(texts, tokenizer, kind, folder, bar)
+    (folder / _PROGRESS).unlink(missing_ok=True)
     total = sum(counts.values())
     if total == 0:
         raise make_empty_dataset_error(corpus.name)
@@ -245,7 +279,44 @@ def _write_token_files(corpus: Corpus, tokenizer: Any, validation_fraction: floa
     (folder / "about.json").write_text(json.dumps(about))
 
 
-def _is_token_cache_complete(folder: Path) -> bool:
+def _append_tokens(
+    texts: Mapping[str, Iterable[str]], tokenizer: Any, kind: np.dtype[Any], folder: Path, bar: Any
+) -> dict[str, int]:
+    """Write the token file of each part, from where its recorded progress ends; return their token counts."""
+    recorded, recorded_at = _read_progress(folder), time.monotonic()
+    progress: dict[str, list[int]] = {}
+    for part, documents in texts.items():
+        with (folder / f"{part}.bin").open("ab") as file:
+            done, count = recorded.get(part, (0, 0))
+            if file.tell() < count * kind.itemsize:  # the copy of another machine's build was incomplete
+                done, count = 0, 0
+            file.truncate(count * kind.itemsize)
+            if done:
+                logger.info("Tokenizing resumes after %d documents of the split %s", done, part)
+                bar.update(done)
+            progress[part] = [done, count]
+            for more, tokens in _tokenize_in_parallel(
+                itertools.islice(documents, done, None), tokenizer, kind
+            ):
+                file.write(tokens.tobytes())
+                done, count = progress[part] = [done + more, count + len(tokens)]
+                bar.set_postfix_str(f"{sum(n for _, n in progress.values()):,} tokens", refresh=False)
+                bar.update(more)
+                if time.monotonic() - recorded_at >= _PROGRESS_SECONDS:
+                    _sync_to_disk(file)
+                    (folder / "progress.new").write_text(json.dumps(progress))
+                    os.replace(folder / "progress.new", folder / _PROGRESS)
+                    recorded_at = time.monotonic()
+            _sync_to_disk(file)
+    return {part: count for part, (_, count) in progress.items()}
+
+
+def _sync_to_disk(file: BinaryIO) -> None:
+    file.flush()
+    os.fsync(file.fileno())
+
+
+def is_token_cache_complete(folder: Path) -> bool:
     """Return whether a token cache is complete: its training and validation files have the sizes recorded in
     ``about.json``, which is written last.
     """

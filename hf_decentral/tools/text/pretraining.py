@@ -9,7 +9,6 @@ from typing import Any
 
 from hf_decentral.errors import out_of_range_error
 from hf_decentral.tools.text import packing
-from hf_decentral.tools.text import tokenizer as tokenizers
 from hf_decentral.tools.text.batches import (
     PackedSequenceBatches,
     RandomOffsetBatches,
@@ -18,6 +17,7 @@ from hf_decentral.tools.text.batches import (
     read_validation_tokens,
 )
 from hf_decentral.tools.text.corpus import Corpus, open_corpus
+from hf_decentral.tools.text.sources import TextSource
 
 __all__ = ["TextData", "load_text", "open_corpus"]
 
@@ -81,6 +81,8 @@ def load_text(
 ) -> TextData:
     """Find a dataset, load or train its tokenizer, and tokenize it (once: the result is cached).
 
+    The cached tokens of a dataset on the Hub load without its download.
+
     Args:
         dataset: a file, a folder, a name on the hub, or None for the small text of the package.
         tokenizer: a name on the hub, a folder, or ``bpe:SIZE``.
@@ -99,15 +101,11 @@ def load_text(
         raise out_of_range_error(
             "--validation_fraction", validation_fraction, "more than 0 and at most 0.5", "0.05 is usual"
         )
-    corpus = open_corpus(dataset, text_column, streaming=streaming, revision=revision)
-    if paper_protocol and streaming:
-        logger.warning("a stream is read in order, so --paper_protocol has no effect with --streaming")
-    elif paper_protocol:
-        corpus = corpus.hold_out_random_documents(validation_fraction)
-    loaded = tokenizers.load_tokenizer(tokenizer, corpus, validation_fraction, cache_dir)
-    packed = (
-        None
-        if streaming
-        else packing.tokenize_and_cache_corpus(corpus, loaded, validation_fraction, cache_dir)
-    )
+    source = TextSource(dataset, tokenizer, text_column, validation_fraction, paper_protocol, cache_dir)
+    if streaming:
+        corpus = open_corpus(dataset, text_column, streaming=True, revision=revision)
+        if paper_protocol:
+            logger.warning("a stream is read in order, so --paper_protocol has no effect with --streaming")
+        return TextData(corpus, source.load_tokenizer(corpus), validation_fraction, None, paper_protocol)
+    corpus, loaded, packed = source.load_tokens(revision)
     return TextData(corpus, loaded, validation_fraction, packed, paper_protocol)

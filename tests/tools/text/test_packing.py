@@ -234,3 +234,67 @@ def test_caches_of_the_earlier_reader_are_not_served(tmp_path: Path, caplog) -> 
     earlier = tokenizers.load_tokenizer("bpe:300", misread, 0.05, cache)
     assert load_text(str(path), "bpe:300", cache_dir=cache).tokenizer.get_vocab() != earlier.get_vocab()
     assert f"--tokenizer {earlier.name_or_path}" in caplog.text
+
+
+class Interrupted(Bytes):
+    """A tokenizer that notes its documents, and is interrupted at the document ``fatal``."""
+
+    def __init__(self, fatal: str | None = None) -> None:
+        self.fatal, self.seen = fatal, []
+
+    def __call__(self, texts, **_):
+        if self.fatal in texts:
+            raise KeyboardInterrupt
+        self.seen += texts
+        return super().__call__(texts)
+
+
+def make_pack(monkeypatch, cache: Path):
+    """Return a function that tokenizes 100 documents, and records its progress after each."""
+    monkeypatch.setattr(packing, "TASK_CHARACTERS", 1)
+    monkeypatch.setattr(packing, "_PROGRESS_SECONDS", 0)
+    source = made_of([f"text {k}" * (k % 7 > 0) for k in range(100)])
+
+    def pack(tokenizer, name="resumed"):
+        packed = packing.tokenize_and_cache_corpus(source, tokenizer, 0.1, str(cache / name))
+        return packed.train.tobytes(), packed.valid.tobytes()
+
+    return pack
+
+
+@pytest.mark.parametrize("fatal", ["text 60", "text 85"])  # for training, and held out
+@pytest.mark.parametrize("builder", [None, f"1@{socket.gethostname()}", "1@another-node"])
+def test_interrupted_tokenizing_resumes_and_gives_the_same_bytes(tmp_path, monkeypatch, fatal, builder):
+    pack = make_pack(monkeypatch, tmp_path)
+    for document in ("text 20", fatal):
+        with pytest.raises(KeyboardInterrupt):
+            pack(Interrupted(document))
+    (build,) = tmp_path.glob("resumed/tokens/*.partial-*")
+    with (build / "train.bin").open("ab") as file:
+        file.write(b"odd")  # as a killed process leaves it, after its last record
+    if builder:
+        build.rename(build.with_name(f"{build.stem}.partial-{builder}"))
+    last = Interrupted()
+    assert pack(last) == pack(Interrupted(), "whole")
+    assert fatal in last.seen and not {"text 1", "text 50"} & set(last.seen)
+    assert not list(tmp_path.glob("resumed/tokens/*.partial-*"))
+
+
+def test_tokens_that_are_shorter_than_their_recorded_progress_are_made_again(tmp_path, monkeypatch):
+    pack = make_pack(monkeypatch, tmp_path)
+    with pytest.raises(KeyboardInterrupt):
+        pack(Interrupted("text 85"))
+    os.truncate(next(tmp_path.glob("resumed/tokens/*/train.bin")), 10)
+    assert pack(Interrupted()) == pack(Interrupted(), "whole")
+
+
+def test_a_build_that_another_machine_overtakes_uses_its_result(tmp_path: Path) -> None:
+    entry = tmp_path / "thing"
+
+    def build(temporary: Path) -> None:
+        entry.mkdir()
+        (entry / "done").write_text("theirs")
+        temporary.rmdir()
+        (temporary / "done").write_text("ours")
+
+    assert packing.build_cache_once(entry, build, lambda folder: (folder / "done").exists()) == entry
