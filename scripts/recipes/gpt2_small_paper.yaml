@@ -41,7 +41,7 @@ compile: true
 log_every: 100
 eval_every: 1000
 eval_contexts: 4096
-save_every: 5000
+save_every: 20000   # about an hour on the paper's GPUs
 
 allreduce:
   optim: adamw

@@ -37,7 +37,7 @@ max_grad_norm: 0.0
 tf32: true   # where the GPUs have it
 dataloader_num_workers: 1   # builds the next batches during the step
 
-save_steps: 5000
+save_steps: 10000   # about an hour of gossip on the paper's GPUs
 save_total_limit: 2
 eval_strategy: steps
 eval_steps: 20000

@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from hf_decentral.tools.experiments.experiment import get_hub_dataset, is_flag_on
-from hf_decentral.tools.text import packing, pair_cache
+from hf_decentral.tools.text import hub, packing, pair_cache
+from hf_decentral.tools.text.sources import TextSource
 from hf_decentral.utils.log import format_with_unit
 
 # The sizes in Arrow's format, from the datasets' cards. WMT14's depend on the configuration.
@@ -33,6 +34,7 @@ class DiskUse(NamedTuple):
     content: str
     folder: Path
     size: float
+    is_only_for_preparing: bool = False
 
 
 def estimate_data_caches(values: Mapping[str, object]) -> list[DiskUse]:
@@ -54,7 +56,25 @@ def estimate_data_caches(values: Mapping[str, object]) -> list[DiskUse]:
         pairs = pair_cache.get_entry_folder().parent
         return [*copies, DiskUse("the pairs and their tokens", pairs, (1 + _PAIR_TOKENS) * text)]
     tokens = packing.get_cache_root(str(values.get("cache_dir") or "")) / "tokens"
-    return [*copies, DiskUse("the tokens", tokens, _TOKENS * text)]
+    spare = (
+        [] if _has_recorded_tokens(values) else [use._replace(is_only_for_preparing=True) for use in copies]
+    )
+    return [*spare, DiskUse("the tokens", tokens, _TOKENS * text)]
+
+
+def _has_recorded_tokens(values: Mapping[str, object]) -> bool:
+    """Return whether the cache has tokens of a GPT-2 run's text that load without its download."""
+    from hf_decentral.tools.experiments.gpt2_flags import Flags  # imports torch
+
+    given = {**vars(Flags()), **values}
+    try:
+        fraction = float(given["validation_fraction"])
+    except (TypeError, ValueError):
+        return False  # the script refuses it
+    names = str(given["dataset"]), str(given["tokenizer"]), str(given["text_column"])
+    source = TextSource(*names, fraction, is_flag_on(given, "paper_protocol"), str(given["cache_dir"] or ""))
+    revision = str(given["dataset_revision"])
+    return bool(source.list_records(revision if hub.is_commit(revision) else None))
 
 
 def check_free_space(uses: Iterable[DiskUse]) -> list[str]:

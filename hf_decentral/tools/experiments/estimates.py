@@ -37,6 +37,7 @@ _WMT14_PAIRS = {"de-en": 4.5e6, "fr-en": 40.8e6}
 _GPT2_VOCABULARY = 50_257
 # Bytes for each parameter in a checkpoint.
 _WEIGHTS, _ADAM, _ACCUM_ADAM = 4, 8, 12
+_DISK_SPEED = 1e9  # bytes a second, assumed for a cluster's shared file system
 # On a GPU, also the gradient, and gossip's messages in and out.
 _GRADIENT, _MESSAGES = 4, 8
 # Values that a layer of GPT-2 keeps for the backward pass, in widths a token. Compiling fuses GELU's steps.
@@ -84,8 +85,22 @@ def list_estimates(
         *(f"Time: {source}." for source in dict.fromkeys(sources)),
         "Disk: derived from the parameters and optimizer states in the kept checkpoints and in one being "
         "written. --drop-checkpoints frees it after each run.",
+        *_describe_saves(experiment, runs),
         *_describe_whole_disk(experiment, runs, disks),
         *([] if on_cpus else _describe_gpu_memory(experiment, runs)),
+    ]
+
+
+def _describe_saves(experiment: Experiment, runs: Sequence[RunFolderState]) -> list[str]:
+    """Return the number, bytes and time of the checkpoints that the runs have yet to write, if known."""
+    counts = [_count_saves(experiment, state.job, _count_done_steps(state)) for state in runs]
+    sizes = [_estimate_checkpoint_bytes(experiment, state.job) for state in runs]
+    if not (written := sum(count * size for count, size in zip(counts, sizes, strict=True))):
+        return []
+    return [
+        f"Saves: {sum(counts):,} checkpoints, about {format_with_unit(written, 'B')} written in all. "
+        f"On a disk that writes {format_with_unit(_DISK_SPEED, 'B')} a second, they add "
+        f"{_describe_time(written / _DISK_SPEED)} to the time above."
     ]
 
 
@@ -100,8 +115,15 @@ def _describe_whole_disk(
         return ["Data: its cache is not counted.", *check_free_space(outputs)]
     parts = ", ".join(f"{format_with_unit(use.size, 'B')} for {use.content}" for use in data)
     data_bytes = sum(use.size for use in data)
+    spare = [use for use in data if use.is_only_for_preparing]
+    deletion = (
+        f"Once the data is prepared, the tokens suffice. To free "
+        f"{format_with_unit(sum(use.size for use in spare), 'B')}, delete "
+        f"{' and '.join(repr(str(use.folder)) for use in spare)}."
+    )
     return [
         f"Data: {_describe_disk(data_bytes)}, derived from the dataset's published size: {parts}.",
+        *([deletion] if spare else []),
         f"Runs and data together: {_describe_disk((data_bytes + sum(run_bytes)) * all(run_bytes))}.",
         *check_free_space([*outputs, *data]),
     ]
@@ -134,7 +156,7 @@ def _estimate_seconds(experiment: Experiment, state: RunFolderState) -> tuple[fl
     if experiment.seconds:
         return experiment.seconds, "as --seconds gives it"
     flags = _RunFlags(experiment, state.job)
-    done = state.saved_step if state.get_resume_flags() else 0
+    done = _count_done_steps(state)
     left = max(0, _count_steps(flags) - done)
     line = read_last_metrics(state.job.folder) if done else {}
     if left and line.get("step") and line.get("seconds"):
@@ -152,6 +174,10 @@ def _estimate_seconds(experiment: Experiment, state: RunFolderState) -> tuple[fl
         f"the paper's for the topology (else for aer) on {work.hardware}, scaled by parameters, tokens and "
         "workers; your hardware will differ",
     )
+
+
+def _count_done_steps(state: RunFolderState) -> int:
+    return state.saved_step if state.get_resume_flags() else 0
 
 
 def _count_steps(flags: _RunFlags) -> float:
@@ -185,21 +211,39 @@ def _count_parameters(task: str, flags: _RunFlags) -> float:
     return size.width * (flags.get_number("vocabulary_size") + size.layers * layer)
 
 
-def _estimate_bytes(experiment: Experiment, job: TrainingJob) -> float:
-    """Return the most disk space that a run's checkpoints and model take, or 0 if that is unknown."""
+def _count_saves(experiment: Experiment, job: TrainingJob, done_steps: int = 0) -> int:
+    """Return the checkpoints that a run writes after ``done_steps``, or 0 if its steps are unknown."""
     flags = _RunFlags(experiment, job)
+    left = max(0, _count_steps(flags) - done_steps)
+    if experiment.task == "gpt2":
+        return int(left / flags.get_number("save_every", math.inf))
+    if str(flags.values.get("save_strategy")).lower() in ("no", "false"):
+        return 0
+    interval = flags.get_number("save_steps", 500)
+    steps = interval if interval >= 1 else interval * _count_steps(flags)
+    return math.ceil(left / max(1, steps))  # a Trainer also saves after its last step
+
+
+def _estimate_checkpoint_bytes(experiment: Experiment, job: TrainingJob) -> float:
     if job.flags["topology"] == "allreduce":
         checkpoint = _WEIGHTS + _ADAM
     else:
         optimizer = _ACCUM_ADAM if uses_accumadam(job.flags) else _ADAM
         checkpoint = _WEIGHTS + experiment.count_workers(job) * (_WEIGHTS + optimizer)
+    return _count_parameters(experiment.task, _RunFlags(experiment, job)) * checkpoint
+
+
+def _estimate_bytes(experiment: Experiment, job: TrainingJob) -> float:
+    """Return the most disk space that a run's checkpoints and model take, or 0 if that is unknown."""
+    flags = _RunFlags(experiment, job)
     if experiment.task == "gpt2":
         count = KEPT_CHECKPOINTS + 1 if flags.get_number("save_every") else 0
     elif limit := flags.get_number("save_total_limit"):
-        count = int(limit) + 1
+        count = int(limit) + 1  # saves at a job's time limit fill those that the interval leaves
     else:
-        count = int(_count_steps(flags) / flags.get_number("save_steps", 500)) + 1
-    return _count_parameters(experiment.task, flags) * (count * checkpoint + _WEIGHTS)
+        count = max(1, _count_saves(experiment, job))
+    model = _count_parameters(experiment.task, flags) * _WEIGHTS
+    return count * _estimate_checkpoint_bytes(experiment, job) + model
 
 
 def _estimate_gpu_bytes(experiment: Experiment, job: TrainingJob) -> float:

@@ -25,6 +25,8 @@ _RESULTS = ("metrics.jsonl", "predictions.txt", "references.txt", LOG)
 _INPUT_FLAGS = (*DATA_FLAGS, "validation_file", "test_file", "model", "tokenizer")
 # The bundled recipes gained these flags. The scripts resume an older run with the values that it had.
 _ADDED_TO_RECIPES = {"paper_protocol", "accum", "horizon"}
+# These do not change what a run learns, so they may differ from its record.
+_SAVE_INTERVALS = {"save_every", "save_steps"}
 _HASHED_BYTES = 64 * 2**20  # larger files are identified by size and modification time
 _TOKEN_CACHE = re.compile(r"cache-\w+\.arrow|tmp\w{8}")  # what `datasets` writes into a saved dataset
 
@@ -43,6 +45,8 @@ class RunFolderState:
         self._checkpoints = CheckpointDir(job.folder, TASKS[experiment.task].checkpoint_prefix)
         self._added_flags = _ADDED_TO_RECIPES - set(job.flags) if experiment.has_bundled_recipe else set()
         values = experiment.merge_with_recipe(job.flags)
+        # The interval does decide which checkpoints --average_last takes.
+        self._free_flags = _SAVE_INTERVALS - set(job.flags) if values.get("average_last") else _SAVE_INTERVALS
         self.settings = {name: str(value) for name, value in values.items()}
         record = read_record(job.folder) or {}
         for name in _INPUT_FLAGS:
@@ -80,6 +84,7 @@ class RunFolderState:
             for name in {**before, **self.settings}
             if before.get(name) != self.settings.get(name)
             and (name in before or name not in self._added_flags)
+            and name not in self._free_flags
             and name != "version"  # the runs of an earlier release stay usable
         ]
 

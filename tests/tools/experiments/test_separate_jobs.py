@@ -159,6 +159,38 @@ def test_a_dry_run_gives_the_papers_hours_and_the_measured_size_of_a_checkpoint(
     assert "aer: unknown hours" in reproduce("gpt2 --dry-run")
 
 
+@pytest.mark.parametrize(
+    ("flags", "saves", "gigabytes", "steps"),
+    [("gpt2 --size paper", 30, 32.3, 20_000), ("translation --size paper", 5, 16.4, 30_000)],
+)
+def test_a_dry_run_counts_the_saves_and_their_time(flags, saves, gigabytes, steps):
+    output = reproduce(f"--dry-run {flags} --variants aer")
+    found = re.search(r"Saves: (\d+) checkpoints, about ([\d.]+) GB written", output)
+    assert (int(found[1]), float(found[2])) == (saves, pytest.approx(saves * gigabytes, rel=0.01))
+    interval = "save_every" if "gpt2" in flags else "save_steps"
+    often = reproduce(f"--dry-run {flags} --variants aer -- --{interval} {steps // 100}")
+    written, hours = re.search(r"about (\d+) GB written .* add about ([\d.]+) hours", often).groups()
+    assert float(hours) == pytest.approx(float(written) / 3600, abs=0.05)
+
+
+@pytest.mark.parametrize(
+    ("task", "former"), [("gpt2", {"save_every": "5000"}), ("translation", {"save_steps": "2000"})]
+)
+def test_a_run_that_began_with_another_save_interval_is_kept(task, former):
+    _, state = make_state(task, size="paper", hosts=2)
+    state.prepare_folder(overwrite=False)
+    finish()
+    Path("out/aer/job.json").write_text(json.dumps(state.settings | former))
+    assert make_state(task, size="paper", hosts=2)[1].list_changed_settings() == []
+
+
+def test_a_save_interval_matters_if_checkpoints_are_averaged():
+    make_state("translation", script_flags=["--average_last=2", "--save_steps=5"])[1].prepare_folder(False)
+    finish()
+    _, state = make_state("translation", script_flags=["--average_last=2", "--save_steps=9"])
+    assert state.list_changed_settings() == ["save_steps was 5 and is 9"]
+
+
 @pytest.fixture
 def empty_caches(tmp_path, monkeypatch):
     monkeypatch.setenv("HF_HOME", str(tmp_path / "home"))
