@@ -25,12 +25,16 @@ _WITHOUT_GPU = ("--tf32=false", "--bf16=false", "--fp16=false")
 
 
 class RunCheck(NamedTuple):
-    """A run to check: its name, its script's arguments, its workers, and whether to prepare its data."""
+    """A run to check: its name, its script's arguments, its workers, and whether to prepare its data.
+
+    With ``only_downloads``, preparing ends before anything is tokenized.
+    """
 
     name: str
     arguments: Sequence[str]
     workers: int
     prepares: bool
+    only_downloads: bool = False
 
 
 def _import_script(path: Path) -> ModuleType:
@@ -61,6 +65,25 @@ def _check_run(script: ModuleType, run: RunCheck, is_dry_run: bool = False) -> l
         resolve_settings(get_settings_from_flags(settings))
         script.split_batch(settings, run.workers)
     return None if getattr(settings, "streaming", False) else [*arguments, "--prepare_only"]
+
+
+def _download(script: ModuleType, arguments: list[str]) -> None:
+    """Download the data, tokenizer and model that a run takes from the Hub."""
+    from transformers import TrainingArguments  # these import torch
+
+    from hf_decentral.tools.experiments.recipe import parse_flag_values
+    from hf_decentral.tools.text import load_seq2seq_model_and_tokenizer, pairs
+    from hf_decentral.tools.text.sources import TextSource
+
+    s: Any = parse_flag_values(script.Settings, arguments)
+    if not issubclass(script.Settings, TrainingArguments):
+        text = (s.dataset, s.tokenizer, s.text_column, s.validation_fraction, s.paper_protocol, s.cache_dir)
+        TextSource(*text).download(s.dataset_revision)
+        return
+    languages, columns = (s.source_lang, s.target_lang), (s.source_column, s.target_column)
+    pairs.download_pairs(languages, columns, s.dataset_name, s.dataset_config_name, s.dataset_revision)
+    if s.model and not Path(s.model).exists():
+        load_seq2seq_model_and_tokenizer(s.model)
 
 
 def find_flag_problem(path: Path, runs: Sequence[RunCheck]) -> str | None:
@@ -96,7 +119,9 @@ def main(path: Path, runs: Sequence[RunCheck]) -> None:
         for run in runs:
             preparations.append((run, _check_run(script, run)))
         for run, arguments in preparations:
-            if run.prepares and arguments:
+            if run.prepares and arguments and run.only_downloads:
+                _download(script, arguments)
+            elif run.prepares and arguments:
                 script.main(arguments)
     except DecentralizedError as error:
         sys.exit(f"{type(error).__name__} in the run {run.name!r}: {error}")

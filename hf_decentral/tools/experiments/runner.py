@@ -25,7 +25,7 @@ from hf_decentral.tools.experiments.progress import show_progress
 from hf_decentral.tools.experiments.results import read_run
 from hf_decentral.tools.experiments.resume import LOG, RunFolderState
 from hf_decentral.tools.experiments.revisions import REVISIONS, pin_datasets
-from hf_decentral.tools.experiments.slurm import SBATCH_FILE, SlurmTrainer, Submission
+from hf_decentral.tools.experiments.slurm import SBATCH_FILE, SlurmTrainer, Submission, go_offline_without_hub
 from hf_decentral.tools.text.metrics import get_meteor_unavailable_warning
 from hf_decentral.utils import files
 from hf_decentral.utils.files import advise_installing_extra
@@ -121,9 +121,20 @@ class ExperimentRunner:
                 pass
         self._warn_if_wordnet_missing(pending)
         self._check_flags(pending)
+        self._download_for_jobs(pending)
         for line in submission.submit(names):
             self._print(line)
         self._print(f"The last one writes the report. Logs: {self.experiment.output_dir}/slurm-*.out")
+
+    def _download_for_jobs(self, pending_runs: Sequence[RunFolderState]) -> None:
+        """Download the runs' data on the login node, since the compute nodes may have no internet access."""
+        self._pin_datasets(pending_runs)
+        downloading = list(filter(_may_download_from_hub, pending_runs))
+        try:
+            self._check_flags(downloading, downloading, only_downloads=True)
+        except LaunchError as error:  # on other clusters only the compute nodes have access
+            cause = "\n".join(str(error).splitlines()[:-2])  # without the advice to repeat the command
+            self._print(f"# The download failed here, so the data's job tries it again. {cause}")
 
     def dry_run(self) -> None:
         """Print the unfinished runs' commands, cost, and problems of data and flags; write nothing."""
@@ -327,7 +338,10 @@ class ExperimentRunner:
             self._check_flags(pending_runs, prepared)
 
     def _check_flags(
-        self, runs: Sequence[RunFolderState], prepared_runs: Sequence[RunFolderState] = ()
+        self,
+        runs: Sequence[RunFolderState],
+        prepared_runs: Sequence[RunFolderState] = (),
+        only_downloads: bool = False,
     ) -> None:
         """Have the training script check the flags of ``runs``, and prepare the data of ``prepared_runs``."""
         if not runs:
@@ -338,7 +352,13 @@ class ExperimentRunner:
         checks = [self._build_run_check(state, prepares=state in distinct.values()) for state in runs]
         log = runs[0].job.folder / PREPARATION_LOG
         files.check_writable(log)
-        self._print(f"# Checking flags{' and preparing data' * bool(distinct)}; see {log}")
+        if only_downloads:
+            checks = [check._replace(only_downloads=True) for check in checks]
+            self._print(f"# Downloading what the runs need from the Hub; see {log}")
+        else:
+            if distinct and go_offline_without_hub(experiment, prepared_runs[0].job):
+                self._print("# The Hub does not answer for the dataset, so the job reads only its cache.")
+            self._print(f"# Checking flags{' and preparing data' * bool(distinct)}; see {log}")
         launchers.run_preflight(str(experiment.script_file), checks, log)
 
     def _build_run_check(self, run_state: RunFolderState, prepares: bool = False) -> RunCheck:

@@ -14,13 +14,27 @@ from hf_decentral.launch.slurm.job import SlurmJob, StepResult, run_slurm_comman
 from hf_decentral.launch.slurm.node import NODE_LAUNCHER
 from hf_decentral.tools.experiments import launchers
 from hf_decentral.tools.experiments.catalog import find_bundled_file
-from hf_decentral.tools.experiments.experiment import Experiment
+from hf_decentral.tools.experiments.experiment import Experiment, TrainingJob, get_hub_dataset
 from hf_decentral.tools.experiments.results import read_last_step
 from hf_decentral.tools.experiments.resume import LOG, RunFolderState
+from hf_decentral.tools.text import hub
 
 SBATCH_FILE = "slurm/reproduce.sbatch"
 # Tokenizing OpenWebText takes about 16 CPU hours, and the tokenizer uses all cores.
 _PREPARATION_RESOURCES = ("--nodes=1", "--ntasks=1", "--cpus-per-task=16", "--time=8:00:00")
+
+
+def go_offline_without_hub(experiment: Experiment, job: TrainingJob) -> bool:
+    """Set ``HF_HUB_OFFLINE`` in a Slurm job whose node cannot reach a run's dataset; return whether it did.
+
+    The libraries then read their caches at once. Otherwise every request would time out, or be refused.
+    """
+    name = get_hub_dataset(experiment.merge_with_recipe(job.flags))
+    is_job = "SLURM_JOB_ID" in os.environ and "HF_HUB_OFFLINE" not in os.environ
+    if not is_job or name is None or hub.find_commit(name):
+        return False
+    os.environ["HF_HUB_OFFLINE"] = "1"
+    return True
 
 
 @dataclass

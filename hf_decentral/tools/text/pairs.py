@@ -131,6 +131,19 @@ def open_local_pairs(
     }
 
 
+def download_pairs(
+    languages: tuple[str, str],
+    column_names: tuple[str | None, str | None],
+    dataset_name: str | None,
+    dataset_config: str | None,
+    revision: str | None,
+) -> None:
+    """Download the dataset that :func:`load_pairs` would read, if it is on the Hub."""
+    if dataset_name and hub.get_hub_id(dataset_name):
+        columns = _choose_source_target_columns(*languages, *column_names)
+        hub.load_splits(*_split_name_and_config(dataset_name, dataset_config, columns), revision=revision)
+
+
 def _validate_split_paths(
     dataset_name: str | None, columns: ColumnSelection, **files: str | Path | None
 ) -> dict[str, Path]:
@@ -251,10 +264,14 @@ def _load_pairs_from_dataset(
 ) -> dict[str, Any]:
     if files := _find_dataset_files(name, config, columns):
         return {split: _load_pairs_from_files(paths, columns, limit) for split, paths in files.items()}
+    return _load_hub_pairs(*_split_name_and_config(name, config, columns), columns, limit, revision)
+
+
+def _split_name_and_config(name: str, config: str | None, columns: ColumnSelection) -> tuple[str, str | None]:
     if config is None and not Path(name).expanduser().is_dir():
         name, _, suffix = name.partition(":")
         config = suffix or _infer_wmt_config_name(name, columns)
-    return _load_hub_pairs(name, config, columns, limit, revision)
+    return name, config
 
 
 def _find_dataset_files(name: str, config: str | None, columns: ColumnSelection) -> dict[str, list[Path]]:

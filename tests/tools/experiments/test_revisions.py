@@ -2,17 +2,22 @@
 
 import hashlib
 import json
+import os
+import re
 import shutil
+import sys
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from unittest.mock import patch
 from urllib.parse import urlsplit
 
 import datasets
 import pytest
 from accelerate.state import AcceleratorState, GradientState
 
-from hf_decentral.errors import DataError, SettingsError
+from hf_decentral.errors import DataError, LaunchError, SettingsError
+from hf_decentral.tools.experiments import launchers, preflight, slurm
 from hf_decentral.tools.experiments.revisions import REVISIONS
 from hf_decentral.tools.text import load_pairs, load_text
 from hf_decentral.tools.text.hub import load_splits
@@ -143,6 +148,125 @@ def test_without_the_hub_a_commit_is_not_replaced_by_the_latest_copy(commits, mo
         load_splits(NAME, revision=THIRD)
     with pytest.raises(DataError, match="40 digits"):
         load_splits(NAME, revision="main")
+
+
+def delete_download():
+    for folder in ("hub", "datasets"):
+        shutil.rmtree(folder)
+
+
+def read_tokens(tokenizer="bpe:300", cache_dir="cache", dataset=NAME, **flags):
+    data = load_text(dataset, tokenizer, cache_dir=cache_dir, **flags)
+    return data.packed.train.tobytes(), data.packed.valid.tobytes(), data.tokenizer("first 7")["input_ids"]
+
+
+@pytest.mark.parametrize("paper_protocol", [False, True])
+def test_the_tokens_suffice_without_the_download_and_on_another_disk(commits, monkeypatch, paper_protocol):
+    load_text(None, "bpe:300").tokenizer.save_pretrained("vocabulary")
+    flags = {"tokenizer": "vocabulary" if paper_protocol else "bpe:300", "paper_protocol": paper_protocol}
+    prepared = read_tokens(**flags)
+    documents = list(load_text(NAME, cache_dir="cache", **flags).corpus.iter_valid_documents(0.05))
+    assert len(documents) == 5
+    delete_download()
+    assert read_tokens(**flags) == prepared and not list(Path().glob("datasets/**/*.arrow"))
+
+    shutil.copytree("cache/tokens", "other disk/tokens")
+    for folder in ("cache", "vocabulary"):
+        shutil.rmtree(folder)
+    set_offline(monkeypatch, True)
+    for revision in (FIRST, None):
+        assert read_tokens(cache_dir="other disk", revision=revision, **flags) == prepared
+
+
+def test_recorded_tokens_serve_no_other_data(commits, monkeypatch):
+    for name, size in (("vocabulary", 300), ("changed", 310)):
+        load_text(None, f"bpe:{size}").tokenizer.save_pretrained(name)
+    first = read_tokens("vocabulary")
+    commits[SECOND] = make_files("second")
+    second = read_tokens("vocabulary")
+    assert second != first == read_tokens("vocabulary", revision=FIRST)
+    delete_download()
+    set_offline(monkeypatch, True)
+    assert read_tokens("vocabulary") == second
+    for other in (
+        {"revision": THIRD},
+        {"revision": "main"},
+        {"dataset": f"{NAME}:other"},
+        {"text_column": "de"},
+        {"validation_fraction": 0.1},
+        {"paper_protocol": True},
+        {"tokenizer": "changed"},
+    ):
+        with pytest.raises(DataError, match=NAME):
+            read_tokens(**{"tokenizer": "vocabulary", **other})
+    shutil.copytree("changed", "vocabulary", dirs_exist_ok=True)
+    with pytest.raises(DataError, match=NAME):
+        read_tokens("vocabulary")
+
+
+def test_tokens_of_an_earlier_release_gain_their_record_and_are_not_made_again(commits, monkeypatch):
+    prepared = read_tokens()
+    shutil.rmtree(next(Path("cache/tokens").glob("*/source-*/")))
+    (file,) = Path("cache/tokens").glob("*/train.bin")
+    written = file.stat().st_mtime_ns
+    set_offline(monkeypatch, True)
+    assert read_tokens() == prepared and file.stat().st_mtime_ns == written
+    delete_download()
+    assert read_tokens(revision=FIRST) == prepared
+
+
+def test_a_dry_run_says_what_may_be_deleted_and_then_counts_only_the_tokens(commits, monkeypatch):
+    monkeypatch.setattr("hf_decentral.tools.experiments.data_space._TEXT_BYTES", {NAME: 39.8e9})
+    command = f"gpt2 --size paper --data {NAME} --dry-run -- --tokenizer bpe:300 --cache_dir cache"
+    deletion = re.search("To free 63.7 GB, delete '(.*)' and '(.*)'", reproduce(command))
+    read_tokens(validation_fraction=0.0005, paper_protocol=True)
+    for folder in deletion.groups():
+        shutil.rmtree(folder)
+    assert not [*Path().rglob("*.arrow"), *Path().rglob("train.jsonl")]
+    assert "Data: about 18.1 GB" in (output := reproduce(command)) and "To free" not in output
+
+
+@pytest.fixture
+def submitted(monkeypatch):
+    """Yield the commands for Slurm. The preflight runs in this process, which knows the Hub's stand-in."""
+
+    def run_preflight(script, runs, log):
+        try:
+            preflight.main(Path(script), runs)
+        except SystemExit as error:
+            raise LaunchError(str(error), "expected it to finish", "fix the cause") from error
+
+    found = []
+    monkeypatch.setattr(sys, "argv", [])
+    monkeypatch.setattr(launchers, "run_preflight", run_preflight)
+    monkeypatch.setattr(slurm, "run_slurm_command", lambda *command: found.append(command) or "1")
+    with patch.dict(os.environ):
+        os.environ.pop("HF_HUB_OFFLINE", None)
+        yield found
+    AcceleratorState._reset_state(reset_partial_state=True)
+
+
+@pytest.mark.parametrize(
+    "flags", ["gpt2 -- --tokenizer bpe:300", "translation -- --vocabulary_size 300 --warmup_steps 2"]
+)
+def test_the_login_node_only_downloads_and_an_offline_job_tokenizes(commits, submitted, monkeypatch, flags):
+    task, script_flags = flags.split(" -- ")
+    script_flags += " --cache_dir cache"
+    reproduce(f"{task} --submit --data {NAME} --variants aer --output-dir out -- {script_flags}")
+    assert len(submitted) == 2 and list(Path("datasets").rglob("*.arrow"))
+    assert not Path("cache").exists() and not Path("datasets/hf_decentral_pairs").exists()
+
+    set_offline(monkeypatch, True)
+    os.environ["SLURM_JOB_ID"] = "1"
+    output = reproduce(submitted[0][-1].removeprefix("--wrap=hf-decentral reproduce "))
+    assert "reads only its cache" in output and os.environ["HF_HUB_OFFLINE"] == "1"
+    assert "data is prepared" in output and list(Path("cache/tokenizers").iterdir())
+
+
+def test_a_login_node_without_the_hub_still_submits(commits, submitted, monkeypatch):
+    set_offline(monkeypatch, True)
+    output = reproduce(f"gpt2 --submit --data {NAME} --variants aer --output-dir out")
+    assert "download failed here" in output and "cannot be loaded" in output and len(submitted) == 2
 
 
 def test_local_data_has_no_revision():
