@@ -15,16 +15,21 @@ class ReportCommand:
     """Compare finished GPT-2 or translation runs with the first one: quality, time and bytes.
 
     Scores and losses are those of the final model, as mean and standard deviation over seeds. A loss is
-    "level" with the baseline's within 0.5 %, or if the sign differs between seeds. p is a paired bootstrap
-    over the test sentences for each seed: it leaves out variation between seeds, and proves no equality.
+    "level" with the baseline's within 0.5 %, or if the sign differs between seeds. Intervals and p come from
+    a paired bootstrap over the test sentences, which leaves out variation between seeds and proves no
+    equality. Two models get no p if neither translates: BLEU is below 2, or half of the outputs are repeats.
+
+    The verdict compares gossip with the best stock choice among the runs, and then with plain DDP. It states
+    no speedup if the workers had no link between them, or if other processes held a worker's CPU core for
+    over 10 % of a run.
 
     A step's time is the median over logging intervals. Times leave out validation and checkpoints, but
     include any gossip exchange that these wait for. Bytes are those between machines, as a mean over workers;
     for DDP, what a ring sends. Several folders of reproduce are joined into one report.
 
     The JSON has methods (mean, sd and values of each figure), runs, times (measured or computed), verdict,
-    warnings and paper. similar_cluster is the link on which GPT-2 124M on A100s would spend the same share of
-    a DDP step on transfers.
+    speedup, compared_with, samples, warnings and paper. similar_cluster gives the share of its time that DDP
+    waits, and the link on which GPT-2 124M on A100s would wait as long.
     """
 
     folders: list[Path] = option(

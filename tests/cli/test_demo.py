@@ -9,13 +9,11 @@ import signal
 import subprocess
 import sys
 import time
-from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 import psutil
 import pytest
-from matplotlib.text import Text
 
 from hf_decentral.cli import demo, report
 from hf_decentral.errors import DataError, LaunchError, SettingsError
@@ -27,10 +25,9 @@ from hf_decentral.tools.experiments.compare import (
     time_to_loss,
 )
 from hf_decentral.tools.experiments.launchers import LocalLauncher
-from hf_decentral.tools.experiments.plots import plot_comparison
-from hf_decentral.tools.experiments.results import FinishedRun, read_last_step, read_run
+from hf_decentral.tools.experiments.report import MethodComparison
+from hf_decentral.tools.experiments.results import FinishedRun, MethodRuns, read_last_step, read_run
 from hf_decentral.tools.experiments.tables import build_comparison_table
-from hf_decentral.utils import pictures
 from tests.warm import PYTHON
 
 FOLDERS = ("allreduce", "allreduce_bf16", "allreduce_int4", "gossip", "alone")
@@ -80,7 +77,10 @@ def finished(tmp_path_factory: pytest.TempPathFactory) -> Path:
     assert "network of 100mbit" in text.stdout or (not shaped and "Times are computed" in text.stdout)
     table = [line.split("│") for line in text.stdout.splitlines() if line.startswith("│")]
     assert tuple(cells[1].strip() for cells in table) == NAMES
-    assert table[0][3].strip() == "1.00"
+    verdict = json.loads((output / "demo.json").read_text())["verdict"]
+    assert [text.stdout.count(sentence) for sentence in verdict] == [1] * len(verdict)
+    is_disturbed = "No speedup is stated, since other processes" in text.stdout  # on a busy machine
+    assert ("1.00" in [cells[3].strip() for cells in table]) != is_disturbed
     return output
 
 
@@ -155,28 +155,6 @@ def test_the_verdict_compares_finished_runs():
     ]
 
 
-def test_the_picture_says_the_result_and_covers_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    drawn: list[Any] = []
-    monkeypatch.setattr(pictures, "save_figure", lambda figure, path: drawn.append(figure))
-    runs = [run("base", [6.0, 4.0], topology="allreduce")]
-    runs += [run(name, [5.0, 3.9], topology="aer", averaging="int4") for name in ("one", "two")]
-    add_time_to_baseline_loss(runs)
-    plot_comparison(runs, tmp_path / "a.png", "somewhere")
-    (figure,) = drawn
-    assert figure.get_suptitle() == "Gossip (one) ends 2.5 % below base's loss in the same time"
-    assert figure.get_supxlabel() == "somewhere"
-    left, _ = figure.axes
-    assert not figure.legends and left.get_legend() is None
-    labels = ["one: 3.900 in 20 s", "two: 3.900 in 20 s", "base: 4.000 in 20 s"]
-    assert [text.get_text() for text in left.texts] == labels  # from below
-    figure.draw_without_rendering()
-    boxes = [Text.get_window_extent(text) for text in left.texts]  # without the thread to the line
-    assert all(box.x0 > left.get_window_extent().x1 for box in boxes)
-    assert all(low.y1 <= high.y0 for low, high in pairwise(boxes))
-    one, two = left.lines[1:3]
-    assert one.get_color() != two.get_color()
-
-
 @pytest.mark.processes
 def test_the_picture_is_one(finished: Path):
     assert (finished / "demo.png").read_bytes().startswith(b"\x89PNG")
@@ -195,7 +173,7 @@ def test_report_reads_the_same_runs(finished: Path, tmp_path: Path, capsys: pyte
     folders = [finished / topology for topology in FOLDERS]
     report.ReportCommand(folders, png=tmp_path / "a.png").run()
     output = capsys.readouterr().out
-    assert all(word in output for word in (*FOLDERS, "learning rate", "–"))
+    assert all(word in output for word in (*FOLDERS, "learning rate", "validation loss"))
     report.ReportCommand([finished], json=tmp_path / "a.json").run()
     assert json.loads((tmp_path / "a.json").read_text()) == json.loads((finished / "demo.json").read_text())
     assert (tmp_path / "a.png").stat().st_size > 5000
@@ -337,10 +315,9 @@ def test_a_line_half_written_is_no_step(tmp_path: Path):
 
 
 def test_a_picture_that_cannot_be_written(tmp_path: Path):
-    runs = [run("x", [2.0])]
-    add_time_to_baseline_loss(runs)
+    comparison = MethodComparison([MethodRuns([run("x", [2.0])])], [], [])
     with pytest.raises(SettingsError, match="cannot be written"):
-        plot_comparison(runs, tmp_path / "a.nosuchkind")
+        comparison.plot(tmp_path / "a.nosuchkind")
 
 
 @pytest.mark.processes

@@ -200,10 +200,9 @@ def check_last_lines_of_tiny_runs(methods):
         return explain_tiny_result(ReproduceSettings(task, **flags).build_experiment(), methods)
 
     for task in TASKS:
-        loss, larger, time, demo = explain(task)
-        assert commands(larger.partition("hf-decentral reproduce ")[2])
-        assert "no network wait" in time and demo.endswith("hf-decentral demo")
-        assert explain(task, link="100mbit") == [loss, larger] and not explain(task, methods[:1])
+        _, command = explain(task)
+        assert command.endswith(f"reproduce {task} --size quick") and "quick" in TASKS[task].sizes
+        assert not explain(task, methods[:1])
 
 
 @pytest.mark.processes
@@ -213,15 +212,17 @@ def test_translation_is_trained_compared_and_resumed(caplog):
         "--max_tokens 200 --max_target_length 8 --save_strategy steps --save_steps 1"
     )
     output = reproduce(same)
-    assert "AccumAdam on aer" in output and "paired bootstrap" in output
+    assert "AccumAdam on aer" in output and "Neither model has learned to translate" in output
+    assert "the workers shared one machine" in output and "times as fast" not in output
+    assert "│ source " in output
     assert "27.79" not in output  # the paper's score, which is of other data
     assert "Warning" not in output
-    assert "Loss: " not in output  # those lines are about the unchanged tiny run
+    assert "--size quick" not in output  # those lines are about the unchanged tiny run
     check_last_lines_of_tiny_runs(load_comparison([Path("out")]).methods)
     baseline, gossip = json.loads(Path("out/report.json").read_text())["runs"]
     assert (baseline["optim"], gossip["optim"]) == ("adam", "accumadam")
     assert baseline["workers"] == 2 and baseline["seconds_to_baseline_loss"] > 0
-    assert 0 < gossip["bleu_p_value"] <= 1
+    assert "bleu_p_value" not in gossip
     assert commands(same) == [] and "another --output-dir" not in caplog.text
     with pytest.raises(CheckpointError, match="max_steps was 2 and is 3"):
         reproduce(same.replace("--steps 2", "--steps 3"))
@@ -254,8 +255,11 @@ def test_equal_seconds_give_more_steps_to_the_method_that_sends_less(monkeypatch
         "-- --n_layer 1 --n_embd 16 --block_size 16 --tokenizer bpe:300 --eval_contexts 8"
     )
     # Two workers on aer exchange in every second step, and the 20th counts the tenth model.
-    assert "in the same time, with 20 steps instead of 10" in reproduce(same)
-    for run in json.loads(Path("out/report.json").read_text())["runs"]:
+    assert "Times are computed" in reproduce(same)
+    runs = json.loads(Path("out/report.json").read_text())["runs"]
+    assert [run["steps"] for run in runs] == [10, 20]
+    assert runs[1]["seconds"] == pytest.approx(runs[0]["seconds"], rel=0.05)
+    for run in runs:
         assert run["learning_rate"] == pytest.approx(run["settings"]["lr"] / 10, rel=0.25)
     with pytest.raises(CheckpointError, match=r"max_seconds was 2700\.0 and is 9\.0"):
         reproduce(same.replace("2700", "9"))

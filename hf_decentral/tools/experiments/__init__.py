@@ -8,7 +8,7 @@ The main modules::
     catalog.py      the tasks, model sizes and compared methods
     experiment.py   turns them into training runs and their flags
     runner.py       trains the unfinished runs (launchers.py, slurm.py)
-    report.py       compares finished runs (compare.py, tables.py, plots.py)
+    report.py       compares finished runs (verdict.py, tables.py, plots.py)
 """
 
 from __future__ import annotations

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import math
+import statistics
 from collections.abc import Sequence
 from typing import Any
 
-from hf_decentral.job.planner.units import MODELS
 from hf_decentral.tools.experiments.results import (
     FinishedRun,
     MethodRuns,
@@ -20,8 +20,6 @@ TIME_TO_ONE_MACHINE_LOSS = "seconds_to_one_machine_loss"
 LEVEL = 0.005
 """Losses this close to the baseline's are level: equally good methods differ by up to 0.4 % between seeds."""
 SAME_TIME = 0.05  # repeated runs differ by this much
-# The paper's GPT-2: its parameters, and a step of gossip on its A100s, which is almost all computing.
-_GPT2_PARAMETERS, _GPT2_STEP_SECONDS = MODELS["gpt2"], 0.18
 
 # Compared instead of `identity`, which the summaries of earlier releases lack.
 _IDENTIFYING_SETTINGS = {
@@ -84,6 +82,13 @@ def compute_time_to_final_loss(run: FinishedRun, reference: FinishedRun) -> floa
     return None if target is None else time_to_loss(*curve, target)
 
 
+def compute_mean_time_to_loss(method: MethodRuns, reference: MethodRuns) -> float | None:
+    """Return a method's mean seconds to the reference's final loss; None if a seed never reached it."""
+    times = [compute_time_to_final_loss(*pair) for pair in pair_by_seed(method, reference)]
+    reached = [seconds for seconds in times if seconds is not None]
+    return statistics.fmean(reached) if reached == times else None
+
+
 def compute_loss_gap(method_runs: MethodRuns, baseline: MethodRuns) -> float | None:
     """Return ``method's final loss / baseline's final loss - 1``; None if a loss is missing or not finite."""
     loss, target = method_runs.mean("val_loss"), baseline.mean("val_loss")
@@ -103,13 +108,8 @@ def _compute_loss_gaps_by_seed(method_runs: MethodRuns, baseline: MethodRuns) ->
     return [loss / target - 1 for loss, target in losses if loss is not None and target]
 
 
-def describe_methods_vs_baseline(runs: Sequence[FinishedRun | MethodRuns]) -> list[str]:
-    """Return one sentence per method that compares its loss and time with the baseline's, best first.
-
-    Only final losses are compared. Comparing losses in mid-run would favour runs with a longer learning rate
-    schedule, which reach a shorter run's final loss early.
-    """
-    baseline, *others = wrap_as_method_runs(runs)
+def rank_methods(methods: Sequence[MethodRuns], baseline: MethodRuns) -> list[MethodRuns]:
+    """Sort methods by their final loss, and those that are level with the baseline by their time."""
 
     def sort_key(method_runs: MethodRuns) -> tuple[float, float]:
         gap = (
@@ -119,11 +119,18 @@ def describe_methods_vs_baseline(runs: Sequence[FinishedRun | MethodRuns]) -> li
         )
         return math.inf if gap is None else gap, method_runs.mean("seconds") or 0
 
+    return sorted(methods, key=sort_key)
+
+
+def describe_methods_vs_baseline(runs: Sequence[FinishedRun | MethodRuns]) -> list[str]:
+    """Return one sentence per method that compares its loss and time with the baseline's, best first.
+
+    Only final losses are compared. Comparing losses in mid-run would favour runs with a longer learning rate
+    schedule, which reach a shorter run's final loss early.
+    """
+    baseline, *others = wrap_as_method_runs(runs)
     trained = [method for method in others if method.runs[0].was_trained]
-    return [
-        f"{method.label} {describe_result_vs_baseline(method, baseline)}"
-        for method in sorted(trained, key=sort_key)
-    ]
+    return [f"{each.label} {describe_result(each, baseline)}" for each in rank_methods(trained, baseline)]
 
 
 def format_duration(seconds: float) -> str:
@@ -133,67 +140,42 @@ def format_duration(seconds: float) -> str:
     return f"{seconds:.1f} s" if seconds < 10 else f"{seconds:,.0f} s"
 
 
-def describe_result_vs_baseline(method_runs: MethodRuns, baseline: MethodRuns) -> str:
-    """Describe a method's final loss and time relative to the baseline's."""
+def format_durations(seconds: float, instead: float) -> str:
+    """Format a training time beside the one that it replaces."""
+    return f"{format_duration(seconds)} instead of {format_duration(instead)}"
+
+
+def describe_result(method_runs: MethodRuns, baseline: MethodRuns, with_time: bool = True) -> str:
+    """Describe a method's final loss and time relative to the baseline's, and its steps if they differ."""
     name, gap = baseline.label, compute_loss_gap(method_runs, baseline)
     if gap is None:
         return f"cannot be compared with {name}: a loss is not finite, or was not measured"
-    if not is_loss_tied_with_baseline(method_runs, baseline):
-        quality = f"{100 * abs(gap):.1f} % {'above' if gap > 0 else 'below'} {name}'s loss"
-    elif abs(gap) <= LEVEL:
-        quality = f"level with {name} ({100 * gap:+.2f} % in loss)"
+    if is_loss_tied_with_baseline(method_runs, baseline):
+        text = f"ends level with {name} ({100 * gap:+.2f} % in loss{describe_scatter(method_runs, baseline)})"
     else:
-        gaps = _compute_loss_gaps_by_seed(method_runs, baseline)
-        spread = f"{100 * min(gaps):+.1f} to {100 * max(gaps):+.1f} % in loss"
-        quality = f"level with {name} within the scatter of {len(gaps)} seeds ({spread})"
-    return f"ends {quality}{_describe_time_and_steps(method_runs, baseline)}"
-
-
-def _describe_time_and_steps(method_runs: MethodRuns, baseline: MethodRuns) -> str:
-    """Return a phrase that compares a method's training time with the baseline's, and its number of steps if
-    that differs.
-    """
+        loss = f"the loss of {name}" if " " in name else f"{name}'s loss"
+        text = f"ends {100 * abs(gap):.1f} % {'above' if gap > 0 else 'below'} {loss}"
     seconds, base_seconds = method_runs.mean("seconds"), baseline.mean("seconds")
+    if with_time and seconds and base_seconds:
+        is_same = math.isclose(seconds, base_seconds, rel_tol=SAME_TIME)
+        text += " in the same time" if is_same else f" in {format_durations(seconds, base_seconds)}"
     steps, base_steps = method_runs.mean("steps"), baseline.mean("steps")
-    text = ""
-    if seconds and base_seconds:
-        same = math.isclose(seconds, base_seconds, rel_tol=SAME_TIME)
-        text = (
-            " in the same time"
-            if same
-            else f" in {format_duration(seconds)} instead of {format_duration(base_seconds)}"
-        )
     if steps and base_steps and steps != base_steps:
         text += f", with {steps:,.0f} steps instead of {base_steps:,.0f}"
     return text
 
 
-def describe_equivalent_gpu_cluster(baseline: MethodRuns, bits_per_second: float) -> str | None:
-    """Return a sentence that puts a small run into scale: the bandwidth at which GPT-2 124M on A100s would
-    spend the same share of a step communicating as this baseline does.
-
-    Returns:
-        The sentence, if the baseline is plain All-Reduce and spends 5 to 95 % of its time communicating;
-        otherwise None.
-    """
-    sent, seconds = baseline.mean("sent_bytes"), baseline.mean("seconds")
-    workers = baseline.runs[0].get("workers")
-    if baseline.runs[0].topology_and_averaging != "allreduce" or not (sent and seconds and workers):
-        return None
-    share = 8 * sent / bits_per_second / seconds
-    if not 0.05 < share < 0.95:
-        return None
-    bits = 2 * (workers - 1) / workers * 32 * _GPT2_PARAMETERS  # a ring All-Reduce in float32
-    gigabits = float(f"{bits / (_GPT2_STEP_SECONDS * share / (1 - share)) / 1e9:.2g}")
-    return (
-        f"All-Reduce's transfer takes {100 * share:.0f} % of its time here, about as for GPT-2 124M "
-        f"on {workers} machines with one A100 each at {gigabits:g} Gbit/s"
-    )
+def describe_scatter(method_runs: MethodRuns, baseline: MethodRuns) -> str:
+    """Return a clause with the range of the loss gap over the seeds; nothing for a single seed."""
+    gaps = _compute_loss_gaps_by_seed(method_runs, baseline)
+    if len(gaps) < 2:
+        return ""
+    return f"; {100 * min(gaps):+.1f} to {100 * max(gaps):+.1f} % over {len(gaps)} seeds"
 
 
 def list_setup_mismatches(baseline: FinishedRun, run: FinishedRun) -> list[str]:
     """Return a warning for each of task, model, tokenizer and data in which two runs differ."""
-    start = f"{run.label} and {baseline.label} differ in"
+    start = f"{run.name} and {baseline.name} differ in"
     if run.task != baseline.task:
         return [f"{start} task ({run.task} against {baseline.task})"]
     warnings = []
@@ -214,6 +196,11 @@ def list_setup_mismatches(baseline: FinishedRun, run: FinishedRun) -> list[str]:
     return warnings
 
 
+def format_mismatch(mismatch: str) -> str:
+    """Turn an entry of :func:`list_setup_mismatches` into a sentence."""
+    return f"Warning: {mismatch}, so they are not a comparison of methods"
+
+
 def add_estimated_transfer_time(run: FinishedRun, bits_per_second: float) -> None:
     """Estimate a loopback run's times on a slow link, by adding the transfer time of its bytes."""
 
@@ -226,4 +213,6 @@ def add_estimated_transfer_time(run: FinishedRun, bits_per_second: float) -> Non
     for line in (run.summary, *run.metrics):
         line["seconds"] += transfer_seconds(line)
     run.summary["step_seconds"] += transfer_seconds(run.summary) / run.summary["steps"]
-    run.summary.update(waited_seconds=None, tokens_per_second=None)  # they describe loopback
+    run.summary.update(
+        waited_seconds=None, idle_seconds=None, tokens_per_second=None
+    )  # they describe loopback

@@ -1,4 +1,4 @@
-"""Say what a comparison of the smallest size shows, and which commands show more."""
+"""Point from a comparison of the smallest size to the one that shows the paper's result."""
 
 from __future__ import annotations
 
@@ -6,31 +6,18 @@ from collections.abc import Sequence
 
 from hf_decentral.tools.experiments import catalog
 from hf_decentral.tools.experiments.experiment import Experiment
-from hf_decentral.tools.experiments.headline import describe_gossip
 from hf_decentral.tools.experiments.results import MethodRuns
+from hf_decentral.tools.experiments.verdict import gossips
 
-# By task: why its losses say little, and the size whose losses say more.
-_LIMITS = {
-    "gpt2": (
-        "this is only the start of a training, in which gossip usually lags behind",
-        "gpt2 --size long --data YOUR_TEXT",
-    ),
-    "translation": (
-        "the bundled pairs are too few to learn to translate, so BLEU is near 0 for any method",
-        "translation --size small --data YOUR_PAIRS",
-    ),
+# By task: what the tiny size lacks. The verdict has the caveats that the runs themselves show.
+_ADVICE = {
+    "gpt2": "Gossip usually lags in so short a training. For a longer one, on a slow link",
+    "translation": "To fine-tune a pretrained model instead, on a slow link",
 }
 
 
 def explain_tiny_result(experiment: Experiment, methods: Sequence[MethodRuns]) -> list[str]:
     """Return the last lines of a tiny comparison of gossip; none for any other comparison."""
-    if experiment.size != catalog.TINY or experiment.recipe or not describe_gossip(methods):
+    if experiment.size != catalog.TINY or experiment.recipe or not any(map(gossips, methods[1:])):
         return []
-    limit, larger = _LIMITS[experiment.task]
-    lines = [f"Loss: {limit}.", f"  For a fuller comparison, run: hf-decentral reproduce {larger}"]
-    if experiment.link == "none" and experiment.hosts == 1:
-        lines += [
-            "Time: all workers ran on this machine, so there was no network wait for gossip to save.",
-            "  For the speedup on a slow link, run: hf-decentral demo",
-        ]
-    return lines
+    return [f"{_ADVICE[experiment.task]}, run:", f"  hf-decentral reproduce {experiment.task} --size quick"]

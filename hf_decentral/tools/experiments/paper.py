@@ -215,7 +215,7 @@ def list_differences_from_paper(run: FinishedRun, others: Sequence[FinishedRun] 
     for each in (run, *others):
         changes = _list_changed_settings(each, published.method_settings.get(_get_method_kind(each), {}))
         found += [
-            change if each is run else f"{each.label}, {change}" for change in changes if each.was_trained
+            change if each is run else f"{each.name}, {change}" for change in changes if each.was_trained
         ]
     if published.epochs and _get_epochs(run) != published.epochs:
         found.append(f"length: {run.get('steps')} steps (paper: {published.epochs} epochs)")

@@ -1,4 +1,4 @@
-"""Plot a comparison: validation loss over time, next to loss over tokens or the translation scores."""
+"""Draw a comparison under its verdict: the validation loss, and the translation scores."""
 
 from __future__ import annotations
 
@@ -8,75 +8,97 @@ from pathlib import Path
 from typing import Any
 
 from hf_decentral.sync.gossip.averaging import is_stream
-from hf_decentral.tools.experiments.compare import (
-    describe_methods_vs_baseline,
-    format_duration,
-    get_final_validation_loss,
-)
-from hf_decentral.tools.experiments.headline import describe_gossip
-from hf_decentral.tools.experiments.results import (
-    FinishedRun,
-    MethodRuns,
-    find_one_machine,
-    wrap_as_method_runs,
-)
-from hf_decentral.tools.experiments.tables import ROWS, format_metric_cell
+from hf_decentral.tools.experiments.compare import format_duration
+from hf_decentral.tools.experiments.conditions import Conditions
+from hf_decentral.tools.experiments.results import MethodRuns, find_one_machine
+from hf_decentral.tools.experiments.significance import METRICS
+from hf_decentral.tools.experiments.tables import ROWS, format_score
+from hf_decentral.tools.experiments.verdict import Verdict
 from hf_decentral.utils import pictures
 
-Style = dict[str, str]
+_MARGIN = 0.15  # inches
 
 
 def plot_comparison(
-    runs: Sequence[FinishedRun | MethodRuns], path: Path, setup_text: str = "", estimated_times: bool = False
+    methods: Sequence[MethodRuns], path: Path, verdict: Verdict, conditions: Conditions, brief: bool = False
 ) -> None:
-    """Plot the validation loss curves of compared runs, one per seed, and title the plot with gossip's
-    result or, without gossip, the best method's.
+    """Plot each run's validation loss over time, beside its loss over tokens or its translation scores.
 
     Args:
-        runs: runs that were passed through
-            :func:`hf_decentral.tools.experiments.compare.add_time_to_baseline_loss`.
-        path: the image file to write.
-        setup_text: the shared setup, shown as a caption.
-        estimated_times: whether to label the times as estimated from the bytes sent, rather than measured.
+        brief: plot only the loss over time.
 
     Raises:
         SettingsError: matplotlib is not installed, or the file cannot be written.
     """
-    methods = wrap_as_method_runs(runs)
-    styles = _choose_line_styles(methods)
-    scores = [key for key in ("bleu", "meteor") if any(method.get_values_per_seed(key) for method in methods)]
-    figure = pictures.create_figure(12, 5.6 if scores else 5.2)
-    axes = figure.subplot_mosaic([["seconds", key] for key in scores or ["tokens"]], width_ratios=(2, 1))
-    _draw_loss_over_time(axes["seconds"], methods, styles, estimated_times)
-    for key in scores:
-        if not _draw_score_curves(axes[key], key, methods, styles):
-            _draw_translation_score_bars(axes[key], key, methods, styles)
-    if not scores:
-        _draw_loss_curves(axes["tokens"], "tokens", methods, styles)
-        axes["seconds"].set(title="loss over time")
-        axes["tokens"].set(xlabel="tokens", title="loss per token")
-        axes["tokens"].ticklabel_format(axis="x", style="sci", scilimits=(0, 5))
-    sentences = describe_gossip(methods) or describe_methods_vs_baseline(methods)[:1]
-    _save_with_titles(figure, path, ".\n".join(sentences), setup_text)
-
-
-def plot_loss_over_time(
-    methods: Sequence[MethodRuns], path: Path, title: str, setup_text: str, estimated_times: bool
-) -> None:
-    """Plot only the validation loss over time, with a dotted line at the first method's final loss."""
-    figure = pictures.create_figure(12, 5.2)
-    _draw_loss_over_time(figure.subplots(), methods, _choose_line_styles(methods), estimated_times)
-    _save_with_titles(figure, path, title, setup_text)
-
-
-def _save_with_titles(figure: Any, path: Path, title: str, caption: str) -> None:
-    lines = (textwrap.fill(line, 120) for line in title.splitlines())
-    figure.suptitle("\n".join(lines), fontweight="bold", parse_math=False)
-    figure.supxlabel(caption, fontsize=10, color="0.3", parse_math=False)
+    colours = _choose_colours(methods)
+    scores = [key for key in METRICS if any(method.mean(key) is not None for method in methods)]
+    curves = {f"{key} curve": logged for key in scores if (logged := _find_logged_score(methods, key))}
+    layout = [["seconds"] if brief else ["seconds", "tokens"]]
+    if scores:
+        layout = [[key, *[f"{key} curve"] * (len(curves) == len(scores)), "seconds"] for key in scores]
+    figure = pictures.create_figure(17 if len(layout[0]) > 2 else 12, 4.8)
+    axes = figure.subplot_mosaic(layout)
+    time_label = "seconds of training" + " (computed)" * bool(conditions.computed_link)
+    for name, panel in axes.items():
+        if name in scores:
+            _draw_intervals(panel, name, methods, colours)
+        elif name in curves:  # as the paper's figure 7
+            _draw_curves(panel, "seconds", curves[name], methods, colours)
+            panel.set(title=ROWS[curves[name]].heading, xlabel=time_label)
+        elif name == "tokens":
+            _draw_curves(panel, "tokens", "val_loss", methods, colours)
+            panel.set(title="loss over tokens", xlabel="tokens")
+            panel.xaxis.set_major_formatter(_format_tokens)
+    _draw_loss_over_time(axes["seconds"], methods, colours, verdict.reference, labels_ends=brief)
+    axes["seconds"].set(xlabel=time_label, title="" if brief else "loss over time")
+    figure.supxlabel(_write_caption(methods, conditions.about), fontsize=9, color="0.3", parse_math=False)
+    write_above(figure, verdict.findings, verdict.caveats)
     pictures.save_figure(figure, path)
 
 
-def _choose_line_styles(methods: Sequence[MethodRuns]) -> list[Style]:
+def write_above(figure: Any, findings: Sequence[str], caveats: Sequence[str]) -> None:
+    """Enlarge a figure for text above its panels: a title, the other findings, and the caveats in red."""
+    width, height = figure.get_size_inches()
+    blocks: list[tuple[Sequence[str], dict[str, Any]]] = [
+        (findings[:1], {"fontsize": 13, "fontweight": "bold"}),
+        (findings[1:], {"fontsize": 10.5}),
+        (caveats, {"fontsize": 10.5, "color": "firebrick"}),
+    ]
+    texts, inches = [], _MARGIN
+    for sentences, style in blocks:
+        em = style["fontsize"] / 72
+        columns = int((width - 2 * _MARGIN) / (em * (0.62 if "fontweight" in style else 0.55)))
+        # While lines are wrapped, a no-break space keeps a number with its unit.
+        lines = [
+            line for text in sentences for line in textwrap.wrap(f"{text}.".replace(" %", "\xa0%"), columns)
+        ]
+        if lines:
+            texts.append(("\n".join(lines).replace("\xa0", " "), inches, style))
+            inches += 1.3 * em * len(lines) + 0.05
+    inches += _MARGIN / 2
+    figure.set_figheight(height + inches)
+    figure.get_layout_engine().set(rect=(0, 0, 1, height / (height + inches)))
+    for text, top, style in texts:
+        place = _MARGIN / width, 1 - top / (height + inches)
+        figure.text(*place, text, verticalalignment="top", linespacing=1.3, parse_math=False, **style)
+
+
+def _format_tokens(tokens: float, _place: int) -> str:
+    size, unit = next((each for each in ((1e9, "B"), (1e6, "M"), (1e3, "k")) if tokens >= each[0]), (1, ""))
+    return f"{tokens / size:g}{unit}"
+
+
+def _write_caption(methods: Sequence[MethodRuns], about: str) -> str:
+    parameters = methods[0].runs[0].get("parameters")
+    lines = [f"{about}; {parameters:,} parameters" if about and parameters else about]
+    if any(len(method.runs) > 1 for method in methods):
+        lines.append(
+            "Dark lines: the first seed. Faint lines: the other seeds. Figures: means over the seeds."
+        )
+    return "\n".join(filter(None, lines))
+
+
+def _choose_colours(methods: Sequence[MethodRuns]) -> list[str]:
     """Return a different colour for each method; well-known methods have the same one in all plots."""
     one_machine = find_one_machine(methods)
     names: list[str] = []
@@ -88,33 +110,51 @@ def _choose_line_styles(methods: Sequence[MethodRuns]) -> list[Style]:
             name = "stream"
         names.append(f"{name}+{number}" if name in names else name)
     colours = pictures.assign_colours(names)
-    return [{"color": colours[name]} for name in names]
+    return [colours[name] for name in names]
 
 
 def _draw_loss_over_time(
-    axes: Any, methods: Sequence[MethodRuns], styles: Sequence[Style], estimated_times: bool
+    axes: Any,
+    methods: Sequence[MethodRuns],
+    colours: Sequence[str],
+    reference: MethodRuns | None,
+    labels_ends: bool,
 ) -> None:
-    lines = _draw_loss_curves(axes, "seconds", methods, styles)
-    for run in methods[0].runs:
-        if (target := get_final_validation_loss(run)) is not None:
-            axes.axhline(target, color=styles[0]["color"], linewidth=0.8, linestyle=":")
-    xlabel = "seconds of training" + (" (computed)" if estimated_times else "")
-    axes.set(xlabel=xlabel, ylabel="validation loss", xlim=(0, 1.04 * axes.get_xlim()[1]))
-    pictures.label_line_ends(axes, lines, size=10)
+    """Draw the curves, and a dotted line at the reference's final loss.
+
+    Args:
+        labels_ends: name the curves at their ends, which takes too much room beside a second panel.
+    """
+    lines = _draw_curves(axes, "seconds", "val_loss", methods, colours)
+    for method, colour in zip(methods, colours, strict=True):
+        if method is reference and (target := method.mean("val_loss")) is not None:
+            dotted = axes.axhline(target, color=colour, linewidth=1, linestyle=":")
+            dotted.set_label(f"final loss of {method.label}")
+            lines = [*lines, dotted]
+    axes.set(ylabel="validation loss", xlim=(0, 1.02 * axes.get_xlim()[1]))
+    if labels_ends:
+        pictures.label_line_ends(axes, lines[: len(methods)], size=10)
+        lines = lines[len(methods) :]
+    if lines:
+        # Labels are given, since matplotlib skips those that start with an underscore.
+        legend = axes.legend(lines, [line.get_label() for line in lines], loc="best", fontsize=9)
+        for text in legend.get_texts():
+            text.set_parse_math(False)
 
 
-def _draw_loss_curves(
-    axes: Any, x_metric: str, methods: Sequence[MethodRuns], styles: Sequence[Style]
+def _draw_curves(
+    axes: Any, x_metric: str, y_metric: str, methods: Sequence[MethodRuns], colours: Sequence[str]
 ) -> list[Any]:
-    """Draw every run's validation loss; return the line of each method's first seed."""
+    """Draw every run's curve, or a dashed level if it did not train; return each method's first line."""
     first_lines = []
-    for method, style in zip(methods, styles, strict=True):
+    for method, colour in zip(methods, colours, strict=True):
         for number, run in enumerate(method.runs):
-            logged = run if run.metrics else run._replace(metrics=[run.summary])
-            points = logged.get_metric_curve(x_metric, "val_loss")
-            (line,) = axes.plot(
-                *points, marker=".", label=_format_curve_label(method), alpha=0.4 if number else 1, **style
-            )
+            style = {"label": _format_curve_label(method), "color": colour, "alpha": 0.4 if number else 1}
+            if not run.was_trained and run.get(y_metric) is not None:
+                line = axes.axhline(run.get(y_metric), linestyle="--", **style)
+            else:
+                logged = run if run.metrics else run._replace(metrics=[run.summary])
+                (line,) = axes.plot(*logged.get_metric_curve(x_metric, y_metric), marker=".", **style)
             if number == 0:
                 first_lines.append(line)
     return first_lines
@@ -123,37 +163,30 @@ def _draw_loss_curves(
 def _format_curve_label(method_runs: MethodRuns) -> str:
     """Return a curve's label: the method with its final loss and time."""
     loss, seconds = method_runs.mean("val_loss"), method_runs.mean("seconds")
-    if loss is None or not seconds or not method_runs.runs[0].was_trained:
+    if loss is None:
         return method_runs.label
-    return f"{method_runs.label}: {loss:.3f} in {format_duration(seconds)}"
+    time = f" in {format_duration(seconds)}" if seconds and method_runs.runs[0].was_trained else ""
+    return f"{method_runs.label}: {loss:.3f}{time}"
 
 
-def _draw_score_curves(
-    axes: Any, metric: str, methods: Sequence[MethodRuns], styles: Sequence[Style]
-) -> bool:
-    """Draw a translation score over time, as the paper's figure 7 does; return whether any run logged it."""
-    runs = [run for method in methods for run in method.runs]
-    tokenized = f"tokenized_{metric}"
-    if all(run.get_metric_curve("seconds", tokenized)[0] for run in runs):
-        metric = tokenized  # the paper's kind of score
-    if not any(run.get_metric_curve("seconds", metric)[0] for run in runs):
-        return False
-    for method, style in zip(methods, styles, strict=True):
-        for number, run in enumerate(method.runs):
-            axes.plot(
-                *run.get_metric_curve("seconds", metric), marker=".", alpha=0.4 if number else 1, **style
-            )
-    axes.set(title=ROWS[metric].heading, xlabel="seconds of training")
-    return True
+def _find_logged_score(methods: Sequence[MethodRuns], metric: str) -> str | None:
+    """Return the key under which the runs logged a score during training, preferably the paper's kind."""
+    runs = [run for method in methods for run in method.runs if run.was_trained]
+    if runs and all(run.get_metric_curve("seconds", f"tokenized_{metric}")[0] for run in runs):
+        return f"tokenized_{metric}"
+    return metric if any(run.get_metric_curve("seconds", metric)[0] for run in runs) else None
 
 
-def _draw_translation_score_bars(
-    axes: Any, metric: str, methods: Sequence[MethodRuns], styles: Sequence[Style]
-) -> None:
-    """Draw one bar per method for a translation score."""
-    for place, (method, style) in enumerate(zip(methods, styles, strict=True)):
-        bar = axes.barh(place, method.mean(metric) or 0, xerr=method.std(metric), color=style["color"])
-        axes.bar_label(bar, [format_metric_cell(method, metric)], padding=3, fontsize=8)
+def _draw_intervals(axes: Any, metric: str, methods: Sequence[MethodRuns], colours: Sequence[str]) -> None:
+    """Draw each method's final score with its interval, over a band for the baseline's."""
+    if band := methods[0].intervals.get(metric):
+        axes.axvspan(*band, color=colours[0], alpha=0.12, linewidth=0)
+    for place, (method, colour) in enumerate(zip(methods, colours, strict=True)):
+        if (score := method.mean(metric)) is not None:
+            axes.plot(method.intervals.get(metric, (score, score)), (place, place), color=colour, marker="|")
+            axes.plot(score, place, "o", color=colour)
+            above = {"xytext": (0, 5), "textcoords": "offset points", "horizontalalignment": "center"}
+            axes.annotate(format_score(method, metric), (score, place), fontsize=8, **above)
     axes.set_yticks(range(len(methods)), [method.label for method in methods], fontsize=9, parse_math=False)
-    axes.invert_yaxis()
-    axes.set(title=ROWS[metric].heading, xlim=(0, 1.5 * axes.get_xlim()[1]))
+    title = ROWS[metric].heading + ", with 95 % intervals" * bool(band)
+    axes.set(title=title, ylim=(len(methods) - 0.6, -0.8), xmargin=0.15)

@@ -5,12 +5,25 @@ from __future__ import annotations
 import json
 import statistics
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from hf_decentral.errors import DataError
 from hf_decentral.utils.files import to_jsonable
+
+# The labels that experiment.json and the JSON reports keep, and their names in all that a person reads.
+_PLAIN_NAMES = {
+    "All-Reduce": "DDP",
+    "DDP bf16 hook": "DDP with the bf16 hook",
+    "All-Reduce in 4 bits": "4-bit compression",
+    "AccumAdamW, automatic gossip": "gossip with AccumAdam",
+}
+
+
+def get_plain_name(label: str) -> str:
+    """Return the name that tables, plots and verdicts give the method with this label."""
+    return _PLAIN_NAMES.get(label, label)
 
 
 class FinishedRun(NamedTuple):
@@ -19,6 +32,11 @@ class FinishedRun(NamedTuple):
     label: str
     summary: dict[str, Any]
     metrics: list[dict[str, Any]]
+
+    @property
+    def name(self) -> str:
+        """The name of the run's method in tables, plots and verdicts."""
+        return get_plain_name(self.label)
 
     def get_metric_curve(self, x: str, y: str) -> tuple[list[float], list[float]]:
         """Return the logged values of the metrics ``x`` and ``y`` as two lists, from the log lines that have
@@ -53,14 +71,21 @@ class FinishedRun(NamedTuple):
 
 @dataclass(frozen=True)
 class MethodRuns:
-    """The finished runs of one training method, one per seed."""
+    """The finished runs of one training method, one per seed.
+
+    Attributes:
+        folders: where the runs were read from, if that is known.
+        intervals: the 95 % intervals of the mean translation scores, once a comparison has added them.
+    """
 
     runs: list[FinishedRun]
+    folders: Sequence[Path] = ()
+    intervals: dict[str, tuple[float, float]] = field(default_factory=dict)
 
     @property
     def label(self) -> str:
         """The method's name in tables and plots."""
-        return self.runs[0].label
+        return self.runs[0].name
 
     def get_values_per_seed(self, key: str) -> list[Any]:
         """Return the value of the result or setting ``key`` in each seed's run that has one."""

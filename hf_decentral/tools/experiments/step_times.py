@@ -12,7 +12,10 @@ from rich.console import Console
 from rich.table import Table
 
 from hf_decentral.tools.experiments import paper_steps
+from hf_decentral.tools.experiments.compare import format_mismatch
+from hf_decentral.tools.experiments.conditions import Conditions
 from hf_decentral.tools.experiments.paper_steps import FIGURE_6, METHODS, PublishedStepTimes
+from hf_decentral.tools.experiments.plots import write_above
 from hf_decentral.tools.experiments.results import FinishedRun, MethodRuns
 from hf_decentral.tools.experiments.tables import build_table
 from hf_decentral.utils import pictures
@@ -31,14 +34,11 @@ class StepTimes:
     """The step times of several methods, the baseline first.
 
     Attributes:
-        computed_link: the bandwidth at which the transfer time was computed; None if times were measured.
-        about: a description of the setup that all runs share.
         mismatches: warnings about runs whose model or data differ from the baseline's.
     """
 
     methods: Sequence[MethodRuns]
-    computed_link: str | None = None
-    about: str = ""
+    conditions: Conditions
     mismatches: Sequence[str] = ()
 
     @property
@@ -57,6 +57,7 @@ class StepTimes:
     def list_results(self) -> list[dict[str, Any]]:
         """Return each method's milliseconds a step, with the paper's if it used such GPUs."""
         row, results = self.find_published_row(), []
+        allows_speedups = not self.conditions.list_objections(self.methods)
         for method in self.methods:
             name = _find_published_method(method.runs[0])
             intervals = [seconds for run in method.runs for seconds in _list_interval_step_seconds(run)]
@@ -66,7 +67,7 @@ class StepTimes:
                 "method": name,
                 "milliseconds": 1e3 * seconds,
                 "interval_milliseconds": [1e3 * interval for interval in intervals],
-                "speedup": baseline / seconds if seconds else None,
+                "speedup": baseline / seconds if seconds and allows_speedups else None,
                 "published_milliseconds": row.get_milliseconds(name) if row and name in METHODS else None,
             })  # fmt: skip
         return results
@@ -74,19 +75,12 @@ class StepTimes:
     def list_notes(self) -> list[str]:
         """Return what was timed, and how far the published times compare with it."""
         run, row = self._baseline, self.find_published_row()
-        notes = [f"Setup: {self.about}."] if self.about else []
+        notes = [f"Setup: {self.conditions.about}."] if self.conditions.about else []
         notes += [
             f"Timed here: {run.get('steps'):,} steps of {run.get('max_tokens'):,} tokens, "
             f"{run.get('parameters'):,} parameters. A time is the median of the intervals after the warm-up."
         ]
-        if self.computed_link:
-            notes.append(
-                f"Transfer times are computed for {self.computed_link}, without overlap, not measured."
-            )
-        hardware = {_describe_hardware(each) for method in self.methods for each in method.runs}
-        if len(hardware) > 1:
-            notes.append(f"Warning: the runs differ in hardware ({'; '.join(sorted(hardware))}).")
-        notes += [f"Warning: {text}, so they are not a comparison of methods." for text in self.mismatches]
+        notes += [f"{text}." for text in self._list_caveats()]
         if differences := _list_workload_differences(run):
             notes.append(f"This is not the paper's workload: {'; '.join(differences)}.")
         if row is not None:
@@ -94,6 +88,13 @@ class StepTimes:
         elif paper_steps.find_row(*_get_hardware(run)) is None:
             notes.append("No row of the paper has this hardware, so its times are no target for these runs.")
         return notes
+
+    def _list_caveats(self) -> list[str]:
+        caveats = self.conditions.list_caveats(self.methods)
+        hardware = {_describe_hardware(each) for method in self.methods for each in method.runs}
+        if len(hardware) > 1:
+            caveats.append(f"Warning: the runs differ in hardware ({'; '.join(sorted(hardware))})")
+        return [*caveats, *map(format_mismatch, self.mismatches)]
 
     def print_tables(self, console: Console) -> None:
         """Print the times of these runs, then all published ones."""
@@ -103,7 +104,8 @@ class StepTimes:
 
     def _build_result_table(self) -> Table:
         row = self.find_published_row()
-        title = f"{'Computed' if self.computed_link else 'Measured'}: {_describe_hardware(self._baseline)}"
+        source = "Computed" if self.conditions.computed_link else "Measured"
+        title = f"{source}: {_describe_hardware(self._baseline)}"
         headings = ["method", "ms a step", "range", "speedup", *(["published ms"] if row else [])]
         cells = []
         for result in self.list_results():
@@ -131,9 +133,9 @@ class StepTimes:
             axes.legend()
         axes.set_yticks(places, [result["label"] for result in results])
         axes.invert_yaxis()
-        label = "milliseconds a step" + (f", computed for {self.computed_link}" if self.computed_link else "")
-        axes.set_xlabel(label)
-        figure.suptitle(self.about or _describe_hardware(self._baseline), fontsize=10, wrap=True)
+        axes.set_xlabel("milliseconds a step" + " (computed)" * bool(self.conditions.computed_link))
+        setup = self.conditions.about or _describe_hardware(self._baseline)
+        write_above(figure, [f"Step times of {setup}"], self._list_caveats())
         pictures.save_figure(figure, path)
 
     def as_dict(self) -> dict[str, Any]:
@@ -151,8 +153,8 @@ class StepTimes:
             for row in FIGURE_6.values()
         ]
         return {
-            "about": self.about,
-            "times": "computed" if self.computed_link else "measured",
+            "about": self.conditions.about,
+            "times": "computed" if self.conditions.computed_link else "measured",
             "methods": self.list_results(),
             "notes": self.list_notes(),
             "paper": {"source": paper_steps.SOURCE, "step_tokens": paper_steps.STEP_TOKENS, "rows": rows},

@@ -17,6 +17,7 @@ from hf_decentral.tools.experiments.compare import (
     is_loss_tied_with_baseline,
 )
 from hf_decentral.tools.experiments.results import FinishedRun, MethodRuns, wrap_as_method_runs
+from hf_decentral.tools.experiments.significance import RESAMPLES, SIGNIFICANT
 
 MISSING_CELL = "–"
 
@@ -45,6 +46,7 @@ ROWS = {
     "sent_bytes": TableRowFormat("MB sent by a worker", ",.1f", averaged=True, scale=1e-6),
     "network_bytes": TableRowFormat("MB to other machines, per worker", ",.1f", averaged=True, scale=1e-6),
     "waited_seconds": TableRowFormat("seconds waited for others", ",.1f", averaged=True),
+    "idle_seconds": TableRowFormat("seconds waited for others", ",.1f", averaged=True),
     "consensus_distance": TableRowFormat("consensus distance", ".3g", averaged=True),
     "topology": TableRowFormat("topology"),
     "averaging": TableRowFormat("averaging"),
@@ -67,6 +69,7 @@ _WITHOUT_TRAINING = (
     "steps",
 )
 _TIMES_TO_LOSS = (TIME_TO_LOSS, TIME_TO_ONE_MACHINE_LOSS)
+_SETTINGS = ("topology", "averaging", "optim", "lr", "embedding_scale", "workers", "steps", "tokens", "seed")
 _TIMES = ("seconds", "step_seconds", *_TIMES_TO_LOSS)
 
 
@@ -94,6 +97,17 @@ def _format_mean_and_sd(row_format: TableRowFormat, mean: float, sd: float | Non
     )
 
 
+def format_score(method_runs: MethodRuns, metric: str) -> str:
+    """Format a mean translation score, with its interval if it has one."""
+    score = format(method_runs.mean(metric), ROWS[metric].format)
+    return f"{score} [{_format_interval(method_runs, metric)}]" if metric in method_runs.intervals else score
+
+
+def _format_interval(method_runs: MethodRuns, metric: str) -> str:
+    bounds = method_runs.intervals.get(metric, ())
+    return " to ".join(format(bound, ROWS[metric].format) for bound in bounds) or MISSING_CELL
+
+
 def _format_heading(key: str, estimated_times: bool) -> str:
     return ROWS[key].heading + (" (computed)" if estimated_times and key in _TIMES else "")
 
@@ -103,7 +117,10 @@ def build_table(
 ) -> Table:
     """Return a table whose first column names the rows."""
     result = Table(
-        header_style="bold", title=Text(title, "table.title"), caption=Text(caption, "table.caption")
+        header_style="bold",
+        title=Text(title, "table.title"),
+        caption=Text(caption, "table.caption"),
+        caption_justify="left",
     )
     for number, heading in enumerate(headings):
         result.add_column(Text(heading), justify="right" if number else "left", overflow="fold")
@@ -115,39 +132,45 @@ def build_table(
 def build_comparison_table(runs: Sequence[FinishedRun | MethodRuns], estimated_times: bool = False) -> Table:
     """Return a table of results with one column per training method.
 
-    ``estimated_times`` labels the times as estimated from the bytes sent, rather than measured.
+    Settings that all methods share stand below it. ``estimated_times`` labels the times as estimated from the
+    bytes sent, rather than measured.
     """
     methods = wrap_as_method_runs(runs)
-    rows = []
-    hidden = _list_hidden_rows(methods)
+    trained = [method for method in methods if method.runs[0].was_trained]
+    rows, shared, hidden = [], [], _list_hidden_rows(methods)
     for key in ROWS:
-        if key not in hidden and any(method.get_values_per_seed(key) for method in methods):
-            rows.append(
-                [
-                    _format_heading(key, estimated_times),
-                    *(format_metric_cell(method, key) for method in methods),
-                ]
-            )
-            if key == "val_loss" and len(methods) > 1:
-                rows.append(
-                    [
-                        "  against the baseline",
-                        "",
-                        *(_format_loss_gap(each, methods[0]) for each in methods[1:]),
-                    ]
-                )
-    return build_table(["", *(method.label for method in methods)], rows)
+        cells = [format_metric_cell(method, key) for method in methods]
+        if key in hidden or set(cells) == {MISSING_CELL}:
+            continue
+        if key in _SETTINGS and len({format_metric_cell(method, key) for method in trained}) == 1:
+            shared.append(f"{ROWS[key].heading} {format_metric_cell(trained[0], key)}")
+            continue
+        rows.append([_format_heading(key, estimated_times), *cells])
+        if any(key in method.intervals for method in methods):
+            rows.append(["  95 % interval", *(_format_interval(method, key) for method in methods)])
+        if key == "val_loss" and len(methods) > 1:
+            gaps = [_format_loss_gap(each, methods[0]) for each in methods[1:]]
+            rows.append(["  against the baseline", "", *gaps])
+    caption = [f"In common: {'; '.join(shared)}."] if shared else []
+    if any(method.intervals for method in methods):
+        caption.append(f"Intervals: {RESAMPLES:,} bootstrap resamples of the test sentences, not of seeds.")
+    if any(method.get_values_per_seed("bleu_p_value") for method in methods):
+        caption.append(f"p: paired bootstrap for each seed; below {SIGNIFICANT} is significant.")
+    return build_table(["", *(method.label for method in methods)], rows, caption="\n".join(caption))
 
 
 def _list_hidden_rows(methods: Sequence[MethodRuns]) -> list[str]:
     """Return the results that are only in the JSON."""
     runs = [run for method in methods for run in method.runs]
-    hidden: list[str] = []
+    hidden = ["consensus_distance"]
+    # On CPUs the idle time is known for every method, whereas torch's DDP does not measure its wait.
+    has_idle_times = all(run.get("idle_seconds") is not None for run in runs if run.was_trained)
+    hidden.append("waited_seconds" if has_idle_times else "idle_seconds")
     # After equal steps, a method as good as the baseline misses its loss every other time.
     if not all(run.get("max_seconds") for run in runs):
         hidden += _TIMES_TO_LOSS
     # sent_bytes includes traffic inside a machine. It is all that runs of 0.2.0, or on one machine, have.
-    between_machines = [run.get("network_bytes") for run in runs]
+    between_machines = [run.get("network_bytes") for run in runs if run.was_trained]
     if not any(between_machines):
         hidden.append("network_bytes")
     elif None not in between_machines:
@@ -160,6 +183,18 @@ def _format_loss_gap(method_runs: MethodRuns, baseline: MethodRuns) -> str:
     if gap is None:
         return MISSING_CELL
     return "level" if is_loss_tied_with_baseline(method_runs, baseline) else f"{100 * gap:+.1f} %"
+
+
+def build_samples_table(samples: Sequence[Sequence[tuple[str, str]]]) -> Table:
+    """Return a table with a section for each sample sentence."""
+    table = Table(title=Text("Sample translations", "table.title"), show_header=False)
+    table.add_column()
+    table.add_column(overflow="fold")
+    for sample in samples:
+        for name, text in sample:
+            table.add_row(Text(name), Text(text))
+        table.add_section()
+    return table
 
 
 def build_paper_comparison_table(methods: Sequence[MethodRuns], estimated_times: bool = False) -> Table:

@@ -58,6 +58,7 @@ class TranslationScorer:
 
     def __init__(self, trainer: Any, text: Any, encoded: Any) -> None:
         self._trainer, self._encoded = trainer, encoded
+        self._sources = [normalize_to_one_line(sentence) for sentence in text["source"]]
         self._references = [normalize_to_one_line(sentence) for sentence in text["target"]]
 
     def translate(self) -> list[str]:
@@ -82,7 +83,8 @@ class TranslationScorer:
         trainer.log({f"test_{name}": scores[name] for name in SCORES if scores.get(name) is not None})
 
     def save_and_score(self, predictions: Sequence[str], folder: Path) -> dict[str, Any]:
-        """Write predictions.txt and references.txt, and return their scores."""
-        for name, lines in (("predictions.txt", predictions), ("references.txt", self._references)):
-            (folder / name).write_text("".join(f"{line}\n" for line in lines), encoding="utf-8")
+        """Write sources.txt, predictions.txt and references.txt, and return the scores."""
+        texts = {"sources": self._sources, "predictions": predictions, "references": self._references}
+        for name, lines in texts.items():
+            (folder / f"{name}.txt").write_text("".join(f"{line}\n" for line in lines), encoding="utf-8")
         return compute_scores(self._trainer.args, predictions, self._references)

@@ -126,7 +126,7 @@ def bleu(
     """
     hypotheses, lists = validate_inputs(predictions, references)
     name = tokenize if tokenize is not None else choose_bleu_tokenizer(target_lang)
-    metric = _build_bleu_metric(name, lowercase)
+    metric = build_bleu_metric(name, lowercase)
     # sacrebleu wants the n-th references of all sentences together, and None where a sentence has fewer.
     scored = metric.corpus_score(hypotheses, list(zip_longest(*lists)))
     return BleuScore(
@@ -162,7 +162,8 @@ def choose_bleu_tokenizer(target_lang: str | None) -> str:
     return "char"
 
 
-def _build_bleu_metric(tokenizer: str, lowercase: bool) -> Any:
+def build_bleu_metric(tokenizer: str, lowercase: bool) -> Any:
+    """Return sacrebleu's metric; raise a SettingsError if the tokenizer cannot be used."""
     metric = import_optional("sacrebleu.metrics.bleu").BLEU
     if tokenizer not in metric.TOKENIZERS:
         raise unknown_name_error("tokenizer of BLEU", tokenizer, metric.TOKENIZERS)
@@ -220,12 +221,21 @@ def meteor(
         if not 0.0 <= value < math.inf or (name != "beta" and value > 1):
             expected = "a number of at least 0" if name == "beta" else "a number from 0 to 1"
             raise out_of_range_error(name, value, expected, "alpha=0.9, beta=3 and gamma=0.5 are usual")
+    scores = list_meteor_scores(predictions, references, wordnet, **weights)
+    # fsum is exact, so the score does not depend on the order in which the sentences were gathered.
+    return math.fsum(scores) / len(scores)
+
+
+def list_meteor_scores(
+    predictions: Sequence[str], references: References, wordnet: str | Path | None, **weights: float
+) -> list[float]:
+    """Return the METEOR of each sentence; see :func:`meteor`, whose default weights are nltk's."""
     hypotheses, lists = validate_inputs(predictions, references)
     synonyms = _load_wordnet(wordnet)
     from nltk.tokenize import word_tokenize
     from nltk.translate.meteor_score import meteor_score
 
-    scores = [
+    return [
         meteor_score(
             [word_tokenize(text, preserve_line=True) for text in texts],
             word_tokenize(hypothesis, preserve_line=True),
@@ -234,8 +244,6 @@ def meteor(
         )
         for hypothesis, texts in zip(hypotheses, lists, strict=True)
     ]
-    # fsum is exact, so the score does not depend on the order in which the sentences were gathered.
-    return math.fsum(scores) / len(scores)
 
 
 def find_wordnet(wordnet: str | Path | None = None) -> Path | None:

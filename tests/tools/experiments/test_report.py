@@ -1,6 +1,7 @@
 """Reports of run folders: seeds, translation scores, warnings, and names that look like markup."""
 
 import json
+import re
 import subprocess
 import sys
 
@@ -8,7 +9,7 @@ import pytest
 
 from hf_decentral.cli.report import ReportCommand
 from hf_decentral.errors import DataError, SettingsError
-from hf_decentral.tools.experiments import paper, report, significance, tables
+from hf_decentral.tools.experiments import paper, report, tables
 from hf_decentral.tools.experiments.compare import TIME_TO_LOSS, describe_methods_vs_baseline
 from hf_decentral.tools.experiments.results import read_run
 from hf_decentral.utils import pictures
@@ -20,7 +21,7 @@ from tests.tools.text import small_wordnet
 def test_names_are_shown_literally(tmp_path, capsys):
     names = ["lr_$LR_$SEED", "gpt2[int4]", ":smile:"]
     ReportCommand([translation(tmp_path / name, 0.1) for name in names], png=tmp_path / "a.png").run()
-    heading = capsys.readouterr().out.splitlines()[1]
+    (heading,) = [line for line in capsys.readouterr().out.splitlines() if line.startswith("┃")]
     assert all(name in heading for name in names)
     assert (tmp_path / "a.png").stat().st_size > 5000
 
@@ -45,7 +46,7 @@ def test_seeds_are_paired_and_a_miss_is_not_averaged_away(tmp_path):
         "values": [15, None],
     }
     assert describe_methods_vs_baseline(comparison.methods) == [
-        "ours ends level with base within the scatter of 2 seeds (-25.0 to +80.0 % in loss) in the same time"
+        "ours ends level with base (+10.00 % in loss; -25.0 to +80.0 % over 2 seeds) in the same time"
     ]
 
 
@@ -57,13 +58,21 @@ def test_a_gap_that_every_seed_shows_is_not_level(tmp_path):
 
 @pytest.mark.parametrize(
     ("link", "expected"),
-    [("25mbit", "80 % of its time"), ("25mbit", "at 8.3 Gbit/s"), ("10gbit", None), ("none", None)],
+    [
+        (
+            "25mbit",
+            "a's transfers take 80 % of its time, about as for GPT-2 124M on 4 A100s linked at 8.3 Gbit/s",
+        ),
+        ("10gbit", "a's transfers take 0 % of its time"),
+        ("none", None),
+    ],
 )
 def test_the_link_is_related_to_a_real_cluster(tmp_path, link, expected):
-    groups = [("a", [gpt2(tmp_path / "a", [2.0], topology="allreduce", workers=4)])]
+    runs = {"a": "allreduce", "b": "aer"}
+    groups = [(name, [gpt2(tmp_path / name, [2.0], topology=runs[name], workers=4)]) for name in runs]
     report.write_experiment_index(tmp_path, groups, about="", link=link, computed=False, with_paper=False)
-    sentence = report.load_comparison([tmp_path]).as_dict()["similar_cluster"]
-    assert expected in sentence if expected else sentence is None
+    assert report.load_comparison([tmp_path]).as_dict()["similar_cluster"] == expected
+    assert report.load_comparison([tmp_path / "a", tmp_path / "b"]).as_dict()["similar_cluster"] == expected
 
 
 def test_an_index_of_an_earlier_release_opens(tmp_path):
@@ -125,8 +134,11 @@ def test_bleu_p_value_is_that_of_sacrebleus_command(tmp_path):
     folders = [translation(tmp_path / "a", 0.2), translation(tmp_path / "b", 0.21)]
     command = [sys.executable, "-m", "sacrebleu", folders[0] / "references.txt", "--paired-bs", "-f", "text"]
     output = subprocess.check_output([*command, "-i", *(f / "predictions.txt" for f in folders)], text=True)
-    p = report.load_comparison(folders).methods[1].mean("bleu_p_value")
+    method = report.load_comparison(folders).methods[1]
+    p = method.mean("bleu_p_value")
     assert p > 0.01 and f"p = {p:.4f}" in output
+    low, high = method.intervals["bleu"]
+    assert (high - low) / 2 == pytest.approx(float(re.findall(r"± ([\d.]+)\)", output)[-1]), abs=0.15)
 
 
 def test_worse_translations_are_significant_and_equal_ones_are_not(tmp_path):
@@ -139,8 +151,11 @@ def test_worse_translations_are_significant_and_equal_ones_are_not(tmp_path):
         assert worse.mean(key) == 1 / 1001
 
 
-def test_noise_in_sentence_scores_is_not_significant():
-    assert significance.paired_bootstrap_p_value([0.5] * 100, [0.3, 0.71] * 50) > 0.2
+def test_noise_in_sentence_scores_is_not_significant(tmp_path):
+    small_wordnet.unpacked(tmp_path / "nltk_data")
+    scored = {"meteor": 0.5, "settings": {"wordnet": str(tmp_path / "nltk_data")}}
+    folders = [translation(tmp_path / str(errors), errors, **scored) for errors in (0.2, 0.21)]
+    assert 0.05 < report.load_comparison(folders).methods[1].mean("meteor_p_value") < 1
 
 
 def test_other_test_sentences_are_not_paired(tmp_path):
@@ -185,7 +200,7 @@ def test_separate_jobs_are_joined_by_method_and_paired_by_seed(tmp_path, as_run_
         assert len(report.load_comparison(folders).methods) == 4
     comparison = report.load_comparison(folders, join=as_run_folders)
     assert [method.get_values_per_seed("val_loss") for method in comparison.methods] == [[4, 6], [3.6, 5.4]]
-    assert "ends 10.0 % below" in comparison.as_dict()["verdict"][0]
+    assert comparison.as_dict()["verdict"][0].endswith("with a 10.0 % lower loss")
 
 
 def test_join_adds_a_folder_s_unlisted_runs_also_of_a_later_release(tmp_path):
@@ -235,7 +250,7 @@ def test_steps_that_differ_between_seeds_are_listed_for_each_seed(tmp_path):
 
 def test_long_runs_are_described_in_hours(tmp_path):
     folders = [gpt2(tmp_path / "a", [2.0], seconds=116_860), gpt2(tmp_path / "b", [2.0], seconds=109_476)]
-    assert report.load_comparison(folders).as_dict()["verdict"][0].endswith("in 30.4 h instead of 32.5 h")
+    assert report.load_comparison(folders).as_dict()["verdict"][1].endswith("(30.4 h instead of 32.5 h)")
 
 
 def test_scores_that_were_logged_during_training_are_plotted_over_time(tmp_path, monkeypatch):

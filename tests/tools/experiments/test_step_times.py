@@ -117,3 +117,9 @@ def test_a_few_pairs_give_the_full_vocabulary_and_a_run_without_epochs(tmp_path)
 def test_a_run_with_no_step_after_its_warm_up_is_refused(steps, words):
     with pytest.raises(SettingsError, match=words):
         step_timing.adjust_settings(SimpleNamespace(eval_only=False, max_steps=steps))
+
+
+def test_steps_on_one_machine_get_no_speedup(tmp_path):
+    comparison, text = compare(tmp_path, machines=1)
+    assert not any(each["speedup"] for each in comparison.as_dict()["methods"])
+    assert "the workers shared one machine" in text

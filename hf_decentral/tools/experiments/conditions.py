@@ -1,0 +1,100 @@
+"""Decide whether the times of a comparison support a claim of speed, and say under which conditions."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from hf_decentral.job.planner.units import MODELS, parse_bit_rate
+from hf_decentral.tools.experiments.results import MethodRuns
+
+# The share of a run's time for which other processes may hold a worker's core. An idle machine takes about
+# 2 %, for the progress bar and the kernel's threads; one busy process takes up to half.
+_MAX_DISTURBANCE = 0.1
+# The paper's GPT-2: its parameters, and a step of gossip on its A100s, which is almost all computing.
+_GPT2_PARAMETERS, _GPT2_STEP_SECONDS = MODELS["gpt2"], 0.18
+
+
+@dataclass(frozen=True)
+class Conditions:
+    """What ``experiment.json`` says about all runs of a comparison. Other run folders get the defaults.
+
+    Attributes:
+        about: a description of the setup.
+        link: the emulated or assumed rate of each worker's link.
+        computed_link: the bandwidth used to estimate times from the bytes sent; None if times were measured.
+    """
+
+    about: str = ""
+    link: str = "none"
+    computed_link: str | None = None
+
+    def list_objections(self, methods: Sequence[MethodRuns]) -> list[str]:
+        """Return the reasons not to compare the methods' times, each with its remedy."""
+        objections = []
+        if self._has_link(methods) is False:
+            objections.append(
+                "No speedup is stated, since the workers shared one machine and no link between them is on "
+                "record. `reproduce --link` emulates one"
+            )
+        share, name = max(
+            ((run.get("disturbed_seconds") or 0) / (run.get("seconds") or 1), run.name)
+            for method in methods
+            for run in method.runs
+        )
+        if share > _MAX_DISTURBANCE:
+            start = "Besides," if objections else "No speedup is stated, since"
+            objections.append(
+                f"{start} other processes held a worker's core for {100 * share:.0f} % of the run of {name}. "
+                "Train again into a new folder, with an idle core for each worker"
+            )
+        return objections
+
+    def list_caveats(self, methods: Sequence[MethodRuns]) -> list[str]:
+        """Return what a reader of the times must know, including the objections."""
+        caveats = self.list_objections(methods)
+        if self.computed_link:
+            caveats.append(
+                "Times are computed, not measured: the time on loopback plus the bytes at "
+                f"{self.computed_link}. That leaves out overlap with compute, so it cannot show what plain "
+                "gossip gains. To measure them, install iproute2, and run as root or allow user namespaces"
+            )
+        elif not caveats and self._has_link(methods) is None:
+            caveats.append("These runs do not record whether there was a network between their workers")
+        return caveats
+
+    def _has_link(self, methods: Sequence[MethodRuns]) -> bool | None:
+        """Return whether a real, emulated or assumed link lay between the workers; None if it is unknown."""
+        if self.computed_link or parse_bit_rate(self.link) or "emulated network" in self.about:
+            return True
+        runs = [run for each in methods for run in each.runs if run.was_trained and run.get("workers") != 1]
+        if all(run.get("machines") for run in runs):
+            return bool(runs) and all(run.get("machines") > 1 for run in runs)
+        # Earlier releases did not count the machines.
+        if "of one machine" in self.about or any(run.get("network_bytes") == 0 for run in runs):
+            return False
+        return True if self.about.endswith(" hosts") else None
+
+    def describe_wait(self, ddp: MethodRuns) -> str | None:
+        """Return the share of its time that plain DDP loses to the network; None if that is unknown."""
+        rate, seconds, sent = parse_bit_rate(self.link), ddp.mean("seconds"), ddp.mean("sent_bytes")
+        waited = ddp.mean("idle_seconds") or ddp.mean("waited_seconds")
+        if seconds and waited:
+            share, start = waited / seconds, f"{ddp.label} waits for the network for"
+        elif seconds and sent and rate:  # more than the wait, since DDP sends during its backward pass
+            share, start = 8 * sent / rate / seconds, f"{ddp.label}'s transfers take"
+        else:
+            return None
+        scale = _describe_similar_cluster(share, ddp.runs[0].get("workers")) if rate else ""
+        return f"{start} {100 * share:.0f} % of its time{scale}"
+
+
+def _describe_similar_cluster(share: float, workers: int | None) -> str:
+    """Return a phrase that puts a small run's link into scale: the bandwidth at which GPT-2 124M on A100s
+    would spend the same share of a step communicating.
+    """
+    if not workers or not 0.05 < share < 0.95:
+        return ""
+    bits = 2 * (workers - 1) / workers * 32 * _GPT2_PARAMETERS  # a ring All-Reduce in float32
+    gigabits = float(f"{bits / (_GPT2_STEP_SECONDS * share / (1 - share)) / 1e9:.2g}")
+    return f", about as for GPT-2 124M on {workers} A100s linked at {gigabits:g} Gbit/s"

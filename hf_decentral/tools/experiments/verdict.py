@@ -1,0 +1,258 @@
+"""Decide what a comparison's runs support. The terminal, the picture and the JSON all show this verdict."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from hf_decentral.job.config.strategy import ALLREDUCE
+from hf_decentral.tools.experiments import compare, significance
+from hf_decentral.tools.experiments.conditions import Conditions
+from hf_decentral.tools.experiments.results import MethodRuns, find_one_machine
+from hf_decentral.tools.experiments.tables import ROWS, format_score
+
+_STOCK = (ALLREDUCE, f"{ALLREDUCE}+bf16")
+
+
+@dataclass(frozen=True)
+class Verdict:
+    """The result of a comparison, as sentences without a full stop.
+
+    Attributes:
+        findings: the main result first.
+        caveats: why a claim is missing, or holds only in part.
+        reference: the method against which the first finding measures; None if nothing is compared.
+        allows_speedups: whether the runs' times may be compared.
+        speedup: the gain over the reference, if the findings state one.
+        wait: the finding on DDP's wait for the network, if there is one.
+    """
+
+    findings: list[str]
+    caveats: list[str]
+    reference: MethodRuns | None = None
+    allows_speedups: bool = False
+    speedup: float | None = None
+    wait: str | None = None
+
+    @property
+    def sentences(self) -> list[str]:
+        """The findings and then the caveats."""
+        return [*self.findings, *self.caveats]
+
+
+class _Contest(NamedTuple):
+    """The method that a verdict is about, and its rivals: the stock choices, or else the first method."""
+
+    subject: MethodRuns
+    rivals: list[MethodRuns]
+
+    @property
+    def baseline(self) -> MethodRuns:
+        """Plain DDP or, without it, the first rival."""
+        return next(filter(_is_plain_ddp, self.rivals), self.rivals[0])
+
+    @property
+    def name(self) -> str:
+        """The subject's name at the start of a sentence."""
+        label = self.subject.label
+        if not gossips(self.subject):
+            return label
+        return f"Gossip{label[6:]}" if label.startswith("gossip") else f"Gossip ({label})"
+
+    @property
+    def has_equal_time(self) -> bool:
+        """Whether all runs had a time limit, to which they fitted their schedules."""
+        return all(method.mean("max_seconds") for method in (self.subject, *self.rivals))
+
+    @property
+    def has_equal_steps(self) -> bool:
+        """Whether all runs were given the same number of steps."""
+        steps = {method.mean("steps") for method in (self.subject, *self.rivals)}
+        return len(steps) == 1 and not self.has_equal_time
+
+    def find_best_rival(self) -> MethodRuns:
+        """Return the fastest rival after equal steps, and otherwise the one with the lowest loss."""
+        key = "seconds" if self.has_equal_steps else "val_loss"
+        finite = [method for method in self.rivals if method.mean("val_loss") is not None]
+        return min(finite or [self.baseline], key=lambda method: method.mean(key) or math.inf)
+
+    def compute_times(self, rival: MethodRuns) -> tuple[float, float] | None:
+        """Return the seconds of the subject and a rival: for their equal steps, or to the rival's final loss.
+
+        Other runs have none. In mid-run, a long learning rate schedule reaches a short one's loss early.
+        """
+        pair = (self.subject, rival)
+        if self.has_equal_time:
+            seconds, target = (compare.compute_mean_time_to_loss(method, rival) for method in pair)
+        elif self.has_equal_steps and compare.compute_loss_gap(*pair) is not None:
+            seconds, target = (method.mean("seconds") for method in pair)
+        else:
+            return None
+        return (seconds, target) if seconds and target else None
+
+    def compute_speedup(self, rival: MethodRuns) -> float | None:
+        """Return how many times as fast as a rival the subject is; None if their times do not compare."""
+        times = self.compute_times(rival)
+        return times[1] / times[0] if times else None
+
+
+def gossips(method: MethodRuns) -> bool:
+    """Return whether a method trained by gossip."""
+    return method.runs[0].was_trained and method.runs[0].get("topology") not in (ALLREDUCE, None)
+
+
+def _is_stock(method: MethodRuns) -> bool:
+    return method.runs[0].topology_and_averaging in _STOCK
+
+
+def _is_plain_ddp(method: MethodRuns) -> bool:
+    return method.runs[0].topology_and_averaging == ALLREDUCE and method.runs[0].get("workers") != 1
+
+
+def _find_contest(methods: Sequence[MethodRuns]) -> _Contest | None:
+    """Choose the first method that gossips or, without one, the best that is no stock choice."""
+    trained = [method for method in methods if method.runs[0].was_trained]
+    alone = find_one_machine(trained)
+    rivals = [method for method in trained if _is_stock(method) or method is alone]
+    if len(rivals) in (0, len(trained)):
+        rivals = [alone] if alone else trained[:1]
+    others = [method for method in trained if method not in rivals]
+    if not others:
+        return None
+    return _Contest(next(filter(gossips, others), None) or compare.rank_methods(others, rivals[0])[0], rivals)
+
+
+def reach_verdict(
+    methods: Sequence[MethodRuns],
+    conditions: Conditions,
+    mismatches: Sequence[str] = (),
+    notes: Sequence[str] = (),
+) -> Verdict:
+    """Return the verdict on several methods.
+
+    Args:
+        mismatches: how the runs differ in model, tokenizer or data. They then get no findings.
+        notes: the reasons why a metric or significance test is missing.
+    """
+    caveats = list(map(compare.format_mismatch, mismatches))
+    contest = None if mismatches else _find_contest(methods)
+    if contest is not None or conditions.computed_link:
+        caveats += conditions.list_caveats(methods)
+    caveats += [f"Note: {note}" for note in notes]
+    if contest is None:
+        return Verdict([], caveats)
+    allows_speedups = not conditions.list_objections(methods)
+    best, baseline = contest.find_best_rival(), contest.baseline
+    speedup = contest.compute_speedup(best)
+    # Computed times leave out gossip's overlap, so they can show a gain but not the lack of one.
+    shows_no_gain = speedup is None or speedup < 1 + compare.SAME_TIME
+    if allows_speedups and not (conditions.computed_link and shows_no_gain):
+        findings = _describe_gains(contest, best, bool(conditions.computed_link))
+    else:
+        best, speedup = baseline, None
+        findings = [f"{contest.name} {compare.describe_result(contest.subject, baseline, with_time=False)}"]
+    wait = conditions.describe_wait(baseline) if allows_speedups and _is_plain_ddp(baseline) else None
+    findings = _add_scores([*findings, *filter(None, [wait])], contest, methods)
+    return Verdict(findings, caveats, best, allows_speedups, speedup, wait)
+
+
+def _describe_gains(contest: _Contest, best: MethodRuns, is_computed: bool) -> list[str]:
+    """Compare the subject with the best stock choice, and then with plain DDP."""
+    subject, baseline, name = contest.subject, contest.baseline, best.label
+    if _is_stock(best) and not _is_stock(subject):
+        name = f"the {'best' if len(contest.rivals) > 1 else 'only'} stock choice here ({name})"
+    label = " (computed)" if is_computed else ""
+    findings = [f"{contest.name} {_describe_gain(contest, best, name)}{label}"]
+    times = contest.compute_times(baseline)
+    if times and contest.has_equal_steps:
+        loss = "" if best is baseline else _describe_loss_beside_time(subject, baseline)
+        share = f"{times[0] / times[1]:.2f} of {baseline.label}'s time"
+        findings.append(f"It takes {share} ({compare.format_durations(*times)}){loss}")
+    elif best is not baseline:
+        findings.append(f"It {_describe_gain(contest, baseline, baseline.label)}")
+    return findings
+
+
+def _describe_gain(contest: _Contest, rival: MethodRuns, name: str) -> str:
+    """Describe the subject's speed and loss against a rival, which the sentence calls ``name``."""
+    subject, times = contest.subject, contest.compute_times(rival)
+    if times is None:
+        result = compare.describe_result(subject, rival)
+        return result if name == rival.label else f"shows no speedup over {name}: it {result}"
+    speed = f"{times[1] / times[0]:.2f} times as fast as {name}"
+    if contest.has_equal_time:
+        return f"is {speed}: it reaches that run's final loss in {compare.format_durations(*times)}"
+    return f"takes the same steps {speed}{_describe_loss_beside_time(subject, rival)}"
+
+
+def _describe_loss_beside_time(method: MethodRuns, rival: MethodRuns) -> str:
+    """Return the clause on the final loss. Faster steps with a worse loss are no speedup of the run."""
+    gap = compare.compute_loss_gap(method, rival) or 0.0
+    if compare.is_loss_tied_with_baseline(method, rival):
+        return f", with a level loss ({100 * gap:+.2f} %{compare.describe_scatter(method, rival)})"
+    return (
+        f", but with a {100 * gap:.1f} % higher loss"
+        if gap > 0
+        else f", with a {-100 * gap:.1f} % lower loss"
+    )
+
+
+def _add_scores(findings: list[str], contest: _Contest, methods: Sequence[MethodRuns]) -> list[str]:
+    """Return the findings with those on BLEU and METEOR. That nothing was learned comes before all others."""
+    pair = contest.subject, contest.baseline
+    metrics = [key for key in significance.METRICS if all(each.mean(key) is not None for each in pair)]
+    if not metrics:
+        return findings
+    failed = [method.label for method in pair if not significance.has_learned(method)]
+    if len(failed) == len(pair):
+        scores = [f"{each.label} has {_list_scores(each, metrics)}" for each in pair]
+        return [f"Neither model has learned to translate: {', and '.join(scores)}", *findings]
+    untouched = [each for each in methods if not each.runs[0].was_trained and each.mean("bleu") is not None]
+    return [
+        *(f"{label} has not learned to translate" for label in failed),
+        *findings,
+        *(_describe_score(contest, key, is_tested=contest.baseline is methods[0]) for key in metrics),
+        *(_describe_tuning(contest, each, metrics) for each in untouched),
+    ]
+
+
+def _list_scores(method: MethodRuns, metrics: Sequence[str]) -> str:
+    return " and ".join(f"{ROWS[key].heading} {method.mean(key):{ROWS[key].format}}" for key in metrics)
+
+
+def _describe_score(contest: _Contest, metric: str, is_tested: bool) -> str:
+    """Compare a score with the baseline's. ``is_tested`` says whether the p-values are against it."""
+    subject, baseline = contest.subject, contest.baseline
+    score, relation = subject.mean(metric) or 0.0, f"against {baseline.label}'s"
+    if metric in subject.intervals and metric in baseline.intervals:
+        low, high = baseline.intervals[metric]
+        place = "below" if score < low else "above" if score > high else "within"
+        relation = f"{place} the interval of {baseline.label}'s"
+    owner = "Gossip" if gossips(subject) else subject.label
+    text = f"{owner}'s {ROWS[metric].heading} is {format_score(subject, metric)}, "
+    text += f"{relation} {format_score(baseline, metric)}"
+    if is_tested and (p_values := subject.get_values_per_seed(f"{metric}_p_value")):
+        count = sum(p < significance.SIGNIFICANT for p in p_values)
+        seeds = f" with {count} of {len(p_values)} seeds" if len(p_values) > 1 else ""
+        text += f"; the difference is {f'significant{seeds}' if count else 'not significant'}"
+    return text
+
+
+def _describe_tuning(contest: _Contest, untouched: MethodRuns, metrics: Sequence[str]) -> str:
+    """Say what fine-tuning gained over the model with which it began."""
+
+    def describe_gains(method: MethodRuns) -> str:
+        return " and ".join(
+            f"{(method.mean(key) or 0) - before:+{ROWS[key].format}} {ROWS[key].heading}"
+            for key in metrics
+            if (before := untouched.mean(key)) is not None
+        )
+
+    subject, baseline = contest.subject, contest.baseline
+    return (
+        f"Against the untouched model, fine-tuning gives {describe_gains(subject)} with "
+        f"{'gossip' if gossips(subject) else subject.label}, and {describe_gains(baseline)} with "
+        f"{baseline.label}"
+    )

@@ -1,0 +1,223 @@
+"""A verdict says what its runs support, once, and alike in the terminal, the picture and the JSON."""
+
+import io
+import json
+from itertools import pairwise
+
+import pytest
+from rich.console import Console
+
+from hf_decentral.tools.experiments import report
+from hf_decentral.tools.experiments.conditions import Conditions
+from hf_decentral.tools.experiments.report import MethodComparison
+from hf_decentral.utils import pictures
+from tests.tools.experiments.loss_curves import ALONE, DDP, method
+from tests.tools.experiments.run_folders import REFERENCES, translation
+from tests.tools.text import small_wordnet
+
+LINK = Conditions(link="10mbit")
+HOOK = "the best stock choice here (DDP with the bf16 hook)"
+
+
+def compare_equal_steps(conditions=LINK, loss=6.21, seconds=20, **shared):
+    """DDP takes 30 seconds and its hook 25. Compression beats them all."""
+    methods = [
+        method(*DDP, **{"idle_seconds": 12} | shared),
+        method("int4", [5.0], averaging="int4", **shared),
+        method("aer", [7.0, loss], topology="aer", seconds=seconds, **shared),
+        method("DDP bf16 hook", DDP[1], averaging="bf16", seconds=25, **shared),
+        method(*ALONE, seconds=40),
+    ]
+    for each in methods:
+        each.runs[0].summary["steps"] = 9
+    return MethodComparison(methods, [], [], conditions)
+
+
+def print_tables(comparison, brief=False):
+    text = io.StringIO()
+    comparison.print_tables(Console(file=text, width=200), brief)
+    return text.getvalue()
+
+
+@pytest.fixture
+def draw(tmp_path, monkeypatch):
+    drawn = []
+    monkeypatch.setattr(pictures, "save_figure", lambda figure, path: drawn.append(figure))
+    return lambda comparison, brief=False: comparison.plot(tmp_path / "plot.png", brief) or drawn[-1]
+
+
+def test_equal_steps_lead_with_the_fastest_stock_choice():
+    verdict = compare_equal_steps().verdict
+    assert verdict.sentences == [
+        f"Gossip (aer) takes the same steps 1.25 times as fast as {HOOK}, with a level loss (+0.16 %)",
+        "It takes 0.67 of DDP's time (20 s instead of 30 s), with a level loss (+0.16 %)",
+        "DDP waits for the network for 40 % of its time, "
+        "about as for GPT-2 124M on 2 A100s linked at 33 Gbit/s",
+    ]
+    assert verdict.speedup == 1.25
+
+
+def test_equal_time_leads_with_the_stock_choice_that_got_furthest():
+    def decide(losses):
+        methods = [method(*each, max_seconds=30) for each in (DDP, ALONE, ("gossip", losses, 2, "aer"))]
+        methods.append(method("DDP bf16 hook", [7.0, 6.2, 5.8], averaging="bf16", max_seconds=30))
+        return MethodComparison(methods, [], []).verdict.sentences
+
+    assert decide([6.2, 5.8, 5.0]) == [
+        f"Gossip is 1.50 times as fast as {HOOK}: it reaches that run's final loss in 20 s instead of 30 s",
+        "It is 3.00 times as fast as DDP: it reaches that run's final loss in 10 s instead of 30 s",
+    ]
+    assert decide([7.0, 6.2, 6.0])[0].startswith(f"Gossip shows no speedup over {HOOK}: it ends 3.4 % above")
+
+
+@pytest.mark.parametrize(("loss", "end"), [(6.5, ", but with a 4.8 % higher loss"), (None, "not measured")])
+def test_a_worse_loss_stands_beside_the_speed(loss, end):
+    assert compare_equal_steps(loss=loss).verdict.findings[0].endswith(end)
+
+
+def test_other_steps_in_another_time_are_no_speedup():
+    methods = [method(*DDP, steps=3), method("aer", [6.2, 5.0], topology="aer", steps=2)]
+    verdict = MethodComparison(methods, [], []).verdict
+    assert verdict.speedup is None and verdict.findings[0].endswith("with 2 steps instead of 3")
+
+
+@pytest.mark.parametrize(
+    ("conditions", "summary", "speedup", "caveat"),
+    [
+        (LINK, {"machines": 1}, 1.25, None),
+        (Conditions(), {"machines": 2}, 1.25, None),
+        (Conditions(), {"machines": 1}, None, "shared one machine"),
+        (LINK, {"disturbed_seconds": 0.5}, 1.25, None),
+        (LINK, {"disturbed_seconds": 5}, None, "for 50 % of the run of int4"),
+        # Runs of earlier releases.
+        (Conditions("x, 4 workers on the CPUs of one machine"), {"machines": None}, None, "one machine"),
+        (Conditions("x, 16 workers on 4 hosts"), {"machines": None}, 1.25, None),
+        (Conditions(), {"machines": None, "network_bytes": 0}, None, "shared one machine"),
+        (Conditions(), {"machines": None}, 1.25, "do not record"),
+    ],
+)
+def test_a_speedup_needs_a_link_and_idle_cores(conditions, summary, speedup, caveat):
+    verdict = compare_equal_steps(conditions, **summary).verdict
+    assert verdict.speedup == speedup
+    assert [caveat in text for text in verdict.caveats] == [True] * bool(caveat)
+    if speedup is None:
+        assert verdict.findings == ["Gossip (aer) ends level with DDP (+0.16 % in loss)"]
+
+
+@pytest.mark.parametrize("seconds", [20, 25])
+def test_computed_times_can_show_a_gain_but_not_the_lack_of_one(seconds):
+    conditions = Conditions(link="10mbit", computed_link="10mbit")
+    verdict = compare_equal_steps(conditions, seconds=seconds, idle_seconds=None).verdict
+    assert (
+        ("times as fast" in verdict.findings[0]) == ("(computed)" in verdict.findings[0]) == (seconds == 20)
+    )
+    assert verdict.findings[-1].startswith("DDP's transfers take 11 % of its time")
+    (caveat,) = verdict.caveats
+    assert "leaves out overlap" in caveat and "iproute2" in caveat
+
+
+@pytest.mark.parametrize("brief", [False, True])
+@pytest.mark.parametrize("mismatches", [[], ["a and b differ in data"]])
+def test_terminal_picture_and_json_have_each_sentence_once(draw, brief, mismatches):
+    comparison = compare_equal_steps(Conditions(link="10mbit", computed_link="10mbit"))
+    comparison.mismatches, comparison.notes = mismatches, ["a seed is missing"]
+    sentences = comparison.as_dict()["verdict"]
+    assert len(sentences) == (3 if mismatches else 5)
+    output, title = (
+        print_tables(comparison, brief),
+        " ".join(t.get_text() for t in draw(comparison, brief).texts),
+    )
+    assert output.strip().endswith("\n".join(f"{text}." for text in sentences))
+    assert all(output.count(text) == 1 == " ".join(title.split()).count(text) for text in sentences)
+    assert "All-Reduce" not in output and comparison.as_dict()["methods"][0]["label"] == "All-Reduce"
+
+
+def test_the_picture_has_two_wide_panels_and_covers_nothing(draw):
+    figure = draw(compare_equal_steps(Conditions("somewhere", "10mbit", "10mbit")))
+    figure.draw_without_rendering()
+    assert figure.get_supxlabel() == "somewhere"
+    assert [axes.get_position().width > 0.4 for axes in figure.axes] == [True, True]
+    left, legend = figure.axes[0], figure.axes[0].get_legend()
+    assert legend.get_texts()[0].get_text() == "DDP: 6.200 in 30 s"
+    points = (left.transData.transform(line.get_xydata()) for line in left.lines[:5])
+    assert not any(map(legend.get_window_extent().count_contains, points))
+    boxes = [text.get_window_extent() for text in figure.texts if text.get_text() != "somewhere"]
+    assert all(box.x1 < figure.bbox.x1 for box in boxes)
+    assert all(low.y1 <= high.y0 for high, low in pairwise([*boxes, left.get_tightbbox()]))
+
+
+def test_shared_settings_leave_the_table():
+    output = print_tables(compare_equal_steps(lr=0.5))
+    assert "│ workers" in output and "│ steps" not in output and "In common: steps 9." in output
+
+
+def write_translations(tmp_path, references=REFERENCES, **errors):
+    """Write a run for each method, with a share of wrong words."""
+    small_wordnet.unpacked(tmp_path / "nltk_data")
+    shared = {"machines": 2, "settings": {"wordnet": str(tmp_path / "nltk_data")}}
+    return [
+        translation(
+            tmp_path / name,
+            share,
+            references,
+            topology="aer" if name == "aer" else "allreduce",
+            steps=0 if name == "untouched" else 9,
+            meteor=1 - share,
+            **shared,
+        )
+        for name, share in errors.items()
+    ]
+
+
+@pytest.mark.parametrize(
+    ("errors", "place", "test"), [(0.19, "within", "not significant"), (0.4, "below", "significant")]
+)
+def test_translation_gets_both_scores_with_intervals_and_the_gain_of_fine_tuning(
+    tmp_path, draw, errors, place, test
+):
+    comparison = report.load_comparison(write_translations(tmp_path, DDP=0.2, aer=errors, untouched=0.5))
+    *_, bleu, meteor, tuning = comparison.verdict.sentences
+    ddp, gossip, untouched = (each["bleu"] for each in comparison.as_dict()["methods"])
+    assert all(each["interval"][0] < each["mean"] < each["interval"][1] for each in (ddp, gossip, untouched))
+    ours, theirs = ("{:.2f} [{:.2f} to {:.2f}]".format(x["mean"], *x["interval"]) for x in (gossip, ddp))
+    assert (
+        bleu == f"Gossip's BLEU is {ours}, {place} the interval of DDP's {theirs}; the difference is {test}"
+    )
+    assert meteor.startswith("Gossip's METEOR is") and meteor.endswith(f"is {test}")
+    assert tuning.endswith(f"{ddp['mean'] - untouched['mean']:+.2f} BLEU and +0.3000 METEOR with DDP")
+    assert print_tables(comparison).count("95 % interval") == 2
+    (axes,) = [axes for axes in draw(comparison).axes if axes.get_title().startswith("BLEU")]
+    assert list(axes.lines[2].get_xdata()) == gossip["interval"]
+
+
+@pytest.mark.parametrize("repeats", [False, True])
+def test_models_that_learned_nothing_are_not_tested(tmp_path, repeats):
+    """One line for every source can score well, if the references resemble each other."""
+    folders = write_translations(tmp_path, DDP=0.1 if repeats else 0.9, aer=0.3 if repeats else 0.95)
+    for folder in folders if repeats else ():
+        line = (folder / "predictions.txt").read_text().splitlines()[0]
+        (folder / "predictions.txt").write_text(f"{line}\n" * len(REFERENCES))
+    comparison = report.load_comparison(folders)
+    first = comparison.verdict.findings[0]
+    assert (
+        first.startswith("Neither model has learned to translate") and "BLEU" in first and "METEOR" in first
+    )
+    assert "significant" not in print_tables(comparison) and "p against" not in print_tables(comparison)
+
+
+def test_one_model_that_learned_nothing_is_named_first(tmp_path):
+    verdict = report.load_comparison(write_translations(tmp_path, DDP=0.1, aer=0.95)).verdict
+    assert verdict.findings[0] == "aer has not learned to translate"
+
+
+def test_samples_are_chosen_by_place_and_shown_literally(tmp_path):
+    references = [f"[red]{k}[/bold] costs $5 or $x^$ :smile:" for k in range(20)]
+    folders = write_translations(tmp_path, references, DDP=0, aer=0.5)
+    assert [name for name, _ in report.load_comparison(folders).as_dict()["samples"][0]] == [
+        *("reference", "DDP", "aer")  # earlier releases wrote no sources
+    ]
+    (folders[0] / "sources.txt").write_text("".join(f"source {k}\n" for k in range(20)))
+    comparison = report.load_comparison(folders)
+    samples = json.loads(json.dumps(comparison.as_dict()))["samples"]
+    assert [dict(sample)["source"] for sample in samples] == ["source 5", "source 10", "source 15"]
+    assert print_tables(comparison).count(references[5]) >= 2
