@@ -44,6 +44,7 @@ from hf_decentral.tools.experiments import (
     describe_preparation,
     gather,
     identity,
+    is_quantized,
     keep_freed_memory,
     kept_flags,
     lacks_averaged_weights,
@@ -160,6 +161,9 @@ class Settings(DecentralizedSeq2SeqTrainingArguments):
         "label_smoothing_factor", "Label smoothing, in validation too with --paper_protocol."
     )
     adam_epsilon: float = mode_option("adam_epsilon", "Epsilon of Adam.")
+    logging_nan_inf_filter: bool = option(
+        "Hide losses that are not finite from the log. The host then waits for the GPU in each step.", False
+    )
     generation_num_beams: int = option("Number of beams in beam search.", 4)
 
     def __post_init__(self) -> None:
@@ -288,10 +292,14 @@ def load_model_and_data(s: Settings) -> tuple[Any, Any, dict[str, Any]]:
 
 def tune_all_reduce(trainer: TranslationTrainer) -> None:
     """Give All-Reduce its fastest settings, except where flags ask for others."""
-    s = trainer.args
+    s, plugin = trainer.args, trainer.plugin
     find_unused = s.ddp_find_unused_parameters
-    if find_unused is None and s.model and trainer.model.config.model_type != "t5":
-        find_unused = trainer.accelerator.ddp_handler.find_unused_parameters  # it may skip layers or experts
+    may_skip = s.model and trainer.model.config.model_type != "t5"  # layers or experts
+    if find_unused is None and may_skip:
+        find_unused = trainer.accelerator.ddp_handler.find_unused_parameters
+    # The baselines are torch's own DDP, unless the run needs what this package's reducer adds.
+    shares_batches = plugin.settings.same_batch or plugin.settings.balance != "equal"
+    trainer.uses_torch_reducer = not (may_skip or shares_batches or is_quantized(plugin.averaging))
     tune_ddp(trainer.accelerator, bool(find_unused), bool(s.ddp_broadcast_buffers))
     if s.fused and s.optim in ("adam", "adamw") and not s.optim_args:
         s.optim_args = "fused=True"

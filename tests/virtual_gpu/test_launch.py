@@ -177,6 +177,12 @@ def test_gpt2_s_steps_wait_for_no_gpu_and_its_baseline_is_torch_s_ddp(python, tm
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
 
 
+@pytest.mark.exhaustive
+def test_translation_s_updates_wait_for_no_gpu_and_its_baseline_is_torch_s_ddp(python, tmp_path):
+    ended = run_on_two_gpus(python, "translation.py", tmp_path)
+    assert not ended.returncode and MARK not in ended.stderr, ended.stderr
+
+
 def test_a_bf16_adapter_uses_the_idle_link_with_solver_handles_from_before_step_1(python):
     ended = run_on_two_gpus(python, "adapter.py")
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr

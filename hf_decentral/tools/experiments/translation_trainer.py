@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import logging
+from functools import cached_property
 from itertools import islice
 from typing import Any
 
+from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader
 
+from hf_decentral.sync.allreduce.reducer.wrapper import restore_torch_reducer
 from hf_decentral.tools.experiments.translation_scores import TranslationScorer
 from hf_decentral.tools.text import TokenBudgetBatchSampler, get_token_counts, paper_protocol
 from hf_decentral.tools.text.batches import MixedLengthBatchSampler
@@ -25,11 +28,16 @@ class Loader(DataLoader[Any]):
 
 
 class TranslationTrainer(DecentralizedSeq2SeqTrainer):
-    """A Trainer that batches by token count, and by default validates without label smoothing."""
+    """A Trainer that batches by token count, and by default validates without label smoothing.
+
+    Attributes:
+        uses_torch_reducer: whether DDP keeps torch's reducer, which runs no Python for each gradient.
+    """
 
     train_dataset: Any
     processing_class: Any
     scorer: TranslationScorer | None = None
+    uses_torch_reducer = False
 
     @property
     def _batch_tokens(self) -> int:
@@ -74,6 +82,48 @@ class TranslationTrainer(DecentralizedSeq2SeqTrainer):
                 self.args.warmup_steps,
             )
         return super().create_scheduler(num_training_steps, optimizer)
+
+    def _prepare_for_training(self, *args: Any, **kwargs: Any) -> Any:
+        prepared = super()._prepare_for_training(*args, **kwargs)
+        if self.uses_torch_reducer:
+            restore_torch_reducer(self.model_wrapped)
+        return prepared
+
+    # ---- a step: a fast GPU waits for the host, so it does no work that has no effect ----
+
+    def compute_loss(
+        self, model: Any, inputs: Any, return_outputs: bool = False, num_items_in_batch: Any = None
+    ) -> Any:
+        """Compute the loss. Torch smooths labels with fewer passes over the logits than the Trainer does."""
+        smoother = self.label_smoother
+        if smoother is None or return_outputs or num_items_in_batch is not None or self.compute_loss_func:
+            return super().compute_loss(model, inputs, return_outputs, num_items_in_batch)
+        logits = model(**{name: value for name, value in inputs.items() if name != "labels"})["logits"]
+        labels = inputs["labels"].flatten()
+        return cross_entropy(logits.flatten(0, 1).float(), labels, label_smoothing=smoother.epsilon)
+
+    def _get_grad_norm(self, model: Any, grad_norm: Any = None) -> Any:
+        """Return the gradient's norm. If nothing is clipped by it, compute it only for a line of the log."""
+        s, step = self.args, self.state.global_step + 1
+        is_due = s.logging_strategy == "steps" and step % self.state.logging_steps == 0
+        is_logged = is_due or s.logging_strategy == "epoch" or (step == 1 and s.logging_first_step)
+        return super()._get_grad_norm(model, grad_norm) if is_logged or grad_norm is not None else None
+
+    @cached_property
+    def _multiplied_parameters(self) -> int:
+        return int(self.model.num_parameters(exclude_embeddings=True))
+
+    def floating_point_ops(self, inputs: Any) -> int:
+        """Estimate a batch's operations as the Trainer does, without counting the parameters again."""
+        return int(6 * inputs["input_ids"].numel() * self._multiplied_parameters)
+
+    def log(self, logs: dict[str, float], start_time: float | None = None) -> None:
+        """Log as usual. A loss that is not finite shows in its own line, and not in all that follow."""
+        if "loss" in logs and self.is_in_train:
+            self._tr_loss.nan_to_num_()  # the Trainer resets its sum by subtracting it from itself
+        super().log(logs, start_time)
+
+    # ---- validation ----
 
     def evaluate(self, *args: Any, **kwargs: Any) -> Any:
         """Validate; during training, also score the test pairs if the flags ask for that."""
