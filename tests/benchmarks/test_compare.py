@@ -147,6 +147,21 @@ def test_the_benchmark_compares_our_trainer_with_the_stock_one(tmp_path: Path) -
     assert all(variant in output for variant in variants)
 
 
+@pytest.mark.exhaustive
+@pytest.mark.processes
+def test_the_benchmark_times_the_host_in_a_translation_step(tmp_path: Path) -> None:
+    pytest.importorskip("decent_dp")
+    file = tmp_path / "host.json"
+    script = [str(ROOT / "benchmarks" / "benchmark_trainer.py"), "--host_work", "--blocks=1", "--steps=4"]
+    code, output = finish(begin([*torchrun(2), *script, f"--json={file}"], file), file)
+    assert code == 0, output
+    content = json.loads(file.read_text())
+    assert list(content["rows"]) == ["decent_dp", "allreduce", "complete"]
+    assert list(content["after_backward"]) == ["allreduce", "complete"]
+    for variant, row in content["after_backward"].items():
+        assert 0 < row["step_seconds"] < content["rows"][variant]["step_seconds"]
+
+
 @pytest.mark.parametrize(
     ("flags", "error", "value"),
     [(["--steps=3", "--warmup=3"], SettingsError, "3"), (["--link=1gbit"], LaunchError, "1gbit")],
