@@ -17,14 +17,16 @@ from hf_decentral.utils.files import make_console
 DEFAULT_SECONDS = 30
 _VARIANTS = ("allreduce", "allreduce+bf16", "allreduce+int4", GOSSIP, ALONE)
 _GLOBAL_BATCH = 32  # contexts; with more than four workers, eight for each
-_LR = 1.5e-3  # tuned for one machine; benchmarks/RESULTS.md has the runs
+# Tuned for one machine; benchmarks/RESULTS.md has the runs. With a higher learning rate outside the
+# embeddings, All-Reduce's loss spikes at the end of the warm-up.
+_FLAGS = ("--dataset=bundled-prose", "--lr=6e-4", "--embedding_scale=20", "--beta1=0.85", "--one_core=true")
 
 
 @dataclass(frozen=True)
 class DemoCommand:
     """Train a small GPT-2 on one machine, and on two machines with a slow network between them: with DDP,
-    DDP's bf16 hook, 4-bit gradient compression, and gossip with AccumAdam. Which reaches one machine's loss
-    first?
+    DDP's bf16 hook, 4-bit gradient compression, and gossip with AccumAdam. Which reaches the loss of the best
+    stock choice first?
 
     All runs get the same time and the same global batch. Each machine is emulated by one CPU core, and the
     network by iproute2, as root or in a user namespace. Where neither is allowed, times are computed from the
@@ -43,7 +45,7 @@ class DemoCommand:
     def run(self) -> None:
         """Train the small GPT-2 from scratch with each communication method, and compare their losses."""
         batch = max(_GLOBAL_BATCH, 8 * self.workers)
-        flags = [f"--global_batch_size={batch}", f"--batch_size={batch}", "--one_core=true", f"--lr={_LR}"]
+        flags = [f"--global_batch_size={batch}", f"--batch_size={batch}", *_FLAGS]
         default = {"seconds": DEFAULT_SECONDS} if self.steps is None and self.seconds is None else {}
         experiment = ReproduceSettings("gpt2", flags, UNTUNED, **vars(self) | default).build_experiment()
         console = make_console()

@@ -7,11 +7,9 @@ from collections.abc import Sequence
 from rich.table import Table
 
 from hf_decentral.tools.experiments.compare import compute_mean_time_to_loss
-from hf_decentral.tools.experiments.results import MethodRuns, find_one_machine, get_plain_name
+from hf_decentral.tools.experiments.results import MethodRuns, find_one_machine
 from hf_decentral.tools.experiments.tables import MISSING_CELL, build_table
 from hf_decentral.tools.experiments.verdict import Verdict
-
-__all__ = ["build_brief_table", "get_plain_name"]
 
 
 def build_brief_table(methods: Sequence[MethodRuns], verdict: Verdict, estimated_times: bool) -> Table:
