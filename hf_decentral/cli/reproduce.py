@@ -10,6 +10,7 @@ from hf_decentral.errors import SettingsError, out_of_range_error
 from hf_decentral.job.config.options import option
 from hf_decentral.launch.slurm.job import SlurmJob
 from hf_decentral.tools.experiments.experiment import Experiment
+from hf_decentral.tools.experiments.link_fit import fit_link
 from hf_decentral.tools.experiments.reproduce_settings import ReproduceSettings
 from hf_decentral.tools.experiments.runner import ExperimentRunner
 from hf_decentral.tools.experiments.slurm import SlurmTrainer, Submission
@@ -41,9 +42,12 @@ class ReproduceCommand(ReproduceSettings):
         self._check_mode()
         job = SlurmJob.from_environment() if self.slurm else None
         experiment = (self if job is None else self._fit_to_job(job)).build_experiment()
+        console = make_console()
+        if self._needs_fitted_link(experiment):
+            experiment = fit_link(experiment, console, self.dry_run)
         runner = ExperimentRunner(
             experiment,
-            make_console(),
+            console,
             experiment.output_dir / "report.png",
             self.json or experiment.output_dir / "report.json",
             overwrite=self.overwrite,
@@ -60,6 +64,12 @@ class ReproduceCommand(ReproduceSettings):
             runner.prepare()
         else:
             runner.run()
+
+    def _needs_fitted_link(self, experiment: Experiment) -> bool:
+        """Return whether the size chooses the link: the user gave none, and several workers train locally."""
+        trains_locally = experiment.hosts == 1 and not (self.slurm or self.submit or self.prepare_only)
+        is_open = self.link is None and bool(experiment.size_preset.link_trial_flags)
+        return is_open and trains_locally and experiment.workers > 1
 
     def _check_mode(self) -> None:
         if self.submit and (self.slurm or self.prepare_only):

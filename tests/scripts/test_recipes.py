@@ -42,11 +42,13 @@ def test_no_recipe_leaves_its_window_or_horizon_to_a_default():
     assert {name: (values.get("accum"), values.get("horizon")) for name, values in recipes.items()} == {
         "gpt2_tiny.yaml": (4, "windows"),
         "gpt2_tiny_tuned.yaml": (2, "steps"),
+        "gpt2_quick.yaml": (4, "windows"),
         "gpt2_10m.yaml": (4, "windows"),
         "gpt2_medium.yaml": (2, "steps"),
         "gpt2_long.yaml": (4, "windows"),
         "gpt2_small_paper.yaml": (8, "windows"),
         "t5_small.yaml": (4, "steps"),
+        "t5_small_quick.yaml": (4, "short"),
         "transformer_tiny.yaml": (4, "steps"),
         "transformer_tiny_tuned.yaml": (2, "steps"),
         "transformer_small.yaml": (4, "steps"),

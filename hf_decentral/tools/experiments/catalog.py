@@ -102,6 +102,8 @@ class ModelSizePreset:
         needs_data: whether the user must give a dataset, because the bundled sample is too small.
         former_variants: earlier releases' default methods, for the folders that they began.
         former_size: the size that has this one's settings of earlier releases, for the same folders.
+        link_trial_flags: the script's flags for a few timed steps. A size that has them gets an emulated link
+            that fits those steps, unless the user chooses one.
     """
 
     recipe: str
@@ -113,6 +115,7 @@ class ModelSizePreset:
     needs_data: bool = False
     former_variants: tuple[str, ...] = ()
     former_size: str | None = None
+    link_trial_flags: Flags = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -127,13 +130,19 @@ class TaskDefinition:
     sizes: Mapping[str, ModelSizePreset]
 
 
-TINY, UNTUNED = "tiny", "tiny-untuned"
+QUICK, TINY, UNTUNED = "quick", "tiny", "tiny-untuned"
 TASKS = {
     "gpt2": TaskDefinition(
         "pretrain_gpt2.py",
         "eval_every",
         RUN_FOLDER_PREFIX,
         {
+            QUICK: ModelSizePreset(
+                "gpt2_quick.yaml",
+                ("allreduce", "aer", "allreduce+bf16"),
+                workers=2,
+                link_trial_flags={"max_steps": 150, "log_every": 25, "eval_every": 0, "eval_contexts": 32},
+            ),
             TINY: ModelSizePreset("gpt2_tiny_tuned.yaml", _TINY_GPT2_VARIANTS, former_size=UNTUNED),
             UNTUNED: ModelSizePreset(
                 "gpt2_tiny.yaml",
@@ -162,6 +171,12 @@ TASKS = {
         "eval_steps",
         TRAINER_PREFIX,
         {
+            QUICK: ModelSizePreset(
+                "t5_small_quick.yaml",
+                ("allreduce", "aer", "untouched"),
+                workers=2,
+                link_trial_flags={"max_steps": 5, "time_only": True},
+            ),
             TINY: ModelSizePreset("transformer_tiny_tuned.yaml", former_size=UNTUNED),
             UNTUNED: ModelSizePreset("transformer_tiny.yaml"),
             "small": ModelSizePreset(

@@ -136,7 +136,7 @@ class Experiment:
         if self.size_preset.needs_data and not any(map(values.get, DATA_FLAGS)):
             raise DataError(
                 f"--size {self.size} was given without data",
-                "the bundled sample is only large enough for --size tiny",
+                "the bundled sample is only large enough for --size quick and tiny",
                 "add --data with a file, a folder or a dataset of the hub",
             )
 

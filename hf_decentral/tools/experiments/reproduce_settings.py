@@ -32,7 +32,9 @@ VARIANTS_HELP = (
     f"{', '.join(catalog.VARIANTS)}."
 )
 SIZE_HELP = (
-    "tiny: minutes, on bundled data; tiny-untuned: the same with generic hyperparameters, which tiny also "
+    "quick: the paper's comparison in minutes, on bundled data and an emulated link; "
+    "tiny: a trial of more methods, too short to show a gain; "
+    "tiny-untuned: the same with generic hyperparameters, which tiny also "
     "takes with other data, lengths, workers or script flags; "
     "small: on your --data; medium (gpt2): the paper's comparison in under "
     "an hour on two cores, on your --data; long (gpt2): the same with a very small model and many steps; "
@@ -61,8 +63,9 @@ class ReproduceSettings:
     set: list[str] | None = option("A script flag for one variant, as aer:lr=1e-3.")
     workers: int | None = option("Workers over all hosts; default: the size's.")
     hosts: int | None = option("Real machines; default: 1, and 4 for --size paper.")
-    link: str = option(
-        "Emulate a link of this bandwidth for each worker, such as 200mbit; uses CPUs.", "none"
+    link: str | None = option(
+        "Emulate a link of this bandwidth for each worker, such as 200mbit; uses CPUs. "
+        "Default: none, but --size quick fits one to the processor."
     )
     output_dir: Path | None = option("Output folder; default: runs/TASK-SIZE.", metavar="FOLDER")
     json: Path | None = option("Where to write the JSON; default: report.json in the output folder.")
@@ -100,7 +103,7 @@ class ReproduceSettings:
             variants,
             workers,
             hosts=hosts,
-            link=self.link,
+            link="none" if self.link is None else self.link,
             seeds=range(self.seed, self.seed + self.seeds),
             recipe=self.recipe,
             flags=flags,

@@ -14,15 +14,14 @@ from rich.console import Console
 from hf_decentral.errors import LaunchError, unknown_name_error
 from hf_decentral.tools.bench.launch import exit_on_signals
 from hf_decentral.tools.experiments import catalog, launchers, report
-from hf_decentral.tools.experiments.brief import get_plain_name
 from hf_decentral.tools.experiments.experiment import Experiment, TrainingJob
 from hf_decentral.tools.experiments.first_result import explain_tiny_result
 from hf_decentral.tools.experiments.former_defaults import list_begun_runs
 from hf_decentral.tools.experiments.launchers import LocalLauncher
 from hf_decentral.tools.experiments.locks import lock_folder
 from hf_decentral.tools.experiments.preflight import RunCheck, find_flag_problem
-from hf_decentral.tools.experiments.progress import show_progress
-from hf_decentral.tools.experiments.results import read_run
+from hf_decentral.tools.experiments.progress import ExperimentProgress
+from hf_decentral.tools.experiments.results import get_plain_name, read_run
 from hf_decentral.tools.experiments.resume import LOG, RunFolderState
 from hf_decentral.tools.experiments.revisions import REVISIONS, pin_datasets
 from hf_decentral.tools.experiments.slurm import SBATCH_FILE, SlurmTrainer, Submission, go_offline_without_hub
@@ -83,8 +82,9 @@ class ExperimentRunner:
             self._warn_if_wordnet_missing(pending)
             self._pin_datasets(pending)
             self._check_before_training(pending, is_offline=launcher.emulated is not None)
+            progress = ExperimentProgress(self.console, len(pending))
             for state in pending:
-                self._launch_training_run(state, launcher)
+                self._launch_training_run(state, launcher, progress)
                 if self.drops_checkpoints and state.finished:
                     state.delete_checkpoints()
         self._report_if_finished(platform, about, computed)
@@ -267,7 +267,7 @@ class ExperimentRunner:
                 self._print(
                     f"# {workers} workers need a GPU each and there are {gpus}, so they train on CPUs."
                 )
-            self._print("# There is no slow network, so the times show no gain; --link 200mbit emulates one.")
+            self._print("# There is no slow network; --link 200mbit emulates one.")
             return LocalLauncher(workers, gpus=gpus >= workers)
         try:
             return LocalLauncher(workers, emulated=launchers.emulate_hosts(stack, link, workers))
@@ -366,7 +366,9 @@ class ExperimentRunner:
         _, *arguments = self.experiment.build_script_command(job)
         return RunCheck(job.folder.name, arguments, self.experiment.count_workers(job), prepares)
 
-    def _launch_training_run(self, run_state: RunFolderState, launcher: LocalLauncher) -> None:
+    def _launch_training_run(
+        self, run_state: RunFolderState, launcher: LocalLauncher, progress: ExperimentProgress
+    ) -> None:
         self._prepare_run_folder(run_state)
         launcher, script = (
             launcher.adapt_to_variant(run_state.job.variant),
@@ -377,7 +379,7 @@ class ExperimentRunner:
             self.slurm.train(run_state, script, launcher)
             return
         launcher = replace(launcher, save_on_signal=self.reuse)  # a demo always starts from step 0
-        with show_progress(self.console, run_state, self._get_progress_title(run_state.job)):
+        with progress.follow(run_state, self._get_progress_title(run_state.job)):
             launcher.run(script, run_state.job.folder / LOG)
 
     def _get_progress_title(self, job: TrainingJob) -> str:
