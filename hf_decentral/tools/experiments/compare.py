@@ -213,6 +213,5 @@ def add_estimated_transfer_time(run: FinishedRun, bits_per_second: float) -> Non
     for line in (run.summary, *run.metrics):
         line["seconds"] += transfer_seconds(line)
     run.summary["step_seconds"] += transfer_seconds(run.summary) / run.summary["steps"]
-    run.summary.update(
-        waited_seconds=None, idle_seconds=None, tokens_per_second=None
-    )  # they describe loopback
+    # These describe loopback.
+    run.summary.update(waited_seconds=None, idle_seconds=None, tokens_per_second=None)

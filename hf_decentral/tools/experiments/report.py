@@ -101,7 +101,7 @@ class MethodComparison:
             "times": "computed" if self.conditions.computed_link else "measured",
             "verdict": verdict.sentences,
             "speedup": verdict.speedup,
-            "compared_with": verdict.reference.label if verdict.reference else None,
+            "compared_with": verdict.reference.runs[0].label if verdict.reference else None,
             "similar_cluster": verdict.wait,
             "warnings": [*self.mismatches, *self.notes],
             "methods": [_collect_metric_statistics(method) for method in self.methods],

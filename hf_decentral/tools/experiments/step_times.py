@@ -63,7 +63,7 @@ class StepTimes:
             intervals = [seconds for run in method.runs for seconds in _list_interval_step_seconds(run)]
             seconds, baseline = (each.mean("step_seconds") or 0.0 for each in (method, self.methods[0]))
             results.append({
-                "label": METHODS.get(name, method.label),
+                "label": METHODS.get(name, method.runs[0].label),
                 "method": name,
                 "milliseconds": 1e3 * seconds,
                 "interval_milliseconds": [1e3 * interval for interval in intervals],

@@ -11,7 +11,7 @@ from hf_decentral.errors import SettingsError
 from hf_decentral.job.config.launch_file import read_launch_file
 from hf_decentral.tools.experiments import paper_steps, step_timing
 from hf_decentral.tools.experiments.catalog import find_bundled_file
-from hf_decentral.tools.experiments.report import load_comparison
+from hf_decentral.tools.experiments.report import compare_run_folders, load_comparison
 from hf_decentral.tools.experiments.reproduce_settings import ReproduceSettings
 from hf_decentral.tools.text import (
     TokenBudgetBatchSampler,
@@ -83,6 +83,12 @@ def test_names_in_brackets_are_not_read_as_markup(tmp_path):
     folder, text = write_run(tmp_path / "[mine]", 0.1, topology="ring", devices=["[red]"]), io.StringIO()
     load_comparison([folder]).print_tables(Console(file=text, width=100))
     assert "[mine]" in text.getvalue() and "([red])" in text.getvalue()
+
+
+def test_the_json_keeps_the_released_labels(tmp_path):
+    folder = write_run(tmp_path / "hook", 0.1, topology="allreduce", averaging="bf16")
+    content = compare_run_folders([("DDP bf16 hook", [folder])]).as_dict()
+    assert content["methods"][0]["label"] == "DDP bf16 hook"
 
 
 def test_gpus_are_found_by_the_names_that_cuda_gives_them():

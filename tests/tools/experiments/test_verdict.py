@@ -132,6 +132,11 @@ def test_terminal_picture_and_json_have_each_sentence_once(draw, brief, mismatch
     assert "All-Reduce" not in output and comparison.as_dict()["methods"][0]["label"] == "All-Reduce"
 
 
+def test_the_json_names_its_reference_by_a_label_of_its_methods():
+    content = compare_equal_steps().as_dict()
+    assert content["compared_with"] == content["methods"][3]["label"] == "DDP bf16 hook"
+
+
 def test_the_picture_has_two_wide_panels_and_covers_nothing(draw):
     figure = draw(compare_equal_steps(Conditions("somewhere", "10mbit", "10mbit")))
     figure.draw_without_rendering()
