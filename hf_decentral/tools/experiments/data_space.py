@@ -56,9 +56,9 @@ def estimate_data_caches(values: Mapping[str, object]) -> list[DiskUse]:
         pairs = pair_cache.get_entry_folder().parent
         return [*copies, DiskUse("the pairs and their tokens", pairs, (1 + _PAIR_TOKENS) * text)]
     tokens = packing.get_cache_root(str(values.get("cache_dir") or "")) / "tokens"
-    spare = (
-        [] if _has_recorded_tokens(values) else [use._replace(is_only_for_preparing=True) for use in copies]
-    )
+    if _has_recorded_tokens(values):  # a copy that was deleted is then not made again
+        copies = [use for use in copies if os.path.exists(use.folder)]
+    spare = [use._replace(is_only_for_preparing=True) for use in copies]
     return [*spare, DiskUse("the tokens", tokens, _TOKENS * text)]
 
 

@@ -220,6 +220,7 @@ def test_a_dry_run_says_what_may_be_deleted_and_then_counts_only_the_tokens(comm
     command = f"gpt2 --size paper --data {NAME} --dry-run -- --tokenizer bpe:300 --cache_dir cache"
     deletion = re.search("To free 63.7 GB, delete '(.*)' and '(.*)'", reproduce(command))
     read_tokens(validation_fraction=0.0005, paper_protocol=True)
+    assert deletion[0] in reproduce(command)
     for folder in deletion.groups():
         shutil.rmtree(folder)
     assert not [*Path().rglob("*.arrow"), *Path().rglob("train.jsonl")]
