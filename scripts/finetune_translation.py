@@ -342,10 +342,15 @@ def build_trainer(s: Settings) -> tuple[TranslationTrainer, dict[str, Any], Metr
 def load_checkpoint_average(trainer: TranslationTrainer, number: int) -> None:
     """Load the mean of the last ``number`` checkpoints' weights into the model."""
     saved = CheckpointDir(trainer.args.output_dir, TRAINER_PREFIX).list_complete_checkpoints()
-    # A higher step than the last one is of another run in the same folder.
-    folders = [folder for step, folder in saved.items() if step <= trainer.state.global_step]
-    folders = [folder for folder in folders if not lacks_averaged_weights(folder)]
-    trainer.model.load_state_dict(average_checkpoints(folders[-number:]), strict=False)
+    last = trainer.state.global_step  # a higher step is of another run in the same folder
+    steps = [step for step, folder in saved.items() if step <= last and not lacks_averaged_weights(folder)]
+    steps = steps[-number:]
+    if steps and steps[0] < last / 2:
+        warn_once(
+            f"--average_last {number} goes back to step {steps[0]:,} of {last:,}, which may lower the "
+            "scores. Average fewer checkpoints, or train with a smaller --save_steps."
+        )
+    trainer.model.load_state_dict(average_checkpoints([saved[step] for step in steps]), strict=False)
 
 
 def summarize_training(

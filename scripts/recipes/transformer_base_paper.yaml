@@ -39,6 +39,7 @@ max_grad_norm: 0.0
 tf32: true   # where the GPUs have it
 dataloader_num_workers: 1   # builds the next batches during the step
 
+# With --average_last, add --save_steps 2000, so that the averaged checkpoints are close together.
 save_steps: 30000   # on the paper's GPUs, 40 minutes of gossip or 100 of All-Reduce
 save_total_limit: 5
 eval_strategy: steps

@@ -59,6 +59,18 @@ def test_translation_declares_the_steps_of_its_epochs_to_accumadam(tmp_path):
     assert trainer.optimizer.optimizer._declared_steps == trainer.state.global_step >= 2
 
 
+def test_averaging_checkpoints_of_a_run_s_first_half_warns(tmp_path, caplog):
+    script = launches.script("finetune_translation")
+    flags = [*translation_runs.SMALL, "--topology=aer", f"--output_dir={tmp_path}", "--max_samples=20"]
+    flags += ["--max_steps=5", "--save_strategy=steps", "--save_steps=2"]
+    trainer, _, _ = script.build_trainer(parse_flags_and_recipe(script.Settings, flags))
+    trainer.train()
+    script.load_checkpoint_average(trainer, 2)
+    assert "--average_last" not in caplog.text
+    script.load_checkpoint_average(trainer, 3)
+    assert "--average_last 3 goes back to step 2 of 5" in caplog.text
+
+
 @pytest.mark.slow
 def test_gpt2_s_compiled_graph_returns_only_the_stock_model_s_loss_and_has_no_mask(tmp_path):
     gpt2 = launches.script()
