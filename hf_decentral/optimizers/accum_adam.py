@@ -25,10 +25,12 @@ Gossip may leave its average to the step; see ``sync/replicas/deferred.py``.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
-from operator import itemgetter
-from typing import Any
+from itertools import compress
+from operator import attrgetter, itemgetter
+from typing import Any, cast
 
 import torch
 from torch import Tensor
@@ -48,7 +50,7 @@ from hf_decentral.optimizers import (
 )
 from hf_decentral.optimizers import describe_horizon as describe_horizon  # released in this module
 from hf_decentral.optimizers.accum_kernel import count_repaying_steps, is_large_enough, try_compiled_step
-from hf_decentral.optimizers.accum_rule import Operands, StepRule
+from hf_decentral.optimizers.accum_rule import Operands, StepRule, are_lined_up
 from hf_decentral.optimizers.accum_sliced import get_kernel_device, step_any_tensor, step_in_slices
 from hf_decentral.optimizers.export_guard import allow_guarded_files
 from hf_decentral.sync.gossip.bucket import defer_interrupt
@@ -64,6 +66,7 @@ from hf_decentral.utils.log import warn_once
 
 _BUFFERS = ("exp_avg", "exp_avg_sq", "accum_grad")
 _get_buffers = itemgetter(*_BUFFERS)
+_get_mixing = attrgetter("weight", "adds_sent", "fills_received", "received.dtype")
 _ONE = torch.ones((), dtype=torch.int64, device="cpu")  # faster to add than a number
 
 
@@ -190,19 +193,11 @@ class AccumAdam(Optimizer):
         params = [parameter for parameter in group["params"] if parameter.grad is not None]
         if group.get(ACCUM_WARMUP) and any(parameter.itemsize < 4 for parameter in params):
             group[ACCUM_WARMUP] = 0  # 16-bit weights would round the shorter steps away
-        states = [self._get_state(parameter) for parameter in params]
-        if not states:
+        if not params:
             return
-        steps = [state["step"] for state in states]
-        torch._foreach_add_(steps, [_ONE] * len(steps))
-        by_step: dict[tuple[int, bool], list[Operands]] = {}
-        for parameter, state in zip(params, states, strict=True):
-            average = averages.pop(id(parameter), None)
-            operands = Operands._make((parameter, parameter.grad, *_get_buffers(state), average))
-            step = int(state["step"])
-            by_step.setdefault((step, parameter.itemsize < 4), []).append(operands)
-        for (step, is_16_bit), parameters in by_step.items():
-            rule = StepRule.for_step(step, group, self._decoupled or group.get(DECOUPLED, False), is_16_bit)
+        decoupled = self._decoupled or group.get(DECOUPLED, False)
+        for (step, dtype, *_), parameters in self._count_step_and_group(params, averages).items():
+            rule = StepRule.for_step(step, group, decoupled, dtype.itemsize < 4)
             rule = rule._replace(rate=rule.rate * vars(self).get(LR_FACTOR, 1.0))
             _step_parameters(rule, parameters, group["foreach"] is not False, step >= fused_from)
         increment_version(params)  # Adam's kernel does not tell autograd that it has written
@@ -214,24 +209,49 @@ class AccumAdam(Optimizer):
         steps = count_repaying_steps(get_params(self))
         return 1 if self._declared_steps >= steps else steps
 
-    def _get_state(self, parameter: Tensor) -> dict[str, Tensor]:
-        """Return the state of a parameter that has a gradient; it is created as zeros on first use."""
-        gradient = parameter.grad
-        if gradient is None or gradient.is_sparse:
-            raise ParameterError(
-                f"a parameter of shape {list(parameter.shape)} has a sparse gradient",
-                f"{type(self).__name__} takes dense gradients",
-                "make the layer with sparse=False",
-            )
-        state: dict[str, Tensor] = self.state[parameter]
-        if not state:
-            # A scalar on the CPU, as torch keeps it: reading it never waits for a GPU.
-            state["step"] = torch.zeros((), dtype=torch.int64, device="cpu")
-            for name in _BUFFERS:
-                state[name] = torch.zeros_like(parameter, memory_format=torch.preserve_format)
-        elif not state["step"].is_cpu:  # a resume has moved the whole state to the GPU
-            state["step"] = state["step"].cpu()
-        return state
+    def _count_step_and_group(
+        self, params: list[Tensor], averages: dict[int, DeferredAverage]
+    ) -> dict[tuple[Any, ...], list[Operands]]:
+        """Count a step of these parameters. Return their operands by step, dtype, device and kind of average.
+
+        Nothing of this is kept for the next step, since a script may replace any tensor or its memory.
+        """
+        gradients = self._list_dense_gradients(params)
+        states = self._list_states(params)
+        steps = [state["step"] for state in states]
+        torch._foreach_add_(steps, [_ONE] * len(steps))
+        taken = [averages.pop(id(parameter), None) for parameter in params]
+        buffers = zip(*map(_get_buffers, states), strict=True)
+        rows = map(Operands._make, zip(params, gradients, *buffers, taken, strict=True))
+        alike: dict[tuple[Any, ...], list[Operands]] = defaultdict(list)
+        for step, parameter, average, operands in zip(map(int, steps), params, taken, rows, strict=True):
+            alike[step, parameter.dtype, parameter.device, average and _get_mixing(average)].append(operands)
+        return alike
+
+    def _list_dense_gradients(self, params: list[Tensor]) -> list[Tensor]:
+        """Return the gradients of parameters that have one."""
+        gradients = cast("list[Tensor]", [parameter.grad for parameter in params])
+        for gradient in gradients:
+            if gradient.is_sparse:
+                raise ParameterError(
+                    f"a parameter of shape {list(gradient.shape)} has a sparse gradient",
+                    f"{type(self).__name__} takes dense gradients",
+                    "make the layer with sparse=False",
+                )
+        return gradients
+
+    def _list_states(self, params: list[Tensor]) -> list[dict[str, Tensor]]:
+        """Return the parameters' states, which are created as zeros on first use."""
+        states = [self.state[parameter] for parameter in params]
+        for parameter, state in zip(params, states, strict=True):
+            if not state:
+                # A scalar on the CPU, as torch keeps it: reading it never waits for a GPU.
+                state["step"] = torch.zeros((), dtype=torch.int64, device="cpu")
+                for name in _BUFFERS:
+                    state[name] = torch.zeros_like(parameter, memory_format=torch.preserve_format)
+            elif not state["step"].is_cpu:  # a resume has moved the whole state to the GPU
+                state["step"] = state["step"].cpu()
+        return states
 
 
 class AccumAdamW(AccumAdam):
@@ -292,26 +312,23 @@ def warn_if_window_was_loaded(wanted: Mapping[str, Any], loaded: Mapping[str, An
 
 
 def _step_parameters(rule: StepRule, parameters: list[Operands], foreach: bool, fused: bool) -> None:
-    """Update parameters that are in the same step, each in the fastest way that fits it."""
-    alike: dict[Any, list[Operands]] = {}
-    for operands in parameters:
-        part = operands.line_up() if get_kernel_device(operands.parameter) else None
-        if part is None:
-            step_any_tensor(rule, operands)
-            continue
-        parameter, average = part.parameter, part.average
-        if parameter.numel():
-            mixing = average and (
-                average.weight,
-                average.adds_sent,
-                average.fills_received,
-                average.received.dtype,
-            )
-            kind = (fused and is_large_enough(parameter), parameter.device, parameter.dtype, mixing)
-            alike.setdefault(kind, []).append(part)
-    for (is_compiled, *_), parts in alike.items():
-        if not (is_compiled and try_compiled_step(rule, parts)):
-            step_in_slices(rule, parts, foreach)
+    """Update parameters of one step, dtype, device and kind of average, each in its fastest way."""
+    parts = parameters
+    has_kernels = get_kernel_device(parameters[0].parameter) is not None
+    if not (has_kernels and are_lined_up(parameters)):
+        parts = []
+        for operands in parameters:
+            part = operands.line_up() if has_kernels else None
+            if part is None:
+                step_any_tensor(rule, operands)
+            elif part.parameter.numel():
+                parts.append(part)
+    if fused:
+        is_large = [is_large_enough(part.parameter) for part in parts]
+        if any(is_large) and try_compiled_step(rule, list(compress(parts, is_large))):
+            parts = [part for part, is_done in zip(parts, is_large, strict=True) if not is_done]
+    if parts:
+        step_in_slices(rule, parts, foreach)
 
 
 def _check_param_group(group: dict[str, Any], optimizer: str) -> None:

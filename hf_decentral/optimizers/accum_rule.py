@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import chain
 from typing import Any, NamedTuple
 
 import torch
@@ -130,6 +131,33 @@ class Operands(NamedTuple):
             return [self.tensors]
         lengths = [min(length, size - begin) for begin in range(0, size, length)]
         return zip(*(tensor.split_with_sizes(lengths) for tensor in view_flat(self.tensors)), strict=True)
+
+
+def list_columns(parts: Sequence[Operands]) -> list[tuple[Tensor, ...]]:
+    """Return the :attr:`Operands.tensors` of several parameters as columns. All or none have an average."""
+    *columns, averages = zip(*parts, strict=True)
+    if averages[0] is not None:
+        _, sent, received, *_ = zip(*averages, strict=True)
+        columns += [sent, received]
+    return columns
+
+
+def are_lined_up(parts: Sequence[Operands]) -> bool:
+    """Return whether :meth:`Operands.line_up` would leave all these as they are, and none is empty.
+
+    That is the usual case, and checking whole columns for it is faster than a call for each parameter.
+    """
+    columns = list_columns(parts)
+    if not _PLAIN_CLASSES.issuperset(map(type, chain(*columns))):
+        return False
+    shapes, *others = ([tensor.shape for tensor in column] for column in columns[:5])
+    return (
+        all(shapes)
+        and min(chain.from_iterable(shapes)) > 1
+        and all(other == shapes for other in others)
+        and len({tensor.dtype for tensor in chain(*columns[:5])}) == 1
+        and all(map(torch.Tensor.is_contiguous, chain(*columns)))
+    )
 
 
 def view_flat(tensors: Sequence[Tensor]) -> Sequence[Tensor]:

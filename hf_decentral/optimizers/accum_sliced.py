@@ -12,14 +12,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from itertools import compress
+from operator import itemgetter
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
-from torch._utils import _flatten_dense_tensors, _unflatten_dense_tensors
+from torch._utils import _unflatten_dense_tensors
 from torch.nn.functional import pad
 
-from hf_decentral.optimizers.accum_rule import Operands, StepRule
+from hf_decentral.optimizers.accum_rule import Operands, StepRule, list_columns
 from hf_decentral.sync.replicas.deferred import Tensors, add_averages, copy_for_sending
 
 _CPU_BATCH = 1 << 17  # elements for each thread
@@ -116,17 +117,26 @@ def _iterate_batches(parts: Sequence[Operands], limit: int, foreach: bool) -> It
     """Yield batches of at most ``limit`` elements."""
     rows: list[tuple[Tensor, ...]] = []
     filled = 0
-    # By size, since a small tensor between two large ones would take a batch of its own.
-    for part in sorted(parts, key=lambda part: part.parameter.numel()):
-        for row in part.split(limit):
-            length = row[0].numel()
-            if rows and (filled + length > limit or not foreach):
-                yield _Batch(*zip(*rows, strict=True))
-                rows = []
-                filled = 0
-            rows.append(row)
-            filled += length
+    for length, row in _iterate_rows(parts, limit):
+        if rows and (filled + length > limit or not foreach):
+            yield _Batch(*zip(*rows, strict=True))
+            rows = []
+            filled = 0
+        rows.append(row)
+        filled += length
     yield _Batch(*zip(*rows, strict=True))
+
+
+def _iterate_rows(parts: Sequence[Operands], limit: int) -> Iterator[tuple[int, tuple[Tensor, ...]]]:
+    """Yield the length and the tensors of each parameter, or of its slices if it exceeds ``limit``."""
+    columns = list_columns(parts)
+    sized = zip(map(torch.Tensor.numel, columns[0]), zip(*columns, strict=True), parts, strict=True)
+    # By size, since a small tensor between two large ones would take a batch of its own.
+    for size, row, part in sorted(sized, key=itemgetter(0)):
+        if size <= limit:
+            yield size, row
+        else:
+            yield from ((piece[0].numel(), piece) for piece in part.split(limit))
 
 
 def _take_short_step(
@@ -186,7 +196,7 @@ def _run_adam(rule: StepRule, columns: list[Tensors], step: Tensor) -> None:
 
 def _join_and_pad(tensors: Tensors) -> Tensor:
     """Return a flat copy of these tensors that fills whole vectors."""
-    joined = _flatten_dense_tensors(tensors)  # type: ignore[no-untyped-call]
+    joined = torch.cat([tensor if tensor.dim() == 1 else tensor.flatten() for tensor in tensors])
     return pad(joined, (0, -len(joined) % _VECTOR))
 
 
