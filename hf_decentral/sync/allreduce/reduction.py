@@ -331,8 +331,16 @@ class QuantizedReducer:
         self.checksum.zero_()
 
     def list_offloaded_slots(self) -> list[Slot]:
-        """Return the residuals' tensors that a ``GpuCache`` may move."""
-        return [slot for residual in self._residuals.values() for slot in residual.list_offloaded_slots()]
+        """Return the residuals' tensors that a ``GpuCache`` may move.
+
+        An adapter's stay where they are, since another thread may change them during a forward pass.
+        """
+        return [
+            slot
+            for chunk, residual in self._residuals.items()
+            if not chunk.residual_bits or isinstance(self._quantizers[chunk], SplitQuantizer)
+            for slot in residual.list_offloaded_slots()
+        ]
 
     def copy_residuals(self) -> dict[str, Tensor]:
         """Return a flat copy of each gradient's error-feedback residual by name, and the format's state."""

@@ -67,13 +67,15 @@ class Conditions:
         """Return whether a real, emulated or assumed link lay between the workers; None if it is unknown."""
         if self.computed_link or parse_bit_rate(self.link) or "emulated network" in self.about:
             return True
+        if self.about.endswith(" hosts"):  # real ones, which may all have the same name
+            return True
         runs = [run for each in methods for run in each.runs if run.was_trained and run.get("workers") != 1]
         if all(run.get("machines") for run in runs):
             return bool(runs) and all(run.get("machines") > 1 for run in runs)
         # Earlier releases did not count the machines.
         if "of one machine" in self.about or any(run.get("network_bytes") == 0 for run in runs):
             return False
-        return True if self.about.endswith(" hosts") else None
+        return None
 
     def describe_wait(self, ddp: MethodRuns) -> str | None:
         """Return the share of its time that plain DDP loses to the network; None if that is unknown."""

@@ -22,6 +22,7 @@ from hf_decentral.tools.text import hub
 SBATCH_FILE = "slurm/reproduce.sbatch"
 # Tokenizing OpenWebText takes about 16 CPU hours, and the tokenizer uses all cores.
 _PREPARATION_RESOURCES = ("--nodes=1", "--ntasks=1", "--cpus-per-task=16", "--time=8:00:00")
+_HUB_ATTEMPTS = 3  # one failed request does not show that a node is offline
 
 
 def go_offline_without_hub(experiment: Experiment, job: TrainingJob) -> bool:
@@ -31,7 +32,7 @@ def go_offline_without_hub(experiment: Experiment, job: TrainingJob) -> bool:
     """
     name = get_hub_dataset(experiment.merge_with_recipe(job.flags))
     is_job = "SLURM_JOB_ID" in os.environ and "HF_HUB_OFFLINE" not in os.environ
-    if not is_job or name is None or hub.find_commit(name):
+    if not is_job or name is None or any(hub.find_commit(name) for _ in range(_HUB_ATTEMPTS)):
         return False
     os.environ["HF_HUB_OFFLINE"] = "1"
     return True

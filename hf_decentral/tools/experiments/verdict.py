@@ -236,7 +236,9 @@ def _describe_score(contest: _Contest, metric: str, is_tested: bool) -> str:
     if is_tested and (p_values := subject.get_values_per_seed(f"{metric}_p_value")):
         count = sum(p < significance.SIGNIFICANT for p in p_values)
         seeds = f" with {count} of {len(p_values)} seeds" if len(p_values) > 1 else ""
-        text += f"; the difference is {f'significant{seeds}' if count else 'not significant'}"
+        text += (
+            f"; in a paired test, the difference is {f'significant{seeds}' if count else 'not significant'}"
+        )
     return text
 
 

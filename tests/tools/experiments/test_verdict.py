@@ -92,6 +92,7 @@ def test_other_steps_in_another_time_are_no_speedup():
         # Runs of earlier releases.
         (Conditions("x, 4 workers on the CPUs of one machine"), {"machines": None}, None, "one machine"),
         (Conditions("x, 16 workers on 4 hosts"), {"machines": None}, 1.25, None),
+        (Conditions("x, 16 workers on 4 hosts"), {"machines": 1}, 1.25, None),
         (Conditions(), {"machines": None, "network_bytes": 0}, None, "shared one machine"),
         (Conditions(), {"machines": None}, 1.25, "do not record"),
     ],
@@ -186,7 +187,8 @@ def test_translation_gets_both_scores_with_intervals_and_the_gain_of_fine_tuning
     assert all(each["interval"][0] < each["mean"] < each["interval"][1] for each in (ddp, gossip, untouched))
     ours, theirs = ("{:.2f} [{:.2f} to {:.2f}]".format(x["mean"], *x["interval"]) for x in (gossip, ddp))
     assert (
-        bleu == f"Gossip's BLEU is {ours}, {place} the interval of DDP's {theirs}; the difference is {test}"
+        bleu == f"Gossip's BLEU is {ours}, {place} the interval of DDP's {theirs}; "
+        f"in a paired test, the difference is {test}"
     )
     assert meteor.startswith("Gossip's METEOR is") and meteor.endswith(f"is {test}")
     assert tuning.endswith(f"{ddp['mean'] - untouched['mean']:+.2f} BLEU and +0.3000 METEOR with DDP")
