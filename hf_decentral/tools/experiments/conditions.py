@@ -6,13 +6,18 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from hf_decentral.job.planner.units import MODELS, parse_bit_rate
-from hf_decentral.tools.experiments.results import MethodRuns
+from hf_decentral.tools.experiments.results import FinishedRun, MethodRuns
 
 # The share of a run's time for which other processes may hold a worker's core. An idle machine takes about
 # 2 %, for the progress bar and the kernel's threads; one busy process takes up to half.
-_MAX_DISTURBANCE = 0.1
+MAX_DISTURBANCE = 0.1
 # The paper's GPT-2: its parameters, and a step of gossip on its A100s, which is almost all computing.
 _GPT2_PARAMETERS, _GPT2_STEP_SECONDS = MODELS["gpt2"], 0.18
+
+
+def compute_disturbance(run: FinishedRun) -> float:
+    """Return the share of a run's time for which other processes held a worker's core; 0 if unknown."""
+    return float((run.get("disturbed_seconds") or 0) / (run.get("seconds") or 1))
 
 
 @dataclass(frozen=True)
@@ -37,12 +42,8 @@ class Conditions:
                 "No speedup is stated, since the workers shared one machine and no link between them is on "
                 "record. `reproduce --link` emulates one"
             )
-        share, name = max(
-            ((run.get("disturbed_seconds") or 0) / (run.get("seconds") or 1), run.name)
-            for method in methods
-            for run in method.runs
-        )
-        if share > _MAX_DISTURBANCE:
+        share, name = max((compute_disturbance(run), run.name) for method in methods for run in method.runs)
+        if share > MAX_DISTURBANCE:
             start = "Besides," if objections else "No speedup is stated, since"
             objections.append(
                 f"{start} other processes held a worker's core for {100 * share:.0f} % of the run of {name}. "

@@ -17,11 +17,13 @@ from hf_decentral.errors import DataError, DecentralizedError
 from hf_decentral.job.config.strategy import ALLREDUCE
 from hf_decentral.job.planner.units import format_rate, parse_bit_rate
 from hf_decentral.tools.bench.launch import exit_on_signals
+from hf_decentral.tools.experiments.conditions import MAX_DISTURBANCE, compute_disturbance
 from hf_decentral.tools.experiments.experiment import Experiment
 from hf_decentral.tools.experiments.launchers import LocalLauncher
 from hf_decentral.tools.experiments.locks import lock_folder
 from hf_decentral.tools.experiments.results import read_run
 from hf_decentral.utils.files import write_json
+from hf_decentral.utils.log import warn_once
 
 LINK_FILE = "link.json"
 LINK_LOG = "link_log.txt"
@@ -86,5 +88,10 @@ def _measure_link(experiment: Experiment, log: Path) -> str:
         job = trial.list_jobs()[0]
         LocalLauncher(trial.workers, save_on_signal=False).run(trial.build_script_command(job), log)
         run = read_run(job.folder)
+    if compute_disturbance(run) > MAX_DISTURBANCE:
+        warn_once(
+            "Other processes slowed this timing, so the link is too slow for this processor, and would "
+            "overstate gossip's gain. Repeat the command on idle cores, with a new --output-dir."
+        )
     bandwidth = 8 * run.get("sent_bytes") / run.get("steps") / (TRANSFER_SHARE * run.get("step_seconds"))
     return format_rate(float(f"{bandwidth:.2g}"))

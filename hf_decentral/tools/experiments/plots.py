@@ -92,9 +92,7 @@ def _write_caption(methods: Sequence[MethodRuns], about: str) -> str:
     parameters = methods[0].runs[0].get("parameters")
     lines = [f"{about}; {parameters:,} parameters" if about and parameters else about]
     if any(len(method.runs) > 1 for method in methods):
-        lines.append(
-            "Dark lines: the first seed. Faint lines: the other seeds. Figures: means over the seeds."
-        )
+        lines.append("Dark: the first seed. Faint: the other seeds. Figures: means over the seeds.")
     return "\n".join(filter(None, lines))
 
 

@@ -56,7 +56,7 @@ ROWS = {
     "workers": TableRowFormat("workers"),
     "steps": TableRowFormat("steps", ","),
     "tokens": TableRowFormat("tokens", ",.0f", averaged=True),
-    "seed": TableRowFormat("seeds"),
+    "seed": TableRowFormat("seed"),
 }
 _WITHOUT_TRAINING = (
     "bleu",

@@ -107,7 +107,7 @@ class TranslationTrainer(DecentralizedSeq2SeqTrainer):
         s, step = self.args, self.state.global_step + 1
         is_due = s.logging_strategy == "steps" and step % self.state.logging_steps == 0
         is_logged = is_due or s.logging_strategy == "epoch" or (step == 1 and s.logging_first_step)
-        return super()._get_grad_norm(model, grad_norm) if is_logged or grad_norm is not None else None
+        return super()._get_grad_norm(model, grad_norm) if is_logged or grad_norm is not None else None  # type: ignore[no-untyped-call]
 
     @cached_property
     def _multiplied_parameters(self) -> int:

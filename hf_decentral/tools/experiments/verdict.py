@@ -162,7 +162,8 @@ def _describe_gains(contest: _Contest, best: MethodRuns, is_computed: bool) -> l
     """Compare the subject with the best stock choice, and then with plain DDP."""
     subject, baseline, name = contest.subject, contest.baseline, best.label
     if _is_stock(best) and not _is_stock(subject):
-        name = f"the {'best' if len(contest.rivals) > 1 else 'only'} stock choice here ({name})"
+        kind = "best stock choice here" if len(contest.rivals) > 1 else "only stock choice that ran"
+        name = f"the {kind} ({name})"
     label = " (computed)" if is_computed else ""
     findings = [f"{contest.name} {_describe_gain(contest, best, name)}{label}"]
     times = contest.compute_times(baseline)
