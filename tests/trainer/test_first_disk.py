@@ -12,7 +12,8 @@ import torch.distributed as dist
 from safetensors.torch import load_file, save_file
 from transformers.trainer_utils import get_last_checkpoint
 
-from hf_decentral.job.checkpoint.folder import MANIFEST, RESCUED, read_manifest, write_manifest
+from hf_decentral.job.checkpoint.commit import write_manifest
+from hf_decentral.job.checkpoint.folder import MANIFEST, RESCUED, read_manifest
 from tests.cells import select_cases
 from tests.job.checkpoint.numbered_folders import make_numbered_run
 from tests.plugin.loops import same

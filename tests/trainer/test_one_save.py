@@ -10,8 +10,9 @@ import torch
 from transformers import TrainerCallback
 
 from hf_decentral.errors import CheckpointError
+from hf_decentral.job.checkpoint.commit import CheckpointWriter
 from hf_decentral.job.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
-from hf_decentral.job.checkpoint.folder import CheckpointWriter, is_checkpoint_complete
+from hf_decentral.job.checkpoint.folder import is_checkpoint_complete
 from hf_decentral.trainer.checkpoints.saving import rotate_checkpoints
 from tests.processes import outcomes, run_cases
 from tests.trainer.runs import shallow_trainer

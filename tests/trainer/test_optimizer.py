@@ -13,7 +13,8 @@ from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict, se
 from transformers import TrainerCallback
 
 from hf_decentral import AccumAdamW, DecentralizedPlugin
-from hf_decentral.job.checkpoint.folder import MANIFEST, SHARDS, CheckpointWriter
+from hf_decentral.job.checkpoint.commit import CheckpointWriter
+from hf_decentral.job.checkpoint.folder import MANIFEST, SHARDS
 from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.optimizers import LONG_RUN_STEPS
 from hf_decentral.optimizers.accum_adam import AccumAdam, TrainerAccumAdam

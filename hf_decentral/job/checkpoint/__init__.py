@@ -2,7 +2,8 @@
 
 The main modules::
 
-    folder.py       the commit protocol, which makes a checkpoint complete on every machine or on none
+    commit.py       the commit protocol, which makes a checkpoint complete on every machine or on none
+    folder.py       the names of the files, and reading the manifest
     workers.py      the workers' files and the manifest (snapshot.py, deduplication.py)
     state.py        an Accelerator's ``save_state`` and ``load_state``
     copies.py       chooses the checkpoint to resume, and sends it to the machines that lack it (transfer.py)

@@ -13,10 +13,10 @@ import shutil
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from hf_decentral.job.checkpoint.commit import CheckpointWriter
 from hf_decentral.job.checkpoint.disks import Gather, elect_one_writer_per_disk
 from hf_decentral.job.checkpoint.folder import (
     REPLICAS,
-    CheckpointWriter,
     describe_unreadable_checkpoint,
     is_checkpoint_complete,
     read_manifest,

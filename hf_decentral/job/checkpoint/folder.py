@@ -1,41 +1,17 @@
-"""The commit protocol: all ranks write one checkpoint, which ends up complete on every host or on none.
-
-The lowest rank on each disk is its *writer*. Only small messages are gathered; no tensor is sent.
-
-    phase             writer                                    every rank           then gathered
-    open              -                                         look for markers     a token; who writes
-                      create an empty folder with the token     -                    errors
-    run_on_all_ranks  write the shared files                    write its own files  errors
-    commit            -                                         fsync its own files  their checksums
-                      fsync, write the manifest, rename         -                    errors
-                      delete the previous checkpoint            -                    a barrier
-
-The manifest ``decentral.json`` is written last, and marks a folder as complete. If any rank reports an error,
-all raise, and the writers restore the previous checkpoint of that name. So a full disk or a killed process
-loses only the new one.
-
-A checkpoint in the stock Trainer's format has neither token nor manifest, since scripts edit, copy and rename
-such folders. Its ``trainer_state.json`` marks it as complete.
-"""
+"""Read a checkpoint folder: its files' names, its manifest, and whether it is complete and undamaged."""
 
 from __future__ import annotations
 
 import json
-import logging
 import re
-import shutil
-import uuid
-from collections import ChainMap
-from collections.abc import Callable, Collection, Iterator
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Callable, Collection
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
-from hf_decentral.errors import CheckpointError, DecentralizedError, join_worker_messages
-from hf_decentral.job.checkpoint import user_files
-from hf_decentral.job.checkpoint.disks import Gather, elect_one_writer_per_disk
+from hf_decentral.errors import CheckpointError, join_worker_messages
+from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.job.checkpoint.file_sums import compute_checksum as compute_checksum
-from hf_decentral.job.checkpoint.file_sums import finish_files, list_files, sync_to_disk
 
 MANIFEST = "decentral.json"
 OWN_PREFIX = "decentral"  # of the files that this package adds
@@ -62,9 +38,8 @@ DESCRIPTIONS = re.compile(
 )
 _RANK_FILE = re.compile(r"(?:decentral_[a-z]+|rng_state)_([0-9]+)\.[a-z]+")
 _SHARD_FILE = re.compile(r"(?:decentral_common|decentral_shard_|.*/__)([0-9]+)\w*\.(?:pt|distcp)")
-_TOKEN_GLOB = "[0-9a-f]" * 32
+TOKEN_GLOB = "[0-9a-f]" * 32  # an empty file of such a name marks a save as unfinished
 T = TypeVar("T")
-logger = logging.getLogger(__name__)
 
 
 class UnusableCheckpointError(Exception):
@@ -115,304 +90,14 @@ def describe_unreadable_checkpoint(folder: Path) -> tuple[str, str, str]:
     )
 
 
-class CheckpointWriter:
-    """Writes one checkpoint atomically: call :meth:`begin_save`, :meth:`run_on_all_ranks`, then
-    :meth:`commit`.
-
-    If one rank fails, all raise a CheckpointError that names it, and the previous checkpoint is restored.
-
-    Args:
-        in_place: write directly to ``target`` and back up the previous checkpoint, for code that knows
-            only that path. Otherwise the files go to a hidden folder, which the commit renames.
-        is_stock: leave the folder to the stock Trainer, and add no manifest. It needs ``in_place``.
-
-    Attributes:
-        path: the folder to write to.
-        is_writer: whether this rank creates and commits the folder on its disk.
-        disks: the number of separate disks, known after :meth:`begin_save`.
-        wait_for_disks: call it on all ranks between writing and a collective.
-    """
-
-    def __init__(
-        self, target: Path, worker: int, gather: Gather, in_place: bool = False, is_stock: bool = False
-    ) -> None:
-        self.target, self._is_stock = target, is_stock
-        self._new = target.with_name(f".{target.name}.new")
-        self._previous = target.with_name(f".{target.name}.{'former' if in_place else 'old'}")
-        self.path = target if in_place else self._new
-        self.is_writer, self.disks = worker == 0, 1
-        self._worker, self._gather, self._in_place = worker, gather, in_place
-        self._token = ""
-        self.wait_for_disks: Callable[[], None] = lambda: None
-        self._checksums: dict[str, int] | None = None
-        self._is_kept = False  # whether the save goes into a folder that a script has made
-        # For the rollback: the previous checkpoint was backed up; the target is ours; it is complete.
-        self._moved = self._placed = self._complete = False
-
-    def begin_save(self) -> None:
-        """Start the save: pick one rank per disk, which creates the empty checkpoint folder. Collective."""
-        self._token = self._gather(uuid.uuid4().hex)[0]
-        folder, name = self.target.parent, self.target.name
-        writers = elect_one_writer_per_disk(folder, self._worker, self._gather, name, self._token)
-        self.is_writer, self.disks = self._worker in writers, len(writers)
-        self.run_on_all_ranks(lambda: self._create_folder() if self.is_writer else None)
-
-    @contextmanager
-    def allow_slow_disks(self, processes: int) -> Iterator[None]:
-        """Return a context, for after :meth:`begin_save`, in which a rank that writes causes no timeout."""
-        from hf_decentral.job.checkpoint.slow_disks import DiskBarrier  # the launcher does not load torch
-
-        if processes == 1:
-            yield
-            return
-        with closing(DiskBarrier(self._token)) as barrier:
-            self.wait_for_disks = barrier.wait
-            yield
-
-    def gather_after_writing(self, value: Any) -> list[Any]:
-        """Return a value of each rank, once all have finished their work on the disk. Collective."""
-        self.wait_for_disks()
-        return self._gather(value)
-
-    def _create_folder(self) -> None:
-        """Create the empty checkpoint folder, with a marker file that flags it as unfinished."""
-        if self.target.exists() and not self.target.is_dir():
-            raise OSError(f"{self.target} is a file, not a folder")
-        self.recover_interrupted_save()
-        shutil.rmtree(self._new, ignore_errors=True)
-        has_state = any((self.target / name).exists() for name in (TRAINER_STATE, JIT_MARKER))
-        is_checkpoint = has_state or was_written_by_hf_decentral(self.target)
-        self._is_kept = self._is_stock and self.target.exists() and not is_checkpoint
-        if self._is_kept:
-            return  # a callback may have prepared the folder, and the script may still use it
-        if self._in_place and self.target.exists() and not was_save_interrupted(self.target):
-            self._new.mkdir()  # marks the replacement as unfinished, which a stock folder may not show
-            self._back_up_previous_checkpoint()
-        shutil.rmtree(self.path, ignore_errors=True)
-        self._placed = self._in_place
-        if self._moved or not self._is_stock:
-            self.path.mkdir(parents=True)
-        if not self._is_stock:
-            (self.path / self._token).touch()
-
-    def _back_up_previous_checkpoint(self) -> None:
-        self.target.rename(self._previous)
-        self._moved = True
-
-    def _is_replaced(self) -> bool:
-        if self._in_place:
-            return is_checkpoint_complete(self.target) and not self._new.exists()
-        return self.target.exists()  # a renamed folder is complete once it exists
-
-    def identify_replacement(self) -> str | bool:
-        """Return the token of the save in ``target``; without one, whether that save is complete."""
-        return self._is_replaced() and read_manifest(self.target).get("token", True)
-
-    def recover_interrupted_save(self) -> None:
-        """Clean up after a killed save: restore the previous checkpoint, or delete it if it was replaced.
-
-        Hosts that share the disk may do this concurrently, so each step tolerates being done already.
-        """
-        if self._previous.exists():
-            if not self._is_replaced():
-                if self._in_place:
-                    shutil.rmtree(self.target, ignore_errors=True)
-                    shutil.rmtree(self._new, ignore_errors=True)
-                with suppress(FileNotFoundError):
-                    self._previous.rename(self.target)
-            self._delete_previous_checkpoint()
-
-    def discard_new_checkpoint(self) -> None:
-        """Undo an overwrite: delete the new checkpoint, so that :meth:`recover_interrupted_save` restores the
-        old one.
-
-        It does nothing if there is no backup of an old one.
-        """
-        if self._previous.exists():
-            if self._in_place:
-                self._new.mkdir(exist_ok=True)  # first, since a part of the new one could pass for complete
-            shutil.rmtree(self.target, ignore_errors=True)
-
-    def run_on_all_ranks(self, action: Callable[[], Any], gather: Gather | None = None) -> None:
-        """Call ``action`` on every rank; if it fails on any, roll the save back and raise. Collective."""
-        error_parts = (
-            f"the checkpoint {self.target} was not written",
-            "every worker writes its replica; an earlier checkpoint of that name is unchanged",
-            "make room on the disk or name another folder, and save again",
-        )
-        try:
-            run_on_all_ranks(gather or self.gather_after_writing, action, error_parts)
-        except DecentralizedError as error:
-            # If a peer was lost after our commit, other hosts may have kept theirs: keep ours too.
-            if self.is_writer and (isinstance(error, CheckpointError) or not self._complete):
-                with suppress(OSError):  # the next save to this name recovers
-                    self.roll_back()
-            raise
-
-    def set_marker(self, is_present: bool) -> None:
-        """Add or remove the token, which a script must not copy along with the folder. Only for a writer."""
-        with suppress(FileNotFoundError):  # the script has moved the folder
-            if not self._is_stock:
-                (self.path / self._token).touch() if is_present else (self.path / self._token).unlink()
-
-    def leave_as_stock(self) -> None:
-        """Have the commit add no manifest, since the script has moved the folder on some disk."""
-        if self.is_writer:
-            self.set_marker(False)
-        self._is_stock = True
-
-    def has_shared_files(self) -> bool:
-        """Return whether the new folder holds more than the token and single ranks' files."""
-        return any(p.name != self._token and parse_file_rank(p.name) is None for p in self.path.glob("*"))
-
-    def roll_back(self) -> None:
-        """Delete the new checkpoint, and restore the one that it was to replace. Only for a writer."""
-        if self._placed and self.target.exists():
-            self.target.rename(self._new)
-        if self._is_kept:  # it must not count as complete
-            (self.target / TRAINER_STATE).unlink(missing_ok=True)
-        if self._moved:
-            self._previous.rename(self.target)
-        shutil.rmtree(self._new, ignore_errors=True)
-
-    def commit(self, metadata: dict[str, Any]) -> None:
-        """Finish the save: write the manifest, rename the folder, delete the one it replaces. Collective.
-
-        The manifest is a JSON file with ``metadata``, the list of files and a random ID of this save.
-        """
-        if not self._is_stock:
-            metadata = metadata | {"crc32": self.gather_checksums()}
-        self.run_on_all_ranks(lambda: self._write_manifest_and_rename(metadata) if self.is_writer else None)
-        try:
-            if self.is_writer:
-                self._delete_previous_checkpoint()
-        except OSError as error:
-            logger.warning("%s is complete, but %s was not deleted: %s", self.target, self._previous, error)
-        self.gather_after_writing(None)
-
-    def gather_checksums(self, last_action: Callable[[], Any] = lambda: None) -> dict[str, int]:
-        """Have each rank flush its own files, and return their checksums. Only the first call communicates.
-
-        Args:
-            last_action: runs first, as in :meth:`run_on_all_ranks`, but without a further round trip.
-        """
-        sums: dict[str, int] = {}
-
-        def finish() -> None:
-            last_action()
-            listed = [] if self._is_stock else list_files(self.path)
-            names = (name for name in listed if _parse_writing_rank(name) == self._worker)
-            sums.update(finish_files(self.path, names))
-
-        def gather_with_sums(problem: Any) -> list[Any]:
-            problems, all_sums = zip(*self.gather_after_writing((problem, sums)), strict=True)
-            sums.update(ChainMap(*all_sums))
-            return list(problems)
-
-        if self._checksums is None:
-            self.run_on_all_ranks(finish, gather_with_sums)
-            self._checksums = sums
-        return self._checksums
-
-    def _write_manifest_and_rename(self, metadata: dict[str, Any]) -> None:
-        """Write the manifest, flush all files to the disk, and give the folder its final name."""
-        if not self._is_stock:
-            (self.path / self._token).unlink(missing_ok=True)
-            write_manifest(self.path, {"token": self._token} | metadata)
-        if self._in_place:
-            shutil.rmtree(self._new, ignore_errors=True)
-        else:
-            if self.target.exists():
-                self._back_up_previous_checkpoint()
-            self.path.rename(self.target)
-            self._placed = True
-        self._complete = True
-        sync_to_disk(self.target.parent)
-
-    def _delete_previous_checkpoint(self) -> None:
-        """Delete the checkpoint that was overwritten, after moving the user's own files to the new one."""
-        if self._previous.is_symlink():  # its files are kept elsewhere
-            self._previous.unlink(missing_ok=True)
-        if not self._previous.exists():
-            return
-        manifest, names = read_manifest(self._previous), set(user_files.list_entries(self._previous))
-        ours = {MANIFEST, JIT_MARKER, *manifest.get("files", {})}
-        if lacks_averaged_weights(self.target):  # older weights would pass for those of this step
-            ours |= set(filter(WEIGHTS.fullmatch, names))
-        # A folder that a script has made has no stock state, and a subclass's partial save outdates none.
-        was_stock = not manifest and {TRAINER_STATE, JIT_MARKER} & names
-        if was_stock and (self.target / TRAINER_STATE).exists():
-            ours |= user_files.select_stock_files(names, self.target)
-            ours |= user_files.list_received_files(self._previous)
-        user_files.move_entries(names - ours, self._previous, self.target)
-        while self._previous.exists():
-            with suppress(FileNotFoundError):
-                shutil.rmtree(self._previous)
-
-
-def write_manifest(folder: Path, metadata: dict[str, Any]) -> None:
-    """Flush a checkpoint's files to the disk, and write the manifest that marks it as complete."""
-    names, known = list_files(folder), metadata.get("crc32", {})
-    sums = known | finish_files(folder, (name for name in names if name not in known))
-    content = {
-        **metadata,
-        "files": {name: (folder / name).stat().st_size for name in names},
-        "crc32": {name: sums[name] for name in names},
-    }
-    manifest = folder / f".{MANIFEST}"
-    manifest.write_text(json.dumps(content, indent=1) + "\n", encoding="utf-8")
-    sync_to_disk(manifest)
-    manifest.rename(folder / MANIFEST)
-
-
-def install_checkpoint(staged: Path, target: Path, is_addition: bool = False) -> None:
-    """Move the checkpoint ``staged`` to ``target``, which does not count as complete meanwhile.
-
-    An earlier or unfinished save there is replaced, and the user's own files are kept.
-
-    Args:
-        is_addition: ``staged`` holds further files of the save that is in ``target``.
-    """
-    files = sorted((p for p in staged.rglob("*") if p.is_file()), key=lambda p: p.name == MANIFEST)
-    for path in files:
-        sync_to_disk(path)
-    try:
-        staged.rename(target)
-    except OSError:  # it exists
-        token, earlier = read_manifest(staged).get("token"), read_manifest(target)
-        if not is_addition and token and token == earlier.get("token"):
-            files = []  # another machine on this disk was first
-        elif not is_addition:
-            # On all machines but the first, the stock Trainer saves only their workers' random states.
-            is_stock_part = not (
-                token or was_written_by_hf_decentral(target) or is_checkpoint_complete(target)
-            )
-            (target / JIT_MARKER).touch()
-            (target / MANIFEST).unlink(missing_ok=True)
-            for path in list(target.iterdir()):
-                is_listed = path.name in earlier.get("files", ()) or path.match(_TOKEN_GLOB)
-                is_kept = is_stock_part and path.match("rng_state_*.pth")
-                is_rank_file = parse_file_rank(path.name) is not None
-                if is_listed or (is_rank_file and not is_kept) or WEIGHTS.fullmatch(path.name):
-                    path.unlink(missing_ok=True)
-        for path in files:
-            there = target / path.relative_to(staged)
-            there.parent.mkdir(parents=True, exist_ok=True)
-            if is_addition and there.exists() and path.name != MANIFEST:  # it may be the only good copy
-                there.replace(there.with_name(there.name + REPLACED_SUFFIX))
-            path.replace(there)
-        (target / JIT_MARKER).unlink(missing_ok=True)
-        shutil.rmtree(staged)
-    sync_to_disk(target.parent)
-
-
 def parse_file_rank(name: str) -> int | None:
     """Return the rank whose own state a checkpoint's file holds, or None for a file that all share."""
     match = _RANK_FILE.fullmatch(name)
     return int(match[1]) if match else None
 
 
-def _parse_writing_rank(name: str) -> int | None:
+def parse_writing_rank(name: str) -> int | None:
+    """Return the rank that writes a checkpoint's file, or None if that is each disk's writer rank."""
     match = _SHARD_FILE.fullmatch(name)
     return int(match[1]) if match else parse_file_rank(name)
 
@@ -494,7 +179,7 @@ def has_manifest(folder: Path) -> bool:
 def was_save_interrupted(folder: Path) -> bool:
     """Return whether a save to this folder began but never finished, leaving its marker file behind."""
     with suppress(FileNotFoundError):  # the save has just ended
-        return any(not path.stat().st_size for path in folder.glob(_TOKEN_GLOB))  # a user's file has content
+        return any(not path.stat().st_size for path in folder.glob(TOKEN_GLOB))  # a user's file has content
     return False
 
 

@@ -22,12 +22,12 @@ from torch import Tensor, nn
 
 from hf_decentral.errors import CheckpointError
 from hf_decentral.job.checkpoint import flat_shards
+from hf_decentral.job.checkpoint.commit import CheckpointWriter
 from hf_decentral.job.checkpoint.folder import (
     NO_MODEL_NOTE,
     NODE_RANKS,
     REPLICAS,
     WORKER,
-    CheckpointWriter,
     UnusableCheckpointError,
     compute_checksum,
     describe_unreadable_checkpoint,

@@ -29,12 +29,12 @@ from torch.utils._pytree import tree_map_only
 
 from hf_decentral.errors import CheckpointError
 from hf_decentral.job.checkpoint import clipping, replicas, snapshot
+from hf_decentral.job.checkpoint.commit import CheckpointWriter
 from hf_decentral.job.checkpoint.directory import ACCELERATE_PREFIX, CheckpointDir
 from hf_decentral.job.checkpoint.disks import warn_if_disks_not_shared
 from hf_decentral.job.checkpoint.folder import (
     RECEIVED,
     WORKER,
-    CheckpointWriter,
     UnusableCheckpointError,
     describe_unreadable_checkpoint,
     is_checkpoint_complete,

@@ -15,11 +15,11 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from hf_decentral.job.checkpoint.commit import install_checkpoint
 from hf_decentral.job.checkpoint.folder import (
     MANIFEST,
     RECEIVED,
     WORKER,
-    install_checkpoint,
     parse_file_rank,
     run_on_all_ranks,
     verify_file_checksums,

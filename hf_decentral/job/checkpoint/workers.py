@@ -13,13 +13,13 @@ from accelerate import Accelerator
 
 from hf_decentral.errors import CheckpointError
 from hf_decentral.job.checkpoint import deduplication, edits, snapshot
+from hf_decentral.job.checkpoint.commit import CheckpointWriter
 from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.job.checkpoint.folder import (
     LAYOUT,
     NODE_RANKS,
     REPLICAS,
     WORKER,
-    CheckpointWriter,
     describe_unreadable_checkpoint,
     get_saved_world_size,
     list_ranks_by_worker,

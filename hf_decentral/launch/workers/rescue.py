@@ -10,7 +10,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from hf_decentral.job.checkpoint.folder import CheckpointWriter, install_checkpoint, read_manifest
+from hf_decentral.job.checkpoint.commit import CheckpointWriter, install_checkpoint
+from hf_decentral.job.checkpoint.folder import read_manifest
 from hf_decentral.job.checkpoint.rescue import (
     CALL_VARIABLE,
     RESUME_VARIABLE,

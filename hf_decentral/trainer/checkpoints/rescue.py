@@ -23,14 +23,13 @@ from transformers.trainer_callback import DefaultFlowCallback, TrainerControl
 
 from hf_decentral.errors import PeerLost
 from hf_decentral.job.balance.heads import is_method_defined_in
+from hf_decentral.job.checkpoint.commit import CheckpointWriter, install_checkpoint
 from hf_decentral.job.checkpoint.folder import (
     LACKS,
     RESCUED,
     SHARDS,
     SKIPPED,
     SURVIVOR,
-    CheckpointWriter,
-    install_checkpoint,
     is_checkpoint_complete,
     read_manifest,
 )

@@ -10,7 +10,7 @@ from contextlib import ExitStack, contextmanager
 
 import torch
 
-from hf_decentral.job.checkpoint.folder import CheckpointWriter
+from hf_decentral.job.checkpoint.commit import CheckpointWriter
 from hf_decentral.sync.gossip.ddp_node.moments import join_moments
 from hf_decentral.sync.gossip.ddp_node.slices import DDPSlices
 from hf_decentral.trainer.interface import PluginTrainer

@@ -13,7 +13,8 @@ from torch.utils._pytree import tree_map_only
 from transformers.trainer import FSDP_MODEL_NAME, SCALER_NAME
 
 from hf_decentral.job.checkpoint import shards
-from hf_decentral.job.checkpoint.folder import SHARDS, CheckpointWriter, read_manifest, run_on_all_ranks
+from hf_decentral.job.checkpoint.commit import CheckpointWriter
+from hf_decentral.job.checkpoint.folder import SHARDS, read_manifest, run_on_all_ranks
 from hf_decentral.job.checkpoint.snapshot import State, load_weights_non_strict
 from hf_decentral.job.checkpoint.workers import describe_partly_loaded_checkpoint
 from hf_decentral.trainer.checkpoints import saving

@@ -31,6 +31,7 @@ from transformers.trainer_utils import sort_checkpoints
 from hf_decentral.errors import CheckpointError
 from hf_decentral.job.checkpoint import replicas, snapshot
 from hf_decentral.job.checkpoint import workers as checkpoint
+from hf_decentral.job.checkpoint.commit import CheckpointWriter
 from hf_decentral.job.checkpoint.directory import (
     TRAINER_PREFIX,
     CheckpointDir,
@@ -38,7 +39,6 @@ from hf_decentral.job.checkpoint.directory import (
 from hf_decentral.job.checkpoint.folder import (
     FROZEN_WEIGHTS,
     WORKER,
-    CheckpointWriter,
     lacks_averaged_weights,
     make_run_mismatch_error,
     read_manifest,

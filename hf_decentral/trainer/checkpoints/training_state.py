@@ -18,8 +18,9 @@ from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME
 
 from hf_decentral.job.balance.heads import is_method_defined_in
 from hf_decentral.job.checkpoint import deduplication, workers
+from hf_decentral.job.checkpoint.commit import CheckpointWriter
 from hf_decentral.job.checkpoint.edits import FSDP_OPTIMIZER
-from hf_decentral.job.checkpoint.folder import CheckpointWriter, read_manifest
+from hf_decentral.job.checkpoint.folder import read_manifest
 from hf_decentral.job.checkpoint.shards import write_state
 from hf_decentral.job.checkpoint.snapshot import State
 from hf_decentral.job.checkpoint.source import EXACT_ADVICE, lacks_optimizer_files

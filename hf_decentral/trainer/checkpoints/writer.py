@@ -18,9 +18,10 @@ from typing import Any, NamedTuple, cast
 
 from hf_decentral.errors import CheckpointError
 from hf_decentral.job.checkpoint import disks, missing, replicas, workers
+from hf_decentral.job.checkpoint.commit import CheckpointWriter
 from hf_decentral.job.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
 from hf_decentral.job.checkpoint.edits import OPTIMIZER_FILES
-from hf_decentral.job.checkpoint.folder import TRAINER_STATE, CheckpointWriter
+from hf_decentral.job.checkpoint.folder import TRAINER_STATE
 from hf_decentral.job.checkpoint.model_saves import (
     allow_save_pretrained_on_any_rank,
     model_saver,

@@ -15,7 +15,8 @@ from accelerate import load_checkpoint_in_model
 from accelerate.utils import DataLoaderConfiguration, ProjectConfiguration
 
 from hf_decentral.errors import CheckpointError, DecentralizedError
-from hf_decentral.job.checkpoint.folder import CheckpointWriter, read_manifest
+from hf_decentral.job.checkpoint.commit import CheckpointWriter
+from hf_decentral.job.checkpoint.folder import read_manifest
 from hf_decentral.sync.gossip import gossip
 from tests.plugin.loops import Run, mean, model, same
 from tests.processes import run, run_cases

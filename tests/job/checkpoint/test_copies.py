@@ -17,7 +17,8 @@ import torch.distributed as dist
 
 from hf_decentral.errors import CheckpointError
 from hf_decentral.job.checkpoint import copies, mean_state, transfer
-from hf_decentral.job.checkpoint.folder import RESCUED, read_manifest, write_manifest
+from hf_decentral.job.checkpoint.commit import write_manifest
+from hf_decentral.job.checkpoint.folder import RESCUED, read_manifest
 from hf_decentral.sync.transport.messages import gather
 from tests.fixtures.write_two_disks import train
 from tests.plugin.loops import Run, same

@@ -11,8 +11,9 @@ from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 from torch.utils._pytree import tree_map_only
 
 from hf_decentral.errors import SettingsError
+from hf_decentral.job.checkpoint.commit import write_manifest
 from hf_decentral.job.checkpoint.export import export_checkpoint
-from hf_decentral.job.checkpoint.folder import MANIFEST, SHARDS, write_manifest
+from hf_decentral.job.checkpoint.folder import MANIFEST, SHARDS
 from tests.trainer import runs
 
 ARCHIVES = [

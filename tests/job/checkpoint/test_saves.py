@@ -12,7 +12,8 @@ from typing import Any
 import pytest
 
 from hf_decentral.errors import CheckpointError
-from hf_decentral.job.checkpoint.folder import CheckpointWriter, verify_file_checksums
+from hf_decentral.job.checkpoint.commit import CheckpointWriter
+from hf_decentral.job.checkpoint.folder import verify_file_checksums
 from tests.job.checkpoint.numbered_folders import make_numbered_run
 from tests.plugin.loops import Run, same
 from tests.processes import run

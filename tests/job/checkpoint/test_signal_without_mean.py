@@ -22,11 +22,8 @@ from transformers import GPT2Config, GPT2LMHeadModel, TrainerCallback
 from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.errors import CheckpointError, LaunchError
 from hf_decentral.job.checkpoint import preemption
-from hf_decentral.job.checkpoint.folder import (
-    CheckpointWriter,
-    is_checkpoint_complete,
-    lacks_averaged_weights,
-)
+from hf_decentral.job.checkpoint.commit import CheckpointWriter
+from hf_decentral.job.checkpoint.folder import is_checkpoint_complete, lacks_averaged_weights
 from hf_decentral.job.checkpoint.preemption import Preempted
 from hf_decentral.sync.handlers.base import gather_from_all_ranks
 from hf_decentral.sync.transport import PendingExchange

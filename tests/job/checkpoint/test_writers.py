@@ -6,8 +6,9 @@ from threading import Barrier
 
 import pytest
 
+from hf_decentral.job.checkpoint.commit import CheckpointWriter
 from hf_decentral.job.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
-from hf_decentral.job.checkpoint.folder import CheckpointWriter, read_manifest
+from hf_decentral.job.checkpoint.folder import read_manifest
 
 
 def run_ranks(function):
