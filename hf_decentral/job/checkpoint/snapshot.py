@@ -25,9 +25,8 @@ if TYPE_CHECKING:
     from hf_decentral.sync.gossip.handle import Gossip
 
 State = dict[str, Any]
-LOCAL_RANGE = (
-    "_hf_decentral_range"  # a parameter's attribute under ZeRO: this process's slice of its elements
-)
+# Under ZeRO, each trained parameter has this attribute: the slice of its elements that this process updates.
+LOCAL_RANGE = "_hf_decentral_range"
 # Not on the model, which a script may copy or pickle.
 _registered: WeakKeyDictionary[nn.Module, ref[ModelWeights]] = WeakKeyDictionary()
 

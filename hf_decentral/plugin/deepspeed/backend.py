@@ -17,7 +17,7 @@ from hf_decentral.plugin.deepspeed import memory
 from hf_decentral.plugin.deepspeed.engine_files import EngineFiles
 from hf_decentral.plugin.deepspeed.gradients import average_before_steps
 from hf_decentral.plugin.deepspeed.model_files import ZeroFiles
-from hf_decentral.plugin.deepspeed.nodes import IS_TRAINED, NodeGroups
+from hf_decentral.plugin.deepspeed.nodes import NodeGroups
 from hf_decentral.plugin.deepspeed.optimizer import ZeroOptimizer
 from hf_decentral.plugin.deepspeed.partition import Partition
 from hf_decentral.plugin.deepspeed.weights import MasterSlices, ZeroWeights
@@ -95,7 +95,6 @@ class ZeroBackend(NodeBackend):
         self._handler.state.looks_ahead = False
         partition = Partition(engine)
         for shard, _ in partition.list_masters():
-            setattr(shard.param, IS_TRAINED, True)
             setattr(shard.param, LOCAL_RANGE, slice(shard.start, shard.start + shard.size))
         slices = MasterSlices(partition, self._groups.inside)
         weights.trained = partition, slices

@@ -18,6 +18,7 @@ from packaging.specifiers import SpecifierSet
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 
+from hf_decentral.job.checkpoint.snapshot import LOCAL_RANGE
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.plugin.backend import BETWEEN, INSIDE, check_node_sizes, needs_nodes
 from hf_decentral.plugin.deepspeed import config as configs
@@ -35,7 +36,6 @@ from hf_decentral.topology.base import Hosts
 from hf_decentral.utils.log import warn_once
 
 Method = Callable[..., Any]
-IS_TRAINED = "_hf_decentral_is_trained"  # an attribute of the parameters that may differ between the nodes
 _VERSIONS = ">=0.16,<0.21"  # as in pyproject.toml
 
 
@@ -185,8 +185,9 @@ def _send_first_nodes_values(groups: NodeGroups, params: list[Any], before: list
         old, new = zip(*by_rank, strict=True)
         if new[size:] == new[:-size]:  # each rank has what the same one of the node before has
             continue
+        is_trained = hasattr(p, LOCAL_RANGE)
         # A node of one process edits its stored values in place, before the first checksum.
-        if old[:size] != new[:size] or not hasattr(p, IS_TRAINED) or size == 1:
+        if old[:size] != new[:size] or not is_trained or size == 1:
             sent[f"parameter {p.ds_id}"] = p.ds_tensor
         else:
             was_read = True
