@@ -9,7 +9,7 @@ from safetensors.torch import load_file
 from torch import nn
 from torch.utils.data import DataLoader
 
-from hf_decentral.job.checkpoint.export import export_checkpoint
+from hf_decentral.job.checkpoint.convert.export import export_checkpoint
 from hf_decentral.plugin.trial import TRIAL_STEPS
 from hf_decentral.script_patches.loop import UnmodifiedScriptPlugin
 from tests.plugin.loops import accelerator, same

@@ -10,7 +10,7 @@ ADAPTERS = (
     *("plugin/ddp_backend", "plugin/gradient_sync", "sync/gossip/ddp_node/", "sync/handlers/node"),
     *("plugin/fsdp/", "plugin/sharded_start", "sync/allreduce/reducer/sharded", "trainer/trl/reference"),
     *("plugin/deepspeed/", "script_patches/zero", "trainer/zero_nodes"),
-    "job/checkpoint/sharded_export",  # for both libraries' files, where no backend runs
+    "job/checkpoint/convert/",  # for both libraries' files, where no backend runs
 )
 # These plan or start jobs, and hold no model.
 OUTSIDE_TRAINING = ("_former/", "cli/", "job/planner/", "launch/", "startup", "tools/")

@@ -14,7 +14,7 @@ from safetensors.torch import load_file
 from transformers import TrainerCallback
 
 from hf_decentral.errors import CheckpointError, SettingsError
-from hf_decentral.job.checkpoint.export import export_checkpoint
+from hf_decentral.job.checkpoint.convert.export import export_checkpoint
 from hf_decentral.job.checkpoint.preemption import Preempted
 from hf_decentral.plugin.trial import TRIAL_STEPS
 from hf_decentral.sync.gossip.ddp_node.peer_memory import PeerMemory

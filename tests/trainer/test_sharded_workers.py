@@ -15,7 +15,7 @@ from safetensors.torch import load_file
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
-from hf_decentral.job.checkpoint.export import export_checkpoint
+from hf_decentral.job.checkpoint.convert.export import export_checkpoint
 from tests.cells import select_cases
 from tests.job.balance.fallbacks import record_fallback_warnings
 from tests.processes import run, run_cases

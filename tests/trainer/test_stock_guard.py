@@ -8,7 +8,7 @@ import torch
 import torch.distributed as dist
 from transformers import TrainerCallback
 
-from hf_decentral.job.checkpoint.export import export_checkpoint
+from hf_decentral.job.checkpoint.convert.export import export_checkpoint
 from hf_decentral.job.checkpoint.random_states import was_saved_by_one_process
 from tests.processes import outcomes, run
 from tests.trainer import runs

@@ -10,7 +10,7 @@ from peft import LoraConfig, get_peft_model
 from safetensors.torch import load_file
 from transformers import EarlyStoppingCallback, TrainerCallback
 
-from hf_decentral.job.checkpoint.export import export_checkpoint
+from hf_decentral.job.checkpoint.convert.export import export_checkpoint
 from hf_decentral.job.checkpoint.preemption import Preempted
 from hf_decentral.plugin.trial import TRIAL_STEPS
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments

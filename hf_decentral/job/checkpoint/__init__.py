@@ -10,5 +10,5 @@ The main modules::
     source.py       decides which of its files a resume loads (stock_files.py)
     switch.py       converts a checkpoint to another method or number of workers
     preemption.py   stops all workers at the same step after a signal (signals.py)
-    export.py       writes the stock format (sharded_export.py, fsdp_format.py, zero_format.py)
+    convert/        converts to and from the stock formats
 """

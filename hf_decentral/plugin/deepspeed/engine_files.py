@@ -15,10 +15,10 @@ import torch
 
 from hf_decentral.errors import CheckpointError
 from hf_decentral.job.checkpoint import snapshot
+from hf_decentral.job.checkpoint.convert.zero_format import COUNTERS, LATEST, find_tag_folder
 from hf_decentral.job.checkpoint.shards import read_state
 from hf_decentral.job.checkpoint.stock_files import describe_restart
 from hf_decentral.job.checkpoint.switch import Method, Switch, convert_loaded_states
-from hf_decentral.job.checkpoint.zero_format import COUNTERS, LATEST, find_tag_folder
 from hf_decentral.plugin.deepspeed.nodes import NodeGroups
 from hf_decentral.plugin.deepspeed.stock_checkpoint import StockCheckpoint
 from hf_decentral.sync.gossip.averaging import is_stream

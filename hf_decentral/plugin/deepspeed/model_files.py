@@ -11,12 +11,12 @@ import torch
 from safetensors.torch import load_file
 
 from hf_decentral.job.checkpoint import snapshot
+from hf_decentral.job.checkpoint.convert.zero_format import find_tag_folder
 from hf_decentral.job.checkpoint.edits import OPTIMIZER_FILES
 from hf_decentral.job.checkpoint.folder import SHARDS, read_manifest, run_on_all_ranks
 from hf_decentral.job.checkpoint.snapshot import State
 from hf_decentral.job.checkpoint.stock_files import StockFiles
 from hf_decentral.job.checkpoint.workers import describe_partly_loaded_checkpoint, list_saved_ranks
-from hf_decentral.job.checkpoint.zero_format import find_tag_folder
 from hf_decentral.plugin.deepspeed.engine_files import make_stock_checkpoint_error
 from hf_decentral.plugin.deepspeed.stock_checkpoint import StockCheckpoint
 from hf_decentral.utils.log import warn_once

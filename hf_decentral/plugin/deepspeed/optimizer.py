@@ -13,8 +13,8 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
 
+from hf_decentral.job.checkpoint.convert.zero_format import COUNTERS, LOSS_SCALE
 from hf_decentral.job.checkpoint.flat_shards import ENGINE_KEY, FLAT_STATE_KEY, SHARD, State
-from hf_decentral.job.checkpoint.zero_format import COUNTERS, LOSS_SCALE
 from hf_decentral.plugin.deepspeed.partition import FlatBuffer, Partition, Shard
 from hf_decentral.plugin.deepspeed.weights import (
     MasterSlices,

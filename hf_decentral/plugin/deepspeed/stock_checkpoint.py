@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import Any
 
 from hf_decentral.job.checkpoint import snapshot
+from hf_decentral.job.checkpoint.convert.zero_format import ZeroReader
 from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.job.checkpoint.folder import make_run_mismatch_error, run_on_all_ranks
 from hf_decentral.job.checkpoint.snapshot import LOCAL_RANGE
-from hf_decentral.job.checkpoint.zero_format import ZeroReader
 from hf_decentral.sync.replicas.parameters import get_full_shape
 
 

@@ -104,7 +104,7 @@ class CheckpointLoader:
     @contextmanager
     def _export_temporarily(self, folder: Path, output: Path) -> Iterator[str]:
         """Yield a copy of a checkpoint in the stock format. Collective."""
-        from hf_decentral.job.checkpoint.export import export_checkpoint
+        from hf_decentral.job.checkpoint.convert.export import export_checkpoint
         from hf_decentral.job.checkpoint.slow_disks import DiskBarrier
 
         args, gather = self._trainer.args, self._trainer.plugin.handler.gather

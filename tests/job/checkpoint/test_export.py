@@ -12,7 +12,7 @@ from torch.utils._pytree import tree_map_only
 
 from hf_decentral.errors import SettingsError
 from hf_decentral.job.checkpoint.commit import write_manifest
-from hf_decentral.job.checkpoint.export import export_checkpoint
+from hf_decentral.job.checkpoint.convert.export import export_checkpoint
 from hf_decentral.job.checkpoint.folder import MANIFEST, SHARDS
 from tests.trainer import runs
 

@@ -17,7 +17,7 @@ from typer.testing import CliRunner
 from hf_decentral import AccumAdamW, DecentralizedPlugin
 from hf_decentral.cli.app import build_app
 from hf_decentral.errors import CheckpointError
-from hf_decentral.job.checkpoint.export import export_checkpoint
+from hf_decentral.job.checkpoint.convert.export import export_checkpoint
 from hf_decentral.job.checkpoint.preemption import Preempted
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.utils.log import warn_once

@@ -13,7 +13,7 @@ from safetensors.torch import load_file, save_file
 from transformers import TrainerCallback
 
 from hf_decentral.errors import DecentralizedError, LaunchError, PeerLost
-from hf_decentral.job.checkpoint.export import export_checkpoint
+from hf_decentral.job.checkpoint.convert.export import export_checkpoint
 from hf_decentral.job.checkpoint.rescue import RescueFolder
 from hf_decentral.utils.combinations import EDITED_FILES, SAVE_ON_LOSS
 from hf_decentral.utils.launched import FOLDER_VARIABLE

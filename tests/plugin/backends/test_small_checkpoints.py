@@ -7,7 +7,7 @@ import torch
 import torch.distributed as dist
 from transformers import AutoModelForCausalLM
 
-from hf_decentral.job.checkpoint.export import export_checkpoint
+from hf_decentral.job.checkpoint.convert.export import export_checkpoint
 from tests.plugin.backends import jobs
 from tests.plugin.deepspeed import runs
 from tests.versions import needs_fsdp_on_cpus

@@ -5,7 +5,7 @@ import json
 import pytest
 from transformers import MixtralConfig
 
-from hf_decentral.job.checkpoint.export import export_checkpoint
+from hf_decentral.job.checkpoint.convert.export import export_checkpoint
 from tests.plugin.deepspeed import launches, runs, scenarios
 from tests.plugin.deepspeed.runs import INT4, OFFLOAD, STREAM, assert_close, assert_resumed_exactly
 

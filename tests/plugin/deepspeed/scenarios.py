@@ -13,7 +13,7 @@ from transformers import TrainerCallback
 
 from hf_decentral import DecentralizedTrainer
 from hf_decentral.errors import CheckpointError, LaunchError
-from hf_decentral.job.checkpoint.export import export_checkpoint
+from hf_decentral.job.checkpoint.convert.export import export_checkpoint
 from hf_decentral.utils.method_wrappers import DECLARATIONS, TrainerLayer
 from tests.plugin.deepspeed import runs
 from tests.plugin.deepspeed.runs import SAVES, assert_close, make_trainer, read_weights, train

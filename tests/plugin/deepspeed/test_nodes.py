@@ -4,7 +4,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from hf_decentral.job.checkpoint.export import export_checkpoint
+from hf_decentral.job.checkpoint.convert.export import export_checkpoint
 from tests.cells import select_cases
 from tests.plugin.deepspeed import runs, scenarios, unmodified
 from tests.plugin.deepspeed.runs import INT4, OFFLOAD, STREAM, assert_close, assert_resumed_exactly

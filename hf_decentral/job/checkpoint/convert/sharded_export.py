@@ -10,14 +10,14 @@ from pathlib import Path
 
 import torch
 
-from hf_decentral.job.checkpoint import fsdp_format
+from hf_decentral.job.checkpoint.convert import fsdp_format
+from hf_decentral.job.checkpoint.convert.fsdp_format import MODEL, OPTIMIZER
+from hf_decentral.job.checkpoint.convert.lagging_model import read_exact_weights, read_weights_file
+from hf_decentral.job.checkpoint.convert.zero_format import ZeroWriter
 from hf_decentral.job.checkpoint.flat_shards import ENGINE_KEY
 from hf_decentral.job.checkpoint.folder import LAYOUT, TRAINER_STATE, UnusableCheckpointError, read_manifest
-from hf_decentral.job.checkpoint.fsdp_format import MODEL, OPTIMIZER
-from hf_decentral.job.checkpoint.lagging_model import read_exact_weights, read_weights_file
 from hf_decentral.job.checkpoint.snapshot import State
 from hf_decentral.job.checkpoint.state import get_weights_filename, save_weights
-from hf_decentral.job.checkpoint.zero_format import ZeroWriter
 from hf_decentral.optimizers.export_guard import is_placeholder
 
 ADAPTER_FILE = "adapter_model.safetensors"

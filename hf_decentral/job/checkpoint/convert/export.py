@@ -17,18 +17,19 @@ from torch import Tensor
 from torch.utils._pytree import tree_any, tree_map_only
 
 from hf_decentral.errors import CheckpointError, out_of_range_error
-from hf_decentral.job.checkpoint import edits, fsdp_format, mean_state, replicas, sharded_export, workers
+from hf_decentral.job.checkpoint import edits, mean_state, replicas, workers
 from hf_decentral.job.checkpoint import folder as layout
 from hf_decentral.job.checkpoint.clipping import read_headroom
-from hf_decentral.job.checkpoint.flat_shards import ENGINE_KEY, FLAT_STATE_KEY
-from hf_decentral.job.checkpoint.folder import TRAINER_STATE, WORKER, UnusableCheckpointError, read_manifest
-from hf_decentral.job.checkpoint.lagging_model import (
+from hf_decentral.job.checkpoint.convert import fsdp_format, sharded_export
+from hf_decentral.job.checkpoint.convert.lagging_model import (
     catch_up_model_files,
     read_exact_weights,
     read_weights_file,
 )
+from hf_decentral.job.checkpoint.convert.sharded_export import ADAPTER_FILE, PEFT_PREFIX, get_peft_name
+from hf_decentral.job.checkpoint.flat_shards import ENGINE_KEY, FLAT_STATE_KEY
+from hf_decentral.job.checkpoint.folder import TRAINER_STATE, WORKER, UnusableCheckpointError, read_manifest
 from hf_decentral.job.checkpoint.random_states import remove_guards
-from hf_decentral.job.checkpoint.sharded_export import ADAPTER_FILE, PEFT_PREFIX, get_peft_name
 from hf_decentral.job.checkpoint.shards import SavedShard, place_shards, read_state
 from hf_decentral.job.checkpoint.snapshot import State
 from hf_decentral.job.checkpoint.state import drop_tied_duplicates, get_weights_filename, save_weights

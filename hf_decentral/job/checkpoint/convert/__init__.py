@@ -1,0 +1,12 @@
+"""Convert checkpoints to and from the stock formats.
+
+The modules::
+
+    export.py          the entry of ``hf-decentral export``; writes the files of DDP or one GPU
+    lagging_model.py   the mean of the workers' weights, where the model file is older or rounded
+    sharded_export.py  gives weights and moments the parameter names that FSDP and ZeRO need
+    fsdp_format.py     reads and writes FSDP's state dicts
+    fsdp_writer.py     adds FSDP's files to an export
+    zero_format.py     reads and writes ZeRO's files
+    zero_writer.py     adds ZeRO's files to an export
+"""
