@@ -20,10 +20,10 @@ from hf_decentral.errors import CheckpointError, out_of_range_error
 from hf_decentral.job.checkpoint import edits, mean_state, replicas, workers
 from hf_decentral.job.checkpoint import folder as layout
 from hf_decentral.job.checkpoint.clipping import read_headroom
-from hf_decentral.job.checkpoint.convert import fsdp_format, sharded_export
+from hf_decentral.job.checkpoint.convert import fsdp_format, fsdp_writer, sharded_export, zero_writer
 from hf_decentral.job.checkpoint.convert.lagging_model import (
+    WorkerMean,
     catch_up_model_files,
-    read_exact_weights,
     read_weights_file,
 )
 from hf_decentral.job.checkpoint.convert.sharded_export import ADAPTER_FILE, PEFT_PREFIX, get_peft_name
@@ -74,15 +74,16 @@ def export_checkpoint(
             staged = Path(temporary, "checkpoint")
             _copy_stock_files(folder, staged, model_only)
             remove_guards(folder, staged)
-            notes = _write_model(folder, staged)
+            mean = WorkerMean(folder)
+            notes = _write_model(folder, staged, mean)
             if not model_only:
                 optimizers, note = _write_training_state(folder, staged, max_grad_norm)
                 notes.append(note)
                 if optimizers and not unsharded:
-                    notes += sharded_export.write_library_files(folder, staged, optimizers, processes)
-                    notes += sharded_export.redirect_best_checkpoint(folder, staged, output)
+                    notes += _write_library_files(folder, staged, optimizers, mean, processes)
+                    notes += fsdp_writer.redirect_best_checkpoint(folder, staged, output)
             if float32:
-                notes += _widen_model(folder, staged)
+                notes += _widen_model(folder, staged, mean)
             for path in staged.glob(TRAINER_STATE):
                 path.touch()  # a newer file would count as edited
             staged.rename(output)
@@ -118,10 +119,20 @@ def _copy_stock_files(folder: Path, staged: Path, model_only: bool) -> None:
     shutil.copytree(folder, staged, ignore=list_skipped, copy_function=shutil.copyfile)
 
 
+def _write_library_files(
+    folder: Path, staged: Path, optimizers: list[State], mean: WorkerMean, processes: int | None
+) -> list[str]:
+    """Add the files of FSDP or ZeRO, if one of them saved the checkpoint; return what to tell."""
+    if ENGINE_KEY in optimizers[0]:
+        return zero_writer.write_zero_files(folder, staged, optimizers, mean, processes)
+    notes = ["--processes has no effect, since any number of processes can load it."] if processes else []
+    return notes + fsdp_writer.write_fsdp_files(folder, staged, optimizers, mean)
+
+
 # ---- the model ----
 
 
-def _write_model(folder: Path, staged: Path) -> list[str]:
+def _write_model(folder: Path, staged: Path, mean: WorkerMean) -> list[str]:
     """Write the weights if only the workers' files hold them."""
     manifest = read_manifest(folder)
     if layout.SHARDS in manifest:
@@ -129,19 +140,19 @@ def _write_model(folder: Path, staged: Path) -> list[str]:
         return _write_trainer_weights(place_shards([], *shards), staged)
     if layout.REPLICAS not in manifest:
         if not any(edits.holds_weights(path.name) for path in folder.rglob("*")):
-            sharded_export.join_model_shards(folder, staged)
+            fsdp_writer.join_model_shards(folder, staged)
         if (folder / TRAINER_STATE).is_file() and sharded_export.list_model_files(staged, 0, True):
             fsdp_format.delete_state_dict(staged, fsdp_format.MODEL)
         if is_stream(str(manifest.get("averaging"))) and layout.SURVIVOR not in manifest:
-            return [catch_up_model_files(folder, staged, get_peft_name)]
+            return [catch_up_model_files(folder, staged, mean, get_peft_name)]
         return ["Its model is the checkpoint's."]
     if missing := [name for name in manifest[layout.REPLICAS] if not (folder / name).is_file()]:
         raise UnusableCheckpointError(f"the mean of all workers needs {', '.join(missing)}")
     means, first = replicas.average_local_weights(folder), read_state(folder / WORKER.format(0), mmap=True)
     # Averaging has untied the tensors.
     means = [
-        {name: mean[name] for name in _drop_tied(saved)}
-        for mean, saved in zip(means, first["models"], strict=True)
+        {name: untied[name] for name in _drop_tied(saved)}
+        for untied, saved in zip(means, first["models"], strict=True)
     ]
     notes = [f"Its model is the mean of {len(layout.list_ranks_by_worker(manifest))} workers."]
     if (folder / layout.FROZEN_WEIGHTS).is_file():
@@ -152,7 +163,7 @@ def _write_model(folder: Path, staged: Path) -> list[str]:
     return notes
 
 
-def _widen_model(folder: Path, staged: Path) -> list[str]:
+def _widen_model(folder: Path, staged: Path, mean: WorkerMean) -> list[str]:
     """Rewrite the first model's files in float32, with the workers' master weights where there are any."""
     is_trainer = (folder / TRAINER_STATE).is_file()
     number, files = -is_trainer, sharded_export.list_model_files(staged, 0, is_trainer)
@@ -162,7 +173,7 @@ def _widen_model(folder: Path, staged: Path) -> list[str]:
     read = partial(sharded_export.read_named_weights, number=0, keys=keys, is_trainer=is_trainer)
     if not (is_adapter := staged / ADAPTER_FILE in files):
         saved = drop_tied_duplicates(read(staged)) or saved
-    exact = read_exact_weights(folder, number, partial(read, folder))
+    exact = mean.read_exact_weights(number, partial(read, folder))
     exact = {get_peft_name(name): x for name, x in exact.items()} if is_adapter else exact
     wide = {name: exact.get(name, x.float()) if x.is_floating_point() else x for name, x in saved.items()}
     for path in (*files, *staged.glob("model*.index.json")):
@@ -215,7 +226,7 @@ def _write_training_state(folder: Path, staged: Path, max_grad_norm: float | Non
     is_trainer = (folder / TRAINER_STATE).is_file()
     state, note = _read_training_state(folder, staged)
     if not state:
-        return [], note + sharded_export.drop_placeholder(staged)
+        return [], note + fsdp_writer.drop_placeholder(staged)
     switch = Switch(Method.read(folder), Method(), read_headroom(folder, max_grad_norm))
     # A fused AdamW under a loss scale fails on a state that does not say so.
     fused = True if is_trainer or state.get("scaler") else None
@@ -272,7 +283,7 @@ def _read_training_state(folder: Path, scratch: Path) -> tuple[State, str]:
         # The parameters of one of ZeRO's buffers share a step count, which each would then advance.
         joined = tree_map_only(Tensor, lambda x: x if x.dim() else x.clone(), joined)
         return state | {"optimizers": joined}, one + whose
-    if optimizers := sharded_export.read_library_optimizers(folder, scratch):
+    if optimizers := fsdp_writer.read_library_optimizers(folder, scratch):
         return {"optimizers": optimizers}, one + whose
     return {}, "No optimizer state was converted, since this disk has none that can be."
 

@@ -7,6 +7,7 @@ weights. Those are in the workers' files, of which a disk may have only its own.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import cached_property
 from pathlib import Path
 
 import torch
@@ -16,7 +17,7 @@ from torch import Tensor
 from hf_decentral.job.checkpoint import edits, mean_state
 from hf_decentral.job.checkpoint.deduplication import list_stream_states
 from hf_decentral.job.checkpoint.folder import TRAINER_STATE, list_ranks_by_worker, read_manifest
-from hf_decentral.job.checkpoint.shards import place_shards, read_state
+from hf_decentral.job.checkpoint.shards import SavedShard, place_shards, read_state
 from hf_decentral.job.checkpoint.snapshot import State
 from hf_decentral.job.checkpoint.state import get_weights_filename
 from hf_decentral.job.checkpoint.workers import has_differing_replicas
@@ -29,68 +30,92 @@ _LAGS = (
 )
 
 
-def catch_up_model_files(folder: Path, staged: Path, rename: Callable[[str], str]) -> str:
+class WorkerMean:
+    """The mean of the weights in the workers' files on this disk. Each tensor's mean is computed once."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._means: dict[tuple[int, str], Tensor] = {}
+
+    @cached_property
+    def workers(self) -> list[list[State]]:
+        """For each worker on this disk, the memory-mapped states of its processes."""
+        files = mean_state.list_replica_files(self._folder)
+        return [[read_state(path, mmap=True) for path in paths] for paths in files.values()]
+
+    @cached_property
+    def _distinct_workers(self) -> int:
+        manifest = read_manifest(self._folder)
+        return len(list_ranks_by_worker(manifest)) if has_differing_replicas(manifest) else 1
+
+    def list_shapes(self, number: int) -> dict[str, torch.Size]:
+        """Return the shapes of a model's floating-point tensors, by name."""
+        weights = self.workers[0][0]["models"][number]
+        return {
+            name: x.shape for name, x in weights.items() if isinstance(x, Tensor) and x.is_floating_point()
+        }
+
+    def compute(self, number: int, name: str) -> Tensor:
+        """Return the mean of one tensor of a model, in at least float32. The caller must not change it."""
+        models = self.workers[0][0]["models"]
+        key, first = (number % len(models), name), models[number][name]
+        if key not in self._means:
+            workers = self.workers[: self._distinct_workers]
+            total = torch.zeros(first.shape, dtype=torch.float64)
+            for worker in workers:
+                holders = worker if isinstance(first, SavedShard) else worker[:1]
+                total += place_shards([], *(process["models"][number].get(name) for process in holders))
+            self._means[key] = total.div_(len(workers)).to(torch.promote_types(first.dtype, torch.float32))
+        return self._means[key]
+
+    def read_exact_weights(self, number: int, read_saved: Callable[[], State]) -> State:
+        """Return a model's weights in float32; nothing if this disk lacks a worker, or they were edited.
+
+        Args:
+            read_saved: returns the checkpoint's model file, under the names that the model has.
+        """
+        has_all = len(mean_state.list_replica_files(self._folder)) >= self._distinct_workers
+        if not has_all or _has_edited_weights(self._folder):
+            return {}
+        lags = not all(stream["has_caught_up"] for stream in list_stream_states(self.workers[0][0]))
+        outer_lr = _read_outer_lr(self.workers) if lags else 1.0
+        shared = read_saved() if outer_lr != 1 else {}
+        means = {name: self.compute(number, name).float() for name in self.list_shapes(number)}
+        for name in means.keys() & shared.keys():
+            means[name] = _take_outer_step(means[name], shared[name], outer_lr)
+        return means
+
+
+def catch_up_model_files(folder: Path, staged: Path, mean: WorkerMean, rename: Callable[[str], str]) -> str:
     """Replace a lagging model in ``staged`` by the mean of the workers on this disk; return what to tell.
 
     Args:
         staged: a copy of the model files in ``folder``.
         rename: gives the name under which an adapter's file holds a tensor of the model.
     """
-    files = mean_state.list_replica_files(folder)
-    workers = [[read_state(path, mmap=True) for path in paths] for paths in files.values()]
-    if not workers:
+    if not (workers := mean.workers):
         return _LAGS
     streams = [stream for process in workers[0] for stream in list_stream_states(process)]
-    is_edited = any(map(edits.holds_weights, edits.find_edited_files(folder)))
-    if is_edited or all(stream["has_caught_up"] for stream in streams):
+    if _has_edited_weights(folder) or all(stream["has_caught_up"] for stream in streams):
         return _UNCHANGED
-    replicas = [place_shards([], *(process["models"] for process in worker)) for worker in workers]
     saved = {path: read_weights_file(path) for path in staged.iterdir() if _is_weights_file(path)}
-    means = {
-        path: _average_matching(weights, [_select_model(models, path, folder) for models in replicas], rename)
-        for path, weights in saved.items()
-    }
-    pairs = [(mean, saved[path][name]) for path in saved for name, mean in means[path].items()]
-    if sum(mean.numel() for mean, _ in pairs) < sum(z.numel() for each in streams for z in each["values"]):
+    means = {path: _select_means(folder, path.name, weights, mean, rename) for path, weights in saved.items()}
+    pairs = [(new, saved[path][name]) for path in saved for name, new in means[path].items()]
+    if sum(new.numel() for new, _ in pairs) < sum(z.numel() for each in streams for z in each["values"]):
         return _LAGS  # the files name some trained tensors otherwise than the model does
-    distance = sum(float(torch.dist(mean.float(), old.float())) ** 2 for mean, old in pairs)
+    distance = sum(float(torch.dist(new.float(), old.float())) ** 2 for new, old in pairs)
     total = len(list_ranks_by_worker(read_manifest(folder)))
     progress = sum(stream["progress"] for stream in streams)
     if len(workers) < total and is_close_enough(distance, progress, total / len(workers)):
         return _UNCHANGED  # it has averaged out noise that a subset of the workers still has
     outer_lr = _read_outer_lr(workers)
     if outer_lr != 1 and len(workers) == total:  # with fewer workers, it would also multiply the noise
-        for mean, old in pairs:
-            mean.add_((mean - old).nan_to_num_(0.0), alpha=outer_lr - 1)  # inf - inf is NaN
+        for path, weights in means.items():
+            for name, new in weights.items():
+                weights[name] = _take_outer_step(new, saved[path][name], outer_lr)
     for path, weights in saved.items():
         _write_weights(weights | means[path], path)
     return f"Its model is the mean of {len(workers)} of the {total} workers, since the checkpoint's lags."
-
-
-def read_exact_weights(folder: Path, number: int, read_saved: Callable[[], State]) -> State:
-    """Return the workers' mean of a model in float32; nothing if this disk lacks some of them.
-
-    Args:
-        read_saved: returns the checkpoint's model file, under the names that the model has.
-    """
-    manifest, files = read_manifest(folder), list(mean_state.list_replica_files(folder).values())
-    count = len(list_ranks_by_worker(manifest)) if has_differing_replicas(manifest) else 1
-    if len(files) < count or any(map(edits.holds_weights, edits.find_edited_files(folder))):
-        return {}
-    workers = [[read_state(path, mmap=True) for path in paths] for paths in files[:count]]
-    lags = not all(stream["has_caught_up"] for stream in list_stream_states(workers[0][0]))
-    outer_lr = _read_outer_lr(workers) if lags else 1.0
-    means, shared = {}, read_saved() if outer_lr != 1 else {}
-    for name, first in workers[0][0]["models"][number].items():
-        if isinstance(first, Tensor) and first.is_floating_point():
-            mean = torch.zeros(first.shape, dtype=torch.float64)
-            for worker in workers:
-                mean += place_shards([], *(process["models"][number].get(name) for process in worker))
-            mean /= count
-            if name in shared:
-                mean.add_((mean - shared[name]).nan_to_num_(0.0), alpha=outer_lr - 1)
-            means[name] = mean.float()
-    return means
 
 
 def _read_outer_lr(workers: list[list[State]]) -> float:
@@ -99,25 +124,37 @@ def _read_outer_lr(workers: list[list[State]]) -> float:
     return min(1.0 if stream.get("edited") else float(stream.get("gain", 1.0)) for stream in streams)
 
 
-def _select_model(models: list[State], path: Path, folder: Path) -> State:
-    """Return those of a worker's weights that a model file may hold."""
+def _take_outer_step(mean: Tensor, shared: Tensor, outer_lr: float) -> Tensor:
+    """Return the shared model's tensor after it has moved ``outer_lr`` times the way to the mean."""
+    return mean.add((mean - shared).nan_to_num_(0.0), alpha=outer_lr - 1)  # inf - inf is NaN
+
+
+def _has_edited_weights(folder: Path) -> bool:
+    return any(map(edits.holds_weights, edits.find_edited_files(folder)))
+
+
+def _find_model_number(folder: Path, file_name: str, models: int) -> int | None:
+    """Return which of a worker's models a model file holds."""
     if (folder / TRAINER_STATE).is_file():
-        return models[-1]  # a reference model is prepared first
-    for number, weights in enumerate(models):
-        if path.name in (get_weights_filename(number, True), get_weights_filename(number, False)):
-            return weights
-    return {}
+        return -1  # a reference model is prepared first
+    for number in range(models):
+        if file_name in (get_weights_filename(number, True), get_weights_filename(number, False)):
+            return number
+    return None
 
 
-def _average_matching(saved: State, replicas: list[State], rename: Callable[[str], str]) -> dict[str, Tensor]:
-    """Return the replicas' mean of each floating-point tensor that is also in ``saved``."""
+def _select_means(
+    folder: Path, file_name: str, saved: State, mean: WorkerMean, rename: Callable[[str], str]
+) -> dict[str, Tensor]:
+    """Return the workers' mean of each floating-point tensor in ``saved``, the content of a model file."""
+    if (number := _find_model_number(folder, file_name, len(mean.workers[0][0]["models"]))) is None:
+        return {}
     means = {}
-    for name, first in replicas[0].items():
+    for name, shape in mean.list_shapes(number).items():
         stored_name = name if name in saved else rename(name)
         old = saved.get(stored_name)
-        if isinstance(old, Tensor) and old.is_floating_point() and old.shape == first.shape:
-            total = sum((replica[name].double() for replica in replicas[1:]), first.double())
-            means[stored_name] = (total / len(replicas)).to(old.dtype).contiguous()
+        if isinstance(old, Tensor) and old.is_floating_point() and old.shape == shape:
+            means[stored_name] = mean.compute(number, name).to(old.dtype)
     return means
 
 
