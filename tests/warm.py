@@ -84,7 +84,8 @@ OPTIONAL_MODULES = (
 PACKAGES = (
     "sync.allreduce", "sync.handlers", "sync.replicas", "sync.gossip.averaging", "job.checkpoint",
     "sync.codecs", "sync.gossip", "optimizers", "plugin", "plugin.report", "job.planner", "topology",
-    "trainer", "sync.transport", "job.balance", "sync.codecs.gradients", "trainer.checkpoints",
+    "trainer", "sync.transport", "job.balance", "sync.codecs.gradients", "trainer.checkpoints.read",
+    "trainer.checkpoints.write", "trainer.checkpoints.rescue",
     "trainer.evaluation", "sync.transport.link",
 )  # fmt: skip
 # Variables that are read while something is imported, but for those that change nothing that a test looks at.

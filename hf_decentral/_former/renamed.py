@@ -242,7 +242,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "repeated": "list_repeating_rounds",
     },
     "trainer.arguments": {"settle": "resolve_training_settings"},
-    "trainer.checkpoints.saving": {"checkpoints": "list_checkpoints"},
+    "trainer.checkpoints.write.disk_space": {"checkpoints": "list_checkpoints"},
     "sync.transport": {
         "find_hosts": "find_host_of_each_worker",
         "Pending": "PendingExchange",

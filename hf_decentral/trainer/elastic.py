@@ -25,12 +25,12 @@ from hf_decentral.job.elastic.notices import announce
 from hf_decentral.plugin.dealing import build_sharded_loader, check_dataset_is_indexable, shard_dataset
 from hf_decentral.plugin.elastic import make_elastic_refusal
 from hf_decentral.trainer.balance import MicroBatchPlaceholder
-from hf_decentral.trainer.checkpoints.last_step import DUE_FLAGS, WeightSample
-from hf_decentral.trainer.checkpoints.loading import CheckpointLoader
-from hf_decentral.trainer.checkpoints.resumed_step import ResumedStep
-from hf_decentral.trainer.checkpoints.saving import RESUME_LATEST
-from hf_decentral.trainer.checkpoints.stopping import TrainerStops
-from hf_decentral.trainer.checkpoints.writer import SaveReason
+from hf_decentral.trainer.checkpoints.read.choice import RESUME_LATEST
+from hf_decentral.trainer.checkpoints.read.loader import CheckpointLoader
+from hf_decentral.trainer.checkpoints.read.resumed_step import ResumedStep
+from hf_decentral.trainer.checkpoints.rescue.last_step import DUE_FLAGS, WeightSample
+from hf_decentral.trainer.checkpoints.write.triggers import TrainerStops
+from hf_decentral.trainer.checkpoints.write.writer import SaveReason
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.utils.combinations import ELASTIC, REFUSED, SAME_BATCH
 from hf_decentral.utils.launched import declare_checkpoint_folder, read_launch_info

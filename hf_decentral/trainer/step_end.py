@@ -16,7 +16,7 @@ from torch import Tensor
 
 from hf_decentral.job.balance.heads import STOCK, is_defined_in
 from hf_decentral.trainer import losses
-from hf_decentral.trainer.checkpoints.stopping import TrainerStops
+from hf_decentral.trainer.checkpoints.write.triggers import TrainerStops
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.lockstep import SyncedCallbackHandler
 from hf_decentral.trainer.upstream import is_overridden

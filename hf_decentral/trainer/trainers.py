@@ -24,12 +24,12 @@ from hf_decentral.optimizers import table
 from hf_decentral.plugin.backend_choice import find_zero_groups, keep_optimizer_under_deepspeed
 from hf_decentral.plugin.plugin import _PLUGIN, DecentralizedPlugin
 from hf_decentral.trainer import arguments, data, lockstep, losses, upstream
-from hf_decentral.trainer.checkpoints import saving
-from hf_decentral.trainer.checkpoints.calls import TrainCall
-from hf_decentral.trainer.checkpoints.loading import CheckpointLoader
-from hf_decentral.trainer.checkpoints.resumed_step import ResumedStep
-from hf_decentral.trainer.checkpoints.stopping import TrainerStops
-from hf_decentral.trainer.checkpoints.writer import TrainerCheckpoints
+from hf_decentral.trainer.checkpoints.read import states
+from hf_decentral.trainer.checkpoints.read.loader import CheckpointLoader
+from hf_decentral.trainer.checkpoints.read.resumed_step import ResumedStep
+from hf_decentral.trainer.checkpoints.read.train_calls import TrainCall
+from hf_decentral.trainer.checkpoints.write.triggers import TrainerStops
+from hf_decentral.trainer.checkpoints.write.writer import TrainerCheckpoints
 from hf_decentral.trainer.consensus import MODEL_SAVE, WeightAverager, WorkerMetrics
 from hf_decentral.trainer.console import hide_from_console, silence_if_relayed
 from hf_decentral.trainer.interface import PluginTrainer
@@ -455,7 +455,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         revertible = (
             checkpoint and self.optimizer is None and arguments.was_default_optimizer_replaced(self.args)
         )
-        if revertible and any(gather(saving.must_keep_adam(Path(str(checkpoint)), self.args.optim))):
+        if revertible and any(gather(states.must_keep_adam(Path(str(checkpoint)), self.args.optim))):
             arguments.revert_to_default_optimizer(self.args)
         if not self._is_plain_ddp:
             self._residuals.store(self.plugin.handler, None if checkpoint else self.optimizer)

@@ -15,7 +15,7 @@ from transformers.trainer_utils import get_last_checkpoint
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.job.checkpoint.folder import is_checkpoint_complete
 from hf_decentral.job.checkpoint.position import read_position
-from hf_decentral.trainer.checkpoints import calls
+from hf_decentral.trainer.checkpoints.read import train_calls
 from tests.trainer import runs
 
 moments = Counter()
@@ -161,7 +161,7 @@ def train_undisturbed(rank, folder, script):
         other = {"max_steps": 12, "learning_rate": 0.1, "save_strategy": "steps", "save_steps": 12}
         mode = {name: script["settings"][name] for name in ("topology", "averaging")}
         train(script | {"settings": mode | other, "outputs": ["earlier"], "stops_early": False})
-        calls.history.clear()
+        train_calls.history.clear()
         moments.clear()
     return train(script), moments
 

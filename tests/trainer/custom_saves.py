@@ -8,7 +8,7 @@ from pathlib import Path
 from transformers import TrainerCallback
 
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
-from hf_decentral.trainer.checkpoints import calls
+from hf_decentral.trainer.checkpoints.read import train_calls
 from hf_decentral.utils.log import warn_once
 from tests.trainer import runs
 from tests.trainer.signals import Steps
@@ -29,7 +29,7 @@ def was_logged(words):
 
 def build(mode, methods=(), model=None, stop=0, callbacks=(), **settings):
     """Return a new run of the script: a Trainer whose class has these methods."""
-    calls.history.clear()
+    train_calls.history.clear()
     kind = type("Own", (DecentralizedTrainer,), dict(methods))
     args = DecentralizedTrainingArguments(**runs.settings("out", **SAVES | MODES[mode] | settings))
     data = {"train_dataset": runs.Rows(), "eval_dataset": runs.Rows(4)}

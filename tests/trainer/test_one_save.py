@@ -13,7 +13,7 @@ from hf_decentral.errors import CheckpointError
 from hf_decentral.job.checkpoint.commit import CheckpointWriter
 from hf_decentral.job.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
 from hf_decentral.job.checkpoint.folder import is_checkpoint_complete
-from hf_decentral.trainer.checkpoints.saving import rotate_checkpoints
+from hf_decentral.trainer.checkpoints.write.disk_space import rotate_checkpoints
 from tests.processes import outcomes, run_cases
 from tests.trainer.runs import shallow_trainer
 from tests.trainer.saved_steps import list_steps

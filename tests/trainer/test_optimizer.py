@@ -21,7 +21,7 @@ from hf_decentral.optimizers.accum_adam import AccumAdam, TrainerAccumAdam
 from hf_decentral.plugin.fsdp.files import load_sharded_adam_states
 from hf_decentral.plugin.report.start_line import describe_run
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
-from hf_decentral.trainer.checkpoints import rescued_shards
+from hf_decentral.trainer.checkpoints.rescue import fsdp_shards
 from hf_decentral.trainer.optimizer import announce_optimizer, describe_optimizer
 from hf_decentral.utils.log import warn_once
 from tests.fixtures.write_runs import SCRIPTS
@@ -230,9 +230,9 @@ def test_rescued_shards_keep_their_horizon(tmp_path):
         trainer.create_optimizer_and_scheduler(6)
     writer = CheckpointWriter(tmp_path / "rescued", 0, saved.plugin.handler.gather, in_place=True)
     writer.path.mkdir()
-    files = rescued_shards.write_shards(saved, {}, writer, rank=0, count=1)
+    files = fsdp_shards.write_shards(saved, {}, writer, rank=0, count=1)
     (writer.path / MANIFEST).write_text(json.dumps({SHARDS: files}))
-    rescued_shards.load_shards(new, writer.path, "optimizer")
+    fsdp_shards.load_shards(new, writer.path, "optimizer")
     assert list_horizons(new.optimizer) == {"windows"}
 
 

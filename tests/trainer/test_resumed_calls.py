@@ -8,7 +8,7 @@ import torch
 
 from hf_decentral.errors import SettingsError
 from hf_decentral.job.checkpoint.preemption import Preempted
-from hf_decentral.trainer.checkpoints import calls
+from hf_decentral.trainer.checkpoints.read import train_calls
 from tests.processes import run_cases
 from tests.trainer.runs import shallow_trainer, weights
 from tests.trainer.signals import Steps
@@ -32,7 +32,7 @@ def stop(trainer, **variables):
     """Train until the signal, and then begin the script again with these variables."""
     with pytest.raises(Preempted):
         trainer.train()
-    calls.history.clear()
+    train_calls.history.clear()
     os.environ.update(variables)
 
 
@@ -74,10 +74,10 @@ def a_call_that_has_only_raised_does_not_count():
         os.environ.pop("HF_DECENTRAL_RESUME", None)
         with pytest.raises(Preempted):
             run_script(build(folder, 2))
-        calls.history.clear()
+        train_calls.history.clear()
         os.environ["HF_DECENTRAL_RESUME"] = request
         assert run_script(build(folder)) == [3, 4]
-        calls.history.clear()
+        train_calls.history.clear()
 
 
 def a_stage_is_known_by_its_settings_if_the_one_before_is_skipped():
@@ -106,7 +106,7 @@ def a_bad_call_number_is_refused_before_the_first_step():
 
 def run_in(rank, folder, case):
     os.chdir(folder)
-    calls.history.clear()
+    train_calls.history.clear()
     case()
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from transformers.trainer_utils import rotate_checkpoints
 
-from hf_decentral.trainer.checkpoints import saving
+from hf_decentral.trainer.checkpoints.write import disk_space
 
 
 def _fill(folder: Path, finite: list[bool]) -> Path:
@@ -30,7 +30,7 @@ def test_finite_checkpoints_rotate_as_in_the_stock_trainer(
     tmp_path: Path, limit: int | None, best: int | None
 ) -> None:
     left = []
-    for delete in (saving.rotate_checkpoints, rotate_checkpoints):
+    for delete in (disk_space.rotate_checkpoints, rotate_checkpoints):
         folder = _fill(tmp_path / "out", [True] * 4)
         delete(str(folder), limit, None if best is None else str(folder / f"checkpoint-{best}"))
         left.append(_left(folder))
@@ -51,7 +51,7 @@ def test_the_last_finite_checkpoint_is_kept(
     tmp_path: Path, finite: list[bool], limit: int, best: int | None, left: list[int]
 ) -> None:
     folder = _fill(tmp_path, finite)
-    saving.rotate_checkpoints(
+    disk_space.rotate_checkpoints(
         str(folder), limit, None if best is None else str(folder / f"checkpoint-{best}")
     )
     assert _left(folder) == left
@@ -60,5 +60,5 @@ def test_the_last_finite_checkpoint_is_kept(
 def test_an_incomplete_checkpoint_does_not_count_as_finite(tmp_path: Path) -> None:
     folder = _fill(tmp_path, [True, True, False])
     (folder / "checkpoint-9" / "decentral.json").unlink()
-    saving.rotate_checkpoints(str(folder), 1, None)
+    disk_space.rotate_checkpoints(str(folder), 1, None)
     assert _left(folder) == [8, 10]

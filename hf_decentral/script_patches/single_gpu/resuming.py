@@ -20,7 +20,7 @@ from hf_decentral.utils.launched import RANDOM_SEED_VARIABLE, RESTARTED_VARIABLE
 from hf_decentral.utils.log import PREFIX, print_status, warn_once
 
 if TYPE_CHECKING:
-    from hf_decentral.trainer.checkpoints.calls import TrainCall
+    from hf_decentral.trainer.checkpoints.read.train_calls import TrainCall
 
 _DELIVERY_SECONDS = 1.0  # for the last message to reach all workers before its connection closes
 
@@ -45,7 +45,7 @@ class ResumedDraws:
 
     def watch_resumes(self) -> None:
         """Follow the script's calls of ``train()``. This imports transformers."""
-        from hf_decentral.trainer.checkpoints.loading import resume_observers
+        from hf_decentral.trainer.checkpoints.read.loader import resume_observers
 
         resume_observers.append(self._compare_seeds)
 

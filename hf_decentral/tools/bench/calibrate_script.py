@@ -17,7 +17,7 @@ from hf_decentral.errors import LaunchError
 from hf_decentral.job.config.strategy import AUTO
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.plugin.trial import TRIAL_STEPS
-from hf_decentral.trainer.checkpoints.stopping import TrainerStops
+from hf_decentral.trainer.checkpoints.write.triggers import TrainerStops
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.utils.method_wrappers import (
     AcceleratorLayer,

@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from hf_decentral.tools.experiments.translation_scores import SCORES, TranslationScorer, check_scoring
     from hf_decentral.tools.experiments.translation_trainer import TranslationTrainer
     from hf_decentral.trainer.arguments import resolve_training_settings
-    from hf_decentral.trainer.checkpoints.saving import RESUME_LATEST
+    from hf_decentral.trainer.checkpoints.read.choice import RESUME_LATEST
     from hf_decentral.utils.files import to_jsonable, write_json
     from hf_decentral.utils.log import warn_once
 
@@ -127,7 +127,7 @@ _EXPORTS = {
     "hf_decentral.tools.bench.baseline": "tune_ddp",
     "hf_decentral.tools.bench.cores": "pin_to_one_core",
     "hf_decentral.trainer.arguments": "resolve_training_settings",
-    "hf_decentral.trainer.checkpoints.saving": "RESUME_LATEST",
+    "hf_decentral.trainer.checkpoints.read.choice": "RESUME_LATEST",
     "hf_decentral.utils.files": "to_jsonable write_json",
     "hf_decentral.utils.log": "warn_once",
 }

@@ -1,10 +1,6 @@
-"""Save and resume a Trainer: on schedule, after a signal, and after a machine failure.
+"""Save and resume a Trainer. docs/architecture.md follows a save and a resume through these folders::
 
-The main modules::
-
-    stopping.py   decides when to save and to stop
-    writer.py     writes a checkpoint (saving.py, training_state.py, disk_space.py)
-    resuming.py   chooses the checkpoint to resume from (calls.py, earlier_runs.py)
-    loading.py    loads it (resumed_step.py)
-    rescue.py     saves after a machine failure (last_step.py, rescued_node.py, rescued_shards.py)
+write/    triggers.py decides when to save, and writer.py writes, commits and rotates
+read/     choice.py chooses the checkpoint, loader.py loads it, and resumed_step.py finishes its step
+rescue/   rescuer.py saves the last complete step after a machine fails
 """

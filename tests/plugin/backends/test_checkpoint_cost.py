@@ -20,8 +20,8 @@ from hf_decentral.job.checkpoint import file_sums
 from hf_decentral.job.checkpoint.folder import WORKER, read_manifest
 from hf_decentral.job.checkpoint.shards import read_state
 from hf_decentral.sync.replicas.node_copy import copy_to_host
-from hf_decentral.trainer.checkpoints.disk_space import estimate_checkpoint_bytes
-from hf_decentral.trainer.checkpoints.saving import saves_workers
+from hf_decentral.trainer.checkpoints.write.disk_space import estimate_checkpoint_bytes
+from hf_decentral.trainer.checkpoints.write.worker_files import saves_workers
 from tests.cells import select_cases
 from tests.plugin.backends import jobs
 from tests.plugin.deepspeed import runs

@@ -35,9 +35,9 @@ from hf_decentral.job.checkpoint.random_states import (
     guard_random_state,
 )
 from hf_decentral.sync.replicas.machines import get_machine
-from hf_decentral.trainer.checkpoints import saving
-from hf_decentral.trainer.checkpoints.disk_space import check_disk_space
-from hf_decentral.trainer.checkpoints.training_state import (
+from hf_decentral.trainer.checkpoints.write import disk_space, worker_files
+from hf_decentral.trainer.checkpoints.write.disk_space import check_disk_space
+from hf_decentral.trainer.checkpoints.write.training_state import (
     TrainingStateFiles,
     record_horizon,
     would_mislead_stock_job,
@@ -224,7 +224,7 @@ class TrainerCheckpoints:
         self._saved.append(request.folder)
         if request.reason.is_scheduled or not self._is_best_pending(request.folder):
             limit, best = self._trainer.args.save_total_limit, self._trainer.state.best_model_checkpoint
-            saving.rotate_checkpoints(str(request.folder.parent), limit, best, self._saved)
+            disk_space.rotate_checkpoints(str(request.folder.parent), limit, best, self._saved)
 
     def _is_best_pending(self, folder: Path) -> bool:
         """Return whether an epoch's evaluation has found a best checkpoint that only the next save marks."""
@@ -346,7 +346,7 @@ class TrainerCheckpoints:
     def _write_worker_state(self, writer: CheckpointWriter, diverged: list[Any], has_mean: bool) -> None:
         trainer, plugin, scheduler = self._trainer, self._trainer.plugin, self._trainer.lr_scheduler
         if not has_mean:
-            saving.write_unaveraged_replica(plugin, writer, trainer.model, scheduler, diverged)
+            worker_files.write_unaveraged_replica(plugin, writer, trainer.model, scheduler, diverged)
             config: Any = getattr(trainer.model, "config", None)
             if writer.is_writer and hasattr(config, "save_pretrained"):
                 config.save_pretrained(writer.path)

@@ -44,10 +44,15 @@ from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.replicas.machines import get_machine
 from hf_decentral.sync.replicas.parameters import all_finite, get_params, to_local
 from hf_decentral.sync.transport.lost import is_connection_error
-from hf_decentral.trainer.checkpoints import rescued_shards, saving
-from hf_decentral.trainer.checkpoints.calls import TrainCall
-from hf_decentral.trainer.checkpoints.last_step import StepProgress, WeightSample, write_model_and_optimizer
-from hf_decentral.trainer.checkpoints.writer import TrainerCheckpoints
+from hf_decentral.trainer.checkpoints.read.train_calls import TrainCall
+from hf_decentral.trainer.checkpoints.rescue import fsdp_shards
+from hf_decentral.trainer.checkpoints.rescue.last_step import (
+    StepProgress,
+    WeightSample,
+    write_model_and_optimizer,
+)
+from hf_decentral.trainer.checkpoints.write import worker_files
+from hf_decentral.trainer.checkpoints.write.writer import TrainerCheckpoints
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.upstream import is_overridden
 from hf_decentral.utils.combinations import FALLS_BACK, SAVE_ON_LOSS
@@ -187,7 +192,7 @@ class LastStepRescuer:
             self.mark(DefaultFlowCallback().on_step_end(args, state, TrainerControl()))
             self._sample_weights()
             if self._is_sharded:  # during a pass, the model holds gathered weights in their place
-                self._shards = rescued_shards.list_weights(self._trainer)
+                self._shards = fsdp_shards.list_weights(self._trainer)
             self._is_updating, self._has_unsaved_step = False, True
             self._stepped_at = time.monotonic()
             self._lock.notify()
@@ -244,7 +249,7 @@ class LastStepRescuer:
                 # A scheduled sharded checkpoint may need the lost machine's files. Under gossip it stays, as
                 # its model is the one that was evaluated.
                 needs_shards = self._is_sharded and not self._trainer.plugin.handles
-                is_resumable = saving.has_optimizer_state(self._trainer.plugin, self._trainer.args)
+                is_resumable = worker_files.has_optimizer_state(self._trainer.plugin, self._trainer.args)
                 self._has_unsaved_step &= needs_shards or not is_resumable
                 self._unsaved_since = 0.0
                 self._report_checkpoint()
@@ -347,7 +352,7 @@ class LastStepRescuer:
         plugin, last = self._trainer.plugin, self._status
         bandwidth = plugin.handler.state.upload if self._checkpoints.has_several_disks else 0.0
         is_earlier = last.call == self._call.number and last.step < self._trainer.state.global_step
-        if not (bandwidth and is_earlier and saving.has_optimizer_state(plugin, self._trainer.args)):
+        if not (bandwidth and is_earlier and worker_files.has_optimizer_state(plugin, self._trainer.args)):
             return {}
         return {
             "earlier": last.path if is_checkpoint_complete(Path(last.path)) else "",
@@ -369,11 +374,9 @@ class LastStepRescuer:
         if rank == 0:
             progress.write(writer.path, self._ranks_seeded_alike)
         if self._is_sharded:
-            entries[SHARDS] = rescued_shards.write_shards(
-                trainer, self._shards, writer, rank, len(self._pids)
-            )
+            entries[SHARDS] = fsdp_shards.write_shards(trainer, self._shards, writer, rank, len(self._pids))
         elif len(self._pids) > 1:
-            from hf_decentral.trainer.checkpoints.rescued_node import collect_rows  # it loads gossip
+            from hf_decentral.trainer.checkpoints.rescue.ddp_node import collect_rows  # it loads gossip
 
             with collect_rows(trainer, writer, rank, len(self._pids)):
                 writer.run_on_all_ranks(
@@ -383,7 +386,7 @@ class LastStepRescuer:
             write_model_and_optimizer(trainer, writer.path)
         saved = self._status.call, self._status.step
         if rank == 0 and saved == (self._call.number, trainer.state.global_step):
-            rescued_shards.keep_model_files(self._checkpoints.get_folder(None), writer.path)
+            fsdp_shards.keep_model_files(self._checkpoints.get_folder(None), writer.path)
         if self._expected_files is None and self._skipped:
             entries[SKIPPED] = self._skipped
         elif lacking := (self._expected_files or set()) - list_shared_files(writer.path):

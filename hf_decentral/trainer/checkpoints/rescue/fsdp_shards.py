@@ -17,7 +17,7 @@ from hf_decentral.job.checkpoint.commit import CheckpointWriter
 from hf_decentral.job.checkpoint.folder import SHARDS, read_manifest, run_on_all_ranks
 from hf_decentral.job.checkpoint.snapshot import State, load_weights_non_strict
 from hf_decentral.job.checkpoint.workers import describe_partly_loaded_checkpoint
-from hf_decentral.trainer.checkpoints import saving
+from hf_decentral.trainer.checkpoints.write import worker_files
 from hf_decentral.trainer.interface import PluginTrainer
 
 
@@ -26,7 +26,7 @@ def list_weights(trainer: PluginTrainer) -> State:
     model = trainer.accelerator.unwrap_model(trainer.model, keep_torch_compile=False)
     state = model.state_dict(keep_vars=True)
     frozen = [n for n, p in state.items() if isinstance(p, torch.nn.Parameter) and not p.requires_grad]
-    base = set(frozen) - saving.exclude_base_model_keys(model, frozen)
+    base = set(frozen) - worker_files.exclude_base_model_keys(model, frozen)
     return {name: item for name, item in state.items() if name not in base}
 
 

@@ -21,16 +21,16 @@ from hf_decentral.job.checkpoint.position import ScriptPosition
 from hf_decentral.job.checkpoint.preemption import StopSignalCoordinator
 from hf_decentral.job.checkpoint.replicas import has_multiple_gossip_workers
 from hf_decentral.job.checkpoint.rescue import RescueFolder
-from hf_decentral.trainer.checkpoints.calls import TrainCall
-from hf_decentral.trainer.checkpoints.saving import has_optimizer_state
-from hf_decentral.trainer.checkpoints.writer import SaveReason, SaveRequest, TrainerCheckpoints
+from hf_decentral.trainer.checkpoints.read.train_calls import TrainCall
+from hf_decentral.trainer.checkpoints.write.worker_files import has_optimizer_state
+from hf_decentral.trainer.checkpoints.write.writer import SaveReason, SaveRequest, TrainerCheckpoints
 from hf_decentral.trainer.consensus import StepTimer
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.lockstep import SyncedCallbackHandler
 from hf_decentral.utils.patching import temporarily_set_attributes
 
 if TYPE_CHECKING:
-    from hf_decentral.trainer.checkpoints.rescue import LastStepRescuer
+    from hf_decentral.trainer.checkpoints.rescue.rescuer import LastStepRescuer
 
 logger = logging.getLogger(__name__)
 _NEED_MEAN = ("should_evaluate", "should_save")
@@ -73,7 +73,7 @@ class TrainerStops:
             stack.callback(signals.close)
             stack.enter_context(temporarily_set_attributes(self, _signals=signals))
             if trial is None and (folder := RescueFolder.find()):
-                from hf_decentral.trainer.checkpoints.rescue import (
+                from hf_decentral.trainer.checkpoints.rescue.rescuer import (
                     LastStepRescuer,  # only `hf-decentral launch` has one
                 )
 

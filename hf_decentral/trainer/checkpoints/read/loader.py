@@ -33,16 +33,17 @@ from hf_decentral.job.checkpoint.workers import (
 from hf_decentral.optimizers.export_guard import allow_guarded_files
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.gossip.registry import STATE_KEY
-from hf_decentral.trainer.checkpoints import calls, earlier_runs, resuming, saving, unsaved_parameters
-from hf_decentral.trainer.checkpoints.training_state import restore_horizon
-from hf_decentral.trainer.checkpoints.writer import TrainerCheckpoints
+from hf_decentral.trainer.checkpoints.read import choice, earlier_runs, states, train_calls
+from hf_decentral.trainer.checkpoints.rescue import unsaved_parameters
+from hf_decentral.trainer.checkpoints.write.training_state import restore_horizon
+from hf_decentral.trainer.checkpoints.write.writer import TrainerCheckpoints
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.method_wrappers import Method, TrainerLayer, wraps_method
 from hf_decentral.utils.patching import temporarily_set_attributes
 from hf_decentral.utils.shard_reads import keep_state_dict_sharded
 
-resume_observers: list[Callable[[calls.TrainCall, Gather], None]] = []
+resume_observers: list[Callable[[train_calls.TrainCall, Gather], None]] = []
 """Each is called on all workers before a ``train()`` loads its checkpoint."""
 
 
@@ -60,7 +61,7 @@ class CheckpointLoader:
         self._checkpoints.is_whole_run, self._localize = False, localize
 
     @contextmanager
-    def resume(self, request: Any) -> Iterator[calls.TrainCall]:
+    def resume(self, request: Any) -> Iterator[train_calls.TrainCall]:
         """Yield the ``train()`` inside the context, with the checkpoint that it is to load. Collective.
 
         Args:
@@ -69,7 +70,7 @@ class CheckpointLoader:
         trainer, checkpoints, plugin = self._trainer, self._checkpoints, self._trainer.plugin
         output = Path(str(trainer.args.output_dir))
         checkpoints.begin_training()
-        with calls.begin_call(trainer, output, checkpoints.is_whole_run) as call, ExitStack() as stack:
+        with train_calls.begin_call(trainer, output, checkpoints.is_whole_run) as call, ExitStack() as stack:
             asked = call.asked
             if asked and asked.detour:
                 request = self._redirect_repeated_call(request, output, asked)
@@ -79,7 +80,7 @@ class CheckpointLoader:
                 request = self._localize(asked.checkpoint if asked and not call.awaited else request)
                 folder = str(output)
             compares = checkpoints.has_several_disks and checkpoints.is_writer
-            checkpoint = resuming.resolve_checkpoint(plugin, folder, request, checkpoints.is_stock, compares)
+            checkpoint = choice.resolve_checkpoint(plugin, folder, request, checkpoints.is_stock, compares)
             if checkpoint and not asked and read_position(Path(checkpoint)).call > call.position.call:
                 warn_once(
                     f"{checkpoint} was saved by a later train() than the one that loads it. To resume each "
@@ -98,7 +99,7 @@ class CheckpointLoader:
                 observe(resumed, plugin.handler.gather)
             yield resumed
         if asked and not call.awaited and checkpoints.is_writer:
-            for repeated in output.glob(calls.REPEATED_PREFIX + "[0-9a-f]" * 8):
+            for repeated in output.glob(train_calls.REPEATED_PREFIX + "[0-9a-f]" * 8):
                 shutil.rmtree(repeated, ignore_errors=True)
 
     @contextmanager
@@ -137,14 +138,14 @@ class CheckpointLoader:
                 "write `fsdp_state_dict_type: FULL_STATE_DICT` under fsdp_config",
             )
 
-    def _redirect_repeated_call(self, request: Any, output: Path, asked: calls.ResumeRequest) -> Any:
+    def _redirect_repeated_call(self, request: Any, output: Path, asked: train_calls.ResumeRequest) -> Any:
         """Return the request of a call that only runs again, and must not load a later one's checkpoint."""
         warn_once(
             f"{asked.checkpoint} is of the script's train() number {asked.call}. The earlier ones run "
             f"again, and save to {asked.detour}. To resume the first from it, set {CALL_VARIABLE}=1."
         )
         is_in_output = (
-            request in saving.RESUME_LATEST or Path(request or "").resolve().parent == output.resolve()
+            request in choice.RESUME_LATEST or Path(request or "").resolve().parent == output.resolve()
         )
         return "auto" if is_in_output else request
 
@@ -175,7 +176,7 @@ class CheckpointLoader:
     def _load_without_model_file(self, folder: Path, is_resume: bool) -> bool:
         """Load weights that the stock loader would not find, and return whether that was the case."""
         if lacks_averaged_weights(folder):
-            saving.load_unaveraged_checkpoint(self._trainer.plugin, folder, self._trainer.model, is_resume)
+            states.load_unaveraged_checkpoint(self._trainer.plugin, folder, self._trainer.model, is_resume)
         elif has_rescued_shards(folder):
             self._load_shards(folder, "weights")
         elif self._trainer.plugin.stock_files.lacks_library_model(folder):
@@ -186,7 +187,7 @@ class CheckpointLoader:
         return True
 
     def _load_shards(self, folder: Path, part: str) -> None:
-        from hf_decentral.trainer.checkpoints.rescued_shards import load_shards
+        from hf_decentral.trainer.checkpoints.rescue.fsdp_shards import load_shards
 
         load_shards(self._trainer, folder, part)
 
@@ -212,25 +213,25 @@ class CheckpointLoader:
         optimizer = plugin.stock_files.get_saved_optimizer(trainer.optimizer)
         self.source = choose_source(plugin, folder, is_stock=self._checkpoints.is_stock)
         if self.source is not Source.WORKER_STATES:  # whose loading says more
-            resuming.warn_if_world_size_changed(plugin, folder)
+            choice.warn_if_world_size_changed(plugin, folder)
         # Each disk has its own log, and all must convert alike.
         headroom = plugin.handler.gather(read_headroom(folder, trainer.args.max_grad_norm))[0]
         with (
-            saving.check_loaded_optimizer_type(optimizer, plugin.settings.algorithm, checkpoint),
+            states.check_loaded_optimizer_type(optimizer, plugin.settings.algorithm, checkpoint),
             switch.convert_loaded_states([optimizer], switch.Switch.read(folder, plugin, headroom)),
         ):
             if self.source is Source.WORKER_STATES:
-                saving.load_worker_states(plugin, folder, trainer.lr_scheduler)
+                states.load_worker_states(plugin, folder, trainer.lr_scheduler)
             elif self.source is Source.WORKER_WEIGHTS:
-                saving.load_worker_weights(plugin, folder)
+                states.load_worker_weights(plugin, folder)
             elif self.source is Source.MODEL_AND_SCHEDULE:
-                saving.load_schedule(folder, trainer.optimizer, trainer.lr_scheduler)
-                saving.load_residuals(plugin, folder)  # for the format that auto chose
+                states.load_schedule(folder, trainer.optimizer, trainer.lr_scheduler)
+                states.load_residuals(plugin, folder)  # for the format that auto chose
             else:
                 with self._keep_chosen_stream(folder):
                     self._load_common_optimizer(original, folder)
                 if self.source is Source.RESCUED_SHARDS or not self._checkpoints.is_stock:
-                    saving.load_residuals(plugin, folder)  # also for the format that auto chose
+                    states.load_residuals(plugin, folder)  # also for the format that auto chose
         if self.source in (Source.MODEL_AND_SCHEDULE, Source.STOCK_FILES):
             restore_horizon(trainer, folder)
         unsaved_parameters.load(trainer.optimizer, folder)

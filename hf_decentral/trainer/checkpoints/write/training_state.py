@@ -28,7 +28,7 @@ from hf_decentral.optimizers import SHORT, get_window
 from hf_decentral.optimizers.export_guard import save_guarded
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.gossip.registry import STATE_KEY
-from hf_decentral.trainer.checkpoints import saving
+from hf_decentral.trainer.checkpoints.write import worker_files
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.upstream import is_overridden
 from hf_decentral.utils.log import warn_once
@@ -42,7 +42,7 @@ def would_mislead_stock_job(trainer: PluginTrainer) -> bool:
     """Return whether a job without this package would misread the state that is being saved."""
     plugin, groups = trainer.plugin, getattr(trainer.optimizer, "param_groups", ())
     has_windows = any("horizon" in group and get_window(group) > 1 for group in groups)
-    has_more_progress = is_stream(plugin.averaging) and saving.saves_workers(trainer.args)
+    has_more_progress = is_stream(plugin.averaging) and worker_files.saves_workers(trainer.args)
     return has_windows or has_more_progress or plugin.stock_files.has_foreign_names(trainer.model)
 
 
@@ -96,7 +96,7 @@ class TrainingStateFiles:
             self._lacks_optimizer = True
             self._write_schedule(folder)
         else:
-            shrinks = self._writer and not saving.saves_workers(trainer.args) and not keeps_stock_files
+            shrinks = self._writer and not worker_files.saves_workers(trainer.args) and not keeps_stock_files
             with ExitStack() as stack:
                 for optimizer in (handle.optimizer for handle in trainer.plugin.handles if shrinks):
                     stack.enter_context(optimizer.register_state_dict_post_hook(self._drop_local_state))
@@ -104,7 +104,7 @@ class TrainingStateFiles:
 
     def _replace_library_files(self, writer: CheckpointWriter, folder: Path) -> None:
         args, files = self._trainer.args, self._files
-        self._lacks_optimizer = not saving.saves_workers(args)
+        self._lacks_optimizer = not worker_files.saves_workers(args)
         if self._lacks_optimizer and self._may_move:
             self._write_unsharded_optimizer(writer)
         # Stock FSDP1 needs its file for the best model, if the job returns to it.
@@ -120,7 +120,7 @@ class TrainingStateFiles:
 
     def write_local_files(self, writer: CheckpointWriter, local_tensors: Sequence[torch.Tensor]) -> None:
         """Add this process's state, once the model has its local weights back. Collective in the node."""
-        has_workers = saving.saves_workers(self._trainer.args)
+        has_workers = worker_files.saves_workers(self._trainer.args)
         gathers = self.gathers_later and (has_workers or self._lacks_optimizer)
         with self._trainer.plugin.handler.gather_moments() if gathers else nullcontext():
             if self._lacks_optimizer:
@@ -141,11 +141,11 @@ class TrainingStateFiles:
     def _write_worker_state(self, writer: CheckpointWriter, local_tensors: Sequence[torch.Tensor]) -> None:
         trainer, plugin = self._trainer, self._trainer.plugin
         if self._files.needs_worker_files(writer.disks > 1):
-            state = saving.collect_worker_state(plugin, trainer.lr_scheduler, local_tensors)
+            state = worker_files.collect_worker_state(plugin, trainer.lr_scheduler, local_tensors)
             deduplication.drop_shared_model(state, self._in_model_file)
             workers.write_worker_file(plugin, writer, state)
         else:
-            saving.save_residuals(plugin, writer.path)
+            worker_files.save_residuals(plugin, writer.path)
         if trainer.args.save_only_model:
             trainer._save_rng_state(str(writer.path))
 
@@ -163,5 +163,5 @@ class TrainingStateFiles:
 
         if STATE_KEY not in state:
             return state
-        state = state if saving.saves_workers(self._trainer.args) else shrink_windows(state)
+        state = state if worker_files.saves_workers(self._trainer.args) else shrink_windows(state)
         return state | {STATE_KEY: state[STATE_KEY] | {"states": None, "under_way": {}}}

@@ -19,8 +19,8 @@ from transformers.trainer_callback import EarlyStoppingCallback
 from hf_decentral.job.checkpoint.folder import SHARDS, read_manifest
 from hf_decentral.job.checkpoint.position import read_position, read_state_entry
 from hf_decentral.job.checkpoint.workers import can_resume_exactly
-from hf_decentral.trainer.checkpoints.stopping import TrainerStops
-from hf_decentral.trainer.checkpoints.writer import SaveReason, TrainerCheckpoints
+from hf_decentral.trainer.checkpoints.write.triggers import TrainerStops
+from hf_decentral.trainer.checkpoints.write.writer import SaveReason, TrainerCheckpoints
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.step_end import StepEnd
 from hf_decentral.trainer.upstream import StockTrainer

@@ -1,21 +1,24 @@
-"""Tell the user before the first step if a Trainer's checkpoints are large, or will not fit the disk."""
+"""Say before the first step if a Trainer's checkpoints will not fit the disk, and delete old ones."""
 
 from __future__ import annotations
 
 import logging
 import math
 import shutil
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
 from torch.nn.parameter import is_lazy
+from transformers.trainer_utils import sort_checkpoints
 
+from hf_decentral.job.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
 from hf_decentral.optimizers import get_window
 from hf_decentral.sync.codecs.gradients.formats import is_quantized
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.replicas.machines import get_machine
 from hf_decentral.sync.replicas.parameters import get_full_shape
-from hf_decentral.trainer.checkpoints import saving
+from hf_decentral.trainer.checkpoints.write import worker_files
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.utils.log import print_status
 
@@ -29,7 +32,7 @@ def check_disk_space(trainer: PluginTrainer, disks: int) -> None:
     if count <= 0:
         return
     size = estimate_checkpoint_bytes(trainer, disks) / 1e9
-    has_workers = saving.saves_workers(args) and not trainer._is_plain_ddp
+    has_workers = worker_files.saves_workers(args) and not trainer._is_plain_ddp
     if has_workers and args.save_only_model:
         print_status(
             "With --save_workers true, a checkpoint has each worker's state despite --save_only_model, and "
@@ -62,7 +65,7 @@ def _count_new_checkpoints(trainer: PluginTrainer) -> int:
     if (limit := args.save_total_limit or 0) <= 0:
         return saves
     kept = max(limit, 2) if args.metric_for_best_model else limit
-    return min(saves, max(1, kept + 1 - len(saving.list_checkpoints(Path(str(args.output_dir))))))
+    return min(saves, max(1, kept + 1 - len(list_checkpoints(Path(str(args.output_dir))))))
 
 
 def estimate_checkpoint_bytes(trainer: PluginTrainer, disks: int) -> float:
@@ -79,7 +82,7 @@ def estimate_checkpoint_bytes(trainer: PluginTrainer, disks: int) -> float:
     weights = wide if files.has_master_weights else trained
     group = next(iter(getattr(trainer.optimizer, "param_groups", ())), dict[str, object]())
     moments = 0 if "betas" not in group else wide / 2 if "8bit" in str(args.optim).lower() else 2 * weights
-    keeps_workers, differ = saving.saves_workers(args), plugin.handler.replicas_differ
+    keeps_workers, differ = worker_files.saves_workers(args), plugin.handler.replicas_differ
     moments += weights * (get_window(group) > 1 and (keeps_workers or not differ))
     total: float = model
     if not args.save_only_model and not (files.replaces_optimizer_files and keeps_workers):
@@ -94,3 +97,23 @@ def estimate_checkpoint_bytes(trainer: PluginTrainer, disks: int) -> float:
     if not differ and is_quantized(plugin.averaging):
         total += wide * math.ceil(plugin.handler.state.machines.num_hosts / disks)
     return total
+
+
+def list_checkpoints(output: Path) -> dict[int, Path]:
+    """Return a Trainer's checkpoint folders by step, oldest first, including incomplete ones."""
+    return CheckpointDir(output, TRAINER_PREFIX).list_all_checkpoints()
+
+
+def rotate_checkpoints(output: str, limit: int | None, best: str | None, saved: Sequence[Path] = ()) -> None:
+    """Delete the oldest checkpoints in the Trainer's order, but keep the latest with finite weights.
+
+    Args:
+        saved: this training's checkpoints, oldest first. All other numbered ones go before them, since coarse
+            file times would put an earlier training's higher steps last.
+    """
+    if limit is not None and limit > 0:
+        directory = CheckpointDir(output, TRAINER_PREFIX)
+        earlier = set(directory.list_all_checkpoints().values()) - set(saved) if saved else set()
+        folders = [Path(path) for path in sort_checkpoints(output, use_mtime=True)]
+        folders.sort(key=lambda path: (path not in earlier, path in saved[-1:]))
+        directory.rotate_checkpoints(limit, None if best is None else Path(best), folders)

@@ -29,9 +29,9 @@ from hf_decentral.job.checkpoint.random_states import NUMBERED, UNNUMBERED, guar
 from hf_decentral.sync.gossip.registry import find_gossip_handle
 from hf_decentral.sync.replicas.parameters import to_local
 from hf_decentral.sync.transport import interception
-from hf_decentral.trainer.checkpoints import unsaved_parameters
-from hf_decentral.trainer.checkpoints.training_state import would_mislead_stock_job
-from hf_decentral.trainer.checkpoints.writer import TrainerCheckpoints
+from hf_decentral.trainer.checkpoints.rescue import unsaved_parameters
+from hf_decentral.trainer.checkpoints.write.training_state import would_mislead_stock_job
+from hf_decentral.trainer.checkpoints.write.writer import TrainerCheckpoints
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.upstream import StockTrainer
 from hf_decentral.utils.patching import Overlay

@@ -1,41 +1,19 @@
-"""Write and resume a Trainer's checkpoints: the consensus in the stock format, and each worker's state.
-
-These files are added to transformers' ``checkpoint-500``:
-
-    decentral_worker_3.pt    worker 3's replica (without frozen weights), optimizer, scheduler, scaler
-    decentral_owed_3.pt      instead, if all replicas are equal: its quantization residuals
-    decentral.json           workers, topology, whether all weights are finite, size and CRC-32 of every file:
-                             written last
-
-Resuming skips a folder whose save was interrupted. Hosts without a shared disk each write the stock Trainer's
-files too.
-
-After a signal under gossip there is no consensus (see :mod:`hf_decentral.job.checkpoint.replicas`) and no
-optimizer.pt, but:
-
-    frozen_weights.pt        the weights that the workers' files omit, except for an adapter's base model
-"""
+"""Load the weights and optimizer states that the stock Trainer would not find, and check them."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import torch
 from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME
-from transformers.trainer_utils import sort_checkpoints
 
 from hf_decentral.errors import CheckpointError
 from hf_decentral.job.checkpoint import replicas, snapshot
 from hf_decentral.job.checkpoint import workers as checkpoint
-from hf_decentral.job.checkpoint.commit import CheckpointWriter
-from hf_decentral.job.checkpoint.directory import (
-    TRAINER_PREFIX,
-    CheckpointDir,
-)
 from hf_decentral.job.checkpoint.folder import (
     FROZEN_WEIGHTS,
     WORKER,
@@ -44,9 +22,7 @@ from hf_decentral.job.checkpoint.folder import (
     read_manifest,
     run_on_all_ranks,
 )
-from hf_decentral.job.checkpoint.shards import write_state
 from hf_decentral.job.checkpoint.snapshot import State
-from hf_decentral.job.checkpoint.snapshot import read_full_weights as read_full_weights
 from hf_decentral.job.config.strategy import ALLREDUCE
 from hf_decentral.optimizers import ACCUMADAM_NAMES
 from hf_decentral.plugin.plugin import DecentralizedPlugin
@@ -55,68 +31,6 @@ from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.shard_reads import read_local_state
 
 logger = logging.getLogger(__name__)
-# Values of resume_from_checkpoint that ask for the latest checkpoint; scripts pass the flag's text.
-RESUME_LATEST = (True, "True", "true", "auto")
-
-
-def collect_worker_state(
-    plugin: DecentralizedPlugin, scheduler: Any, local_tensors: Sequence[torch.Tensor] = ()
-) -> State:
-    """Return this worker's trainable weights and its optimizer, scheduler and scaler state, for saving.
-
-    Frozen weights are left out to keep the file small: the saved model or an adapter's base model has them.
-    The exceptions are the tensors in ``local_tensors``: frozen ones that differ between workers, such as an
-    EMA teacher's.
-    """
-    scaler = plugin.accelerator.scaler
-    state = snapshot.get_model_and_optimizer_states(plugin.accelerator)
-    frozen = [
-        snapshot.list_frozen_parameter_keys(model, local_tensors)
-        for model in snapshot.get_models(plugin.accelerator)
-    ]
-    pairs = zip(state["models"], frozen, strict=True)
-    return {
-        **state,
-        "models": [{n: v for n, v in values.items() if n not in names} for values, names in pairs],
-        "frozen": [sorted(names) for names in frozen],
-        "scheduler": scheduler.state_dict(),
-        "scaler": None if scaler is None else scaler.state_dict(),
-    }
-
-
-def saves_workers(args: Any) -> bool:
-    """Return whether a checkpoint gets each worker's state."""
-    given = getattr(args, "save_workers", None)
-    return not args.save_only_model if given is None else bool(given)
-
-
-def write_unaveraged_replica(
-    plugin: DecentralizedPlugin,
-    writer: CheckpointWriter,
-    model: Any,
-    scheduler: Any,
-    local_tensors: Sequence[torch.Tensor],
-) -> None:
-    """Write this process's own weights and state to a checkpoint, without averaging between workers."""
-    models, state = (
-        snapshot.get_models(plugin.accelerator),
-        collect_worker_state(plugin, scheduler, local_tensors),
-    )
-    plain = plugin.accelerator.unwrap_model(model, keep_torch_compile=False)
-    number = models.index(plain)  # a reference model may have been prepared first
-    frozen = snapshot.get_full_state_dict(
-        plain, writer.is_writer, exclude_base_model_keys(plain, state["frozen"][number])
-    )
-    if writer.is_writer:
-        torch.save({"model": number, "weights": frozen}, writer.path / FROZEN_WEIGHTS)
-    layouts = [replicas.describe_shard_layout(prepared) for prepared in models]
-    checkpoint.write_worker_file(plugin, writer, state | {"layouts": layouts})
-
-
-def exclude_base_model_keys(model: Any, names: Sequence[str]) -> set[str]:
-    """Return ``names`` without the weights of an adapter's base model, which the script loads itself."""
-    adapters = set(getattr(model, "peft_config", None) or ())
-    return {name for name in names if not adapters or adapters & set(name.split("."))}
 
 
 def load_unaveraged_checkpoint(plugin: DecentralizedPlugin, folder: Path, model: Any, resuming: bool) -> None:
@@ -136,12 +50,6 @@ def load_unaveraged_checkpoint(plugin: DecentralizedPlugin, folder: Path, model:
     run_on_all_ranks(plugin.handler.gather, apply_state, checkpoint.describe_partly_loaded_checkpoint(folder))
 
 
-def save_residuals(plugin: DecentralizedPlugin, folder: Path) -> None:
-    """Write this process's quantization residuals to the checkpoint ``folder``, if it has any."""
-    if residuals := checkpoint.collect_residuals(plugin):
-        write_state(residuals, folder / checkpoint.RESIDUALS.format(plugin.accelerator.process_index))
-
-
 def load_residuals(plugin: DecentralizedPlugin, folder: Path) -> None:
     """Load the saved quantization residuals, unless the number of workers has changed. Collective."""
     path, manifest = (
@@ -157,32 +65,6 @@ def load_residuals(plugin: DecentralizedPlugin, folder: Path) -> None:
         checkpoint.load_handler_state(plugin, residuals, formats)
 
     run_on_all_ranks(plugin.handler.gather, apply_state, checkpoint.describe_partly_loaded_checkpoint(folder))
-
-
-def has_optimizer_state(plugin: DecentralizedPlugin, args: Any) -> bool:
-    """Return whether a scheduled checkpoint has the optimizer's state; gossip's is in the workers' files."""
-    is_gossip = replicas.has_multiple_gossip_workers(plugin.handler)
-    return not args.save_only_model or (is_gossip and saves_workers(args))
-
-
-def list_checkpoints(output: Path) -> dict[int, Path]:
-    """Return a Trainer's checkpoint folders by step, oldest first, including incomplete ones."""
-    return CheckpointDir(output, TRAINER_PREFIX).list_all_checkpoints()
-
-
-def rotate_checkpoints(output: str, limit: int | None, best: str | None, saved: Sequence[Path] = ()) -> None:
-    """Delete the oldest checkpoints in the Trainer's order, but keep the latest with finite weights.
-
-    Args:
-        saved: this training's checkpoints, oldest first. All other numbered ones go before them, since coarse
-            file times would put an earlier training's higher steps last.
-    """
-    if limit is not None and limit > 0:
-        directory = CheckpointDir(output, TRAINER_PREFIX)
-        earlier = set(directory.list_all_checkpoints().values()) - set(saved) if saved else set()
-        folders = [Path(path) for path in sort_checkpoints(output, use_mtime=True)]
-        folders.sort(key=lambda path: (path not in earlier, path in saved[-1:]))
-        directory.rotate_checkpoints(limit, None if best is None else Path(best), folders)
 
 
 def load_worker_states(plugin: DecentralizedPlugin, folder: Path, scheduler: Any) -> None:

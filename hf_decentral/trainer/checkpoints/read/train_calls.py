@@ -25,7 +25,7 @@ from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.job.checkpoint.position import ScriptPosition, hash_hostname, read_position
 from hf_decentral.job.checkpoint.rescue import CALL_VARIABLE, RESUME_VARIABLE
 from hf_decentral.job.checkpoint.rollback import find_deleted_checkpoints
-from hf_decentral.trainer.checkpoints.saving import RESUME_LATEST
+from hf_decentral.trainer.checkpoints.read.choice import RESUME_LATEST
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.utils.launched import RANDOM_SEED_VARIABLE
 from hf_decentral.utils.log import warn_once

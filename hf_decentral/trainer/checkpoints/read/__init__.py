@@ -1,0 +1,1 @@
+"""Resume a Trainer from a checkpoint."""

@@ -1,0 +1,1 @@
+"""Save a Trainer's last complete step after a machine fails, without the other workers."""
