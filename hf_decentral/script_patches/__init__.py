@@ -34,7 +34,7 @@ from hf_decentral.errors import exit_without_traceback
 from hf_decentral.script_patches.deferred import FirstLibraryImport, call_after_import
 from hf_decentral.script_patches.failure import record_failure
 from hf_decentral.script_patches.lookup import check_script_exists, find_runnable_module_spec
-from hf_decentral.script_patches.methods import Method, wrap_method
+from hf_decentral.script_patches.methods import Method, replace_method
 from hf_decentral.script_patches.outputs import declare_saved_paths
 from hf_decentral.script_patches.process_groups import patch_process_groups
 from hf_decentral.script_patches.trainer_classes import patch_trainer_classes
@@ -77,8 +77,8 @@ def _patch_argparse() -> list[argparse.ArgumentParser]:
         parsers.append(parser)
         return original(parser, *args, **kwargs)
 
-    wrap_method(argparse.ArgumentParser, "parse_known_args", record)
-    wrap_method(argparse.ArgumentParser, "parse_args", _parse_args_allowing_decentral_flags)
+    replace_method(argparse.ArgumentParser, "parse_known_args", record)
+    replace_method(argparse.ArgumentParser, "parse_args", _parse_args_allowing_decentral_flags)
     return parsers
 
 
@@ -96,7 +96,7 @@ def _patch_torch(has_had_group: Event) -> None:
 
     patch_process_groups()
     if (dist := sys.modules["torch.distributed"]).is_available():
-        wrap_method(dist.distributed_c10d, "_update_default_pg", update)
+        replace_method(dist.distributed_c10d, "_update_default_pg", update)
 
 
 def _must_use_settings(marker: WorkerMarker) -> bool:

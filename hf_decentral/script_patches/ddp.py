@@ -27,7 +27,7 @@ from hf_decentral.plugin.global_batch import refuse_same_batch_in_loop
 from hf_decentral.plugin.lifecycle import RunLifecycle
 from hf_decentral.plugin.sync_config import build_sync_config, check_workers_agree
 from hf_decentral.script_patches.flags import DecentralFlagExtractor
-from hf_decentral.script_patches.methods import Method, wrap_method
+from hf_decentral.script_patches.methods import Method, replace_method
 from hf_decentral.sync.allreduce.reducer.owners import retire_owners
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 from hf_decentral.sync.handlers.base import gather_from_all_ranks, make_loop_not_fault_tolerant_error
@@ -85,9 +85,9 @@ class DDPPatches:
         self._slots: MutableMapping[DistributedDataParallel, _ReplaceableCommHook] = (
             weakref.WeakKeyDictionary()
         )
-        wrap_method(DistributedDataParallel, "__init__", self._init_ddp)
-        wrap_method(DistributedDataParallel, "register_comm_hook", self._register_comm_hook)
-        wrap_method(Accelerator, "prepare_model", _prepare_accelerate_model)
+        replace_method(DistributedDataParallel, "__init__", self._init_ddp)
+        replace_method(DistributedDataParallel, "register_comm_hook", self._register_comm_hook)
+        replace_method(Accelerator, "prepare_model", _prepare_accelerate_model)
         register_optimizer_step_pre_hook(self._register_optimizer)
 
     @property

@@ -12,7 +12,7 @@ from typing import Any
 Method = Callable[..., Any]
 
 
-def wrap_method(owner: type | ModuleType, name: str, wrapper: Method) -> None:
+def replace_method(owner: type | ModuleType, name: str, wrapper: Method) -> None:
     """Replace the method ``name`` of the class ``owner`` by one that calls ``wrapper(original, self,
     ...)``.
     """
@@ -25,15 +25,15 @@ def wrap_method(owner: type | ModuleType, name: str, wrapper: Method) -> None:
     setattr(owner, name, method)
 
 
-def wrap_function(module: ModuleType, names: str, wrapper: Method) -> None:
-    """Replace a module's functions, named with spaces between, as :func:`wrap_method` does.
+def replace_function(module: ModuleType, names: str, wrapper: Method) -> None:
+    """Replace a module's functions, named with spaces between, as :func:`replace_method` does.
 
     Pickle still finds each by its name, and the standard library's other references to it follow.
     """
     accessor = getattr(pathlib, "_NormalAccessor", None)  # Python 3.10
     for name in names.split():
         original = getattr(module, name)
-        wrap_method(module, name, wrapper)
+        replace_method(module, name, wrapper)
         function = getattr(module, name)
         function.__module__, function.__qualname__ = module.__name__, name
         for capable in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):

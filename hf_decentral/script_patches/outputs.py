@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from hf_decentral.script_patches.deferred import call_after_import
-from hf_decentral.script_patches.methods import Method, wrap_function, wrap_method
+from hf_decentral.script_patches.methods import Method, replace_function, replace_method
 from hf_decentral.utils.launched import OUTPUTS_VARIABLE, declare_output_file, declare_output_folder
 
 # By module: the class that has save_pretrained(); or a function, and the name of its second argument.
@@ -37,11 +37,11 @@ def declare_saved_paths() -> None:
 def _patch_class(module: str, kind: str) -> None:
     save = partial(_declare_and_save, declare_output_folder, "save_directory")
     if hasattr(owner := getattr(sys.modules[module], kind, object), "save_pretrained"):
-        wrap_method(owner, "save_pretrained", save)
+        replace_method(owner, "save_pretrained", save)
 
 
 def _patch_function(module: str, function: str, keyword: str) -> None:
-    wrap_function(sys.modules[module], function, partial(_declare_and_save, declare_output_file, keyword))
+    replace_function(sys.modules[module], function, partial(_declare_and_save, declare_output_file, keyword))
 
 
 def _declare_and_save(

@@ -40,7 +40,7 @@ from hf_decentral.plugin.report import finish_reports
 from hf_decentral.script_patches.ddp import DDPPatches
 from hf_decentral.script_patches.flags import DecentralFlagExtractor
 from hf_decentral.script_patches.loop import UnmodifiedScriptPlugin
-from hf_decentral.script_patches.methods import Method, wrap_method
+from hf_decentral.script_patches.methods import Method, replace_method
 from hf_decentral.script_patches.optimizer import convert_to_accumadam
 from hf_decentral.script_patches.plain_loop import PlainDDPLoopPatches
 from hf_decentral.script_patches.zero import EarlyZeroGroups, keep_accumadam
@@ -78,14 +78,14 @@ class ScriptPatches:
         if is_trainer_supported():
             from hf_decentral.trainer.arguments import DecentralizedArguments
 
-            wrap_method(DecentralizedArguments, "__post_init__", self._init_training_args)
+            replace_method(DecentralizedArguments, "__post_init__", self._init_training_args)
         EarlyZeroGroups(self._resolve_launch_settings, lambda: self._has_training_args)
-        wrap_method(PartialState, "__init__", _init_partial_state)
+        replace_method(PartialState, "__init__", _init_partial_state)
         for name in ("prepare", "prepare_model", "prepare_optimizer"):
-            wrap_method(Accelerator, name, self._attach_plugin_and_prepare)
+            replace_method(Accelerator, name, self._attach_plugin_and_prepare)
         for loader in (DataLoaderShard, DataLoaderDispatcher):
-            wrap_method(loader, "__iter__", self._iterate_loader)
-        wrap_method(BaseProcess, "run", self._run_forked_process)
+            replace_method(loader, "__iter__", self._iterate_loader)
+        replace_method(BaseProcess, "run", self._run_forked_process)
         self._ddp = DDPPatches(flags)
         self._hub_variables = _read_hub_env_variables()
         self._has_stepped_alone = False
@@ -202,9 +202,9 @@ class ScriptPatches:
                 self._converting[accelerator], workers=lambda: len(state.nodes) or replicas
             )
         if not self._plugins:
-            wrap_method(nn.Module, "eval", self._set_eval_mode)
+            replace_method(nn.Module, "eval", self._set_eval_mode)
             for name in ("state_dict", "__getstate__"):
-                wrap_method(nn.Module, name, self._get_state_dict_warn_if_unaveraged)
+                replace_method(nn.Module, name, self._get_state_dict_warn_if_unaveraged)
         for earlier in self._list_live_plugins():
             earlier.mark_accelerator_superseded()
         self._plugins.append(weakref.ref(plugin))  # a sweep must be able to free its earlier models

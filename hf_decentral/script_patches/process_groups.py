@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any
 
-from hf_decentral.script_patches.methods import Method, wrap_method
+from hf_decentral.script_patches.methods import Method, replace_method
 from hf_decentral.utils.launched import GPU_VARIABLE, RESTARTED_VARIABLE, read_launch_info
 
 
@@ -22,12 +22,12 @@ def patch_process_groups() -> None:
 
     if not dist.is_available():
         return
-    wrap_method(dist.ProcessGroup, "barrier", _run_barrier_on_own_gpu)
-    wrap_method(dist.distributed_c10d, "rendezvous", _announce_in_rendezvous)
-    wrap_method(dist.distributed_c10d, "_new_process_group_helper", _create_group_under_same_batch)
+    replace_method(dist.ProcessGroup, "barrier", _run_barrier_on_own_gpu)
+    replace_method(dist.distributed_c10d, "rendezvous", _announce_in_rendezvous)
+    replace_method(dist.distributed_c10d, "_new_process_group_helper", _create_group_under_same_batch)
     if read_launch_info().tunnel_port:
-        wrap_method(dist.ProcessGroupGloo, "__init__", _init_gloo_on_forwarded_device)
-        wrap_method(dist.distributed_c10d, "_new_process_group_helper", _create_group)
+        replace_method(dist.ProcessGroupGloo, "__init__", _init_gloo_on_forwarded_device)
+        replace_method(dist.distributed_c10d, "_new_process_group_helper", _create_group)
 
 
 def _announce_in_rendezvous(original: Method, *args: Any, **kwargs: Any) -> object:

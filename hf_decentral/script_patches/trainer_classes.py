@@ -13,7 +13,7 @@ from importlib import import_module
 from typing import Any
 
 from hf_decentral.script_patches.deferred import call_after_import
-from hf_decentral.script_patches.methods import Method, wrap_method
+from hf_decentral.script_patches.methods import Method, replace_method
 from hf_decentral.startup import find_optim_flag
 from hf_decentral.utils.patch_list import check_trainer_version, is_trainer_supported
 
@@ -30,7 +30,7 @@ def patch_trainer_classes() -> None:
     """Replace transformers' Trainers and their arguments by the decentralized ones, in this process."""
     if not is_trainer_supported():
         call_after_import("transformers.trainer", _refuse_trainers)
-        wrap_method(ArgumentParser, "parse_known_args", _refuse_optim_flag)
+        replace_method(ArgumentParser, "parse_known_args", _refuse_optim_flag)
         return
     ours = import_module("hf_decentral.trainer")
     mixin, stock = ours.DecentralizedTrainer.__bases__
@@ -50,7 +50,7 @@ def patch_trainer_classes() -> None:
 
 def _refuse_trainers() -> None:
     stock = sys.modules["transformers.trainer"].Trainer
-    wrap_method(stock, "create_accelerator_and_postprocess", lambda *_: check_trainer_version())
+    replace_method(stock, "create_accelerator_and_postprocess", lambda *_: check_trainer_version())
 
 
 def _refuse_optim_flag(original: Method, parser: ArgumentParser, *args: Any, **kwargs: Any) -> Any:

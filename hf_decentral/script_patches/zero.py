@@ -22,7 +22,7 @@ from hf_decentral.plugin.backend_choice import (
     keep_optimizer_under_deepspeed,
 )
 from hf_decentral.script_patches.deferred import call_after_import
-from hf_decentral.script_patches.methods import Method, wrap_method
+from hf_decentral.script_patches.methods import Method, replace_method
 from hf_decentral.utils.patching import temporarily_set_attributes
 
 
@@ -35,7 +35,7 @@ class EarlyZeroGroups:
         self._resolve_settings, self._has_training_args = resolve_settings, has_training_args
         self._has_partitioned = False
         call_after_import("deepspeed", self._watch_partitioning)
-        wrap_method(Accelerator, "__init__", self._init_accelerator)
+        replace_method(Accelerator, "__init__", self._init_accelerator)
 
     def _init_accelerator(
         self, original: Method, accelerator: Accelerator, *args: Any, **kwargs: Any
@@ -46,7 +46,7 @@ class EarlyZeroGroups:
             choose_zero_groups(deepspeed, self._resolve_settings())
 
     def _watch_partitioning(self) -> None:
-        wrap_method(sys.modules["deepspeed"].zero.Init, "__init__", self._start_partitioning)
+        replace_method(sys.modules["deepspeed"].zero.Init, "__init__", self._start_partitioning)
 
     def _start_partitioning(self, original: Method, *args: Any, **kwargs: Any) -> None:
         """Choose ZeRO's groups if a model loads before any arguments or Accelerator exist, as in Axolotl."""

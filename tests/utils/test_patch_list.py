@@ -27,8 +27,8 @@ from tests.declarations import load_declarations
 from tests.style.sources import INSIDE, TEXTS, places
 from tests.versions import IS_OLD
 
-BY_NAME = re.compile(r"(setattr\((trainer|accelerator|self)|(wrap_method|_wrap)\([\w.]+), name,")
-PATCHING = re.compile(r"\b(setattr|wrap_method|_wrap|temporarily_set_attributes|Overlay)\(")
+BY_NAME = re.compile(r"(setattr\((trainer|accelerator|self)|(replace_method|_wrap)\([\w.]+), name,")
+PATCHING = re.compile(r"\b(setattr|replace_method|_wrap|temporarily_set_attributes|Overlay)\(")
 
 
 def list_rows():

@@ -24,7 +24,7 @@ from functools import cache, partial
 from typing import Any
 
 from hf_decentral.script_patches.deferred import call_after_import
-from hf_decentral.script_patches.methods import Method, wrap_function, wrap_method
+from hf_decentral.script_patches.methods import Method, replace_function, replace_method
 from hf_decentral.script_patches.single_gpu.journal import Journal
 from hf_decentral.script_patches.single_gpu.role import WorkerRole
 from hf_decentral.script_patches.single_gpu.turns import FileTurns
@@ -50,23 +50,23 @@ class FilePatches:
         self._signal_bytes_left = _MOST_SIGNAL_BYTES
         with suppress(OSError):
             tempfile.gettempdir()  # its first call writes a file, for which no worker should wait
-        wrap_function(os, "stat listdir scandir", self._look_at_path)
-        wrap_function(os, "mkdir", self._make_folder)
-        wrap_function(os, "remove unlink rmdir", self._delete_path)
-        wrap_function(shutil, "rmtree", self._delete_path)
-        wrap_function(os, "rename replace", self._move_path)
-        wrap_function(shutil, "move", self._move_path)
-        wrap_function(fcntl, "flock lockf", self._lock_file)
-        wrap_function(tempfile, "mkdtemp", self._make_temporary_folder)
-        wrap_function(io, "open", self._open)
+        replace_function(os, "stat listdir scandir", self._look_at_path)
+        replace_function(os, "mkdir", self._make_folder)
+        replace_function(os, "remove unlink rmdir", self._delete_path)
+        replace_function(shutil, "rmtree", self._delete_path)
+        replace_function(os, "rename replace", self._move_path)
+        replace_function(shutil, "move", self._move_path)
+        replace_function(fcntl, "flock lockf", self._lock_file)
+        replace_function(tempfile, "mkdtemp", self._make_temporary_folder)
+        replace_function(io, "open", self._open)
         builtins.open = io.open
         call_after_import("torch", self._patch_torch)
 
     def _patch_torch(self) -> None:
-        wrap_function(sys.modules["torch"], "save", self._save)
+        replace_function(sys.modules["torch"], "save", self._save)
         if (dist := sys.modules["torch.distributed"]).is_available():
-            wrap_method(dist.distributed_c10d, "rendezvous", self._end_stage_and_call)
-            wrap_method(dist.distributed_c10d, "_new_process_group_helper", self._end_stage_and_call)
+            replace_method(dist.distributed_c10d, "rendezvous", self._end_stage_and_call)
+            replace_method(dist.distributed_c10d, "_new_process_group_helper", self._end_stage_and_call)
 
     def watch_collectives(self) -> None:
         """Begin a stage at each call for which all workers meet. This imports transformers."""
@@ -89,10 +89,10 @@ class FilePatches:
                     self._turns.wait_for_first(save._is_done)
             original(save)
 
-        wrap_method(ModelSave, "wait_for_writer", wait_for_writer)
-        wrap_method(DecentralizedTrainerMixin, "train", self._end_stage_and_call)
+        replace_method(ModelSave, "wait_for_writer", wait_for_writer)
+        replace_method(DecentralizedTrainerMixin, "train", self._end_stage_and_call)
         for handler in (SyncHandler, NodeGossipHandler):  # their gathers may bypass torch's collectives
-            wrap_method(handler, "gather", self._end_stage_and_call)
+            replace_method(handler, "gather", self._end_stage_and_call)
         interception.wrap_process_group_methods()
         interception.observers.append(observe)
 

@@ -12,7 +12,7 @@ import torch
 from torch.overrides import TorchFunctionMode, _get_current_function_mode
 
 from hf_decentral.script_patches.deferred import call_after_import
-from hf_decentral.script_patches.methods import Method, wrap_function, wrap_method
+from hf_decentral.script_patches.methods import Method, replace_function, replace_method
 from hf_decentral.utils.launched import GPU_VARIABLE
 from hf_decentral.utils.log import PREFIX, print_status
 
@@ -35,7 +35,7 @@ class GpuIndexPatches(TorchFunctionMode):
             return
         os.environ["ACCELERATE_BYPASS_DEVICE_MAP"] = "true"  # or DDP gets the local rank as its GPU
         for module in (torch.cuda, torch.cuda.memory):  # for set_device, get_device_name and the like
-            wrap_method(module, "_get_device_index", self._get_device_index)
+            replace_method(module, "_get_device_index", self._get_device_index)
         call_after_import("transformers.trainer", self._patch_random_states)
         self.__enter__()  # type: ignore[no-untyped-call]
 
@@ -125,7 +125,7 @@ class GpuIndexPatches(TorchFunctionMode):
             return original(0 if means_own_gpu else device_map)
 
         if hasattr(module := sys.modules["transformers.modeling_utils"], "check_and_set_device_map"):
-            wrap_function(module, "check_and_set_device_map", check)
+            replace_function(module, "check_and_set_device_map", check)
 
     def _patch_random_states(self) -> None:
         """Resume from a checkpoint that has the random state of each GPU, in the machine's order."""
@@ -137,4 +137,4 @@ class GpuIndexPatches(TorchFunctionMode):
                 saved = saved | {"cuda": states[: torch.cuda.device_count()]}
             original(name, module, saved, is_distributed)
 
-        wrap_method(sys.modules["transformers.trainer"], "set_rng_state_for_device", restore)
+        replace_method(sys.modules["transformers.trainer"], "set_rng_state_for_device", restore)

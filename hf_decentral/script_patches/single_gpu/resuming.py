@@ -14,7 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from hf_decentral.script_patches.methods import Method, wrap_function
+from hf_decentral.script_patches.methods import Method, replace_function
 from hf_decentral.startup import parse_python_command
 from hf_decentral.utils.launched import RANDOM_SEED_VARIABLE, RESTARTED_VARIABLE
 from hf_decentral.utils.log import PREFIX, print_status, warn_once
@@ -34,7 +34,7 @@ class ResumedDraws:
         self._folder = os.getcwd()
         self._seeded_state: object = random.getstate()
         self._has_drawn = False
-        wrap_function(random, "seed", self._seed_random)
+        replace_function(random, "seed", self._seed_random)
 
     def _seed_random(self, original: Method, *args: Any, **kwargs: Any) -> None:
         """Look at the state before the script or the Trainer first replaces it."""

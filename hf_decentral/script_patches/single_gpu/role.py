@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, ExitStack
 from typing import Any
 
 from hf_decentral.errors import DecentralizedError
-from hf_decentral.script_patches.methods import Method, wrap_method
+from hf_decentral.script_patches.methods import Method, replace_method
 from hf_decentral.utils.log import PREFIX, print_status
 
 
@@ -41,7 +41,7 @@ class WorkerRole:
         """Follow the script's Trainers. This imports transformers."""
         from hf_decentral.trainer.trainers import DecentralizedTrainerMixin
 
-        wrap_method(DecentralizedTrainerMixin, "train", self._train)
+        replace_method(DecentralizedTrainerMixin, "train", self._train)
 
     def _train(self, original: Method, trainer: Any, *args: Any, **kwargs: Any) -> Any:
         outer, self._running, self._has_trained = self._running, trainer, False

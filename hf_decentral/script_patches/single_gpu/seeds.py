@@ -16,7 +16,7 @@ from typing import Any
 from hf_decentral.job.config.script_seed import HASH_SEED, choose_script_seed
 from hf_decentral.script_patches.deferred import call_after_import
 from hf_decentral.script_patches.flags import read_launch_settings
-from hf_decentral.script_patches.methods import Method, wrap_function
+from hf_decentral.script_patches.methods import Method, replace_function
 from hf_decentral.startup import parse_python_command
 from hf_decentral.utils.launched import RANDOM_SEED_VARIABLE
 from hf_decentral.utils.log import warn_once
@@ -55,4 +55,4 @@ def _seed_numpy(seed: int) -> None:
             (seed,) = sequence.spawn(1)
         return original(seed)
 
-    wrap_function(module, "default_rng", default_rng)
+    replace_function(module, "default_rng", default_rng)

@@ -11,7 +11,7 @@ from typing import Any
 
 from hf_decentral.errors import LaunchError
 from hf_decentral.script_patches.deferred import call_after_import
-from hf_decentral.script_patches.methods import Method, wrap_method
+from hf_decentral.script_patches.methods import Method, replace_method
 from hf_decentral.script_patches.single_gpu.role import WorkerRole
 from hf_decentral.utils.log import print_notice_once
 
@@ -40,22 +40,22 @@ class HubPatches:
         self._role = role
         hub, hf_api = import_module("huggingface_hub"), import_module("huggingface_hub.hf_api")
         for name in _HUB_WRITES:
-            wrap_method(hub.HfApi, name, self._upload)
+            replace_method(hub.HfApi, name, self._upload)
             for module in (hub, hf_api):  # their functions are methods that were bound at the import
                 setattr(module, name, getattr(hf_api.api, name))
         for name in ("login", "notebook_login", "interpreter_login"):
-            wrap_method(hub, name, self._log_in)
+            replace_method(hub, name, self._log_in)
         # These also read the repository, which may be private or not exist yet.
         for kind in set(_list_subclasses(import_module("transformers.utils").PushToHubMixin)):
             if "push_to_hub" in vars(kind):  # several have a copy of the method
-                wrap_method(kind, "push_to_hub", self._upload)
+                replace_method(kind, "push_to_hub", self._upload)
         call_after_import("datasets", self._patch_datasets)
 
     def _patch_datasets(self) -> None:
         for name in _DATASETS:
             kind: Any = getattr(sys.modules["datasets"], name, None)  # a script may have its own datasets.py
             if hasattr(kind, "push_to_hub"):
-                wrap_method(kind, "push_to_hub", self._upload)
+                replace_method(kind, "push_to_hub", self._upload)
 
     def _upload(self, original: Method, owner: Any, *args: Any, **kwargs: Any) -> Any:
         is_collective = getattr(getattr(owner, "config", None), "distributed_config", None) is not None

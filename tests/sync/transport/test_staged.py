@@ -8,7 +8,7 @@ import torch.distributed as dist
 from torch.distributed import _functional_collectives as functional
 from torch.nn.parallel import DistributedDataParallel
 
-from hf_decentral.script_patches.methods import wrap_method
+from hf_decentral.script_patches.methods import replace_method
 from hf_decentral.script_patches.process_groups import _create_group
 from hf_decentral.sync.transport.small_collectives import shorten_small_collectives
 from hf_decentral.sync.transport.staged import StagedGroup
@@ -40,7 +40,7 @@ def check_collectives(rank, group):
 def use_staged_groups(rank, store):
     dist.destroy_process_group()
     os.environ.update(LaunchInfo(workers=[1, 1]).to_environment(), WORLD_SIZE="2", LOCAL_WORLD_SIZE="1")
-    wrap_method(dist.distributed_c10d, "_new_process_group_helper", _create_group)
+    replace_method(dist.distributed_c10d, "_new_process_group_helper", _create_group)
     dist.init_process_group("nccl", store, rank=rank, world_size=2)
     shorten_small_collectives()
     for group in (dist.group.WORLD, dist.new_group()):
