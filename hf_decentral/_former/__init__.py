@@ -1,8 +1,9 @@
 """Keep programs written against earlier releases working. Nothing here expires.
 
 ``moved`` lists the modules and names that moved, and ``renamed`` the names that changed in place.
-``signatures`` and ``timing_signatures`` adapt the calls that changed. The other modules hold released code
-without a successor. The import hook below applies them, so the rest of the package carries no aliases.
+``signatures`` and ``timing_signatures`` adapt the calls that changed, and ``handler`` the members that left
+``SyncHandler``. The other modules hold released code without a successor. The import hook below applies
+them, so the rest of the package carries no aliases.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from pkgutil import resolve_name
 from types import CodeType, ModuleType
 from typing import Any
 
+from hf_decentral._former import handler as handler  # adds to PATCHES
 from hf_decentral._former.moved import MODULES, NAMES, PATHS
 from hf_decentral._former.signatures import PATCHES
 

@@ -89,5 +89,5 @@ class AllReduced:
         """Return the bytes that this process has sent."""
         return (
             sum(coded.sent_bytes for coded in self.coded)
-            or self._update_handler_config(workers=workers).sent_bytes
+            or self._update_handler_config(workers=workers).traffic.sent_bytes
         )

@@ -78,7 +78,7 @@ class NodeBackend:
         """Run the Accelerator's ``prepare_model`` for training. Collective."""
         # evaluation_mode skips only the wrapper: device placement, autocast and compilation stay.
         with replace_ddp_broadcast():
-            return original(model, evaluation_mode=not self._handler.wraps_in_ddp, **options)
+            return original(model, evaluation_mode=not self._handler.ddp.is_used, **options)
 
     def get_worker_group(self) -> Any:
         """Return the process group of this worker, or None if the worker is one process."""

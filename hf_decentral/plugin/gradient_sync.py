@@ -89,7 +89,7 @@ class GradientSyncPatches:
         if self._join is not None and self._is_freed:
             self._join.close()
             self._join = None
-        self._join = self._join or self._handler.open_join()
+        self._join = self._join or self._handler.ddp.open_join()
         return self._join
 
     def _add_wrapper(self, wrapper: DistributedDataParallel) -> None:
@@ -127,7 +127,7 @@ class GradientSyncPatches:
         outside = select_outside_weights(optimized, models) if self._shares_batch else {}
         if outside and self._is_sharded:
             raise make_outside_weights_error(outside)
-        if not self._handler.wraps_in_ddp or self._is_sharded:
+        if not self._handler.ddp.is_used or self._is_sharded:
             for model in models:  # these models get no new wrapper to replace an earlier one
                 retire_owners(model)
         prepared = original(*args, **kwargs)
@@ -155,7 +155,7 @@ class GradientSyncPatches:
             synchronizer = find_synchronizer(wrapper)
             if synchronizer and len(self._wrappers) > 1 and self._handler.config.workers > 1:
                 # Workers that use different parameters may send two models' buckets in different orders.
-                synchronizer.averager.group = self._handler.create_gradient_group(wrapper)
+                synchronizer.averager.group = self._handler.ddp.create_process_group(wrapper)
             options.register_comm_hook(wrapper)
             # Scripts for one GPU or for gossip expect no wrapper, except that of a compiled model.
             if (self._settings.same_batch or self._handler.node) and synchronizer and not is_compiled:
@@ -240,7 +240,7 @@ class GradientSyncPatches:
 
     def gather(self, value: Any) -> list[Any]:
         """Return a value of each process with which gradients are averaged. Collective."""
-        return self._handler.gather_in_gradient_group(value)
+        return self._handler.ddp.gather(value)
 
     def translate_errors(self) -> AbstractContextManager[None]:
         """Return a context in which a broken connection raises an error that names the worker."""
@@ -248,7 +248,7 @@ class GradientSyncPatches:
 
     def time_wait(self) -> AbstractContextManager[None]:
         """Return a context whose duration the report counts as waiting."""
-        return self._handler.time_communication_wait()
+        return self._handler.traffic.time_wait()
 
     def averages_gradients(self, module: nn.Module) -> bool:
         """Return whether gradients are averaged in this step, which they are not while workers gossip."""
@@ -275,7 +275,7 @@ class GradientSyncPatches:
 
     def set_averaged_parameters(self, module: nn.Module, params: Mapping[str, Tensor]) -> None:
         """Prepare the model's communication hook for buckets of these parameters. Collective."""
-        self._handler.set_averaged_parameters(module, params)
+        self._handler.ddp.set_averaged_parameters(module, params)
 
 
 def _list_alive(refs: list[weakref.ref[_T]]) -> list[_T]:

@@ -29,5 +29,5 @@ class Membership(NamedTuple):
 
     def find_worker_hosts(self, handler: SyncHandler, processes: int) -> Sequence[int]:
         """Return the host of each worker of the whole run, given this launch's processes. Collective."""
-        known = None if self.can_change else handler.find_worker_hosts()
+        known = None if self.can_change else handler.messages.find_worker_hosts()
         return known or [launch for launch in range(self.launches) for _ in range(processes)]

@@ -48,7 +48,7 @@ class _NetworkTraffic:
     def _read_sent_bytes(self) -> float:
         if not self._plugin.handler.state.spans_machines:  # the handler then counts the bytes between workers
             return 0.0
-        return self._plugin.handler.read_traffic_counters().sent_bytes
+        return self._plugin.handler.traffic.read_counters().sent_bytes
 
 
 class ThroughputMeter:

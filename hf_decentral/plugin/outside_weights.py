@@ -90,7 +90,7 @@ class OutsideWeights:
 
     def broadcast(self, weights: dict[str, Tensor]) -> None:
         """Give all workers the first one's values, as DDP does for a model. Collective."""
-        synchronize_over_transport(weights, self._handler.transport, None)
+        synchronize_over_transport(weights, self._handler.messages.transport, None)
 
 
 def select_outside_weights(params: Iterable[Tensor], models: Sequence[nn.Module]) -> dict[str, Tensor]:

@@ -160,7 +160,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
                 self.settings, self.workers, accelerator.is_main_process, self._handler.state
             )
             self.auto.on_choice = self._handler.tally.end_trial
-            self.auto.read_waited_seconds = self._handler.read_all_waited_seconds
+            self.auto.read_waited_seconds = self._handler.traffic.read_all_waited_seconds
             cast("GossipHandler", self._handler).around_mean = self.auto.avoid_slow_mean
         GradientSyncPatches(accelerator, self._handler, self.settings, self.backend)
         model_saver.attach(accelerator)
@@ -410,12 +410,12 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         """The bytes that this process has sent; an All-Reduce on n workers counts as ``2 (n-1)/n`` times its
         size.
         """
-        return self.handler.sent_bytes
+        return self.handler.traffic.sent_bytes
 
     @property
     def waited_seconds(self) -> float:
         """The seconds that this worker has waited for others; not measured under plain or bf16 All-Reduce."""
-        return self.handler.waited_seconds
+        return self.handler.traffic.waited_seconds
 
     @property
     def elastic(self) -> ElasticHandler | None:

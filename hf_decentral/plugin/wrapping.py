@@ -236,7 +236,7 @@ class AcceleratorPatches:
             from hf_decentral.sync.gossip import consensus
 
             # Equal, unless a checkpoint was loaded: then all continue from the mean.
-            consensus.average_diverged_tensors(nn.ModuleList(models), self._handler.transport)
+            consensus.average_diverged_tensors(nn.ModuleList(models), self._handler.messages.transport)
         self._register_optimizer(optimizer)
 
     @wraps_method(AcceleratorLayer.PLUGIN, "free_memory")

@@ -312,7 +312,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
     def _get_num_items_in_batch(self, batch_samples: list[Any], device: torch.device) -> Any:
         """Count a step's labelled tokens over all workers, using a gather that has a timeout."""
         if self._is_plain_ddp:
-            with self.plugin.handler.time_communication_wait():
+            with self.plugin.handler.traffic.time_wait():
                 return super()._get_num_items_in_batch(batch_samples, device)
         gather = self._make_desync_detecting_gather("the next batches of the data")
 

@@ -58,7 +58,7 @@ def train(rank, how, net, steps=6, join=None, zero=False, **ddp):
     return {
         "weights": weights(net),
         "seen": net.seen,
-        "drifted": plugin and plugin.handler.find_drifted_processes(),
+        "drifted": plugin and plugin.handler.checkpoints.find_drifted_processes(),
     }
 
 

@@ -347,7 +347,10 @@ def check_errors_leave_the_weights_as_they_were(folder):
             loop.accelerator.wait_for_everyone()
         before = weights(loop.model)
         for failing in (range(4), [0], [1]):
-            for context in (loop.plugin.averaged(loop.model), loop.plugin.handler.use_local_weights()):
+            for context in (
+                loop.plugin.averaged(loop.model),
+                loop.plugin.handler.checkpoints.use_local_weights(),
+            ):
                 with suppress(OSError), context:
                     if dist.get_rank() in failing:
                         raise OSError

@@ -157,7 +157,7 @@ def _review(rank, change, steps=34):
         with patch.object(BucketTransfer, "wait", wait_for_link):
             for _ in range(TRIAL_STEPS, steps):
                 elapsed.append(0.1 if is_ahead else 1)
-                with plugin.handler.stopwatch.time_block():
+                with plugin.handler.traffic.stopwatch.time_block():
                     elapsed.append(2 * (change == "queue"))
                 _step(plugin, pairs)
     after = plugin.handles[0].exchange.schedule

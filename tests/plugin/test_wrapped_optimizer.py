@@ -19,6 +19,6 @@ def test_the_hooks_of_a_wrapper_go_to_the_inner_optimizer():
     handler.prepare_optimizer(wrapper := Wrapper(inner), [model])
     model(torch.ones(2)).backward()
     wrapper.step()
-    assert (handler.optimizers, handler.sent_bytes) == ([wrapper], 12)
+    assert (handler.optimizers, handler.traffic.sent_bytes) == ([wrapper], 12)
     handler.close()
     assert not inner._optimizer_step_pre_hooks and not inner._optimizer_step_post_hooks

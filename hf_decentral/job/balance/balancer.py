@@ -124,7 +124,7 @@ class BatchBalancer:
         while True:
             reports = self._agreement.agree(reader, step)
             self.labels_by_worker = [sum(report.labels) for report in reports]
-            with self._handler.translate_errors(), self._handler.time_communication_wait():
+            with self._handler.translate_errors(), self._handler.traffic.time_wait():
                 broadcast_buffers(models)
             for gossip in self._handler.handles:
                 # Inside a pass it would count as the script's communication.
@@ -226,7 +226,7 @@ class BatchBalancer:
         """Return the mean labels and loss weight of a node that is one worker, whose samples count alike."""
         if (node := self._handler.node) is None:
             return labels, weight
-        with self._handler.translate_errors(), self._handler.time_communication_wait():
+        with self._handler.translate_errors(), self._handler.traffic.time_wait():
             *labels, weight = map(fmean, zip(*node.gather([*labels, weight]), strict=True))
         return labels, weight
 

@@ -103,7 +103,7 @@ def save_state(
             str(target.parent), saving.disks, False, has_identical_replicas(plugin.handler)
         )
     with saving.allow_slow_disks(accelerator.num_processes):
-        with plugin.handler.gather_moments():
+        with plugin.handler.checkpoints.gather_moments():
             metadata = _write_checkpoint_files(plugin, saving, safe_serialization)
         metadata["fingerprint"] = snapshot.build_compatibility_fingerprint(accelerator)
         metadata |= clipping.describe_loop_clipping(accelerator, plugin.handler.gather)
@@ -136,7 +136,7 @@ def _write_checkpoint_files(
             if plugin.handler.exchanges_parameters(model):
                 stack.enter_context(plugin.handler.averaged(model))
         writer.run_on_all_ranks(lambda: _write_averaged_weights(plugin, writer, safe_serialization))
-    with plugin.handler.use_local_weights():
+    with plugin.handler.checkpoints.use_local_weights():
         writer.run_on_all_ranks(lambda: _write_worker_state(plugin, writer, {}))
     return {}
 

@@ -200,7 +200,9 @@ def warn_if_replicas_differ(plugin: CheckpointablePlugin, message_prefix: str) -
     """Warn on rank 0 if replicas that should be equal differ; ``message_prefix`` opens the message.
     Collective.
     """
-    if (drifted := plugin.handler.find_drifted_processes()) and plugin.accelerator.is_main_process:
+    if (
+        drifted := plugin.handler.checkpoints.find_drifted_processes()
+    ) and plugin.accelerator.is_main_process:
         logger.warning(
             "%s: replicas should be equal under All-Reduce, but processes %s differ from the first worker. "
             "Look for what only some workers do: skip a step, change weights, use another learning rate or "

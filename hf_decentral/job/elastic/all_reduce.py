@@ -28,6 +28,7 @@ from hf_decentral.job.elastic.group import GroupBrokenError, MessageTag
 from hf_decentral.job.elastic.handler import ElasticHandler
 from hf_decentral.job.elastic.names import describe_host, describe_hosts, get_elastic_flag
 from hf_decentral.sync.allreduce.mean import decode_choice
+from hf_decentral.sync.handlers.base import CheckpointSupport
 from hf_decentral.sync.replicas import replicas
 from hf_decentral.sync.replicas.backward import call_after_gradients_are_averaged
 from hf_decentral.sync.replicas.ddp import comm_hook
@@ -66,6 +67,7 @@ class ElasticAllReduce(ElasticHandler):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
+        self.checkpoints = _HostCheckpointSupport(self)
         self.loss_offset = 0.0
         self._gradient_hooks = _GradientHooks()
         self._mean: GradientAverager | None = None
@@ -241,15 +243,6 @@ class ElasticAllReduce(ElasticHandler):
                 "call accelerator.backward(loss) instead of loss.backward(), the last time outside no_sync()",
             )
 
-    def find_drifted_processes(self) -> list[int]:
-        """Return the ranks on this host whose weights have drifted from the others'. Collective.
-
-        The check stays inside this host, because each host saves checkpoints on its own. A comparison between
-        all hosts is scheduled for the next step.
-        """
-        self.request_replica_check()
-        return super().find_drifted_processes()
-
     def request_replica_check(self) -> None:
         """Make all hosts compare their weights in the next step."""
         self._wants_check = True
@@ -302,6 +295,17 @@ class ElasticAllReduce(ElasticHandler):
         """Leave the run, and free the copy of the gradients."""
         super().leave()
         self._mean, self._buffers = None, PersistentBuffers([])
+
+
+class _HostCheckpointSupport(CheckpointSupport):
+    def find_drifted_processes(self) -> list[int]:
+        """Return the ranks on this host whose weights have drifted from the others'. Collective.
+
+        The check stays inside this host, because each host saves checkpoints on its own. A comparison between
+        all hosts is scheduled for the next step.
+        """
+        self.handler.request_replica_check()
+        return super().find_drifted_processes()
 
 
 def _copy_values_into(tensors: Sequence[Tensor], values: Sequence[Tensor] | None) -> None:

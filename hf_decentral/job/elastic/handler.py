@@ -30,6 +30,7 @@ from hf_decentral.sync.codecs.gradients.formats import is_quantized
 from hf_decentral.sync.handlers.base import SyncHandler, make_loop_not_fault_tolerant_error
 from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.handlers.tally import HostFaultCounts, TrafficCounters
+from hf_decentral.sync.handlers.traffic import Traffic
 from hf_decentral.sync.replicas.local_tensors import is_worker_local
 from hf_decentral.sync.replicas.parameters import get_params
 from hf_decentral.sync.transport.processes import compute_ring_traffic_factor
@@ -80,6 +81,7 @@ class ElasticHandler(SyncHandler):
         self._state: TrainingState | None = None
         self._params: dict[str, Tensor] = {}
         self._hooks: list[RemovableHandle] = []
+        self.traffic = _HostTraffic(self)
         self.tally.faults = HostFaultCounts()
         self.state.has_other_launches = elastic.slots > 1
 
@@ -335,7 +337,7 @@ class ElasticHandler(SyncHandler):
         while self._hooks:
             self._hooks.pop().remove()
         if hasattr(self, "_membership"):
-            self._accumulate_traffic_totals()
+            self.traffic.keep_totals()
             self._membership.close()
             del self._membership
         atexit.unregister(self.leave)
@@ -345,17 +347,19 @@ class ElasticHandler(SyncHandler):
         self.leave()
         super().release_models_and_optimizers()
 
-    def read_traffic_counters(self) -> TrafficCounters:
-        """Return this host's bytes sent and seconds waited, and for comparison what DDP would send per byte
-        of gradients with as many workers.
-        """
-        share = (
-            compute_ring_traffic_factor(len(self.slots) * self.config.workers) if len(self.slots) > 1 else 0.0
-        )
+
+class _HostTraffic(Traffic):
+    """The traffic between hosts. Its counters compare it with DDP's on as many workers as are live."""
+
+    handler: ElasticHandler
+
+    def read_counters(self) -> TrafficCounters:
+        hosts = len(self.handler.slots)
+        share = compute_ring_traffic_factor(hosts * self.handler.config.workers) if hosts > 1 else 0.0
         return TrafficCounters(self.sent_bytes, self.waited_seconds, share)
 
-    def _list_traffic_sources(self) -> list[Any]:
-        return [self._membership] if hasattr(self, "_membership") else []
+    def _list_senders(self) -> Sequence[object]:
+        return [self.handler._membership] if hasattr(self.handler, "_membership") else []
 
 
 def _unwrap_model(model: nn.Module) -> nn.Module:

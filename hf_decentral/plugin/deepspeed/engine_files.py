@@ -70,7 +70,7 @@ class EngineFiles:
         (folder / tag).mkdir(parents=True, exist_ok=True)
         with self._handler.averaged(self._engine):
             result = self._save(str(folder), tag, client_state or {}, save_latest, **kwargs)
-        with self._handler.use_local_weights():
+        with self._handler.checkpoints.use_local_weights():
             torch.save(self._collect_local_state(), folder / tag / self._local_name)
         if self._is_writer:
             (folder / _LAYOUT).write_text(self._layout, encoding="utf-8")

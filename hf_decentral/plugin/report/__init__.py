@@ -155,7 +155,7 @@ class RunReport:
 
     def _read_waits(self) -> tuple[float, float]:
         if (handler := self._handler()) is not None:
-            self._waited = handler.read_traffic_counters().waited_seconds or self._waited
+            self._waited = handler.traffic.read_counters().waited_seconds or self._waited
         return self._waited, script_collectives.seconds
 
     @contextmanager
@@ -292,7 +292,7 @@ class RunReport:
         self._tally.remote = frozenset(k for k, unit in enumerate(units) if unit != local)
         self._tally.ring_leaves = (machines.rank // devices + 1) % workers in self._tally.remote
         if (handler := self._handler()) is not None:
-            handler.stopwatch.on_gpu = device.type == "cuda"
+            handler.traffic.stopwatch.on_gpu = device.type == "cuda"
 
     def _add_batch_shares_to_summary(self, run: RunSummary) -> RunSummary:
         """Add each host's share of the rows to a summary, or the reason why the shares are equal."""

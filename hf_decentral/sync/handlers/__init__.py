@@ -2,7 +2,7 @@
 
 The main modules::
 
-    base.py         ``SyncHandler``, the interface (config.py has its settings)
+    base.py         ``SyncHandler``, the interface, and its small parts (config.py has its settings)
     all_reduce.py   its implementation for All-Reduce
     gossip.py       for gossip (gathered_loss.py)
     switch.py       for gossip first and All-Reduce afterwards

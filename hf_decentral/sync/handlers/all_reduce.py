@@ -23,9 +23,10 @@ from torch.utils.hooks import RemovableHandle
 from hf_decentral.sync.allreduce.reducer.guard import ReducerGuard
 from hf_decentral.sync.allreduce.reducer.owners import find_synchronizer
 from hf_decentral.sync.codecs.gradients.formats import SPLIT, is_quantized
-from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.sync.handlers.base import SmallMessages, SyncHandler
 from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.handlers.tally import TrafficCounters
+from hf_decentral.sync.handlers.traffic import Traffic
 from hf_decentral.sync.replicas import replicas
 from hf_decentral.sync.replicas.backward import call_after_gradients_are_averaged
 from hf_decentral.sync.replicas.ddp import (
@@ -53,7 +54,6 @@ from hf_decentral.utils.wrappers import unwrap_compiled
 
 if TYPE_CHECKING:
     from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
-    from hf_decentral.sync.gossip.handle import Gossip
 
 logger = logging.getLogger(__name__)
 _LARGE_BUFFER_BYTES = 4_000_000
@@ -68,14 +68,14 @@ class AllReduceHandler(SyncHandler):
     """
 
     reduces_gradients = True
+    traffic: _GradientTraffic
 
     def __init__(self, config: SyncConfig) -> None:
         super().__init__(config)
         self._wire_dtype = torch.bfloat16 if config.averaging == "bf16" else None
-        self._gradient_bytes = 0
-        self._found_hosts: Hosts = None
+        self.traffic, self.messages = _GradientTraffic(self), _AlwaysOpenMessages(self)
         self._counters: list[RemovableHandle] = []
-        self._times_ddp = self._warned_of_local_steps = False
+        self._warned_of_local_steps = False
         self._is_pass_training = self._steps_in_training_mode = False
         self.on_forward: Callable[[], None] = lambda: None
         self._reductions: weakref.WeakKeyDictionary[nn.Module, int] = weakref.WeakKeyDictionary()
@@ -87,16 +87,6 @@ class AllReduceHandler(SyncHandler):
     def uses_stock_all_reduce(self) -> bool:
         """Whether gradients are averaged by torch's unmodified All-Reduce, with no compression or gossip."""
         return self.config.averaging == "plain" and not self.replicas_differ
-
-    def find_worker_hosts(self) -> Hosts:
-        """Return each worker's host number. Collective.
-
-        As a side effect it always opens the handler's own process groups, so that later small collectives
-        have a timeout and use no GPU.
-        """
-        if self.config.workers > 1 and (self._transport is None or self._found_hosts is None):
-            self._found_hosts = find_host_of_each_worker(self.transport)
-        return self.config.hosts or self._found_hosts
 
     def prepare_ddp(self, model: DistributedDataParallel) -> None:
         """Register the DDP communication hook that averages the model's gradients: plain, in bf16, or
@@ -114,15 +104,12 @@ class AllReduceHandler(SyncHandler):
 
                 with self.translate_errors():
                     ring = partial(_run_torch_hook, create_ring_group(model, self.config.comm_timeout))
-                hook = ChosenFormatHook(reducer, ring, self._add_ring_bytes)
+                hook = ChosenFormatHook(reducer, ring, self.traffic.add_ring_bytes)
         check = weakref.WeakMethod(self._schedule_replica_check)
         reduced = partial(_call_weak_method, check, weakref.ref(model))
         model.register_comm_hook(
             _CommHookState(hook, self._make_should_reduce_callback(model), reduced), comm_hook
         )
-
-    def _add_ring_bytes(self, count: int) -> None:
-        self._gradient_bytes += count
 
     def _schedule_replica_check(self, model: DistributedDataParallel) -> None:
         """If a periodic or requested check is due, compare the workers' weights at the end of this backward
@@ -161,17 +148,18 @@ class AllReduceHandler(SyncHandler):
         ignored = getattr(model, "parameters_to_ignore", ())
         named = (model.module if isinstance(model, DistributedDataParallel) else model).named_parameters()
         params = {n: p for n, p in named if p.requires_grad and n not in ignored and id(p) not in gossiping}
-        fingerprints = self.transport.gather(replicas.compute_param_fingerprints(params.values()))
+        transport = self.messages.transport
+        fingerprints = transport.gather(replicas.compute_param_fingerprints(params.values()))
         if drift := replicas.find_replica_drift(params, fingerprints):
             from hf_decentral.sync.replicas.optimizer_repair import (
                 repair_optimizer_states,  # few runs need it
             )
 
             drifted = [params[name] for name in drift.names]
-            broadcast_from_first_worker(self.transport, [p.data for p in drifted])
+            broadcast_from_first_worker(transport, [p.data for p in drifted])
             self._clear_offsets(self.optimizers, drifted)
-            has_equal_states = repair_optimizer_states(self.transport, self.optimizers, drifted)
-            if self.transport.local == (0,):
+            has_equal_states = repair_optimizer_states(transport, self.optimizers, drifted)
+            if transport.local == (0,):
                 step = self._reductions[model]
                 replicas.warn_replicas_resynchronized(
                     drift, step, f"workers {drift.replicas}", "worker 0", has_equal_states
@@ -211,7 +199,7 @@ class AllReduceHandler(SyncHandler):
         return self._create_quantized_all_reduce(slices)
 
     def _should_quantize(self) -> bool:
-        hosts = self.find_worker_hosts()
+        hosts = self.messages.find_worker_hosts()
         return is_quantized(self.config.averaging) and may_span_multiple_hosts(hosts)
 
     def _create_quantized_all_reduce(self, model: nn.Module) -> QuantizedAllReduce:
@@ -219,7 +207,7 @@ class AllReduceHandler(SyncHandler):
 
         destroy_unused_groups(self.gather)
         config, timeout = self.config, timedelta(seconds=self.config.comm_timeout)
-        hosts = self.find_worker_hosts()
+        hosts = self.messages.find_worker_hosts()
         reducer = create_and_track_process_groups(
             partial(QuantizedAllReduce, config.averaging, hosts, timeout, config.mesh)
         )
@@ -243,7 +231,7 @@ class AllReduceHandler(SyncHandler):
     @contextmanager
     def _wrap_ddp_pre_forward(self, held: weakref.ref[nn.Module]) -> Iterator[None]:
         self.on_forward()
-        with self.translate_errors(), self.time_communication_wait():  # DDP broadcasts buffers here
+        with self.translate_errors(), self.traffic.time_wait():  # DDP broadcasts buffers here
             yield
         model = held()
         if model is None or not torch.is_grad_enabled():
@@ -298,7 +286,7 @@ class AllReduceHandler(SyncHandler):
             self._reductions[wrappers[0]] = self._reductions.get(wrappers[0], 0) + 1  # no hook counts it
         if wrappers and self.tally.remote is not None and loss.device.type in ("cpu", "cuda"):
             times_itself = all(map(find_synchronizer, wrappers))
-            self._times_ddp |= times_itself or time_ddp_all_reduce_wait(loss, self.stopwatch)
+            self.traffic.times_ddp |= times_itself or time_ddp_all_reduce_wait(loss, self.traffic.stopwatch)
 
     @_disable_dynamo
     def _check_gradients_are_averaged(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
@@ -311,18 +299,6 @@ class AllReduceHandler(SyncHandler):
             has_all_workers = model.process_group.size() == self.config.workers
             if has_all_workers and model.require_backward_grad_sync and not find_synchronizer(model):
                 self._guards[model].check_step(optimizer, self.gather)
-
-    def read_traffic_counters(self) -> TrafficCounters:
-        """Return the bytes sent and seconds waited so far, including gradient traffic. Unquantized gradients
-        are estimated as a ring All-Reduce.
-        """
-        sent, waited, share, averaged = super().read_traffic_counters()
-        reducers = self.quantized_all_reduces
-        sent += share * self._gradient_bytes + sum(
-            reducer.count_bytes_sent_to(self.tally.remote or ()) for reducer in reducers
-        )
-        is_timed = self._times_ddp or (reducers and not self._gradient_bytes)
-        return TrafficCounters(sent, waited if is_timed else None, share, averaged)
 
     def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
         """Register an optimizer, and count the gradient bytes that are all-reduced for each of its steps."""
@@ -368,7 +344,7 @@ class AllReduceHandler(SyncHandler):
             return  # it counts its own bytes
         for p in get_trainable_shards(optimizer):
             width = min(p.itemsize, (self._wire_dtype or p.dtype).itemsize)
-            self._gradient_bytes += self.tally.passes * p.numel() * width
+            self.traffic.ring_bytes += self.tally.passes * p.numel() * width
 
     def release_models_and_optimizers(self) -> None:
         """Drop the references to the prepared models and optimizers, and stop counting their gradient
@@ -382,7 +358,7 @@ class AllReduceHandler(SyncHandler):
         """Stop averaging the current models' gradients, and free their quantization residuals and process
         groups.
         """
-        self._accumulate_traffic_totals()
+        self.traffic.keep_totals()
         for reducer in self.quantized_all_reduces:
             reducer.close()
         for model in self.models:
@@ -395,17 +371,6 @@ class AllReduceHandler(SyncHandler):
         return [
             self._reducers[model] for model in map(unwrap_compiled, self.models) if model in self._reducers
         ]
-
-    @property
-    def sent_bytes(self) -> float:
-        """Gradient bytes that this process has sent. Unquantized traffic is estimated as that of a ring
-        All-Reduce.
-        """
-        ring = 2 * (self.config.workers - 1) / self.config.workers * self._gradient_bytes
-        return super().sent_bytes + ring
-
-    def _list_traffic_sources(self) -> Sequence[Gossip | QuantizedAllReduce]:
-        return [*self.handles, *self.quantized_all_reduces]
 
     def state_dict(self) -> list[dict[str, Tensor]]:
         """Return each model's quantization residuals (rounding errors carried into the next step) for a
@@ -444,6 +409,43 @@ class AllReduceHandler(SyncHandler):
 
     def _record_chosen_formats(self) -> None:
         self.state.chosen_formats = [reducer._mean.chosen for reducer in self.quantized_all_reduces]
+
+
+class _GradientTraffic(Traffic):
+    """Adds the gradients' traffic. That of unquantized gradients is estimated as a ring All-Reduce's."""
+
+    handler: AllReduceHandler
+    ring_bytes = 0
+    times_ddp = False
+
+    def add_ring_bytes(self, count: int) -> None:
+        self.ring_bytes += count
+
+    @property
+    def sent_bytes(self) -> float:
+        workers = self.handler.config.workers
+        return super().sent_bytes + 2 * (workers - 1) / workers * self.ring_bytes
+
+    def read_counters(self) -> TrafficCounters:
+        sent, waited, share, averaged = super().read_counters()
+        reducers, remote = self.handler.quantized_all_reduces, self.handler.tally.remote or ()
+        sent += share * self.ring_bytes + sum(reducer.count_bytes_sent_to(remote) for reducer in reducers)
+        is_timed = self.times_ddp or (reducers and not self.ring_bytes)
+        return TrafficCounters(sent, waited if is_timed else None, share, averaged)
+
+    def _list_senders(self) -> Sequence[object]:
+        return [*self.handler.handles, *self.handler.quantized_all_reduces]
+
+
+class _AlwaysOpenMessages(SmallMessages):
+    """Opens the transport even if the hosts are given, so that small collectives time out and use no GPU."""
+
+    _found_hosts: Hosts = None
+
+    def find_worker_hosts(self) -> Hosts:
+        if self.handler.config.workers > 1 and (self.opened is None or self._found_hosts is None):
+            self._found_hosts = find_host_of_each_worker(self.transport)
+        return self.handler.config.hosts or self._found_hosts
 
 
 def _warn_if_ddp_sends_large_buffers(ddp: DistributedDataParallel) -> None:

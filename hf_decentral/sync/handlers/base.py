@@ -5,6 +5,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from dataclasses import dataclass
 from functools import partial
 from statistics import fmean
 from typing import TYPE_CHECKING, Any
@@ -22,8 +23,8 @@ from hf_decentral.sync.gossip import registry
 from hf_decentral.sync.gossip.averaging.rules import mark_ddp_ignored_tensors
 from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.handlers.state import RunState
-from hf_decentral.sync.handlers.tally import StepStatistics, TrafficCounters
-from hf_decentral.sync.handlers.traffic import TrafficTotal, count_remote_bytes
+from hf_decentral.sync.handlers.tally import StepStatistics
+from hf_decentral.sync.handlers.traffic import Traffic
 from hf_decentral.sync.replicas import replicas
 from hf_decentral.sync.replicas.parameters import (
     find_trained_models,
@@ -37,13 +38,7 @@ from hf_decentral.sync.transport.lost import (
     is_connection_error,
     summarize_distributed_error,
 )
-from hf_decentral.sync.transport.processes import (
-    compute_ring_traffic_factor,
-    gather_from_all_processes,
-    open_transport,
-)
-from hf_decentral.sync.transport.script_totals import script_collectives
-from hf_decentral.sync.transport.stopwatch import Stopwatch
+from hf_decentral.sync.transport.processes import gather_from_all_processes, open_transport
 from hf_decentral.topology.base import Hosts
 from hf_decentral.utils.combinations import ELASTIC, make_refusal
 
@@ -66,11 +61,11 @@ class SyncHandler:
         optimizers: the prepared optimizers.
         state: the machines, link, chosen formats and shares of the run.
         tally: the step times and traffic for the report at the end of a run.
+        traffic, messages, ddp, checkpoints: the parts that serve the report, small messages, DDP and saves.
         measures_distance: whether the distance between the workers' parameters can be computed.
         save_on_signal: a callback that saves the last complete step if a stop signal arrives during a long
             wait for other hosts.
         has_training_ended: returns whether this worker has taken its last step; None if that is unknown.
-        stopwatch: the time waited in torch's and the Trainer's own collectives, for the final report.
         stays_ahead: whether steps end at the look-ahead's point, since only a Trainer reads the weights.
         while_moving_weights: returns the context in which the look-ahead moves them outside a step.
     """
@@ -86,7 +81,7 @@ class SyncHandler:
         self.models: list[nn.Module] = []
         self.optimizers: list[Optimizer] = []
         self.state = RunState()
-        self.tally, self.stopwatch = StepStatistics(), Stopwatch()
+        self.tally = StepStatistics()
         self.save_on_signal: Callable[[], object] | None = None
         self.has_training_ended: Callable[[], bool | None] = lambda: None
         self.while_moving_weights: Callable[[], AbstractContextManager[object]] = nullcontext
@@ -94,9 +89,10 @@ class SyncHandler:
         self._clear_offsets: Callable[[list[Optimizer], list[Tensor]], bool] = lambda *_: False
         self._step_hooks: list[RemovableHandle] = []
         self._reducers: weakref.WeakKeyDictionary[nn.Module, QuantizedAllReduce] = weakref.WeakKeyDictionary()
-        self._transport: ProcessTransport | None = None
-        self._sent = TrafficTotal("sent_bytes")
-        self._waited = TrafficTotal("waited_seconds")
+        self.traffic = Traffic(self)
+        self.messages = SmallMessages(self)
+        self.ddp = DDPGroup(self)
+        self.checkpoints = CheckpointSupport(self)
 
     @property
     def uses_stock_all_reduce(self) -> bool:
@@ -111,11 +107,6 @@ class SyncHandler:
         return True
 
     @property
-    def wraps_in_ddp(self) -> bool:
-        """Whether models are wrapped in DistributedDataParallel, over all workers or inside a node."""
-        return self.reduces_gradients or self.node is not None
-
-    @property
     def separate_workers(self) -> int:
         """The number of workers, where the replicas of a node that gossips as one count once."""
         return len(self.state.nodes) or self.config.workers
@@ -124,18 +115,6 @@ class SyncHandler:
 
     def join_node(self, model: nn.Module) -> None:
         """Set :attr:`node`, once the machines are known and before the first model is wrapped."""
-
-    def open_join(self) -> NodeJoin | None:
-        """Return what lets a new training's processes run unequal backward passes, if they may."""
-        return None
-
-    def create_gradient_group(self, model: DistributedDataParallel) -> Any:
-        """Return a new group of the processes that average a model's gradients."""
-        return create_ring_group(model, self.config.comm_timeout)
-
-    def gather_in_gradient_group(self, value: Any) -> list[Any]:
-        """Return a value of each process with which this one averages gradients."""
-        return self.gather(value)
 
     def prepare_ddp(self, model: DistributedDataParallel) -> None:
         """Set up gradient communication for a model that was just wrapped in DDP."""
@@ -154,7 +133,7 @@ class SyncHandler:
         from hf_decentral.sync.allreduce import look_ahead
 
         _expose_inner_step_hooks(optimizer)
-        self._step_hooks += self.tally.watch_optimizer(optimizer, self.read_traffic_counters)
+        self._step_hooks += self.tally.watch_optimizer(optimizer, self.traffic.read_counters)
         self.optimizers.append(optimizer)
         self.state.optimizer_types = [type(get_script_optimizer(o)) for o in self.optimizers]
         self.state.optimizer_refs = list(map(weakref.ref, self.optimizers))
@@ -183,7 +162,7 @@ class SyncHandler:
 
     def release_models_and_optimizers(self) -> None:
         """Drop the references to models and optimizers. Their hooks stay, so the caller can train on."""
-        self._accumulate_traffic_totals()
+        self.traffic.keep_totals()
         while self._step_hooks:
             self._step_hooks.pop().remove()
         self.models, self.optimizers, self._looking_ahead = [], [], []
@@ -193,9 +172,7 @@ class SyncHandler:
         prepared afterwards.
         """
         self.release_models_and_optimizers()
-        if self._transport is not None:
-            self._transport.release()
-            self._transport = None
+        self.messages.close()
 
     # ---- training ----
 
@@ -214,12 +191,6 @@ class SyncHandler:
         """Return whether this step averages the gradients of the model inside a DDP wrapper."""
         return self.reduces_gradients
 
-    def set_averaged_parameters(self, module: nn.Module, params: Mapping[str, Tensor]) -> None:
-        """Expect other parameters from the model inside a DDP wrapper, as after unfreezing. Collective."""
-        for model, reducer in self._reducers.items():
-            if model.module is module:
-                reducer.set_parameters(params)
-
     def before_backward(self, loss: Tensor, scaler: GradScaler | None) -> None:
         """Receive the unscaled loss just before the backward pass. A hook for subclasses that need it; does
         nothing by default.
@@ -230,14 +201,8 @@ class SyncHandler:
         """Return the context for a backward pass, which raises :class:`PeerLost` for a lost worker;
         ``sync_gradients`` is False while gradients only accumulate.
         """
-        with self.translate_errors(), self.time_backward(sync_gradients):
+        with self.translate_errors(), self.traffic.time_backward(sync_gradients):
             yield
-
-    def time_backward(self, sync_gradients: bool) -> AbstractContextManager[None]:
-        """Return a context that times a backward pass. Gossip may overlap any pass of a step."""
-        return self.tally.time_part(
-            "backward" if sync_gradients or self.replicas_differ else "local backward"
-        )
 
     def discard_gradients_if_worker_lost(self, expected_workers: int) -> bool:
         """Return whether the last gradient mean lacks one of ``expected_workers`` workers; it must then be
@@ -248,6 +213,9 @@ class SyncHandler:
     def keeps_replicas_equal(self, optimizer: Optimizer) -> bool:
         """Return whether this optimizer's parameters should be equal on all workers."""
         return True
+
+    def request_replica_check(self) -> None:
+        """Ask the next step to compare the workers' weights and repair any drift; by default do nothing."""
 
     def averaged(self, model: nn.Module) -> AbstractContextManager[nn.Module]:
         """Return a context in which the model holds the mean of all workers. Collective.
@@ -274,17 +242,6 @@ class SyncHandler:
         """
         return False
 
-    @contextmanager
-    def use_local_weights(self) -> Iterator[None]:
-        """Return a context that interrupts :meth:`try_swap_in_common_model`, to save this worker's state.
-
-        Collective inside the worker.
-        """
-        with ExitStack() as stack:
-            for handle in self.handles:
-                stack.enter_context(handle.use_local_weights())
-            yield
-
     def average_parameters(self, model: nn.Module) -> None:
         """Give every worker the mean of all workers' values of a model, permanently. Collective."""
         self.move_weights(model, ahead=False)
@@ -309,10 +266,6 @@ class SyncHandler:
 
         return consensus.find_diverged_tensors(model, handles[0].replica_transport, whole)
 
-    def mean(self, value: float) -> float:
-        """Return the mean of a number over all processes, bitwise equal on all. Collective."""
-        return fmean(self.gather(value))
-
     @property
     def handles(self) -> list[Gossip]:
         """The :class:`Gossip` objects of this handler's optimizers, oldest first; empty without gossip."""
@@ -323,58 +276,7 @@ class SyncHandler:
         params = {id(p) for p in model.parameters()}
         return any(handle.averages_any_of(params) for handle in self.handles)
 
-    @property
-    def sent_bytes(self) -> float:
-        """Bytes that this process has sent."""
-        return self._sent.get_total(self._list_traffic_sources())
-
-    @property
-    def waited_seconds(self) -> float:
-        """Seconds that this process has waited for others."""
-        return self._waited.get_total(self._list_traffic_sources())
-
-    def read_traffic_counters(self) -> TrafficCounters:
-        """Return the bytes that this process has sent to remote workers and the seconds it has waited so far,
-        for the report at the end of the run.
-        """
-        remote, workers = self.tally.remote or (), self.config.workers
-        transports = (self._transport, *(handle.transport for handle in self.handles))
-        sent, averaged = count_remote_bytes(transports, remote, workers)
-        waited = self.waited_seconds + self.stopwatch.seconds
-        waited += 0.0 if self._transport is None else self._transport.waited_seconds
-        return TrafficCounters(
-            sent, waited, compute_ring_traffic_factor(workers) if self.tally.ring_leaves else 0.0, averaged
-        )
-
-    def read_all_waited_seconds(self) -> float:
-        """Return this process's waits in exchanges, and in the Trainer's or script's collectives."""
-        return (self.read_traffic_counters().waited_seconds or 0.0) + script_collectives.seconds
-
-    @contextmanager
-    def time_communication_wait(self) -> Iterator[None]:
-        """Return a context whose duration counts as communication wait time in the report at the end of the
-        run.
-        """
-        before = script_collectives.seconds
-        with nullcontext() if self.tally.remote is None else self.stopwatch.time_block():
-            yield
-        script_collectives.seconds = before  # or this wait would count twice
-
-    def _list_traffic_sources(self) -> Sequence[Gossip | QuantizedAllReduce]:
-        return self.handles
-
-    def _accumulate_traffic_totals(self) -> None:
-        """Add the bytes sent and seconds waited by the current optimizers and reducers to the running totals,
-        before those objects are dropped.
-        """
-        self._sent.keep_totals_of_removed_senders(self._list_traffic_sources())
-        self._waited.keep_totals_of_removed_senders(self._list_traffic_sources())
-
-    # ---- checkpoints ----
-
-    def gather_moments(self) -> AbstractContextManager[None]:
-        """Return the context of a checkpoint, in which sliced moments can be saved in full. Collective."""
-        return nullcontext()
+    # ---- state ----
 
     def state_dict(self) -> list[dict[str, Tensor]]:
         """Return this process's synchronization state, such as quantization residuals, one dict per model."""
@@ -383,42 +285,7 @@ class SyncHandler:
     def load_state_dict(self, state: Iterable[dict[str, Tensor]]) -> None:
         """Restore this process's synchronization state from :meth:`state_dict`."""
 
-    def find_drifted_processes(self) -> list[int]:
-        """Return the ranks whose weights have drifted from the first worker's, although All-Reduce should
-        keep them equal. Collective.
-
-        It only detects drift, so that it is quick even after a stop signal. The next training step repairs
-        the weights.
-        """
-        trained = (
-            p
-            for optimizer in filter(self.keeps_replicas_equal, self.optimizers)
-            for p in get_trainable_shards(optimizer)
-        )
-        shard = 0 if self.config.mesh is None else int(self.config.mesh.mesh.min())
-        if found := replicas.find_drifted_ranks(trained, shard, self.gather):
-            self.request_replica_check()
-        return found
-
-    def request_replica_check(self) -> None:
-        """Ask the next step to compare the workers' weights and repair any drift; by default do nothing."""
-
-    # ---- small messages ----
-
-    @property
-    def transport(self) -> ProcessTransport:
-        """The handler's own transport, for small collectives outside optimizer steps. The first use opens it,
-        and is collective.
-        """
-        if self._transport is None:
-            self._transport = open_transport(self.config.comm_timeout, self.config.mesh)
-        return self._transport
-
-    def find_worker_hosts(self) -> Hosts:
-        """Return the number of the host (machine) that each worker runs on. Collective."""
-        return self.config.hosts or (
-            find_host_of_each_worker(self.transport) if self.config.workers > 1 else None
-        )
+    # ---- collectives ----
 
     def gather(self, value: Any) -> list[Any]:
         """Gather a Python value from every process; raise :class:`PeerLost` if one does not answer.
@@ -428,6 +295,10 @@ class SyncHandler:
             return gather_from_all_processes(transport, value)
         with self.translate_errors():
             return gather_from_all_ranks(value) if self.config.workers > 1 else [value]
+
+    def mean(self, value: float) -> float:
+        """Return the mean of a number over all processes, bitwise equal on all. Collective."""
+        return fmean(self.gather(value))
 
     def gather_between_hosts(self, rows: list[list[float]]) -> list[list[float]]:
         """Add to this launch's equally long ``rows`` those of a lighthouse's other hosts. Collective."""
@@ -451,7 +322,104 @@ class SyncHandler:
     def _find_open_transport(self) -> ProcessTransport | None:
         # An optimizer's comes first: it knows in which round the others wait.
         transports = (handle.transport for handle in self.handles)
-        return next((t for t in transports if isinstance(t, ProcessTransport)), self._transport)
+        return next((t for t in transports if isinstance(t, ProcessTransport)), self.messages.opened)
+
+
+@dataclass
+class SmallMessages:
+    """The handler's transport for small collectives outside optimizer steps."""
+
+    handler: SyncHandler
+    opened: ProcessTransport | None = None
+
+    @property
+    def transport(self) -> ProcessTransport:
+        """The transport. The first use opens it, and is collective."""
+        if self.opened is None:
+            self.opened = open_transport(self.handler.config.comm_timeout, self.handler.config.mesh)
+        return self.opened
+
+    def find_worker_hosts(self) -> Hosts:
+        """Return the number of the host (machine) that each worker runs on. Collective."""
+        config = self.handler.config
+        return config.hosts or (find_host_of_each_worker(self.transport) if config.workers > 1 else None)
+
+    def close(self) -> None:
+        """Free the transport's threads and process groups, if it is open."""
+        if self.opened is not None:
+            self.opened.release()
+            self.opened = None
+
+
+@dataclass
+class DDPGroup:
+    """The processes with which DDP averages this one's gradients: its node if it has one, or else all."""
+
+    handler: SyncHandler
+
+    @property
+    def is_used(self) -> bool:
+        """Whether models are wrapped in DistributedDataParallel."""
+        return self.handler.reduces_gradients or self.handler.node is not None
+
+    def open_join(self) -> NodeJoin | None:
+        """Return what lets a node's processes run unequal backward passes in a new training. Collective."""
+        if self.handler.node is None:
+            return None
+        from hf_decentral.sync.allreduce.reducer.join import NodeJoin  # only nodes need it
+
+        return NodeJoin(self.handler.node)
+
+    def create_process_group(self, model: DistributedDataParallel) -> Any:
+        """Return a new group of these processes, for a model's gradients. Collective."""
+        node, timeout = self.handler.node, self.handler.config.comm_timeout
+        return node.create_group(model) if node else create_ring_group(model, timeout)
+
+    def gather(self, value: Any) -> list[Any]:
+        """Return a value of each of these processes. Collective among them."""
+        return (self.handler.node or self.handler).gather(value)
+
+    def set_averaged_parameters(self, module: nn.Module, params: Mapping[str, Tensor]) -> None:
+        """Expect other parameters from the model inside a DDP wrapper, as after unfreezing. Collective."""
+        for model, reducer in self.handler._reducers.items():
+            if model.module is module:
+                reducer.set_parameters(params)
+
+
+@dataclass
+class CheckpointSupport:
+    """Makes a worker's weights and optimizer state ready for a checkpoint, and checks them."""
+
+    handler: SyncHandler
+
+    def gather_moments(self) -> AbstractContextManager[None]:
+        """Return the context of a checkpoint, in which sliced moments can be saved in full. Collective."""
+        return nullcontext()
+
+    @contextmanager
+    def use_local_weights(self) -> Iterator[None]:
+        """Return a context that swaps out the common model, to save this worker's state.
+
+        Collective inside the worker.
+        """
+        with ExitStack() as stack:
+            for handle in self.handler.handles:
+                stack.enter_context(handle.use_local_weights())
+            yield
+
+    def find_drifted_processes(self) -> list[int]:
+        """Return the ranks whose weights have drifted from the first worker's under All-Reduce. Collective.
+
+        It only detects drift, so that it is quick even after a stop signal. The next training step repairs
+        the weights.
+        """
+        handler, mesh = self.handler, self.handler.config.mesh
+        optimizers = filter(handler.keeps_replicas_equal, handler.optimizers)
+        trained = (p for optimizer in optimizers for p in get_trainable_shards(optimizer))
+        shard = 0 if mesh is None else int(mesh.mesh.min())
+        if found := replicas.find_drifted_ranks(trained, shard, handler.gather):
+            handler.request_replica_check()
+        return found
 
 
 def _expose_inner_step_hooks(optimizer: Any) -> None:

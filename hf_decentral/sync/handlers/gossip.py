@@ -87,7 +87,7 @@ class GossipHandler(SyncHandler):
         )
         registry.notify_averaging_rules_changed()
         tensors = {name: t for name, t in get_named_tensors(model).items() if not is_worker_local(t)}
-        synchronize_over_transport(tensors, self.transport, model)
+        synchronize_over_transport(tensors, self.messages.transport, model)
 
     def release_models_and_optimizers(self) -> None:
         """Drop the references to models and optimizers, and stop following their skipped steps."""
@@ -98,7 +98,7 @@ class GossipHandler(SyncHandler):
         """Stop gossip: finish the pending parameter exchanges, remove the gossip hooks from the optimizers,
         and free the process groups.
         """
-        self._accumulate_traffic_totals()
+        self.traffic.keep_totals()
         skipped_steps.forget(self.handles)
         for handle in self.handles:
             handle.remove()

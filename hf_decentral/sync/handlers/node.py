@@ -7,14 +7,14 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from torch import nn
-from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
-from hf_decentral.sync.allreduce.reducer.join import NodeJoin, announce_collective
+from hf_decentral.sync.allreduce.reducer.join import announce_collective
 from hf_decentral.sync.allreduce.reducer.wrapper import name_feature_of_torch_reducer
 from hf_decentral.sync.gossip.ddp_node.moments import is_elementwise
 from hf_decentral.sync.gossip.ddp_node.slices import DDPSlices
+from hf_decentral.sync.handlers.base import CheckpointSupport
 from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.handlers.gossip import GossipHandler
 from hf_decentral.sync.transport.nodes import Node, find_nodes
@@ -32,6 +32,7 @@ class NodeGossipHandler(GossipHandler):
     def __init__(self, config: SyncConfig, options: Callable[[], dict[str, Any]], is_required: bool) -> None:
         super().__init__(config, options)
         self._is_required = is_required
+        self.checkpoints = _NodeCheckpointSupport(self)
 
     def join_node(self, model: nn.Module) -> None:
         """Make this process's node one worker, if the run and its first model allow it. Collective."""
@@ -43,18 +44,6 @@ class NodeGossipHandler(GossipHandler):
             return
         self.node = Node(nodes, self.config.comm_timeout)
         self.state.nodes = nodes
-
-    def open_join(self) -> NodeJoin | None:
-        """Return a join of this node's processes. Collective."""
-        return NodeJoin(self.node) if self.node else None
-
-    def create_gradient_group(self, model: DistributedDataParallel) -> Any:
-        """Return a new group of this node. Collective."""
-        return self.node.create_group(model) if self.node else super().create_gradient_group(model)
-
-    def gather_in_gradient_group(self, value: Any) -> list[Any]:
-        """Return a value of each process of this node. Collective among them."""
-        return (self.node or self).gather(value)
 
     def gather(self, value: Any) -> list[Any]:
         """Gather a value from every process, once this node's backward passes are over. Collective."""
@@ -74,16 +63,18 @@ class NodeGossipHandler(GossipHandler):
             # A loop may save optimizer.state_dict() on one process, so its moments stay whole.
             slices_moments = self.state.has_trainer and is_elementwise(optimizer)
             slices_moments &= len(node.all_ranks) > 1 and len(node.ranks) > 1
-            DDPSlices(optimizer, node, self.transport, slices_moments).attach(optimizer)
+            DDPSlices(optimizer, node, self.messages.transport, slices_moments).attach(optimizer)
             transport = open_transport_between_nodes(node.all_ranks, self.config.comm_timeout)
             options = options | {"transport": transport, "hosts": tuple(range(len(node.all_ranks)))}
         super()._decentralize_optimizer(optimizer, model, options)
 
+
+class _NodeCheckpointSupport(CheckpointSupport):
     @contextmanager
     def gather_moments(self) -> Iterator[None]:
         """Return a context in which each node's first process has whole optimizer states. Collective."""
         with ExitStack() as stack:
-            for handle in self.handles:
+            for handle in self.handler.handles:
                 if isinstance(handle.slices, DDPSlices) and handle.slices.moments is not None:
                     stack.enter_context(handle.slices.moments.gather())
             yield

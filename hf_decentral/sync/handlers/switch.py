@@ -68,7 +68,7 @@ class GossipThenAllReduceHandler(GossipHandler, AllReduceHandler):
     def _decentralize_optimizer(
         self, optimizer: Optimizer, model: nn.Module, options: dict[str, Any]
     ) -> None:
-        hosts = self.find_worker_hosts()
+        hosts = self.messages.find_worker_hosts()
         rounds = build_gossip_phase(options["topology"], self._switch_step, self.config.workers, hosts)
         phase = {
             "topology": rounds,

@@ -58,7 +58,7 @@ def aer(frozen_model=False):
     optimizer = decentralize(torch.optim.SGD(nn.Linear(8, 8).parameters()), "aer", hosts=two_hosts())
     optimizer.step()
     if frozen_model:
-        transport = SyncHandler(SyncConfig(dist.get_world_size())).transport
+        transport = SyncHandler(SyncConfig(dist.get_world_size())).messages.transport
         assert transport.broadcast_(torch.tensor([dist.get_rank() + 1.0])).tolist() == [1.0]
     gossip(optimizer).remove()
 

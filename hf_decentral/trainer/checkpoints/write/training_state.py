@@ -122,7 +122,7 @@ class TrainingStateFiles:
         """Add this process's state, once the model has its local weights back. Collective in the node."""
         has_workers = worker_files.saves_workers(self._trainer.args)
         gathers = self.gathers_later and (has_workers or self._lacks_optimizer)
-        with self._trainer.plugin.handler.gather_moments() if gathers else nullcontext():
+        with self._trainer.plugin.handler.checkpoints.gather_moments() if gathers else nullcontext():
             if self._lacks_optimizer:
                 self._write_unsharded_optimizer(writer)
             if has_workers:

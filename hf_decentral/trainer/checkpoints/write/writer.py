@@ -258,7 +258,7 @@ class TrainerCheckpoints:
         has_mean = not replicas.must_save_without_averaging(trainer.plugin.handler)
         with temporarily_set_attributes(self, _errors=errors), ExitStack() as stack:
             if not (has_mean and self._state_files and self._state_files.gathers_later):
-                stack.enter_context(trainer.plugin.handler.gather_moments())
+                stack.enter_context(trainer.plugin.handler.checkpoints.gather_moments())
             with trainer._use_averaged_weights("a checkpoint") if has_mean else self._skip_model():
                 before = self._write_trainer_files(writer, write)
                 if not errors or self._has_reached_model:
@@ -272,7 +272,7 @@ class TrainerCheckpoints:
             if outcome.is_moved:
                 writer.leave_as_stock()
             elif outcome.has_files and not self.is_stock:
-                with self.defer_errors(), trainer.plugin.handler.use_local_weights():
+                with self.defer_errors(), trainer.plugin.handler.checkpoints.use_local_weights():
                     self._write_worker_state(writer, diverged, has_mean)
         self._raise_on_all_ranks(writer, errors)
         return outcome
