@@ -44,9 +44,10 @@ from hf_decentral.plugin.wrapping import AcceleratorPatches
 from hf_decentral.sync.codecs.gradients.formats import PLAIN
 from hf_decentral.sync.gossip.registry import STATE_KEY
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
-from hf_decentral.sync.handlers.base import SyncHandler, gather_from_all_ranks
+from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.replicas.presence import announce_worker
+from hf_decentral.sync.transport import messages
 from hf_decentral.topology.base import Topology
 from hf_decentral.utils.combinations import BETWEEN_NODES, ELASTIC, make_refusal
 from hf_decentral.utils.launched import read_launch_info
@@ -225,7 +226,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         if not dist.is_initialized() or dist.get_world_size() == 1:
             return
         config = replace(build_sync_config(self.settings, dist.get_world_size()), averaging=self.averaging)
-        gather = gather_from_all_ranks if self._accelerator is None else self.handler.gather
+        gather = messages.gather if self._accelerator is None else self.handler.gather
         check_workers_agree(
             config,
             self.topology,

@@ -30,11 +30,12 @@ from hf_decentral.script_patches.flags import DecentralFlagExtractor
 from hf_decentral.script_patches.methods import Method, replace_method
 from hf_decentral.sync.allreduce.reducer.owners import retire_owners
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
-from hf_decentral.sync.handlers.base import gather_from_all_ranks, make_loop_not_fault_tolerant_error
+from hf_decentral.sync.handlers.base import make_loop_not_fault_tolerant_error
 from hf_decentral.sync.replicas.ddp import comm_hook
 from hf_decentral.sync.replicas.initial_weights import replace_ddp_broadcast
 from hf_decentral.sync.replicas.managed_ddp import IS_DDP_MANAGED, manage_ddp
 from hf_decentral.sync.replicas.parameters import find_trained_models
+from hf_decentral.sync.transport import messages
 from hf_decentral.utils.combinations import GOSSIP, make_refusal
 from hf_decentral.utils.log import warn_once
 
@@ -49,7 +50,7 @@ def _warn_if_no_shared_filesystem() -> None:
     Collective.
     """
     folder, rank = Path.cwd(), dist.get_rank()
-    disks = len(elect_one_writer_per_disk(folder, rank, gather_from_all_ranks))
+    disks = len(elect_one_writer_per_disk(folder, rank, messages.gather))
     # A read-only folder looks separate to every process, and holds no checkpoint.
     if disks > 1 and rank == 0 and os.access(folder, os.W_OK):
         warn_once(
@@ -132,7 +133,7 @@ class DDPPatches:
             given = f"topology={run.topology!r} ({dict(run.sources)['topology']}) was given to a DDP script"
             raise make_refusal(GOSSIP, "a DDP script", given)
         config = build_sync_config(run, workers)
-        check_workers_agree(config, run.topology, gather_from_all_ranks)
+        check_workers_agree(config, run.topology, messages.gather)
         _warn_if_no_shared_filesystem()
         return RunLifecycle(AllReduceHandler(config), run)
 

@@ -2,10 +2,10 @@
 
 The main modules::
 
-    base.py         ``SyncHandler``, the interface, and its small parts (config.py has its settings)
+    base.py         ``SyncHandler``, the interface, and its parts (config.py has its settings)
     all_reduce.py   its implementation for All-Reduce
     gossip.py       for gossip (gathered_loss.py)
     switch.py       for gossip first and All-Reduce afterwards
     state.py        ``RunState``, the facts on which training depends
-    tally.py        the counts for the report (traffic.py, job_clock.py, token_totals.py)
+    tally.py        the counts for the report (job_clock.py, token_totals.py)
 """

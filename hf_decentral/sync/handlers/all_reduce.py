@@ -23,10 +23,9 @@ from torch.utils.hooks import RemovableHandle
 from hf_decentral.sync.allreduce.reducer.guard import ReducerGuard
 from hf_decentral.sync.allreduce.reducer.owners import find_synchronizer
 from hf_decentral.sync.codecs.gradients.formats import SPLIT, is_quantized
-from hf_decentral.sync.handlers.base import SmallMessages, SyncHandler
+from hf_decentral.sync.handlers.base import SmallMessages, SyncHandler, Traffic
 from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.handlers.tally import TrafficCounters
-from hf_decentral.sync.handlers.traffic import Traffic
 from hf_decentral.sync.replicas import replicas
 from hf_decentral.sync.replicas.backward import call_after_gradients_are_averaged
 from hf_decentral.sync.replicas.ddp import (

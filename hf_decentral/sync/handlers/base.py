@@ -5,7 +5,6 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from dataclasses import dataclass
 from functools import partial
 from statistics import fmean
 from typing import TYPE_CHECKING, Any
@@ -23,8 +22,7 @@ from hf_decentral.sync.gossip import registry
 from hf_decentral.sync.gossip.averaging.rules import mark_ddp_ignored_tensors
 from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.handlers.state import RunState
-from hf_decentral.sync.handlers.tally import StepStatistics
-from hf_decentral.sync.handlers.traffic import Traffic
+from hf_decentral.sync.handlers.tally import StepStatistics, TrafficCounters
 from hf_decentral.sync.replicas import replicas
 from hf_decentral.sync.replicas.parameters import (
     find_trained_models,
@@ -38,7 +36,13 @@ from hf_decentral.sync.transport.lost import (
     is_connection_error,
     summarize_distributed_error,
 )
-from hf_decentral.sync.transport.processes import gather_from_all_processes, open_transport
+from hf_decentral.sync.transport.processes import (
+    compute_ring_traffic_factor,
+    gather_from_all_processes,
+    open_transport,
+)
+from hf_decentral.sync.transport.script_totals import script_collectives
+from hf_decentral.sync.transport.stopwatch import Stopwatch
 from hf_decentral.topology.base import Hosts
 from hf_decentral.utils.combinations import ELASTIC, make_refusal
 
@@ -294,7 +298,7 @@ class SyncHandler:
         if (transport := self._find_open_transport()) is not None:
             return gather_from_all_processes(transport, value)
         with self.translate_errors():
-            return gather_from_all_ranks(value) if self.config.workers > 1 else [value]
+            return messages.gather(value) if self.config.workers > 1 else [value]
 
     def mean(self, value: float) -> float:
         """Return the mean of a number over all processes, bitwise equal on all. Collective."""
@@ -325,11 +329,92 @@ class SyncHandler:
         return next((t for t in transports if isinstance(t, ProcessTransport)), self.messages.opened)
 
 
-@dataclass
-class SmallMessages:
+class _Part:
+    """An object that does one job for the handler that owns it."""
+
+    def __init__(self, handler: SyncHandler) -> None:
+        self.handler = handler
+
+
+class Traffic(_Part):
+    """The traffic and waits of one process. ``stopwatch`` times torch's and the Trainer's collectives."""
+
+    def __init__(self, handler: SyncHandler) -> None:
+        super().__init__(handler)
+        self.stopwatch = Stopwatch()
+        self._sent, self._waited = _Total("sent_bytes"), _Total("waited_seconds")
+
+    @property
+    def sent_bytes(self) -> float:
+        """Bytes that this process has sent."""
+        return self._sent.get_total(self._list_senders())
+
+    @property
+    def waited_seconds(self) -> float:
+        """Seconds that this process has waited for others."""
+        return self._waited.get_total(self._list_senders())
+
+    def read_counters(self) -> TrafficCounters:
+        """Return the bytes that this process has sent to remote workers, and the seconds it has waited."""
+        tally, workers, small = self.handler.tally, self.handler.config.workers, self.handler.messages.opened
+        sent = averaged = 0.0
+        for transport in (small, *(handle.transport for handle in self.handler.handles)):
+            if isinstance(transport, ProcessTransport):
+                # On a transport between nodes, every peer is remote.
+                peers = (tally.remote or ()) if transport.workers == workers else range(transport.workers)
+                sent += sum(transport.sent_to[peer] for peer in peers)
+                averaged += sum(transport.averaged_to[peer] for peer in peers)
+        waited = self.waited_seconds + self.stopwatch.seconds
+        waited += 0.0 if small is None else small.waited_seconds
+        share = compute_ring_traffic_factor(workers) if tally.ring_leaves else 0.0
+        return TrafficCounters(sent + averaged, waited, share, averaged)
+
+    def read_all_waited_seconds(self) -> float:
+        """Return this process's waits in exchanges, and in the Trainer's or script's collectives."""
+        return (self.read_counters().waited_seconds or 0.0) + script_collectives.seconds
+
+    @contextmanager
+    def time_wait(self) -> Iterator[None]:
+        """Return a context whose duration counts as a wait for communication."""
+        before = script_collectives.seconds
+        with nullcontext() if self.handler.tally.remote is None else self.stopwatch.time_block():
+            yield
+        script_collectives.seconds = before  # or this wait would count twice
+
+    def time_backward(self, sync_gradients: bool) -> AbstractContextManager[None]:
+        """Return a context that times a backward pass. Gossip may overlap any pass of a step."""
+        communicates = sync_gradients or self.handler.replicas_differ
+        return self.handler.tally.time_part("backward" if communicates else "local backward")
+
+    def keep_totals(self) -> None:
+        """Keep what the current optimizers and reducers have counted, before they are dropped."""
+        self._sent.keep(self._list_senders())
+        self._waited.keep(self._list_senders())
+
+    def _list_senders(self) -> Sequence[object]:
+        return self.handler.handles
+
+
+class _Total:
+    """The sum of one attribute, such as ``sent_bytes``, over a changing set of senders."""
+
+    def __init__(self, counter: str) -> None:
+        self._counter, self._kept = counter, 0.0
+        self._included: weakref.WeakKeyDictionary[object, float] = weakref.WeakKeyDictionary()
+
+    def get_total(self, senders: Sequence[object]) -> float:
+        """Return the total of these senders and of all removed ones."""
+        return self._kept + float(sum(getattr(s, self._counter) - self._included.get(s, 0) for s in senders))
+
+    def keep(self, senders: Sequence[object]) -> None:
+        """Keep what these senders have counted, before any of them is dropped."""
+        self._kept = self.get_total(senders)
+        self._included.update({sender: getattr(sender, self._counter) for sender in senders})
+
+
+class SmallMessages(_Part):
     """The handler's transport for small collectives outside optimizer steps."""
 
-    handler: SyncHandler
     opened: ProcessTransport | None = None
 
     @property
@@ -351,11 +436,8 @@ class SmallMessages:
             self.opened = None
 
 
-@dataclass
-class DDPGroup:
+class DDPGroup(_Part):
     """The processes with which DDP averages this one's gradients: its node if it has one, or else all."""
-
-    handler: SyncHandler
 
     @property
     def is_used(self) -> bool:
@@ -386,11 +468,8 @@ class DDPGroup:
                 reducer.set_parameters(params)
 
 
-@dataclass
-class CheckpointSupport:
+class CheckpointSupport(_Part):
     """Makes a worker's weights and optimizer state ready for a checkpoint, and checks them."""
-
-    handler: SyncHandler
 
     def gather_moments(self) -> AbstractContextManager[None]:
         """Return the context of a checkpoint, in which sliced moments can be saved in full. Collective."""
@@ -431,11 +510,6 @@ def _expose_inner_step_hooks(optimizer: Any) -> None:
         for when in ("pre", "post"):
             for name in (f"register_step_{when}_hook", f"_optimizer_step_{when}_hooks"):
                 setattr(optimizer, name, getattr(inner, name))
-
-
-def gather_from_all_ranks(value: Any) -> list[Any]:
-    """Gather a Python value from all ranks of the default group, without pickle. Collective."""
-    return messages.gather(value)
 
 
 def describe_workers(workers: int, processes: int, nodes: Sequence[Sequence[int]] = ()) -> str:

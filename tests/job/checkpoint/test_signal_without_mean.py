@@ -25,8 +25,7 @@ from hf_decentral.job.checkpoint import preemption
 from hf_decentral.job.checkpoint.commit import CheckpointWriter
 from hf_decentral.job.checkpoint.folder import is_checkpoint_complete, lacks_averaged_weights
 from hf_decentral.job.checkpoint.preemption import Preempted
-from hf_decentral.sync.handlers.base import gather_from_all_ranks
-from hf_decentral.sync.transport import PendingExchange
+from hf_decentral.sync.transport import PendingExchange, messages
 from hf_decentral.sync.transport.combine import get_own_decoded_payload
 from tests.plugin.loops import accelerator
 from tests.processes import run
@@ -182,7 +181,7 @@ def a_killed_rewrite_is_recovered():
     for name, resume in (("killed", "auto"), ("named", f"named/checkpoint-{STOP}")):
         stop(name, **due)
         CheckpointWriter(
-            Path(name, f"checkpoint-{STOP}"), dist.get_rank(), gather_from_all_ranks, in_place=True
+            Path(name, f"checkpoint-{STOP}"), dist.get_rank(), messages.gather, in_place=True
         ).begin_save()
         trainer = build(name, seed=1, **due)
         trainer.train(resume)
