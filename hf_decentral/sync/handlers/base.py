@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.errors import DecentralizedError
+from hf_decentral.sync.allreduce.reducer.join import NodeJoin
 from hf_decentral.sync.gossip import registry
 from hf_decentral.sync.gossip.averaging.rules import mark_ddp_ignored_tensors
 from hf_decentral.sync.handlers.config import SyncConfig
@@ -48,7 +49,6 @@ from hf_decentral.utils.combinations import ELASTIC, make_refusal
 
 if TYPE_CHECKING:
     from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
-    from hf_decentral.sync.allreduce.reducer.join import NodeJoin
     from hf_decentral.sync.gossip.handle import Gossip
     from hf_decentral.sync.transport.nodes import Node
 
@@ -446,11 +446,7 @@ class DDPGroup(_Part):
 
     def open_join(self) -> NodeJoin | None:
         """Return what lets a node's processes run unequal backward passes in a new training. Collective."""
-        if self.handler.node is None:
-            return None
-        from hf_decentral.sync.allreduce.reducer.join import NodeJoin  # only nodes need it
-
-        return NodeJoin(self.handler.node)
+        return NodeJoin(self.handler.node) if self.handler.node else None
 
     def create_process_group(self, model: DistributedDataParallel) -> Any:
         """Return a new group of these processes, for a model's gradients. Collective."""
