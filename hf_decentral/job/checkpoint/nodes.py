@@ -12,11 +12,10 @@ from pathlib import Path
 import torch
 from accelerate import Accelerator
 from torch import Tensor, nn
-from torch.utils._pytree import tree_map_only
 
 from hf_decentral.job.checkpoint import mean_state
 from hf_decentral.job.checkpoint.folder import WORKER
-from hf_decentral.job.checkpoint.shards import read_state
+from hf_decentral.job.checkpoint.shards import clone_step_counts, read_state
 from hf_decentral.job.checkpoint.snapshot import State, get_models
 from hf_decentral.sync.gossip.ddp_node.moments import SLICED
 from hf_decentral.sync.replicas.local_tensors import is_worker_local
@@ -56,7 +55,7 @@ def add_common_state(state: State, folder: Path, device: torch.device) -> State:
     for weights, local in zip(models, state["models"], strict=True):
         weights.update(local)
     for common, local in zip(first["optimizers"], state["optimizers"], strict=True):
-        moments = tree_map_only(Tensor, lambda x: x if x.dim() else x.clone(), common["state"])
+        moments = clone_step_counts(common["state"])
         optimizers.append(local | {"state": moments | local["state"]})
     return state | {"models": models, "optimizers": optimizers}
 

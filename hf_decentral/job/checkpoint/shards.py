@@ -103,6 +103,14 @@ def read_state(path: Path, mmap: bool = False) -> dict[str, Any]:
     return tree_map_only(is_shard, decode, state, is_shard) if tree_any(is_shard, state, is_shard) else state
 
 
+def clone_step_counts(state: Any) -> Any:
+    """Return a loaded optimizer state in which each parameter has its own step count.
+
+    A file may hold one tensor for several parameters, and each of them would advance it in every step.
+    """
+    return tree_map_only(Tensor, lambda x: x if x.dim() else x.clone(), state)
+
+
 def _set_safe_globals(allowed: list[Any]) -> None:
     serialization.clear_safe_globals()
     serialization.add_safe_globals(allowed)

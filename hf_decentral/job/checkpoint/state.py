@@ -25,7 +25,6 @@ import torch
 from accelerate import Accelerator
 from accelerate.utils import load as load_plain
 from safetensors.torch import load_file, save_file
-from torch.utils._pytree import tree_map_only
 
 from hf_decentral.errors import CheckpointError
 from hf_decentral.job.checkpoint import clipping, replicas, snapshot
@@ -44,7 +43,7 @@ from hf_decentral.job.checkpoint.folder import (
     run_on_all_ranks,
 )
 from hf_decentral.job.checkpoint.rescue import report_loop_checkpoint
-from hf_decentral.job.checkpoint.shards import read_state
+from hf_decentral.job.checkpoint.shards import clone_step_counts, read_state
 from hf_decentral.job.checkpoint.snapshot import State
 from hf_decentral.job.checkpoint.source import Source, choose_source, is_accelerate_checkpoint
 from hf_decentral.job.checkpoint.workers import (
@@ -311,7 +310,7 @@ def _read_worker_state(plugin: CheckpointablePlugin, folder: Path, mean_weights:
             for k in list_saved_ranks(folder)
         )
         first = next(other for other in others if "models" in other)
-        optimizers = tree_map_only(torch.Tensor, lambda x: x if x.dim() else x.clone(), first["optimizers"])
+        optimizers = clone_step_counts(first["optimizers"])
         state |= {"models": first["models"], "optimizers": optimizers}
     if mean_weights is not None:
         state["weights"] = mean_weights

@@ -91,9 +91,14 @@ def read_spare_gpu_bytes(device: torch.device, margin: float) -> float:
 
 def has_free_host_memory(nbytes: float) -> bool:
     """Return whether this machine, and its container, have so many bytes free for each of its processes."""
+    return int(os.environ.get("LOCAL_WORLD_SIZE", 1)) * nbytes <= read_free_host_memory()
+
+
+def read_free_host_memory() -> int:
+    """Return the bytes that are free on this machine and within its container's limit, without swap."""
     free: int = psutil.virtual_memory().available
     for limit, entry in _CGROUP_VERSIONS:
         with suppress(OSError, ValueError):  # there is no limit
             words = (_CGROUP / limit).with_name("memory.stat").read_text().split()
             free = min(free, int((_CGROUP / limit).read_text()) - int(words[words.index(entry) + 1]))
-    return int(os.environ.get("LOCAL_WORLD_SIZE", 1)) * nbytes <= free
+    return free

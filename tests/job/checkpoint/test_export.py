@@ -1,19 +1,25 @@
 """``hf-decentral export`` of the checkpoints that releases have written."""
 
+import json
+import pickle
 import shutil
 import zipfile
 from pathlib import Path
+from types import SimpleNamespace
 
+import psutil
 import pytest
 import torch
 from safetensors.torch import load_file
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 from torch.utils._pytree import tree_map_only
 
-from hf_decentral.errors import SettingsError
+from hf_decentral.errors import CheckpointError, SettingsError
 from hf_decentral.job.checkpoint.commit import write_manifest
+from hf_decentral.job.checkpoint.convert import fsdp_format, memory
 from hf_decentral.job.checkpoint.convert.export import export_checkpoint
 from hf_decentral.job.checkpoint.folder import MANIFEST, SHARDS
+from tests.job.checkpoint.exports import assert_holds_nothing_of_ours
 from tests.trainer import runs
 
 ARCHIVES = [
@@ -40,6 +46,8 @@ def test_a_released_checkpoint_becomes_a_stock_one(archive, tmp_path):
     weights = [tensor for path in output.glob("*.safetensors") for tensor in load_file(path).values()]
     assert weights and all(tensor.isfinite().all() for tensor in weights)
     assert not any(b"run_hf_decentral_export" in path.read_bytes() for path in output.glob("*.*"))
+    assert_holds_nothing_of_ours(output)
+    assert (output / "training_args.bin").is_file() == (folder / "training_args.bin").is_file()
     if archive.stem == "only_model":
         return
     state = read_optimizer(output)
@@ -75,3 +83,101 @@ def test_a_job_without_processes_is_refused_before_anything_is_written(tmp_path)
     with pytest.raises(SettingsError, match="--processes"):
         export_checkpoint(tmp_path / "checkpoint-1", tmp_path / "stock", processes=0)
     assert not list(tmp_path.iterdir())
+
+
+def unpack(name, tmp_path):
+    shutil.unpack_archive(Path(__file__).parents[2] / f"fixtures/{name}.zip", tmp_path / "saved")
+    return min((tmp_path / "saved").rglob(MANIFEST)).parent
+
+
+def list_keys(folder):
+    optimizer = torch.load(folder / "optimizer.pt")
+    arguments = torch.load(folder / "training_args.bin", weights_only=False)
+    callbacks = json.loads((folder / "trainer_state.json").read_text())["stateful_callbacks"]
+    return {
+        "groups": {key for group in optimizer["param_groups"] for key in group},
+        "entries": {key for entry in optimizer["state"].values() for key in entry},
+        "scheduler": set(torch.load(folder / "scheduler.pt")),
+        "random": set(torch.load(min(folder.glob("rng_state*.pth")), weights_only=False)),
+        "arguments": {type(arguments), *vars(arguments)},
+        "callbacks": {name: set(saved["attributes"]) for name, saved in callbacks.items()},
+    }
+
+
+def test_an_export_has_the_keys_of_a_stock_checkpoint(tmp_path):
+    runs.stock(tmp_path, max_steps=1, save_strategy="steps", save_steps=1).train()
+    export_checkpoint(unpack("released_0.6.0/warmup", tmp_path), tmp_path / "export")
+    assert list_keys(tmp_path / "export") == list_keys(tmp_path / "checkpoint-1")
+
+
+def test_weights_that_an_older_release_saved_ahead_are_named(tmp_path):
+    folder = unpack("released_e906e03/trainer_subbit_adapter", tmp_path)
+    assert "ahead of the optimizer's own" in " ".join(export_checkpoint(folder, tmp_path / "export"))
+    export_checkpoint(folder, tmp_path / "copy", for_resume=True)
+    assert "look_ahead_offset" in list_keys(tmp_path / "copy")["entries"]
+
+
+def test_arguments_with_an_unknown_class_are_left_out(tmp_path):
+    runs.stock(tmp_path, max_steps=1, save_strategy="steps", save_steps=1).train()
+    saved = SimpleNamespace(optim="accumadam", save_workers=True, folder=tmp_path)
+    torch.save(saved, tmp_path / "checkpoint-1/training_args.bin")
+    assert "no training_args.bin" in " ".join(
+        export_checkpoint(tmp_path / "checkpoint-1", tmp_path / "export")
+    )
+    assert not (tmp_path / "export/training_args.bin").exists()
+
+
+@pytest.mark.parametrize(("swap", "model_only"), [(0, False), (0, True), (10**9, False)])
+def test_only_an_export_that_cannot_fit_is_refused(swap, model_only, tmp_path, monkeypatch):
+    folder, output, warnings = unpack("released_0.6.0/warmup", tmp_path), tmp_path / "export", []
+    monkeypatch.setattr(memory, "read_free_host_memory", lambda: 100)
+    monkeypatch.setattr(psutil, "swap_memory", lambda: SimpleNamespace(free=swap))
+    monkeypatch.setattr(memory, "warn_once", warnings.append)
+    if swap or model_only:
+        export_checkpoint(folder, output, model_only)
+        assert output.is_dir() and "0.0 GB are free" in warnings[0]
+    else:
+        with pytest.raises(CheckpointError, match=r"(?s)GB of memory.*0.0 GB are free.*--model-only"):
+            export_checkpoint(folder, output)
+        assert not output.exists()
+
+
+def cut_short(path):
+    path.write_bytes(path.read_bytes()[:-50])
+
+
+def drop_a_shard(path):
+    metadata = pickle.loads(path.read_bytes())
+    metadata.state_dict_metadata["optimizer.state.w.exp_avg"].chunks.clear()
+    path.write_bytes(pickle.dumps(metadata))
+
+
+def shorten_a_moment(path):
+    state = torch.load(path)
+    state["state"]["w"]["exp_avg"] = torch.ones(3)
+    torch.save(state, path)
+
+
+@pytest.mark.parametrize(
+    ("name", "damage", "message"),
+    [
+        ("optimizer_0/.metadata", Path.unlink, "optimizer_0/.metadata is missing"),
+        ("optimizer_0/.metadata", drop_a_shard, "0 of the 4 elements of optimizer.state.w.exp_avg"),
+        ("optimizer_0/__0_0.distcp", Path.unlink, "__0_0.distcp is missing"),
+        ("optimizer_0/__0_0.distcp", cut_short, "__0_0.distcp is cut short"),
+        ("optimizer_0/__0_0.distcp", lambda path: path.write_bytes(bytes(10**5)), "optimizer_0 is damaged"),
+        ("optimizer.bin", cut_short, "optimizer.bin is cut short"),
+        ("optimizer.bin", shorten_a_moment, "exp_avg of w has 3 of 4 elements"),
+    ],
+)
+def test_a_missing_piece_of_fsdps_files_is_named(name, damage, message, tmp_path):
+    (folder := tmp_path / "checkpoint-1").mkdir()
+    (folder / "trainer_state.json").write_text(json.dumps({"global_step": 1}))
+    entry = {"step": torch.tensor(1.0), "exp_avg": torch.ones(4), "exp_avg_sq": torch.ones(4)}
+    optimizer = {"state": {"w": entry}, "param_groups": [{"params": ["w"], "betas": (0.9, 0.99)}]}
+    for kind, state in {"model": {"w": torch.ones(4)}, "optimizer": optimizer}.items():
+        fsdp_format.write_state_dict(state, folder, kind, 0, "/" in name)
+    damage(folder / name)
+    with pytest.raises(CheckpointError, match=message):
+        export_checkpoint(folder, tmp_path / "export")
+    assert not (tmp_path / "export").exists()

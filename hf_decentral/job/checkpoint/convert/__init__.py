@@ -3,6 +3,8 @@
 The modules::
 
     export.py          the entry of ``hf-decentral export``; writes the files of DDP or one GPU
+    memory.py          checks first that the export fits into memory
+    stock_keys.py      removes this package's keys and classes from an export
     lagging_model.py   the mean of the workers' weights, where the model file is older or rounded
     sharded_export.py  gives weights and moments the parameter names that FSDP and ZeRO need
     fsdp_format.py     reads and writes FSDP's state dicts

@@ -14,13 +14,20 @@ from tempfile import TemporaryDirectory
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_any, tree_map_only
+from torch.utils._pytree import tree_any
 
 from hf_decentral.errors import CheckpointError, out_of_range_error
 from hf_decentral.job.checkpoint import edits, mean_state, replicas, workers
 from hf_decentral.job.checkpoint import folder as layout
 from hf_decentral.job.checkpoint.clipping import read_headroom
-from hf_decentral.job.checkpoint.convert import fsdp_format, fsdp_writer, sharded_export, zero_writer
+from hf_decentral.job.checkpoint.convert import (
+    fsdp_format,
+    fsdp_writer,
+    memory,
+    sharded_export,
+    stock_keys,
+    zero_writer,
+)
 from hf_decentral.job.checkpoint.convert.lagging_model import (
     WorkerMean,
     catch_up_model_files,
@@ -30,16 +37,25 @@ from hf_decentral.job.checkpoint.convert.sharded_export import ADAPTER_FILE, PEF
 from hf_decentral.job.checkpoint.flat_shards import ENGINE_KEY, FLAT_STATE_KEY
 from hf_decentral.job.checkpoint.folder import TRAINER_STATE, WORKER, UnusableCheckpointError, read_manifest
 from hf_decentral.job.checkpoint.random_states import remove_guards
-from hf_decentral.job.checkpoint.shards import SavedShard, place_shards, read_state
+from hf_decentral.job.checkpoint.shards import SavedShard, clone_step_counts, place_shards, read_state
 from hf_decentral.job.checkpoint.snapshot import State
 from hf_decentral.job.checkpoint.state import drop_tied_duplicates, get_weights_filename, save_weights
 from hf_decentral.job.checkpoint.switch import Method, Switch
 from hf_decentral.optimizers import conversion
 from hf_decentral.optimizers.export_guard import allow_guarded_files, is_placeholder
+from hf_decentral.sync.allreduce.look_ahead import OFFSET
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.gossip.registry import STATE_KEY
 
 _INTERNAL = (layout.OWN_PREFIX, layout.NO_MODEL_NOTE, layout.FROZEN_WEIGHTS)
+# The settings in a param group of torch's Adam that AccumAdam does not have.
+_ADAM_SETTINGS: State = {
+    "amsgrad": False,
+    "maximize": False,
+    "foreach": None,
+    "capturable": False,
+    "differentiable": False,
+}
 _TRAINING_STATE = re.compile(r"(optimizer|scheduler|scaler|rng_state|random_states|trainer_state)([._].*)?")
 
 
@@ -52,13 +68,16 @@ def export_checkpoint(
     float32: bool = False,
     unsharded: bool = False,
     processes: int | None = None,
+    for_resume: bool = False,
 ) -> list[str]:
     """Write a checkpoint's averaged model and mean optimizer state to ``output``; return what to tell.
 
-    The arguments are the flags of ``hf-decentral export``.
+    The arguments are the flags of ``hf-decentral export``, except ``for_resume``. That keeps this package's
+    records and offsets, for a temporary copy from which one of its runs resumes.
 
     Raises:
-        CheckpointError: ``output`` exists, or the checkpoint is not complete. Nothing is written then.
+        CheckpointError: ``output`` exists, the checkpoint is not complete, or memory is short. Nothing is
+            written then.
     """
     if processes is not None and processes < 1:
         raise out_of_range_error("--processes", processes, "1 or more", "give the stock job's number of GPUs")
@@ -69,15 +88,20 @@ def export_checkpoint(
     try:
         _verify_checkpoint(folder)
         allow_guarded_files()
+        mean = WorkerMean(folder)
+        worker = _read_first_worker(folder, mean)
+        memory.check_memory(folder, worker, model_only)
         output.parent.mkdir(parents=True, exist_ok=True)
         with TemporaryDirectory(prefix=".export-", dir=output.parent) as temporary:
             staged = Path(temporary, "checkpoint")
             _copy_stock_files(folder, staged, model_only)
             remove_guards(folder, staged)
-            mean = WorkerMean(folder)
             notes = _write_model(folder, staged, mean)
+            if not for_resume:
+                notes += _tell_if_weights_look_ahead(worker) + stock_keys.rewrite_training_arguments(staged)
+                stock_keys.drop_callback_records(staged)
             if not model_only:
-                optimizers, note = _write_training_state(folder, staged, max_grad_norm)
+                optimizers, note = _write_training_state(folder, staged, max_grad_norm, for_resume)
                 notes.append(note)
                 if optimizers and not unsharded:
                     notes += _write_library_files(folder, staged, optimizers, mean, processes)
@@ -107,6 +131,12 @@ def _verify_checkpoint(folder: Path) -> None:
         layout.verify_file_checksums(folder, present, True, changed)
     elif not layout.is_checkpoint_complete(folder) and not any(folder.glob("random_states_*.pkl")):
         raise UnusableCheckpointError(f"it has neither {layout.MANIFEST} nor a complete {TRAINER_STATE}")
+
+
+def _read_first_worker(folder: Path, mean: WorkerMean) -> State:
+    """Return the saved state of a worker's first process; nothing if the user's changes may outdate it."""
+    is_changed = edits.find_edited_files(folder) or edits.list_deleted_files(folder)
+    return mean.workers[0][0] if not is_changed and mean.workers else {}
 
 
 def _copy_stock_files(folder: Path, staged: Path, model_only: bool) -> None:
@@ -161,6 +191,14 @@ def _write_model(folder: Path, staged: Path, mean: WorkerMean) -> list[str]:
     for number, weights in enumerate(means):
         save_weights(weights, staged / get_weights_filename(number, True))
     return notes
+
+
+def _tell_if_weights_look_ahead(worker: State) -> list[str]:
+    """Return a note if the weights were saved at the point ahead, as all releases up to 0.6.0 did."""
+    entries = (entry for saved in worker.get("optimizers", ()) for entry in saved.get("state", {}).values())
+    if not any(isinstance(entry, dict) and OFFSET in entry for entry in entries):
+        return []
+    return ["Its weights are up to one step ahead of the optimizer's own, as they were saved (look_ahead)."]
 
 
 def _widen_model(folder: Path, staged: Path, mean: WorkerMean) -> list[str]:
@@ -221,7 +259,9 @@ def _drop_tied(weights: State) -> dict[str, Tensor]:
 # ---- the optimizer, the schedule and the random numbers ----
 
 
-def _write_training_state(folder: Path, staged: Path, max_grad_norm: float | None) -> tuple[list[State], str]:
+def _write_training_state(
+    folder: Path, staged: Path, max_grad_norm: float | None, keeps_offsets: bool
+) -> tuple[list[State], str]:
     """Write the state of an unsharded run under All-Reduce; return its optimizers, and what to tell."""
     is_trainer = (folder / TRAINER_STATE).is_file()
     state, note = _read_training_state(folder, staged)
@@ -231,6 +271,8 @@ def _write_training_state(folder: Path, staged: Path, max_grad_norm: float | Non
     # A fused AdamW under a loss scale fails on a state that does not say so.
     fused = True if is_trainer or state.get("scaler") else None
     optimizers = [_convert_for_stock(saved, switch, fused) for saved in state["optimizers"]]
+    if not keeps_offsets:
+        optimizers = list(map(stock_keys.drop_offsets, optimizers))
     plain = [{name: x for name, x in optimizer.items() if name != ENGINE_KEY} for optimizer in optimizers]
     if state.get("scaler"):
         torch.save(state["scaler"], staged / edits.SCALER)
@@ -280,9 +322,7 @@ def _read_training_state(folder: Path, scratch: Path) -> tuple[State, str]:
     if state:  # of a sharded worker, whose kind of state has no mean
         by_rank = (read_state(path, mmap=True)["optimizers"] for path in files[min(files)])
         joined = place_shards([], *([opt | {STATE_KEY: {}} for opt in opts] for opts in by_rank))
-        # The parameters of one of ZeRO's buffers share a step count, which each would then advance.
-        joined = tree_map_only(Tensor, lambda x: x if x.dim() else x.clone(), joined)
-        return state | {"optimizers": joined}, one + whose
+        return state | {"optimizers": clone_step_counts(joined)}, one + whose
     if optimizers := fsdp_writer.read_library_optimizers(folder, scratch):
         return {"optimizers": optimizers}, one + whose
     return {}, "No optimizer state was converted, since this disk has none that can be."
@@ -291,7 +331,7 @@ def _read_training_state(folder: Path, scratch: Path) -> tuple[State, str]:
 def _convert_for_stock(state: State, switch: Switch, fused: bool | None) -> State:
     """Return an optimizer's state without that of gossip, and an AccumAdam's as Adam's."""
     noise = switch.compute_noise(state.get(STATE_KEY, {}).get("step", 0))
-    groups = [{"amsgrad": False, "fused": fused} for _ in state["param_groups"]]
+    groups = [_ADAM_SETTINGS | {"fused": fused} for _ in state["param_groups"]]
     if conversion.changes_kind(state, groups) or (noise != 1 and conversion.is_convertible(state)):
         state = conversion.convert_state(state, groups, noise)
     dropped = STATE_KEY, FLAT_STATE_KEY

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import pickle
 import shutil
 import warnings
 from pathlib import Path
@@ -9,7 +11,9 @@ from tempfile import TemporaryDirectory
 
 import torch
 from torch.distributed.checkpoint.api import CheckpointException
+from torch.distributed.checkpoint.filesystem import FileSystemReader
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
+from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 from torch.distributed.checkpoint.state_dict_saver import save
 
 from hf_decentral.job.checkpoint.folder import UnusableCheckpointError
@@ -31,15 +35,44 @@ def read_state_dict(folder: Path, kind: str, scratch: Path) -> State:
     """Return a Trainer's model or optimizer, or an empty dict. Shards are joined in ``scratch``."""
     full, sharded = get_paths(folder, kind)
     if not sharded.is_dir():
-        is_present = full.is_file() and not is_placeholder(full)
-        return torch.load(full, "cpu", weights_only=True, mmap=True) if is_present else {}
+        return _read_full_state_dict(full) if full.is_file() and not is_placeholder(full) else {}
+    _check_shards(sharded)
     with TemporaryDirectory(dir=scratch) as temporary:
         try:
             dcp_to_torch_save(sharded, joined := Path(temporary, "joined.pt"))
         except CheckpointException as error:
-            raise UnusableCheckpointError(f"{sharded.name} needs the files of all nodes") from error
+            raise UnusableCheckpointError(f"a file in {sharded.name} is damaged") from error
         state: State = torch.load(joined, "cpu", weights_only=True)[kind]
     return state
+
+
+def _read_full_state_dict(path: Path) -> State:
+    try:
+        state: State = torch.load(path, "cpu", weights_only=True, mmap=True)
+    except (RuntimeError, OSError) as error:
+        raise UnusableCheckpointError(f"{path.name} is cut short or damaged") from error
+    return state
+
+
+def _check_shards(folder: Path) -> None:
+    """Raise unless a sharded state dict is complete. torch would leave a missing shard uninitialized."""
+    try:
+        metadata = FileSystemReader(folder).read_metadata()
+    except (OSError, EOFError, pickle.UnpicklingError) as error:
+        raise UnusableCheckpointError(f"{folder.name}/.metadata is missing or damaged") from error
+    for stored in metadata.storage_data.values():
+        path, name = folder / stored.relative_path, f"{folder.name}/{stored.relative_path}"
+        if not path.is_file():
+            raise UnusableCheckpointError(f"{name} is missing; {folder.name} needs the files of all nodes")
+        if path.stat().st_size < stored.offset + stored.length:
+            raise UnusableCheckpointError(f"{name} is cut short, at {path.stat().st_size} bytes")
+    for name, tensor in metadata.state_dict_metadata.items():
+        if isinstance(tensor, TensorStorageMetadata):
+            found, expected = sum(math.prod(chunk.sizes) for chunk in tensor.chunks), math.prod(tensor.size)
+            if found < expected:
+                raise UnusableCheckpointError(
+                    f"{folder.name} has {found} of the {expected} elements of {name}"
+                )
 
 
 def write_state_dict(state: State, folder: Path, kind: str, number: int, is_sharded: bool) -> None:

@@ -96,15 +96,24 @@ def redirect_best_checkpoint(folder: Path, staged: Path, output: Path) -> list[s
     return [] if is_best else [f"The search for the best model restarts. The best so far is in {best}."]
 
 
+def _check_moments(optimizer: State, weights: State) -> None:
+    """Raise if one of Adam's moments in FSDP's files is smaller than its parameter."""
+    for name, entry in optimizer["state"].items():
+        if "exp_avg_sq" not in entry or name not in weights:  # another optimizer, or a key that PEFT renames
+            continue
+        for key in {"exp_avg", "exp_avg_sq"} & entry.keys():
+            if (found := entry[key].numel()) < (expected := weights[name].numel()):
+                raise UnusableCheckpointError(f"FSDP's {key} of {name} has {found} of {expected} elements")
+
+
 def _infer_fsdp_layout(folder: Path, scratch: Path) -> State:
     """Return the layout of a checkpoint that records none, if it has FSDP's own files."""
     if not (optimizer := fsdp_format.read_state_dict(folder, OPTIMIZER, scratch)):
         return {}
     groups = [group["params"] for group in optimizer["param_groups"]]
-    keys = [
-        *fsdp_format.read_state_dict(folder, MODEL, scratch),
-        *(name for names in groups for name in names),
-    ]
+    weights = fsdp_format.read_state_dict(folder, MODEL, scratch)
+    _check_moments(optimizer, weights)
+    keys = [*weights, *(name for names in groups for name in names)]
     model = {"keys": {key: key for key in keys}, "groups": groups, "optimizer": 0, "frozen": []}
     is_sharded = fsdp_format.get_paths(folder, OPTIMIZER)[1].is_dir()
     version = 1 if any(".lora_" in key and key == get_peft_name(key) for key in keys) else 2

@@ -116,7 +116,8 @@ class CheckpointLoader:
             if is_writer:
                 warn_once(f"{folder} is exported to {copy}, which is deleted after training.")
                 shutil.rmtree(copy.parent, ignore_errors=True)
-                warn_once(" ".join(export_checkpoint(folder, copy, max_grad_norm=args.max_grad_norm)))
+                notes = export_checkpoint(folder, copy, max_grad_norm=args.max_grad_norm, for_resume=True)
+                warn_once(" ".join(notes))
 
         try:
             with closing(DiskBarrier(gather(uuid.uuid4().hex)[0])) as barrier:
