@@ -10,6 +10,7 @@ from transformers import TrainerCallback
 
 from hf_decentral.job.checkpoint.convert.export import export_checkpoint
 from hf_decentral.job.checkpoint.random_states import was_saved_by_one_process
+from tests.job.checkpoint.exports import assert_holds_nothing_of_ours
 from tests.processes import outcomes, run
 from tests.trainer import runs
 
@@ -68,6 +69,7 @@ def test_one_stock_process_reads_the_schedule_but_resumes_only_from_an_export(ro
     assert not (tmp_path / "stepped").exists()
     assert torch.load(folder / "scheduler.pt")["last_epoch"] == 2 and torch.load(folder / "optimizer.pt")
     export_checkpoint(folder, export := tmp_path / "export")
+    assert_holds_nothing_of_ours(export)
     assert (export / "rng_state.pth").exists() == (SAVED[name] == 1) != (export / "rng_state_0.pth").exists()
     assert not any(ERROR.encode() in path.read_bytes() for path in export.iterdir())
     resume_stock_job(export, tmp_path)

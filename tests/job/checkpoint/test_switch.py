@@ -21,6 +21,7 @@ from hf_decentral.job.checkpoint.convert.export import export_checkpoint
 from hf_decentral.job.checkpoint.preemption import Preempted
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.utils.log import warn_once
+from tests.job.checkpoint.exports import assert_holds_nothing_of_ours
 from tests.plugin import loops
 from tests.processes import run
 from tests.trainer import runs
@@ -160,6 +161,7 @@ def switch_all(rank, folder):
             exported = folder / front_end / f"exported {source}"
             if rank == 0:
                 export_checkpoint(folder / front_end / source / f"checkpoint-{SAVED}", exported, False, 0)
+                assert_holds_nothing_of_ours(exported)
             torch.distributed.barrier()
             results[front_end, source, "stock"] = resume(front_end, "stock", folder, exported)
     if workers == 2:

@@ -12,6 +12,7 @@ from transformers import AutoModelForCausalLM, MixtralConfig
 
 from hf_decentral.job.checkpoint.convert.export import export_checkpoint
 from tests.cells import both_parts
+from tests.job.checkpoint.exports import assert_holds_nothing_of_ours
 from tests.plugin.backends import stock_job
 from tests.plugin.deepspeed import runs
 from tests.versions import needs_fsdp_on_cpus
@@ -103,6 +104,7 @@ def test_a_job_switches_to_two_nodes_and_back(in_ci, tmp_path, subtests):
         saved, exported = root / f"{name} {method} on 2" / CHECKPOINT, root / f"{name} {method} export"
         with subtests.test(f"export {name} {method}"):
             export_checkpoint(saved, exported)
+            assert_holds_nothing_of_ours(exported)
             jobs[f"{name} {method}"] = [JOBS[name], str(exported)]
     if in_ci:
         jobs |= prepare_further_stock_jobs(root)

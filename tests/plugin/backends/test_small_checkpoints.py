@@ -5,9 +5,11 @@ import os
 import pytest
 import torch
 import torch.distributed as dist
-from transformers import AutoModelForCausalLM
+from safetensors.torch import load_file
+from transformers import AutoModelForCausalLM, TrainerCallback
 
 from hf_decentral.job.checkpoint.convert.export import export_checkpoint
+from tests.job.checkpoint.exports import assert_holds_nothing_of_ours
 from tests.plugin.backends import jobs
 from tests.plugin.deepspeed import runs
 from tests.versions import needs_fsdp_on_cpus
@@ -75,6 +77,35 @@ def test_stock_zero_resumes_from_the_export_of_nodes_with_one_process(name, tmp_
     # This model is too small to be quantized. The stock job lacks only the gradients that split sends late.
     runs.assert_close(resumed, whole, 1.5e-2 if name == "split" else 1e-5)
     AutoModelForCausalLM.from_pretrained(export := tmp_path / "run on 1/export")
+    assert_holds_nothing_of_ours(export)
     steps = [entry["step"] for entry in torch.load(export / "optimizer.pt")["state"].values()]
     assert {int(step) for step in steps} == {2}
     assert len({step.data_ptr() for step in steps}) == len(steps)  # or each would count all their steps
+
+
+def export_after_looking_ahead(folder, library):
+    """Return the weights after step 2, the export's, its notes, and whether the checkpoint has offsets."""
+    seen = []
+
+    class ReadWeights(TrainerCallback):
+        def on_step_end(self, args, state, control, model, **_):
+            seen.append(jobs.read_weights(model))
+
+    with jobs.open_trainer(folder, library, **runs.SAVES, **runs.INT4 | {"averaging": "split"}) as trainer:
+        trainer.add_callback(ReadWeights())
+        trainer.train()
+    if dist.get_rank():
+        return None
+    notes = export_checkpoint(folder / "checkpoint-2", folder / "export")
+    assert_holds_nothing_of_ours(folder / "export")
+    has_offsets = any(b"look_ahead_pending" in path.read_bytes() for path in folder.glob("checkpoint-2/*.pt"))
+    return seen[1], load_file(folder / "export/model.safetensors"), " ".join(notes), has_offsets
+
+
+@pytest.mark.parametrize("library", select([jobs.UNSHARDED, "ZeRO-2"], [jobs.UNSHARDED]))
+def test_an_export_of_split_has_the_optimizers_own_weights_and_no_offsets(library, tmp_path):
+    runs.write_model(tmp_path / "model")
+    cases = {"run": (export_after_looking_ahead, {"library": library})}
+    own, exported, notes, has_offsets = runs.run_on_nodes(1, tmp_path, cases)["run"][0]
+    assert has_offsets and "ahead" not in notes
+    runs.assert_close(exported, {name: own[name] for name in exported}, 1e-7)

@@ -7,6 +7,7 @@ import json
 import pickle
 import re
 import shutil
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -98,7 +99,8 @@ def export_checkpoint(
             remove_guards(folder, staged)
             notes = _write_model(folder, staged, mean)
             if not for_resume:
-                notes += _tell_if_weights_look_ahead(worker) + stock_keys.rewrite_training_arguments(staged)
+                notes += _tell_if_weights_look_ahead(folder, worker)
+                notes += stock_keys.rewrite_training_arguments(staged)
                 stock_keys.drop_callback_records(staged)
             if not model_only:
                 optimizers, note = _write_training_state(folder, staged, max_grad_norm, for_resume)
@@ -193,9 +195,13 @@ def _write_model(folder: Path, staged: Path, mean: WorkerMean) -> list[str]:
     return notes
 
 
-def _tell_if_weights_look_ahead(worker: State) -> list[str]:
+def _tell_if_weights_look_ahead(folder: Path, worker: State) -> list[str]:
     """Return a note if the weights were saved at the point ahead, as all releases up to 0.6.0 did."""
-    entries = (entry for saved in worker.get("optimizers", ()) for entry in saved.get("state", {}).values())
+    optimizers = worker.get("optimizers", [])
+    if not optimizers:
+        with suppress(OSError, RuntimeError, pickle.UnpicklingError):  # --model-only does not need this file
+            optimizers = [read_state(folder / "optimizer.pt", mmap=True)]
+    entries = (entry for saved in optimizers for entry in saved.get("state", {}).values())
     if not any(isinstance(entry, dict) and OFFSET in entry for entry in entries):
         return []
     return ["Its weights are up to one step ahead of the optimizer's own, as they were saved (look_ahead)."]
