@@ -219,6 +219,11 @@ def get_optimizer_cls_and_kwargs(args: TrainingArguments) -> tuple[Any, dict[str
     return partial(partial, build_from_model) if row.factory_taking_whole_model else kind, values
 
 
+def is_in_optim_args(args: TrainingArguments, name: str) -> bool:
+    """Return whether ``--optim_args`` gives this value to one of our optimizers."""
+    return is_our_optimizer(args.optim) and name in _parse_optim_args(args.optim_args)
+
+
 def _parse_optim_args(text: str | None) -> dict[str, Any]:
     """Parse a string such as ``"momentum=0.9,nesterov=True"`` into a dict."""
     values: dict[str, Any] = {}

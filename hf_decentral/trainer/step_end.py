@@ -66,7 +66,7 @@ class StepEnd:
         has_work, saves = control.should_log or control.should_evaluate or control.should_save, stops.saves
         is_stock = not is_overridden(trainer, "_maybe_log_save_evaluate") and is_defined_in(original, STOCK)
         if stops.rescuer:
-            stops.rescuer.mark()  # after a loss, a resume repeats all that follows
+            stops.rescuer.mark()  # after a machine fails, a resume repeats all that follows
         if trainer._deferred_metrics is not None:
             trainer._deferred_metrics.flush_before_log()
         with self._gather_log_line(tr_loss):

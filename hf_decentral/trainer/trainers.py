@@ -122,8 +122,8 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
             (lambda: None) if find_zero_groups() else prepare_update,
         )
         install_wrappers(self, self._evaluate_consensus, self._save_consensus, self._set_optimizer_eval_mode)
-        if has_mean:  # an override must see it, wherever it is called
-            install_wrappers(self, self._save_on_all_workers)
+        if has_mean:
+            install_wrappers(self, self._run_override_inside_save)
 
     def _patch_for_balance_and_lost_hosts(self) -> None:
         settings = self.plugin.settings
@@ -471,15 +471,24 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         if not self._resumed_step.has_ended_training:  # the Trainer would take one more step
             super()._run_epoch(*args, **loop)
 
-    def _save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
-        """Save with all workers. All call the stock method, but maybe not an override that skips it."""
-        self._save_on_all_workers(self._save_stock_checkpoint, *args, **kwargs)
+    def _save_checkpoint(self, model: Any, trial: Any = None, *args: Any, **kwargs: Any) -> None:
+        """Write the stock files. Begin a save for them if a script's own code has made this call."""
+        write = partial(self._save_stock_checkpoint, model, trial, *args, **kwargs)
+        if self._decentral_checkpoints.is_saving:
+            write()
+        else:  # all workers call the stock method, but maybe not an override that skips it
+            self._decentral_stops.save_scheduled(write, trial)
 
     @wraps_method(TrainerLayer.AVERAGED_WEIGHTS, "_save_checkpoint")
-    def _save_on_all_workers(
-        self, save: Callable[..., None], model: Any, trial: Any = None, *args: Any, **kwargs: Any
+    def _run_override_inside_save(
+        self, original: Callable[..., None], model: Any, trial: Any = None, *args: Any, **kwargs: Any
     ) -> None:
-        self._decentral_stops.save_scheduled(partial(save, model, trial, *args, **kwargs), trial)
+        """Begin a save before a script's direct call reaches its override, which must see the consensus."""
+        write = partial(original, model, trial, *args, **kwargs)
+        if self._decentral_checkpoints.is_saving:
+            write()
+        else:
+            self._decentral_stops.save_scheduled(write, trial)
 
     def _save_stock_checkpoint(self, *args: Any, **kwargs: Any) -> None:
         self._decentral_checkpoints.write_stock_files(partial(super()._save_checkpoint, *args, **kwargs))

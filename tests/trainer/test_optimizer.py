@@ -216,12 +216,14 @@ def resume_from_weights(rank, folder):
         resumed = runs.shallow_trainer(output, horizon=given, max_steps=3, **changed)
         train(resumed, str(output / "checkpoint-2"))
         horizons += list_horizons(resumed.optimizer)
-    return horizons
+    resumed = runs.shallow_trainer(output, optim_args="horizon=short", max_steps=3, **changed)
+    train(resumed, str(output / "checkpoint-2"))
+    return [*horizons, *list_horizons(resumed.optimizer)]
 
 
 @pytest.mark.processes
 def test_a_checkpoint_without_moments_keeps_the_default_rule_of_its_run(tmp_path):
-    assert run(2, resume_from_weights, tmp_path) == [["short", "steps", "short"]] * 2
+    assert run(2, resume_from_weights, tmp_path) == [["short", "steps", "short", "short"]] * 2
 
 
 def test_rescued_shards_keep_their_horizon(tmp_path):

@@ -54,10 +54,10 @@ def _is_of_later_run(folder: Path, other: Path) -> bool:
     return False
 
 
-def warn_if_adapter_changed(model: nn.Module, checkpoint: str | None) -> None:
+def warn_if_adapter_changed(model: nn.Module, checkpoint: str) -> None:
     """Name the settings in which an adapter differs from the checkpoint's, since PEFT loads only weights."""
-    for name, config in (getattr(model, "peft_config", None) or {}).items() if checkpoint else ():
-        path = Path(str(checkpoint), "" if name == "default" else name, "adapter_config.json")
+    for name, config in (getattr(model, "peft_config", None) or {}).items():
+        path = Path(checkpoint, "" if name == "default" else name, "adapter_config.json")
         try:
             saved = describe_adapter(json.loads(path.read_bytes()))
         except (OSError, ValueError):  # loading reports what it needs

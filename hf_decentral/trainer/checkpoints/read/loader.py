@@ -93,10 +93,12 @@ class CheckpointLoader:
             self._check_best_model_loads()
             if trainer.args.process_index == 0:
                 earlier_runs.warn_of_other_runs(Path(folder), checkpoint, call.position.call)
-                earlier_runs.warn_if_adapter_changed(trainer.model, checkpoint)
+                if checkpoint:
+                    earlier_runs.warn_if_adapter_changed(trainer.model, checkpoint)
             resumed = call._replace(checkpoint=checkpoint)
-            for observe in resume_observers if checkpoint else ():
-                observe(resumed, plugin.handler.gather)
+            if checkpoint:
+                for observe in resume_observers:
+                    observe(resumed, plugin.handler.gather)
             yield resumed
         if asked and not call.awaited and checkpoints.is_writer:
             for repeated in output.glob(train_calls.REPEATED_PREFIX + "[0-9a-f]" * 8):

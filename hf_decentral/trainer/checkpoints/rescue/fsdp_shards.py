@@ -1,4 +1,4 @@
-"""The checkpoint that the processes of one FSDP2 replica save after a loss: a file of shards from each.
+"""Write and load what one FSDP2 replica saves after a machine fails: a file of shards from each process.
 
 It has no file that ``from_pretrained`` reads, since the processes can no longer gather the weights.
 """

@@ -25,12 +25,12 @@ from transformers.trainer_callback import ExportableState, TrainerControl
 
 from hf_decentral.job.checkpoint.model_saves import allow_save_pretrained_on_any_rank, suspend_model_saver
 from hf_decentral.job.checkpoint.position import ScriptPosition
-from hf_decentral.job.checkpoint.random_states import NUMBERED, UNNUMBERED, guard_random_state
+from hf_decentral.job.checkpoint.random_states import NUMBERED
 from hf_decentral.sync.gossip.registry import find_gossip_handle
 from hf_decentral.sync.replicas.parameters import to_local
 from hf_decentral.sync.transport import interception
 from hf_decentral.trainer.checkpoints.rescue import unsaved_parameters
-from hf_decentral.trainer.checkpoints.write.training_state import would_mislead_stock_job
+from hf_decentral.trainer.checkpoints.write.training_state import guard_random_states, would_mislead_stock_job
 from hf_decentral.trainer.checkpoints.write.writer import TrainerCheckpoints
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.upstream import StockTrainer
@@ -63,13 +63,10 @@ class StepProgress:
         """Write the Trainer's state, and this worker's random state as that of ``ranks``."""
         self._state.log_history = self._state.log_history[: self._logged]
         self._state.save_to_json(str(folder / TRAINER_STATE_NAME))
-        needs_guard = would_mislead_stock_job(self._trainer)
         for rank in ranks:
-            torch.save(self._random_state, path := folder / NUMBERED.format(rank))
-            if needs_guard:
-                guard_random_state(path, UNNUMBERED)
-        if needs_guard and 0 not in ranks:
-            guard_random_state(folder / UNNUMBERED, NUMBERED.format(0))
+            torch.save(self._random_state, folder / NUMBERED.format(rank))
+        if would_mislead_stock_job(self._trainer):
+            guard_random_states(folder, ranks, is_writer=True, is_alone=True)
 
 
 def _get_random_state(device: torch.device) -> dict[str, Any]:

@@ -1,6 +1,6 @@
 """Keep the trained parameters that a rescued model's files lack, such as a head beside an adapter.
 
-A script saves those in its own ``_save_checkpoint`` or ``on_save``, which cannot run after a loss.
+A script saves those in its own ``_save_checkpoint`` or ``on_save``, which cannot run after a machine fails.
 """
 
 from __future__ import annotations

@@ -21,6 +21,7 @@ from hf_decentral.job.checkpoint import deduplication, workers
 from hf_decentral.job.checkpoint.commit import CheckpointWriter
 from hf_decentral.job.checkpoint.edits import FSDP_OPTIMIZER
 from hf_decentral.job.checkpoint.folder import read_manifest
+from hf_decentral.job.checkpoint.random_states import NUMBERED, UNNUMBERED, guard_random_state
 from hf_decentral.job.checkpoint.shards import write_state
 from hf_decentral.job.checkpoint.snapshot import State
 from hf_decentral.job.checkpoint.source import EXACT_ADVICE, lacks_optimizer_files
@@ -28,6 +29,7 @@ from hf_decentral.optimizers import SHORT, get_window
 from hf_decentral.optimizers.export_guard import save_guarded
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.gossip.registry import STATE_KEY
+from hf_decentral.trainer.arguments import is_in_optim_args
 from hf_decentral.trainer.checkpoints.write import worker_files
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.upstream import is_overridden
@@ -46,6 +48,18 @@ def would_mislead_stock_job(trainer: PluginTrainer) -> bool:
     return has_windows or has_more_progress or plugin.stock_files.has_foreign_names(trainer.model)
 
 
+def guard_random_states(folder: Path, ranks: Sequence[int], *, is_writer: bool, is_alone: bool) -> None:
+    """Guard the random states of ``ranks``, and the files that a stock job's first process looks for.
+
+    Args:
+        is_alone: whether no rank 0 on another disk will send its file to this one.
+    """
+    for rank in ranks:
+        guard_random_state(folder / NUMBERED.format(rank), UNNUMBERED if is_writer else None)
+    if is_alone and 0 not in ranks:
+        guard_random_state(folder / UNNUMBERED, NUMBERED.format(0))
+
+
 def _list_short_groups(trainer: PluginTrainer) -> list[dict[str, Any]]:
     return [g for g in getattr(trainer.optimizer, "param_groups", ()) if g.get("horizon") == SHORT]
 
@@ -60,9 +74,10 @@ def restore_horizon(trainer: PluginTrainer, folder: Path) -> None:
 
     Without the manifest's entry, the run took the horizon "steps", which was the default up to 0.6.0.
     """
-    groups, manifest = _list_short_groups(trainer), read_manifest(folder)
-    if not groups or trainer.plugin.settings.is_explicitly_set("horizon"):
+    groups, settings = _list_short_groups(trainer), trainer.plugin.settings
+    if not groups or settings.is_explicitly_set("horizon") or is_in_optim_args(trainer.args, "horizon"):
         return
+    manifest = read_manifest(folder)
     took_steps = lacks_optimizer_files(manifest) and "horizon" not in manifest
     if trainer.plugin.handler.gather(took_steps)[0]:
         for group in groups:
@@ -94,12 +109,14 @@ class TrainingStateFiles:
             self._replace_library_files(self._writer, folder)
         elif self.gathers_later:
             self._lacks_optimizer = True
-            self._write_schedule(folder)
+            self._write_schedule(folder, trainer.args.should_save)
         else:
             shrinks = self._writer and not worker_files.saves_workers(trainer.args) and not keeps_stock_files
             with ExitStack() as stack:
-                for optimizer in (handle.optimizer for handle in trainer.plugin.handles if shrinks):
-                    stack.enter_context(optimizer.register_state_dict_post_hook(self._drop_local_state))
+                if shrinks:
+                    for handle in trainer.plugin.handles:
+                        hook = handle.optimizer.register_state_dict_post_hook(self._drop_local_state)
+                        stack.enter_context(hook)
                 original(str(folder))
 
     def _replace_library_files(self, writer: CheckpointWriter, folder: Path) -> None:
@@ -112,10 +129,10 @@ class TrainingStateFiles:
         self._in_model_file = files.write_library_model(self._trainer.model, folder, is_needed)
         if args.should_save:
             save_guarded({}, folder / FSDP_OPTIMIZER)
-        self._write_schedule(folder)
+        self._write_schedule(folder, args.should_save)
 
-    def _write_schedule(self, folder: Path) -> None:
-        if self._trainer.args.should_save:
+    def _write_schedule(self, folder: Path, is_writer: bool) -> None:
+        if is_writer:
             torch.save(self._trainer.lr_scheduler.state_dict(), folder / SCHEDULER_NAME)
 
     def write_local_files(self, writer: CheckpointWriter, local_tensors: Sequence[torch.Tensor]) -> None:
@@ -128,13 +145,13 @@ class TrainingStateFiles:
             if has_workers:
                 self._write_worker_state(writer, local_tensors)
             elif self._trainer.args.save_only_model:
-                self._keep_schedule(writer)
+                self._save_without_moments(writer)
 
-    def _keep_schedule(self, writer: CheckpointWriter) -> None:
+    def _save_without_moments(self, writer: CheckpointWriter) -> None:
         """Write the schedule where the workers' files would hold it, and say what the checkpoints lack."""
         keeps_schedule = self._files.needs_worker_files(writer.disks > 1)
-        if keeps_schedule and writer.is_writer:
-            torch.save(self._trainer.lr_scheduler.state_dict(), writer.path / SCHEDULER_NAME)
+        if keeps_schedule:
+            self._write_schedule(writer.path, writer.is_writer)
         lost = "moments" if keeps_schedule else "moments and the schedule"
         warn_once(f"Checkpoints lack the optimizer's {lost}, so a resume restarts these. {EXACT_ADVICE}")
 

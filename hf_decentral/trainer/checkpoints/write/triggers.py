@@ -37,7 +37,7 @@ _NEED_MEAN = ("should_evaluate", "should_save")
 
 
 class TrainerStops:
-    """Knows where a Trainer is, and has it save there: on schedule, after a signal, or after a loss.
+    """Knows where a Trainer is, and has it save there: on schedule, after a signal, or when machines fail.
 
     Attributes:
         trial: that of the running ``train()``, in a hyperparameter search.
@@ -135,12 +135,9 @@ class TrainerStops:
     # ---- saving ----
 
     def save_scheduled(self, write: Callable[[], None], trial: Any) -> None:
-        """Run ``write``, a call of ``_save_checkpoint``, as a save of all ranks. Collective."""
-        if self._checkpoints.is_saving:
-            write()
-            return
+        """Save because the Trainer, a callback or the script asks for it. Collective."""
         if reason := self._choose_reason():
-            self._save(reason, self._postponed, write, trial)
+            self.save(reason, self._postponed, write, trial)
         if isinstance(callbacks := self._trainer.callback_handler, SyncedCallbackHandler):
             callbacks.expect_save_event(self._trainer.state.global_step)
 
@@ -167,21 +164,28 @@ class TrainerStops:
             if "should_save" not in due:
                 self.exclude_step_from_best(trainer.state.best_model_checkpoint)
             write = partial(trainer._save_checkpoint, trainer.model_wrapped, self.trial)
-            self._save(reason, frozenset(due), write, self.trial)
+            self.save(reason, frozenset(due), write, self.trial)
             trainer.control = trainer.callback_handler.on_save(args, trainer.state, trainer.control)
             self.compare_disks()
         trainer._finish_current_push()
         return self._checkpoints.get_folder(self.trial)
 
-    def _save(self, reason: SaveReason, due: frozenset[str], write: Callable[[], None], trial: Any) -> None:
-        folder = self._checkpoints.get_folder(trial)
-        is_own = not is_method_defined_in(self._trainer, "_save_checkpoint", ())
+    def save(self, reason: SaveReason, due: frozenset[str], write: Callable[[], None], trial: Any) -> None:
+        """Save the current step with all ranks. Every such save passes here once. Collective.
+
+        Args:
+            write: a call of ``_save_checkpoint``, which may be a script's own.
+        """
+        checkpoints, folder = self._checkpoints, self._checkpoints.get_folder(trial)
+        is_overridden = not is_method_defined_in(self._trainer, "_save_checkpoint", ())
         self.saves += 1
         if self.rescuer:
             self.rescuer.mark()
-        outcome = self._checkpoints.save(
-            SaveRequest(reason, folder, trial, self.position, due, is_own), write
-        )
+        request = SaveRequest(reason, folder, trial, self.position, due, is_overridden)
+        with checkpoints.begin_save(request) as save:
+            outcome = checkpoints.write(save, write)
+            checkpoints.commit(save, outcome)
+            checkpoints.rotate(save, outcome)
         if outcome.has_files:
             self._uncompared = folder
         if outcome.has_state and not outcome.is_moved:

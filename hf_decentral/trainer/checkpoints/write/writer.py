@@ -1,9 +1,7 @@
 """Write a Trainer's checkpoints, whatever a subclass or script makes of ``_save_checkpoint``.
 
-when and why   stopping.py, which passes the position and the due work in a SaveRequest
-this module    all ranks run the Trainer's own save, and add the files of training_state.py
-protocol       CheckpointWriter; after a loss, rescue.py uses it without the other ranks
-resuming       loading.py
+``TrainerStops.save`` calls the stages in order. The Trainer's own save runs inside ``write``, and comes
+back here for the model, the optimizer and the random state.
 """
 
 from __future__ import annotations
@@ -11,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
 from pathlib import Path
@@ -28,17 +27,13 @@ from hf_decentral.job.checkpoint.model_saves import (
     suspend_model_saver,
 )
 from hf_decentral.job.checkpoint.position import ScriptPosition
-from hf_decentral.job.checkpoint.random_states import (
-    NUMBERED,
-    UNNUMBERED,
-    WORLD_SIZE_FILE,
-    guard_random_state,
-)
+from hf_decentral.job.checkpoint.random_states import NUMBERED, WORLD_SIZE_FILE
 from hf_decentral.sync.replicas.machines import get_machine
-from hf_decentral.trainer.checkpoints.write import disk_space, worker_files
-from hf_decentral.trainer.checkpoints.write.disk_space import check_disk_space
+from hf_decentral.trainer.checkpoints.write import worker_files
+from hf_decentral.trainer.checkpoints.write.disk_space import check_disk_space, rotate_checkpoints
 from hf_decentral.trainer.checkpoints.write.training_state import (
     TrainingStateFiles,
+    guard_random_states,
     record_horizon,
     would_mislead_stock_job,
 )
@@ -91,6 +86,26 @@ class SaveOutcome(NamedTuple):
     is_moved: bool
 
 
+@dataclass
+class Save:
+    """The state of one save, from its beginning to the rotation.
+
+    Attributes:
+        given_arguments: the user's values of the training arguments that the save overrides.
+        errors: those to raise later; None while errors are not deferred.
+        has_reached_model: whether this rank has called ``save_model``, which may be collective.
+    """
+
+    request: SaveRequest
+    writer: CheckpointWriter
+    gather: disks.Gather
+    state_files: TrainingStateFiles
+    given_arguments: dict[str, Any]
+    errors: list[Exception] | None = None
+    has_reached_model: bool = False
+    has_called_stock: bool = False
+
+
 class TrainerCheckpoints:
     """Writes the checkpoints of one Trainer.
 
@@ -104,13 +119,9 @@ class TrainerCheckpoints:
     def __init__(self, trainer: PluginTrainer) -> None:
         self._trainer = trainer
         self._writers: list[int] | None = None  # the first rank of each disk; None leaves it to the Trainer
-        self._errors: list[Exception] | None = None  # a list only while errors are deferred
-        self._given_arguments: dict[str, Any] = {}  # the user's values of those that a save overrides
         self._saved: list[Path] = []  # by this train()
-        self._save_in_progress: tuple[SaveRequest, CheckpointWriter] | None = None
-        self._has_reached_model = self._has_called_stock = self._has_warned_of_missing = False
-        self._has_written_model = False
-        self._state_files: TrainingStateFiles | None = None
+        self._save: Save | None = None  # the one in progress
+        self._has_written_model = self._has_warned_of_missing = False
         self.is_whole_run = True
         self.stock_files = {TRAINER_STATE, *OPTIMIZER_FILES}
 
@@ -128,8 +139,8 @@ class TrainerCheckpoints:
 
     @property
     def is_saving(self) -> bool:
-        """Whether all ranks are inside :meth:`save`."""
-        return self._save_in_progress is not None
+        """Whether all ranks are inside a save."""
+        return self._save is not None
 
     @property
     def is_stock(self) -> bool:
@@ -156,75 +167,107 @@ class TrainerCheckpoints:
         directory = CheckpointDir(self._trainer._get_output_dir(trial), TRAINER_PREFIX)
         return directory.get_checkpoint_path(self._trainer.state.global_step)
 
-    def _name_foreign_writer(self) -> str | None:
+    def _name_writing_library(self) -> str | None:
         """Return the sharding library that writes this run's checkpoints by itself, if any."""
         is_stock = self._trainer.plugin.handler.uses_stock_all_reduce
         return self._trainer.plugin.backend.sharding if is_stock else None
 
-    def save(self, request: SaveRequest, write: Callable[[], None]) -> SaveOutcome:
-        """Save the current step with ``write``, which calls a ``_save_checkpoint``. Collective.
+    # ---- the stages of a save ----
 
-        An unscheduled save must be resumable, so the stock method follows an override that leaves none.
+    @contextmanager
+    def begin_save(self, request: SaveRequest) -> Iterator[Save]:
+        """Yield a save whose folder is ready to be written, and upload that folder afterwards. Collective."""
+        trainer, args, uploads = self._trainer, self._trainer.args, list[str]()
+        gather = trainer._make_desync_detecting_gather("a checkpoint")
+        writer = CheckpointWriter(
+            request.folder, args.process_index, gather, in_place=True, is_stock=self.is_stock
+        )
+        given = {"save_only_model": args.save_only_model, "save_total_limit": args.save_total_limit}
+        with (
+            self._prepare_trainer(request),
+            suspend_model_saver(),
+            temporarily_set_attributes(trainer, _push_from_checkpoint=uploads.append),
+        ):
+            save = Save(request, writer, gather, TrainingStateFiles(trainer, writer), given)
+            with temporarily_set_attributes(self, _save=save):
+                writer.begin_save()
+                with writer.allow_slow_disks(trainer.plugin.processes):
+                    yield save
+        for folder in uploads:  # earlier, the upload of output_dir would include a replaced checkpoint
+            trainer._push_from_checkpoint(folder)
+
+    def write(self, save: Save, save_checkpoint: Callable[[], None]) -> SaveOutcome:
+        """Call a ``_save_checkpoint``, and then write each worker's state if it has its own. Collective.
 
         Raises:
             CheckpointError: on every rank, if one could not write; earlier checkpoints are kept. In a stock
                 save, that rank raises its own error.
         """
-        trainer, uploads = self._trainer, list[str]()
-        gather = trainer._make_desync_detecting_gather("a checkpoint")
-        writer = CheckpointWriter(
-            request.folder, trainer.args.process_index, gather, in_place=True, is_stock=self.is_stock
-        )
-        with (
-            self._prepare_trainer(request),
-            suspend_model_saver(),
-            temporarily_set_attributes(trainer, _push_from_checkpoint=uploads.append),
-            temporarily_set_attributes(self, _save_in_progress=(request, writer)),
-            temporarily_set_attributes(self, _state_files=TrainingStateFiles(trainer, writer)),
-            ExitStack() as stack,
-        ):
-            writer.begin_save()
-            stack.enter_context(writer.allow_slow_disks(trainer.plugin.processes))
-            outcome = self._write(request, writer, gather, write)
-            if outcome.has_files:
-                writer.commit(self._build_manifest(request, writer, gather, outcome))
-            elif writer.is_writer:
-                writer.roll_back()
-            # The stock Trainer rotates only inside its own method.
-            if outcome.has_files and outcome.has_called_stock and writer.is_writer:
-                self._rotate(request)
-            if trainer.args.save_total_limit:
-                writer.gather_after_writing(None)
-        for folder in uploads:  # earlier, the upload of output_dir would include a replaced checkpoint
-            trainer._push_from_checkpoint(folder)
+        trainer, writer, errors = self._trainer, save.writer, list[Exception]()
+        if self._name_writing_library():  # no error is caught, since the others may be in its collectives
+            before = self._write_trainer_files(save, save_checkpoint)
+            self._complete_unscheduled_save(save)
+            return self._gather_outcome(save, before)
+        # Frozen tensors that belong to a worker's own state.
+        diverged = [] if self.is_stock else trainer.plugin.find_diverged(trainer.model)
+        has_mean = not replicas.must_save_without_averaging(trainer.plugin.handler)
+        with temporarily_set_attributes(save, errors=errors), ExitStack() as stack:
+            if not (has_mean and save.state_files.gathers_later):
+                stack.enter_context(trainer.plugin.handler.checkpoints.gather_moments())
+            with trainer._use_averaged_weights("a checkpoint") if has_mean else self._skip_model(save):
+                before = self._write_trainer_files(save, save_checkpoint)
+                if not errors or save.has_reached_model:
+                    self._complete_unscheduled_save(save)
+            if errors and not save.has_reached_model:  # the others may wait in the Trainer's collectives
+                with suppress(OSError):
+                    if writer.is_writer:
+                        writer.roll_back()
+                raise errors[0]
+            outcome = self._gather_outcome(save, before)
+            if outcome.is_moved:
+                writer.leave_as_stock()
+            elif outcome.has_files and not self.is_stock:
+                with self.defer_errors(), trainer.plugin.handler.checkpoints.use_local_weights():
+                    self._write_worker_state(save, diverged, has_mean)
+        self._raise_on_all_ranks(writer, errors)
         return outcome
+
+    def commit(self, save: Save, outcome: SaveOutcome) -> None:
+        """Complete the checkpoint on every disk, or roll back a save that wrote nothing. Collective."""
+        if outcome.has_files:
+            save.writer.commit(self._build_manifest(save, outcome))
+        elif save.writer.is_writer:
+            save.writer.roll_back()
+
+    def rotate(self, save: Save, outcome: SaveOutcome) -> None:
+        """Apply ``save_total_limit`` to each disk, once the new checkpoint is complete on all. Collective."""
+        trainer, folder = self._trainer, save.request.folder
+        # The stock Trainer rotates only inside its own method.
+        if outcome.has_files and outcome.has_called_stock and save.writer.is_writer:
+            self._saved.append(folder)
+            if save.request.reason.is_scheduled or not self._is_best_pending(folder):
+                limit, best = trainer.args.save_total_limit, trainer.state.best_model_checkpoint
+                rotate_checkpoints(str(folder.parent), limit, best, self._saved)
+        if trainer.args.save_total_limit:
+            save.writer.gather_after_writing(None)
 
     @contextmanager
     def _prepare_trainer(self, request: SaveRequest) -> Iterator[None]:
         """Have the Trainer record the position, and write all that the reason for the save needs."""
         trainer, args, reason = self._trainer, self._trainer.args, request.reason
-        is_checked = self.is_stock and not self._name_foreign_writer()
+        is_checked = self.is_stock and not self._name_writing_library()
         is_finite = not is_checked or workers.has_finite_weights(trainer.plugin)
         position = request.position._replace(is_scheduled=reason.is_scheduled, is_finite=is_finite)
         control_state = position.add_to(trainer.control.state())
-        given = {"save_only_model": args.save_only_model, "save_total_limit": args.save_total_limit}
         # Without the optimizer's state a resume would silently restart the schedule.
         is_model_only = args.save_only_model and reason is SaveReason.SCHEDULE
         with (
             temporarily_set_attributes(trainer.control, state=lambda: control_state),
             trainer.plugin.report.time_part("checkpoints"),
-            temporarily_set_attributes(self, _given_arguments=given),
             temporarily_set_attributes(args, save_only_model=is_model_only),
             nullcontext() if reason.is_scheduled else self._keep_best_checkpoint(),
         ):
             yield
-
-    def _rotate(self, request: SaveRequest) -> None:
-        """Apply ``save_total_limit`` to this rank's disk, once the new checkpoint is complete on all."""
-        self._saved.append(request.folder)
-        if request.reason.is_scheduled or not self._is_best_pending(request.folder):
-            limit, best = self._trainer.args.save_total_limit, self._trainer.state.best_model_checkpoint
-            disk_space.rotate_checkpoints(str(request.folder.parent), limit, best, self._saved)
 
     def _is_best_pending(self, folder: Path) -> bool:
         """Return whether an epoch's evaluation has found a best checkpoint that only the next save marks."""
@@ -243,68 +286,32 @@ class TrainerCheckpoints:
 
         return temporarily_set_attributes(state, save_to_json=write_unchanged, best_model_checkpoint=best)
 
-    def _write(
-        self, request: SaveRequest, writer: CheckpointWriter, gather: disks.Gather, write: Callable[[], None]
-    ) -> SaveOutcome:
-        """Write the Trainer's files, and then each worker's state if it has its own. Collective."""
-        trainer, errors = self._trainer, list[Exception]()
-        self._has_reached_model = self._has_called_stock = False
-        if self._name_foreign_writer():  # no error is caught, since the others may be in its collectives
-            before = self._write_trainer_files(writer, write)
-            self._complete_unscheduled_save(request, writer, gather)
-            return self._gather_outcome(writer, gather, before)
-        # Frozen tensors that belong to a worker's own state.
-        diverged = [] if self.is_stock else trainer.plugin.find_diverged(trainer.model)
-        has_mean = not replicas.must_save_without_averaging(trainer.plugin.handler)
-        with temporarily_set_attributes(self, _errors=errors), ExitStack() as stack:
-            if not (has_mean and self._state_files and self._state_files.gathers_later):
-                stack.enter_context(trainer.plugin.handler.checkpoints.gather_moments())
-            with trainer._use_averaged_weights("a checkpoint") if has_mean else self._skip_model():
-                before = self._write_trainer_files(writer, write)
-                if not errors or self._has_reached_model:
-                    self._complete_unscheduled_save(request, writer, gather)
-            if errors and not self._has_reached_model:  # the others may wait in the Trainer's collectives
-                with suppress(OSError):
-                    if writer.is_writer:
-                        writer.roll_back()
-                raise errors[0]
-            outcome = self._gather_outcome(writer, gather, before)
-            if outcome.is_moved:
-                writer.leave_as_stock()
-            elif outcome.has_files and not self.is_stock:
-                with self.defer_errors(), trainer.plugin.handler.checkpoints.use_local_weights():
-                    self._write_worker_state(writer, diverged, has_mean)
-        self._raise_on_all_ranks(writer, errors)
-        return outcome
-
-    def _write_trainer_files(self, writer: CheckpointWriter, write: Callable[[], None]) -> set[Path]:
-        """Run ``write`` with one writing rank on each disk, and return the checkpoints from before it."""
+    def _write_trainer_files(self, save: Save, save_checkpoint: Callable[[], None]) -> set[Path]:
+        """Call the function with one writing rank on each disk, and return the checkpoints from before it."""
+        writer = save.writer
         before = {writer.target, *writer.target.parent.glob(f"{TRAINER_PREFIX}*")}
         with self.enable_writer_ranks(), self._allow_save_pretrained(), self.defer_errors():
-            write()
+            save_checkpoint()
         if writer.is_writer:
             writer.set_marker(True)
-        if not self._errors or self._has_reached_model:  # or else this rank is about to raise
+        if not save.errors or save.has_reached_model:  # or else this rank is about to raise
             writer.wait_for_disks()
         return before
 
-    def _complete_unscheduled_save(
-        self, request: SaveRequest, writer: CheckpointWriter, gather: disks.Gather
-    ) -> None:
+    def _complete_unscheduled_save(self, save: Save) -> None:
         """Run the stock save too, if an override has skipped the step or moved its folder. Collective."""
+        trainer, request = self._trainer, save.request
         if request.reason.is_scheduled or not request.is_overridden:
             return
-        if not gather((writer.path / TRAINER_STATE).is_file())[0]:
-            trainer, has_called_stock = self._trainer, self._has_called_stock
-            self._write_trainer_files(
-                writer, partial(trainer._save_stock_checkpoint, trainer.model_wrapped, request.trial)
-            )
-            self._has_called_stock = has_called_stock
+        if not save.gather((save.writer.path / TRAINER_STATE).is_file())[0]:
+            stock = partial(trainer._save_stock_checkpoint, trainer.model_wrapped, request.trial)
+            has_called_stock = save.has_called_stock  # only the override's own call leads to a rotation
+            self._write_trainer_files(save, stock)
+            save.has_called_stock = has_called_stock
 
-    def _gather_outcome(
-        self, writer: CheckpointWriter, gather: disks.Gather, before: set[Path]
-    ) -> SaveOutcome:
+    def _gather_outcome(self, save: Save, before: set[Path]) -> SaveOutcome:
         """Return what the save has done on any disk, and give each disk rank 0's guard. Collective."""
+        writer = save.writer
         path, guard = writer.path / NUMBERED.format(0), b""
         if self._trainer.args.process_index == 0 and self.has_several_disks and self._needs_guard():
             with suppress(OSError):  # the script has moved or skipped it
@@ -313,10 +320,10 @@ class TrainerCheckpoints:
         local = SaveOutcome(
             has_files=is_renamed or writer.has_shared_files(),
             has_state=(writer.path / TRAINER_STATE).is_file(),
-            has_called_stock=self._has_called_stock,
+            has_called_stock=save.has_called_stock,
             is_moved=not self.is_stock and not writer.path.is_dir(),
         )
-        outcomes, guards = zip(*gather((local, guard)), strict=True)
+        outcomes, guards = zip(*save.gather((local, guard)), strict=True)
         if guards[0] and writer.is_writer and writer.path.is_dir() and not path.exists():
             with self.defer_errors():
                 path.write_bytes(guards[0])
@@ -334,17 +341,18 @@ class TrainerCheckpoints:
                 raise errors[0] from None
             raise
 
-    def _skip_model(self) -> AbstractContextManager[None]:
+    def _skip_model(self, save: Save) -> AbstractContextManager[None]:
         """Return a context in which the Trainer saves and uploads no model, since there is no mean."""
 
         def skip(*_: object, **__: object) -> None:
-            self._has_reached_model = True
+            save.has_reached_model = True
 
         skipped = dict.fromkeys(("save_model", "_save", "_push_from_checkpoint"), skip)
         return temporarily_set_attributes(self._trainer, **skipped)
 
-    def _write_worker_state(self, writer: CheckpointWriter, diverged: list[Any], has_mean: bool) -> None:
+    def _write_worker_state(self, save: Save, diverged: list[Any], has_mean: bool) -> None:
         trainer, plugin, scheduler = self._trainer, self._trainer.plugin, self._trainer.lr_scheduler
+        writer = save.writer
         if not has_mean:
             worker_files.write_unaveraged_replica(plugin, writer, trainer.model, scheduler, diverged)
             config: Any = getattr(trainer.model, "config", None)
@@ -353,21 +361,20 @@ class TrainerCheckpoints:
             adapter = (getattr(trainer.model, "peft_config", None) or {}).get("default")
             if writer.is_writer and adapter is not None:  # for hf-decentral export
                 adapter.save_pretrained(str(writer.path))
-        elif self._state_files:
-            self._state_files.write_local_files(writer, diverged)
+        else:
+            save.state_files.write_local_files(writer, diverged)
 
-    def _build_manifest(
-        self, request: SaveRequest, writer: CheckpointWriter, gather: disks.Gather, outcome: SaveOutcome
-    ) -> dict[str, Any]:
+    def _build_manifest(self, save: Save, outcome: SaveOutcome) -> dict[str, Any]:
         """Return the manifest's entries. Collective."""
-        plugin, entries = self._trainer.plugin, {}
+        plugin, writer, entries = self._trainer.plugin, save.writer, {}
         if self.is_stock or outcome.is_moved:
             return {}
         if lacks_mean := replicas.must_save_without_averaging(plugin.handler):
             entries = replicas.gather_worker_file_checksums(writer, plugin.processes)
-        if request.due or lacks_mean:
-            entries["postponed"] = sorted(request.due)
-        return workers.build_manifest(plugin, writer.path, gather) | record_horizon(self._trainer) | entries
+        if save.request.due or lacks_mean:
+            entries["postponed"] = sorted(save.request.due)
+        manifest = workers.build_manifest(plugin, writer.path, save.gather)
+        return manifest | record_horizon(self._trainer) | entries
 
     def compare_disks(self, folder: Path) -> set[str]:
         """Return a new checkpoint's files on all disks, and note in each copy what it lacks. Collective."""
@@ -385,24 +392,25 @@ class TrainerCheckpoints:
     # ---- the parts of the stock save ----
 
     def write_stock_files(self, original: Callable[[], None]) -> None:
-        """Run the stock ``_save_checkpoint`` inside :meth:`save`, which rotates later."""
-        request, writer = cast(tuple[SaveRequest, CheckpointWriter], self._save_in_progress)
-        self._has_called_stock = True
+        """Run the stock ``_save_checkpoint`` inside a save, which rotates later."""
+        save = cast(Save, self._save)
+        writer, save.has_called_stock = save.writer, True
         if writer.is_writer:  # a subclass's _save may make it on only the first rank's disk
             writer.path.mkdir(parents=True, exist_ok=True)
         with temporarily_set_attributes(self._trainer.args, save_total_limit=None):
             original()
-        if request.is_overridden and writer.is_writer:  # that code may copy or upload the folder now
+        if save.request.is_overridden and writer.is_writer:  # that code may copy or upload the folder now
             writer.set_marker(False)
 
     @wraps_method(TrainerLayer.CHECKPOINTS, "save_model")
     def save_model(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         """Defer an error of ``save_model``, since the last collective of the Trainer's save follows it."""
-        trainer = self._trainer
-        self._has_reached_model, self._has_written_model = True, False
+        trainer, save, self._has_written_model = self._trainer, self._save, False
+        if save:
+            save.has_reached_model = True
         with self._allow_save_pretrained(), self.defer_errors(), ExitStack() as stack:
-            if (current := self._save_in_progress) and not current[0].is_overridden:
-                stack.callback(current[1].wait_for_disks)
+            if save and not save.request.is_overridden:
+                stack.callback(save.writer.wait_for_disks)
             result = original(*args, **kwargs)
             # Older versions of transformers call _save only on the ranks with should_save.
             if not (
@@ -415,7 +423,7 @@ class TrainerCheckpoints:
 
     def _allow_save_pretrained(self) -> AbstractContextManager[None]:
         """Return a context in which the model's own saving works on every rank with ``args.should_save``."""
-        if not self._trainer.args.should_save or self._name_foreign_writer():
+        if not self._trainer.args.should_save or self._name_writing_library():
             return nullcontext()
         return allow_save_pretrained_on_any_rank(self._trainer.model)
 
@@ -447,8 +455,9 @@ class TrainerCheckpoints:
     ) -> None:
         trainer, args = self._trainer, self._trainer.args
         # The Trainer writes training_args.bin with the model.
-        with temporarily_set_attributes(args, **self._given_arguments), ExitStack() as stack:
-            if args.should_save and not self._name_foreign_writer():
+        given = self._save.given_arguments if self._save else {}
+        with temporarily_set_attributes(args, **given), ExitStack() as stack:
+            if args.should_save and not self._name_writing_library():
                 plain = trainer.accelerator.unwrap_model(trainer.model, keep_torch_compile=False)
                 stack.enter_context(self._allow_save_pretrained())
                 if args.process_index > 0 and not self.is_saving:
@@ -464,7 +473,7 @@ class TrainerCheckpoints:
         """Write the optimizer and the scheduler, unless only the workers' own files hold them."""
         if not replicas.must_save_without_averaging(self._trainer.plugin.handler):
             with self.defer_errors(), self._record_stock_files(folder), keep_state_dict_sharded():
-                files = self._state_files or TrainingStateFiles(self._trainer)
+                files = self._save.state_files if self._save else TrainingStateFiles(self._trainer)
                 files.write_stock_files(original, Path(folder))
 
     def write_random_state(self, original: Method, folder: str) -> None:
@@ -474,11 +483,10 @@ class TrainerCheckpoints:
             original(folder)
             if args.should_save and self.has_several_disks and self.is_stock:
                 Path(folder, WORLD_SIZE_FILE).write_text(f"{args.world_size}\n", encoding="utf-8")
-            if self._needs_guard() and args.world_size == 1:
-                guard_random_state(Path(folder, UNNUMBERED), NUMBERED.format(0))
-            elif self._needs_guard():
-                path = Path(folder, NUMBERED.format(args.process_index))
-                guard_random_state(path, UNNUMBERED if self.is_writer else None)
+            if self._needs_guard():
+                is_alone = args.world_size == 1  # then the file has no rank in its name
+                ranks = [] if is_alone else [args.process_index]
+                guard_random_states(Path(folder), ranks, is_writer=self.is_writer, is_alone=is_alone)
 
     def _needs_guard(self) -> bool:
         """Return whether this save has stock files from which a stock job must not resume."""
@@ -494,9 +502,9 @@ class TrainerCheckpoints:
         try:
             yield
         except Exception as error:
-            if self._errors is None:
+            if self._save is None or self._save.errors is None:
                 raise
-            self._errors.append(error)
+            self._save.errors.append(error)
 
     def enable_writer_ranks(self) -> AbstractContextManager[None]:
         """Make ``args.should_save`` true on the first process of each disk, and on no other."""
@@ -522,7 +530,7 @@ class TrainerCheckpoints:
     def _find_writer_ranks(self) -> None:
         """Find the ranks that write to ``output_dir``, one for each disk. Collective."""
         args, handler = self._trainer.args, self._trainer.plugin.handler
-        folder, library = str(args.output_dir), self._name_foreign_writer()
+        folder, library = str(args.output_dir), self._name_writing_library()
         writers = disks.elect_one_writer_per_disk(Path(folder), args.process_index, handler.gather)
         self._writers = None if library else writers
         model_saver.shares_disk = not self.is_writer
