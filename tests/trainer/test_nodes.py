@@ -1,6 +1,7 @@
 """A Trainer under DDP whose nodes are one worker each. The cases of one size share a launch."""
 
 import os
+import pickle
 import shutil
 from copy import deepcopy
 from pathlib import Path
@@ -14,7 +15,9 @@ from safetensors.torch import load_file
 from transformers import TrainerCallback
 
 from hf_decentral.errors import CheckpointError, SettingsError
+from hf_decentral.job.checkpoint.commit import write_manifest
 from hf_decentral.job.checkpoint.convert.export import export_checkpoint
+from hf_decentral.job.checkpoint.folder import MANIFEST, read_manifest
 from hf_decentral.job.checkpoint.preemption import Preempted
 from hf_decentral.plugin.trial import TRIAL_STEPS
 from hf_decentral.sync.gossip.ddp_node.peer_memory import PeerMemory
@@ -165,6 +168,46 @@ def check_stock_files_are_whole(folder):
     assert dist.get_rank() or any("on 2 workers" in text and "moments are kept" in text for text in warnings)
 
 
+def check_changes_to_files_that_workers_refer_to(folder):
+    final = train(make(folder, **STREAM | SAVES))
+    saved, later = Path(folder, "checkpoint-3"), Path(folder, "checkpoint-6")
+    for rank in range(4):  # as in a release that could not follow the references
+        with pytest.raises(pickle.UnpicklingError, match="InStockFile"):
+            torch.load(saved / f"decentral_worker_{rank}.pt", weights_only=True)
+
+    def change(replaced=None, deleted=None, hides_change=False):
+        copy = Path(folder, f"{replaced} {deleted} {hides_change}", saved.name)
+        if dist.get_rank() == 0:
+            shutil.copytree(saved, copy)
+            if replaced:
+                shutil.copyfile(later / replaced, copy / replaced)
+            if deleted:
+                (copy / deleted).unlink()
+            if hides_change:  # as on a disk that has received the edited file
+                (copy / MANIFEST).unlink()
+                write_manifest(copy, read_manifest(saved) | {"crc32": {}})
+            export_checkpoint(copy, copy.with_name("exported"))
+        dist.barrier()
+        return str(copy)
+
+    for changed, expected in (
+        ({"deleted": "optimizer.pt"}, "resume from the stock files"),
+        ({"replaced": "optimizer.pt"}, "resume from the stock files"),
+        ({"replaced": "model.safetensors"}, "resume from the stock files"),
+        ({"replaced": "model.safetensors", "hides_change": True}, "restarts from the workers' mean"),
+    ):
+        with record_warnings() as warnings:
+            train(make(f"{folder}/again", **STREAM), change(**changed))
+        assert dist.get_rank() or any(expected in text for text in warnings), changed
+    with pytest.raises(CheckpointError, match=r"optimizer\.pt has changed"):
+        make(f"{folder}/again", **STREAM).train(change("optimizer.pt", hides_change=True))
+
+    # The first node now has an empty disk, and gets all that its files refer to.
+    os.makedirs(empty := f"{folder}/empty disk", exist_ok=True)
+    os.chdir(empty if dist.get_rank() < 2 else folder)
+    assert torch.equal(train(make("again", **STREAM), saved.name), final)
+
+
 def check_signal_and_export(folder):
     for name, method in (("plain", PLAIN | {"hosts": "3,1"}), ("stream", STREAM)):
         final = train(trainer := make(f"{folder}/whole", callbacks=[seen := runs.Replicas()], **method))
@@ -272,13 +315,17 @@ def test_nodes_of_two_and_three_train_and_store_what_two_single_workers_do(tmp_p
     nodes = launch(processes, tmp_path / str(processes), cases)
     expected, found = (each["train_for_comparison"][0] for each in (single, nodes))
     torch.testing.assert_close(found, expected, rtol=0, atol=1e-5)
-    assert nodes["measure_state"][0] == pytest.approx(single["measure_state"][0], rel=0.03)
+    shared, moments, size = single["measure_state"][0]
+    # Nodes leave both shared models to the model file, and the first node's three moments to optimizer.pt.
+    size -= 4 * shared + 4 * 3 * moments / 2
+    assert nodes["measure_state"][0] == pytest.approx((shared, moments, size), rel=0.03)
 
 
 def test_checkpoints_auto_and_the_setting_on_four_processes(tmp_path):
     checks = [
         check_released_stream,  # first, since it resumes the first train() of its process
         check_stock_files_are_whole,
+        check_changes_to_files_that_workers_refer_to,
         check_signal_and_export,
         check_best_model_and_second_train_on_separate_disks,
         check_auto,

@@ -252,12 +252,13 @@ def _list_needed_files(rank: int, held: dict[int, _LocalCopy], is_exact: bool) -
         states = [name for name in sizes if name == WORKER.format(parse_file_rank(name))]
         donor = parse_file_rank(max(states, key=sizes.__getitem__, default=""))
         if states and workers.has_differing_replicas(held[min(held)].manifest):
-            donor = min(parse_file_rank(name) or 0 for name in states)  # optimizer.pt repeats its moments
+            donor = min(parse_file_rank(name) or 0 for name in states)  # optimizer.pt has its moments
         holders |= {name: min(held) for name in sizes if donor is not None and parse_file_rank(name) == donor}
-    for holder, copy in held.items() if is_exact else ():
-        for name in copy.sizes:
-            if parse_file_rank(name) == rank and not (rank in held and held[rank].includes(name)):
-                holders.setdefault(name, holder)
+    if is_exact:
+        for holder, copy in held.items():
+            for name in copy.sizes:
+                if parse_file_rank(name) == rank and not (rank in held and held[rank].includes(name)):
+                    holders.setdefault(name, holder)
     return {
         name: FileSource(k, held[k].sizes[name], held[k].get_checksum(name)) for name, k in holders.items()
     }

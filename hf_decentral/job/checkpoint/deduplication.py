@@ -2,23 +2,36 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import Any
 
 import torch
+from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
+from hf_decentral.job.checkpoint.edits import OPTIMIZER_FILES, holds_weights
 from hf_decentral.job.checkpoint.folder import COMMON
-from hf_decentral.job.checkpoint.shards import make_reference, write_state
+from hf_decentral.job.checkpoint.shards import (
+    InStockFile,
+    compute_moments_checksum,
+    make_reference,
+    read_stock_moments,
+    write_state,
+)
 from hf_decentral.job.checkpoint.snapshot import State
 from hf_decentral.sync.gossip.registry import STATE_KEY
+from hf_decentral.sync.gossip.slices import ROWS
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
 from hf_decentral.sync.replicas.parameters import is_dtensor, to_local
 from hf_decentral.sync.transport.layout import ShardLayout
 from hf_decentral.utils.shard_reads import read_local_state
 
-_IN_MODEL_FILE = "in_model_file"  # in a stream's state: the checksums of the values that it leaves out
+# In a stream's state: for each value that it leaves out, an InStockFile, or the checksum of a sharded weight.
+_IN_MODEL_FILE = "in_model_file"
 _BLOCK = 64  # elements of a residual that are left out together
 
 
@@ -46,6 +59,17 @@ def write_common_state(state: State, handler: SyncHandler, folder: Path, rank: i
         parent[key] = make_reference(COMMON.format(first), index)
 
 
+# ---- the first DDP node's moments, which are also optimizer.pt ----
+
+
+def drop_stock_moments(state: State, folder: Path) -> None:
+    """Replace an optimizer's moments by a reference, if ``optimizer.pt`` has exactly those."""
+    for optimizer in state["optimizers"]:
+        reference = InStockFile(OPTIMIZER_FILES[0], compute_moments_checksum(optimizer["state"]))
+        if read_stock_moments(reference, folder, mmap=True):
+            optimizer["state"] = reference
+
+
 # ---- streamed gossip's shared model, which is also the model file ----
 
 
@@ -57,22 +81,66 @@ def index_weights(model: nn.Module) -> dict[int, Tensor]:
 
 def drop_shared_model(state: State, saved: set[int]) -> None:
     """Keep only the shapes of the shared model's tensors whose checksums are among the model file's."""
-    for stream in list_stream_states(state) if saved else ():
-        sums = enumerate(map(compute_tensor_checksum, stream["values"]))
-        dropped = stream[_IN_MODEL_FILE] = {k: checksum for k, checksum in sums if checksum in saved}
-        stream["values"] = [z.to("meta") if k in dropped else z for k, z in enumerate(stream["values"])]
+    if saved:
+        for stream in list_stream_states(state):
+            sums = enumerate(map(compute_tensor_checksum, stream["values"]))
+            _drop_values(stream, {k: checksum for k, checksum in sums if checksum in saved})
 
 
-def restore_shared_model(state: State, models: list[nn.Module]) -> bool:
-    """Undo :func:`drop_shared_model` once the model file is loaded; return False if that has changed."""
+def drop_shared_rows(state: State, folder: Path) -> None:
+    """Keep only the shapes of a DDP process's rows of the shared model, where a model file has those rows.
+
+    The files are searched by content, since they may have other names or dtypes than the model.
+    """
+    gossips = (optimizer.get(STATE_KEY, {}) for optimizer in state["optimizers"])
+    ranges = {(start, stop) for gossip in gossips for start, stop in gossip.get(ROWS, ())}
     for stream in list_stream_states(state):
-        dropped, values = stream.pop(_IN_MODEL_FILE, {}), stream["values"]
-        loaded = {key: x for model in models if dropped for key, x in index_weights(model).items()}
-        for k, checksum in dropped.items():
-            if checksum not in loaded:
+        saved = dict(_find_rows(folder, ranges, {tuple(z.shape) for z in stream["values"]}))
+        keys = enumerate((compute_tensor_checksum(z), z.dtype) for z in stream["values"])
+        _drop_values(stream, {k: saved[key] for k, key in keys if key in saved})
+
+
+def _find_rows(
+    folder: Path, ranges: set[tuple[int, int]], shapes: set[tuple[int, ...]]
+) -> Iterator[tuple[tuple[int, torch.dtype], InStockFile]]:
+    """Yield the checksum, dtype and place of each range of rows in the model files that has a given shape."""
+    for path in (path for path in folder.glob("*.safetensors") if holds_weights(path.name)):
+        with suppress(OSError, SafetensorError), safe_open(path, "pt") as file:
+            for name in file.keys():  # noqa: SIM118 (it is no mapping)
+                shape = (tensor := file.get_slice(name)).get_shape()
+                for start, stop in ranges:
+                    if shape and start < stop <= shape[0] and (stop - start, *shape[1:]) in shapes:
+                        checksum = compute_tensor_checksum(rows := tensor[start:stop])
+                        yield (checksum, rows.dtype), InStockFile(path.name, checksum, name, (start, stop))
+
+
+def _drop_values(stream: State, sources: Mapping[int, InStockFile | int]) -> None:
+    stream[_IN_MODEL_FILE] = sources
+    stream["values"] = [z.to("meta") if k in sources else z for k, z in enumerate(stream["values"])]
+
+
+def restore_shared_model(state: State, folder: Path, models: list[nn.Module]) -> bool:
+    """Put back the shared model once the model file is loaded; return False if that file has changed."""
+    index_loaded = cache(lambda: {key: x for model in models for key, x in index_weights(model).items()})
+    for stream in list_stream_states(state):
+        values = stream["values"]
+        for k, source in stream.pop(_IN_MODEL_FILE, {}).items():
+            found = index_loaded().get(source) if isinstance(source, int) else _read_rows(source, folder)
+            if found is None:
                 return False
-            values[k] = loaded[checksum].to("cpu", copy=True).reshape(values[k].shape)
+            values[k] = found.to("cpu", copy=True).reshape(values[k].shape)
     return True
+
+
+def _read_rows(source: InStockFile, folder: Path) -> Tensor | None:
+    """Return the rows that a reference stands for; None if its file is gone or has other values."""
+    with (
+        suppress(OSError, SafetensorError, IndexError),
+        safe_open(folder / Path(source.file).name, "pt") as file,
+    ):
+        rows: Tensor = file.get_slice(source.tensor)[slice(*source.rows)]
+        return rows if compute_tensor_checksum(rows) == source.checksum else None
+    return None
 
 
 # ---- residuals, which under DDP are zero outside a GPU's share of its node's ----

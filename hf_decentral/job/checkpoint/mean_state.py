@@ -23,7 +23,7 @@ from hf_decentral.job.checkpoint.folder import (
     read_manifest,
     run_on_all_ranks,
 )
-from hf_decentral.job.checkpoint.shards import SavedShard, place_shards, read_state
+from hf_decentral.job.checkpoint.shards import MOMENTS_ARE_LOST, SavedShard, place_shards, read_state
 from hf_decentral.job.checkpoint.snapshot import State, select_local
 from hf_decentral.optimizers import conversion
 from hf_decentral.sync.gossip.registry import find_gossip_handle
@@ -58,7 +58,8 @@ def read_replica(paths: Sequence[Path]) -> Replica | None:
     checksums = read_manifest(paths[0].parent).get("crc32", {})  # older checkpoints have none
     if any(path.name in checksums and compute_checksum(path) != checksums[path.name] for path in paths):
         return None
-    replica = [read_state(path, mmap=True).get("optimizers", []) for path in paths]
+    states = (read_state(path, mmap=True) for path in paths)
+    replica = [[] if MOMENTS_ARE_LOST in state else state.get("optimizers", []) for state in states]
     return replica if all(replica) and all(map(can_average, replica[0])) else None
 
 

@@ -55,7 +55,7 @@ def add_common_state(state: State, folder: Path, device: torch.device) -> State:
     for weights, local in zip(models, state["models"], strict=True):
         weights.update(local)
     for common, local in zip(first["optimizers"], state["optimizers"], strict=True):
-        moments = clone_step_counts(common["state"])
+        moments = clone_step_counts(common.get("state", {}))
         optimizers.append(local | {"state": moments | local["state"]})
     return state | {"models": models, "optimizers": optimizers}
 

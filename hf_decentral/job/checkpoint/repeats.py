@@ -1,6 +1,6 @@
 """Find the tensors that a checkpoint's files hold more than once, so that a transfer sends each only once.
 
-A gossiping worker's file repeats the moments of ``optimizer.pt``, and under streamed gossip the model too.
+A gossiping worker's file may repeat the moments of ``optimizer.pt``, and under streamed gossip the model too.
 """
 
 from __future__ import annotations

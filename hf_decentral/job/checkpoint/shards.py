@@ -6,7 +6,10 @@ Older files hold pickled DTensors. They are read into stand-ins, without torch's
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -18,9 +21,11 @@ from torch.utils._pytree import tree_any, tree_map, tree_map_only
 
 from hf_decentral.job.checkpoint import flat_shards
 from hf_decentral.job.checkpoint.file_sums import SummedFile
+from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
 from hf_decentral.sync.replicas.parameters import is_dtensor, to_local
 from hf_decentral.utils.shard_reads import read_local_state
 
+MOMENTS_ARE_LOST = "moments_are_lost"  # in a loaded state whose optimizer.pt was deleted or replaced
 _SHARD = flat_shards.SHARD
 _REFERENCE = "decentral_file"
 _PACKAGE = "torch.distributed."
@@ -38,6 +43,19 @@ class SavedShard(Tensor):
     def __setstate__(self, state: Any) -> None:
         _, slots = state  # of a pickled DTensor
         self.local, self.placements = slots["_local_tensor"], _describe_placements(slots["_spec"])
+
+
+@dataclass
+class InStockFile:
+    """Stands for the moments in ``optimizer.pt``, or for some rows of a tensor in a model file.
+
+    Stored files name this class and its module, so neither may change. Releases that lack it refuse them.
+    """
+
+    file: str
+    checksum: int
+    tensor: str = ""
+    rows: tuple[int, int] = (0, 0)
 
 
 class _StandIn:
@@ -78,8 +96,26 @@ def _follow_references(state: dict[str, Any], folder: Path, mmap: bool) -> dict[
     return dict(tree_map_only(is_reference, lambda x: read(x[_REFERENCE])[x["index"]], state, is_reference))
 
 
+def compute_moments_checksum(moments: dict[Any, Any]) -> int:
+    """Return a checksum of the ``"state"`` in an optimizer's ``state_dict()``."""
+    outline = tree_map_only(Tensor, lambda x: (compute_tensor_checksum(x), x.dtype, x.shape), moments)
+    return zlib.crc32(repr(outline).encode())
+
+
+def read_stock_moments(reference: InStockFile, folder: Path, mmap: bool) -> dict[Any, Any] | None:
+    """Return the moments that a reference stands for; None if its file is gone or holds anything else."""
+    with suppress(Exception):  # a script may have written any format
+        moments: dict[Any, Any] = read_state(folder / Path(reference.file).name, mmap)["state"]
+        return moments if compute_moments_checksum(moments) == reference.checksum else None
+    return None
+
+
 def read_state(path: Path, mmap: bool = False) -> dict[str, Any]:
-    """Return a saved state on the CPU, with a :class:`SavedShard` for each DTensor."""
+    """Return a saved state on the CPU, with a :class:`SavedShard` for each DTensor.
+
+    An optimizer has no ``"state"`` if it has left its moments to a file that has changed since. That is no
+    error here, since the weights are still of use.
+    """
 
     def is_shard(item: Any) -> bool:
         return isinstance(item, dict) and _SHARD in item
@@ -94,12 +130,19 @@ def read_state(path: Path, mmap: bool = False) -> dict[str, Any]:
         _set_safe_globals([x for x in allowed if not str(getattr(x, "__module__", "")).startswith(_PACKAGE)])
         names = [n for n in serialization.get_unsafe_globals_in_checkpoint(path) if n.startswith(_PACKAGE)]
         serialization.add_safe_globals(
-            [(SavedShard if n.endswith(".DTensor") else _StandIn, n) for n in names]
+            [InStockFile, *((SavedShard if n.endswith(".DTensor") else _StandIn, n) for n in names)]
         )
         state: dict[str, Any] = load(path, map_location="cpu", mmap=mmap)
     finally:
         _set_safe_globals(allowed)
     state = _follow_references(state, path.parent, mmap)
+    for optimizer in state.get("optimizers", ()):
+        if isinstance(optimizer.get("state"), InStockFile):
+            moments = read_stock_moments(optimizer.pop("state"), path.parent, mmap)
+            if moments is None:
+                state[MOMENTS_ARE_LOST] = True
+            else:
+                optimizer["state"] = moments
     return tree_map_only(is_shard, decode, state, is_shard) if tree_any(is_shard, state, is_shard) else state
 
 

@@ -19,7 +19,9 @@ from hf_decentral.job.checkpoint.folder import (
     LAYOUT,
     NODE_RANKS,
     REPLICAS,
+    TRAINER_STATE,
     WORKER,
+    UnusableCheckpointError,
     describe_unreadable_checkpoint,
     get_saved_world_size,
     list_ranks_by_worker,
@@ -28,7 +30,7 @@ from hf_decentral.job.checkpoint.folder import (
     verify_file_checksums,
 )
 from hf_decentral.job.checkpoint.progress import CompletedStepCounter
-from hf_decentral.job.checkpoint.shards import read_state, write_state
+from hf_decentral.job.checkpoint.shards import MOMENTS_ARE_LOST, read_state, write_state
 from hf_decentral.job.checkpoint.snapshot import State, get_models
 from hf_decentral.job.checkpoint.stock_files import StockFiles
 from hf_decentral.job.config.strategy import ALLREDUCE, SyncStrategy
@@ -94,6 +96,12 @@ def write_worker_file(plugin: CheckpointablePlugin, writer: CheckpointWriter, st
         from hf_decentral.job.checkpoint.nodes import drop_common_state
 
         state = drop_common_state(state, plugin.accelerator, plugin.handler.node)
+        # A Trainer has finished its stock files by now. With several disks, a resume may send this file to a
+        # disk that has another node's optimizer.pt.
+        if writer.disks == 1 and (writer.path / TRAINER_STATE).is_file():
+            deduplication.drop_shared_rows(state, writer.path)
+            if writer.is_writer:
+                deduplication.drop_stock_moments(state, writer.path)
     elif plugin.handler.config.mesh is not None and writer.disks == 1:
         deduplication.write_common_state(state, plugin.handler, writer.path, rank)
     residuals = collect_residuals(plugin)
@@ -117,10 +125,11 @@ def read_worker_file(plugin: CheckpointablePlugin, folder: Path) -> State:
     # A tensor that the optimizer kept without copying it would keep a deleted checkpoint on the disk.
     is_copied = plugin.accelerator.device.type != "cpu" or plugin.handler.config.mesh is not None
     state = read_state(folder / WORKER.format(choose_rank_to_load_from(plugin, folder)), mmap=is_copied)
-    for optimizer in state.get("optimizers", ()) if is_copied else ():
-        for entry in optimizer.get("state", {}).values():
-            if isinstance(entry, dict) and torch.is_tensor(entry.get("step")):
-                entry["step"] = entry["step"].clone()
+    if is_copied:
+        for optimizer in state.get("optimizers", ()):
+            for entry in optimizer.get("state", {}).values():
+                if isinstance(entry, dict) and torch.is_tensor(entry.get("step")):
+                    entry["step"] = entry["step"].clone()
     return add_common_state(state, folder, plugin.accelerator.device)
 
 
@@ -327,7 +336,14 @@ def restore_worker_states(
     Raises:
         CheckpointError: on every worker. If one cannot read its part, nothing is changed.
     """
-    state = run_on_all_ranks(plugin.handler.gather, read, describe_unreadable_checkpoint(folder))
+
+    def read_with_moments() -> State:
+        state = read()
+        if state.get(MOMENTS_ARE_LOST):
+            raise UnusableCheckpointError("optimizer.pt has changed, and held the first node's moments")
+        return state
+
+    state = run_on_all_ranks(plugin.handler.gather, read_with_moments, describe_unreadable_checkpoint(folder))
     manifest = read_manifest(folder)
     check_ranks_see_same_checkpoint(plugin, folder, manifest.get("token"))
     exact = can_resume_exactly(plugin, manifest)
@@ -365,9 +381,8 @@ def restore_worker_states(
 
 def _restore_shared_model(plugin: CheckpointablePlugin, folder: Path, state: State) -> None:
     """Give ``state`` the tensors that it has left to the model file, or restart its stream. Collective."""
-    if not all(
-        plugin.handler.gather(deduplication.restore_shared_model(state, get_models(plugin.accelerator)))
-    ):
+    is_restored = deduplication.restore_shared_model(state, folder, get_models(plugin.accelerator))
+    if not all(plugin.handler.gather(is_restored)):
         warn_once(f"The model in {folder} has changed, so streamed gossip restarts from the workers' mean.")
         for stream in deduplication.list_stream_states(state):
             stream.clear()

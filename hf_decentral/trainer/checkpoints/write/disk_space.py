@@ -92,7 +92,11 @@ def estimate_checkpoint_bytes(trainer: PluginTrainer, disks: int) -> float:
     workers = math.ceil(plugin.handler.separate_workers / disks)
     if files.needs_worker_files(disks > 1):
         total += (weights + moments) * (workers if differ or disks > 1 else 1)
-    if differ and (is_stream(plugin.averaging) or plugin.settings.has_auto_topology):
+    refers_to_stock_files = plugin.handler.node is not None and disks == 1
+    if refers_to_stock_files and not args.save_only_model:
+        total -= moments  # the first node's are in optimizer.pt
+    streams = differ and (is_stream(plugin.averaging) or plugin.settings.has_auto_topology)
+    if streams and not (refers_to_stock_files and trained == wide):  # or else the model file has it
         total += wide * (1 if files.replaces_optimizer_files else workers)
     if not differ and is_quantized(plugin.averaging):
         total += wide * math.ceil(plugin.handler.state.machines.num_hosts / disks)
