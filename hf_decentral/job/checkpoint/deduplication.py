@@ -134,10 +134,8 @@ def restore_shared_model(state: State, folder: Path, models: list[nn.Module]) ->
 
 def _read_rows(source: InStockFile, folder: Path) -> Tensor | None:
     """Return the rows that a reference stands for; None if its file is gone or has other values."""
-    with (
-        suppress(OSError, SafetensorError, IndexError),
-        safe_open(folder / Path(source.file).name, "pt") as file,
-    ):
+    path = folder / Path(source.file).name
+    with suppress(OSError, SafetensorError, IndexError), safe_open(path, "pt") as file:
         rows: Tensor = file.get_slice(source.tensor)[slice(*source.rows)]
         return rows if compute_tensor_checksum(rows) == source.checksum else None
     return None
