@@ -12,6 +12,8 @@ from hf_decentral.utils.log import warn_once
 
 Config = dict[str, Any]
 ZERO = "zero_optimization"
+REPLACED_OPTIMIZER = "replaced_optimizer"
+"""The key under which a config keeps the type of its dropped ``optimizer`` section. DeepSpeed ignores it."""
 _GATHERS_ON_SAVE = "stage3_gather_16bit_weights_on_model_save"
 # DeepSpeed also takes these names for it, but only one of the three.
 _GATHER_ALIASES = ("gather_16bit_weights_on_model_save", "stage3_gather_fp16_weights_on_model_save")
@@ -162,6 +164,7 @@ def keep_optimizer(config: Config, name: str) -> None:
     check_optimizer_name(name)
     config["zero_force_ds_cpu_optimizer"] = False
     if block := config.pop("optimizer", None):
+        config[REPLACED_OPTIMIZER] = str(block.get("type"))
         warn_once(
             f"The optimizer {block.get('type')} in DeepSpeed's config is not used: {name} takes its place, "
             "with the script's hyperparameters and weight decay groups."

@@ -17,6 +17,7 @@ from hf_decentral.job.checkpoint.folder import SHARDS, read_manifest, run_on_all
 from hf_decentral.job.checkpoint.snapshot import State
 from hf_decentral.job.checkpoint.stock_files import StockFiles
 from hf_decentral.job.checkpoint.workers import describe_partly_loaded_checkpoint, list_saved_ranks
+from hf_decentral.plugin.deepspeed.config import REPLACED_OPTIMIZER
 from hf_decentral.plugin.deepspeed.engine_files import make_stock_checkpoint_error
 from hf_decentral.plugin.deepspeed.stock_checkpoint import StockCheckpoint
 from hf_decentral.utils.log import warn_once
@@ -40,6 +41,9 @@ class ZeroFiles(StockFiles):
         for model, engine in zip(models, self._accelerator._models, strict=True):
             if "optimizer" in model:
                 model |= _describe_engine(engine)
+                if model["replaced_optimizer"]:  # DeepSpeed's own has one group, in the model's order
+                    trained = {name for names in model["groups"] for name in names}
+                    model["stock_group"] = [key for key in model["keys"] if key in trained]
         self.layout = {"name": "ZeRO", "models": models}
 
     def gather_optimizer_state(self, state: State, is_receiver: bool) -> State:
@@ -100,13 +104,7 @@ class ZeroFiles(StockFiles):
                 target.load_state_dict(torch.load(folder / name, "cpu", weights_only=True, mmap=True))
 
         if stock := self._open_stock_files(folder):
-            stock.load_optimizer(self._accelerator._optimizers[0])
-            if stock.reader.engine["lr_scheduler"] is None:  # the Trainer's schedule, and not the engine's
-                run_on_all_ranks(
-                    self._handler.gather,
-                    lambda: scheduler.load_state_dict(torch.load(folder / _SCHEDULER, weights_only=True)),
-                    describe_partly_loaded_checkpoint(folder),
-                )
+            stock.load_optimizer(self._accelerator._optimizers[0], scheduler)
         elif all(self._handler.gather((folder / _OPTIMIZER).is_file() and (folder / _SCHEDULER).is_file())):
             run_on_all_ranks(self._handler.gather, load, describe_partly_loaded_checkpoint(folder))
         else:
@@ -123,6 +121,7 @@ def _describe_engine(engine: Any) -> State:
         "dtype": str(engine.get_data_types()[0]).removeprefix("torch."),
         "sub_group_size": engine.zero_sub_group_size(),
         "round_robin_gradients": engine.zero_round_robin_gradients(),
+        "replaced_optimizer": engine.config.get(REPLACED_OPTIMIZER),
         "loss_scaler": [scaler.cur_scale, scaler.dynamic, engine.dynamic_loss_scale_args()],
     }
 

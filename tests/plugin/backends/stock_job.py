@@ -51,6 +51,8 @@ def run(folder, job, checkpoint=None, settings=None):
         import deepspeed
 
         deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # or it would be compiled
+        if "fp16" in job["zero"]:  # DeepSpeed allows it only on CPUs with instructions for it
+            deepspeed.get_accelerator().is_fp16_supported = lambda: True
         deepspeed.init_distributed("gloo", auto_mpi_discovery=False)
     gc.freeze()
     with patch.dict(os.environ, variables), allow_fsdp_on_processors():

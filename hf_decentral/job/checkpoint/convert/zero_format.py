@@ -1,14 +1,15 @@
 """Read and write the checkpoint files of stock DeepSpeed, for any number of processes.
 
-Each process has a file with its shard of each flat buffer. Stages 1 and 2 join a param group's parameters and
-cut the result. Stage 3 cuts every parameter, and joins the shards. DeepSpeed's own converter is not used,
-since it writes a second copy, which a job loads only after a change of its config.
+ZeRO keeps master weights and moments in flat buffers, and each rank's file has its shard of each buffer.
+Stages 1 and 2 concatenate a param group's parameters and shard the result. Stage 3 shards every parameter,
+and concatenates the shards. DeepSpeed's own converter is not used, since it writes a second copy, which a job
+loads only after a change of its config.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -29,6 +30,9 @@ _KEYS = {
     False: ("single_partition_of_fp32_groups", "base_optimizer_state"),
     True: ("fp32_flat_groups", _ZERO),
 }
+_ADAM_STATE = ("step", "exp_avg", "exp_avg_sq")
+# The lists of torch's schedulers that have an item for each param group.
+_SCHEDULE_LISTS = ("base_lrs", "_last_lr", "lr_lambdas", "min_lrs")
 
 
 def find_tag_folder(folder: Path, tag: Any = None) -> Path | None:
@@ -40,96 +44,180 @@ def find_tag_folder(folder: Path, tag: Any = None) -> Path | None:
     return parents.pop() if len(parents) == 1 else None
 
 
+def regroup_schedule(state: State, sources: Sequence[int]) -> State:
+    """Return a scheduler's state for param groups that continue the saved groups with these indices."""
+    return state | {key: [state[key][k] for k in sources] for key in _SCHEDULE_LISTS if key in state}
+
+
+class _Entries(dict[Any, Any]):
+    """A dict or list from a file, which refuses the checkpoint by name if an entry is missing."""
+
+    def __init__(self, entries: Any, origin: str) -> None:
+        super().__init__(enumerate(entries) if isinstance(entries, list) else entries or {})
+        self.origin = origin
+
+    def __missing__(self, key: Any) -> Any:
+        raise UnusableCheckpointError(f"{self.origin} lacks {key!r}")
+
+    def open(self, key: Any) -> _Entries:
+        """Return the dict or list under a key."""
+        return _Entries(self[key], f"{self.origin}[{key!r}]")
+
+
 class ZeroReader:
     """Maps the files in a tag's folder, and reads ranges of single parameters from them.
 
+    Whatever is missing or too short raises UnusableCheckpointError.
+
     Attributes:
-        engine: the first process's model file, with the counters and a script's ``client_state``.
-        shapes: those of the trained parameters, by name.
+        engine: the first rank's model file, with the counters and a script's ``client_state``.
+        shapes: the shapes of the trained parameters, by name.
     """
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self.is_stage_3 = any(folder.glob(_RANK.format("*") + _MODEL))
         self.engine = self._load(_RANK.format(0) * self.is_stage_3 + _MODEL)
+        # An export has no config. It may leave out the base model's buffers, and quantized moments.
+        self._is_export = "ds_config" not in self.engine
         self._ranks = range(self.engine["dp_world_size"])
-        files = [self._load(_RANK.format(rank) + _OPTIMIZER)[_ZERO] for rank in self._ranks]
-        self._masters, self._optimizers = ([file[key] for file in files] for key in _KEYS[self.is_stage_3])
-        self._scaler = vars(files[0]["loss_scaler"]) if files[0].get("dynamic_loss_scale") else {}
+        self._files = [self._load(_RANK.format(rank) + _OPTIMIZER).open(_ZERO) for rank in self._ranks]
+        self._masters, self._optimizers = (
+            [file.open(key) for file in self._files] for key in _KEYS[self.is_stage_3]
+        )
         self.shapes: dict[str, torch.Size] = {}
         self._locations: dict[str, tuple[int, int]] = {}  # each parameter's buffer, and its offset there
-        paddings = files[0].get("param_alignment_paddings")
+        self._buffer_sizes: dict[int, int] = {}  # up to the end of the buffer's last parameter
+        paddings = self._files[0].get("param_alignment_paddings")
         for buffer, shapes in enumerate(self.engine["param_shapes"]):
             offset = 0
             for k, (name, shape) in enumerate(shapes.items()):
                 self.shapes[name], self._locations[name] = shape, (buffer, offset)
-                offset += self._count_stored(name) + (paddings[buffer][k] if paddings else 0)
+                self._buffer_sizes[buffer] = offset + self._count_elements_in_buffer(name)
+                offset = self._buffer_sizes[buffer] + (paddings[buffer][k] if paddings else 0)
 
-    def _load(self, name: str) -> Any:
-        for path in self._folder.glob(f"*{name}"):  # bf16 adds a prefix
-            return torch.load(path, "cpu", weights_only=False, mmap=True)  # a pickle, as DeepSpeed loads it
-        raise UnusableCheckpointError(f"{name} is missing; each node needs the files of all processes")
+    def _load(self, name: str) -> _Entries:
+        path = next(self._folder.glob(f"*{name}"), None)  # bf16 adds a prefix
+        if path is None:
+            raise UnusableCheckpointError(f"{name} is missing; each node needs the files of all processes")
+        try:  # a pickle, as DeepSpeed loads it
+            return _Entries(torch.load(path, "cpu", weights_only=False, mmap=True), path.name)
+        except Exception as error:  # unpickling can raise anything, and does not name the file
+            raise UnusableCheckpointError(f"{path.name} is unreadable: {error}") from error
 
-    def _count_stored(self, name: str) -> int:
+    def _count_elements_in_buffer(self, name: str) -> int:
+        """Return a parameter's size, or under stage 3 the size of each rank's shard of it."""
         return math.ceil(self.shapes[name].numel() / (len(self._ranks) if self.is_stage_3 else 1))
 
-    def _read(self, flats: Sequence[Tensor], name: str, elements: slice) -> Tensor:
-        _, offset = self._locations[name]
+    def _read_elements(self, by_rank: list[_Entries], key: Any, name: str, elements: slice) -> Tensor:
+        """Return some elements of a parameter, from the shards of its buffer under ``key`` of each rank."""
+        buffer, offset = self._locations[name]
+        size = self._buffer_sizes[buffer]
+        shards = _get_shards(by_rank, key, size * len(by_rank) if self.is_stage_3 else size)
         if self.is_stage_3:
-            flats, offset = [flat[offset:][: self._count_stored(name)] for flat in flats], 0
-        return _cut(flats, offset + elements.start, elements.stop - elements.start)
+            shards, offset = [shard[offset:][: self._count_elements_in_buffer(name)] for shard in shards], 0
+        return _copy_range(shards, offset + elements.start, elements.stop - elements.start)
 
     def read_master(self, name: str, elements: slice) -> Tensor:
         """Return some elements of a parameter's master weights."""
-        return self._read([flats[self._locations[name][0]] for flats in self._masters], name, elements)
+        buffer, _ = self._locations[name]
+        return self._read_elements(self._masters, buffer, name, elements)
 
-    def iter_frozen_weights(self) -> Iterator[tuple[str, Tensor]]:
-        """Yield the buffers, and the frozen parameters that were saved."""
-        module, shapes = self.engine["module"], self.engine.get("frozen_param_shapes")
+    def iter_frozen_weights(self, model_keys: Container[str]) -> Iterator[tuple[str, Tensor]]:
+        """Yield the saved buffers and frozen parameters that a model with these keys has."""
+        module, shapes = self.engine.open("module"), self.engine.get("frozen_param_shapes") or {}
         aliases = self.engine.get("shared_params", {})
-        for name in module if not self.is_stage_3 else self.engine["buffer_names"]:
-            if name in module and aliases.get(name, name) not in self.shapes:
+        names = [name for name in self.engine["buffer_names"] if name in module or not self._is_export]
+        if not self.is_stage_3:
+            names += [*shapes, *module]
+        for name in dict.fromkeys(names):
+            if name in model_keys and aliases.get(name, name) not in self.shapes:
                 yield name, module[name]
         if self.is_stage_3 and shapes:
-            files = [
-                self._load(_RANK.format(rank) + _MODEL)["frozen_param_fragments"] for rank in self._ranks
-            ]
+            files = [self._load(_RANK.format(rank) + _MODEL) for rank in self._ranks]
+            fragments = [file.open("frozen_param_fragments") for file in files]
             for name, shape in shapes.items():
-                yield name, _cut([file[name] for file in files], 0, shape.numel()).view(shape)
+                shards = _get_shards(fragments, name, shape.numel())
+                yield name, _copy_range(shards, 0, shape.numel()).view(shape)
+
+    @property
+    def groups(self) -> list[State]:
+        """The saved param groups that are not empty. Their ``params`` are the indices of buffers."""
+        return [group for group in self._optimizers[0]["param_groups"] if group["params"]]
+
+    def _find_group(self, name: str) -> int:
+        buffer, _ = self._locations[name]
+        for index, group in enumerate(self.groups):
+            if buffer in group["params"]:
+                return index
+        raise UnusableCheckpointError(f"{self._optimizers[0].origin} has no param group for {name}")
+
+    def match_groups(self, groups: Iterable[Iterable[str]]) -> list[int]:
+        """Return for each group of parameter names the index of the saved group with its hyperparameters."""
+        settings = [group | {"params": None} for group in self.groups]
+        sources = []
+        for first, *others in groups:
+            sources.append(self._find_group(first))
+            for name in others:
+                if settings[self._find_group(name)] != settings[sources[-1]]:
+                    raise UnusableCheckpointError(
+                        f"{first} and {name} had different hyperparameters, but now share a param group"
+                    )
+        return sources
 
     def read_optimizer(self, groups: list[dict[str, slice]]) -> State:
         """Return an optimizer's state with some elements of each parameter, given by group and name."""
-        first = self._optimizers[0]
-        saved = [group for group in first["param_groups"] if group["params"]]
-        members = [{n for n, (buffer, _) in self._locations.items() if buffer in g["params"]} for g in saved]
-        if members != list(map(set, groups)):
-            raise UnusableCheckpointError("its optimizer has other parameter groups than this job's")
-        engine = {
-            "counters": {name: self.engine[name] for name in COUNTERS},
-            "loss_scale": {name: self._scaler[name] for name in LOSS_SCALE if self._scaler},
-            "scheduler": self.engine["lr_scheduler"],
-        }
+        loss_scale = {}
+        if self._files[0]["dynamic_loss_scale"]:
+            scaler = _Entries(vars(self._files[0]["loss_scaler"]), "its loss scaler")
+            loss_scale = {name: scaler[name] for name in LOSS_SCALE}
+        saved = [self.groups[index] for index in self.match_groups(groups)]
+        states = [optimizer.open("state") for optimizer in self._optimizers]
         return {
-            "state": {name: self._read_entry(name, own[name]) for own in groups for name in own},
+            "state": {name: self._read_entry(states, name, own[name]) for own in groups for name in own},
             "param_groups": [group | {"params": list(own)} for group, own in zip(saved, groups, strict=True)],
-            ENGINE_KEY: engine,
+            ENGINE_KEY: {
+                "counters": {name: self.engine[name] for name in COUNTERS},
+                "loss_scale": loss_scale,
+                "scheduler": self.engine["lr_scheduler"],
+            },
         }
 
-    def _read_entry(self, name: str, elements: slice) -> State:
+    def _read_entry(self, states: list[_Entries], name: str, elements: slice) -> State:
+        """Return one parameter's optimizer state, given each rank's state of all buffers."""
         buffer, _ = self._locations[name]
-        entries = [optimizer["state"].get(buffer, {}) for optimizer in self._optimizers]
-        entry = dict(entries[0])
-        for key, value in entries[0].items():
-            is_moment = torch.is_tensor(value) and value.dim()
-            if isinstance(value, dict) or (is_moment and not value.is_floating_point()):
+        is_adam = self.groups[self._find_group(name)].keys() & {"amsgrad", "bias_correction"}
+        has_stepped = self.engine["global_steps"] > self.engine["skipped_steps"]
+        required = _ADAM_STATE if is_adam and has_stepped and not self._is_export else ()
+        if not required and not any(states):
+            return {}
+        entries = [state.open(buffer) for state in states]
+        result = {}
+        for key in dict.fromkeys([*(key for entry in entries for key in entry), *required]):
+            values = [entry[key] for entry in entries]
+            moment = next((value for value in values if torch.is_tensor(value) and value.dim()), None)
+            if isinstance(values[0], dict) or (moment is not None and not moment.is_floating_point()):
                 raise UnusableCheckpointError("its quantized moments fit only the processes that saved them")
-            if is_moment:
-                entry[key] = self._read([moments[key] for moments in entries], name, elements)
-        return entry
+            result[key] = values[0] if moment is None else self._read_elements(entries, key, name, elements)
+        return result
 
 
-def _cut(tensors: Sequence[Tensor], start: int, size: int) -> Tensor:
-    """Return a range of the concatenation of tensors, with zeros beyond its end."""
+def _get_shards(by_rank: list[_Entries], key: Any, size: int) -> list[Tensor]:
+    """Return the tensor under ``key`` of each rank, after checking that they cover ``size`` elements."""
+    shards = [entries[key] for entries in by_rank]
+    lengths = [0 if shard is None else shard.numel() for shard in shards]
+    # All shards are equally long, except that DeepSpeed may strip the padding at the end of the last ones.
+    full_length = max(*lengths, math.ceil(size / len(shards)))
+    for rank, length in enumerate(lengths):
+        if length < (expected := min(full_length, size - rank * full_length)):
+            raise UnusableCheckpointError(
+                f"{by_rank[rank].origin}[{key!r}] has {length} elements, but its parameters need {expected}"
+            )
+    return shards
+
+
+def _copy_range(tensors: Sequence[Tensor], start: int, size: int) -> Tensor:
+    """Return a range of the concatenation of tensors. Beyond its end, that is ZeRO's padding of zeros."""
     result = tensors[0].new_zeros(size)
     for tensor in tensors:
         values = tensor.detach().reshape(-1)[max(0, start) : max(0, start + size)]
@@ -144,16 +232,17 @@ class ZeroWriter:
     Args:
         layout: the model's entry in the manifest.
         weights: full tensors by name, in float32 if they are trained.
-        optimizer: an unsharded state, by parameter name.
+        optimizer: an unsharded state by parameter name, with the stock job's param groups.
     """
 
     def __init__(self, layout: State, weights: State, optimizer: State, processes: int) -> None:
         self._layout, self._weights, self._optimizer, self._processes = layout, weights, optimizer, processes
         self._is_stage_3, self._dtype = layout["stage"] == 3, getattr(torch, layout["dtype"])
-        self._groups = [list(self._iter_buffers(names)) for names in layout["groups"]]
+        self._groups = [list(self._iter_buffers(g["params"])) for g in optimizer["param_groups"]]
         self._buffers = [names for group in self._groups for names in group]
 
     def _iter_buffers(self, names: list[str]) -> Iterator[list[str]]:
+        """Yield the parameter names of each flat buffer that ZeRO makes of a param group."""
         if not self._is_stage_3:
             turns = self._processes if self._layout["round_robin_gradients"] else 1
             yield [name for turn in range(turns) for name in names[turn::turns]]
@@ -167,11 +256,12 @@ class ZeroWriter:
                 buffer, size = [], 0
 
     def _build_shard(self, tensors: list[Tensor], rank: int) -> Tensor:
+        """Return a rank's shard of the flat buffer that holds these full tensors."""
         if self._is_stage_3:
             sizes = (math.ceil(x.numel() / self._processes) for x in tensors)
-            return torch.cat([_cut([x], rank * n, n) for x, n in zip(tensors, sizes, strict=True)])
+            return torch.cat([_copy_range([x], rank * n, n) for x, n in zip(tensors, sizes, strict=True)])
         size = 2 * math.ceil(sum(map(torch.numel, tensors)) / (2 * self._processes))  # aligned for NCCL
-        return _cut(tensors, rank * size, size)
+        return _copy_range(tensors, rank * size, size)
 
     def write(self, folder: Path) -> None:
         """Write all processes' files to a tag's folder."""
@@ -221,12 +311,9 @@ class ZeroWriter:
             if saved := [entry for name in names if (entry := self._optimizer["state"].get(name))]:
                 # DeepSpeed's Adams need an integer step and bias_correction, which torch's accept.
                 entry = entries[index] = {k: int(x) if k == "step" else x for k, x in saved[0].items()}
-                for key in [
-                    key
-                    for key, x in entry.items()
-                    if getattr(x, "shape", None) == self._weights[names[0]].shape
-                ]:
-                    entry[key] = self._build_shard([moments[key] for moments in saved], rank)
+                for key, value in entry.items():
+                    if getattr(value, "shape", None) == self._weights[names[0]].shape:  # a moment
+                        entry[key] = self._build_shard([moments[key] for moments in saved], rank)
         groups = [
             {"bias_correction": True, **group, "params": [next(indices) for _ in buffers]}
             for group, buffers in zip(self._optimizer["param_groups"], self._groups, strict=True)

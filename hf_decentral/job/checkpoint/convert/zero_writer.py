@@ -6,6 +6,9 @@ from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 
+import torch
+
+from hf_decentral.errors import CheckpointError
 from hf_decentral.job.checkpoint.convert.lagging_model import WorkerMean
 from hf_decentral.job.checkpoint.convert.sharded_export import (
     ROUNDED,
@@ -13,10 +16,15 @@ from hf_decentral.job.checkpoint.convert.sharded_export import (
     name_parameters,
     read_named_weights,
 )
-from hf_decentral.job.checkpoint.convert.zero_format import ZeroWriter
+from hf_decentral.job.checkpoint.convert.zero_format import ZeroWriter, regroup_schedule
 from hf_decentral.job.checkpoint.flat_shards import ENGINE_KEY
 from hf_decentral.job.checkpoint.folder import LAYOUT, TRAINER_STATE, read_manifest
 from hf_decentral.job.checkpoint.snapshot import State
+
+_UNKNOWN_SECTION = (
+    'That holds only for a DeepSpeed config without the section "optimizer": this older checkpoint does not '
+    "record whether yours has one. If it does, remove it, or resume the checkpoint, save and export again."
+)
 
 
 def write_zero_files(
@@ -25,11 +33,10 @@ def write_zero_files(
     """Add ZeRO's files to the unsharded export of ``folder``; return what to tell."""
     manifest, is_trainer = read_manifest(folder), (folder / TRAINER_STATE).is_file()
     layout = manifest.get(LAYOUT)
-    if not (layout and find_spec("deepspeed")):
-        advice = (
-            "export where DeepSpeed is installed" if layout else "resume this older checkpoint and save again"
-        )
-        return [f"Stock DeepSpeed cannot resume from it. For that, {advice}."]
+    if not layout:
+        raise _make_refusal(folder, "it is too old to record ZeRO's layout", "resume it and save again")
+    if not find_spec("deepspeed"):
+        raise _make_refusal(folder, "DeepSpeed is not installed", "export where it is")
     count, notes = processes or manifest["processes"], []
     for number, model in enumerate(layout.get("models", ())):
         if "optimizer" not in model:
@@ -38,8 +45,10 @@ def write_zero_files(
         exact = mean.read_exact_weights(number, partial(read, folder))
         weights = read(staged) | exact
         if missing := find_missing_weight(model, weights):
-            return [f"Stock {layout['name']} cannot resume from it, since its model file lacks {missing}."]
+            raise _make_refusal(folder, f"its model file lacks {missing}", "export another checkpoint")
         optimizer = name_parameters(optimizers[model["optimizer"]], model, weights)
+        if is_trainer and model.get("replaced_optimizer"):
+            optimizer = _fit_to_optimizer_section(folder, staged, model, optimizer)
         step = optimizer[ENGINE_KEY]["counters"]["global_steps"]
         tag = f"global_step{step}" if is_trainer else "pytorch_model" + f"_{number}" * bool(number)
         ZeroWriter(model, weights, optimizer, count).write(staged / tag)
@@ -47,4 +56,34 @@ def write_zero_files(
             f"Stock ZeRO-{model['stage']} resumes from it on {count} processes; --processes changes that."
         ]
         notes += [ROUNDED] * (not exact and model["dtype"] != "float32")
+        fits_any_config = len(model["groups"]) == 1 and optimizer[ENGINE_KEY]["scheduler"]
+        if is_trainer and "replaced_optimizer" not in model and not fits_any_config:
+            notes.append(_UNKNOWN_SECTION)
     return notes
+
+
+def _fit_to_optimizer_section(folder: Path, staged: Path, model: State, optimizer: State) -> State:
+    """Return a Trainer's optimizer state for the optimizer that DeepSpeed builds from its config.
+
+    That optimizer has one param group, and its schedule is the engine's instead of the Trainer's.
+    """
+    if (kind := model["replaced_optimizer"]).lower() not in ("adam", "adamw"):
+        raise _make_refusal(
+            folder,
+            f"it has Adam's moments, but the job's DeepSpeed config names the optimizer {kind}",
+            'remove the section "optimizer" from that config, resume and save again',
+        )
+    engine = optimizer[ENGINE_KEY]
+    schedule = engine["scheduler"] or torch.load(staged / "scheduler.pt", weights_only=True)
+    # The Trainer's first group has the weight decay, which DeepSpeed's optimizer applies to all parameters.
+    group = optimizer["param_groups"][0] | {"params": model["stock_group"]}
+    engine = engine | {"scheduler": regroup_schedule(schedule, [0])}
+    return optimizer | {"param_groups": [group], ENGINE_KEY: engine}
+
+
+def _make_refusal(folder: Path, reason: str, advice: str) -> CheckpointError:
+    return CheckpointError(
+        f"the checkpoint {folder} cannot be exported for stock DeepSpeed ({reason})",
+        "expected to write files that the stock job loads; nothing was written",
+        f"{advice}, or add --unsharded for a job with this package or without DeepSpeed",
+    )
