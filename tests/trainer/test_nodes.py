@@ -1,7 +1,6 @@
 """A Trainer under DDP whose nodes are one worker each. The cases of one size share a launch."""
 
 import os
-import pickle
 import shutil
 from copy import deepcopy
 from pathlib import Path
@@ -171,9 +170,8 @@ def check_stock_files_are_whole(folder):
 def check_changes_to_files_that_workers_refer_to(folder):
     final = train(make(folder, **STREAM | SAVES))
     saved, later = Path(folder, "checkpoint-3"), Path(folder, "checkpoint-6")
-    for rank in range(4):  # as in a release that could not follow the references
-        with pytest.raises(pickle.UnpicklingError, match="InStockFile"):
-            torch.load(saved / f"decentral_worker_{rank}.pt", weights_only=True)
+    states = [torch.load(saved / f"decentral_worker_{rank}.pt", weights_only=True) for rank in range(4)]
+    assert states[0]["optimizers"][0]["state"]["decentral_file"] == "optimizer.pt"
 
     def change(replaced=None, deleted=None, hides_change=False):
         copy = Path(folder, f"{replaced} {deleted} {hides_change}", saved.name)

@@ -15,9 +15,10 @@ from torch import Tensor, nn
 from hf_decentral.job.checkpoint.edits import OPTIMIZER_FILES, holds_weights
 from hf_decentral.job.checkpoint.folder import COMMON
 from hf_decentral.job.checkpoint.shards import (
-    InStockFile,
     compute_moments_checksum,
+    locate_referenced_file,
     make_reference,
+    make_stock_reference,
     read_stock_moments,
     write_state,
 )
@@ -30,7 +31,7 @@ from hf_decentral.sync.replicas.parameters import is_dtensor, to_local
 from hf_decentral.sync.transport.layout import ShardLayout
 from hf_decentral.utils.shard_reads import read_local_state
 
-# In a stream's state: for each value that it leaves out, an InStockFile, or the checksum of a sharded weight.
+# In a stream's state: for each value that it leaves out, a reference, or the checksum of a sharded weight.
 _IN_MODEL_FILE = "in_model_file"
 _BLOCK = 64  # elements of a residual that are left out together
 
@@ -65,7 +66,7 @@ def write_common_state(state: State, handler: SyncHandler, folder: Path, rank: i
 def drop_stock_moments(state: State, folder: Path) -> None:
     """Replace an optimizer's moments by a reference, if ``optimizer.pt`` has exactly those."""
     for optimizer in state["optimizers"]:
-        reference = InStockFile(OPTIMIZER_FILES[0], compute_moments_checksum(optimizer["state"]))
+        reference = make_stock_reference(OPTIMIZER_FILES[0], compute_moments_checksum(optimizer["state"]))
         if read_stock_moments(reference, folder, mmap=True):
             optimizer["state"] = reference
 
@@ -102,7 +103,7 @@ def drop_shared_rows(state: State, folder: Path) -> None:
 
 def _find_rows(
     folder: Path, ranges: set[tuple[int, int]], shapes: set[tuple[int, ...]]
-) -> Iterator[tuple[tuple[int, torch.dtype], InStockFile]]:
+) -> Iterator[tuple[tuple[int, torch.dtype], State]]:
     """Yield the checksum, dtype and place of each range of rows in the model files that has a given shape."""
     for path in (path for path in folder.glob("*.safetensors") if holds_weights(path.name)):
         with suppress(OSError, SafetensorError), safe_open(path, "pt") as file:
@@ -111,10 +112,11 @@ def _find_rows(
                 for start, stop in ranges:
                     if shape and start < stop <= shape[0] and (stop - start, *shape[1:]) in shapes:
                         checksum = compute_tensor_checksum(rows := tensor[start:stop])
-                        yield (checksum, rows.dtype), InStockFile(path.name, checksum, name, (start, stop))
+                        reference = make_stock_reference(path.name, checksum, tensor=name, rows=(start, stop))
+                        yield (checksum, rows.dtype), reference
 
 
-def _drop_values(stream: State, sources: Mapping[int, InStockFile | int]) -> None:
+def _drop_values(stream: State, sources: Mapping[int, State | int]) -> None:
     stream[_IN_MODEL_FILE] = sources
     stream["values"] = [z.to("meta") if k in sources else z for k, z in enumerate(stream["values"])]
 
@@ -132,12 +134,12 @@ def restore_shared_model(state: State, folder: Path, models: list[nn.Module]) ->
     return True
 
 
-def _read_rows(source: InStockFile, folder: Path) -> Tensor | None:
+def _read_rows(source: State, folder: Path) -> Tensor | None:
     """Return the rows that a reference stands for; None if its file is gone or has other values."""
-    path = folder / Path(source.file).name
+    path = locate_referenced_file(source, folder)
     with suppress(OSError, SafetensorError, IndexError), safe_open(path, "pt") as file:
-        rows: Tensor = file.get_slice(source.tensor)[slice(*source.rows)]
-        return rows if compute_tensor_checksum(rows) == source.checksum else None
+        rows: Tensor = file.get_slice(source["tensor"])[slice(*source["rows"])]
+        return rows if compute_tensor_checksum(rows) == source["checksum"] else None
     return None
 
 

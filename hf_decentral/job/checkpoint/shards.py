@@ -9,7 +9,6 @@ from __future__ import annotations
 import zlib
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -45,19 +44,6 @@ class SavedShard(Tensor):
         self.local, self.placements = slots["_local_tensor"], _describe_placements(slots["_spec"])
 
 
-@dataclass
-class InStockFile:
-    """Stands for the moments in ``optimizer.pt``, or for some rows of a tensor in a model file.
-
-    Stored files name this class and its module, so neither may change. Releases that lack it refuse them.
-    """
-
-    file: str
-    checksum: int
-    tensor: str = ""
-    rows: tuple[int, int] = (0, 0)
-
-
 class _StandIn:
     """Takes the pickled attributes of a mesh, a spec or a placement."""
 
@@ -85,11 +71,24 @@ def make_reference(file_name: str, index: int) -> dict[str, Any]:
     return {_REFERENCE: file_name, "index": index}
 
 
+def make_stock_reference(file_name: str, checksum: int, **place: Any) -> dict[str, Any]:
+    """Return what stands for the moments in ``optimizer.pt``, or for some rows of a tensor in a model file.
+
+    It has no ``"index"``, so release 0.6.0 refuses the checkpoint instead of resuming without the values.
+    """
+    return {_REFERENCE: file_name, "checksum": checksum, **place}
+
+
+def locate_referenced_file(reference: dict[str, Any], folder: Path) -> Path:
+    """Return the file that a reference names, which always lies in the checkpoint's folder."""
+    return folder / Path(reference[_REFERENCE]).name
+
+
 def _follow_references(state: dict[str, Any], folder: Path, mmap: bool) -> dict[str, Any]:
     read = cache(lambda name: read_state(folder / Path(name).name, mmap)["items"])
 
     def is_reference(item: Any) -> bool:
-        return isinstance(item, dict) and _REFERENCE in item
+        return isinstance(item, dict) and _REFERENCE in item and "index" in item
 
     if not tree_any(is_reference, state, is_reference):
         return state
@@ -102,11 +101,11 @@ def compute_moments_checksum(moments: dict[Any, Any]) -> int:
     return zlib.crc32(repr(outline).encode())
 
 
-def read_stock_moments(reference: InStockFile, folder: Path, mmap: bool) -> dict[Any, Any] | None:
+def read_stock_moments(reference: dict[str, Any], folder: Path, mmap: bool) -> dict[Any, Any] | None:
     """Return the moments that a reference stands for; None if its file is gone or holds anything else."""
     with suppress(Exception):  # a script may have written any format
-        moments: dict[Any, Any] = read_state(folder / Path(reference.file).name, mmap)["state"]
-        return moments if compute_moments_checksum(moments) == reference.checksum else None
+        moments: dict[Any, Any] = read_state(locate_referenced_file(reference, folder), mmap)["state"]
+        return moments if compute_moments_checksum(moments) == reference["checksum"] else None
     return None
 
 
@@ -129,15 +128,13 @@ def read_state(path: Path, mmap: bool = False) -> dict[str, Any]:
     try:
         _set_safe_globals([x for x in allowed if not str(getattr(x, "__module__", "")).startswith(_PACKAGE)])
         names = [n for n in serialization.get_unsafe_globals_in_checkpoint(path) if n.startswith(_PACKAGE)]
-        serialization.add_safe_globals(
-            [InStockFile, *((SavedShard if n.endswith(".DTensor") else _StandIn, n) for n in names)]
-        )
+        serialization.add_safe_globals([(SavedShard if n.endswith(".DTensor") else _StandIn, n) for n in names])
         state: dict[str, Any] = load(path, map_location="cpu", mmap=mmap)
     finally:
         _set_safe_globals(allowed)
     state = _follow_references(state, path.parent, mmap)
     for optimizer in state.get("optimizers", ()):
-        if isinstance(optimizer.get("state"), InStockFile):
+        if _REFERENCE in optimizer.get("state", {}):
             moments = read_stock_moments(optimizer.pop("state"), path.parent, mmap)
             if moments is None:
                 state[MOMENTS_ARE_LOST] = True
