@@ -128,7 +128,9 @@ def read_state(path: Path, mmap: bool = False) -> dict[str, Any]:
     try:
         _set_safe_globals([x for x in allowed if not str(getattr(x, "__module__", "")).startswith(_PACKAGE)])
         names = [n for n in serialization.get_unsafe_globals_in_checkpoint(path) if n.startswith(_PACKAGE)]
-        serialization.add_safe_globals([(SavedShard if n.endswith(".DTensor") else _StandIn, n) for n in names])
+        serialization.add_safe_globals(
+            [(SavedShard if n.endswith(".DTensor") else _StandIn, n) for n in names]
+        )
         state: dict[str, Any] = load(path, map_location="cpu", mmap=mmap)
     finally:
         _set_safe_globals(allowed)

@@ -30,7 +30,7 @@ class StockFiles:
         follows_edits: whether edited stock files can replace the workers' files.
         is_scattered: whether each node writes only some of the files.
         has_master_weights: whether the optimizer keeps float32 weights and moments for any model.
-        layout: the library's settings and names, as of the last :meth:`record_layout`.
+        layout: the library's settings and names, as of the last :meth:`record_sharding_layout`.
     """
 
     optimizer_names: tuple[str, ...] = ("optimizer.pt",)
@@ -41,7 +41,7 @@ class StockFiles:
         self._accelerator, self._handler = accelerator, handler
         self.layout: State = {}
 
-    def record_layout(self) -> None:
+    def record_sharding_layout(self) -> None:
         """Note what an export needs to write a sharding library's files."""
 
     def _describe_models(self) -> list[State]:

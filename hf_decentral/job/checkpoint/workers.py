@@ -228,7 +228,7 @@ def build_manifest(plugin: CheckpointablePlugin, folder: Path, gather: Gather) -
             "regardless of the limit", folder, broken,
         )  # fmt: skip
     warn_if_replicas_differ(plugin, str(folder))
-    plugin.stock_files.record_layout()
+    plugin.stock_files.record_sharding_layout()
     return describe_run(plugin) | {"finite": not broken}
 
 

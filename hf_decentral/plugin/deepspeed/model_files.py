@@ -35,7 +35,7 @@ class ZeroFiles(StockFiles):
         """Always, since DeepSpeed names its files by the rank inside a node."""
         return True
 
-    def record_layout(self) -> None:
+    def record_sharding_layout(self) -> None:
         """Note the names, and the settings by which stock DeepSpeed arranges its buffers."""
         models = self._describe_models()
         for model, engine in zip(models, self._accelerator._models, strict=True):

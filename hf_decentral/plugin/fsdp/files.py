@@ -62,7 +62,7 @@ class FsdpFiles(StockFiles):
     def _get_kind(self) -> str:
         return str(self._accelerator.state.fsdp_plugin.state_dict_type.name)
 
-    def record_layout(self) -> None:
+    def record_sharding_layout(self) -> None:
         """Note the stock job's version of FSDP, its kind of state dict, and the names."""
         if self._handler.config.mesh is not None:
             self.layout = {

@@ -68,7 +68,7 @@ class ModelSwap:
         edited = set(range(len(params)))
         if model is not None:
             model.edits.detect()
-            edited = model.gather_edited()
+            edited = model.gather_edited_indices()
         if edited:
             self.write_shared_model(model, [params[k] for k in sorted(edited)])
         if model is not None:
@@ -86,7 +86,7 @@ class ModelSwap:
         edited: set[int] = set()
         if model is not None:
             model.edits.detect()
-            edited = {id(model.params[k]) for k in model.gather_edited()}
+            edited = {id(model.params[k]) for k in model.gather_edited_indices()}
             shared = {id(p): z for p, z in zip(model.params, model.eval_values, strict=True)}
         for p in find_differing(params, self._transport):
             weights = view_with_worker_axis(p, self._transport)

@@ -89,7 +89,7 @@ class SharedModel:
         model.residuals = Residuals(self.residuals.chunks, self.values, copies)
         return model
 
-    def gather_edited(self) -> set[int]:
+    def gather_edited_indices(self) -> set[int]:
         """Return the indices of the parameters that the script edits on any worker. Collective."""
         return set().union(*self._transport.gather(self.edits.list_edited()))
 

@@ -228,7 +228,7 @@ class Stream(WeightExchange):
         New, resized and edited parameters start from the workers' exact mean.
         """
         old = self.model
-        values = {} if old is None else old.find_reusable_values(params, old.gather_edited())
+        values = {} if old is None else old.find_reusable_values(params, old.gather_edited_indices())
         for p in find_differing([p for k, p in enumerate(params) if k not in values], self._transport):
             consensus.average_over_workers_(p, self._transport)
         self.model = None

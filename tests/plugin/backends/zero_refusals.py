@@ -106,25 +106,24 @@ def refuse_to_resume(folder, job, settings, text):
 
 
 def check_export(checkpoint, scratch):
-    """Check what an export refuses or tells, given a checkpoint whose optimizer section was dropped."""
-    copy, output = shutil.copytree(checkpoint, scratch / "edited layout"), scratch / "refused"
+    """Check when an export tells that stock cannot resume, given a checkpoint of a replaced optimizer."""
+    copy, output = shutil.copytree(checkpoint, scratch / "edited layout"), scratch / "edited export"
     manifest = json.loads((copy / MANIFEST).read_bytes())
     (model,) = manifest[LAYOUT]["models"]
 
     def export(*layout):
+        shutil.rmtree(output, ignore_errors=True)
         (copy / MANIFEST).write_text(json.dumps(manifest | {LAYOUT: layout and {"models": layout}}))
-        return export_checkpoint(copy, output)
+        return export_checkpoint(copy, output)[-1]
 
-    with pytest.raises(CheckpointError, match="too old"):
-        export()
-    with pytest.raises(CheckpointError, match="names the optimizer Lion"):
-        export(model | {"replaced_optimizer": "Lion"})
-    with pytest.raises(CheckpointError, match="model file lacks absent"):
-        export(model | {"groups": [["absent"]]})
+    def check_has_no_zero_files(note, reason):
+        assert note.startswith("Stock DeepSpeed cannot resume") and reason in note
+        assert find_tag_folder(output) is None and (output / "optimizer.pt").is_file()
+
+    check_has_no_zero_files(export(), "too old")
+    check_has_no_zero_files(export(model | {"replaced_optimizer": "Lion"}), "names the optimizer Lion")
+    check_has_no_zero_files(export(model | {"groups": [["absent"]]}), "model file lacks absent")
     with patch.object(zero_writer, "find_spec", lambda _: None):
-        with pytest.raises(CheckpointError, match="DeepSpeed is not installed"):
-            export(model)
-        export_checkpoint(copy, scratch / "unsharded", unsharded=True)
-    assert not output.exists()
+        check_has_no_zero_files(export(model), "DeepSpeed is not installed")
     del model["replaced_optimizer"], model["stock_group"]  # as in 0.6.0
-    assert 'without the section "optimizer"' in export(model)[-1]
+    assert 'without the section "optimizer"' in export(model)

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import torch
 
-from hf_decentral.errors import CheckpointError
 from hf_decentral.job.checkpoint.convert.lagging_model import WorkerMean
 from hf_decentral.job.checkpoint.convert.sharded_export import (
     ROUNDED,
@@ -34,9 +33,9 @@ def write_zero_files(
     manifest, is_trainer = read_manifest(folder), (folder / TRAINER_STATE).is_file()
     layout = manifest.get(LAYOUT)
     if not layout:
-        raise _make_refusal(folder, "it is too old to record ZeRO's layout", "resume it and save again")
+        return _tell_of_no_zero_files("it is too old to record ZeRO's layout", "resume it and save again")
     if not find_spec("deepspeed"):
-        raise _make_refusal(folder, "DeepSpeed is not installed", "export where it is")
+        return _tell_of_no_zero_files("DeepSpeed is not installed here", "export where it is")
     count, notes = processes or manifest["processes"], []
     for number, model in enumerate(layout.get("models", ())):
         if "optimizer" not in model:
@@ -45,10 +44,15 @@ def write_zero_files(
         exact = mean.read_exact_weights(number, partial(read, folder))
         weights = read(staged) | exact
         if missing := find_missing_weight(model, weights):
-            raise _make_refusal(folder, f"its model file lacks {missing}", "export another checkpoint")
+            return _tell_of_no_zero_files(f"its model file lacks {missing}", "export another checkpoint")
         optimizer = name_parameters(optimizers[model["optimizer"]], model, weights)
-        if is_trainer and model.get("replaced_optimizer"):
-            optimizer = _fit_to_optimizer_section(folder, staged, model, optimizer)
+        if is_trainer and (kind := model.get("replaced_optimizer")):
+            if kind.lower() not in ("adam", "adamw"):
+                return _tell_of_no_zero_files(
+                    f"it has Adam's moments, but the job's DeepSpeed config names the optimizer {kind}",
+                    'remove the section "optimizer" from that config, resume and save again',
+                )
+            optimizer = _fit_to_optimizer_section(staged, model, optimizer)
         step = optimizer[ENGINE_KEY]["counters"]["global_steps"]
         tag = f"global_step{step}" if is_trainer else "pytorch_model" + f"_{number}" * bool(number)
         ZeroWriter(model, weights, optimizer, count).write(staged / tag)
@@ -62,17 +66,11 @@ def write_zero_files(
     return notes
 
 
-def _fit_to_optimizer_section(folder: Path, staged: Path, model: State, optimizer: State) -> State:
+def _fit_to_optimizer_section(staged: Path, model: State, optimizer: State) -> State:
     """Return a Trainer's optimizer state for the optimizer that DeepSpeed builds from its config.
 
     That optimizer has one param group, and its schedule is the engine's instead of the Trainer's.
     """
-    if (kind := model["replaced_optimizer"]).lower() not in ("adam", "adamw"):
-        raise _make_refusal(
-            folder,
-            f"it has Adam's moments, but the job's DeepSpeed config names the optimizer {kind}",
-            'remove the section "optimizer" from that config, resume and save again',
-        )
     engine = optimizer[ENGINE_KEY]
     schedule = engine["scheduler"] or torch.load(staged / "scheduler.pt", weights_only=True)
     # The Trainer's first group has the weight decay, which DeepSpeed's optimizer applies to all parameters.
@@ -81,9 +79,6 @@ def _fit_to_optimizer_section(folder: Path, staged: Path, model: State, optimize
     return optimizer | {"param_groups": [group], ENGINE_KEY: engine}
 
 
-def _make_refusal(folder: Path, reason: str, advice: str) -> CheckpointError:
-    return CheckpointError(
-        f"the checkpoint {folder} cannot be exported for stock DeepSpeed ({reason})",
-        "expected to write files that the stock job loads; nothing was written",
-        f"{advice}, or add --unsharded for a job with this package or without DeepSpeed",
-    )
+def _tell_of_no_zero_files(reason: str, advice: str) -> list[str]:
+    """Return the note for an export without ZeRO's files. It is no error, since other jobs load the rest."""
+    return [f"Stock DeepSpeed cannot resume from it, since {reason}. For that, {advice}."]

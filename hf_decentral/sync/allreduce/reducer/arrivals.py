@@ -82,7 +82,7 @@ class ArrivalHooks:
             self._tracker.end_pass()
             _remove_hooks(hooks)
 
-    def end_early(self) -> Arrivals:
+    def end_pass_early(self) -> Arrivals:
         """Ignore the rest of the running pass, and return what has arrived so far."""
         with self._tracker.lock:
             arrivals = self._tracker._arrivals or Arrivals()

@@ -90,7 +90,7 @@ class BucketAverager:
 
     def stop_watching(self) -> Arrivals:
         """Send no further bucket in the running pass, and return its arrivals for :meth:`finish`."""
-        return self._arrival_hooks.end_early()
+        return self._arrival_hooks.end_pass_early()
 
     def finish(self, arrivals: Arrivals, is_presumed: bool) -> None:
         """Send the remaining buckets, and replace the gradients by the workers' means. Collective.

@@ -133,7 +133,7 @@ class TrainerCheckpoints:
 
     def prepare_saves(self) -> None:
         """Check the disk once the optimizer exists, and note what a save after a machine failure needs."""
-        self._trainer.plugin.stock_files.record_layout()
+        self._trainer.plugin.stock_files.record_sharding_layout()
         if self.is_writer:
             check_disk_space(self._trainer, len(self._writers or [0]))
 
