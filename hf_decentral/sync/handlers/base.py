@@ -437,25 +437,24 @@ class SmallMessages(_Part):
 
 
 class DDPGroup(_Part):
-    """The processes with which DDP averages this one's gradients: its node if it has one, or else all."""
+    """The processes with which DDP averages this one's gradients: all, unless a node is one worker."""
 
     @property
     def is_used(self) -> bool:
         """Whether models are wrapped in DistributedDataParallel."""
-        return self.handler.reduces_gradients or self.handler.node is not None
+        return self.handler.reduces_gradients
 
     def open_join(self) -> NodeJoin | None:
         """Return what lets a node's processes run unequal backward passes in a new training. Collective."""
-        return NodeJoin(self.handler.node) if self.handler.node else None
+        return None
 
     def create_process_group(self, model: DistributedDataParallel) -> Any:
         """Return a new group of these processes, for a model's gradients. Collective."""
-        node, timeout = self.handler.node, self.handler.config.comm_timeout
-        return node.create_group(model) if node else create_ring_group(model, timeout)
+        return create_ring_group(model, self.handler.config.comm_timeout)
 
     def gather(self, value: Any) -> list[Any]:
         """Return a value of each of these processes. Collective among them."""
-        return (self.handler.node or self.handler).gather(value)
+        return self.handler.gather(value)
 
     def set_averaged_parameters(self, module: nn.Module, params: Mapping[str, Tensor]) -> None:
         """Expect other parameters from the model inside a DDP wrapper, as after unfreezing. Collective."""

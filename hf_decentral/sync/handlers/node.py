@@ -7,14 +7,15 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from torch import nn
+from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
-from hf_decentral.sync.allreduce.reducer.join import announce_collective
+from hf_decentral.sync.allreduce.reducer.join import NodeJoin, announce_collective
 from hf_decentral.sync.allreduce.reducer.wrapper import name_feature_of_torch_reducer
 from hf_decentral.sync.gossip.ddp_node.moments import is_elementwise
 from hf_decentral.sync.gossip.ddp_node.slices import DDPSlices
-from hf_decentral.sync.handlers.base import CheckpointSupport
+from hf_decentral.sync.handlers.base import CheckpointSupport, DDPGroup, SyncHandler
 from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.handlers.gossip import GossipHandler
 from hf_decentral.sync.transport.nodes import Node, find_nodes
@@ -43,6 +44,7 @@ class NodeGossipHandler(GossipHandler):
             warn_once(f"Each GPU is a worker, since DDP inside a node may fail on {obstacle}.")
             return
         self.node = Node(nodes, self.config.comm_timeout)
+        self.ddp = _NodeGroup(self, self.node)
         self.state.nodes = nodes
 
     def gather(self, value: Any) -> list[Any]:
@@ -67,6 +69,27 @@ class NodeGossipHandler(GossipHandler):
             transport = open_transport_between_nodes(node.all_ranks, self.config.comm_timeout)
             options = options | {"transport": transport, "hosts": tuple(range(len(node.all_ranks)))}
         super()._decentralize_optimizer(optimizer, model, options)
+
+
+class _NodeGroup(DDPGroup):
+    """The processes of this node, among which DDP averages gradients."""
+
+    def __init__(self, handler: SyncHandler, node: Node) -> None:
+        super().__init__(handler)
+        self._node = node
+
+    @property
+    def is_used(self) -> bool:
+        return True
+
+    def open_join(self) -> NodeJoin:
+        return NodeJoin(self._node)
+
+    def create_process_group(self, model: DistributedDataParallel) -> Any:
+        return self._node.create_group(model)
+
+    def gather(self, value: Any) -> list[Any]:
+        return self._node.gather(value)
 
 
 class _NodeCheckpointSupport(CheckpointSupport):

@@ -159,7 +159,12 @@ def test_a_job_switches_to_two_nodes_and_back(in_ci, tmp_path, subtests):
         case = f"{name} {method}"
         tolerance = 1e-2 if method == "gossip" else 1e-3 if "bf16" in name else 1e-5
         with subtests.test(f"from {case} to stock"):
-            assert stock[case] == pytest.approx(ours[case][0], rel=tolerance)
+            expected = ours[case][0]
+            if "sections" in name:
+                # The first long step of their warm-up follows the checkpoint. It lowers the loss of a
+                # gossiping worker's own weights less, so the uninterrupted stock job is the oracle for it.
+                expected = [expected[0], stock[name][1]]
+            assert stock[case] == pytest.approx(expected, rel=tolerance)
         if name in WITH_SECTIONS:
             with subtests.test(f"files of {case}"):
                 check_zero_files(root / f"{case} export", root / name / CHECKPOINT)
