@@ -1,6 +1,6 @@
 # A ZeRO-3 job on 2 nodes with 4 GPUs each. Each node is one worker, and the run chooses its gossip for the link.
 # Copy this file to both nodes, set machine_rank to 0 and 1, and main_process_ip to the address of node 0.
-# Start it with `accelerate launch`, and give the script `--optim accumadam`; see docs/cluster.md.
+# Start it with `accelerate launch`, and give the script `--optim accumadam`; see docs/start/cluster.md.
 compute_environment: LOCAL_MACHINE
 distributed_type: DEEPSPEED
 num_machines: 2

@@ -1,4 +1,4 @@
-# Gossip (AER) on a cluster; see docs/cluster.md.
+# Gossip (AER) on a cluster; see docs/start/cluster.md.
 # 2 machines with 4 GPUs each, joined by an ordinary network. Copy this file to both, set machine_rank to 0
 # and 1, and main_process_ip to the address of machine 0. `hf-decentral launch` needs none of this.
 # The machines average their weights in pairs (AER). That is the paper's gossip, to use with

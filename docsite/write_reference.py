@@ -31,21 +31,21 @@ METAVARS = {bool: "", int: "N", float: "NUMBER", str: "TEXT"}
 
 # A command that shares many flags with an earlier one, and that command.
 SHARES_FLAGS_WITH = {"bench": "calibrate"}
-# The page that explains each setting, relative to docs/settings.md.
+# The page that explains each setting, relative to docs/reference/settings.md.
 SETTING_GUIDES = {
-    "topology": "[Topologies](topologies.md)",
-    "averaging": "[Formats](compression_formats.md)",
-    "balance": "[Sharing a batch](balance.md)",
-    "balance_loss": "[Custom losses](balance.md#custom-losses)",
-    "same_batch": "[Keeping the batch](balance.md#the-same-batch-as-alone)",
-    "script_seed": "[Seeds](single_gpu_scripts.md#seeds)",
-    "look_ahead": "[Looking ahead](compression_formats.md#looking-ahead)",
+    "topology": "[Topologies](../methods/gossip.md#choosing-a-topology)",
+    "averaging": "[Formats](../methods/compression.md#the-formats)",
+    "balance": "[Sharing a batch](../rented/balance.md)",
+    "balance_loss": "[Custom losses](../rented/balance.md#custom-losses)",
+    "same_batch": "[Keeping the batch](../rented/balance.md#the-same-batch-as-alone)",
+    "script_seed": "[Seeds](../rented/single_gpu_scripts.md#seeds)",
+    "look_ahead": "[Looking ahead](../methods/compression.md#looking-ahead)",
     "hosts": "[Machines](#machines)",
-    "accum": "[AccumAdam](algorithms/accumadam.md)",
-    "horizon": "[The horizon](algorithms/accumadam.md#the-horizon)",
-    "algorithm": "[Algorithms](algorithms/README.md)",
+    "accum": "[AccumAdam](../methods/accumadam.md)",
+    "horizon": "[The horizon](../methods/accumadam.md#the-horizon)",
+    "algorithm": "[Algorithms](../methods/algorithms.md)",
     "cluster": "[Automatic topology](#automatic-topology)",
-    "lighthouse": "[Without the launcher](fault_tolerance.md#without-the-launcher)",
+    "lighthouse": "[Without the launcher](../rented/fault_tolerance.md#without-the-launcher)",
 }
 # The methods and properties to show. A name without an underscore is not public for that reason alone.
 MEMBERS = {
@@ -187,14 +187,14 @@ def build_commands_page() -> str:
         "This page has the `--help` text of every command. Flags take hyphens or underscores, so "
         "`--output-dir` and `--output_dir` are the same. `--version`, given without a command, prints the "
         "versions of this package and its libraries. `ID` is a run's id, as `hf-decentral status` lists it. "
-        "[The glossary](../glossary.md) explains the terms."
+        "[The glossary](glossary.md) explains the terms."
     )
     sections = [block for name in list_names(VERBS) for block in describe_command(name, commands)]
     return join_blocks("Commands", wrap(introduction), "\n".join(index), *sections)
 
 
 def build_settings_page() -> str:
-    """Return docs/settings.md with its table replaced. The text around the table is written by hand."""
+    """Return the page of settings with its table replaced. The text around the table is written by hand."""
     from hf_decentral.job.config import sources
     from hf_decentral.job.config.settings import FIELDS
     from hf_decentral.launch.settings import make_settings_environment
@@ -213,7 +213,7 @@ def build_settings_page() -> str:
         cells = " | ".join("" if value is None else f"`{format_value(value)}`" for value in values)
         guide = f" See: {SETTING_GUIDES[name]}." if name in SETTING_GUIDES else ""
         rows.append(f"| `{name}` | {cells} | {to_markdown(field.metadata['help'])}{guide} |")
-    page = (ROOT / "docs" / "settings.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "reference/settings.md").read_text(encoding="utf-8")
     return re.sub(r"^\| Setting \|.*\n(?:\|.*\n)+", lambda _: "\n".join(rows) + "\n", page, flags=re.M)
 
 
@@ -227,7 +227,7 @@ def build_variables_page() -> str:
         "\n".join(wrap(f"`{name}`: {meaning}", "- ") for name, meaning in variables.PUBLIC.items()),
         "## Variables of the settings",
         wrap(
-            "Every [setting](../settings.md) has a public variable: `DECENTRAL_` and its name in capitals, "
+            "Every [setting](settings.md) has a public variable: `DECENTRAL_` and its name in capitals, "
             f"such as `{variables.get_setting_variable('comm_timeout')}` for `comm_timeout`. An "
             "argument in the script overrides it, and an empty value counts as not given. An unknown name "
             "that begins with `DECENTRAL_` is an error."
@@ -387,8 +387,8 @@ def describe_definition(title: str, definition: Definition) -> Iterator[str]:
 
 
 def list_public_names() -> dict[str, list[str]]:
-    """Return the names that docs/api.md declares public, by module."""
-    page = (ROOT / "docs" / "api.md").read_text(encoding="utf-8")
+    """Return the names that docs/reference/api.md declares public, by module."""
+    page = (ROOT / "docs" / "reference/api.md").read_text(encoding="utf-8")
     modules: dict[str, list[str]] = {"hf_decentral": [], "hf_decentral.sync.gossip": ["Gossip"]}
     for module, names in re.findall(r"^- `(hf_decentral[\w.]*)`: (.*(?:\n  .*)*)", page, flags=re.M):
         modules.setdefault(module, []).extend(re.findall(r"`(\w+)`", names))
@@ -408,26 +408,26 @@ def build_python_page() -> str:
             if name == "__version__" or is_module:
                 continue  # a module has a section of its own
             if definition is None:
-                raise SystemExit(f"docs/api.md lists {name}, which {module} neither defines nor imports.")
+                raise SystemExit(f"api.md lists {name}, which {module} neither defines nor imports.")
             if definition.node in described:
                 blocks += [f"### `{title}`", f"Another name of `{described[definition.node]}`."]
             else:
                 described[definition.node] = title
                 blocks += describe_definition(title, definition)
     introduction = (
-        "This page has the signatures and docstrings of the names that [the public API](../api.md) lists. "
+        "This page has the signatures and docstrings of the names that [the public API](api.md) lists. "
         "Other names that appear in them are internal. A method marked *Collective* must be called by every "
         "worker, in the same order."
     )
     page = join_blocks("Python API", wrap(introduction), *blocks)
-    return re.sub(r"(?<= )docs/(\w+\.md)", r"[\1](../\1)", page)
+    return re.sub(r"(?<= )docs/(\w+/(\w+\.md))", r"[\2](../\1)", page)
 
 
 PAGES = {
     "docs/reference/commands.md": build_commands_page,
     "docs/reference/python.md": build_python_page,
     "docs/reference/variables.md": build_variables_page,
-    "docs/settings.md": build_settings_page,
+    "docs/reference/settings.md": build_settings_page,
 }
 
 

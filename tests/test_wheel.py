@@ -48,6 +48,12 @@ def test_it_holds(unpacked: Path, name: str):
     assert (unpacked / "hf_decentral" / name).is_file()
 
 
+def test_it_holds_every_page_of_the_manual(unpacked: Path):
+    folders = ROOT / "docs", unpacked / "hf_decentral" / "_docs"
+    manual, shipped = ({page.relative_to(folder) for page in folder.rglob("*.md")} for folder in folders)
+    assert shipped == manual and Path("start/cluster.md") in shipped
+
+
 def test_its_scripts_are_those_that_init_copies_from_a_clone(unpacked: Path, tmp_path: Path):
     copied = bundled.copy_bundled_files(tmp_path, include_research=True, force=False)["copied"]
     folder = unpacked / "hf_decentral" / "_scripts"

@@ -30,17 +30,23 @@ errors = Console(stderr=True, highlight=False)
 
 RUN_VERBS = ("status", "logs", "attach", "stop", "fetch", "clean")
 HELP_PANELS = {
-    "Start here": ("demo", "launch", "doctor", "init"),
-    "Follow runs, and get their results": (*RUN_VERBS, "export"),
-    "Choose a method for your machines": ("plan", "calibrate", "bench"),
-    "Compare methods": ("reproduce", "report", "simulate", "algorithms", "topology"),
+    "Start here": ("init", "demo", "reproduce", "doctor"),
+    "Plan a job, or return to the stock job": ("plan", "calibrate", "bench", "export"),
+    "Compare methods": ("report", "simulate", "algorithms", "topology"),
+    "Train on rented machines, through ssh": ("launch", *RUN_VERBS),
     "Survive machine failures without `launch --elastic`": ("lighthouse",),
 }
 VERBS = tuple(verb for verbs in HELP_PANELS.values() for verb in verbs)
-_HELP = """Train on machines with a slow network between them, with gradient compression or gossip.
+_HELP = """Speed up Accelerate and Transformers jobs that wait for their network.
+
+You train with `accelerate launch`. After `hf-decentral init` has copied our
+config files, this runs your script by gossip with AccumAdam:
+
+  accelerate launch --config_file accelerate_configs/decentralized_aer.yaml \\
+      train.py --optim accumadam
 
 See the gain on this machine:  hf-decentral demo
-Train your script on two:      hf-decentral launch --setup --ssh HOST train.py
+Repeat the paper's result:     hf-decentral reproduce gpt2 --size quick
 """
 _FORMER_FLAGS = {"bandwidth": "link", "batch": "batch-size", "out": "output-dir", "plot": "png"}
 _METAVARS = {Path: "FOLDER", Path | None: "FILE", bool: ""}

@@ -9,12 +9,11 @@ from pathlib import Path
 from hf_decentral.cli.app import console
 from hf_decentral.job.config.options import option
 from hf_decentral.tools.experiments.bundled import copy_bundled_files
-from hf_decentral.utils.files import write_json
+from hf_decentral.utils.files import get_docs_page_path, write_json
 
-_TWO_MACHINES = "hf-decentral launch --setup --ssh HOST scripts/examples/train.py --output_dir runs/first"
 _ONE_MACHINE = (
     "accelerate launch --config_file accelerate_configs/decentralized_aer.yaml scripts/examples/train.py "
-    "--output_dir runs/gossip"
+    "--optim accumadam --output_dir runs/accumadam"
 )
 
 
@@ -38,7 +37,7 @@ class InitCommand:
         lines = [_describe_copies(self.folder, len(result["copied"]), len(result["unchanged"]))]
         lines += [f"Kept your version of {name} (--force overwrites it)." for name in result["kept"]]
         lines += ["Try:", f"  cd {shlex.quote(str(self.folder.absolute()))}", f"  {_ONE_MACHINE}"]
-        lines += ["Or, with a second machine that ssh reaches:", f"  {_TWO_MACHINES}"]
+        lines += [f"To switch a job on several nodes, read {get_docs_page_path('start/cluster.md')}"]
         console.out("\n".join(lines), highlight=False)
         write_json(self.json, result)
 

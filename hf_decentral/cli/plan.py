@@ -45,8 +45,9 @@ class PlanCommand(PlanSettings):
 
     The output begins with the lines to add, and their gain over the best stock choice: the fastest of one
     machine, DDP with or without bf16 gradients, and hybrid sharding. Below a gain of 3 %, it says "Change
-    nothing". The row auto is the gossip of `hf-decentral launch --optim accumadam`: plain, in bf16 or
-    streamed. A model that does not fit --gpu-memory is sharded.
+    nothing". The lines either change the optimizer to AccumAdam or keep it, and a further line gives the gain
+    of the other choice. The row auto is the gossip of topology=auto: plain, in bf16 or streamed. A model that
+    does not fit --gpu-memory is sharded.
 
     Decentralized configurations need more steps for All-Reduce's loss. For the paper's method, their number
     follows from --fine-tuning, and from the tokens per parameter that --steps and --step-tokens give.
@@ -55,8 +56,9 @@ class PlanCommand(PlanSettings):
 
     The recommendation leaves out topologies on which workers drift more than 10 steps apart. Rows within 3 %
     of the fastest count as equal; of those it prefers All-Reduce, then the more exact format, then faster
-    mixing. It passes over gossip that does not fit the GPUs. If --balance speed saves 3 % or more, all rows
-    assume it.
+    mixing. Without --averaging, it then takes topology=auto or averaging=auto, unless the named method saves
+    a tenth of the time. It passes over gossip that does not fit the GPUs. If --balance speed saves 3 % or
+    more, all rows assume it.
 
     The rows of --json are described by help(hf_decentral.job.planner.Prediction). Its recommendation is the
     best method on all machines, and speedup_over_stock is that method's gain over best_stock_choice.
@@ -94,11 +96,13 @@ class PlanCommand(PlanSettings):
             planned = replace(planned, rows=rows)
         job = replace(given, steps=self.steps or 0, is_fine_tuning=self.fine_tuning)
         verdict = Verdict(job, planned, list_stock_choices(job))
+        if averagings is None:
+            verdict = verdict.prefer_automatic_settings()
+        planned = verdict.plan
         compares = measured is not given and not self.lengths
         gain = [plan_report.describe_batch_balancing_gain(planned, make_plan(given))] if compares else []
         # These may raise, so compute them before anything is printed.
-        advice = replace(planned.recommendation, why=verdict.summarize())
-        launch = None if self.write is None else format_launch_file(measured, advice)
+        launch = None if self.write is None else format_launch_file(measured, verdict.advice)
         points = [] if self.png is None else predict_scaling(measured, topologies, averagings)
         console = files.make_console()
         show = partial(console.print, markup=False, soft_wrap=True)
@@ -133,7 +137,7 @@ class PlanCommand(PlanSettings):
             plan_report.plot_scaling(measured, points, self.png)
         if self.write is not None and launch is not None:
             files.write_text(self.write, launch)
-            show(format_launch_command(measured, self.write, planned.recommendation.optim))
+            show(format_launch_command(measured, self.write))
 
     def _describe_verdict(
         self, verdict: Verdict, measured: ClusterProfile, make_plan: Callable[..., PlanResult]
@@ -144,14 +148,12 @@ class PlanCommand(PlanSettings):
         from hf_decentral.job.planner.verdict import PAPER_STEPS
 
         job, planned, lines = verdict.job, verdict.plan, verdict.describe(measured)
-        if verdict.is_worthwhile:
-            lines += plan_report.warn_if_default_is_slower(job, planned)
         has_all_formats = self.averaging or find_rank(measured)  # an adapter's plan has every format
         if plan_report.is_one_machine_faster(job, planned) and not has_all_formats:
             smallest = make_plan(measured, topologies=["allreduce"], averagings=AUTO_SUGGESTIONS[-1:])
             lines += plan_report.suggest_uncompared_format(job, smallest)
         if self.steps is None and planned.gossip_break_even is not None:  # else no step ratio matters
-            longer = replace(verdict, plan=make_plan(measured, steps=PAPER_STEPS))
+            longer = replace(verdict, plan=make_plan(measured, steps=PAPER_STEPS)).prefer_automatic_settings()
             lines += ["", verdict.describe_longer_run(longer)]
         return lines
 

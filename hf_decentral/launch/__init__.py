@@ -1,4 +1,4 @@
-"""``hf-decentral launch``, and the commands for its runs. See docs/launch.md and docs/runs.md.
+"""``hf-decentral launch``, and the commands for its runs. See docs/rented/launch.md and docs/rented/runs.md.
 
 Imports point down this list. The modules beside the folders, such as the options, serve all of them.
 

@@ -43,6 +43,7 @@ from hf_decentral.plugin.global_batch import refuse_same_batch_in_loop
 from hf_decentral.plugin.lifecycle import RunLifecycle
 from hf_decentral.plugin.membership import Membership
 from hf_decentral.utils.combinations import BALANCE, FALLS_BACK, SAME_BATCH, make_refusal
+from hf_decentral.utils.files import get_docs_page_path
 from hf_decentral.utils.log import warn_for_all_machines
 from hf_decentral.utils.patching import temporarily_set_attributes
 
@@ -51,7 +52,7 @@ _CLIPPING = ("clip_grad_norm_", "clip_grad_value_")
 _ASSUMED_MEAN = (
     "plugin.balance() takes the loop's loss for a mean over the labels other than -100, or over the samples "
     "if there are none. Any other loss gets a wrong gradient. Confirm with balance_loss=mean_over_labels, or "
-    "give count_labels= or balance_loss=other (docs/balance.md)."
+    f"give count_labels= or balance_loss=other ({get_docs_page_path('rented/balance.md')})."
 )
 
 

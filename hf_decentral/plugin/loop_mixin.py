@@ -51,7 +51,9 @@ class TrainingLoopHelpersMixin:
         return shard_dataset(dataset, number, launches)
 
     def balance(self: Plugin, loader: Any, count_labels: Callable[[Any], float] | None = None) -> Any:
-        """Return a prepared loader that gives fast workers more of each step's samples; see docs/balance.md.
+        """Return a prepared loader that gives fast workers more of each step's samples.
+
+        The guide is docs/rented/balance.md.
 
         Workers then get unequally many micro-batches, and ``accelerator.sync_gradients`` marks the last of
         a step. ``accelerator.backward`` weights each loss, which must be a mean over the batch's labels.

@@ -75,7 +75,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         topology: a name (``hf-decentral topology list``) or a :class:`Topology` for gossip; ``"allreduce"``
             to average gradients; or ``"auto"`` to choose after measuring the first steps.
         settings: any other field of :class:`~hf_decentral.job.config.settings.Settings`; see
-            docs/settings.md.
+            docs/reference/settings.md.
 
     Attributes:
         settings: the resolved settings.

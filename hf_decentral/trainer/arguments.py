@@ -97,10 +97,10 @@ class DecentralizedArguments(SettingFlags):
 
 @dataclass(repr=False)
 class DecentralizedTrainingArguments(DecentralizedArguments, TrainingArguments):  # type: ignore[misc]
-    """``transformers.TrainingArguments`` with a keyword argument for every setting in docs/settings.md.
+    """``transformers.TrainingArguments`` with a keyword argument for every setting.
 
-    It also takes ``embedding_scale``, ``save_workers`` and ``log_consensus``. ``optim`` also accepts this
-    package's optimizers, such as ``"accumadamw"``.
+    The settings are listed in docs/reference/settings.md. It also takes ``embedding_scale``, ``save_workers``
+    and ``log_consensus``. ``optim`` also accepts this package's optimizers, such as ``"accumadamw"``.
     """
 
 

@@ -27,6 +27,7 @@ from hf_decentral.sync.replicas.hyperparameters import describe_training
 from hf_decentral.trainer.data import TRAINING_DATA, name_datasets
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.utils.combinations import SAME_BATCH
+from hf_decentral.utils.files import get_docs_page_path
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.log import warn_for_all_machines
 from hf_decentral.utils.seeding import iterate_with_own_seed
@@ -36,7 +37,7 @@ _MOST_SHOWN = 4
 _ADVICE = (
     "A worker may have found a cache or a folder that another has just written, or have drawn other random "
     "numbers. Call set_seed() right before each shuffle or split, and choose what to train before writing "
-    "any file (docs/single_gpu_scripts.md)"
+    f"any file ({get_docs_page_path('rented/single_gpu_scripts.md')})"
 )
 
 

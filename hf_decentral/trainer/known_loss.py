@@ -10,6 +10,7 @@ from hf_decentral.job.balance.order import CannotBalanceError
 from hf_decentral.job.balance.shares import LossReduction
 from hf_decentral.trainer.trl import table as trl_table
 from hf_decentral.utils.combinations import BALANCE, FALLS_BACK
+from hf_decentral.utils.files import get_docs_page_path
 from hf_decentral.utils.method_wrappers import WrappedMethod
 from hf_decentral.utils.patching import temporarily_set_attributes
 
@@ -111,7 +112,8 @@ class TrainerLoss:
             if name != "training_step" or not isinstance(self._trainer.training_step, WrappedMethod):
                 raise CannotBalanceError(reason)
             if not is_declared:
-                raise CannotBalanceError(f"{reason}. If it does not, give balance_loss (docs/balance.md)")
+                page = get_docs_page_path("rented/balance.md")
+                raise CannotBalanceError(f"{reason}. If it does not, give balance_loss ({page})")
 
     def _overrides(self, name: str) -> bool:
         """Return whether a method is defined outside transformers, this package and the TRL trainer."""

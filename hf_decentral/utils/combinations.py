@@ -30,7 +30,7 @@ REFUSED = {
         "a loop that counts its own steps": Conflict(
             "a machine that joins must continue at the step of the others",
             "attach DecentralizedPlugin and loop over plugin.steps(...) or plugin.batches(...), as "
-            f"{get_docs_page_path('fault_tolerance.md')} shows; Trainer scripts need no change",
+            f"{get_docs_page_path('rented/fault_tolerance.md')} shows; Trainer scripts need no change",
             LaunchError,
         ),
         "streamed data": Conflict(

@@ -197,7 +197,7 @@ def get_docs_page_path(name: str) -> Path:
 
 def advise_installing_extra(extra: str) -> str:
     """Return how to install an optional extra, for messages. The package is not on PyPI."""
-    page = get_docs_page_path("installation.md")
+    page = get_docs_page_path("start/installation.md")
     return f"run `pip install '.[{extra}]'` in your clone of hf-decentral (without a clone, see {page})"
 
 

@@ -1,5 +1,5 @@
 #!/bin/bash
-# The paper's comparisons on a Slurm cluster; see docs/slurm.md. Submit from a folder that all nodes share, with
+# The paper's comparisons on a Slurm cluster; see docs/start/slurm.md. Submit from a folder that all nodes share, with
 # the Python environment active. Further arguments go to `hf-decentral reproduce`:
 #
 #   sbatch scripts/slurm/reproduce.sbatch gpt2

@@ -1,5 +1,5 @@
 #!/bin/bash
-# Your own script on a Slurm cluster, with one gossiping worker for each GPU; see docs/slurm.md. Submit from the
+# Your own script on a Slurm cluster, with one gossiping worker for each GPU; see docs/start/slurm.md. Submit from the
 # shared folder that has accelerate_configs/ (`hf-decentral init` writes it), with the Python environment active:
 #
 #   sbatch scripts/slurm/train.sbatch train.py --optim accumadam --output_dir runs/mine

@@ -24,7 +24,7 @@ def test_it_copies_what_the_suggested_command_needs(tmp_path, monkeypatch, insta
     folder = tmp_path / "my [red] runs"
     result = CliRunner().invoke(build_app("init"), ["init", str(folder)])
     assert result.exit_code == 0 and f"cd '{folder}'" in result.output
-    assert "hf-decentral launch --setup --ssh HOST" in result.output
+    assert "train.py --optim accumadam" in result.output and "--ssh" not in result.output
     for name in (CONFIG, "scripts/examples/train.py"):
         assert name in result.output and (folder / name).read_bytes() == (ROOT / name).read_bytes()
     assert not [*folder.rglob("*.pyc"), *folder.rglob("check_planner.py")]

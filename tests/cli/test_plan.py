@@ -47,14 +47,16 @@ def file(tmp_path: Path) -> str:
 
 
 def test_the_manuals_estimates_are_the_planners(typed):
-    section = read_page("planner.md").partition("## Estimates for typical jobs")[2].partition("\n## ")[0]
+    section = (
+        read_page("guides/choosing.md").partition("## Estimates for typical jobs")[2].partition("\n## ")[0]
+    )
     jobs = [line.replace("`", "").split("|")[2:-1] for line in section.splitlines() if line.startswith("|")]
     [with_subbit] = re.findall(r"the first line's speedup becomes (\d\.\d)", section)
     assert jobs[2:]
     for number, (params, seconds, link, bf16, int4) in enumerate(jobs[2:]):
         flags = f"--hosts 2 --params {params} --step-seconds {seconds} --link {link} --averaging auto,subbit"
         code, out, _ = typed(*flags.split())
-        assert code == 0 and (get_caution("subbit") in out) == ("--averaging subbit" in out)
+        assert code == 0 and (get_caution("subbit") in out) == ("decentral_averaging: subbit" in out)
         rows = re.findall(r"allreduce\+(\w+) (\d+) x ([\d.]+)", out.replace(",", ""))
         steps = {name: int(ms) / 1000 * float(ratio) for name, ms, ratio in rows}
         shown = {"bf16": bf16.strip(), "int4": int4.strip()}
@@ -167,7 +169,7 @@ def test_there_is_one_answer_and_it_tops_the_table(typed, tmp_path: Path, second
     _, out, _ = typed(*job.split(), "--json", str(tmp_path / "plan.json"))
     advice = json.loads((tmp_path / "plan.json").read_text())["recommendation"]
     assert f"─ {advice['topology']}+{advice['codec']} " in out
-    assert "start with" not in out and out.count("--topology allreduce") == 1
+    assert "start with" not in out and out.count("decentral_topology: allreduce") == 1
 
 
 @pytest.mark.slow
@@ -267,13 +269,13 @@ def test_all_weights_on_a_slow_link_get_streamed_gossip(typed, tmp_path: Path):
     job = "--params 350M --step-seconds 0.6 --same-batch --hosts 2 --link 50mbit --round-trip 0.03"
     path, launch = tmp_path / "plan.json", tmp_path / "launch.yaml"
     code, out, _ = typed(*job.split(), "--json", str(path), "--write", str(launch))
-    assert code == 0 and "recommended: streamed gossip (hf-decentral launch --optim accumadam)" in out
-    assert "launch's default, split, would be only 0.07" in out and "Give --steps" in out
+    assert code == 0 and "recommended: streamed gossip, with" in out
+    assert "must not change: All-Reduce in split, with a speedup of 0.07" in out and "Give --steps" in out
     speedup = json.loads(path.read_text())["speedup_over_one_machine"]
     assert speedup == pytest.approx(2 / estimate_stream_ratio(Training(), 30), rel=0.05)
     settings = yaml.safe_load(launch.read_text())["mpirun_config"]
     assert settings["decentral_topology"] == "auto" and "decentral_averaging" not in settings
-    assert "train.py --optim accumadam" in out
+    assert settings["decentral_optim"] == "accumadam"
 
 
 def test_the_advice_to_stay_on_one_machine_names_subbit_where_that_would_win(typed):
@@ -301,10 +303,22 @@ def test_it_says_plainly_that_gossip_cannot_win(typed):
     assert "stay on" not in out
 
 
-@pytest.mark.parametrize(("link", "warns"), [("100mbit", True), ("500mbit", False)])
-def test_it_warns_if_the_default_format_loses_to_one_machine(typed, link, warns):
+@pytest.mark.parametrize(
+    ("link", "other_answer"),
+    [
+        ("100mbit", "if the optimizer must not change: All-Reduce in split, with a speedup of 0."),
+        ("2gbit", "with AccumAdam instead: streamed gossip, with a speedup of 1."),
+    ],
+)
+def test_it_gives_the_gain_of_the_other_answer(typed, link, other_answer):
     _, out, _ = typed("--params", "1B", "--hosts", "2", "--link", link, "--step-seconds", "4")
-    assert ("launch's default, split, would be only 0." in out) == warns
+    assert other_answer in out
+
+
+@pytest.mark.parametrize(("flags", "averaging"), [("", "auto"), ("--averaging int4,int2", "int2")])
+def test_it_takes_auto_over_a_slightly_faster_format_unless_formats_are_named(typed, flags, averaging):
+    job = f"--params 124M --hosts 2 --link 800mbit --step-seconds 1 --topology allreduce {flags}"
+    assert f"decentral_averaging: {averaging} recommended" in typed(*job.split())[1]
 
 
 def test_auto_stands_for_its_formats_and_the_choice_is_named(typed):

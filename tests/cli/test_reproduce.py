@@ -19,7 +19,7 @@ from hf_decentral.tools.experiments.report import load_comparison
 from hf_decentral.tools.experiments.reproduce_settings import ReproduceSettings
 from tests.cli.reproduce_command import commands, in_empty_folder, reproduce  # noqa: F401
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "reproducing.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs" / "guides/reproducing.md"
 
 
 def test_dry_runs_of_every_size_write_nothing():

@@ -31,7 +31,7 @@ from tests.warm import PYTHON
 pytestmark = pytest.mark.filterwarnings("ignore:hf_decentral.* moved to:FutureWarning")
 RELEASES = sorted(ROOT.glob("tests/fixtures/released_*"))
 releases = pytest.mark.parametrize("release", RELEASES, ids=lambda folder: folder.name)
-# Members of exported classes that only the package calls; docs/api.md says so.
+# Members of exported classes that only the package calls; docs/reference/api.md says so.
 INTERNAL = re.compile(
     r"\.(Gossip\.(__init__|steady|land|leave)|(Prediction|Pending)\.__init__|Transport\.start)$"
 )

@@ -21,8 +21,8 @@ from hf_decentral.sync.transport import InMemoryTransport
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 INDEX, ACCUMADAM, TOPOLOGIES = (
-    (DOCS / name).read_text(encoding="utf-8")
-    for name in ("algorithms/README.md", "algorithms/accumadam.md", "topologies.md")
+    (DOCS / name).read_text(encoding="utf-8").partition("\n## The simulator")[0]
+    for name in ("methods/algorithms.md", "methods/accumadam.md", "methods/gossip.md")
 )
 
 
@@ -79,9 +79,10 @@ def test_the_commands_parse_and_the_simulation_runs_with_every_algorithm(tmp_pat
 
     parsed = {
         verb: _build_commands()[verb].make_context(verb, words).params
-        for verb, *words in commands(INDEX + ACCUMADAM, "hf-decentral")
+        for verb, *words in commands(INDEX, "hf-decentral")
     }
-    assert parsed["launch"]["optim"] in table.names()
+    [launch] = commands(ACCUMADAM, "accelerate")
+    assert launch[launch.index("--optim") + 1] in table.names()
     settings = replace(SimulateCommand(**parsed["simulate"]), steps=2, output_dir=tmp_path)
     settings.check()
     runs, refused = SweepRunner(replace(settings, algorithms="all"), SweepRunStore(tmp_path)).run()

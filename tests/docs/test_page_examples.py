@@ -61,15 +61,15 @@ def run_example(rank, folder, code):
 @pytest.mark.parametrize(
     ("page", "name", "workers", "written"),
     [
-        ("your_script.md", "DecentralizedTrainer", 1, ["checkpoint-2", "checkpoint-4", "model"]),
-        ("your_script.md", "DecentralizedTrainer", 2, ["checkpoint-2", "checkpoint-4", "model"]),
-        ("your_script.md", "DecentralizedPlugin", 1, ["checkpoint", "model"]),
-        ("your_script.md", "DecentralizedPlugin", 2, ["checkpoint", "model"]),
-        ("your_script.md", "decentralize(", 2, []),
-        ("your_script.md", "QuantizedAllReduce", 2, []),
-        ("balance.md", "plugin.balance", 2, []),
-        ("fault_tolerance.md", "plugin.batches", 2, ["model"]),
-        ("gpus.md", "fully_shard", 4, []),
+        ("guides/your_script.md", "DecentralizedTrainer", 1, ["checkpoint-2", "checkpoint-4", "model"]),
+        ("guides/your_script.md", "DecentralizedTrainer", 2, ["checkpoint-2", "checkpoint-4", "model"]),
+        ("guides/your_script.md", "DecentralizedPlugin", 1, ["checkpoint", "model"]),
+        ("guides/your_script.md", "DecentralizedPlugin", 2, ["checkpoint", "model"]),
+        ("guides/your_script.md", "decentralize(", 2, []),
+        ("guides/your_script.md", "QuantizedAllReduce", 2, []),
+        ("rented/balance.md", "plugin.balance", 2, []),
+        ("rented/fault_tolerance.md", "plugin.batches", 2, ["model"]),
+        ("guides/gpus.md", "fully_shard", 4, []),
     ],
 )
 def test_the_example_trains_one_model(tmp_path, page, name, workers, written):

@@ -108,21 +108,28 @@ def test_every_page_and_section_that_the_code_cites_is_there() -> None:
     ]
 
 
+def test_the_guides_start_no_job_with_our_ssh_launcher() -> None:
+    pages = [page for section in ("start", "guides", "methods") for page in (DOCS / section).glob("*.md")]
+    assert pages and not [
+        page.name for page in pages if "decentral launch" in "".join(read_blocks(page, "bash"))
+    ]
+
+
 def test_every_command_accepts_its_flags() -> None:
     app = typer.main.get_command(build_app())
     for page in PAGES:
         assert set(re.findall(r"`hf-decentral (\w+)", read_page(page))) <= set(VERBS), page
     typed = [words for page in PAGES for words in read_commands(page)]
-    typed += map(shlex.split, re.findall(r"`hf-decentral (launch .*?)`", read_page("two_machines.md")))
+    typed += map(shlex.split, re.findall(r"`hf-decentral (launch .*?)`", read_page("rented/two_machines.md")))
     assert typed
     for verb, *arguments in typed:
         app.commands[verb].make_context(verb, arguments, **app.context_settings)  # parses without running
 
 
 def test_the_examples_about_topologies_run() -> None:
-    [code] = read_blocks("topologies.md", "python")
+    [code] = read_blocks("methods/gossip.md", "python")
     exec(code, {"__name__": "page"})
-    for words in read_commands("topologies.md"):
+    for words in read_commands("methods/gossip.md"):
         result = CliRunner().invoke(build_app(words[0]), words)
         assert result.exit_code == 0, result.output
 
@@ -131,7 +138,9 @@ def test_the_table_of_settings_has_the_defaults_of_the_code(monkeypatch) -> None
     for variable, value in make_settings_environment({}).items():
         monkeypatch.setenv(variable, value)
     usual, launched = Settings(), default_to_all_reduce(resolve_settings({}))
-    rows = {name: cells for names, *cells in read_table("settings.md", "topology") for name in names}
+    rows = {
+        name: cells for names, *cells in read_table("reference/settings.md", "topology") for name in names
+    }
     assert set(rows) == set(NAMES)
     applied_later = {"join_timeout": JOIN_TIMEOUT}
     for name, (default, with_launch, _) in rows.items():
@@ -145,14 +154,14 @@ def read_first_column(page: str, member: str) -> set[str]:
 
 
 def test_the_tables_have_every_format_error_and_flag_of_the_trainer() -> None:
-    assert read_first_column("compression_formats.md", "int1") == {*FORMATS, *ADAPTER_CHOICES}
-    codecs = {name.partition("(")[0] for name in read_first_column("compression_formats.md", "fp16")}
+    assert read_first_column("methods/compression.md", "int1") == {*FORMATS, *ADAPTER_CHOICES}
+    codecs = {name.partition("(")[0] for name in read_first_column("methods/compression.md", "fp16")}
     assert codecs == {"plain", "bf16", "fp16", "int8", "int4", "top_k", "random_k", "low_rank"}
     assert codecs <= set(averaging.names())
     classes = [value for value in vars(errors).values() if isinstance(value, type)]
     raised = {kind.__name__ for kind in classes if errors.DecentralizedError in kind.__mro__[1:]}
-    assert read_first_column("troubleshooting.md", "PeerLost") == raised
+    assert read_first_column("guides/troubleshooting.md", "PeerLost") == raised
     flags = {
         f"--{field.name}" for field in dataclasses.fields(DecentralizedArguments) if field.name not in NAMES
     }
-    assert flags <= read_first_column("your_script.md", "--optim")
+    assert flags <= read_first_column("guides/your_script.md", "--optim")

@@ -17,10 +17,15 @@ from hf_decentral.job.planner.iteration import SyncMethodSpec, simulate_step_bre
 from hf_decentral.job.planner.links import NetworkCostModel
 from hf_decentral.job.planner.measured import ClusterProfile, ModelWorkload
 from tests import warm
-from tests.manual import ROOT, read_blocks, read_commands
+from tests.manual import ROOT, read_blocks, read_commands, read_page
+from tests.script_patches.cluster_guide import BLOCKS
 from tests.scripts.launches import environment
 
-_, *OTHERS = [words for words in read_commands("planner.md") if words[0] == "plan"]
+PAGE = "guides/choosing.md"
+PLANS = [words for words in read_commands(PAGE) if words[0] == "plan"]
+SHOWN = [block for block in read_blocks(PAGE, "text") if "best stock choice" in block]
+README_JOBS = re.findall(r"^\|.*\| (\d+) (\w)bit/s \| (.*?) \|", read_page(ROOT / "README.md"), flags=re.M)
+OTHERS, README_PLANS = PLANS[len(SHOWN) : -len(README_JOBS)], PLANS[-len(README_JOBS) :]
 
 
 def plan(words):
@@ -29,20 +34,29 @@ def plan(words):
     return result.output
 
 
-@pytest.mark.parametrize(("page", "number"), [("planner.md", 0), ("choosing.md", 0), ("choosing.md", 1)])
-def test_a_command_prints_what_its_page_shows(page, number):
-    words = [words for words in read_commands(page) if words[0] == "plan"][number]
-    shown = [block for block in read_blocks(page, "text") if "best stock choice" in block][number]
-    output = " ".join(plan(words).split())
-    for part in shown.split("...\n"):
+@pytest.mark.parametrize("number", range(3))
+def test_a_command_prints_what_its_page_shows(number):
+    output = " ".join(plan(PLANS[number]).split())
+    for part in SHOWN[number].split("...\n"):
         assert " ".join(part.split()) in output
+
+
+@pytest.mark.parametrize("row", range(4))
+def test_the_planner_gives_the_readmes_answer_for_each_of_its_jobs(row):
+    (bandwidth, unit, answer), words = README_JOBS[row], README_PLANS[row]
+    assert len(README_JOBS) == 4 and f"{bandwidth}{unit.lower()}bit" in words
+    output = plan(words)
+    if answer in BLOCKS:
+        assert output.startswith("To reach") and BLOCKS[answer] in output
+    else:
+        assert output.startswith("Change nothing:") and answer == "leave the job as it is"
 
 
 @pytest.mark.processes
 def test_the_other_commands_run_after_its_calibration(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "train.py").write_text((ROOT / "scripts/examples/train.py").read_text())
-    commands = "".join(read_blocks("planner.md", "bash")).replace("\\\n", " ")
+    commands = "".join(read_blocks(PAGE, "bash")).replace("\\\n", " ")
     [line] = re.findall(r"^torchrun (.* calibrate .*)", commands, re.M)
     words = [warm.PYTHON, "-m", "torch.distributed.run", "--standalone", *shlex.split(line)]
     ended = subprocess.run(words, env=environment(), capture_output=True, text=True, timeout=150)

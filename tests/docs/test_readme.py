@@ -26,7 +26,7 @@ ROOT = Path(__file__).resolve().parents[2]
 README = (ROOT / "README.md").read_text(encoding="utf-8")
 COMMANDS = [
     shlex.split(line, comments=True)
-    for page in (ROOT / "README.md", "quickstart.md")  # the second has the baseline
+    for page in (ROOT / "README.md", "start/quickstart.md")  # the second has the baseline
     for block in read_blocks(page, "bash")
     for line in block.replace("\\\n", " ").splitlines()
     if not line.startswith("#")
@@ -112,7 +112,7 @@ def run_example(rank, folder, code):
     ("page", "name", "workers"),
     [
         *(("README.md", name, workers) for name in EXAMPLES for workers in (1, 2)),
-        ("docs/quickstart.md", "DecentralizedTrainer", 2),
+        ("docs/start/quickstart.md", "DecentralizedTrainer", 2),
     ],
 )
 def test_the_python_saves_a_model_trained_with_accumadam(tmp_path, page, name, workers):
@@ -146,8 +146,8 @@ def test_every_make_target_exists():
 
 
 def test_a_figure_in_a_table_stands_in_the_section_that_its_row_links_to():
-    rows = re.findall(r"^\|.*\]\(docs/results\.md#([\w-]+)\)(.*)", README, flags=re.M)
-    sections = re.split(r"^##+ ", read_page("results.md"), flags=re.M)
+    rows = re.findall(r"^\|.*\]\(docs/reference/results\.md#([\w-]+)\)(.*)", README, flags=re.M)
+    sections = re.split(r"^##+ ", read_page("reference/results.md"), flags=re.M)
     by_anchor = {make_anchor(section.splitlines()[0]): section for section in sections}
     assert rows
     for anchor, cells in rows:

@@ -1,4 +1,4 @@
-"""What docs/simulator.md shows runs as it stands there."""
+"""What docs/methods/algorithms.md shows of the simulator runs as it stands there."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ from typer.testing import CliRunner
 
 from hf_decentral.cli.app import build_app
 from hf_decentral.tools.simulator import plots
+from tests.manual import read_page
 from tests.tools.simulator.digits import DIGITS, needs_digits
 
-TEXT = (Path(__file__).resolve().parents[2] / "docs" / "simulator.md").read_text(encoding="utf-8")
+TEXT = read_page("methods/algorithms.md").partition("\n## The simulator")[2]
 PYTHON = re.findall(r"```python\n(.*?)```", TEXT, flags=re.S)
 COMMANDS = [
     line
@@ -24,7 +25,7 @@ COMMANDS = [
 
 @pytest.mark.parametrize("code", PYTHON, ids=range(len(PYTHON)))
 def test_its_python_runs(code: str) -> None:
-    exec(compile(code, "docs/simulator.md", "exec"), {"__name__": "page"})
+    exec(compile(code, "docs/methods/algorithms.md", "exec"), {"__name__": "page"})
 
 
 @pytest.mark.slow

@@ -19,7 +19,7 @@ ROOT = Path(__file__).parents[2]
 
 
 def test_lora_trains_through_a_cut_link_to_the_adapter_of_one_process(tmp_path):
-    page = (ROOT / "docs/two_machines.md").read_text().replace("\\\n    ", "")
+    page = (ROOT / "docs/rented/two_machines.md").read_text().replace("\\\n    ", "")
     command = r"^hf-decentral launch --setup --ssh \S+ (.*--elastic) lora.py (.*)$"
     ((flags, arguments),) = re.findall(command, page, re.M)
     save_base_model(tmp_path / "base")

@@ -4,14 +4,17 @@ import shlex
 
 from tests.manual import ROOT, read_blocks
 
-PAGE = "cluster.md"
-TWO_LINES, DDP_FILE, FSDP_BLOCK, DEEPSPEED_BLOCK, _ = read_blocks(PAGE, "yaml")
+PAGE = "start/cluster.md"
+YES_BLOCK, NO_BLOCK, DDP_FILE, FSDP_BLOCK, DEEPSPEED_BLOCK = read_blocks(PAGE, "yaml")
+BLOCKS = {"yes": YES_BLOCK, "no": NO_BLOCK}
+TWO_LINES = YES_BLOCK.replace("  decentral_optim: accumadam\n", "")  # as in the shipped files
 COMMANDS = [
-    shlex.split(line)
+    shlex.split(line, comments=True)
     for block in read_blocks(PAGE, "bash")
     for line in block.replace("\\\n", " ").splitlines()
 ]
 LAUNCHES = [words for words in COMMANDS if words[:2] == ["accelerate", "launch"]]
+VARIABLES = dict(zip(BLOCKS, (words[1:] for words in COMMANDS if words[0] == "export"), strict=False))
 EXAMPLE = (ROOT / "scripts/examples/train.py").read_text()
 SHARDS_ON_CPUS = f"""
 import os, sys

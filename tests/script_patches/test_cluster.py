@@ -1,4 +1,4 @@
-"""The guide "On a cluster" on two emulated nodes, and nodes that lack its two lines."""
+"""The guide "On a cluster" on two emulated nodes, and nodes that lack its settings."""
 
 import re
 
@@ -13,6 +13,7 @@ from tests import warm
 from tests.launch.rig import Machines, needs_namespaces
 from tests.manual import ROOT, find_example, read_blocks, read_page
 from tests.script_patches.cluster_guide import (
+    BLOCKS,
     DDP_FILE,
     DEEPSPEED_BLOCK,
     EXAMPLE,
@@ -21,6 +22,8 @@ from tests.script_patches.cluster_guide import (
     PAGE,
     SHARDS_ON_CPUS,
     TWO_LINES,
+    VARIABLES,
+    YES_BLOCK,
 )
 from tests.versions import needs_fsdp_on_cpus
 
@@ -46,6 +49,7 @@ model = Model(2, 2)
 Trainer(model, args, train_dataset=[{"x": x} for x in torch.randn(32, 2)]).train()
 print("weights", model.bias.tolist())
 """
+FLAG = ["--optim", "accumadam"]
 SHORT_WAITS = """
 import hf_decentral.sync.replicas.presence as p
 p._PATIENCE_SECONDS = 1; p._GRACE_SECONDS = 0.5; p._WATCH_SECONDS = 0.2
@@ -74,10 +78,9 @@ def test_the_guide_trains_on_two_nodes_of_two_workers(tmp_path):
     late = "import time; time.sleep(4)\n" + EXAMPLE.replace(
         "    set_seed(args", "    time.sleep(2)\n    set_seed(args"
     )
-    file = read_shipped_file("ddp")
     with Machines(tmp_path) as machines:
         nodes = [
-            start_node(machines, node, script, "", [*LAUNCHES[node], "--max_steps=20"], file=file)
+            start_node(machines, node, script, YES_BLOCK, [*LAUNCHES[node], "--max_steps=20"])
             for node, script in enumerate([SHORT_WAITS + EXAMPLE, late])
         ]
         assert [node.end() for node in nodes] == [0, 0], nodes[0].output + nodes[1].output
@@ -92,8 +95,27 @@ def test_the_guide_trains_on_two_nodes_of_two_workers(tmp_path):
     assert not re.search("same-batch|--ssh|--setup|hf-decentral launch|machine alone|leave it", output), (
         output
     )
-    first, second = (load_file(folder / "runs/gossip/model.safetensors") for folder in machines.folders)
+    first, second = (load_file(folder / "runs/mine/model.safetensors") for folder in machines.folders)
     assert all(first[name].equal(second[name]) for name in first)
+
+
+@pytest.mark.ci_cells("ddp")
+@needs_namespaces
+@needs_fsdp_on_cpus
+@pytest.mark.processes
+@pytest.mark.parametrize("block", ["", FSDP_BLOCK, DEEPSPEED_BLOCK], ids=["ddp", "fsdp", "deepspeed"])
+def test_the_answer_no_keeps_the_optimizer_and_chooses_a_format(tmp_path, block):
+    file = DDP_FILE.replace("distributed_type: MULTI_GPU\n", block) if block else DDP_FILE
+    script = SHARDS_ON_CPUS * bool(block) + EXAMPLE
+    with Machines(tmp_path) as machines:
+        nodes = [
+            start_node(machines, node, script, BLOCKS["no"], [*words, "--max_steps=8"], file=file)
+            for node, words in enumerate(LAUNCHES)
+        ]
+        assert [node.end() for node in nodes] == [0, 0], nodes[0].output + nodes[1].output
+    output = nodes[0].output
+    assert "averaging auto: " in output and "accumadam" not in output.partition("averaging auto: ")[0], output
+    assert (machines.folders[0] / "runs/mine/model.safetensors").is_file()
 
 
 @pytest.mark.ci_cells("deepspeed")
@@ -108,13 +130,15 @@ def test_the_shipped_files_train_sharded_jobs(tmp_path, block):
     file = read_shipped_file(block.split()[1].lower())
     with Machines(tmp_path) as machines:
         nodes = [
-            start_node(machines, node, SHARDS_ON_CPUS + script, "", [*words, "--max_steps=13"], file=file)
+            start_node(
+                machines, node, SHARDS_ON_CPUS + script, "", [*words, *FLAG, "--max_steps=13"], file=file
+            )
             for node, words in enumerate(LAUNCHES)
         ]
         assert [node.end() for node in nodes] == [0, 0], nodes[0].output + nodes[1].output
     for phrase in (f"DistributedType.{block.split()[1]}", "2 workers of 2 processes", "topology auto: "):
         assert phrase in nodes[0].output, nodes[0].output
-    saved = load_file(machines.folders[0] / "runs/gossip/model.safetensors")
+    saved = load_file(machines.folders[0] / "runs/mine/model.safetensors")
     assert all(weight.numel() and weight.isfinite().all() for weight in saved.values())
 
 
@@ -140,8 +164,8 @@ def test_a_node_without_the_lines_is_named_and_both_end(tmp_path, stock, script)
 def test_a_first_node_that_refuses_the_flag_leaves_nobody_waiting(tmp_path):
     gated = "import os, time\nwhile not os.path.exists('gate'): time.sleep(0.1)\n" + SHORT_WAITS + EXAMPLE
     with Machines(tmp_path) as machines:
-        first = start_node(machines, 0, EXAMPLE, "", LAUNCHES[0], "--num_processes=2", has_hook=False)
-        second = start_node(machines, 1, gated, TWO_LINES, LAUNCHES[1], "--num_processes=2")
+        first = start_node(machines, 0, EXAMPLE, "", LAUNCHES[0] + FLAG, "--num_processes=2", has_hook=False)
+        second = start_node(machines, 1, gated, TWO_LINES, LAUNCHES[1] + FLAG, "--num_processes=2")
         assert first.end() and "accumadam" in first.output
         (machines.folders[1] / "gate").touch()
         assert second.end() and "The launcher of node 0" in second.output, second.output
@@ -154,7 +178,7 @@ def test_another_node_that_refuses_the_flag_leaves_nobody_waiting(tmp_path):
     with Machines(tmp_path, count=3) as machines:
         for node in range(3):
             given = (EXAMPLE, "") if node == 1 else (SHORT_WAITS + EXAMPLE, TWO_LINES)
-            words = [str(node) if word == "0" else word for word in LAUNCHES[0]]
+            words = [str(node) if word == "0" else word for word in LAUNCHES[0] + FLAG]
             flags = "--num_machines=3", "--num_processes=3"
             nodes.append(start_node(machines, node, *given, words, *flags, has_hook=node != 1))
         assert all(node.end() for node in nodes)
@@ -190,8 +214,12 @@ def test_the_shipped_files_have_the_guides_settings(library, block):
     assert {name for name in shown if shown[name] != shipped[name]} == {"num_processes"}
 
 
-def test_the_readme_has_the_same_two_lines():
-    assert read_blocks(ROOT / "README.md", "yaml") == [TWO_LINES] and len(TWO_LINES.splitlines()) == 2
+def test_the_readme_and_the_variables_have_the_guides_blocks():
+    shown = read_blocks(ROOT / "README.md", "yaml")
+    assert shown == [f"{BLOCKS[answer]}# or: export {' '.join(VARIABLES[answer])}\n" for answer in BLOCKS]
+    for answer, block in BLOCKS.items():
+        lines = yaml.safe_load(block)["mpirun_config"]
+        assert VARIABLES[answer] == [f"{name.upper()}={value}" for name, value in lines.items()]
 
 
 def test_the_readme_has_the_papers_losses_and_an_example_for_a_short_run():

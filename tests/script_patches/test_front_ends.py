@@ -37,7 +37,7 @@ def test_trl_sft(tmp_path):
         text=True,
     )
     assert ended.returncode == 0, ended.stderr
-    assert "your_script.md#trl" not in ended.stderr  # its metrics are deferred to the log lines
+    assert "guides/your_script.md#trl" not in ended.stderr  # its metrics are deferred to the log lines
     last = json.loads((tmp_path / "out/checkpoint-12/trainer_state.json").read_text())["log_history"][-1]
     gradient_bytes = 4 * GPT2LMHeadModel(config).num_parameters()
     assert 0 < last["sent_bytes"] / 12 < gradient_bytes / 5

@@ -268,7 +268,7 @@ NOTEBOOK = """
 import socket, sys
 import torch
 from accelerate import Accelerator, notebook_launcher
-sys.modules.pop("bitsandbytes", None)  # peft imports it if it is installed; see docs/troubleshooting.md
+sys.modules.pop("bitsandbytes", None)  # peft imports it; see docs/guides/troubleshooting.md
 
 def train():
     accelerator = Accelerator(cpu=True)

@@ -1,4 +1,4 @@
-"""The elastic torchrun recipe of docs/fault_tolerance.md, with two launchers on loopback."""
+"""The elastic torchrun recipe of docs/rented/fault_tolerance.md, with two launchers on loopback."""
 
 import re
 import shlex
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.processes
 
 
 def start_host(name, port, output):
-    blocks = re.findall(r"```bash\n(.*?)```", (ROOT / "docs/fault_tolerance.md").read_text(), re.S)
+    blocks = re.findall(r"```bash\n(.*?)```", (ROOT / "docs/rented/fault_tolerance.md").read_text(), re.S)
     (recipe,) = [block for block in blocks if "--rdzv-backend" in block]
     recipe = recipe.replace("\\\n", "").replace("HOST:29400", f"127.0.0.1:{port}")
     recipe = recipe.replace("--rdzv-conf ", f"--local-addr 127.0.0.1 --rdzv-conf is_host={name == 'stays'},")

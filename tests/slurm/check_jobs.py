@@ -65,7 +65,7 @@ def test_a_comparison_is_requeued_and_ends_as_an_unbroken_one(cluster, nodes):
 def test_the_cluster_guides_job_gossips_on_all_cores(cluster):
     init, submit = (words for words in guide.COMMANDS if words[0] in ("hf-decentral", "sbatch"))
     cluster.run(*init)
-    (cluster.folder / "cluster.yaml").write_text(guide.DDP_FILE + guide.TWO_LINES)
+    (cluster.folder / "cluster.yaml").write_text(guide.DDP_FILE + guide.YES_BLOCK)
     shown = (
         "print('binding', os.environ['SLURM_CPU_BIND_TYPE'], os.environ['TORCH_NCCL_ASYNC_ERROR_HANDLING'])"
     )

@@ -25,7 +25,7 @@ trainer.save_model()
 
 
 def test_an_interrupt_ends_the_training_with_a_checkpoint(tmp_path: Path) -> None:
-    recipe = find_example("fault_tolerance.md", "SIGINT")
+    recipe = find_example("rented/fault_tolerance.md", "SIGINT")
     script, out = tmp_path / "script.py", tmp_path / "out"
     script.write_text(ENDLESS.format(folder=str(out), recipe=recipe))
     process = begin([*torchrun(2), str(script)], out, PYTHONPATH=str(ROOT))

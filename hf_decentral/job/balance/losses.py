@@ -13,6 +13,7 @@ from transformers.loss.loss_utils import LOSS_MAPPING, ForCausalLMLoss
 
 from hf_decentral.job.balance.heads import unwrap_to_head
 from hf_decentral.job.balance.shares import LossReduction, MicroBatchSplitLimits
+from hf_decentral.utils.files import get_docs_page_path
 
 IGNORED_LABEL = -100
 _WHOLE = MicroBatchSplitLimits(LossReduction.INDIVISIBLE)
@@ -32,7 +33,7 @@ class SplitRule(NamedTuple):
 ROUTER_RULE = SplitRule(_WHOLE, "the router's auxiliary loss is not a sum over samples")
 _DECLARE = (
     "declare a sum or mean with balance_loss if the loss treats each sample separately, which one with "
-    "in-batch negatives does not (docs/balance.md)"
+    f"in-batch negatives does not ({get_docs_page_path('rented/balance.md')})"
 )
 # sentence-transformers' losses that compare the samples of a batch, or take statistics over it.
 _INTERACTING_LOSSES = re.compile(

@@ -11,7 +11,7 @@ from hf_decentral.job.planner.assumed import check_equal_host_sizes, count_worke
 from hf_decentral.job.planner.job import Job
 from hf_decentral.job.planner.measured import ClusterProfile
 from hf_decentral.job.planner.planning import Recommendation, format_method_name
-from hf_decentral.sync.codecs.gradients.formats import PLAIN
+from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT, PLAIN
 from hf_decentral.utils.network import COMM_TIMEOUT
 
 _LAUNCH_TEMPLATE = """\
@@ -55,7 +55,7 @@ _DEFAULT_PRECISION_LINE = "mixed_precision: 'no'         # or 'bf16', 'fp16': as
 
 def format_launch_command(profile: ClusterProfile, file: Path, optim: str | None = None) -> str:
     """Return the ``accelerate launch`` command for the config file ``file``, with a note on any placeholders
-    in it. ``optim`` becomes a flag of the script, since the file cannot choose an optimizer.
+    in it. ``optim`` becomes a flag of the script.
     """
     command, hosts = (
         f"accelerate launch --config_file {shlex.quote(str(file))}",
@@ -81,6 +81,8 @@ def format_setting_lines(profile: ClusterProfile, recommendation: Recommendation
         settings["averaging"] = (
             f"'{recommendation.codec}'" if "(" in recommendation.codec else recommendation.codec
         )
+    if recommendation.optim is not None:
+        settings["optim"] = recommendation.optim
     if "balance" in profile.about:
         settings["balance"] = profile.about["balance"]
     if profile.about.get("same_batch"):
@@ -107,9 +109,10 @@ def format_launch_file(profile: ClusterProfile, recommendation: Recommendation) 
         distributed, sharding = "FSDP", _FSDP_LINES.format(offloads=str(job.is_offloaded).lower())
         if several and (recommendation.topology, recommendation.codec) == (ALLREDUCE, PLAIN):
             sharding += _REPLICA_LINES.format(hosts=len(sizes), gpus=sizes[0])  # or FSDP spans all machines
+    is_automatic = recommendation.codec == AUTO_FORMAT
     text = _LAUNCH_TEMPLATE.format(
         machines=f"{len(sizes)} machines with {each} each" if several else "one machine",
-        advice=format_method_name(recommendation),
+        advice="gradient compression" if is_automatic else format_method_name(recommendation),
         why="\n".join(
             wrap(recommendation.why, 110, initial_indent="# ", subsequent_indent="# ", break_on_hyphens=False)
         ),

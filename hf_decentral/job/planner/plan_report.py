@@ -84,20 +84,6 @@ def suggest_uncompared_format(profile: ClusterProfile, plan: PlannerResult) -> l
     ]
 
 
-def warn_if_default_is_slower(profile: ClusterProfile, plan: PlannerResult) -> list[str]:
-    """Return a warning if the format that ``launch`` would take loses to one of several machines."""
-    if len(set(profile.hosts)) == 1:
-        return []
-    chosen, _ = plan.auto_choice or (None, None)
-    alone = predict_one_machine_seconds(profile)
-    return [
-        f"without the recommended flags, launch's default, {chosen}, would be only "
-        f"{alone / row.loss_adjusted_step_seconds:.2f} times as fast as one machine"
-        for row in plan.rows
-        if (row.topology, row.codec) == ("allreduce", chosen) and row.loss_adjusted_step_seconds > alone
-    ]
-
-
 def select_rows_to_print(plan: PlannerResult, all_formats: bool = False) -> list[Prediction]:
     """Select the predictions to print: the recommendation first, All-Reduce, each other topology's best,
     and with ``all_formats`` All-Reduce in every format that was compared.
@@ -183,21 +169,17 @@ def _describe_auto_choice(plan: PlannerResult) -> list[str]:
         return []
     chosen, usual = plan.auto_choice
     condition = "" if chosen == usual else f" under Adam or AdamW with usual betas, and otherwise {usual}"
-    return [f"--averaging auto, the default of launch, would take {chosen}{condition}"]
+    return [f"decentral_averaging: auto would take {chosen}{condition}"]
 
 
 def _describe_gossip(rows: Sequence[Prediction]) -> list[str]:
-    """Return how to get the row ``auto``, and what gossip's step ratios assume."""
+    """Return what the row ``auto`` is, and what gossip's step ratios assume."""
     notes = []
     if any(row.topology == "auto" for row in rows):
-        notes.append(
-            "auto is the gossip between machines that hf-decentral launch takes with --optim accumadam; "
-            "other launchers also need --topology auto"
-        )
+        notes.append("the row auto is the gossip that decentral_topology: auto would take")
     if any(row.optim for row in rows):
         notes.append(
-            "gossip's step ratios assume --optim accumadam, and follow --steps, --step-tokens and "
-            "--fine-tuning"
+            "gossip's step ratios assume AccumAdam, and follow --steps, --step-tokens and --fine-tuning"
         )
     return notes
 

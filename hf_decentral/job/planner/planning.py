@@ -161,6 +161,13 @@ class PlannerResult:
         advice = self.recommendation
         return next(row for row in self.rows if (row.topology, row.codec) == (advice.topology, advice.codec))
 
+    def find_automatic_row(self, gossips: bool) -> Prediction | None:
+        """Return the prediction for ``topology=auto`` or for ``averaging=auto``, if it was compared."""
+        if gossips:
+            return next((row for row in self.rows if row.topology == AUTO), None)
+        chosen, _ = self.auto_choice or (None, None)
+        return next((row for row in self.rows if (row.topology, row.codec) == (ALLREDUCE, chosen)), None)
+
 
 def plan(
     measured: ClusterProfile,
@@ -215,7 +222,7 @@ def plan(
     }
     return PlannerResult(
         sorted(rows, key=lambda row: row.loss_adjusted_step_seconds),
-        _make_recommendation(job, rows),
+        make_recommendation(job, rows, pick_best_prediction(rows)),
         left_out,
         _find_gossip_break_even(rows, job.given_ratios),
         predict_auto_choice(job, job.training, reduced),
@@ -384,10 +391,10 @@ def _find_gossip_break_even(
     return percents[first - 1] / 100 if 0 < first < len(percents) else None
 
 
-def _make_recommendation(job: Job, predictions: Sequence[Prediction]) -> Recommendation:
-    """Return the recommendation of the method that ranks first, compared with plain All-Reduce."""
-    baseline, *others = predictions
-    row = pick_best_prediction(predictions)
+def make_recommendation(job: Job, predictions: Sequence[Prediction], row: Prediction) -> Recommendation:
+    """Return the recommendation of one of the predictions, compared with plain All-Reduce."""
+    baseline = next(each for each in predictions if (each.topology, each.codec) == (ALLREDUCE, PLAIN))
+    others = [each for each in predictions if each is not baseline]
     if job.workers == 1:
         why = "one worker has nobody to average with: train without this package"
     elif row is baseline:

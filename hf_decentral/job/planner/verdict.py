@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from hf_decentral.job.config.strategy import ALLREDUCE, AUTO
 from hf_decentral.job.planner.adapters import find_rank
@@ -15,10 +15,16 @@ from hf_decentral.job.planner.plan_report import (
     name_one_machine,
     predict_one_machine_seconds,
 )
-from hf_decentral.job.planner.planning import PlannerResult, format_launch_flags, format_method_name
+from hf_decentral.job.planner.planning import (
+    PlannerResult,
+    Recommendation,
+    format_launch_flags,
+    format_method_name,
+    make_recommendation,
+)
 from hf_decentral.job.planner.predict import Prediction, predict_step_time, shift_profile_by_uncertainty
-from hf_decentral.sync.chooser.ranking import TIE_RATIO
-from hf_decentral.sync.codecs.gradients.formats import PLAIN
+from hf_decentral.sync.chooser.ranking import CLEARLY_SOONER, TIE_RATIO
+from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT, PLAIN
 
 ASSUMED_STEPS = 10_000
 """The run's length if none is given: where AccumAdam's default changes from short runs to long ones."""
@@ -84,6 +90,28 @@ class Verdict:
         """Whether the recommendation is clearly faster than the best stock choice."""
         return round(self.speedup, 2) >= TIE_RATIO  # as it is printed
 
+    @property
+    def advice(self) -> Recommendation:
+        """The recommendation as settings: with ``averaging=auto`` where that would take its format."""
+        advice = replace(self.plan.recommendation, why=self.summarize())
+        is_automatic = self.plan.recommended_row is self.plan.find_automatic_row(gossips=False)
+        return replace(advice, codec=AUTO_FORMAT) if is_automatic and advice.codec != PLAIN else advice
+
+    def prefer_automatic_settings(self) -> Verdict:
+        """Return the verdict for the ``auto`` setting of the recommended kind of method, if it is as good.
+
+        A run then fits itself to the real link, and the plan's lines are those of the manual. A named
+        topology or format remains where it is clearly sooner, or where only it beats the stock choice.
+        """
+        best = self.plan.recommended_row
+        row = self.plan.find_automatic_row(gossips=best.topology != ALLREDUCE)
+        if row is None or row.mark or row.missing_bytes:
+            return self
+        advice = make_recommendation(self.job, self.plan.rows, row)
+        automatic = replace(self, plan=replace(self.plan, recommendation=advice))
+        is_as_good = automatic.is_worthwhile and automatic.speedup > CLEARLY_SOONER * self.speedup
+        return automatic if is_as_good else self
+
     def summarize(self) -> str:
         """Return the verdict in one sentence."""
         if self.job.workers == 1:
@@ -99,21 +127,23 @@ class Verdict:
             return [self.summarize()]
         stock = ["stock choices, with a step's time for the same global batch:"]
         stock += [f"  {each.name}: {format_milliseconds(each.step_seconds)} ms" for each in self.stock]
-        method = f"{_name_with_flags(row)}, with {format_milliseconds(row.step_seconds)} ms a step"
+        cost = f"with {format_milliseconds(row.step_seconds)} ms a step"
         if row.steps_to_same_loss != 1:
-            method += f" and {row.steps_to_same_loss:.3g} times as many steps"
+            cost += f" and {row.steps_to_same_loss:.3g} times as many steps"
         if not self.is_worthwhile:
-            return [self.summarize(), "", f"the best that we can advise with this package: {method}", *stock]
-        flag = f", and give your script --optim {row.optim}" if row.optim else ""
+            best = f"the best that we can advise with this package: {_name_with_flags(row)}, {cost}"
+            return [self.summarize(), "", best, *stock]
+        flag = ""
         if row.ddp_bucket_mb is not None:
-            flag += f", and give your script --ddp_bucket_cap_mb {row.ddp_bucket_mb}"
+            flag = f", and give your script --ddp_bucket_cap_mb {row.ddp_bucket_mb}"
         return [
             f"To reach {self._describe_gain()}, add these lines to each machine's accelerate config{flag}:",
             "",
             "mpirun_config:",
-            *format_setting_lines(balanced, self.plan.recommendation),
+            *format_setting_lines(balanced, self.advice),
             "",
-            f"recommended: {method}{self._describe_risk()}",
+            f"recommended: {_name_method(row)}, {cost}{self._describe_risk()}",
+            *self._describe_other_answer(),
             *stock,
         ]
 
@@ -135,6 +165,16 @@ class Verdict:
         gain = f"the same loss {self.speedup:.2f} times as fast"
         return f"{gain} as the best stock choice ({self.stock[0].name}), {length}"
 
+    def _describe_other_answer(self) -> list[str]:
+        """Return what the job gains with the opposite answer to "may the optimizer change?"."""
+        keeps_optimizer = self.plan.recommendation.topology == ALLREDUCE
+        row = self.plan.find_automatic_row(gossips=keeps_optimizer)
+        if row is None or row.missing_bytes:
+            return []
+        case = "with AccumAdam instead" if keeps_optimizer else "if the optimizer must not change"
+        speedup = self.stock[0].step_seconds / row.loss_adjusted_step_seconds
+        return [f"{case}: {_name_method(row)}, with a speedup of {speedup:.2f}"]
+
     def _describe_risk(self) -> str:
         """Return a warning if the stock job wins at either end of the figures' uncertainty."""
         row = self.plan.recommended_row
@@ -144,7 +184,11 @@ class Verdict:
         return f". Within these figures' uncertainty it may lose {percent} %, so calibrate" * (percent > 0)
 
 
+def _name_method(row: Prediction) -> str:
+    return ("" if row.topology in (ALLREDUCE, AUTO) else "gossip on ") + format_method_name(row)
+
+
 def _name_with_flags(row: Prediction) -> str:
-    """Return a method's name, and the flags that select it under ``hf-decentral launch``."""
-    kind = "" if row.topology in (ALLREDUCE, AUTO) else "gossip on "
-    return f"{kind}{format_method_name(row)} (hf-decentral launch {format_launch_flags(row)})"
+    """Return a method's name, and the flags that select it in a Trainer script."""
+    topology = f"--topology {AUTO} " * (row.topology == AUTO)  # only our launcher implies it
+    return f"{_name_method(row)} ({topology}{format_launch_flags(row)})"

@@ -1,1 +1,1 @@
-"""Train inside a Slurm job that saves at its time limit and requeues itself. See docs/slurm.md."""
+"""Train inside a Slurm job that saves at its time limit and requeues itself. See docs/start/slurm.md."""

@@ -187,7 +187,8 @@ def _reraise_as_data_error(name: str, config: str | None) -> Iterator[None]:
         # Its list of available configurations is on the second line.
         cause = " ".join(str(error).splitlines()[:2]) or "no reason given"
         if Path(name).exists():
-            advice = f"check its files and the configuration; see {get_docs_page_path('reproducing.md')}#data"
+            page = get_docs_page_path("guides/reproducing.md#data")
+            advice = f"check its files and the configuration; see {page}"
         elif "/" not in name:
             advice = f"there is no such folder, and an id needs its owner: OWNER/{name}"
         else:

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.trainer.trl.readers import Reader
 from hf_decentral.trainer.trl.table import TESTED_VERSIONS
+from hf_decentral.utils.files import get_docs_page_path
 from hf_decentral.utils.log import warn_once
 
 TENSOR_PARALLELISM = "they are not deferred under tensor parallelism. Keep all workers on a fast link"
@@ -51,4 +52,4 @@ def warn_of_cost(plugin: DecentralizedPlugin, cost: str, cause: str) -> None:
     processes, hosts = plugin.processes, plugin.handler.config.hosts
     spans_hosts = len(set(hosts)) > 1 if hosts else int(os.getenv("LOCAL_WORLD_SIZE", processes)) < processes
     if spans_hosts and plugin.accelerator.process_index == 0:
-        warn_once(f"{cost}, because {cause} (docs/your_script.md#trl).")
+        warn_once(f"{cost}, because {cause} ({get_docs_page_path('guides/your_script.md#trl')}).")

@@ -27,6 +27,7 @@ from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.trainer.trl import causes, samples, table
 from hf_decentral.trainer.trl.interface import TrlTrainer
 from hf_decentral.trainer.trl.readers import Interval, Reader, WatchedAttribute, find_reader, list_overrides
+from hf_decentral.utils.files import get_docs_page_path
 from hf_decentral.utils.log import logger
 from hf_decentral.utils.method_wrappers import Method, TrainerLayer, add_wrapper
 from hf_decentral.utils.patching import Overlay, temporarily_set_attributes
@@ -224,7 +225,8 @@ class DeferredMetrics:
             logger.warning(  # on this worker, which may be the only one that knows
                 f"The script used TRL's {name} at step {self._trainer.state.global_step}, when it lacked the "
                 "latest micro-batches. After the next log line, the workers exchange it as they compute it. "
-                "To have it complete from the start, read it in a callback (docs/your_script.md#trl)."
+                "To have it complete from the start, read it in a callback "
+                f"({get_docs_page_path('guides/your_script.md#trl')})."
             )
 
     @contextmanager
