@@ -174,7 +174,7 @@ def share_checkpoint(plugin: CheckpointablePlugin, folder: Path, compares: bool 
             raise _make_copy_by_hand_error(folder, lacking, list(held), gather(get_machine()))
         return
     workers.record_lost_worker_files(manifest, _lacks_worker_files(held))
-    is_exact = not manifest or workers.has_same_world_size(plugin, manifest)
+    is_exact = not manifest or workers.has_file_for_each_rank(plugin, manifest)
     first, name = held[min(held)], edits.OPTIMIZER_FILES[0]
     leaves_gossip = workers.has_differing_replicas(manifest) and not plugin.handler.replicas_differ
     if leaves_gossip and name in first.contents and not fnmatch.filter(first.sizes, WORKER.format("*")):
@@ -252,7 +252,8 @@ def _list_needed_files(rank: int, held: dict[int, _LocalCopy], is_exact: bool) -
         states = [name for name in sizes if name == WORKER.format(parse_file_rank(name))]
         donor = parse_file_rank(max(states, key=sizes.__getitem__, default=""))
         if states and workers.has_differing_replicas(held[min(held)].manifest):
-            donor = min(parse_file_rank(name) or 0 for name in states)  # optimizer.pt has its moments
+            # The lowest rank's moments are those of optimizer.pt, so they are sent only once.
+            donor = min(parse_file_rank(name) or 0 for name in states)
         holders |= {name: min(held) for name in sizes if donor is not None and parse_file_rank(name) == donor}
     if is_exact:
         for holder, copy in held.items():

@@ -94,7 +94,7 @@ def _prefers_worker_files(plugin: CheckpointablePlugin, folder: Path, is_stock: 
     has_other_moments = workers.has_differing_replicas(manifest) or not has_optimizer
     if all(plugin.handler.gather(has_other_moments and path.is_file())) and files.reads_worker_files:
         return True
-    is_same_run = manifest.get("topology") == plugin.topology and workers.has_same_world_size(
+    is_same_run = manifest.get("topology") == plugin.topology and workers.has_file_for_each_rank(
         plugin, manifest
     )
     has_local_state = not is_stock and (plugin.handler.replicas_differ or is_same_run)

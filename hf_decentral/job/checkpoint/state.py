@@ -55,8 +55,8 @@ from hf_decentral.job.checkpoint.workers import (
     check_ranks_see_same_checkpoint,
     choose_rank_to_load_from,
     describe_partly_loaded_checkpoint,
+    has_file_for_each_rank,
     has_identical_replicas,
-    has_same_world_size,
     list_saved_ranks,
     read_worker_file,
     restore_worker_states,
@@ -367,7 +367,7 @@ def _load_worker_state(plugin: CheckpointablePlugin, folder: Path, state: State,
         snapshot.load_model_and_optimizer_states(accelerator, plugin.handler.handles, state)
     for registered, values in zip(accelerator._custom_objects, state.get("custom", ()), strict=True):
         registered.load_state_dict(values)
-    if has_same_world_size(plugin, read_manifest(folder)):
+    if has_file_for_each_rank(plugin, read_manifest(folder)):
         snapshot.load_training_loop_state(accelerator, state)
     else:
         snapshot.load_scheduler_and_scaler_state(accelerator, state)

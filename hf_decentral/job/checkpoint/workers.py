@@ -139,7 +139,7 @@ def choose_rank_to_load_from(plugin: CheckpointablePlugin, folder: Path) -> int:
     That is its own rank or, if the world size changed, the lowest one with a file on this disk.
     """
     manifest = read_manifest(folder)
-    if has_same_world_size(plugin, manifest):
+    if has_file_for_each_rank(plugin, manifest):
         return int(plugin.accelerator.process_index)
     return min(list_saved_ranks(folder), default=0)
 
@@ -149,7 +149,7 @@ def record_lost_worker_files(manifest: dict[str, Any], are_lost: bool) -> None:
     (_partial_saves.add if are_lost else _partial_saves.discard)(manifest.get("token"))
 
 
-def has_same_world_size(plugin: CheckpointablePlugin, manifest: dict[str, Any]) -> bool:
+def has_file_for_each_rank(plugin: CheckpointablePlugin, manifest: dict[str, Any]) -> bool:
     """Return whether a checkpoint was saved with this run's numbers of workers and processes.
 
     One that has lost a worker's file counts as saved with other numbers.
@@ -162,7 +162,7 @@ def has_same_world_size(plugin: CheckpointablePlugin, manifest: dict[str, Any]) 
 
 def can_resume_exactly(plugin: CheckpointablePlugin, manifest: dict[str, Any]) -> bool:
     """Return whether each worker can resume its own saved state from the checkpoint with this manifest."""
-    return has_same_world_size(plugin, manifest) and (
+    return has_file_for_each_rank(plugin, manifest) and (
         not has_differing_replicas(manifest) or plugin.handler.replicas_differ
     )
 
@@ -340,7 +340,9 @@ def restore_worker_states(
     def read_with_moments() -> State:
         state = read()
         if state.get(MOMENTS_ARE_LOST):
-            raise UnusableCheckpointError("optimizer.pt has changed, and held the first node's moments")
+            raise UnusableCheckpointError(
+                "optimizer.pt has changed or is unreadable, and held the first node's moments"
+            )
         return state
 
     state = run_on_all_ranks(plugin.handler.gather, read_with_moments, describe_unreadable_checkpoint(folder))
@@ -375,7 +377,7 @@ def restore_worker_states(
             ", not all of whose files are on these machines," * (manifest.get("token") in _partial_saves),
             describe_workers(plugin.handler.separate_workers, plugin.accelerator.num_processes, nodes),
             start,
-            "" if has_same_world_size(plugin, manifest) else f"; {reset} are reset",
+            "" if has_file_for_each_rank(plugin, manifest) else f"; {reset} are reset",
         )
 
 

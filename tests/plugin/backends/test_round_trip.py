@@ -181,4 +181,5 @@ def test_a_job_switches_to_two_nodes_and_back(in_ci, tmp_path, subtests):
         check_master_weights(root)
         zero_refusals.check_reader(root / "ZeRO-2" / CHECKPOINT, 2, root)
         zero_refusals.check_reader(root / "ZeRO-3 bf16" / CHECKPOINT, 3, root)
+        zero_refusals.check_other_optimizers(root / "ZeRO-2" / CHECKPOINT, root)
         zero_refusals.check_export(root / "ZeRO-2 optimizer gossip on 2" / CHECKPOINT, root)

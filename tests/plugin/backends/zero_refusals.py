@@ -82,6 +82,28 @@ def check_reader(checkpoint, stage, scratch):
             read_everything(copy)
 
 
+def check_other_optimizers(checkpoint, scratch):
+    """Check that a ZeRO-2 checkpoint is read if it lacks only what its optimizer never saves."""
+    inner = "*optim*", ZERO, "base_optimizer_state"
+    without_eps = change(*inner, "param_groups", to=lambda groups: [drop(x, "eps") for x in groups])
+    with_step = change(*inner, "param_groups", to=lambda groups: [x | {"step": 3} for x in groups])
+    optimizers = {
+        "BF16_Optimizer": [change("*optim*", ZERO, "dynamic_loss_scale")],
+        "Lion": [without_eps, change(*inner, "state", 0, "exp_avg_sq")],
+        "SGD without momentum in one group": [without_eps, change(*inner, "state", 0)],
+        "Adam that counts steps by group": [with_step, change(*inner, "state", 0, "step")],
+    }
+    for name, changes in optimizers.items():
+        copy = shutil.copytree(checkpoint, scratch / name)
+        for apply in changes:
+            apply(copy)
+        assert read_everything(copy).shapes == read_everything(checkpoint).shapes
+
+
+def drop(entries, key):
+    return {name: value for name, value in entries.items() if name != key}
+
+
 def make_node_cases(checkpoint, job, settings, scratch):
     """Return cases in which all ranks refuse a copy of a ZeRO-2 checkpoint with the engine's schedule."""
     damages = {

@@ -32,7 +32,7 @@ _KEYS = {
 }
 _ADAM_STATE = ("step", "exp_avg", "exp_avg_sq")
 # The lists of torch's schedulers that have an item for each param group.
-_SCHEDULE_LISTS = ("base_lrs", "_last_lr", "lr_lambdas", "min_lrs")
+_SCHEDULE_LISTS = ("base_lrs", "_last_lr", "lr_lambdas", "min_lrs", "max_lrs")
 
 
 def find_tag_folder(folder: Path, tag: Any = None) -> Path | None:
@@ -168,7 +168,7 @@ class ZeroReader:
     def read_optimizer(self, groups: list[dict[str, slice]]) -> State:
         """Return an optimizer's state with some elements of each parameter, given by group and name."""
         loss_scale = {}
-        if self._files[0]["dynamic_loss_scale"]:
+        if self._files[0].get("dynamic_loss_scale"):  # DeepSpeed's BF16_Optimizer saves none
             scaler = _Entries(vars(self._files[0]["loss_scaler"]), "its loss scaler")
             loss_scale = {name: scaler[name] for name in LOSS_SCALE}
         saved = [self.groups[index] for index in self.match_groups(groups)]
@@ -186,14 +186,17 @@ class ZeroReader:
     def _read_entry(self, states: list[_Entries], name: str, elements: slice) -> State:
         """Return one parameter's optimizer state, given each rank's state of all buffers."""
         buffer, _ = self._locations[name]
-        is_adam = self.groups[self._find_group(name)].keys() & {"amsgrad", "bias_correction"}
+        keys = list(dict.fromkeys(key for state in states for key in state.get(buffer, ())))
+        group = self.groups[self._find_group(name)]
+        is_adam = {"betas", "eps"} <= group.keys() and set(keys) <= {*_ADAM_STATE, "max_exp_avg_sq"}
         has_stepped = self.engine["global_steps"] > self.engine["skipped_steps"]
-        required = _ADAM_STATE if is_adam and has_stepped and not self._is_export else ()
-        if not required and not any(states):
+        if is_adam and has_stepped and not self._is_export:
+            keys += [key for key in _ADAM_STATE if key not in (*keys, *group)]  # a group may count the steps
+        if not keys:
             return {}
         entries = [state.open(buffer) for state in states]
         result = {}
-        for key in dict.fromkeys([*(key for entry in entries for key in entry), *required]):
+        for key in keys:
             values = [entry[key] for entry in entries]
             moment = next((value for value in values if torch.is_tensor(value) and value.dim()), None)
             if isinstance(values[0], dict) or (moment is not None and not moment.is_floating_point()):

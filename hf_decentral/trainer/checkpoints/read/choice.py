@@ -72,7 +72,7 @@ def _check_checkpoint_readable(plugin: DecentralizedPlugin, folder: Path) -> Non
 
 
 def resolve_checkpoint(
-    plugin: DecentralizedPlugin, output_dir: str, resume_from: Any, is_plain_ddp: bool, compares: bool
+    plugin: DecentralizedPlugin, output_dir: str, resume_from: Any, is_stock: bool, compares: bool
 ) -> str | None:
     """Return the folder that ``resume_from_checkpoint`` selects, or None for a new run. Collective.
 
@@ -103,7 +103,7 @@ def resolve_checkpoint(
     if any(plugin.handler.gather(lacks_averaged_weights(folder))):
         _check_checkpoint_readable(plugin, folder)
         checkpoint.check_ranks_see_same_checkpoint(plugin, folder, read_manifest(folder).get("token"))
-    elif not is_plain_ddp or any(plugin.handler.gather(_needs_full_check(folder))):
+    elif not is_stock or any(plugin.handler.gather(_needs_full_check(folder))):
         _check_checkpoint_readable(plugin, folder)
     else:
         _check_same_checkpoint_step(plugin, folder)

@@ -27,7 +27,7 @@ from hf_decentral.job.checkpoint.rescue import CALL_VARIABLE, RESUME_VARIABLE
 from hf_decentral.job.checkpoint.source import Source, choose_source
 from hf_decentral.job.checkpoint.workers import (
     can_resume_exactly,
-    has_same_world_size,
+    has_file_for_each_rank,
     list_saved_ranks,
 )
 from hf_decentral.optimizers.export_guard import allow_guarded_files
@@ -155,7 +155,7 @@ class CheckpointLoader:
     def share_best_checkpoint(self) -> None:
         """Give each disk all files of the checkpoint that the end of training loads. Collective."""
         trainer = self._trainer
-        if self._checkpoints.has_copies and trainer.args.load_best_model_at_end:
+        if self._checkpoints.is_copied_to_each_disk and trainer.args.load_best_model_at_end:
             best = trainer.state.best_model_checkpoint
             if all(trainer.plugin.handler.gather(best)):
                 copies.share_checkpoint(trainer.plugin, Path(str(best)), self._checkpoints.is_writer)
@@ -245,7 +245,10 @@ class CheckpointLoader:
         has_files = all((folder / name).is_file() for name in OPTIMIZER_FILES[:2])
         if self.source is Source.RESCUED_SHARDS:
             self._load_shards(folder, "optimizer")
-        elif self._checkpoints.has_copies and len(set(trainer.plugin.handler.gather(has_files))) > 1:
+        elif (
+            self._checkpoints.is_copied_to_each_disk
+            and len(set(trainer.plugin.handler.gather(has_files))) > 1
+        ):
             warn_once(f"{folder} has no optimizer state on one machine, so all resume without it.")
         else:
             with files.adapt_optimizers([trainer.optimizer], folder):
@@ -258,7 +261,7 @@ class CheckpointLoader:
 
         def restore(_: Any, state: dict[str, Any]) -> None:
             if is_stream(state.get(STATE_KEY, {}).get("averaging", "")):
-                plugin.restore_auto_topology([state], has_same_world_size(plugin, read_manifest(folder)))
+                plugin.restore_auto_topology([state], has_file_for_each_rank(plugin, read_manifest(folder)))
                 # One replica fits any averaging method, also that of a machine that continues alone.
                 state[STATE_KEY] = {name: state[STATE_KEY][name] for name in ("step", "skipped")}
 

@@ -56,7 +56,7 @@ def load_residuals(plugin: DecentralizedPlugin, folder: Path) -> None:
         folder / checkpoint.RESIDUALS.format(plugin.accelerator.process_index),
         read_manifest(folder),
     )
-    fits = path.is_file() and (not manifest or checkpoint.has_same_world_size(plugin, manifest))
+    fits = path.is_file() and (not manifest or checkpoint.has_file_for_each_rank(plugin, manifest))
     checkpoint.check_ranks_see_same_checkpoint(plugin, folder, manifest.get("token"))
     formats = checkpoint.agree_on_saved_formats(plugin, folder)
 

@@ -88,8 +88,8 @@ class TrainingStateFiles:
     """Serves one save. The stock files are written while the model holds the workers' common weights.
 
     Attributes:
-        gathers_later: whether a DDP node gathers its moments only afterwards, when the host no longer holds
-            a backup of the weights. A script's own saving code may need them earlier.
+        defers_optimizer_file: whether a DDP node gathers its moments only afterwards, when the host no
+            longer holds a backup of the weights. A script's own saving code may need them earlier.
     """
 
     def __init__(self, trainer: PluginTrainer, writer: CheckpointWriter | None = None) -> None:
@@ -97,8 +97,8 @@ class TrainingStateFiles:
         # A script's own method may move or copy the folder before the workers' files are there.
         self._may_move = not writer or not is_method_defined_in(trainer, "_save_checkpoint", _KNOWN)
         self._is_customized = self._may_move or any(is_overridden(trainer, name, _KNOWN) for name in _METHODS)
-        self.gathers_later = trainer.plugin.handler.node is not None and not self._is_customized
-        self._lacks_optimizer = False
+        self.defers_optimizer_file = trainer.plugin.handler.node is not None and not self._is_customized
+        self._is_optimizer_file_pending = False
         self._in_model_file: set[int] = set()  # checksums
 
     def write_stock_files(self, original: Method, folder: Path) -> None:
@@ -107,8 +107,8 @@ class TrainingStateFiles:
         keeps_stock_files = self._may_move and files.is_scattered
         if self._writer and files.replaces_optimizer_files and not keeps_stock_files:
             self._replace_library_files(self._writer, folder)
-        elif self.gathers_later:
-            self._lacks_optimizer = True
+        elif self.defers_optimizer_file:
+            self._is_optimizer_file_pending = True
             self._write_schedule(folder, trainer.args.should_save)
         else:
             shrinks = self._writer and not worker_files.saves_workers(trainer.args) and not keeps_stock_files
@@ -121,8 +121,8 @@ class TrainingStateFiles:
 
     def _replace_library_files(self, writer: CheckpointWriter, folder: Path) -> None:
         args, files = self._trainer.args, self._files
-        self._lacks_optimizer = not worker_files.saves_workers(args)
-        if self._lacks_optimizer and self._may_move:
+        self._is_optimizer_file_pending = not worker_files.saves_workers(args)
+        if self._is_optimizer_file_pending and self._may_move:
             self._write_unsharded_optimizer(writer)
         # Stock FSDP1 needs its file for the best model, if the job returns to it.
         is_needed = self._is_customized or (args.load_best_model_at_end and files.layout.get("version") == 1)
@@ -138,9 +138,9 @@ class TrainingStateFiles:
     def write_local_files(self, writer: CheckpointWriter, local_tensors: Sequence[torch.Tensor]) -> None:
         """Add this process's state, once the model has its local weights back. Collective in the node."""
         has_workers = worker_files.saves_workers(self._trainer.args)
-        gathers = self.gathers_later and (has_workers or self._lacks_optimizer)
+        gathers = self.defers_optimizer_file and (has_workers or self._is_optimizer_file_pending)
         with self._trainer.plugin.handler.checkpoints.gather_moments() if gathers else nullcontext():
-            if self._lacks_optimizer:
+            if self._is_optimizer_file_pending:
                 self._write_unsharded_optimizer(writer)
             if has_workers:
                 self._write_worker_state(writer, local_tensors)
@@ -167,7 +167,7 @@ class TrainingStateFiles:
             trainer._save_rng_state(str(writer.path))
 
     def _write_unsharded_optimizer(self, writer: CheckpointWriter) -> None:
-        self._lacks_optimizer = False
+        self._is_optimizer_file_pending = False
         optimizer = self._files.get_saved_optimizer(self._trainer.optimizer)
         state = self._drop_local_state(optimizer, optimizer.state_dict())
         state = self._files.gather_optimizer_state(state, writer.is_writer)

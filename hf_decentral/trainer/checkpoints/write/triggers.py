@@ -53,7 +53,7 @@ class TrainerStops:
         self._seen_step, self._epoch_end_step, self._saved_step = -1, 0, -1
         self._postponed: frozenset[str] = frozenset()  # flags of TrainerControl, left to the resume
         self._choose_reason: Callable[[], SaveReason | None] = lambda: SaveReason.SCHEDULE
-        self._uncompared: Path | None = None
+        self._folder_to_compare: Path | None = None
         self.trial: Any = None
         self.saves = 0
         self.rescuer: LastStepRescuer | None = None
@@ -187,7 +187,7 @@ class TrainerStops:
             checkpoints.commit(save, outcome)
             checkpoints.rotate(save, outcome)
         if outcome.has_files:
-            self._uncompared = folder
+            self._folder_to_compare = folder
         if outcome.has_state and not outcome.is_moved:
             self._saved_step = self._trainer.state.global_step
             if self.rescuer:
@@ -195,7 +195,7 @@ class TrainerStops:
 
     def compare_disks(self) -> None:
         """Find out what the last save has written where, once its callbacks have run too. Collective."""
-        folder, self._uncompared = self._uncompared, None
+        folder, self._folder_to_compare = self._folder_to_compare, None
         if folder and (self.rescuer or self._checkpoints.has_several_disks):
             files = self._checkpoints.compare_disks(folder)
             if self.rescuer:

@@ -158,7 +158,7 @@ class TrainerCheckpoints:
         return len(self._writers or ()) > 1
 
     @property
-    def has_copies(self) -> bool:
+    def is_copied_to_each_disk(self) -> bool:
         """Whether several disks each get all the shared files."""
         return self.has_several_disks and not self._trainer.plugin.stock_files.is_scattered
 
@@ -212,7 +212,7 @@ class TrainerCheckpoints:
         diverged = [] if self.is_stock else trainer.plugin.find_diverged(trainer.model)
         has_mean = not replicas.must_save_without_averaging(trainer.plugin.handler)
         with temporarily_set_attributes(save, errors=errors), ExitStack() as stack:
-            if not (has_mean and save.state_files.gathers_later):
+            if not (has_mean and save.state_files.defers_optimizer_file):
                 stack.enter_context(trainer.plugin.handler.checkpoints.gather_moments())
             with trainer._use_averaged_weights("a checkpoint") if has_mean else self._skip_model(save):
                 before = self._write_trainer_files(save, save_checkpoint)
@@ -313,7 +313,11 @@ class TrainerCheckpoints:
         """Return what the save has done on any disk, and give each disk rank 0's guard. Collective."""
         writer = save.writer
         path, guard = writer.path / NUMBERED.format(0), b""
-        if self._trainer.args.process_index == 0 and self.has_several_disks and self._needs_guard():
+        if (
+            self._trainer.args.process_index == 0
+            and self.has_several_disks
+            and self._must_stop_stock_resume()
+        ):
             with suppress(OSError):  # the script has moved or skipped it
                 guard = path.read_bytes()
         is_renamed = not before.issuperset(writer.target.parent.glob(f"{TRAINER_PREFIX}*"))
@@ -379,7 +383,7 @@ class TrainerCheckpoints:
     def compare_disks(self, folder: Path) -> set[str]:
         """Return a new checkpoint's files on all disks, and note in each copy what it lacks. Collective."""
         files = missing.gather_shared_files(folder, self.stock_files, self._trainer.plugin.handler.gather)
-        if self.has_copies and self.is_writer:
+        if self.is_copied_to_each_disk and self.is_writer:
             lacking = missing.note_missing_files(folder, files)
             if lacking and not self._has_warned_of_missing:
                 self._has_warned_of_missing = True
@@ -483,12 +487,12 @@ class TrainerCheckpoints:
             original(folder)
             if args.should_save and self.has_several_disks and self.is_stock:
                 Path(folder, WORLD_SIZE_FILE).write_text(f"{args.world_size}\n", encoding="utf-8")
-            if self._needs_guard():
+            if self._must_stop_stock_resume():
                 is_alone = args.world_size == 1  # then the file has no rank in its name
                 ranks = [] if is_alone else [args.process_index]
                 guard_random_states(Path(folder), ranks, is_writer=self.is_writer, is_alone=is_alone)
 
-    def _needs_guard(self) -> bool:
+    def _must_stop_stock_resume(self) -> bool:
         """Return whether this save has stock files from which a stock job must not resume."""
         trainer = self._trainer
         lacks_files = trainer.args.save_only_model or replicas.must_save_without_averaging(
