@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     CodedAllReduce = QuantizedAllReduce
 
 # pyproject.toml reads this. The metadata of an editable install keeps the number of its installation.
-__version__ = "0.6.0"
+__version__ = "0.7.0"
 
 __all__ = [
     "AccumAdam",
