@@ -45,6 +45,7 @@ config files, this runs your script by gossip with AccumAdam:
   accelerate launch --config_file accelerate_configs/decentralized_aer.yaml \\
       train.py --optim accumadam
 
+Get the lines for your nodes:  hf-decentral plan --help
 See the gain on this machine:  hf-decentral demo
 Repeat the paper's result:     hf-decentral reproduce gpt2 --size quick
 """

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from hf_decentral.job.planner import units
@@ -187,8 +188,10 @@ def _describe_gossip(rows: Sequence[Prediction]) -> list[str]:
 def _describe_gossip_break_even(plan: PlannerResult) -> list[str]:
     """Return a note on how much more slowly gossip may converge than All-Reduce and still be recommended."""
     if plan.gossip_break_even is not None:
+        gossip = [replace(row, steps_to_same_loss=1.0) for row in plan.rows if row.topology != "allreduce"]
+        fastest = format_method_name(pick_best_prediction(gossip))
         return [
-            f"gossip is the better choice if it needs at most {plan.gossip_break_even:.2f} times "
+            f"gossip ({fastest}) is the better choice if it needs at most {plan.gossip_break_even:.2f} times "
             "as many steps as All-Reduce; --prices takes your own step ratios"
         ]
     if plan.recommendation.topology == "allreduce" and any(r.topology != "allreduce" for r in plan.rows):

@@ -224,7 +224,7 @@ class PlanSettings:
         if self.speeds is not None:
             profile = replace_worker_speeds(profile, parse_speeds("--speeds", self.speeds))
         if self.same_batch:
-            notes.append("all rows assume --same-batch, so give it to the launcher too")
+            notes.append("all rows assume the setting same_batch")
         if self.loss:
             profile, note = apply_packet_loss(profile, self.loss)
             notes.append(note)
