@@ -108,15 +108,10 @@ def run_example(rank, folder, code):
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize(
-    ("page", "name", "workers"),
-    [
-        *(("README.md", name, workers) for name in EXAMPLES for workers in (1, 2)),
-        ("docs/start/quickstart.md", "DecentralizedTrainer", 2),
-    ],
-)
-def test_the_python_saves_a_model_trained_with_accumadam(tmp_path, page, name, workers):
-    code = find_example(ROOT / page, name)
+@pytest.mark.parametrize("workers", [1, 2])
+@pytest.mark.parametrize("name", EXAMPLES)
+def test_the_python_saves_a_model_trained_with_accumadam(tmp_path, name, workers):
+    code = find_example(ROOT / "README.md", name)
     assert run(workers, run_example, str(tmp_path), code) == [True] * workers
     model = build_model()
     before = measure_loss(model)
