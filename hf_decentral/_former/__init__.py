@@ -20,7 +20,7 @@ from types import CodeType, ModuleType
 from typing import Any
 
 from hf_decentral._former import handler as handler  # adds to PATCHES
-from hf_decentral._former.moved import MODULES, NAMES, PATHS
+from hf_decentral._former.moved import MODULES, NAMES, PATHS, SILENT_MODULES
 from hf_decentral._former.signatures import PATCHES
 
 _PACKAGE = "hf_decentral."
@@ -91,7 +91,8 @@ class _MovedModuleLoader(Loader):
 
     def exec_module(self, module: ModuleType) -> None:
         old = module.__name__.removeprefix(_PACKAGE)
-        _warn_name_moved(old, MODULES[old])
+        if old not in SILENT_MODULES:
+            _warn_name_moved(old, MODULES[old])
         _add_getattr_for_moved_names(module, [import_module(_PACKAGE + home) for home in MODULES[old]])
 
 

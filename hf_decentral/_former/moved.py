@@ -35,6 +35,9 @@ PATHS: dict[str, str] = {
     "workers": "sync.replicas",
 }
 
+# The rows of MODULES that give no warning, since users have copies of released scripts that import them.
+SILENT_MODULES = frozenset({"trainer.checkpoints.saving"})
+
 # A module that no longer exists: the modules in which its names are looked up, in this order.
 MODULES: dict[str, tuple[str, ...]] = {
     "algorithms": ("optimizers.algorithms",),

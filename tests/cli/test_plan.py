@@ -169,7 +169,7 @@ def test_there_is_one_answer_and_it_tops_the_table(typed, tmp_path: Path, second
     _, out, _ = typed(*job.split(), "--json", str(tmp_path / "plan.json"))
     advice = json.loads((tmp_path / "plan.json").read_text())["recommendation"]
     assert f"─ {advice['topology']}+{advice['codec']} " in out
-    assert "start with" not in out and out.count("decentral_topology: allreduce") == 1
+    assert "start with" not in out and len(re.findall("topology:? allreduce", out)) == 1
 
 
 @pytest.mark.slow

@@ -111,7 +111,7 @@ def test_the_gain_and_the_choice_of_auto_count_the_step_ratio(predict, rank, hos
         assert f"allreduce+{name} ".replace("+plain", "") in out
     chosen = choose_format("auto", get_seconds(rows), Training(hosts, rank=rank))
     assert f"would take {chosen} under Adam or AdamW with usual betas, and otherwise int4" in out
-    best = rows[out.partition("--averaging ")[2].partition(")")[0]]
+    best = rows[chosen]
     gain = 9.2 / best["step_seconds"] / best["steps_to_same_loss"]
     assert f"same loss {gain:.2f} times as fast as the best stock choice (one machine alone)" in out
     assert formats.get_caution("subbit") not in out and "start with" not in out
@@ -140,7 +140,7 @@ def test_gossip_gets_the_adapters_step_ratio_with_few_optimizers(each, ratio):
     planned = plan(profile, topologies=["aer"], averagings=["plain"])
     assert [row.steps_to_same_loss for row in planned.rows if row.topology == "aer"] == [ratio]
     notes = " ".join(list_table_footnotes(planned, [], profile=profile))
-    assert "step ratios assume --optim accumadam" in notes
+    assert "step ratios assume AccumAdam" in notes
 
 
 def test_auto_counts_the_step_ratio_of_the_runs_optimizer():
@@ -160,9 +160,9 @@ def test_the_recommended_flags_name_the_optimizer_of_the_step_ratio(tmp_path, ra
     result = CliRunner().invoke(build_app("plan"), ["plan", *flags.split(), *files])
     out = " ".join(result.output.split())
     assert "with this package: gossip on aer" in out  # without compression, one machine is faster
+    written = (tmp_path / "launch.yaml").read_text()
     assert (
-        out.count("launch --topology aer --optim accumadam)") + out.count("train.py --optim accumadam")
-        == count
+        out.count("(--topology aer --optim accumadam)") + written.count("decentral_optim: accumadam") == count
     )
 
 
