@@ -15,6 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments, QuantizedAllReduce
 from hf_decentral.plugin import lifecycle
+from hf_decentral.plugin.report import RunReport
 from hf_decentral.plugin.report.format_bits import FormatBits
 from hf_decentral.sync.allreduce.buckets import get_trainable_shapes
 from hf_decentral.sync.allreduce.choice import RunConditions, are_known_optimizers
@@ -198,6 +199,7 @@ def train(folder, rate, resume=None, variant="lora", **changed):
     trainer = DecentralizedTrainer(make_model(variant), args, train_dataset=runs.Rows())
     with (
         patch.object(RunState, "get_link_rate", lambda _: rate),
+        patch.object(RunReport, "_is_one_computer", lambda _: False),  # that link joins two computers
         redirect_stderr(io.StringIO()) as output,
     ):
         trainer.train(resume_from_checkpoint=resume)

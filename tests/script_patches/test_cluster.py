@@ -114,7 +114,7 @@ def test_the_answer_no_keeps_the_optimizer_and_chooses_a_format(tmp_path, block)
         ]
         assert [node.end() for node in nodes] == [0, 0], nodes[0].output + nodes[1].output
     output = nodes[0].output
-    assert "averaging auto: " in output and "accumadam" not in output.partition("averaging auto: ")[0], output
+    assert "auto chose " in output and "accumadam" not in output.partition("auto chose ")[0], output
     assert (machines.folders[0] / "runs/mine/model.safetensors").is_file()
 
 

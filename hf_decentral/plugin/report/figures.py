@@ -316,16 +316,17 @@ def _estimate_usual_stock_steps(summary: RunSummary, seconds: float) -> stock.St
 
 def _advise(summary: RunSummary, times: JobTimes, waits: list[tuple[float, str]]) -> str:
     """Return what to change if the run gains little over the reporting machine, or over the fastest."""
+    local = summary.totals[0][0]
+    passes = local.averaged_passes / max(1, local.steps - 1)
     if summary.is_one_computer:
-        return _ONE_COMPUTER
+        return advise_on_averaged_passes(_ONE_COMPUTER, passes)
     leaving_out = ""
     if not summary.compares_with_stock:
         leaving_out = summary.baselines.advise_leaving_out(times, summary.step_ratio)
     cause = explain_small_gain(times, waits)
     if not cause and summary.stream and times.speedup / summary.step_ratio < WORTHWHILE:
         cause = summary.stream.explain_further_steps()
-    local = summary.totals[0][0]
-    cause = advise_on_averaged_passes(cause, local.averaged_passes / max(1, local.steps - 1))
+    cause = advise_on_averaged_passes(cause, passes)
     return "; ".join(filter(None, (cause, leaving_out)))
 
 

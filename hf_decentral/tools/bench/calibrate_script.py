@@ -68,7 +68,7 @@ def _run_script_until_measured(argv: Sequence[str], cluster_file: Path) -> None:
     with (
         patch.dict(os.environ, DECENTRAL_TOPOLOGY=AUTO),  # so that `run` attaches a plugin to a stock loop
         patch.object(DecentralizedPlugin, "attach", attach_measuring),
-        patch.multiple(TrainerStops, __init__=init_without_saving, _save=_skip_checkpoint_saving),
+        patch.multiple(TrainerStops, __init__=init_without_saving, save=_skip_checkpoint_saving),
         register_optimizer_step_post_hook(stop_when_measured),
         suppress(_MeasurementFinished),
     ):

@@ -112,6 +112,8 @@ def check_distributed_env(environment: Mapping[str, str]) -> Iterator[CheckResul
     if started.isdigit() and int(started) > 1:
         seen = Accelerator().num_processes
         if torch.distributed.is_initialized():
+            if torch.distributed.get_backend() == "gloo":
+                torch.distributed.barrier()  # a slower process may still be connecting to this one
             torch.distributed.destroy_process_group()  # this process will not train
         state = f"the launcher started {started} processes, Accelerate sees {seen}"
         yield _make_check_result("world", state, fix if seen != int(started) else "")

@@ -59,13 +59,13 @@ MUTANTS = {
 
 def observed(gpu, handler, step):
     """What the stand-in saw of one step, and the faults of all steps so far."""
-    seconds, waited = gpu.main.seconds, handler.traffic.waited_seconds
+    seconds, waited = gpu.main.seconds, handler.waited_seconds
     gpu.counts.clear()
     gpu.host_waits.clear()
     step()
     return SimpleNamespace(
         seconds=gpu.main.seconds - seconds,
-        waited=handler.traffic.waited_seconds - waited,
+        waited=handler.waited_seconds - waited,
         **{name: getattr(gpu, name).copy() for name in ("counts", "host_waits", "races", "early_frees")},
     )
 
