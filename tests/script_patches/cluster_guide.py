@@ -19,6 +19,9 @@ EXAMPLE = (ROOT / "scripts/examples/train.py").read_text()
 SHARDS_ON_CPUS = f"""
 import os, sys
 os.environ["DS_ACCELERATOR"] = "cpu"
+if os.environ.get("ACCELERATE_USE_DEEPSPEED") == "true":
+    import deepspeed
+    deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # compiling it takes minutes
 sys.path.append({str(ROOT)!r})
 from tests.sharding import allow_fsdp_on_processors
 (on_cpus := allow_fsdp_on_processors()).__enter__()
