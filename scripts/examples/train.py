@@ -1,7 +1,8 @@
 """An ordinary Trainer script: a tiny GPT-2 learns to reverse numbers, offline and in seconds on a CPU.
 
     python scripts/examples/train.py --output_dir runs/first
-    hf-decentral launch --machines 2 scripts/examples/train.py --output_dir runs/first
+    accelerate launch --config_file accelerate_configs/decentralized_aer.yaml \\
+        scripts/examples/train.py --optim accumadam --output_dir runs/accumadam
 
 It imports nothing of hf_decentral and takes the flags of TrainingArguments. Started again with the same
 --output_dir, it resumes from the last checkpoint.

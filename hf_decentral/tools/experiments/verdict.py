@@ -151,8 +151,9 @@ def reach_verdict(
     if allows_speedups and not (conditions.computed_link and shows_no_gain):
         findings = _describe_gains(contest, best, bool(conditions.computed_link))
     else:
-        best, speedup = baseline, None
-        findings = [f"{contest.name} {compare.describe_result(contest.subject, baseline, with_time=False)}"]
+        # After equal time, beating only the slowest stock choice's loss would read as a gain.
+        best, speedup = best if contest.has_equal_time else baseline, None
+        findings = [f"{contest.name} {compare.describe_result(contest.subject, best, with_time=False)}"]
     wait = conditions.describe_wait(baseline) if allows_speedups and _is_plain_ddp(baseline) else None
     findings = _add_scores([*findings, *filter(None, [wait])], contest, methods)
     return Verdict(findings, caveats, best, allows_speedups, speedup, wait)

@@ -70,6 +70,17 @@ def test_equal_time_leads_with_the_stock_choice_that_got_furthest():
     assert decide([7.0, 6.2, 6.0])[0].startswith(f"Gossip shows no speedup over {HOOK}: it ends 3.4 % above")
 
 
+@pytest.mark.parametrize(
+    ("conditions", "disturbed"), [(LINK, 9), (Conditions(link="10mbit", computed_link="10mbit"), 0)]
+)
+def test_equal_time_without_a_speedup_still_leads_with_the_best_stock_choice(conditions, disturbed):
+    shared = {"max_seconds": 30, "disturbed_seconds": disturbed}
+    methods = [method(*each, **shared) for each in (DDP, ("gossip", [7.0, 6.2, 6.0], 2, "aer"))]
+    methods.append(method("DDP bf16 hook", [7.0, 6.2, 5.8], averaging="bf16", **shared))
+    finding = MethodComparison(methods, [], [], conditions).verdict.findings[0]
+    assert finding.startswith("Gossip ends 3.4 % above") and "bf16 hook" in finding
+
+
 @pytest.mark.parametrize(("loss", "end"), [(6.5, ", but with a 4.8 % higher loss"), (None, "not measured")])
 def test_a_worse_loss_stands_beside_the_speed(loss, end):
     assert compare_equal_steps(loss=loss).verdict.findings[0].endswith(end)
