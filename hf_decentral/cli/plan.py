@@ -96,11 +96,12 @@ class PlanCommand(PlanSettings):
             planned = replace(planned, rows=rows)
         job = replace(given, steps=self.steps or 0, is_fine_tuning=self.fine_tuning)
         verdict = Verdict(job, planned, list_stock_choices(job))
+        # Both plans still recommend their fastest method, so they differ only by the balancing.
+        compares = measured is not given and not self.lengths
+        gain = [plan_report.describe_batch_balancing_gain(planned, make_plan(given))] if compares else []
         if averagings is None:
             verdict = verdict.prefer_automatic_settings()
         planned = verdict.plan
-        compares = measured is not given and not self.lengths
-        gain = [plan_report.describe_batch_balancing_gain(planned, make_plan(given))] if compares else []
         # These may raise, so compute them before anything is printed.
         launch = None if self.write is None else format_launch_file(measured, verdict.advice)
         points = [] if self.png is None else predict_scaling(measured, topologies, averagings)
@@ -174,7 +175,7 @@ def _build_table(verdict: Verdict, all_formats: bool, samples: bool) -> Table:
     """Return a row for each selected configuration; omit columns without values."""
     from hf_decentral.job.planner import plan_report
 
-    plan, stock_seconds = verdict.plan, verdict.stock[0].step_seconds
+    plan = verdict.plan
     columns: dict[str, Callable[[Prediction], str | None]] = {
         "topology+averaging": lambda row: row.topology + (f"+{row.codec}" if row.codec != "plain" else ""),
         "ms a\nstep": lambda row: plan_report.format_milliseconds(row.step_seconds),
@@ -184,7 +185,7 @@ def _build_table(verdict: Verdict, all_formats: bool, samples: bool) -> Table:
             None if row.hours_to_same_loss is None else format_number(row.hours_to_same_loss)
         ),
         "cost": lambda row: None if row.cost is None else format_number(row.cost * row.steps_to_same_loss),
-        "speedup over\nbest stock": lambda row: f"x {stock_seconds / row.loss_adjusted_step_seconds:.2f}",
+        "speedup over\nbest stock": lambda row: f"x {verdict.compute_speedup(row):.2f}",
     }
     rows, advice = plan_report.select_rows_to_print(plan, all_formats), plan.recommendation
     table = Table(box=box.SIMPLE, padding=(0, 1, 0, 0), show_edge=False)

@@ -160,6 +160,13 @@ def test_unequal_speeds_are_balanced(typed, tmp_path: Path):
     assert predict("--speeds 1.02,1")[:2] == (1.02, "equal")
 
 
+def test_the_gain_from_balancing_does_not_include_the_cost_of_auto(typed):
+    job = "--params 124M --hosts 4 --link 2gbit --step-seconds 1 --speeds 2,1,1,1"
+    _, out, _ = typed(*job.split())
+    # The machines' speeds add up to 5, and with equal shares all four have the slowest one's.
+    assert "which is 1.25 times as fast" in " ".join(out.split())
+
+
 SLOW = ("--params", "124M", "--step-seconds", "0.5")
 
 

@@ -83,7 +83,7 @@ class Verdict:
     @property
     def speedup(self) -> float:
         """How many times as fast as the best stock choice the recommendation reaches the same loss."""
-        return self.stock[0].step_seconds / self.plan.recommended_row.loss_adjusted_step_seconds
+        return self.compute_speedup(self.plan.recommended_row)
 
     @property
     def is_worthwhile(self) -> bool:
@@ -96,6 +96,10 @@ class Verdict:
         advice = replace(self.plan.recommendation, why=self.summarize())
         is_automatic = self.plan.recommended_row is self.plan.find_automatic_row(gossips=False)
         return replace(advice, codec=AUTO_FORMAT) if is_automatic and advice.codec != PLAIN else advice
+
+    def compute_speedup(self, row: Prediction) -> float:
+        """Return how many times as fast as the best stock choice a row reaches the same loss."""
+        return self.stock[0].step_seconds / row.loss_adjusted_step_seconds
 
     def prefer_automatic_settings(self) -> Verdict:
         """Return the verdict for the ``auto`` setting of the recommended kind of method, if it is as good.
@@ -172,8 +176,7 @@ class Verdict:
         if row is None or row.missing_bytes:
             return []
         case = "with AccumAdam instead" if keeps_optimizer else "if the optimizer must not change"
-        speedup = self.stock[0].step_seconds / row.loss_adjusted_step_seconds
-        return [f"{case}: {_name_method(row)}, with a speedup of {speedup:.2f}"]
+        return [f"{case}: {_name_method(row)}, with a speedup of {self.compute_speedup(row):.2f}"]
 
     def _describe_risk(self) -> str:
         """Return a warning if the stock job wins at either end of the figures' uncertainty."""
