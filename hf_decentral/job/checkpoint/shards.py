@@ -85,14 +85,17 @@ def locate_referenced_file(reference: dict[str, Any], folder: Path) -> Path:
 
 
 def _follow_references(state: dict[str, Any], folder: Path, mmap: bool) -> dict[str, Any]:
-    read = cache(lambda name: read_state(folder / Path(name).name, mmap)["items"])
+    read = cache(lambda path: read_state(path, mmap)["items"])
 
     def is_reference(item: Any) -> bool:
         return isinstance(item, dict) and _REFERENCE in item and "index" in item
 
+    def follow(reference: dict[str, Any]) -> Any:
+        return read(locate_referenced_file(reference, folder))[reference["index"]]
+
     if not tree_any(is_reference, state, is_reference):
         return state
-    return dict(tree_map_only(is_reference, lambda x: read(x[_REFERENCE])[x["index"]], state, is_reference))
+    return dict(tree_map_only(is_reference, follow, state, is_reference))
 
 
 def compute_moments_checksum(moments: dict[Any, Any]) -> int:

@@ -8,7 +8,6 @@ from itertools import zip_longest
 from pathlib import Path
 from typing import Any, Protocol
 
-import torch
 from accelerate import Accelerator
 
 from hf_decentral.errors import CheckpointError
@@ -30,7 +29,7 @@ from hf_decentral.job.checkpoint.folder import (
     verify_file_checksums,
 )
 from hf_decentral.job.checkpoint.progress import CompletedStepCounter
-from hf_decentral.job.checkpoint.shards import MOMENTS_ARE_LOST, read_state, write_state
+from hf_decentral.job.checkpoint.shards import MOMENTS_ARE_LOST, clone_step_counts, read_state, write_state
 from hf_decentral.job.checkpoint.snapshot import State, get_models
 from hf_decentral.job.checkpoint.stock_files import StockFiles
 from hf_decentral.job.config.strategy import ALLREDUCE, SyncStrategy
@@ -89,6 +88,12 @@ class CheckpointablePlugin(Protocol):
 # ---- shared with the Trainer ----
 
 
+def can_refer_to_stock_files(plugin: CheckpointablePlugin, disks: int) -> bool:
+    """Return whether a worker's file may leave out what ``optimizer.pt`` and the model file hold."""
+    # With several disks, a resume may send the file to a disk that has another node's optimizer.pt.
+    return plugin.handler.node is not None and disks == 1
+
+
 def write_worker_file(plugin: CheckpointablePlugin, writer: CheckpointWriter, state: State) -> None:
     """Save ``state`` and the quantization residuals to this worker's file in a checkpoint."""
     rank = plugin.accelerator.process_index
@@ -96,9 +101,8 @@ def write_worker_file(plugin: CheckpointablePlugin, writer: CheckpointWriter, st
         from hf_decentral.job.checkpoint.nodes import drop_common_state
 
         state = drop_common_state(state, plugin.accelerator, plugin.handler.node)
-        # A Trainer has finished its stock files by now. With several disks, a resume may send this file to a
-        # disk that has another node's optimizer.pt.
-        if writer.disks == 1 and (writer.path / TRAINER_STATE).is_file():
+        # A Trainer has finished its stock files by now.
+        if can_refer_to_stock_files(plugin, writer.disks) and (writer.path / TRAINER_STATE).is_file():
             deduplication.drop_shared_rows(state, writer.path)
             if writer.is_writer:
                 deduplication.drop_stock_moments(state, writer.path)
@@ -125,11 +129,8 @@ def read_worker_file(plugin: CheckpointablePlugin, folder: Path) -> State:
     # A tensor that the optimizer kept without copying it would keep a deleted checkpoint on the disk.
     is_copied = plugin.accelerator.device.type != "cpu" or plugin.handler.config.mesh is not None
     state = read_state(folder / WORKER.format(choose_rank_to_load_from(plugin, folder)), mmap=is_copied)
-    if is_copied:
-        for optimizer in state.get("optimizers", ()):
-            for entry in optimizer.get("state", {}).values():
-                if isinstance(entry, dict) and torch.is_tensor(entry.get("step")):
-                    entry["step"] = entry["step"].clone()
+    if is_copied and "optimizers" in state:
+        state["optimizers"] = clone_step_counts(state["optimizers"])
     return add_common_state(state, folder, plugin.accelerator.device)
 
 

@@ -13,6 +13,7 @@ from torch.nn.parameter import is_lazy
 from transformers.trainer_utils import sort_checkpoints
 
 from hf_decentral.job.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
+from hf_decentral.job.checkpoint.workers import can_refer_to_stock_files
 from hf_decentral.optimizers import get_window
 from hf_decentral.sync.codecs.gradients.formats import is_quantized
 from hf_decentral.sync.gossip.averaging import is_stream
@@ -92,7 +93,7 @@ def estimate_checkpoint_bytes(trainer: PluginTrainer, disks: int) -> float:
     workers = math.ceil(plugin.handler.separate_workers / disks)
     if files.needs_worker_files(disks > 1):
         total += (weights + moments) * (workers if differ or disks > 1 else 1)
-    refers_to_stock_files = plugin.handler.node is not None and disks == 1
+    refers_to_stock_files = can_refer_to_stock_files(plugin, disks)
     if refers_to_stock_files and not args.save_only_model:
         total -= moments  # the first node's are in optimizer.pt
     streams = differ and (is_stream(plugin.averaging) or plugin.settings.has_auto_topology)
