@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from hf_decentral.job.checkpoint import mean_state
 from hf_decentral.job.checkpoint.folder import WORKER
-from hf_decentral.job.checkpoint.shards import clone_step_counts, read_state
+from hf_decentral.job.checkpoint.shards import MOMENTS_ARE_LOST, clone_step_counts, read_state
 from hf_decentral.job.checkpoint.snapshot import State, get_models
 from hf_decentral.sync.gossip.ddp_node.moments import SLICED
 from hf_decentral.sync.replicas.local_tensors import is_worker_local
@@ -51,6 +51,8 @@ def add_common_state(state: State, folder: Path, device: torch.device) -> State:
         return state
     # GPUs copy from one mapping of the file. What stays on the CPU must not depend on it, as a step does.
     first = read_state(folder / WORKER.format(state[_FIRST_RANK]), mmap=device.type != "cpu")
+    if MOMENTS_ARE_LOST in first:  # each process reads optimizer.pt, which may fail for this one alone
+        state = state | {MOMENTS_ARE_LOST: True}
     models, optimizers = list(map(copy, first["models"])), []
     for weights, local in zip(models, state["models"], strict=True):
         weights.update(local)
