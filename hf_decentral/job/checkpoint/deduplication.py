@@ -12,7 +12,7 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
-from hf_decentral.job.checkpoint.edits import OPTIMIZER_FILES, holds_weights
+from hf_decentral.job.checkpoint.edits import OPTIMIZER_FILES, list_safetensors_weights
 from hf_decentral.job.checkpoint.folder import COMMON
 from hf_decentral.job.checkpoint.shards import (
     compute_moments_checksum,
@@ -101,15 +101,11 @@ def drop_shared_rows(state: State, folder: Path) -> None:
         _drop_values(stream, {k: saved[key] for k, key in keys if key in saved})
 
 
-def _list_model_files(folder: Path) -> list[Path]:
-    return [path for path in folder.glob("*.safetensors") if holds_weights(path.name)]
-
-
 def _find_rows(
     folder: Path, ranges: set[tuple[int, int]], shapes: set[tuple[int, ...]]
 ) -> Iterator[tuple[tuple[int, torch.dtype], State]]:
     """Yield the checksum, dtype and place of each range of rows in the model files that has a given shape."""
-    for path in _list_model_files(folder):
+    for path in list_safetensors_weights(folder):
         with suppress(OSError, SafetensorError), safe_open(path, "pt") as file:
             for name in file.keys():  # noqa: SIM118 (it is no mapping)
                 shape = (tensor := file.get_slice(name)).get_shape()
@@ -141,7 +137,7 @@ def restore_shared_model(state: State, folder: Path, models: list[nn.Module]) ->
 def _read_rows(source: State, folder: Path) -> Tensor | None:
     """Return the rows that a reference stands for; None if no model file has them any more."""
     # A script may have saved the same weights again, in other shards.
-    for path in dict.fromkeys([locate_referenced_file(source, folder), *_list_model_files(folder)]):
+    for path in dict.fromkeys([locate_referenced_file(source, folder), *list_safetensors_weights(folder)]):
         with suppress(OSError, SafetensorError, IndexError), safe_open(path, "pt") as file:
             rows: Tensor = file.get_slice(source["tensor"])[slice(*source["rows"])]
             if compute_tensor_checksum(rows) == source["checksum"]:

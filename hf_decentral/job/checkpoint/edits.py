@@ -40,6 +40,11 @@ def holds_weights(name: str) -> bool:
     return bool(WEIGHTS.fullmatch(PurePosixPath(name).name))
 
 
+def list_safetensors_weights(folder: Path) -> list[Path]:
+    """Return a checkpoint's safetensors files, except those that a script has added for other purposes."""
+    return [path for path in folder.glob("*.safetensors") if holds_weights(path.name)]
+
+
 def find_edited_files(folder: Path) -> dict[str, int]:
     """Return the CRC-32 of each file that was rewritten after a Trainer's save.
 

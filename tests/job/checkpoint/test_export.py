@@ -4,6 +4,7 @@ import json
 import pickle
 import shutil
 import zipfile
+from fractions import Fraction
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -18,7 +19,7 @@ from hf_decentral.errors import CheckpointError, SettingsError
 from hf_decentral.job.checkpoint.commit import write_manifest
 from hf_decentral.job.checkpoint.convert import fsdp_format, memory
 from hf_decentral.job.checkpoint.convert.export import export_checkpoint
-from hf_decentral.job.checkpoint.folder import MANIFEST, SHARDS
+from hf_decentral.job.checkpoint.folder import MANIFEST, SHARDS, WORKER, read_manifest
 from tests.job.checkpoint.exports import assert_holds_nothing_of_ours
 from tests.trainer import runs
 
@@ -144,6 +145,27 @@ def test_only_an_export_that_cannot_fit_is_refused(swap, model_only, tmp_path, m
 
 def cut_short(path):
     path.write_bytes(path.read_bytes()[:-50])
+
+
+def test_the_model_is_exported_although_the_workers_files_hold_an_unknown_class(tmp_path):
+    folder = unpack("released_0.7.0/nodes_plain", tmp_path)
+    manifest, path = read_manifest(folder), folder / WORKER.format(0)
+    torch.save(torch.load(path) | {"schedulers": [{"share": Fraction(1, 3)}]}, path)
+    (folder / MANIFEST).unlink()
+    write_manifest(folder, manifest | {"crc32": {}})
+    export_checkpoint(folder, tmp_path / "export", model_only=True)
+    exported, saved = (load_file(each / "model.safetensors") for each in (tmp_path / "export", folder))
+    torch.testing.assert_close(exported, saved, rtol=0, atol=0)
+
+
+def test_an_export_copies_a_scripts_further_files_without_reading_them(tmp_path):
+    runs.stock(tmp_path, max_steps=1, save_strategy="steps", save_steps=1).train()
+    (tmp_path / "checkpoint-1/ema.safetensors").write_bytes(b"unfinished")
+    export_checkpoint(tmp_path / "checkpoint-1", tmp_path / "export")
+    assert (tmp_path / "export/ema.safetensors").read_bytes() == b"unfinished"
+    cut_short(tmp_path / "checkpoint-1/model.safetensors")
+    with pytest.raises(CheckpointError, match="cannot be exported"):
+        export_checkpoint(tmp_path / "checkpoint-1", tmp_path / "damaged")
 
 
 def drop_a_shard(path):

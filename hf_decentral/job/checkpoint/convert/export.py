@@ -14,6 +14,7 @@ from tempfile import TemporaryDirectory
 
 import numpy as np
 import torch
+from safetensors import SafetensorError
 from torch import Tensor
 from torch.utils._pytree import tree_any
 
@@ -57,6 +58,7 @@ _ADAM_SETTINGS: State = {
     "capturable": False,
     "differentiable": False,
 }
+_READ_ERRORS = (OSError, RuntimeError, pickle.UnpicklingError)  # of torch.load
 _TRAINING_STATE = re.compile(r"(optimizer|scheduler|scaler|rng_state|random_states|trainer_state)([._].*)?")
 
 
@@ -113,7 +115,7 @@ def export_checkpoint(
             for path in staged.glob(TRAINER_STATE):
                 path.touch()  # a newer file would count as edited
             staged.rename(output)
-    except (UnusableCheckpointError, OSError, pickle.UnpicklingError) as error:
+    except (UnusableCheckpointError, OSError, pickle.UnpicklingError, SafetensorError) as error:
         raise CheckpointError(
             f"the checkpoint {folder} cannot be exported ({' '.join(str(error).split())})",
             "expected a complete checkpoint of a Trainer or of save_state(); nothing was written",
@@ -136,9 +138,12 @@ def _verify_checkpoint(folder: Path) -> None:
 
 
 def _read_first_worker(folder: Path, mean: WorkerMean) -> State:
-    """Return the saved state of a worker's first process; nothing if the user's changes may outdate it."""
-    is_changed = edits.find_edited_files(folder) or edits.list_deleted_files(folder)
-    return mean.workers[0][0] if not is_changed and mean.workers else {}
+    """Return the saved state of a worker's first process; nothing if it is unreadable or may be outdated."""
+    if edits.find_edited_files(folder) or edits.list_deleted_files(folder):
+        return {}
+    with suppress(*_READ_ERRORS):  # an export that needs the workers' files reads them again, and fails then
+        return mean.workers[0][0] if mean.workers else {}
+    return {}
 
 
 def _copy_stock_files(folder: Path, staged: Path, model_only: bool) -> None:
@@ -199,7 +204,7 @@ def _tell_if_weights_look_ahead(folder: Path, worker: State) -> list[str]:
     """Return a note if the weights were saved at the point ahead, as all releases up to 0.6.0 did."""
     optimizers = worker.get("optimizers", [])
     if not optimizers:
-        with suppress(OSError, RuntimeError, pickle.UnpicklingError):  # --model-only does not need this file
+        with suppress(*_READ_ERRORS):  # --model-only does not need this file
             optimizers = [read_state(folder / "optimizer.pt", mmap=True)]
     entries = (entry for saved in optimizers for entry in saved.get("state", {}).values())
     if not any(isinstance(entry, dict) and OFFSET in entry for entry in entries):

@@ -11,6 +11,7 @@ from torch.utils._pytree import tree_leaves
 
 from hf_decentral.errors import CheckpointError
 from hf_decentral.job.checkpoint.convert.lagging_model import read_weights_file
+from hf_decentral.job.checkpoint.edits import list_safetensors_weights
 from hf_decentral.job.checkpoint.folder import SHARDS, read_manifest
 from hf_decentral.job.checkpoint.mean_state import can_average
 from hf_decentral.job.checkpoint.shards import SavedShard, read_state
@@ -50,7 +51,7 @@ def check_memory(folder: Path, worker: State, model_only: bool) -> None:
 
 
 def _count_parameters(folder: Path, worker: State) -> int:
-    weights = worker.get("models") or [read_weights_file(path) for path in folder.glob("*.safetensors")]
+    weights = worker.get("models") or [read_weights_file(path) for path in list_safetensors_weights(folder)]
     if shards := read_manifest(folder).get(SHARDS):  # saved after a machine failure
         weights = read_state(folder / shards[0], mmap=True)["weights"]
     return sum(math.prod(x.shape) for x in tree_leaves(weights) if isinstance(x, Tensor))
