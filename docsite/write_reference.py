@@ -222,7 +222,7 @@ def build_variables_page() -> str:
 
     return join_blocks(
         "Environment variables",
-        "Put a variable before the command, as in `HF_DECENTRAL_RESUME=auto hf-decentral launch train.py`.",
+        "Put a variable before the command, as in `HF_DECENTRAL_RESUME=auto accelerate launch train.py`.",
         "## Public variables",
         "\n".join(wrap(f"`{name}`: {meaning}", "- ") for name, meaning in variables.PUBLIC.items()),
         "## Variables of the settings",
