@@ -4,6 +4,7 @@ Many scripts set no seed, and seeding them here would hide that. So importing th
 state that the process has, and the run alone starts from the one that the first machine recorded.
 """
 
+import os
 import random
 from contextlib import contextmanager
 from pathlib import Path
@@ -25,7 +26,7 @@ def compute_accuracy(output):
 def record(**values):
     """Record values that must equal those of the run alone."""
     _results["values"].append(values)
-    torch.save(_results, FOLDER / "results.pt")
+    _save_results()
 
 
 @contextmanager
@@ -43,7 +44,13 @@ def watch(trained):
     finally:
         log = [] if is_model else list(trained.state.log_history)
         _results["trainings"].append({"start": start, "weights": copy_weights(), "log": log})
-        torch.save(_results, FOLDER / "results.pt")
+        _save_results()
+
+
+def _save_results():
+    # The launcher may end this process at any moment, once another worker has failed.
+    torch.save(_results, staged := FOLDER / f"results.{os.getpid()}")
+    staged.replace(FOLDER / "results.pt")
 
 
 def _record_or_replay_random_state(path):
