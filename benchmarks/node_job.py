@@ -75,7 +75,9 @@ def main() -> None:
     trainer.train()
     if trainer.is_world_process_zero():
         plugin = getattr(trainer, "plugin", None)
-        method = f"{plugin.topology}, {plugin.averaging}" if plugin else "stock"
+        method = "stock"
+        if plugin:  # averaging auto keeps its name after it has chosen a format
+            method = f"{plugin.topology}, {[plugin.averaging, *plugin.handler.state.chosen_formats][-1]}"
         Path(job["result"]).write_text(json.dumps({"starts": list(starts.values()), "method": method}))
 
 

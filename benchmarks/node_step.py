@@ -11,7 +11,8 @@ Needs root and iproute2, and DeepSpeed for the rows of ZeRO-3.
     fsdp2_alone, zero3_alone    the stock job on one node, with that node's share of the batch
     fsdp2_batch, zero3_batch    the stock job on one node, which accumulates the same global batch
     fsdp2_auto, zero3_auto      all nodes, with topology auto and AccumAdam in the launch file
-    fsdp2_split, zero3_split    all nodes, with averaging split and the script's AdamW
+    fsdp2_adamw, zero3_adamw    all nodes, with averaging auto and the script's AdamW
+    fsdp2_split, zero3_split    the same, with averaging split
     fsdp2_stock, zero3_stock    the stock job, sharded over all nodes
     hybrid_stock                stock FSDP2 inside each node, with All-Reduce in bf16 between them
 
@@ -39,7 +40,7 @@ from hf_decentral.tools.bench.namespaces import NamespaceHosts
 from hf_decentral.utils.files import write_json
 
 PROCESSES = 2  # of a node
-KINDS = "alone", "batch", "auto", "split", "stock"
+KINDS = "alone", "batch", "auto", "adamw", "split", "stock"
 ROWS = (*(f"{library}_{kind}" for library in ("fsdp2", "zero3") for kind in KINDS), "hybrid_stock")
 FSDP2 = {
     "distributed_type": "FSDP",
@@ -59,10 +60,18 @@ LIBRARIES: dict[str, dict[str, Any]] = {
 }
 OURS = {
     "auto": {"decentral_topology": "auto", "decentral_optim": "accumadam"},
+    "adamw": {"decentral_topology": "allreduce", "decentral_averaging": "auto"},
     "split": {"decentral_topology": "allreduce", "decentral_averaging": "split"},
 }
 # The untimed and the timed steps. auto first measures, and a stream's steps differ; stock steps are slow.
-STEPS = {"alone": (2, 8), "batch": (1, 2), "auto": (16, 24), "split": (2, 8), "stock": (1, 2)}
+STEPS = {
+    "alone": (2, 8),
+    "batch": (1, 2),
+    "auto": (16, 24),
+    "adamw": (8, 8),
+    "split": (2, 8),
+    "stock": (1, 2),
+}
 QUEUE_SECONDS = 0.25
 # DeepSpeed would warn of a deprecated collective in every pass.
 VARIABLES = {"DS_ACCELERATOR": "cpu", "PYTHONWARNINGS": "ignore::FutureWarning"}
@@ -123,7 +132,7 @@ def time_row(row: str, link: str, options: argparse.Namespace) -> Result:
     if (found["method"] == "stock") == (kind in OURS):
         raise LaunchError(
             f"the row {row} ran as {found['method']!r}",
-            "expected hf-decentral in the rows of auto and split, and in no other",
+            "expected hf-decentral in the rows of auto, adamw and split, and in no other",
             "run `make install`, and unset all DECENTRAL_ variables",
         )
     starts = found["starts"][STEPS[kind][0] :]
