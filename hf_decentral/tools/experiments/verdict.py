@@ -165,7 +165,7 @@ def _describe_gains(contest: _Contest, best: MethodRuns, is_computed: bool) -> l
     if _is_stock(best) and not _is_stock(subject):
         kind = "best stock choice here" if len(contest.rivals) > 1 else "only stock choice that ran"
         name = f"the {kind} ({name})"
-    label = " (computed)" if is_computed else ""
+    label = "; the times are computed" if is_computed else ""
     findings = [f"{contest.name} {_describe_gain(contest, best, name)}{label}"]
     times = contest.compute_times(baseline)
     if times and contest.has_equal_steps:

@@ -120,9 +120,8 @@ def test_a_speedup_needs_a_link_and_idle_cores(conditions, summary, speedup, cav
 def test_computed_times_can_show_a_gain_but_not_the_lack_of_one(seconds):
     conditions = Conditions(link="10mbit", computed_link="10mbit")
     verdict = compare_equal_steps(conditions, seconds=seconds, idle_seconds=None).verdict
-    assert (
-        ("times as fast" in verdict.findings[0]) == ("(computed)" in verdict.findings[0]) == (seconds == 20)
-    )
+    headline = verdict.findings[0]
+    assert ("times as fast" in headline) == ("the times are computed" in headline) == (seconds == 20)
     assert verdict.findings[-1].startswith("DDP's transfers take 11 % of its time")
     (caveat,) = verdict.caveats
     assert "leaves out overlap" in caveat and "iproute2" in caveat
