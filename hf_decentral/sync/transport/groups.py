@@ -164,7 +164,7 @@ def create_and_track_process_groups(create_groups: Callable[[], T], owner: objec
 def create_ring_group(model: DistributedDataParallel, comm_timeout: float) -> Any:
     """Return a group of all workers that, unlike the default one, has ``comm_timeout``. Collective."""
     timeout = timedelta(seconds=comm_timeout)
-    create = partial(dist.new_group, timeout=timeout, backend=get_staged_backend())
+    create = partial(create_groups_and_get_own, [range(dist.get_world_size())], timeout, get_staged_backend())
     group = create_and_track_process_groups(create, owner=model)
     if model.device_type == "cuda":  # or NCCL would allocate its buffers during backward
         dist.all_reduce(torch.zeros(1, device=model.device), group=group)

@@ -10,6 +10,7 @@ from datetime import timedelta
 from itertools import zip_longest
 from typing import TYPE_CHECKING, Any
 
+import torch
 import torch.distributed as dist
 
 from hf_decentral.errors import ParameterError
@@ -114,7 +115,12 @@ def create_groups_and_get_own(
 ) -> Any:
     """Create a process group for each list of ranks; return this rank's, or None. Collective."""
     groups = [dist.new_group(list(ranks), timeout=timeout, backend=backend) for ranks in members]
-    return next((group for group in groups if isinstance(group, dist.ProcessGroup)), None)
+    own = next((group for group in groups if isinstance(group, dist.ProcessGroup)), None)
+    if own is not None and "cpu:" in dist.get_backend_config(own):
+        # gloo returns while other ranks still connect. If this rank then exits, they fail or hang.
+        # dist.barrier() could choose the GPU, and so create an NCCL communicator.
+        dist.all_reduce(torch.zeros(1, dtype=torch.int32, device="cpu"), group=own)
+    return own
 
 
 def get_staged_backend() -> str | None:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import threading
+import time
 from datetime import timedelta
+from unittest import mock
 
 import psutil
 import pytest
@@ -15,7 +17,7 @@ from hf_decentral import decentralize, gossip
 from hf_decentral.errors import LaunchError
 from hf_decentral.sync.transport.background import BackgroundThread
 from hf_decentral.sync.transport.groups import TransportGroups, get_backend_string_with_gloo
-from hf_decentral.sync.transport.layout import ShardLayout, destroy_group
+from hf_decentral.sync.transport.layout import ShardLayout, create_groups_and_get_own, destroy_group
 from hf_decentral.sync.transport.processes import ProcessTransport, get_backend, get_comm_device
 from tests.processes import run
 
@@ -89,6 +91,25 @@ def _released(rank):
 def test_a_released_transport_keeps_no_threads_files_or_groups():
     for counts in run(2, _released):
         assert counts == [(counts[0][0], counts[0][1], 1)] * 4
+
+
+def _open_with_a_late_worker(rank, connected):
+    new_group = dist.new_group
+
+    def connect_slowly(*args, **kwargs):
+        group = new_group(*args, **kwargs)
+        time.sleep(0.5)
+        connected.touch()
+        return group
+
+    with mock.patch.object(dist, "new_group", connect_slowly if rank else new_group):
+        create_groups_and_get_own([[0, 1]], timedelta(seconds=60))
+    return connected.exists()
+
+
+@pytest.mark.processes
+def test_no_worker_can_end_while_another_still_connects_a_group(tmp_path):
+    assert run(2, _open_with_a_late_worker, tmp_path / "connected") == [True, True]
 
 
 def test_a_background_thread_ends_with_its_owner():
