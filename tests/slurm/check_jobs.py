@@ -54,7 +54,7 @@ def test_a_comparison_is_requeued_and_ends_as_an_unbroken_one(cluster, nodes):
         worker.resume()
     job.release_after_requeue()
     assert (job.end(), job.read("Restarts")) == ("COMPLETED", "1"), job.log
-    assert "Traceback" not in job.log and "Resume from" in (run / "log.txt").read_text()
+    assert not job.has_traceback and "Resume from" in (run / "log.txt").read_text()
     assert read_json(run.parent / "report.json")["runs"][0]["workers"] == 2
     unbroken = cluster.submit("reproduce.sbatch", *flags, options=options, OUTPUT_DIR="unbroken")
     assert unbroken.end() == "COMPLETED", unbroken.log
@@ -137,7 +137,7 @@ def test_an_unmodified_trainer_gossips_and_resumes(cluster):
     (cluster.folder / "out/checkpoint-20").rename(cluster.folder / "earlier")
     job.release_after_requeue()
     assert (job.end(), job.read("Restarts")) == ("COMPLETED", "1"), job.log
-    assert "gossip on aer" in job.log and "Traceback" not in job.log
+    assert "gossip on aer" in job.log and not job.has_traceback
     assert (cluster.folder / "out/checkpoint-100").exists()
     assert not (cluster.folder / "out/checkpoint-20").exists()  # a new start would write it again
 

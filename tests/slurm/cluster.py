@@ -106,6 +106,18 @@ class Job:
         path = next(self.cluster.folder.glob(f"**/slurm*-{self.number}.out"), None)
         return path.read_text(errors="replace") if path else ""
 
+    @property
+    def has_traceback(self) -> bool:
+        """Whether the log has a traceback, other than the one of torchrun's exit barrier.
+
+        After the workers have ended, the first node's torchrun may close its store before the other node has
+        left that barrier. torchrun logs this, with the same prefix on every line, and still succeeds.
+        """
+        log = self.log
+        for prefix in re.findall(r"(E\d{4} \S+ \d+ torch/\S+\]) Error waiting on exit barrier", log):
+            log = log.replace(f"{prefix} Traceback", "")
+        return "Traceback" in log
+
     def wait_for(self, condition: Callable[[], object]) -> None:
         """Wait for a condition, and fail at once if the job ends without it."""
         self.cluster.wait_until(lambda: condition() or self.read("JobState") in ENDED, seconds=1)

@@ -23,7 +23,7 @@ def test_a_script_saves_is_requeued_and_ends_as_an_unbroken_run(tmp_path):
         job.release_after_requeue()
         assert (job.end(), job.read("Restarts")) == ("COMPLETED", "1"), cluster.read_logs()
     assert "worker 1 of 2 on aer from step 0" in job.log and "worker 1 of 2 on aer from step 5" in job.log
-    assert "Traceback" not in job.log and "Exited with exit code" not in job.log, job.log
+    assert not job.has_traceback and "Exited with exit code" not in job.log, job.log
     unbroken = [*accelerate("decentralized_aer.yaml", 2), LOOP, "unbroken"]
     subprocess.run(unbroken, cwd=tmp_path, env=environment(DECENTRAL_HOSTS="1,1"), check=True)
     first, second = (tmp_path / name / "model" / "model.safetensors" for name in ("stopped", "unbroken"))
