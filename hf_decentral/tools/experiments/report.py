@@ -27,6 +27,7 @@ from hf_decentral.tools.experiments.joining import Group, join_seeds
 from hf_decentral.tools.experiments.results import MethodRuns, pair_by_seed, read_run
 from hf_decentral.tools.experiments.step_times import StepTimes, are_timings
 from hf_decentral.tools.experiments.verdict import Verdict, reach_verdict
+from hf_decentral.tools.text.metrics import advise_downloading_wordnet
 from hf_decentral.utils.files import write_json
 
 INDEX = "experiment.json"
@@ -154,9 +155,7 @@ def compare_run_folders(
             notes.append(f"{method.label} has the seeds {seeds}, and {methods[0].label} has {expected}")
     scored = [run for method in methods for run in method.runs if run.get("bleu") is not None]
     if lacking := ", ".join(dict.fromkeys(run.name for run in scored if run.get("meteor") is None)):
-        notes.append(
-            f"METEOR is missing for {lacking}: no WordNet was found (python -m nltk.downloader wordnet)"
-        )
+        notes.append(f"METEOR is missing for {lacking}: no WordNet was found; {advise_downloading_wordnet()}")
     conditions = Conditions(link=assumed_bandwidth or "none", computed_link=assumed_bandwidth)
     return MethodComparison(methods, list(dict.fromkeys(different)), list(dict.fromkeys(notes)), conditions)
 

@@ -47,7 +47,7 @@ def add_intervals_and_p_values(methods: Sequence[MethodRuns]) -> list[str]:
             continue
         _add_intervals(method, [resampled[id(run)] for run in method.runs])
         if method.mean("meteor") is not None and "meteor" not in method.intervals:
-            notes.append("METEOR's intervals and tests need WordNet (python -m nltk.downloader wordnet)")
+            notes.append(f"METEOR's intervals and tests need WordNet: {metrics.advise_downloading_wordnet()}")
         if method is not baseline and (has_learned(method) or has_learned(baseline)):
             for run, other in pair_by_seed(method, baseline):
                 ours, theirs = resampled[id(run)], resampled.get(id(other), {})

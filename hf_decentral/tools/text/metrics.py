@@ -16,6 +16,7 @@ import math
 import os
 import queue
 import threading
+import urllib.request
 import warnings
 import zipfile
 from collections.abc import Iterable, Mapping, Sequence, Set
@@ -273,11 +274,20 @@ def get_meteor_unavailable_warning(wordnet: str | Path | None = None) -> str | N
         _download_wordnet()
     if wordnet is None and find_wordnet() is None:
         return (
-            "WordNet was not found, so METEOR will be left out. To get it, run "
-            "`python -m nltk.downloader wordnet` now, or set NLTK_DATA to a folder that has it."
+            "WordNet was not found, so METEOR will be left out. To get it, "
+            f"{advise_downloading_wordnet()}, or set NLTK_DATA to a folder that has it."
         )
     _load_wordnet(wordnet)
     return None
+
+
+def advise_downloading_wordnet() -> str:
+    """Return the advice to download WordNet, with a command that works on this machine's network."""
+    command = "python -m nltk.downloader wordnet"
+    # nltk cannot check where a proxy connects to, so it leaves that decision to the user. So do we.
+    if urllib.request.getproxies().keys() & {"http", "https"}:
+        return f"run `NLTK_ALLOW_PROXIED_URLOPEN=1 {command}` if you trust your proxy"
+    return f"run `{command}`"
 
 
 def _may_download() -> bool:
@@ -345,7 +355,7 @@ def _load_wordnet(wordnet: str | Path | None) -> Any:
     raise SettingsError(
         f"METEOR needs WordNet, which is not in {', '.join(looked) or 'any folder'}",
         "expected corpora/wordnet or corpora/wordnet.zip in one of these; scoring downloads nothing",
-        "run `python -m nltk.downloader wordnet` where there is a network, or set NLTK_DATA (or the "
+        f"{advise_downloading_wordnet()}, or copy WordNet from another machine and set NLTK_DATA (or the "
         "argument wordnet) to the folder nltk_data or to wordnet.zip",
     )
 
@@ -383,7 +393,7 @@ def _read_wordnet(location: Path) -> Any:
         raise SettingsError(
             f"WordNet in {str(location)!r} cannot be read ({cause})",
             "expected the files of the nltk package 'wordnet', which only their owner may write",
-            "fetch it again with `python -m nltk.downloader wordnet`, or run chmod go-w on it",
+            f"run chmod go-w on it, or fetch it again: {advise_downloading_wordnet()}",
         ) from error
 
 

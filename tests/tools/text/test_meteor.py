@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import hashlib
 import os
+import re
 import sys
+import threading
 import zipfile
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
+from urllib.parse import urlparse
 
 import pytest
 
@@ -244,3 +248,31 @@ def test_a_download_without_an_answer_is_given_up(index, monkeypatch, caplog):
     assert "WordNet was not found" in get_meteor_unavailable_warning()
     assert "no progress" in caplog.text
     os.close(os.open(index, os.O_RDWR))  # lets the thread end
+
+
+class MirrorProxy(BaseHTTPRequestHandler):
+    """A proxy that answers from the files of the mirror, and connects to nothing."""
+
+    def do_GET(self):
+        content = Path(urlparse(self.path).path).read_bytes()
+        self.send_response(200)
+        self.end_headers()
+        self.wfile.write(content)
+
+
+def test_the_advice_works_behind_a_proxy(index, monkeypatch):
+    index.write_text(index.read_text().replace("file://", "http://mirror.invalid"))
+    monkeypatch.setenv("NLTK_DOWNLOAD_URL", f"http://mirror.invalid{index}")
+    monkeypatch.setattr("nltk.pathsec._resolve_hostname", lambda name: [])  # no query may leave the machine
+    for name in ("no_proxy", "NO_PROXY", "NLTK_ALLOW_PROXIED_URLOPEN"):
+        monkeypatch.delenv(name, raising=False)
+    with HTTPServer(("127.0.0.1", 0), MirrorProxy) as proxy:
+        monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{proxy.server_port}")
+        threading.Thread(target=proxy.serve_forever, args=(0.01,), daemon=True).start()
+        try:
+            warning = get_meteor_unavailable_warning()
+            advised = re.search(r"`(\w+)=(\w+) python -m nltk.downloader wordnet` if you trust", warning)
+            monkeypatch.setenv(*advised.groups())
+            assert get_meteor_unavailable_warning() is None
+        finally:
+            proxy.shutdown()
