@@ -38,6 +38,10 @@ def main() -> None:
             runpy.run_module(sys.argv[0], run_name="__main__")
         except SignalException as stop:
             sys.exit(0 if saved and saved.exists() else 128 + stop.sigval)
+        except SystemExit as stop:
+            # From 1.16 on, Accelerate turns the signal, and with --quiet a worker's end, into an exit status.
+            is_stop = isinstance(stop.__context__, SignalException | ChildFailedError)
+            sys.exit(0 if is_stop and saved and saved.exists() else stop.code)
         except ChildFailedError:
             if not (saved and saved.exists()):  # else the signal reached only workers, or only another node
                 raise
