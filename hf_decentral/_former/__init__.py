@@ -25,6 +25,9 @@ from hf_decentral._former.signatures import PATCHES
 
 _PACKAGE = "hf_decentral."
 _FORMER_PATHS = {new: old for old, new in PATHS.items()}
+# These are computed once, since the hook sees every import of the package.
+_PARENTS_OF_OLD_MODULES = {old.rpartition(".")[0] for old in MODULES | PATHS}
+_PARENTS_OF_OLD_NAMES = _PARENTS_OF_OLD_MODULES | {old.rpartition(".")[0] for old in NAMES}
 
 
 def _replace_prefix(module: str, prefixes: dict[str, str]) -> str:
@@ -40,9 +43,9 @@ def _get_former_path(module: str) -> str:
     return _replace_prefix(module, _FORMER_PATHS)
 
 
-def _list_names_moved_from(module: str, table: dict[str, Any]) -> list[str]:
+def _list_names_moved_from(module: str) -> list[str]:
     paths = (module, _get_former_path(module))
-    return [old.rpartition(".")[2] for old in table if old.rpartition(".")[0] in paths]
+    return [old.rpartition(".")[2] for old in NAMES if old.rpartition(".")[0] in paths]
 
 
 def _warn_name_moved(old_name: str, new_locations: Sequence[str]) -> None:
@@ -70,7 +73,7 @@ def _add_getattr_for_moved_names(module: ModuleType, successor_modules: Sequence
             exported = (item for home in successor_modules for item in getattr(home, name, dir(home)))
             return [
                 *(item for item in exported if not item.startswith("_")),
-                *_list_names_moved_from(short, NAMES),
+                *_list_names_moved_from(short),
             ]
         for home in successor_modules:
             if not name.startswith("__") and hasattr(home, name):
@@ -80,7 +83,7 @@ def _add_getattr_for_moved_names(module: ModuleType, successor_modules: Sequence
         raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
 
     vars(module)["__getattr__"] = find
-    if _list_names_moved_from(short, MODULES):
+    if {short, _get_former_path(short)} & _PARENTS_OF_OLD_MODULES:
         vars(module).setdefault("__path__", [])  # only packages have submodules
 
 
@@ -163,7 +166,7 @@ class _LegacyImportFinder(MetaPathFinder):
             return _make_alias_spec(fullname, _PACKAGE + new)
         if short in ("job.planner", "tools.simulator"):
             import_module(f"{__name__}.timing_signatures")  # adds to PATCHES
-        if not (short in PATCHES or _list_names_moved_from(short, MODULES | NAMES | PATHS)):
+        if not (short in PATCHES or {short, _get_former_path(short)} & _PARENTS_OF_OLD_NAMES):
             return None
         spec = PathFinder.find_spec(fullname, path, target)
         if spec is not None and spec.loader is not None:

@@ -56,7 +56,10 @@ def test_old_paths_are_attributes_without_an_import():
         assert attrgetter(old)(hf_decentral) is module
 
 
-def test_a_name_that_left_a_moved_folder_earlier_still_warns():
+def test_a_name_that_left_a_moved_folder_earlier_still_warns(monkeypatch):
+    # Only the first import warns, and other tests import it too.
+    monkeypatch.delitem(sys.modules, "hf_decentral.timing.members", raising=False)
+    monkeypatch.delitem(vars(import_module("hf_decentral.timing")), "members", raising=False)
     with pytest.warns(FutureWarning, match="moved to hf_decentral.tools.simulator.members"):
         from hf_decentral.timing import members
     assert members.Members is import_module("hf_decentral.tools.simulator.members").Members
