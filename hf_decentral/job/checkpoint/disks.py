@@ -76,10 +76,30 @@ def write_files_atomically(folder: Path) -> Iterator[Path]:
     folder.mkdir(parents=True, exist_ok=True)
     private = Path(tempfile.mkdtemp(prefix=".saving-", dir=folder))
     try:
-        yield private
+        with _log_as_final_folder(private, folder):
+            yield private
         for path in [path for path in private.rglob("*") if path.is_file()]:
             target = folder / path.relative_to(private)
             target.parent.mkdir(parents=True, exist_ok=True)
             path.replace(target)
     finally:
         shutil.rmtree(private, ignore_errors=True)
+
+
+@contextmanager
+def _log_as_final_folder(private: Path, folder: Path) -> Iterator[None]:
+    """Name the final folder where a library logs that it has saved a file in the temporary one."""
+    make_record = logging.getLogRecordFactory()
+
+    def make_corrected_record(*args: Any, **kwargs: Any) -> logging.LogRecord:
+        record = make_record(*args, **kwargs)
+        if private.name in f"{record.msg} {record.args}":
+            record.msg = record.getMessage().replace(str(private), str(folder))
+            record.args = ()
+        return record
+
+    logging.setLogRecordFactory(make_corrected_record)
+    try:
+        yield
+    finally:
+        logging.setLogRecordFactory(make_record)
