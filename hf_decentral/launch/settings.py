@@ -51,8 +51,11 @@ def merge_settings_sources(
         if config_file:
             found = read_settings_from_file(Path(config_file), "--config_file", NAMES, prefix_optional=False)
         found |= {name: value for name, (value, _) in read_raw_settings_with_sources().items()}
-    if find_optim_flag(command):
-        found.pop("optim", None)
+    given = find_optim_flag(command)
+    if given and "optim" in found:
+        from hf_decentral.job.config.sources import warn_if_optim_overridden
+
+        warn_if_optim_overridden(_format_setting(found.pop("optim")), "the launch's settings", given)
     named = {name: _format_setting(value) for name, value in found.items()}
     named |= flags
     check_settings(named)

@@ -84,7 +84,21 @@ def read_settings_as_variables() -> dict[str, str]:
 def read_optim_setting(script_args: Sequence[str]) -> dict[str, str]:
     """Return the ``optim`` of the environment or a file as a flag, unless the script's arguments have one."""
     named = read_raw_settings_with_sources().get(OPTIM)
-    return {OPTIM: str(named[0]).strip()} if named and not find_optim_flag(script_args) else {}
+    if named is None:
+        return {}
+    optim = str(named[0]).strip()
+    given = find_optim_flag(script_args)
+    warn_if_optim_overridden(optim, named[1], given)
+    return {} if given else {OPTIM: optim}
+
+
+def warn_if_optim_overridden(optim: str, source: str, given: str) -> None:
+    """Warn if the ``--optim`` that a script is ``given`` differs from the setting ``optim``."""
+    if given and given.lower() != optim.lower():
+        warn_once(
+            f"optim={optim} ({source}) is not used, because the script's --optim {given} overrides it. "
+            f"To train with {optim}, remove that flag."
+        )
 
 
 def check_setting_values(values: Mapping[str, Any]) -> None:

@@ -89,6 +89,18 @@ def test_the_files_optimizer_applies_unless_a_flag_names_one(path, flags, argume
     assert merge_settings_sources(flags, str(path), ["train.py", *arguments]).get("optim") == expected
 
 
+@pytest.mark.parametrize(("given", "warnings"), [("adamw_torch", 1), ("AccumAdam", 0)])
+def test_a_flag_that_overrides_the_files_optimizer_gets_a_warning(path, caplog, given, warnings):
+    path.write_text(HEAD + "decentral_optim: accumadam")
+    warning = f"is not used, because the script's --optim {given} overrides it"
+    warn_once.cache_clear()
+    DecentralFlagExtractor({}, ["--optim", given])
+    assert caplog.text.count(f"optim=accumadam ({path}) {warning}") == warnings
+    caplog.clear()
+    merge_settings_sources({}, str(path), ["train.py", "--optim", given])
+    assert caplog.text.count(warning) == warnings
+
+
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize(
     "text",
