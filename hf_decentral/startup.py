@@ -34,6 +34,7 @@ _SETTING = re.compile(
 _OPTIM_SETTING = re.compile(r"^[^#\n]*?(?<![\w-])(?:decentral_optim\w*|optim)[\"']?\s*:", re.M)
 _ANY_SETTING = re.compile(r"^[^#\n]*\bdecentral_\w+[\"']?\s*:", re.M)
 _OWN_SETUP = re.compile(r"Decentralized(?:Plugin|\w*Trainer)|decentralize|(?:Coded|Quantized)AllReduce")
+_ACCUMADAM_NAMES = ("accumadam", "accumadamw")
 _OWN_OPTIMIZER = re.compile(r"hf_decentral|AccumAdam")
 _NOT_TRAINING = re.compile(
     r"(?:hf.decentral|accelerate|deepspeed|torchrun|torch\.distributed|pip3?)(?:$|\.(?!py$))"
@@ -342,7 +343,7 @@ def find_optim_flag(arguments: Sequence[str]) -> str:
 def _needs_accumadam(command: PythonCommand) -> bool:
     """Return whether a training script has ``--optim accumadam``, and no such optimizer of its own."""
     # Our other optimizers' names, such as dsgd, also occur in programs that have nothing to do with us.
-    if find_optim_flag(command.arguments).lower() not in ("accumadam", "accumadamw"):
+    if find_optim_flag(command.arguments).lower() not in _ACCUMADAM_NAMES:
         return False
     # A command such as deepspeed only passes the flag on to the script or module that it starts.
     names_program = any(word.endswith(".py") or word in ("-m", "--module") for word in command.arguments)
@@ -362,11 +363,15 @@ def _is_spawned_by_training_script(command: PythonCommand) -> bool:
     return first is not None and Path(first.program).name == Path(command.program).name
 
 
+def _is_switched_off() -> bool:
+    return os.environ.get(SWITCH, "").lower() in ("0", "false", "no", "off")
+
+
 def build_reexec_arguments(argv: Sequence[str]) -> list[str] | None:
     """Return the interpreter arguments that restart this process through ``hf_decentral.run``; None if it
     should run unchanged.
     """
-    if os.environ.get(SWITCH, "").lower() in ("0", "false", "no", "off"):
+    if _is_switched_off():
         return None
     command = parse_python_command(argv)
     if command is not None and _is_deepspeed_runner(command):
@@ -422,12 +427,29 @@ def _warn_if_settings_unread(places: Sequence[str]) -> None:
         )
 
 
+def describe_misspelt_optim(arguments: Sequence[str]) -> str:
+    """Return a hint if ``--optim`` is nearly our optimizer's name. The script may still know that name."""
+    given = find_optim_flag(arguments)
+    if not given or given.lower() in _ACCUMADAM_NAMES or _is_switched_off():
+        return ""
+    from difflib import get_close_matches
+
+    near = get_close_matches(given.lower(), _ACCUMADAM_NAMES, n=1, cutoff=0.8)
+    if not near:
+        return ""
+    return f"hf_decentral: --optim {given} is not one of our optimizers. Did you mean {near[0]}?\n"
+
+
 def _run_hook() -> None:
     is_first = _read_marker() is None
     if redirected := build_reexec_arguments(sys.orig_argv[1:]):
         os.execv(sys.executable, [sys.executable, *redirected])
     if is_first and _read_marker() and os.environ.get("LOCAL_RANK", "0") in ("0", "-1"):
         atexit.register(_warn_if_settings_unread, list(_find_settings()))
+    hint = describe_misspelt_optim(sys.orig_argv)
+    if hint and os.environ.get("LOCAL_RANK", "0") in ("0", "-1"):
+        sys.stderr.write(hint)
+        atexit.register(sys.stderr.write, hint)  # a parser's error buries the first one in its usage text
 
 
 if __name__ == "startup_hook":  # editable installs of earlier versions use this name too
