@@ -35,6 +35,7 @@ from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.replicas.hyperparameters import describe_training
 from hf_decentral.utils.combinations import ELASTIC, GOSSIP, make_refusal
 from hf_decentral.utils.launched import read_launch_info
+from hf_decentral.utils.log import join_lines
 from hf_decentral.utils.network import JOIN_TIMEOUT
 
 
@@ -135,7 +136,9 @@ class ElasticRunReport(RunReport):
         who = describe_workers(workers, processes)
         sentence = f"up to {slots} machine{'s' * (slots != 1)} with {who} each {how}"
         if not read_launch_info().names:
-            sentence += f". This is slot {run.slot} of the lighthouse at {run.lighthouse}"
+            sentence = join_lines(
+                f"{sentence}.", f"This is slot {run.slot} of the lighthouse at {run.lighthouse}"
+            )
         return format_start_line(sentence, run, slots > 1)
 
     def _describe_bits(self, model: nn.Module, workers: int, hosts: int, device: torch.device) -> str:

@@ -15,6 +15,7 @@ from hf_decentral.plugin.membership import Membership
 from hf_decentral.sync.handlers.state import RunState
 from hf_decentral.utils.combinations import BALANCE, FALLS_BACK, SAME_BATCH, make_refusal
 from hf_decentral.utils.launched import is_under_our_launcher
+from hf_decentral.utils.log import join_lines
 
 
 class BatchFactors(NamedTuple):
@@ -47,23 +48,26 @@ def describe_global_batch(settings: Settings, batch: BatchFactors, workers: int,
         can_keep: whether ``same_batch`` would be accepted, which needs a Trainer.
     """
     workers *= Membership.from_settings(settings).launches
-    factors = f"batch size {batch.batch_size:,} x accumulation {batch.accumulation:,}"
-    if batch.readers > 1:
-        factors += f" x {batch.readers} {'workers' if batch.readers == workers else 'processes'}"
+    factors = f"batch size {batch.batch_size:,} x gradient accumulation {batch.accumulation:,}"
+    if batch.readers > 1:  # they are not called workers, since each node may yet become one
+        factors += f" x {batch.readers} processes"
     text = f"{batch.samples:,} sample{'s' * (batch.samples != 1)} ({factors})"
     if workers == 1:
         return text
-    shared = f"{text}, shared by {workers} workers"
+    shared = f"{text}, shared by all workers"
     if can_keep and settings.same_batch:
-        return f"{shared}. If the script divides its batch by WORLD_SIZE, leave out {SAME_BATCH}"
+        return join_lines(
+            f"{shared}.", f"If the script divides its batch by WORLD_SIZE, leave out {SAME_BATCH}"
+        )
     if batch.readers == 1:
         return shared
     if not can_keep or not is_under_our_launcher():  # elsewhere the batch is that of the user's DDP job
         return text
     kept = batch.samples // min(batch.readers, workers)
-    return (
-        f"{text}. Add {SAME_BATCH} to keep the global batch at {kept:,}, "
-        "unless the script divides its batch by WORLD_SIZE"
+    return join_lines(
+        f"{text}.",
+        f"Add {SAME_BATCH} to keep the global batch at {kept:,}, "
+        "unless the script divides its batch by WORLD_SIZE",
     )
 
 

@@ -144,7 +144,8 @@ class RunLifecycle:
         self.check_training()
 
     def check_training(self) -> None:
-        """Warn of unused settings and of new differences, in each pass or step. It waits for no worker."""
+        """Warn of unused settings, further steps and differences, in each pass. It waits for no worker."""
         if reason := explain_unused_balance(self._settings, self._state):
             self._state.warn_of_equal_shares(reason)
+        self.report.warn_of_further_steps(self._state.planned_steps)
         self.comparison.poll()

@@ -183,6 +183,7 @@ class AcceleratorPatches:
         for prepared in self._accelerator._optimizers:
             if self._register_optimizer(prepared.optimizer) and prepared.scaler is not None:
                 self._add_gradient_overflow_hook(prepared)
+        self._lifecycle.report.state_loop_optimizer(*self._handler.optimizers)
         new, self._new_models = self._new_models, []
         for model in new:
             # The handler may have the DDP wrapper of a compiled model already.
@@ -197,7 +198,6 @@ class AcceleratorPatches:
         self._handler.prepare_optimizer(optimizer, models)
         if find_gossip_handle(optimizer) is before:
             return False
-        self._lifecycle.report.state_loop_optimizer(optimizer)
         if self._auto is not None:
             others = (prepared.optimizer for prepared in self._accelerator._optimizers)
             largest = max(map(count_trained_bytes, (optimizer, *others)))

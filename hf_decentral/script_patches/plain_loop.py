@@ -81,6 +81,7 @@ class PlainDDPLoopPatches:
         for held in accelerator._optimizers:
             if held.optimizer not in handler.optimizers and self._unsharded:
                 handler.prepare_optimizer(held.optimizer, handler.models)
+        self._lifecycle.report.state_loop_optimizer(*accelerator._optimizers)
         return prepared
 
     def _is_called_on_all_ranks(self, call_name: str) -> bool:

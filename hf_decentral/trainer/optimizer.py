@@ -19,8 +19,10 @@ from hf_decentral.optimizers import (
 )
 from hf_decentral.optimizers.accum_adam import AccumAdam, TrainerAccumAdam, warn_if_window_was_loaded
 from hf_decentral.optimizers.muon_adamw import MuonAdamW
+from hf_decentral.plugin.report.start_line import list_wrapped, name_optimizer_class
+from hf_decentral.sync.replicas.parameters import is_pretrained
 from hf_decentral.trainer import arguments
-from hf_decentral.utils.log import PREFIX, print_status, warn_once
+from hf_decentral.utils.log import join_lines, warn_once
 from hf_decentral.utils.patching import temporarily_set_attributes
 
 if TYPE_CHECKING:
@@ -29,25 +31,27 @@ if TYPE_CHECKING:
 
 @contextmanager
 def announce_optimizer(trainer: PluginTrainer, resumes: bool) -> Iterator[None]:
-    """Prepare for training in this context, and say which optimizer runs if ``--optim`` names one of ours.
+    """Prepare for training in this context, and say which optimizer runs, and if it needs many more steps.
 
     Only the built optimizer tells: a script may pass its own, or override any method that builds it.
     While it is built, the arguments also hold the run's steps and batch, which choose AccumAdam's window.
     """
-    if not arguments.is_our_optimizer(trainer.args.optim):
-        yield
-        return
+    report = trainer.plugin.report
     create = trainer.create_optimizer
     windows: list[dict[str, Any]] = []
 
     def create_and_announce(*args: Any, **kwargs: Any) -> Any:
-        batch = trainer.get_total_train_batch_size(trainer.args) if _is_pretrained(trainer.model) else 0
+        if not arguments.is_our_optimizer(trainer.args.optim):
+            optimizer = create(*args, **kwargs)
+            report.state_optimizer(name_optimizer_class(trainer.optimizer))
+            return optimizer
+        batch = trainer.get_total_train_batch_size(trainer.args) if is_pretrained(trainer.model) else 0
         with temporarily_set_attributes(
             trainer.args, _declared_steps=trainer.state.max_steps, _fine_tuning_batch=batch
         ):
             optimizer = create(*args, **kwargs)
         _warn_if_flags_unused(trainer)
-        _add_to_start_line(trainer, describe_optimizer(trainer, resumes))
+        report.state_optimizer(describe_optimizer(trainer, resumes))
         windows[:] = _list_windows(trainer.optimizer)
         return optimizer
 
@@ -55,38 +59,18 @@ def announce_optimizer(trainer: PluginTrainer, resumes: bool) -> Iterator[None]:
         yield
     for wanted, loaded in zip(windows, _list_windows(trainer.optimizer), strict=False):
         warn_if_window_was_loaded(wanted, loaded)
-
-
-def _is_pretrained(model: Any) -> bool:
-    """Return whether ``from_pretrained`` has loaded weights. A new model may have a ``name_or_path`` too."""
-    return any("_weight_conversions" in vars(module) for module in model.modules())
-
-
-def _add_to_start_line(trainer: PluginTrainer, description: str) -> None:
-    """Put the optimizer's description into the startup message, or on a line of its own if that is out."""
-    report = trainer.plugin.report
-    # As under FSDP1, which prepares the model first, or in a second run.
-    has_started = bool(trainer.plugin.handler.state.machines.places)
-    if has_started and description != report.optimizer and trainer.args.process_index == 0:
-        print_status(f"{PREFIX} Optimizer: {description}.")
-    report.optimizer = description
-
-
-def _list_wrapped(optimizer: Any) -> list[Any]:
-    """Return an optimizer and those inside it, outermost first. Accelerate's wrapper is one example."""
-    inner = getattr(optimizer, "optimizer", None)
-    return [optimizer] if inner is None or inner is optimizer else [optimizer, *_list_wrapped(inner)]
+    report.warn_of_further_steps(trainer.state.max_steps)
 
 
 def declare_steps(optimizer: Any, steps: int) -> None:
     """Tell the run's length to an AccumAdam, however it is wrapped."""
-    if isinstance(inner := _list_wrapped(optimizer)[-1], AccumAdam):
+    if isinstance(inner := list_wrapped(optimizer)[-1], AccumAdam):
         inner.declare_steps(steps)
 
 
 def _list_windows(optimizer: Any) -> list[dict[str, Any]]:
     """Return the window's settings of each param group; nothing unless the optimizer is an AccumAdam."""
-    inner = _list_wrapped(optimizer)[-1]
+    inner = list_wrapped(optimizer)[-1]
     groups = inner.param_groups if isinstance(inner, AccumAdam) else []
     names = (*table.WINDOW, *PAPERS_RULE)
     return [{name: group[name] for name in names if name in group} for group in groups if "accum" in group]
@@ -96,7 +80,7 @@ def _name_other_optimizer(trainer: PluginTrainer) -> str | None:
     """Return the class name of the Trainer's optimizer, unless it is of the kind that ``--optim`` names."""
     row = table.get_optimizer_entry(arguments.parse_optimizer_name(trainer.args.optim))
     kind: Any = MuonAdamW if row.factory_taking_whole_model else row.make
-    wrapped = _list_wrapped(trainer.optimizer)
+    wrapped = list_wrapped(trainer.optimizer)
     return None if any(isinstance(layer, kind) for layer in wrapped) else type(wrapped[-1]).__name__
 
 
@@ -120,25 +104,35 @@ def describe_optimizer(trainer: PluginTrainer, resumes: bool = False) -> str:
     args = trainer.args
     name = arguments.parse_optimizer_name(args.optim)
     other = _name_other_optimizer(trainer)
-    notes = [f"the script's own {other}"] if other else [name, *_list_differences_from_adamw(args, name)]
+    lines = [f"the script's own {other}" if other else name]
     if windows := _list_windows(trainer.optimizer):
-        # The checkpoint is read after the startup message.
-        notes.insert(
-            1, _describe_rule_and_default(trainer, windows) + " unless the checkpoint differs" * resumes
-        )
         if trainer.plugin.workers > 1:
-            notes.insert(1, " or ".join(sorted(set(map(describe_window, windows)))))
-    if trainer.gossips and args.max_grad_norm:
-        notes.append("--max_grad_norm clips each worker's own gradient")
-    if trainer.gossips and (trainer.model_accepts_loss_kwargs or trainer.compute_loss_func):
-        notes.append("losses are means over each worker's own tokens")
-    text = "; ".join(notes)
+            lines[0] += f" with the momentum window {' or '.join(sorted(set(map(describe_window, windows))))}"
+        rule = _describe_rule_and_default(trainer, windows)
+        # The checkpoint is read after the startup message.
+        lines.append(f"Rule: {rule} unless the checkpoint differs" if resumes else f"Rule: {rule}")
+    differences = [] if other else _list_differences_from_adamw(args, name)
+    if differences:
+        lines.append(f"Unlike in AdamW, {'; '.join(differences)}")
+    differences = _list_differences_from_ddp(trainer) if trainer.gossips else []
+    if differences:
+        lines.append(f"Unlike in DDP, {'; '.join(differences)}")
     is_implied = trainer.gossips and not trainer.plugin.settings.is_explicitly_set("topology")
     if is_implied and (other or name in ("adam", "adamw", "muon")):  # the other names ask for gossip
         keeps_name = name.endswith("muon") and not other
         wanted = "add --topology allreduce --averaging auto" if keeps_name else "use --optim adamw_torch"
-        text += f". --optim {name} turns gossip on; for All-Reduce, {wanted}"
-    return text
+        lines.append(f"--optim {name} turns gossip on; for All-Reduce, {wanted}")
+    return join_lines(*(f"{line}." for line in lines)).removesuffix(".")
+
+
+def _list_differences_from_ddp(trainer: PluginTrainer) -> list[str]:
+    """Return a note for each quantity that gossip computes for each worker, and DDP for all."""
+    notes = []
+    if trainer.args.max_grad_norm:
+        notes.append("--max_grad_norm clips each worker's own gradient")
+    if trainer.model_accepts_loss_kwargs or trainer.compute_loss_func:
+        notes.append("losses are means over each worker's own tokens")
+    return notes
 
 
 def _describe_rule_and_default(trainer: PluginTrainer, windows: list[dict[str, Any]]) -> str:
@@ -169,7 +163,7 @@ def _list_differences_from_adamw(args: Any, name: str) -> list[str]:
 @contextmanager
 def warn_of_saved_decay(optimizer: Any, folder: Path) -> Iterator[None]:
     """Load an optimizer's state in this context, and warn if it brings another kind of weight decay."""
-    if type(_list_wrapped(optimizer)[-1]) not in (Adam, AccumAdam, TrainerAccumAdam):
+    if type(list_wrapped(optimizer)[-1]) not in (Adam, AccumAdam, TrainerAccumAdam):
         yield  # the others have only one kind
         return
     wanted = any(group.get(DECOUPLED) for group in optimizer.param_groups)

@@ -29,6 +29,11 @@ def print_status(line: str) -> None:
             sys.stderr.write(f"{line}\n")
 
 
+def join_lines(*lines: str) -> str:
+    """Return one message in which all lines but the first are indented. Empty ones are left out."""
+    return "\n  ".join(filter(None, lines))
+
+
 def print_startup_message(line: str) -> None:
     """Print a run's startup message. In a script's log on the console, it stands between two rules."""
     is_in_script_log = _logs_status() and any(map(_is_console, logging.getLogger().handlers))

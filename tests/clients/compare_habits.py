@@ -65,7 +65,7 @@ def test_two_gpus(run_on_gpus, name, tmp_path):
         return
     compare = compare_roughly if name == "alpaca" else compare_exactly
     require_none(compare(alone, [machine]))
-    assert "shared by 2 workers" in machine.output
+    assert "shared by all workers" in machine.output
     assert MARK not in machine.output and "ended a worker" not in machine.output, machine.output
 
 
@@ -78,7 +78,7 @@ def test_exact_mode_shows_the_batch_of_a_script_that_divides_it_by_the_workers(r
     """Such a script was written for DDP, and has halved its batch before the launcher can see it."""
     alone, machines = run("alpaca", EXACT, folder=tmp_path)
     require_none(compare_roughly(alone, machines))
-    assert "8 samples (batch size 4 x accumulation 2)" in machines[0].output
+    assert "8 samples (batch size 4 x gradient accumulation 2)" in machines[0].output
     assert "divides its batch by WORLD_SIZE, leave out --same-batch" in machines[0].output
 
 

@@ -17,7 +17,7 @@ from tests.job.elastic import hosts
 from tests.trainer import runs
 
 ADVICE = "Add --same-batch to keep the global batch at {}, unless the script divides its batch by WORLD_SIZE."
-SHARED = "shared by 2 workers. If the script divides its batch by WORLD_SIZE, leave out --same-batch."
+SHARED = "shared by all workers.\n  If the script divides its batch by WORLD_SIZE, leave out --same-batch."
 
 
 def record_lines():
@@ -44,12 +44,17 @@ def test_a_trainer_states_its_batch_once_and_again_if_it_changes(tmp_path):
     ((grown,), (kept,), (changed,)), others = processes.run(2, start_trainers, str(tmp_path))
     assert grown.startswith("hf-decentral: 2 workers on 1 machine") and not any(others)
     assert grown.endswith(
-        f". Global batch: 16 samples (batch size 2 x accumulation 4 x 2 workers). {ADVICE.format(8)}"
+        ".\n  Optimizer: AdamW."
+        "\n  Global batch: 16 samples (batch size 2 x gradient accumulation 4 x 2 processes)."
+        f"\n  {ADVICE.format(8)}"
     )
     assert kept.endswith(
-        f"Settings: same_batch=True. Global batch: 8 samples (batch size 2 x accumulation 4), {SHARED}"
+        "Settings: same_batch=True.\n  Optimizer: AdamW.\n"
+        f"  Global batch: 8 samples (batch size 2 x gradient accumulation 4), {SHARED}"
     )
-    assert changed == f"hf-decentral: Global batch: 4 samples (batch size 2 x accumulation 2), {SHARED}"
+    assert (
+        changed == f"hf-decentral: Global batch: 4 samples (batch size 2 x gradient accumulation 2), {SHARED}"
+    )
 
 
 def start_loops(rank, folder):
@@ -82,9 +87,10 @@ def start_elastic_runs(rank, store, folder):
 @pytest.mark.processes
 def test_an_elastic_run_counts_all_machines(tmp_path):
     loop, trainer = hosts.run(3, start_elastic_runs, str(tmp_path))[0]
-    assert loop.endswith("first loader: 12 samples (batch size 4 x accumulation 1 x 3 workers).")
+    assert loop.endswith("first loader: 12 samples (batch size 4 x gradient accumulation 1 x 3 processes).")
     assert trainer.endswith(
-        f"Global batch: 6 samples (batch size 2 x accumulation 1 x 3 workers). {ADVICE.format(2)}"
+        f"Global batch: 6 samples (batch size 2 x gradient accumulation 1 x 3 processes)."
+        f"\n  {ADVICE.format(2)}"
     )
 
 
@@ -92,11 +98,13 @@ def test_an_elastic_run_counts_all_machines(tmp_path):
 def test_a_loop_states_the_batch_of_its_first_loader(tmp_path):
     lines = processes.run(2, start_loops, str(tmp_path))[0]
     start = "hf-decentral: 2 workers on 1 machine average gradients by plain All-Reduce."
-    grown = "Global batch of the first loader: 24 samples (batch size 4 x accumulation 3 x 2 workers)."
-    split = "12 samples (batch size 4 x accumulation 3), shared by 2 workers"
+    grown = (
+        "Global batch of the first loader: 24 samples (batch size 4 x gradient accumulation 3 x 2 processes)."
+    )
+    split = "12 samples (batch size 4 x gradient accumulation 3), shared by all workers"
     assert lines == {
-        "plugin": [f"{start} {grown}"],
-        "unmodified": [f"{start} {grown}"],
+        "plugin": [f"{start}\n  {grown}"],
+        "unmodified": [f"{start}\n  {grown}"],
         "loader last": [f"hf-decentral: {grown}"],
-        "split_batches": [f"{start} Global batch of the first loader: {split}."],
+        "split_batches": [f"{start}\n  Global batch of the first loader: {split}."],
     }

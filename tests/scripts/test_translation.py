@@ -36,7 +36,7 @@ def test_a_run_with_scores_that_sacrebleu_finds_again(tmp_path: Path, flags: lis
     saving = ["--save_strategy=steps", "--save_steps=3", "--average_last=2"]
     summary = translated(accelerate("decentralized_aer.yaml", 2), output, *flags, *saving)
     said = output.with_suffix(".log").read_text()
-    assert "Global batch: up to 300 tokens (150 a batch x accumulation 1 x 2 workers)." in said
+    assert "Global batch: up to 300 tokens (150 a batch x gradient accumulation 1 x 2 processes)." in said
     for heading, figure in (("BLEU", f"{summary['bleu']:.2f}"), ("loss", f"{summary['val_loss']:.4f}")):
         assert re.search(rf"{heading} +\S +{figure} ", said), said
     assert (summary["workers"], summary["steps"]) == (2, 6)

@@ -178,10 +178,10 @@ def test_the_start_line_and_the_warning_follow_the_optimizer_that_runs(tmp_path,
 
     for way in (OwnCreate, OwnClass, "optimizers", "optimizer_cls_and_kwargs", "attribute"):
         said = start(way)
-        assert "trains alone. Optimizer: the script's own AdamW." in said, way
+        assert "trains alone.\n  Optimizer: the script's own AdamW." in said, way
         assert "--optim accumadam is not used: the script gives the Trainer its own AdamW" in said, way
     said = start(OwnGroups)
-    assert f"trains alone. Optimizer: accumadam; {OUR_VARIANT}" in said and "not used" not in said
+    assert f"trains alone.\n  Optimizer: accumadam.\n  Rule: {OUR_VARIANT}" in said and "not used" not in said
     said = start("optimizers", AccumAdam, horizon="steps")
     assert "its betas count windows of 4 steps." in said and "horizon=steps is not used" in said
 
@@ -191,7 +191,9 @@ def test_an_optimizer_that_is_built_after_the_start_line_gets_its_own(tmp_path, 
     with announce_optimizer(trainer, resumes=False):
         trainer.accelerator.prepare(trainer.model)  # the order under FSDP1
         trainer.create_optimizer()
-    assert f"hf-decentral: Optimizer: accumadam; {OUR_VARIANT}" in caplog.text + capsys.readouterr().err
+    assert (
+        f"hf-decentral: Optimizer: accumadam.\n  Rule: {OUR_VARIANT}" in caplog.text + capsys.readouterr().err
+    )
 
 
 @pytest.mark.parametrize(

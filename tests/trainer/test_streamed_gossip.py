@@ -246,13 +246,13 @@ def check_fast_link(folder):
 
 def check_the_steps_are_scaled_only_on_request(folder):
     for given, said in (
-        ({}, "accum=4;"),
-        ({"accum": 4}, "accum=4;"),
-        ({"optim_args": "accum=2"}, "accum=2;"),
-        ({"optim_args": "step_scale=0.7"}, "accum=4, step_scale=0.7;"),
+        ({}, "accum=4."),
+        ({"accum": 4}, "accum=4."),
+        ({"optim_args": "accum=2"}, "accum=2."),
+        ({"optim_args": "step_scale=0.7"}, "accum=4, step_scale=0.7."),
     ):
         train(trainer := make(folder, max_steps=1, **given))
-        assert trainer.plugin.report.optimizer.startswith(f"accumadam; {said}")
+        assert trainer.plugin.report.optimizer.startswith(f"accumadam with the momentum window {said}")
 
 
 def check_a_model_that_is_compiled_as_one_graph(folder):

@@ -28,14 +28,14 @@ from hf_decentral.job.config.settings import Settings
 from hf_decentral.plugin.global_batch import describe_loop_batch, explain_unused_balance
 from hf_decentral.plugin.report.fastest import compute_pass_share
 from hf_decentral.plugin.report.start_line import describe_loop_optimizer, describe_run
-from hf_decentral.sync.codecs.gradients.formats import PLAIN, is_quantized
+from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT, PLAIN, is_quantized
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.handlers.tally import TrainingTotals
-from hf_decentral.sync.replicas.parameters import get_trainable_shards
+from hf_decentral.sync.replicas.parameters import get_trainable_shards, is_pretrained
 from hf_decentral.sync.replicas.progress import transfer_totals
 from hf_decentral.sync.transport.script_totals import script_collectives
 from hf_decentral.utils.launched import is_under_our_launcher
-from hf_decentral.utils.log import PREFIX, print_startup_message, print_status
+from hf_decentral.utils.log import PREFIX, join_lines, print_startup_message, print_status
 
 if TYPE_CHECKING:
     from hf_decentral.job.planner.job import Job
@@ -62,13 +62,15 @@ class RunReport:
 
     Attributes:
         remark: an extra line of text to print after the run's start message.
-        optimizer: the name of this package's optimizer, if the run uses one.
+        optimizer: the startup message's words on the run's optimizer.
         can_gossip: whether the script could run with gossip, so that the report may suggest it.
         on_end: called before a process leaves its final totals, and on the first one once it has read them.
     """
 
     remark = optimizer = _batch = ""
     can_gossip = True
+    _is_fine_tuning = False
+    _has_estimated_steps = False
 
     def __init__(self, handler: SyncHandler, settings: Settings, trackers: Iterable[Any] = ()) -> None:
         self._handler, self._tally = weakref.ref(handler), handler.tally
@@ -109,10 +111,12 @@ class RunReport:
             line = self._describe_run(
                 len(self._state.nodes) or workers, len(machines.places), hosts, sharding
             )
-            line += f" Optimizer: {self.optimizer}." * bool(self.optimizer)
+            optimizer = f"Optimizer: {self.optimizer}." if self.optimizer else ""
+            bits = ""
             with _suppress_errors():
-                line += "" if sharding else self._describe_bits(model, workers, hosts, device)
-            print_startup_message(f"{line} {self._batch}".rstrip())
+                self._is_fine_tuning = is_pretrained(model)
+                bits = "" if sharding else self._describe_bits(model, workers, hosts, device)
+            print_startup_message(join_lines(line, optimizer, bits, self._batch))
             if self.remark:
                 print_status(self.remark)
         self._start_traffic_accounting(device, count_traffic=workers > 1 and not sharding)
@@ -141,10 +145,47 @@ class RunReport:
                 describe_loop_batch(accelerator, self._settings, prepared, handler.config.workers)
             )
 
-    def state_loop_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
-        """Name a loop's optimizer once it gossips. The startup message may precede the optimizer."""
-        if not self._state.has_trainer and self._state.machines.places and self._is_reporter:
-            print_status(f"{PREFIX} Optimizer: {describe_loop_optimizer(optimizer)}.")
+    def state_optimizer(self, description: str) -> None:
+        """Put the optimizer into the startup message, or on a line of its own if that is already out."""
+        if self._units and self._is_reporter and description != self.optimizer:
+            print_status(f"{PREFIX} Optimizer: {description}.")
+        self.optimizer = description
+
+    def state_loop_optimizer(self, *optimizers: torch.optim.Optimizer) -> None:
+        """Name the optimizers that a loop has prepared so far."""
+        if optimizers and not self._state.has_trainer:
+            self.state_optimizer(" and ".join(dict.fromkeys(map(describe_loop_optimizer, optimizers))))
+
+    def warn_of_further_steps(self, steps: int) -> None:
+        """Say once if a run of so many steps (0 if unknown) needs many more than All-Reduce for its loss."""
+        handler = self._handler()
+        if self._has_estimated_steps or not self._units or handler is None or not handler.optimizers:
+            return
+        self._has_estimated_steps = True
+        if self._is_reporter and self._settings.strategy.switch_step is None:
+            with _suppress_errors():
+                if warning := self._describe_further_steps(handler, steps):
+                    print_status(warning)
+
+    def _describe_further_steps(self, handler: SyncHandler, steps: int) -> str:
+        has_neighbours = len(self._state.machines.hosts) > 1 or self._state.has_other_launches
+        if not (handler.handles and has_neighbours) and self._bits is None:
+            return ""
+        from hf_decentral.plugin.report import further_steps  # it loads the planner
+
+        if handler.handles:
+            return further_steps.describe_gossip_steps(handler, self._settings, steps, self._is_fine_tuning)
+        if self._settings.strategy.gradient_format == AUTO_FORMAT:
+            return ""  # the choice of a format states its own steps
+        return further_steps.describe_format_steps(self._estimate_format_ratio(steps), self._get_format())
+
+    def _estimate_format_ratio(self, steps: int) -> float:
+        """Return the step ratio of the run's gradient format; 1 if none is known for its optimizer."""
+        if self._bits is None:
+            return 1.0
+        conditions = self._state.get_run_conditions()
+        is_known = conditions.has_known_optimizer or conditions.has_adam
+        return self._bits.get_step_ratio(self._get_format(), steps) if is_known else 1.0
 
     def _start_comparison(self, began: float, device: torch.device) -> None:
         from hf_decentral.sync.handlers.job_clock import JobClock
@@ -234,6 +275,7 @@ class RunReport:
         if self._gossip is None:
             return run
         job, topology, averaging = self._gossip
+        job = replace(job, is_fine_tuning=self._is_fine_tuning)
         if stage == "end" and not job.steps:
             job = replace(job, steps=self._steps)
         waited = self._late_seconds / max(1, self._tally.get_steps())
@@ -264,7 +306,7 @@ class RunReport:
 
         shapes = dict(reversed(list(get_trainable_shapes(model).items())))  # as backward produces them
         self._bits = FormatBits(shapes, workers, hosts, device.type == "cpu") if shapes else None
-        return f" {self._bits.describe(self._get_format())}" if self._bits else ""
+        return self._bits.describe(self._get_format()) if self._bits else ""
 
     def _get_format(self) -> str:
         return (
@@ -376,9 +418,7 @@ class RunReport:
             run = replace(run, is_one_computer=True, compares_with_stock=True)
         if (bits := self._bits) is not None:
             run = replace(run, has_smaller_format=bits.has_smaller_format(self._get_format()))
-            conditions = state.get_run_conditions()
-            if conditions.has_known_optimizer or conditions.has_adam:
-                run = replace(run, step_ratio=bits.get_step_ratio(self._get_format(), state.planned_steps))
+            run = replace(run, step_ratio=self._estimate_format_ratio(state.planned_steps))
         return self._add_batch_shares_to_summary(self._add_gossip_costs(run, stage))
 
     def _is_one_computer(self) -> bool:

@@ -34,7 +34,6 @@ _BACKWARD_SHARE = 2 / 3  # of a step's computing; DDP can hide its transfer behi
 _WORTH_A_LINE = 0.05  # of the bytes sent
 _SAME_SHARE = 0.02  # of the time
 _LONG_TRANSFER = 1.0  # seconds
-_ONE_MACHINE = "one machine has no slow link, so it cannot gain over DDP; that takes several machines"
 _ONE_COMPUTER = (
     "no speedup is estimated, because all machines have the same host name and no link slows them; "
     "try the job on separate machines"
@@ -340,9 +339,8 @@ def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
     if "step_seconds" not in known:
         return f"{PREFIX} one step is too few for a report."
     head = pace = f"{steps} steps, {format_seconds(known['step_seconds'])} each{summary.note}"
-    # Whoever gave the launcher one machine knows of it.
-    cannot_gain = summary.unit == "worker" and not summary.shares_tokens
-    rows, advice = {}, _ONE_MACHINE if cannot_gain and not read_launch_info().names else ""
+    rows = {}
+    advice = ""
     faster, choices = "", _estimate_stock_steps(summary, known)
     if (times := summary.times) is not None:
         faster = _describe_faster_method(summary, times)

@@ -1,4 +1,4 @@
-"""Write the sentence with which a run says how its workers synchronize."""
+"""Write the startup message's words on how the workers synchronize, and on a loop's optimizers."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from hf_decentral.optimizers import SHORT, describe_rule, describe_window
 from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT, PLAIN
 from hf_decentral.sync.handlers.base import describe_workers
 from hf_decentral.sync.replicas.parameters import get_script_optimizer
-from hf_decentral.utils.log import PREFIX
+from hf_decentral.utils.log import PREFIX, join_lines
 
 _IN_THE_SENTENCE = ("topology", "averaging", "lighthouse", "slot", "slots")
 
@@ -26,7 +26,7 @@ def describe_run(
     sharding: str = "",
     nodes: Sequence[Sequence[int]] = (),
 ) -> str:
-    """Return the line printed at the start of a run: its workers and hosts, and how they synchronize.
+    """Return the first lines of the startup message: the run's workers and hosts, and how they synchronize.
 
     Args:
         sharding: the name of the library, such as ``FSDP``, that shards one model over all processes.
@@ -48,17 +48,32 @@ def format_start_line(sentence: str, settings: Settings, could_compress: bool = 
     changed = ", ".join(_list_non_default_settings(settings))
     is_named = settings.topology == ALLREDUCE and settings.is_explicitly_set("topology")
     is_plain_by_default = settings.averaging == PLAIN and not settings.is_explicitly_set("averaging")
+    lines = [f"{PREFIX} {sentence}."]
     if could_compress and is_named and is_plain_by_default:
-        sentence += ". --topology allreduce alone turns compression off; add --averaging auto to compress"
-    return f"{PREFIX} {sentence}." + (f" Settings: {changed}." if changed else "")
+        lines.append("--topology allreduce alone turns compression off; add --averaging auto to compress.")
+    if changed:
+        lines.append(f"Settings: {changed}.")
+    return join_lines(*lines)
 
 
 def describe_loop_optimizer(optimizer: Optimizer) -> str:
     """Return an optimizer's name, with the window and the horizon of each kind of group that has them."""
     groups = (group for group in optimizer.param_groups if "accum" in group and "horizon" in group)
     windows = dict.fromkeys(f"{describe_window(group)} and {_name_horizon(group)}" for group in groups)
-    name = type(get_script_optimizer(optimizer)).__name__
-    return f"{name} with {', or '.join(windows)}" if windows else name
+    name = name_optimizer_class(optimizer)
+    return f"{name} with the momentum window {', or '.join(windows)}" if windows else name
+
+
+def list_wrapped(optimizer: Any) -> list[Any]:
+    """Return an optimizer and those inside it, outermost first. Accelerate's wrapper is one example."""
+    inner = getattr(optimizer, "optimizer", None)
+    return [optimizer] if inner is None or inner is optimizer else [optimizer, *list_wrapped(inner)]
+
+
+def name_optimizer_class(optimizer: Any) -> str:
+    """Return the class name of the optimizer that does the update, however it is wrapped."""
+    name = type(list_wrapped(get_script_optimizer(optimizer))[-1]).__name__
+    return "the one in DeepSpeed's config" if name == "DummyOptim" else name
 
 
 def _name_horizon(group: dict[str, Any]) -> str:

@@ -89,6 +89,11 @@ def get_script_optimizer(optimizer: Optimizer) -> Optimizer:
     return cast(Optimizer, vars(optimizer).get("flat_optimizer", optimizer))
 
 
+def is_pretrained(model: nn.Module) -> bool:
+    """Return whether ``from_pretrained`` has loaded weights. A new model may have a ``name_or_path`` too."""
+    return any("_weight_conversions" in vars(module) for module in model.modules())
+
+
 def get_params(optimizer: Optimizer) -> list[Tensor]:
     """Return the parameters of all groups of an optimizer."""
     return [p for group in optimizer.param_groups for p in group["params"]]

@@ -48,9 +48,9 @@ class TranslationTrainer(DecentralizedSeq2SeqTrainer):
     def _state_global_batch(self, loader: Any) -> None:
         tokens, accumulation = self._batch_tokens, self.args.gradient_accumulation_steps
         workers = self.args.world_size
-        factors = f"{tokens:,} a batch x accumulation {accumulation:,}"
+        factors = f"{tokens:,} a batch x gradient accumulation {accumulation:,}"
         if workers > 1:
-            factors += f" x {workers} {'workers' if workers == self.plugin.workers else 'processes'}"
+            factors += f" x {workers} processes"
         total = tokens * accumulation * workers
         self.plugin.report.state_batch(f"Global batch: up to {total:,} tokens ({factors}).")
 

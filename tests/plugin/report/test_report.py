@@ -63,7 +63,7 @@ GRADIENT_BYTES = 4 * 256 * 256
             {"topology": "then(ring, 5, allreduce)", "averaging": "int2", "accum": 4, "hosts": "1,1"},
             (2, 2, 2),
             "2 workers on 2 machines gossip on ring with int4 averaging for 5 steps, then average gradients "
-            "by All-Reduce, in int2 between machines. Settings: hosts=1,1.",
+            "by All-Reduce, in int2 between machines.\n  Settings: hosts=1,1.",
         ),
         (
             {"topology": "auto"},
@@ -83,17 +83,18 @@ def test_the_start_line(settings, sizes, sentence):
 
 def test_a_loops_accumadam_is_named_with_its_window_and_horizon():
     optimizer = AccumAdamW(nn.Linear(1, 1).parameters(), accum=3, horizon="steps")
-    assert describe_loop_optimizer(optimizer) == "AccumAdamW with accum=3 and horizon=steps"
+    name = "AccumAdamW with the momentum window"
+    assert describe_loop_optimizer(optimizer) == f"{name} accum=3 and horizon=steps"
     for group in optimizer.param_groups:
         group["step_scale"] = 0.5
-    assert describe_loop_optimizer(optimizer) == "AccumAdamW with accum=3, step_scale=0.5 and horizon=steps"
+    assert describe_loop_optimizer(optimizer) == f"{name} accum=3, step_scale=0.5 and horizon=steps"
 
 
 def test_the_start_line_with_a_lighthouse():
     settings = resolve_settings({**INT4, "lighthouse": "192.0.2.1:1", "slot": 1, "slots": 3}, {})
     assert ElasticRunReport(SyncHandler(SyncConfig(1)), settings)._describe_run(1, 1, 1, "") == (
         "hf-decentral: up to 3 machines with 1 worker each average gradients by All-Reduce, in int4 between "
-        "machines. This is slot 1 of the lighthouse at 192.0.2.1:1."
+        "machines.\n  This is slot 1 of the lighthouse at 192.0.2.1:1."
     )
 
 
@@ -171,7 +172,7 @@ def test_a_run_that_gains_little_gets_the_cause_and_advice(monkeypatch):
 def test_workers_of_one_machine_are_not_compared_with_it(monkeypatch):
     run = RunSummary("worker", [[TrainingTotals(11, 10.0)]], {}, {})
     text = format_report(run, compute_run_metrics(run))
-    assert "one machine has no slow link" in text and "as fast as" not in text
+    assert "link" not in text and "gain" not in text and "as fast as" not in text
     monkeypatch.setenv(*LaunchInfo(names=["rented"]).to_environment().popitem())
     text = format_report(run, compute_run_metrics(run))
     assert "link" not in text and "machine" not in text
@@ -248,7 +249,7 @@ def test_every_run_reports_once_what_crossed_between_hosts(tmp_path):
     reports = [line for line in said if "; a step takes " in line and "\n  time " in line]
     # Not the run that is DDP itself, nor the one that lacks a machine's figures.
     assert ["best stock choice (DDP" in text for text in reports] == [False, True, True, True, True, False]
-    assert said.count("hf-decentral: Optimizer: Adam.") == 1  # the loop that gossips
+    assert said.count("hf-decentral: Optimizer: Adam.") == 4  # each loop
     ddp = 4 / 3 * GRADIENT_BYTES  # one edge of the ring leaves each host
     # In gossip on three workers, one worker of each host sends to the other host.
     for name, sent in {"plain": ddp, "int4": ddp / 8, "gossip": GRADIENT_BYTES}.items():

@@ -1,0 +1,96 @@
+"""Tell a run before its first step that it needs many more steps than All-Reduce, and what avoids that."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from hf_decentral.job.config.settings import Settings
+from hf_decentral.job.config.sources import list_gossip_choices
+from hf_decentral.job.config.strategy import replace_auto_topology
+from hf_decentral.job.planner.job import Job
+from hf_decentral.job.planner.planning import USUAL_TOPOLOGY
+from hf_decentral.plugin.membership import Membership
+from hf_decentral.plugin.running_job import read_job
+from hf_decentral.sync.codecs.gradients.formats import PLAIN
+from hf_decentral.sync.gossip.averaging import is_stream
+from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.utils.log import PREFIX, join_lines
+
+MAX_SILENT_RATIO = 1.15
+
+
+def describe_format_steps(ratio: float, averaging: str) -> str:
+    """Return the warning for All-Reduce in a gradient format; nothing if its step ratio is small."""
+    if ratio <= MAX_SILENT_RATIO:
+        return ""
+    return join_lines(
+        f"{PREFIX} expect about {ratio:g} times plain All-Reduce's steps for the same loss in {averaging}.",
+        "To avoid that, use --averaging auto, which weighs a format's steps against its traffic.",
+    )
+
+
+def describe_gossip_steps(handler: SyncHandler, settings: Settings, steps: int, is_fine_tuning: bool) -> str:
+    """Return the warning for a run that gossips; nothing if its step ratio is small.
+
+    Args:
+        steps: the run's length, or 0 if it is unknown.
+    """
+    state = handler.state
+    hosts = range(len(state.nodes)) or state.machines.hosts
+    job = replace(read_job(state, handler.optimizers, hosts), steps=steps, is_fine_tuning=is_fine_tuning)
+    launches = Membership.from_settings(settings).launches
+    if launches > 1:
+        job = _place_workers(job, sorted(list(range(launches)) * job.workers))
+
+    handle = handler.handles[0]
+    topology = handle.topology.name
+    averaging = handle.plan.averaging
+    amount = "about"
+    if settings.has_auto_topology:  # the run has yet to choose, and no choice needs fewer steps than this
+        topology = replace_auto_topology(settings.topology, USUAL_TOPOLOGY)
+        averaging = settings.averaging
+        amount = "at least"
+    ratio = job.estimate_step_ratio(topology, averaging)
+    if ratio <= MAX_SILENT_RATIO:
+        return ""
+
+    length = "" if steps or is_fine_tuning else ", unless the run is long"
+    # Whoever streams has a slow link, on which other gossip is no option.
+    condition = " on a fast enough link" if is_stream(averaging) else ""
+    without = ", and no --algorithm" if settings.algorithm else ""
+    return join_lines(
+        f"{PREFIX} expect {amount} {ratio:g} times All-Reduce's steps for the same loss{length}.",
+        f"To avoid that{condition}, use --topology allreduce --averaging auto with your usual optimizer"
+        f"{without}.",
+        "" if is_stream(averaging) else _suggest_other_gossip(job, settings, ratio),
+    )
+
+
+def _suggest_other_gossip(job: Job, settings: Settings, present_ratio: float) -> str:
+    """Return the settings of the gossip with the fewest steps, if that needs fewer than the run's."""
+    flags = [] if job.has_accumadam else ["--optim accumadam"]
+    flags.append(f"--topology {USUAL_TOPOLOGY}")
+    can_merge_gpus = job.gpus_per_worker == 1 and not settings.lighthouse
+    if can_merge_gpus and 1 < job.machines < job.workers:
+        flags.append("--gossip_between nodes")
+        job = _place_workers(job, range(job.machines))
+    ratio = replace(job, has_accumadam=True).estimate_step_ratio(USUAL_TOPOLOGY, PLAIN)
+    if ratio >= present_ratio:
+        return ""
+    advice = " ".join(flags)
+    obstacles = [name for name in list_gossip_choices(settings) if name not in ("topology", "lighthouse")]
+    if obstacles:
+        advice += f", and without --{' and --'.join(obstacles)},"
+    return f"Gossip with {advice} needs about {ratio:g} times the steps."
+
+
+def _place_workers(job: Job, hosts: Sequence[int]) -> Job:
+    """Return the job with one worker for each entry of ``hosts``, and the same GPUs on each machine."""
+    machine_gpus = job.gpus_per_worker * job.workers // job.machines
+    return replace(
+        job,
+        workers=len(hosts),
+        cluster=replace(job.cluster, hosts=tuple(hosts)),
+        gpus_per_worker=max(1, machine_gpus * len(set(hosts)) // len(hosts)),
+    )

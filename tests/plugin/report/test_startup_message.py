@@ -1,0 +1,104 @@
+"""What a run says before its first step: its workers, its optimizer, and the further steps that it needs."""
+
+import pytest
+from transformers import GPT2LMHeadModel, TrainerCallback
+
+from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
+from hf_decentral.plugin.report.further_steps import describe_format_steps
+from hf_decentral.sync.chooser import table
+from tests.plugin.report.loops import Loop, listen
+from tests.processes import run
+from tests.trainer import runs
+
+pytestmark = pytest.mark.processes
+
+# These replace the measured ratios, which may change.
+RATIOS = (
+    table.StepRatio(table.PRETRAINING, 2, 1, 1.1, ""),
+    table.StepRatio(table.PRETRAINING, 4, 1, 1.6, ""),
+    table.StepRatio(table.FINE_TUNING, 4, 0, 1.15, ""),
+    table.StepRatio(table.OTHER_GOSSIP, 2, 0, 1.2, ""),
+    table.StepRatio(table.STREAM, 2, 2, 1.4, ""),
+    table.StepRatio(table.GRADIENTS, 1, 0, 1.5, ""),
+    table.StepRatio(table.GRADIENTS, 1, 1, 1.0, ""),
+)
+ALL_REDUCE = "use --topology allreduce --averaging auto with your usual optimizer."
+RUNS = {
+    "gpus": {"optim": "accumadam"},
+    "fine-tune": {"optim": "accumadam"},
+    "nodes": {"optim": "accumadam", "topology": "aer", "gossip_between": "nodes"},
+    "auto": {"optim": "accumadam", "topology": "auto", "gossip_between": "gpus"},
+    "stream": {"optim": "accumadam", "topology": "complete", "averaging": "stream(2, 1)"},
+    "int4": {"optim": "sgd", "topology": "allreduce", "averaging": "int4"},
+    "subbit": {"topology": "allreduce", "averaging": "subbit"},
+}
+
+
+class ReadBeforeFirstStep(TrainerCallback):
+    def __init__(self, log):
+        self.log = log
+
+    def on_train_begin(self, *args, **kwargs):
+        self.text = "\n".join(record.getMessage() for record in self.log.buffer)
+
+
+def start_runs(rank, folder):
+    table.STEP_RATIOS = RATIOS
+    table.OTHER_OPTIMIZER_FACTOR = 2.0
+    table.FURTHER_PERIODS = 0.0
+    log = listen()
+    said = {}
+    for name, settings in RUNS.items():
+        model = GPT2LMHeadModel.from_pretrained(folder) if name == "fine-tune" else runs.shallow_model()
+        args = DecentralizedTrainingArguments(**runs.settings(folder, max_steps=1, hosts="2,2", **settings))
+        reader = ReadBeforeFirstStep(log)
+        DecentralizedTrainer(model, args, train_dataset=runs.Rows(), callbacks=[reader]).train()
+        said[name] = reader.text
+        log.buffer.clear()
+    Loop(topology="ring", averaging="bf16").train(steps=2)
+    said["loop"] = "\n".join(record.getMessage() for record in log.buffer)
+    return said
+
+
+@pytest.fixture(scope="module")
+def said(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("model")
+    runs.shallow_model().save_pretrained(folder)
+    first, *others = run(4, start_runs, str(folder))
+    assert not any("hf-decentral:" in text for texts in others for text in texts.values())
+    return first
+
+
+def test_many_further_steps_are_announced_with_the_settings_that_avoid_them(said):
+    assert "expect about 1.6 times All-Reduce's steps for the same loss.\n" in said["gpus"]
+    assert f"To avoid that, {ALL_REDUCE}" in said["gpus"]
+    assert "Gossip with --topology aer --gossip_between nodes needs about 1.1 times" in said["gpus"]
+    assert "expect at least 1.6 times" in said["auto"]
+    assert "expect about 1.4 times" in said["stream"] and "Gossip with" not in said["stream"]
+    assert f"on a fast enough link, {ALL_REDUCE}" in said["stream"]
+    assert describe_format_steps(1.5, "subbit") in said["subbit"]
+
+
+def test_a_loop_of_unknown_length_is_told_once(said):
+    warning = "expect about 2.2 times All-Reduce's steps for the same loss, unless the run is long."
+    assert said["loop"].count(warning) == 1
+    assert "--optim accumadam --topology aer, and without --averaging, needs about 1.6" in said["loop"]
+
+
+def test_few_further_steps_are_not_announced(said):
+    for name in ("fine-tune", "nodes", "int4"):
+        assert "expect" not in said[name] and "incomplete" not in said[name], name
+
+
+def test_workers_and_processes_are_told_apart(said):
+    assert "hf-decentral: 2 workers of 2 processes on 2 machines gossip on aer.\n" in said["nodes"]
+    assert "x gradient accumulation 1 x 4 processes)" in said["nodes"] and "4 workers" not in said["nodes"]
+
+
+def test_the_lines_are_short_and_name_the_optimizer(said):
+    for name, text in said.items():
+        assert text.count("Optimizer: ") == 1, name
+    for name in ("gpus", "nodes", "auto", "stream", "int4"):
+        assert max(map(len, said[name].splitlines())) <= 120, name
+    assert "\n  Optimizer: accumadam with the momentum window accum=4.\n" in said["nodes"]
+    assert "\n  Optimizer: SGD.\n" in said["int4"]
