@@ -7,7 +7,6 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
-import torch
 from safetensors.torch import load_file
 
 from hf_decentral.job.checkpoint import snapshot
@@ -16,6 +15,7 @@ from hf_decentral.job.checkpoint.edits import OPTIMIZER_FILES
 from hf_decentral.job.checkpoint.folder import SHARDS, read_manifest, run_on_all_ranks
 from hf_decentral.job.checkpoint.snapshot import State
 from hf_decentral.job.checkpoint.stock_files import StockFiles
+from hf_decentral.job.checkpoint.torch_files import load_on_cpu
 from hf_decentral.job.checkpoint.workers import describe_partly_loaded_checkpoint, list_saved_ranks
 from hf_decentral.plugin.deepspeed.config import REPLACED_OPTIMIZER
 from hf_decentral.plugin.deepspeed.engine_files import make_stock_checkpoint_error
@@ -101,7 +101,7 @@ class ZeroFiles(StockFiles):
 
         def load() -> None:
             for name, target in {_OPTIMIZER: self._accelerator._optimizers[0], _SCHEDULER: scheduler}.items():
-                target.load_state_dict(torch.load(folder / name, "cpu", weights_only=True, mmap=True))
+                target.load_state_dict(load_on_cpu(folder / name))
 
         if stock := self._open_stock_files(folder):
             stock.load_optimizer(self._accelerator._optimizers[0], scheduler)

@@ -25,6 +25,7 @@ from hf_decentral.job.checkpoint.edits import FSDP_OPTIMIZER, OPTIMIZER_FILES, f
 from hf_decentral.job.checkpoint.folder import read_manifest, run_on_all_ranks
 from hf_decentral.job.checkpoint.snapshot import State, shard_like_dtensor
 from hf_decentral.job.checkpoint.stock_files import FSDP_MODEL, StockFiles, describe_restart
+from hf_decentral.job.checkpoint.torch_files import load_on_cpu
 from hf_decentral.job.checkpoint.workers import describe_partly_loaded_checkpoint, has_differing_replicas
 from hf_decentral.optimizers import DECOUPLED, PAPERS_RULE
 from hf_decentral.optimizers.accum_adam import AccumAdam
@@ -186,9 +187,7 @@ class FsdpFiles(StockFiles):
 
     def _load_unsharded_optimizer(self, folder: Path, scheduler: Any) -> None:
         optimizer = self._accelerator._optimizers[0]
-        state, schedule = (
-            torch.load(folder / n, "cpu", weights_only=True, mmap=True) for n in OPTIMIZER_FILES[:2]
-        )
+        state, schedule = (load_on_cpu(folder / name) for name in OPTIMIZER_FILES[:2])
         for index, p in enumerate(get_params(optimizer)):
             entry = state["state"].get(index, {})
             entry |= {k: snapshot.select_local(p, x).clone() for k, x in entry.items() if torch.is_tensor(x)}
@@ -253,7 +252,7 @@ def _find_obstacle(folder: Path, kind: str) -> tuple[str, str, str] | None:
 def _has_weights(folder: Path, has_shards: bool) -> bool:
     if has_shards:
         return b".distcp" in (folder / f"{FSDP_MODEL}_0/.metadata").read_bytes()
-    return bool(torch.load(folder / _MODEL_FILE, "cpu", weights_only=True, mmap=True))
+    return bool(load_on_cpu(folder / _MODEL_FILE))
 
 
 def _read_group_sizes(folder: Path) -> list[int]:
@@ -264,10 +263,7 @@ def _read_group_sizes(folder: Path) -> list[int]:
         return list(map(len, names.values()))
     if not (path := folder / FSDP_OPTIMIZER).is_file():
         return []
-    return [
-        len(group["params"])
-        for group in torch.load(path, "cpu", weights_only=True, mmap=True)["param_groups"]
-    ]
+    return [len(group["params"]) for group in load_on_cpu(path)["param_groups"]]
 
 
 def _list_missing_shards(folder: Path) -> list[str]:
@@ -354,4 +350,4 @@ def _read_group_keys(folder: Path, index: int, is_fsdp2: bool) -> set[str]:
     path = folder / (f"optimizer_{index}.bin" if index else FSDP_OPTIMIZER)
     if not is_fsdp2 or not path.is_file() or is_placeholder(path):
         return set()
-    return set().union(*torch.load(path, "cpu", weights_only=True, mmap=True)["param_groups"])
+    return set().union(*load_on_cpu(path)["param_groups"])

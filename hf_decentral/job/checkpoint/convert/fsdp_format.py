@@ -19,6 +19,7 @@ from torch.distributed.checkpoint.state_dict_saver import save
 from hf_decentral.job.checkpoint.folder import UnusableCheckpointError
 from hf_decentral.job.checkpoint.snapshot import State
 from hf_decentral.job.checkpoint.stock_files import FSDP_MODEL
+from hf_decentral.job.checkpoint.torch_files import load_on_cpu
 from hf_decentral.optimizers.export_guard import is_placeholder
 
 MODEL, OPTIMIZER = "model", "optimizer"
@@ -48,8 +49,8 @@ def read_state_dict(folder: Path, kind: str, scratch: Path) -> State:
 
 def _read_full_state_dict(path: Path) -> State:
     try:
-        state: State = torch.load(path, "cpu", weights_only=True, mmap=True)
-    except (RuntimeError, OSError) as error:
+        state: State = load_on_cpu(path)
+    except (RuntimeError, OSError, EOFError, pickle.UnpicklingError) as error:
         raise UnusableCheckpointError(f"{path.name} is cut short or damaged") from error
     return state
 

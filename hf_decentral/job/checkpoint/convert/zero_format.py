@@ -19,6 +19,7 @@ from torch import Tensor
 
 from hf_decentral.job.checkpoint.flat_shards import ENGINE_KEY, State
 from hf_decentral.job.checkpoint.folder import UnusableCheckpointError
+from hf_decentral.job.checkpoint.torch_files import load_on_cpu
 
 LATEST = "latest"
 COUNTERS = ("global_steps", "global_samples", "skipped_steps")
@@ -101,7 +102,7 @@ class ZeroReader:
         if path is None:
             raise UnusableCheckpointError(f"{name} is missing; each node needs the files of all processes")
         try:  # a pickle, as DeepSpeed loads it
-            return _Entries(torch.load(path, "cpu", weights_only=False, mmap=True), path.name)
+            return _Entries(load_on_cpu(path, weights_only=False), path.name)
         except Exception as error:  # unpickling can raise anything, and does not name the file
             raise UnusableCheckpointError(f"{path.name} is unreadable: {error}") from error
 

@@ -23,6 +23,7 @@ from hf_decentral.job.checkpoint.folder import (
     run_on_all_ranks,
 )
 from hf_decentral.job.checkpoint.snapshot import State
+from hf_decentral.job.checkpoint.torch_files import load_on_cpu
 from hf_decentral.job.config.strategy import ALLREDUCE
 from hf_decentral.optimizers import ACCUMADAM_NAMES
 from hf_decentral.plugin.plugin import DecentralizedPlugin
@@ -131,7 +132,7 @@ def must_keep_adam(folder: Path, optim: str) -> bool:
     if optim in ACCUMADAM_NAMES and read_manifest(folder).get("topology", ALLREDUCE) == ALLREDUCE:
         return False  # the job switches to gossip
     path = folder / OPTIMIZER_NAME
-    state = torch.load(path, "cpu", weights_only=True, mmap=True) if path.is_file() else {}
+    state = load_on_cpu(path) if path.is_file() else {}
     if lacks_averaged_weights(folder):
         first = WORKER.format(checkpoint.list_saved_ranks(folder)[0])
         state = replicas.load_memory_mapped(folder / first)["optimizers"][0]
