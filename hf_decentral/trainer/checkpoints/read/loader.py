@@ -235,7 +235,7 @@ class CheckpointLoader:
                     self._load_common_optimizer(original, folder)
                 if self.source is Source.RESCUED_SHARDS or not self._checkpoints.is_stock:
                     states.load_residuals(plugin, folder)  # also for the format that auto chose
-        if self.source in (Source.MODEL_AND_SCHEDULE, Source.STOCK_FILES):
+        if self.source in (Source.MODEL_AND_SCHEDULE, Source.STOCK_FILES, Source.WORKER_WEIGHTS):
             restore_horizon(trainer, folder)
         unsaved_parameters.load(trainer.optimizer, folder)
 

@@ -19,7 +19,7 @@ from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME
 from hf_decentral.job.balance.heads import is_method_defined_in
 from hf_decentral.job.checkpoint import deduplication, workers
 from hf_decentral.job.checkpoint.commit import CheckpointWriter
-from hf_decentral.job.checkpoint.edits import FSDP_OPTIMIZER
+from hf_decentral.job.checkpoint.edits import FSDP_OPTIMIZER, has_lost_optimizer
 from hf_decentral.job.checkpoint.folder import read_manifest
 from hf_decentral.job.checkpoint.random_states import NUMBERED, UNNUMBERED, guard_random_state
 from hf_decentral.job.checkpoint.shards import write_state
@@ -78,7 +78,8 @@ def restore_horizon(trainer: PluginTrainer, folder: Path) -> None:
     if not groups or settings.is_explicitly_set("horizon") or is_in_optim_args(trainer.args, "horizon"):
         return
     manifest = read_manifest(folder)
-    took_steps = lacks_optimizer_files(manifest) and "horizon" not in manifest
+    has_no_state = lacks_optimizer_files(manifest) or has_lost_optimizer(folder)
+    took_steps = has_no_state and "horizon" not in manifest
     if trainer.plugin.handler.gather(took_steps)[0]:
         for group in groups:
             group["horizon"] = "steps"
