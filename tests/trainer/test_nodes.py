@@ -195,12 +195,11 @@ def check_changes_to_files_that_workers_refer_to(folder):
         ({"replaced": "optimizer.pt"}, "resume from the stock files"),
         ({"replaced": "model.safetensors"}, "resume from the stock files"),
         ({"replaced": "model.safetensors", "hides_change": True}, "restarts from the workers' mean"),
+        ({"replaced": "optimizer.pt", "hides_change": True}, "resume from the stock files"),
     ):
         with record_warnings() as warnings:
             train(make(f"{folder}/again", **STREAM), change(**changed))
         assert dist.get_rank() or any(expected in text for text in warnings), changed
-    with pytest.raises(CheckpointError, match=r"optimizer\.pt has changed"):
-        make(f"{folder}/again", **STREAM).train(change("optimizer.pt", hides_change=True))
 
     # The shared model is still found if its file has another name.
     resaved = Path(change())
@@ -323,10 +322,7 @@ def test_nodes_of_two_and_three_train_and_store_what_two_single_workers_do(tmp_p
     nodes = launch(processes, tmp_path / str(processes), cases)
     expected, found = (each["train_for_comparison"][0] for each in (single, nodes))
     torch.testing.assert_close(found, expected, rtol=0, atol=1e-5)
-    shared, moments, size = single["measure_state"][0]
-    # Nodes leave both shared models to the model file, and the first node's three moments to optimizer.pt.
-    size -= 4 * shared + 4 * 3 * moments / 2
-    assert nodes["measure_state"][0] == pytest.approx((shared, moments, size), rel=0.03)
+    assert nodes["measure_state"][0] == pytest.approx(single["measure_state"][0], rel=0.03)
 
 
 def test_checkpoints_auto_and_the_setting_on_four_processes(tmp_path):

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
 import torch
 from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
+from torch.utils._pytree import tree_map_only
 
 from hf_decentral.job.checkpoint.edits import OPTIMIZER_FILES, list_safetensors_weights
 from hf_decentral.job.checkpoint.folder import COMMON
@@ -42,6 +43,26 @@ def list_stream_states(process: State) -> list[State]:
     return [state for of_optimizer in states for state in of_optimizer if "values" in state]
 
 
+# ---- the pinned blocks that a stream's tensors share ----
+
+
+def narrow_stream_storages(state: State) -> None:
+    """Give each tensor of a stream a storage of its own size, since ``torch.save`` writes whole storages."""
+    for stream in list_stream_states(state):
+        stream.update(tree_map_only(Tensor, _narrow_storage, stream))
+
+
+def _narrow_storage(tensor: Tensor) -> Tensor:
+    """Return a view of a host tensor whose storage covers only its elements. Nothing is copied."""
+    if type(tensor) is not Tensor or not tensor.is_cpu or not tensor.is_contiguous():
+        return tensor
+    if not tensor.numel():
+        return tensor.new_empty(tensor.shape)
+    start = int(tensor.storage_offset()) * tensor.itemsize
+    storage = tensor.untyped_storage()[start : start + tensor.nbytes]
+    return tensor.new_empty(0).set_(storage, 0, tensor.shape, tensor.stride())
+
+
 # ---- what all sharded nodes on a disk have alike ----
 
 
@@ -60,7 +81,7 @@ def write_common_state(state: State, handler: SyncHandler, folder: Path, rank: i
         parent[key] = make_reference(COMMON.format(first), index)
 
 
-# ---- the first DDP node's moments, which are also optimizer.pt ----
+# ---- the first unsharded node's moments, which are also optimizer.pt ----
 
 
 def drop_stock_moments(state: State, folder: Path) -> None:
@@ -89,14 +110,16 @@ def drop_shared_model(state: State, saved: set[int]) -> None:
 
 
 def drop_shared_rows(state: State, folder: Path) -> None:
-    """Keep only the shapes of a DDP process's rows of the shared model, where a model file has those rows.
+    """Keep only the shapes of this process's rows of the shared model, where a model file has those rows.
 
     The files are searched by content, since they may have other names or dtypes than the model.
     """
     gossips = (optimizer.get(STATE_KEY, {}) for optimizer in state["optimizers"])
     ranges = {(start, stop) for gossip in gossips for start, stop in gossip.get(ROWS, ())}
     for stream in list_stream_states(state):
-        saved = dict(_find_rows(folder, ranges, {tuple(z.shape) for z in stream["values"]}))
+        shapes = {tuple(z.shape) for z in stream["values"]}
+        full_ranges = {(0, shape[0]) for shape in shapes if shape}  # a node's only process sends all rows
+        saved = dict(_find_rows(folder, ranges or full_ranges, shapes))
         keys = enumerate((compute_tensor_checksum(z), z.dtype) for z in stream["values"])
         _drop_values(stream, {k: saved[key] for k, key in keys if key in saved})
 
@@ -124,14 +147,31 @@ def _drop_values(stream: State, sources: Mapping[int, State | int]) -> None:
 def restore_shared_model(state: State, folder: Path, models: list[nn.Module]) -> bool:
     """Put back the shared model once the model file is loaded; return False if that file has changed."""
     index_loaded = cache(lambda: {key: x for model in models for key, x in index_weights(model).items()})
+    index_loaded_rows = cache(partial(_index_rows, models))
+
+    def find(source: State | int, shape: torch.Size) -> Tensor | None:
+        if isinstance(source, int):
+            return index_loaded().get(source)
+        rows = _read_rows(source, folder)
+        if rows is None:  # the models may have got the same weights from a file of another format
+            rows = index_loaded_rows(*source["rows"], shape).get(source["checksum"])
+        return rows
+
     for stream in list_stream_states(state):
         values = stream["values"]
         for k, source in stream.pop(_IN_MODEL_FILE, {}).items():
-            found = index_loaded().get(source) if isinstance(source, int) else _read_rows(source, folder)
+            found = find(source, values[k].shape)
             if found is None:
                 return False
             values[k] = found.to("cpu", copy=True).reshape(values[k].shape)
     return True
+
+
+def _index_rows(models: list[nn.Module], start: int, stop: int, shape: torch.Size) -> dict[int, Tensor]:
+    """Return a range of rows of each unsharded parameter in which it has this shape, by their checksums."""
+    params = (p for model in models for p in model.parameters() if p.dim() and not is_dtensor(p))
+    candidates = (p.detach()[start:stop] for p in params)
+    return {compute_tensor_checksum(rows): rows for rows in candidates if rows.shape == shape}
 
 
 def _read_rows(source: State, folder: Path) -> Tensor | None:

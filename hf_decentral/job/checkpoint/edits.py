@@ -7,9 +7,12 @@ manifest counts as edited if it is whole in its own format. This package's own f
 from __future__ import annotations
 
 import json
+import re
 import zipfile
 import zlib
+from collections.abc import Mapping
 from pathlib import Path, PurePosixPath
+from typing import Any
 
 from safetensors import SafetensorError, safe_open
 
@@ -27,6 +30,7 @@ from hf_decentral.job.checkpoint.position import read_state_entry
 
 SCALER, FSDP_OPTIMIZER = "scaler.pt", "optimizer.bin"
 OPTIMIZER_FILES = ("optimizer.pt", "scheduler.pt", SCALER)
+_WORKER_STATE = re.compile(r"decentral_(worker|owed)_[0-9]+\.pt")
 _SCHEDULE = ("epoch", "logging_steps", "eval_steps", "save_steps", "best_global_step", "best_metric")
 
 
@@ -105,6 +109,19 @@ def list_changed_state_files(folder: Path) -> list[str]:
 def has_lost_optimizer(folder: Path) -> bool:
     """Return whether the optimizer or the schedule was deleted. The stock Trainer then loads neither."""
     return not {*OPTIMIZER_FILES[:2], FSDP_OPTIMIZER}.isdisjoint(list_deleted_files(folder))
+
+
+def has_unsharded_optimizer(manifest: Mapping[str, Any]) -> bool:
+    """Return whether a checkpoint was saved with ``optimizer.pt``, which every library can load."""
+    return OPTIMIZER_FILES[0] in manifest.get("files", ())
+
+
+def list_dispensable_files(folder: Path) -> list[str]:
+    """Return the workers' files that a resume does not need, since the checkpoint has lost its optimizer."""
+    manifest = read_manifest(folder)
+    if not has_unsharded_optimizer(manifest) or not has_lost_optimizer(folder):
+        return []
+    return [name for name in manifest["files"] if _WORKER_STATE.fullmatch(name)]
 
 
 def _is_whole(path: Path) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from enum import Enum, auto
 from pathlib import Path
 from typing import Any
@@ -16,6 +17,7 @@ from hf_decentral.job.checkpoint.folder import (
     lacks_averaged_weights,
     read_manifest,
 )
+from hf_decentral.job.checkpoint.shards import MOMENTS_ARE_LOST, read_state
 from hf_decentral.job.checkpoint.workers import CheckpointablePlugin
 from hf_decentral.optimizers.export_guard import is_placeholder
 from hf_decentral.utils.combinations import EDITED_FILES, FALLS_BACK
@@ -62,12 +64,14 @@ def choose_source(
             warn_once(f"{folder} holds no workers' states: all resume from its stock files.")
         return Source.STOCK_FILES
     # The workers' files would undo a change to the stock files. The first disk decides.
-    changed = edits.list_changed_state_files(folder) if plugin.accelerator.is_main_process else []
-    changed, has_lost_optimizer = gather((changed, edits.has_lost_optimizer(folder)))[0]
+    changed = _list_changed_files(plugin, folder) if plugin.accelerator.is_main_process else []
+    follows_edits = plugin.stock_files.follows_edits or edits.has_unsharded_optimizer(manifest)
+    local = changed, follows_edits, edits.has_lost_optimizer(folder)
+    changed, follows_edits, has_lost_optimizer = gather(local)[0]
     if not changed:
         return Source.WORKER_STATES
     given = f"{folder} has changed since its save ({', '.join(changed)})."
-    if plugin.stock_files.follows_edits:
+    if follows_edits:
         warn_once(f"{given} So all workers resume from the stock files that it has now.")
         return Source.STOCK_FILES
     if not has_lost_optimizer or any(map(edits.holds_weights, changed)):
@@ -76,6 +80,19 @@ def choose_source(
             "weights alone, load them with from_pretrained(), and start a new run."
         )
     return Source.WORKER_WEIGHTS if has_lost_optimizer else Source.WORKER_STATES
+
+
+def _list_changed_files(plugin: CheckpointablePlugin, folder: Path) -> list[str]:
+    """Return the stock files that no longer fit the workers' files."""
+    changed = edits.list_changed_state_files(folder)
+    if changed or not edits.has_unsharded_optimizer(read_manifest(folder)):
+        return changed
+    # The manifest of a disk that has received an edited file does not show the edit.
+    path = folder / WORKER.format(workers.choose_rank_to_load_from(plugin, folder))
+    with suppress(Exception):  # loading reports an unreadable file, on every rank
+        if MOMENTS_ARE_LOST in read_state(path, mmap=True):
+            return [edits.OPTIMIZER_FILES[0]]
+    return []
 
 
 def lacks_optimizer_files(manifest: Mapping[str, Any]) -> bool:

@@ -27,7 +27,7 @@ class StockFiles:
     Attributes:
         optimizer_names: how the paths of a Trainer's optimizer files begin.
         reads_worker_files: whether the run can load the workers' files instead.
-        follows_edits: whether edited stock files can replace the workers' files.
+        follows_edits: whether edited stock files can replace the workers' files that this library writes.
         is_scattered: whether each node writes only some of the files.
         has_master_weights: whether the optimizer keeps float32 weights and moments for any model.
         layout: the library's settings and names, as of the last :meth:`record_sharding_layout`.

@@ -90,22 +90,27 @@ class CheckpointablePlugin(Protocol):
 
 def can_refer_to_stock_files(plugin: CheckpointablePlugin, disks: int) -> bool:
     """Return whether a worker's file may leave out what ``optimizer.pt`` and the model file hold."""
+    handler = plugin.handler
+    is_unsharded_gossip = handler.replicas_differ and handler.config.mesh is None
+    is_worker_per_node = 1 < handler.config.workers == handler.state.machines.num_hosts
+    has_unsharded_nodes = handler.node is not None or (is_unsharded_gossip and is_worker_per_node)
     # With several disks, a resume may send the file to a disk that has another node's optimizer.pt.
-    return plugin.handler.node is not None and disks == 1
+    return has_unsharded_nodes and not plugin.stock_files.replaces_optimizer_files and disks == 1
 
 
 def write_worker_file(plugin: CheckpointablePlugin, writer: CheckpointWriter, state: State) -> None:
     """Save ``state`` and the quantization residuals to this worker's file in a checkpoint."""
     rank = plugin.accelerator.process_index
+    deduplication.narrow_stream_storages(state)
     if plugin.handler.node is not None:
         from hf_decentral.job.checkpoint.nodes import drop_common_state
 
         state = drop_common_state(state, plugin.accelerator, plugin.handler.node)
-        # A Trainer has finished its stock files by now.
-        if can_refer_to_stock_files(plugin, writer.disks) and (writer.path / TRAINER_STATE).is_file():
-            deduplication.drop_shared_rows(state, writer.path)
-            if writer.is_writer:
-                deduplication.drop_stock_moments(state, writer.path)
+    # A Trainer has finished its stock files by now.
+    if can_refer_to_stock_files(plugin, writer.disks) and (writer.path / TRAINER_STATE).is_file():
+        deduplication.drop_shared_rows(state, writer.path)
+        if writer.is_writer:
+            deduplication.drop_stock_moments(state, writer.path)
     elif plugin.handler.config.mesh is not None and writer.disks == 1:
         deduplication.write_common_state(state, plugin.handler, writer.path, rank)
     residuals = collect_residuals(plugin)
@@ -199,7 +204,9 @@ def verify_worker_files(plugin: CheckpointablePlugin, folder: Path) -> None:
     worker = choose_rank_to_load_from(plugin, folder)
     worker_files = (WORKER.format(worker), CUSTOM_OBJECTS.format(worker), RESIDUALS.format(worker))
     edited, deleted = sorted(edits.find_edited_files(folder)), edits.list_deleted_files(folder)
-    verify_file_checksums(folder, worker_files, plugin.accelerator.is_local_main_process, [*edited, *deleted])
+    removed = [name for name in edits.list_dispensable_files(folder) if not (folder / name).is_file()]
+    changed = [*edited, *deleted, *removed]
+    verify_file_checksums(folder, worker_files, plugin.accelerator.is_local_main_process, changed)
     if edited:
         warn_once(f"{folder} was edited after its save, and is loaded as it is now: {', '.join(edited)}.")
     if deleted:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+import re
 import shutil
 from collections.abc import Sequence
 from contextlib import suppress
@@ -13,6 +14,7 @@ from torch.nn.parameter import is_lazy
 from transformers.trainer_utils import sort_checkpoints
 
 from hf_decentral.job.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
+from hf_decentral.job.checkpoint.edits import OPTIMIZER_FILES, list_dispensable_files
 from hf_decentral.job.checkpoint.workers import can_refer_to_stock_files
 from hf_decentral.optimizers import get_window
 from hf_decentral.sync.codecs.gradients.formats import is_quantized
@@ -21,7 +23,7 @@ from hf_decentral.sync.replicas.machines import get_machine
 from hf_decentral.sync.replicas.parameters import get_full_shape
 from hf_decentral.trainer.checkpoints.write import worker_files
 from hf_decentral.trainer.interface import PluginTrainer
-from hf_decentral.utils.log import print_status
+from hf_decentral.utils.log import format_with_unit, print_status
 
 logger = logging.getLogger(__name__)
 _FLOAT32 = 4
@@ -107,6 +109,25 @@ def estimate_checkpoint_bytes(trainer: PluginTrainer, disks: int) -> float:
 def list_checkpoints(output: Path) -> dict[int, Path]:
     """Return a Trainer's checkpoint folders by step, oldest first, including incomplete ones."""
     return CheckpointDir(output, TRAINER_PREFIX).list_all_checkpoints()
+
+
+def warn_of_dispensable_files(output: Path) -> bool:
+    """Name the files that can go too, if a script has deleted an optimizer's; return whether it has."""
+    for folder in list_checkpoints(output).values():
+        if all((folder / name).is_file() for name in OPTIMIZER_FILES[:2]):
+            continue
+        with suppress(OSError):  # the script may be deleting the folder
+            paths = [folder / name for name in list_dispensable_files(folder)]
+            sizes = {path.name: path.stat().st_size for path in paths if path.is_file()}
+            if sizes:
+                patterns = sorted({re.sub(r"[0-9]+", "*", name) for name in sizes})
+                logger.warning(
+                    "%s has lost its optimizer or schedule, so a resume no longer needs the workers' files. "
+                    "To free another %s in each such checkpoint, delete %s there too.",
+                    *(folder, format_with_unit(sum(sizes.values()), "B"), " and ".join(patterns)),
+                )
+                return True
+    return False
 
 
 def rotate_checkpoints(output: str, limit: int | None, best: str | None, saved: Sequence[Path] = ()) -> None:

@@ -22,6 +22,7 @@ from hf_decentral.job.checkpoint.preemption import StopSignalCoordinator
 from hf_decentral.job.checkpoint.replicas import has_multiple_gossip_workers
 from hf_decentral.job.checkpoint.rescue import RescueFolder
 from hf_decentral.trainer.checkpoints.read.train_calls import TrainCall
+from hf_decentral.trainer.checkpoints.write.disk_space import warn_of_dispensable_files
 from hf_decentral.trainer.checkpoints.write.worker_files import has_optimizer_state
 from hf_decentral.trainer.checkpoints.write.writer import SaveReason, SaveRequest, TrainerCheckpoints
 from hf_decentral.trainer.consensus import StepTimer
@@ -54,6 +55,7 @@ class TrainerStops:
         self._postponed: frozenset[str] = frozenset()  # flags of TrainerControl, left to the resume
         self._choose_reason: Callable[[], SaveReason | None] = lambda: SaveReason.SCHEDULE
         self._folder_to_compare: Path | None = None
+        self._has_named_dispensable_files = False
         self.trial: Any = None
         self.saves = 0
         self.rescuer: LastStepRescuer | None = None
@@ -196,6 +198,8 @@ class TrainerStops:
     def compare_disks(self) -> None:
         """Find out what the last save has written where, once its callbacks have run too. Collective."""
         folder, self._folder_to_compare = self._folder_to_compare, None
+        if folder and self._checkpoints.is_writer and not self._has_named_dispensable_files:
+            self._has_named_dispensable_files = warn_of_dispensable_files(folder.parent)
         if folder and (self.rescuer or self._checkpoints.has_several_disks):
             files = self._checkpoints.compare_disks(folder)
             if self.rescuer:
