@@ -12,12 +12,15 @@ this is Adam.
 Our variant for short runs, ``horizon="short"``, keeps the window for the second moment only. Its step takes a
 further share ``f`` of the newest gradient, as Nesterov's momentum does. With ``B = b2^s``:
 
-    every step     m = b1 m + (1 - b1) g
+    every step     v~ = max(B v + (1 - B) a^2, m^2 / K) + (1 - B) g^2
+                   with a = sum of the window's earlier gradients over s
+                   m = b1 m + (1 - b1) g
                    direction = ((1 - f) m / (1 - b1^t) + f g) / (sqrt(v~ / (1 - B^k)) + eps)
-                   with v~ = B v + (1 - B) (g^2 + a^2), a = sum of the window's earlier gradients over s
-    each s-th      commit: v = B v + (1 - B) a^2, a = mean gradient of the window
+    each s-th      commit: v = max(B v + (1 - B) a^2, m^2 / K), a = mean gradient of the window
 
-Without ``a^2`` in ``v~`` a run can diverge, since ``m`` then holds gradients that the divisor has not seen.
+Here ``m`` takes every gradient, so the divisor must cover them all. The term ``a^2`` covers those of the
+begun window. The floor ``m^2 / K`` covers those that cancel in a window, as in a rarely used row of an
+embedding. Adam's own moments obey that bound; see ``sync/replicas/moment_floor.py``.
 
 Every operation is elementwise, so that one parameter ``[W, *shape]`` may hold the replicas of W workers.
 Gossip may leave its average to the step; see ``sync/replicas/deferred.py``.
@@ -218,13 +221,13 @@ class AccumAdam(Optimizer):
         """
         gradients = self._list_dense_gradients(params)
         states = self._list_states(params)
-        steps = [state["step"] for state in states]
-        torch._foreach_add_(steps, [_ONE] * len(steps))
+        # Each count is read at once, since a parameter that is listed twice takes two steps.
+        steps = [int(state["step"].add_(_ONE)) for state in states]
         taken = [averages.pop(id(parameter), None) for parameter in params]
         buffers = zip(*map(_get_buffers, states), strict=True)
         rows = map(Operands._make, zip(params, gradients, *buffers, taken, strict=True))
         alike: dict[tuple[Any, ...], list[Operands]] = defaultdict(list)
-        for step, parameter, average, operands in zip(map(int, steps), params, taken, rows, strict=True):
+        for step, parameter, average, operands in zip(steps, params, taken, rows, strict=True):
             alike[step, parameter.dtype, parameter.device, average and _get_mixing(average)].append(operands)
         return alike
 

@@ -31,7 +31,19 @@ _MAX_ELEMENTS = 1 << 30  # a GPU's kernel is compiled for indices of 32 bits
 _SAMPLE_ELEMENTS = (1 << 20) + 5  # the compiler tunes for the size that it is shown
 _CHECKED_ELEMENTS = (1 << 18) + 3  # another size, since the kernel must take any
 _CHECKED_RULE = StepRule(
-    0.5, 0.9, 0.8, 1e-3, l2=0.1, decay=0.2, share=0.5, windows=2, commits=False, is_short=False, step=3
+    rate=0.5,
+    beta1=0.9,
+    beta2=0.8,
+    eps=1e-3,
+    l2=0.1,
+    decay=0.2,
+    share=0.5,
+    windows=2,
+    commits=False,
+    is_short=False,
+    step=3,
+    nesterov_share=0.15,
+    floor=0.8,  # so that it raises some of the sample's elements
 )
 # Triton reads and writes 128 bits at once only if it knows that the length is a multiple of 16. So a GPU's
 # kernel takes matrices of that width, and the last few elements of a tensor are updated without it.
@@ -116,6 +128,7 @@ def _pack_scalars(rule: StepRule, operands: Operands) -> Tensor:
         1 - rule.beta2,
         old,
         new,
+        rule.floor,
     ]
     scalars = torch.tensor(values, dtype=torch.promote_types(parameter.dtype, torch.float32), device="cpu")
     if parameter.is_cuda:
@@ -126,24 +139,27 @@ def _pack_scalars(rule: StepRule, operands: Operands) -> Tensor:
 def _step(commits: bool, variant: _Variant, scalars: Tensor, *tensors: Tensor) -> tuple[()]:
     """Update the :attr:`Operands.tensors` in place."""
     weight, adds_sent, l2, shrink, step_size, unbias, eps, share = (scalars[k] for k in range(8))
-    beta1, rest1, beta2, rest2, old, new = (scalars[k] for k in range(8, 14))
+    beta1, rest1, beta2, rest2, old, new, floor = (scalars[k] for k in range(8, 15))
     parameter, _, mean, square, window, *buffers = tensors
     x, g, m, v, total, *exchanged = (tensor.to(scalars.dtype) for tensor in tensors)
     if exchanged:
         sent, received = exchanged
         x = (x - sent) + weight * torch.where(adds_sent != 0, received + sent, received)
     g = torch.where(l2 != 0, g + l2 * x, g)  # a parameter may be infinite
-    second = beta2 * v + rest2 * g * g
+    earlier = beta2 * v
     if variant.is_short:
-        second = second + rest2 * total * total
+        earlier = torch.maximum(earlier + rest2 * total * total, floor * m * m)
+    second = earlier + rest2 * g * g
     x = shrink * x - step_size * (old * m + new * g) / ((second * unbias).sqrt() + eps)
     total = total + share * g
     if variant.is_short:
-        mean.copy_(beta1 * m + rest1 * g)
+        m = beta1 * m + rest1 * g
+        mean.copy_(m)
     elif commits:
         mean.copy_(beta1 * m + rest1 * total)
     if commits:
-        square.copy_(beta2 * v + rest2 * total * total)
+        v = beta2 * v + rest2 * total * total
+        square.copy_(torch.maximum(v, floor * m * m) if variant.is_short else v)
     window.copy_(torch.zeros_like(total) if commits else total)
     # See copy_for_sending().
     for target in (parameter, *(buffers if variant.fills_received else buffers[:1])):

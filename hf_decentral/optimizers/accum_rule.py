@@ -11,6 +11,7 @@ from torch import Tensor, nn
 
 from hf_decentral.optimizers import SHORT, STEP_SCALE, get_window
 from hf_decentral.sync.replicas.deferred import DeferredAverage
+from hf_decentral.sync.replicas.moment_floor import compute_moment_bound
 from hf_decentral.sync.replicas.parameters import is_dtensor, is_non_overlapping_and_dense, to_local
 
 NESTEROV_SHARE = 0.15
@@ -34,7 +35,8 @@ class StepRule(NamedTuple):
     commits: bool
     is_short: bool  # the first moment is Adam's, and `beta1` its decay in one step
     step: int  # t
-    nesterov_share: float = NESTEROV_SHARE  # f
+    nesterov_share: float  # f
+    floor: float  # 1 / K: under the horizon "short", the second moment is at least this times m^2
 
     @classmethod
     def for_step(cls, step: int, group: Mapping[str, Any], decoupled: bool, is_16_bit: bool) -> StepRule:
@@ -57,6 +59,7 @@ class StepRule(NamedTuple):
             is_short=is_short,
             step=step,
             nesterov_share=NESTEROV_SHARE_16_BIT if is_16_bit else NESTEROV_SHARE,
+            floor=1 / compute_moment_bound(beta1, beta2),
         )
 
     def compute_numerator(self) -> tuple[float, float, float]:

@@ -61,7 +61,7 @@ def step_in_slices(rule: StepRule, parts: Sequence[Operands], foreach: bool) -> 
     # Once the average is applied its buffers are free, and they are in the cache.
     borrows_buffers = average is not None and average.received.dtype == first.dtype
     elements = 0 if borrows_buffers else sum(part.parameter.numel() for part in parts)
-    scratch = first.new_empty((1 if rule.is_short else 2) * min(limit, elements))
+    scratch = first.new_empty(2 * min(limit, elements))
     step = torch.full((), rule.windows, dtype=torch.float32, device=first.device)
     for batch in _iterate_batches(parts, limit, foreach):
         if average is not None:
@@ -69,17 +69,19 @@ def step_in_slices(rule: StepRule, parts: Sequence[Operands], foreach: bool) -> 
         gradients = batch.gradients
         if rule.l2:
             gradients = torch._foreach_add(gradients, batch.params, alpha=rule.l2)
-        moments = batch.squares if rule.is_short else (*batch.means, *batch.squares)
+        moments = (*batch.means, *batch.squares)
         copies = (*batch.sent, *batch.received) if borrows_buffers else _split_like(scratch, moments)
         count = len(gradients)
         if rule.is_short:
-            _take_short_step(rule, batch, gradients, copies[:count], step)
+            _take_short_step(rule, batch, gradients, copies, step)
         else:
             torch._foreach_copy_(copies, moments)
             _run_adam(rule, [batch.params, gradients, copies[:count], copies[count:]], step)
+        _add_to_window(rule, batch, gradients)
+        if rule.is_short and rule.commits:
+            _raise_to_floor(batch.squares, batch.means, rule.floor, copies[:count])
         if average is not None:
             copy_for_sending(batch.params, batch.sent, batch.received, average.fills_received)
-        _add_to_window(rule, batch, gradients)
 
 
 def step_any_tensor(rule: StepRule, operands: Operands) -> None:
@@ -96,6 +98,7 @@ def step_any_tensor(rule: StepRule, operands: Operands) -> None:
     root = square.mul(rule.beta2 / correction2)
     if rule.is_short:
         root.addcmul_(window, window, value=(1 - rule.beta2) / correction2)
+        root.clamp_(min=mean.mul(rule.floor / correction2).mul_(mean))
     root.addcmul_(gradient, gradient, value=(1 - rule.beta2) / correction2).sqrt_().add_(rule.eps)
     # m~ is added in its two parts, so that it needs no memory of its own.
     parameter.addcdiv_(mean, root, value=-rule.rate * old / correction1)
@@ -105,6 +108,8 @@ def step_any_tensor(rule: StepRule, operands: Operands) -> None:
     if average is not None:
         average.copy_from_parameter()
     _add_to_window(rule, _Batch(*zip(operands.tensors)), (gradient,))
+    if rule.is_short and rule.commits:
+        square.clamp_(min=mean.mul(rule.floor).mul_(mean))
 
 
 def _split_like(scratch: Tensor, tensors: Tensors) -> Tensors:
@@ -142,21 +147,34 @@ def _iterate_rows(parts: Sequence[Operands], limit: int) -> Iterator[tuple[int, 
 def _take_short_step(
     rule: StepRule, batch: _Batch, gradients: Tensors, scratch: Tensors, step: Tensor
 ) -> None:
-    """Update the parameters and their first moments under the horizon "short"."""
+    """Update the parameters and their first moments under the horizon "short".
+
+    Args:
+        scratch: two tensors for each parameter, as two columns one after the other.
+    """
+    squares = scratch[: len(gradients)]
     window_weight = 1 / rule.beta2 - 1  # Adam's kernel multiplies the sum by beta2
     if step.is_cpu:  # one pass over the memory, where a GPU prefers few kernels
-        for target, square, window in zip(scratch, batch.squares, batch.windows, strict=True):
+        for target, square, window in zip(squares, batch.squares, batch.windows, strict=True):
             torch.addcmul(square, window, window, value=window_weight, out=target)
     else:
-        torch._foreach_copy_(scratch, batch.squares)
-        torch._foreach_addcmul_(scratch, batch.windows, batch.windows, value=window_weight)
+        torch._foreach_copy_(squares, batch.squares)
+        torch._foreach_addcmul_(squares, batch.windows, batch.windows, value=window_weight)
+    _raise_to_floor(squares, batch.means, rule.floor / rule.beta2, scratch[len(gradients) :])
     old, new, correction = rule.compute_numerator()
     beta1 = old / (old + new)
     scale = (old + new) / correction * (1 - beta1**rule.windows)  # replaces the kernel's bias correction
     as_adam = rule._replace(beta1=beta1, rate=rule.rate * scale, decay=rule.decay / scale)
-    _run_adam(as_adam, [batch.params, gradients, batch.means, scratch], step)
+    _run_adam(as_adam, [batch.params, gradients, batch.means, squares], step)
     share = rule.nesterov_share
     torch._foreach_lerp_(batch.means, gradients, -share * correction / (1 - share))
+
+
+def _raise_to_floor(squares: Tensors, means: Tensors, factor: float, scratch: Tensors) -> None:
+    """Raise each second moment to at least ``factor`` times the square of the first."""
+    torch._foreach_zero_(scratch)
+    torch._foreach_addcmul_(scratch, means, means, value=factor)
+    torch._foreach_maximum_(squares, scratch)
 
 
 def _run_adam(rule: StepRule, columns: list[Tensors], step: Tensor) -> None:

@@ -277,3 +277,17 @@ def test_defaults_are_those_of_the_paper():
     assert AccumAdam(parameters()).defaults["weight_decay"] == 0.0
     assert AccumAdamW(parameters()).defaults["weight_decay"] == 0.1
     assert AccumAdamW(parameters()).defaults["accum"] == 4
+
+
+@pytest.mark.filterwarnings("ignore:optimizer contains a parameter group with duplicate")
+@pytest.mark.parametrize("horizon", ["windows", "short"])
+def test_a_parameter_that_is_listed_twice_takes_two_steps(horizon):
+    twice, once = (torch.nn.Parameter(torch.ones(40)) for _ in range(2))
+    listed_twice = AccumAdamW([twice, twice], lr=0.01, horizon=horizon)
+    listed_once = AccumAdamW([once], lr=0.01, horizon=horizon)
+    for gradient in torch.randn(7, 40, generator=torch.Generator().manual_seed(0)):
+        twice.grad = once.grad = gradient
+        listed_twice.step()
+        listed_once.step()
+        listed_once.step()
+    assert torch.equal(twice, once)

@@ -92,13 +92,13 @@ class CallRecorder(TorchFunctionMode):
         return function(*args, **kwargs or {})
 
 
-@pytest.mark.parametrize(("horizon", "moments"), [("windows", 2), ("short", 1)])
-def test_small_tensors_take_no_views_one_padding_and_only_the_scratch_they_need(horizon, moments):
+@pytest.mark.parametrize("horizon", ["windows", "short"])
+def test_small_tensors_take_no_views_one_padding_and_only_the_scratch_they_need(horizon):
     optimizer = AccumAdamW(make_params(shapes=[(8, 8), (3, 5), (7,)] * 5), horizon=horizon)
     with CallRecorder() as recorder:
         train(optimizer, range(1))
     assert not recorder.calls["as_strided"] and len(recorder.calls["pad"]) == 4  # one for each operand
-    assert [size for _, size in recorder.calls["new_empty"]] == [moments * 5 * (64 + 15 + 7)]
+    assert [size for _, size in recorder.calls["new_empty"]] == [2 * 5 * (64 + 15 + 7)]
 
 
 def test_a_step_follows_weights_that_were_given_other_memory():
@@ -235,7 +235,8 @@ def test_the_self_check_notices_any_missing_term(is_short):
         scalars[missing] = 0
         accum_kernel._step(commits, variant, scalars, *tensors)
 
-    assert min(measure_kernel_error(partial(step, missing), is_short) for missing in range(14)) > 10
+    terms = range(15 if is_short else 14)  # the last one is the floor
+    assert min(measure_kernel_error(partial(step, missing), is_short) for missing in terms) > 10
 
 
 def lack_compiler(graph, inputs):

@@ -19,8 +19,9 @@ LR, DECAY, EPS = 0.02, 0.3, 1e-3
 
 def compute_oracle(windows, betas=(0.9, 0.999), l2=0.0, decay=0.0, scale=1.0, gossips=False, share=0.15):
     """Return the weights after ``GRADIENTS``, given the lengths of the windows."""
-    (b1, b2), x, m, v = betas, START, 0, 0
+    (b1, b2), x, m, v = betas, START, torch.zeros_like(START), torch.zeros_like(START)
     gradients, t, unseen = iter(GRADIENTS), 0, 1.0
+    bound = (1 - b1) ** 2 / ((1 - b2) * (1 - b1**2 / b2)) if b1**2 < b2 else 1 / (1 - b2)
     for s in windows:
         a, big_b = 0, b2**s
         unseen *= big_b
@@ -28,12 +29,12 @@ def compute_oracle(windows, betas=(0.9, 0.999), l2=0.0, decay=0.0, scale=1.0, go
             t += 1
             x = x.mean(0) if gossips else x
             g = g + l2 * x
+            w = torch.maximum(big_b * v + (1 - big_b) * a**2, m**2 / bound) + (1 - big_b) * g**2
             m = b1 * m + (1 - b1) * g
-            w = big_b * v + (1 - big_b) * (g**2 + a**2)
             numerator = (1 - share) * m / (1 - b1**t) + share * g
             x = (1 - LR * decay) * x - scale * LR * numerator / ((w / (1 - unseen)).sqrt() + EPS)
             a = a + g / s
-        v = big_b * v + (1 - big_b) * a**2
+        v = torch.maximum(big_b * v + (1 - big_b) * a**2, m**2 / bound)
     return x
 
 
@@ -97,6 +98,29 @@ def test_one_large_gradient_in_a_window_makes_no_long_step():
     optimizer = build()
     before = train(optimizer, [*(1e-6 * GRADIENTS[:8]), GRADIENTS[8]])
     assert (train(optimizer, 1e-6 * GRADIENTS[9:10]) - before).abs().max() < LR
+
+
+def make_cancelling_gradients(zeros):
+    ones = torch.ones_like(START)
+    return [ones, -ones, *[0 * ones] * zeros]
+
+
+@pytest.mark.parametrize("has_gaps", [False, True])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_gradients_that_cancel_in_a_window_make_no_long_steps(dtype, has_gaps):
+    weight = torch.zeros(*START.shape, 2 if has_gaps else 1, dtype=dtype)[..., 0]
+    optimizer = AccumAdam([nn.Parameter(weight)], 1e-3, horizon="short")
+    assert train(optimizer, make_cancelling_gradients(40)).abs().max() < 0.06
+
+
+def test_a_checkpoint_from_before_the_floor_resumes_with_it():
+    optimizer = AccumAdam([nn.Parameter(torch.zeros_like(START))], 1e-3, horizon="short")
+    gradients = make_cancelling_gradients(40)
+    train(optimizer, gradients[:4])
+    state = deepcopy(optimizer.state_dict())
+    state["state"][0]["exp_avg_sq"].zero_()  # as release 0.7.0 left it
+    optimizer.load_state_dict(state)
+    assert train(optimizer, gradients[4:]).abs().max() < 0.06
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
