@@ -99,6 +99,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "rounds": "format_topology",
         "using": "with_settings",
     },
+    "optimizers.conversion": {"warn_if_state_is_unconverted": "check_unconverted_state"},
     "optimizers.table": {"row": "get_optimizer_entry"},
     "utils.pictures": {"figure": "create_figure", "save": "save_figure"},
     "plugin.devices": {"use_cpu": "should_use_cpu"},

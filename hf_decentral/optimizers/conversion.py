@@ -17,6 +17,7 @@ from torch.utils._pytree import tree_map_only
 from hf_decentral.errors import CheckpointError
 from hf_decentral.optimizers import ACCUM_WARMUP, SHORT, STEP_SCALE, get_window
 from hf_decentral.sync.allreduce.look_ahead import OFFSET_KEYS
+from hf_decentral.sync.replicas.moment_floor import compute_moment_bound, raise_second_moment
 from hf_decentral.utils.log import warn_once
 
 State = dict[str, Any]
@@ -90,7 +91,20 @@ def read_moments(entry: Mapping[str, Any], group: Mapping[str, Any]) -> Moments:
         weight = decay * weight + (1 - decay)
         if not windows:  # the mean of fewer steps has more noise than a full window's
             square = recent.square() * filled
-    return Moments(mean / (weight or 1), square / (square_weight or 1))
+    moments = Moments(mean / (weight or 1), square / (square_weight or 1))
+    if "accum" in group and entry["step"] > 0:
+        return _raise_to_adams_floor(moments, int(entry["step"]), group)
+    return moments
+
+
+def _raise_to_adams_floor(moments: Moments, step: int, group: Mapping[str, Any]) -> Moments:
+    """Return moments that Adam could have after so many steps, so that its next steps are bounded.
+
+    AccumAdam's second moment lacks the gradients of a begun window, and may be zero where the first is not.
+    """
+    beta1, beta2 = map(float, group["betas"])
+    floor = (1 - beta1**step) ** 2 / (1 - beta2**step) / compute_moment_bound(beta1, beta2)
+    return Moments(moments.mean, torch.maximum(moments.square, floor * moments.mean * moments.mean))
 
 
 def write_moments(moments: Moments, step: int, group: Mapping[str, Any], dtype: torch.dtype) -> State:
@@ -141,13 +155,20 @@ def changes_kind(state: State, groups: list[State]) -> bool:
     return ("accum" in state["param_groups"][0]) != ("accum" in groups[0])
 
 
-def warn_if_state_is_unconverted(optimizer: Optimizer) -> None:
-    """Warn if a script has loaded AccumAdam's state into an Adam or AdamW by itself.
+def check_unconverted_state(optimizer: Optimizer) -> None:
+    """Warn if a script has loaded AccumAdam's state into an Adam or AdamW by itself, and bound the steps.
 
     A conversion needs the saved run's method and number of workers, which the loaded state does not hold.
     """
     groups = optimizer.param_groups if isinstance(optimizer, Adam) else []
-    if (window := max((get_window(group) for group in groups if "horizon" in group), default=1)) > 1:
+    loaded = [group for group in groups if "horizon" in group]
+    for group in loaded:
+        for parameter in group["params"]:
+            entry = optimizer.state.get(parameter, {})
+            if entry.pop(_WINDOW_MEAN, None) is not None:  # the second moment lacks that window's gradients
+                raise_second_moment(entry, group)
+    window = max(map(get_window, loaded), default=1)
+    if window > 1:
         warn_once(
             f"The script has loaded a state of AccumAdam (accum={window}) into {type(optimizer).__name__}, "
             "which expects the moments of single steps, so its steps can be too long. Resume with --optim "

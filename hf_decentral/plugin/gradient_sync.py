@@ -16,7 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from hf_decentral.job.config.settings import Settings
-from hf_decentral.optimizers.conversion import warn_if_state_is_unconverted
+from hf_decentral.optimizers.conversion import check_unconverted_state
 from hf_decentral.plugin.backend import NodeBackend
 from hf_decentral.plugin.outside_weights import (
     OutsideWeights,
@@ -206,7 +206,7 @@ class GradientSyncPatches:
 
     def before_optimizer_step(self, optimizer: Optimizer) -> None:
         """Begin to average the weights outside the model that a second optimizer is about to update."""
-        warn_if_state_is_unconverted(optimizer)
+        check_unconverted_state(optimizer)
         if adopted := self._outside.adopt_if_in_loss(optimizer):
             if not self._can_average_outside_weights():
                 raise make_outside_weights_error(adopted)

@@ -10,7 +10,7 @@ import torch
 from hf_decentral import AccumAdam, AccumAdamW, DecentralizedPlugin
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.sources import resolve_settings
-from hf_decentral.optimizers.conversion import warn_if_state_is_unconverted
+from hf_decentral.optimizers.conversion import check_unconverted_state
 from hf_decentral.script_patches.flags import are_decentral_flags
 from hf_decentral.script_patches.optimizer import convert_to_accumadam
 from hf_decentral.utils.log import warn_once
@@ -214,5 +214,5 @@ def test_a_loop_with_its_own_flags_under_the_launch_file(tmp_path):
 def test_an_adam_without_param_groups_has_no_state_to_warn_of(caplog):
     optimizer = start(torch.optim.AdamW)[1]
     optimizer.param_groups = []  # as inside Muon, for a model of matrices
-    warn_if_state_is_unconverted(optimizer)
+    check_unconverted_state(optimizer)
     assert not caplog.text

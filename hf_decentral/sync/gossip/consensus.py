@@ -16,6 +16,7 @@ from torch.utils._pytree import tree_map_only
 from hf_decentral.sync.gossip.registry import list_gossip_handles
 from hf_decentral.sync.replicas import partitioned
 from hf_decentral.sync.replicas.local_tensors import is_worker_local
+from hf_decentral.sync.replicas.moment_floor import raise_second_moment
 from hf_decentral.sync.replicas.parameters import (
     find_fsdp_modules,
     is_sharded,
@@ -94,7 +95,8 @@ def average_optimizer_state(optimizer: Optimizer, transport: Transport) -> None:
     """Average an optimizer's state over all workers, for a switch from gossip to All-Reduce. Collective.
 
     Moments are averaged. Adam's second moment is also divided by the number of workers, because it mostly
-    measures gradient noise, and averaging gradients reduces the noise variance by that factor.
+    measures gradient noise, and averaging gradients reduces the noise variance by that factor. Where
+    the workers' gradients agree it measures none, so it stays above Adam's floor.
 
     A worker that skipped updates has a lower step count, or no state yet. All other state of a parameter is
     therefore copied from the worker that updated it most often. Hyperparameters come from worker 0.
@@ -112,6 +114,8 @@ def average_optimizer_state(optimizer: Optimizer, transport: Transport) -> None:
                 moment.div_(transport.workers)
     for group in optimizer.param_groups:
         group.update(transport.gather({k: v for k, v in group.items() if isinstance(v, int | float)})[0])
+        for p in group["params"]:
+            raise_second_moment(optimizer.state.get(p, {}), group)
 
 
 @dataclass(frozen=True)

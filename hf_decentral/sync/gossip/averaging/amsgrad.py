@@ -4,6 +4,9 @@ If each worker scaled its steps by its own second moment, they could agree on a 
 
 The largest second moment never decays and has no bias correction, so one large early gradient shrinks all
 later steps: warm the rate up. Clipping acts on the gradient, and SGD's weight decay on the step, as in AdamW.
+
+As published, a step's divisor lacks that step's gradient. So a weight's first gradient ``g`` moves it by
+``lr (1 - beta1) g / sqrt(least)``, by default ``100 lr g``. Clip the gradients, or raise ``least``.
 """
 
 from __future__ import annotations
