@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import time
 import weakref
-from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import cache, partial
@@ -20,6 +19,7 @@ from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.handlers.skipped_steps import skipped_steps
 from hf_decentral.sync.replicas.call_site import identify_call_site
+from hf_decentral.sync.replicas.rendezvous import CallRendezvous
 from hf_decentral.sync.transport import interception
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
@@ -29,22 +29,16 @@ _gossiping: weakref.WeakKeyDictionary[AllRanksCallDetector, weakref.ref[SyncHand
 )
 
 
-class AllRanksCallDetector:
+class AllRanksCallDetector(CallRendezvous):
     """Detects whether all processes make a call, such as ``save_state()``, or only some, without a deadlock.
 
     A caller waits until all processes have arrived, the last rank has skipped the call, or a timeout passes.
-    The first process to decide writes the answer to the process group's store, so that late ones act the same
-    way.
     """
 
     def __init__(self, name: str, seconds: float) -> None:
-        self._store = dist.distributed_c10d._get_default_store()
-        self._name = f"hf_decentral/{name}"
-        self._seconds = seconds
-        self._calls: Counter[str] = Counter()
-        self._previous: dict[str, str] = {}
+        super().__init__(name, seconds)
         self._missed_meeting_at: int | None = None
-        self._processes, self._is_last = dist.get_world_size(), dist.get_rank() == dist.get_world_size() - 1
+        self._is_last = dist.get_rank() == self._processes - 1
         # The collectives so far; then twice the steps since the last, plus one if a training pass has begun.
         self._position = [0, 0]
         self._optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
@@ -123,7 +117,7 @@ class AllRanksCallDetector:
         anywhere += f"/{self._calls[anywhere]}"
         self._store.add(anywhere, 1)
         site = identify_call_site()
-        together = self._wait_at_call_site(f"{call_name}/{site}", step)
+        together = self.wait_at_call_site(f"{call_name}/{site}", step)
         if not together and self._have_all_processes_arrived(anywhere):
             warn_once(
                 "All workers save, load or evaluate, but not from the same lines of code or not in time, so "
@@ -138,7 +132,7 @@ class AllRanksCallDetector:
         if self._missed_meeting_at == step or self._store.check([timed_out]):
             return False
         began = time.monotonic()
-        if self._wait_at_call_site(f"meeting/{step}", step):
+        if self.wait_at_call_site(f"meeting/{step}", step):
             return True
         self.end_meetings(step)
         if time.monotonic() - began >= self._seconds:  # the others wait unseen, and would do so again
@@ -149,31 +143,7 @@ class AllRanksCallDetector:
         """Make :meth:`do_all_ranks_meet` return False at once for the rest of a step."""
         self._missed_meeting_at = step
 
-    def _wait_at_call_site(self, call_site_id: str, step: int) -> bool:
-        call = f"{self._name}/{call_site_id}/{step}"
-        self._calls[call] += 1
-        key, previous = f"{call}/{self._calls[call]}", self._previous.get(call_site_id)
-        self._previous[call_site_id] = key
-        # Wait only once at a site that some processes never reach.
-        deadline = time.monotonic() + (
-            self._seconds if previous is None or self._have_all_processes_arrived(previous) else 0
-        )
-        self._store.add(key, 1)
-        while (
-            not self._have_all_processes_arrived(key)
-            and not self._has_last_rank_skipped_call()
-            and time.monotonic() < deadline
-        ):
-            time.sleep(0.01)
-        return (
-            self._store.compare_set(f"{key}/verdict", "", str(self._have_all_processes_arrived(key)))
-            == b"True"
-        )
-
-    def _have_all_processes_arrived(self, key: str) -> bool:
-        return self._store.add(key, 0) == self._processes
-
-    def _has_last_rank_skipped_call(self) -> bool:
+    def _is_call_skipped(self) -> bool:
         key = f"{self._name}/position"
         return self._store.check([key]) and json.loads(self._store.get(key)) > self._position
 

@@ -13,6 +13,7 @@ from transformers import TrainerCallback
 
 from hf_decentral.plugin.meter import ThroughputMeter, estimate_consensus_distance
 from hf_decentral.plugin.plugin import DecentralizedPlugin
+from hf_decentral.trainer.final_weights import FinalWeights
 from hf_decentral.trainer.lockstep import make_desync_detecting_gather
 from hf_decentral.utils.log import warn_once
 
@@ -102,23 +103,29 @@ class WeightAverager:
     def __init__(self, plugin: DecentralizedPlugin) -> None:
         self._plugin = plugin
         self._inside = False
-        # The versions of the parameters that are equal everywhere.
-        self._synchronized: tuple[int, ...] | None = None
+        self._final: FinalWeights | None = None  # None until a training has ended
 
     @contextmanager
     def use_averaged_weights(self, model: nn.Module, operation: str) -> Iterator[None]:
-        """Give the model the workers' average weights in this context. Collective unless already equal."""
+        """Give the model the workers' average weights in this context. Collective unless already equal.
+
+        After a training the average stays, so that the script also copies the model that it has evaluated.
+        """
         if operation != MODEL_SAVE:  # which one worker may call alone
             self._plugin.handler.move_weights(model, ahead=False)
         if (
             self._inside
             or not self._plugin.exchanges_parameters(model)
-            or self._synchronized == _get_parameter_versions(model)
+            or (self._final is not None and not self._final.must_average(model, operation))
         ):
             yield
             return
         # Fails clearly if only some workers made this call.
         make_desync_detecting_gather(self._plugin, operation)(None)
+        if self._final is not None and not self._is_averaged:
+            self.average_parameters(model)
+            yield
+            return
         with self._plugin.averaged(model):
             self._inside = True
             try:
@@ -126,22 +133,30 @@ class WeightAverager:
             finally:
                 self._inside = False
 
+    @property
+    def _is_averaged(self) -> bool:
+        return self._inside or any(handle.is_suspended for handle in self._plugin.handler.handles)
+
     @contextmanager
     def warn_if_read(self, model: nn.Module, event: str) -> Iterator[None]:
         """Warn if a callback in this context takes the model's weights while the workers' differ."""
         handler = self._plugin.handler
 
         def check(module: nn.Module) -> None:
-            is_averaged = self._inside or any(handle.is_suspended for handle in handler.handles)
-            if is_averaged or all(map(handler.keeps_replicas_equal, handler.optimizers)):
+            if self._is_averaged or all(map(handler.keeps_replicas_equal, handler.optimizers)):
                 return
-            if handler.exchanges_parameters(module) and self._synchronized != _get_parameter_versions(model):
+            if not handler.exchanges_parameters(module):
+                return
+            if self._final is None or self._final.have_changed(model):
                 warn_once(
                     f"A callback's {event} took one worker's weights, by state_dict() or save_pretrained(). "
                     "Under gossip the model is the mean of all workers. Save it in on_save or on_train_end, "
                     "or call trainer.save_model(folder) on every worker."
                 )
 
+        if event == "on_train_end" and self._final is not None:
+            # The Trainer may have loaded its best checkpoint, and a callback may write other weights next.
+            self._final.record(model)
         if not handler.replicas_differ or event in _BEFORE_FIRST_STEP:
             yield
             return
@@ -155,11 +170,19 @@ class WeightAverager:
     def average_parameters(self, model: nn.Module) -> None:
         """Permanently replace every worker's weights by the mean. Collective."""
         self._plugin.average_parameters()
-        self.mark_synchronized(model)
+        if self._final is not None:
+            self._final.record(model)
+        elif self._plugin.exchanges_parameters(model):
+            self._final = FinalWeights(self._plugin, model)
 
-    def mark_synchronized(self, model: nn.Module | None) -> None:
-        """Record that all workers hold the same weights in ``model``; None clears the record."""
-        self._synchronized = None if model is None else _get_parameter_versions(model)
+    def begin_training(self) -> None:
+        """Note that the workers' weights are about to differ."""
+        self._final = None
+
+    def end_training(self, model: nn.Module) -> None:
+        """Note that ``train()`` returns, after which one worker may save the model alone."""
+        if self._final is not None:
+            self._final.allow_lone_calls(model)
 
 
 @cache
@@ -174,8 +197,3 @@ def _report_state_dict_calls() -> None:
         return original(module, *args, **kwargs)
 
     nn.Module.state_dict = state_dict  # type: ignore[method-assign, assignment]
-
-
-def _get_parameter_versions(model: nn.Module) -> tuple[int, ...]:
-    """Return the parameters' version counters, which change with every in-place update."""
-    return tuple(p._version for p in model.parameters())

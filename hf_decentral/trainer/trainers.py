@@ -374,7 +374,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
             self._consensus.average_parameters(self.model)
         with self._decentral_checkpoints.enable_writer_ranks():  # each disk applies save_total_limit=1
             result = super()._finalize_training(*args, **kwargs)
-        self._consensus.mark_synchronized(self.model)
+        self._consensus.end_training(self.model)
         return result
 
     # ---- logs ----
@@ -459,7 +459,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
             arguments.revert_to_default_optimizer(self.args)
         if not self._is_plain_ddp:
             self._residuals.store(self.plugin.handler, None if checkpoint else self.optimizer)
-            self._consensus.mark_synchronized(None)
+            self._consensus.begin_training()
             self._stream_end = data.EndOfDataSynchronizer(
                 self._make_desync_detecting_gather("the next batches of the data"), self.args
             )

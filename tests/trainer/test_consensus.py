@@ -5,14 +5,17 @@ from __future__ import annotations
 import os
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import torch
+from safetensors.torch import load_file
 from torch import Tensor
 from transformers import TrainerCallback
 
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
 from tests.processes import run
+from tests.streamed import record_warnings
 from tests.trainer.runs import Replicas, Rows, model, settings, shallow_trainer, weights
 from tests.versions import IS_OLD
 
@@ -132,3 +135,44 @@ def _share_means(rank: int, folder: str) -> None:
 
 def test_a_steps_evaluation_checkpoint_and_end_share_one_mean(tmp_path: Path) -> None:
     run(2, _share_means, str(tmp_path))
+
+
+class WritesAtEnd(TrainerCallback):
+    """Puts other weights into each worker's model, as a moving average's callback does."""
+
+    def on_train_end(self, args: Any, state: Any, control: Any, model: Any = None, **kwargs: Any) -> None:
+        with torch.no_grad():
+            model.transformer.ln_f.bias.fill_(2.0 * args.process_index)
+
+
+def _write_after_training(rank: int, folder: str) -> None:
+    def save_bias(trainer: DecentralizedTrainer) -> Tensor:
+        trainer.save_model(f"{folder}/{rank}")
+        return trainer.model.transformer.ln_f.bias.detach()
+
+    for method in ({"topology": "ring"}, {"averaging": "stream(3, 2)", "hosts": "1,1"}):
+        trainer = shallow_trainer(folder, max_steps=2, callbacks=[WritesAtEnd()], **method)
+        trainer.train()
+        assert save_bias(trainer).eq(1).all()
+
+        bias = trainer.model.transformer.ln_f.bias
+        bias.data.fill_(4.0 * rank)
+        loss = trainer.evaluate()["eval_loss"]
+        assert bias.eq(2).all()
+        if rank == 0:
+            save_bias(trainer)
+            assert load_file(f"{folder}/0/model.safetensors")["transformer.ln_f.bias"].eq(2).all()
+        assert trainer.evaluate()["eval_loss"] == loss
+
+    trainer = shallow_trainer(folder, max_steps=1, topology="ring")
+    trainer.train()
+    if rank == 0:  # a write and a save of one worker alone must not wait for ever
+        trainer.model.transformer.ln_f.bias.data.fill_(3.0)
+        with patch("hf_decentral.trainer.final_weights.GRACE_SECONDS", 0), record_warnings() as warnings:
+            assert save_bias(trainer).eq(3).all()
+        assert "uses its own weights" in warnings[0]
+    trainer.plugin.gather(None)
+
+
+def test_weights_that_are_written_after_training_become_one_model(tmp_path: Path) -> None:
+    run(2, _write_after_training, str(tmp_path))
