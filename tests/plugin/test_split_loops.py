@@ -199,6 +199,22 @@ def use_weights_between_steps(folder):
     return weights
 
 
+def compare_passes(folder):
+    """Return the weights of a loop whose workers add unequally many no_grad passes, and of a plain one."""
+    batch = torch.ones(256)
+    with open_loop("split") as loop:
+        for step in range(3):
+            weight = loop.train([step])
+            with torch.no_grad():
+                old = [loop.model(batch) for _ in range(1 + runs.get_node())][-1]
+            runs.assert_close(loop.train([]), weight, 1e-9)
+            assert torch.equal(loop.model(batch), old)
+            with torch.no_grad():
+                assert torch.equal(loop.model(batch), old)
+    with open_loop("split") as loop:
+        return weight, loop.train(range(3))
+
+
 def report_passes(folder, averaging, accumulates):
     """Return the report's metrics and text for steps of four backward passes."""
     with open_loop(averaging) as loop, redirect_stderr(io.StringIO()) as output:
@@ -229,6 +245,7 @@ CASES = {
     "now and then": (discard, {"averaging": "auto", "first": 7, "every": 5}),
     "named": (discard, {"averaging": "split", "first": 0}),
     **{function.__name__: (function, {}) for function in (overflow, roll_back, run_pass_on_one_worker)},
+    "compare_passes": (compare_passes, {}),
 }
 
 
@@ -290,6 +307,11 @@ def test_what_a_loop_does_between_steps_does_not_change_its_training(results):
     for ahead, *others in results["use_weights_between_steps"]:
         runs.assert_close(others[0], ahead, 1e-9)  # tiny weights are rounded by their offsets
         runs.assert_close(others[1:], others[:1] * 3)
+
+
+def test_passes_in_training_mode_see_the_same_weights_with_and_without_gradients(results):
+    for weight, undisturbed in results["compare_passes"]:
+        assert torch.equal(weight, undisturbed)
 
 
 @pytest.mark.parametrize("averaging", ["split", "plain"])

@@ -356,6 +356,11 @@ def can_move_weights(optimizer: Optimizer) -> bool:
     return is_run and not hasattr(optimizer, "consolidate_state_dict")  # that one knows only its own shard
 
 
+def has_pending_offsets(optimizer: Optimizer) -> bool:
+    """Return whether the next training pass moves this optimizer's weights ahead."""
+    return bool(_list_params_with(_unwrap_optimizer(optimizer), PENDING))
+
+
 @_disable_dynamo
 def move_weights(optimizer: Optimizer, model: nn.Module, ahead: bool, handler: _SyncHandlerProtocol) -> None:
     """Move the weights ahead or back to the iterate, if the optimizer trains ``model``.

@@ -307,10 +307,19 @@ class AllReduceHandler(SyncHandler):
         self._counters.append(optimizer.register_step_pre_hook(self._record_optimizer_step))
         self._counters.append(optimizer.register_step_post_hook(self._count_gradient_bytes))
         if self._looking_ahead and self.config.workers > 1:
-            before_forward = CopySafeModuleHook(lambda module, _: self._look_ahead_if_training(module))
-            for model in map(unwrap_compiled, find_trained_models(optimizer, models)):
-                if not isinstance(model, DistributedDataParallel):  # that wrapper reports its passes already
-                    self._counters.append(model.register_forward_pre_hook(before_forward, prepend=True))
+            self._watch_forward_passes(optimizer, find_trained_models(optimizer, models))
+
+    def _watch_forward_passes(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
+        """Make the models' passes in training mode look ahead, with and without gradients."""
+        from hf_decentral.sync.allreduce.passes_without_gradients import PassesWithoutGradients
+
+        before_forward = CopySafeModuleHook(lambda module, _: self._look_ahead_if_training(module))
+        for model in map(unwrap_compiled, models):
+            if not isinstance(model, DistributedDataParallel):  # that wrapper reports its passes already
+                self._counters.append(model.register_forward_pre_hook(before_forward, prepend=True))
+            if not getattr(model, "_use_python_reducer", False):  # a hook would break its compiled graph
+                # The base class's move leaves the residuals on the GPU, where the next pass needs them.
+                self._counters += PassesWithoutGradients(optimizer, super().move_weights).watch(model)
 
     def _warn_if_step_in_no_sync(self, optimizer: Optimizer) -> None:
         """Warn that the configured gradient compression is unused if the optimizer steps inside DDP's
