@@ -4,7 +4,8 @@ Plain gossip takes the workers' mean there. Streamed gossip swaps in its shared 
 and the local weights return with the next training pass. The end of a training catches up.
 
 Many loops do not declare their end. So a call that may follow the last step gets a preview: a copy of the
-shared model that has caught up. That costs traffic, but does not change the training if it continues.
+shared model that has caught up. That costs traffic, but does not change the training if it continues. A
+save or copy that follows an evaluation gets no preview, since the script expects the model that it evaluated.
 """
 
 from __future__ import annotations
@@ -41,6 +42,7 @@ class CommonModel:
 
     Attributes:
         trains_in_eval_mode: whether the last step did, as in a loop that never calls ``model.train()``.
+        is_evaluating: whether the script reads a prepared loader for an evaluation.
     """
 
     def __init__(
@@ -50,10 +52,16 @@ class CommonModel:
         self._epochs = 0
         self._lagging_uses: dict[str, int] = {}  # the latest step, by kind
         self._first_validated_at: int | None = None
+        self._evaluated_at: int | None = None
+        self._is_swap_periodic = True
+        self._training_loader = id(None)  # of the prepared loader that the last step read, if any
+        self._no_grad_pass_at: int | None = None  # in training mode, on the shared model
+        self._restored_without_grad_at: int | None = None
         self._accelerator = accelerator
         self._handler = handler
         self._average_parameters = average_parameters
         self.trains_in_eval_mode = False
+        self.is_evaluating = False
         self._hook: RemovableHandle | None = None
         self._missed_passes = 0  # in a row
         handler.has_training_ended = self._has_loop_ended
@@ -77,15 +85,27 @@ class CommonModel:
     def prepare_save(self, kind: str) -> None:
         """Catch up streamed gossip's shared model before a save, if training has ended. Collective.
 
-        If that is unknown, catch up a copy of it, except for a periodic save inside an epoch.
+        If that is unknown, catch up a copy of it, except after an evaluation, or for a periodic save
+        inside an epoch.
         """
         skipped_steps.meet()
         is_periodic = self._calls.record_call(kind, self._step)
-        self._handler.catch_up_if_ended(may_be_last=not is_periodic or self._is_between_epochs)
-        self.record_use("save")
+        keeps_model = self.is_model_evaluated()
+        may_be_last = not is_periodic or self._is_between_epochs
+        self._handler.catch_up_if_ended(may_be_last=may_be_last and not keeps_model)
+        if not keeps_model:  # else the evaluation's record covers it
+            self.record_use("save")
+
+    def is_model_evaluated(self) -> bool:
+        """Return whether any worker has evaluated the shared model since the last step. Collective."""
+        if not any(handle.exchange.lag_steps for handle in self._handler.handles):
+            return False
+        return any(self._handler.gather(self._evaluated_at == self._step))
 
     def record_use(self, kind: Literal["evaluation", "save"]) -> None:
         """Record the step if this evaluation or save uses a shared model that lags far behind the worker."""
+        if kind == "evaluation":
+            self._evaluated_at = self._step
         if self._lacks_progress():
             self._lagging_uses[kind] = self._step
         elif kind == "evaluation":  # unlike a later save, which may write another file, it outdates the last
@@ -99,8 +119,16 @@ class CommonModel:
             lag = max(handle.exchange.lag_steps for handle in self._handler.handles)
             warn_once(
                 f"The script's {what} the shared model of streamed gossip, which lags by about {lag} steps. "
-                "For the final model, call accelerator.wait_for_everyone() once more after the training "
-                "loop, and evaluate or save after that. hf-decentral export recovers it from a checkpoint."
+                "For the final model, evaluate or save after an accelerator.wait_for_everyone() that follows "
+                "the training loop. hf-decentral export recovers it from a checkpoint."
+            )
+
+    def warn_if_evaluated_in_training_mode(self) -> None:
+        """Warn, at a loader's end, if passes without gradients ran on the local weights, but no step did."""
+        if self._restored_without_grad_at == self._step:
+            warn_once(
+                "Forward passes in training mode under no_grad used one worker's weights, as training does. "
+                "To evaluate the shared model of streamed gossip, call model.eval() first."
             )
 
     def _lacks_progress(self) -> bool:
@@ -131,6 +159,7 @@ class CommonModel:
         is_swapped_in = self._handler.try_swap_in_common_model(may_be_last)
         self._remove_hook()
         if is_swapped_in:
+            self._is_swap_periodic = not may_be_last
             self._watch_forward_passes()
         else:
             self._average_parameters()
@@ -147,6 +176,7 @@ class CommonModel:
         """Record that training continues, and whether the models are in evaluation mode at this step."""
         if optimizer in self._handler.optimizers:
             self._calls.record_step(self._step)
+            self._training_loader = id(self._accelerator.gradient_state.active_dataloader)
             self.trains_in_eval_mode = not any(model.training for model in self._handler.models)
             self._remove_hook()
 
@@ -196,11 +226,40 @@ class CommonModel:
         self._hook = register_module_forward_pre_hook(before_forward)
 
     def _restore_if_training(self, module: nn.Module) -> None:
-        trains = torch.is_grad_enabled() and (module.training or self.trains_in_eval_mode)
-        if trains and not self._is_inside_averaged:
-            self._remove_hook()
-            for handle in self._handler.handles:
-                handle.exchange.restore_local_weights()
+        if self._is_inside_averaged:
+            return
+        if torch.is_grad_enabled():
+            if module.training or self.trains_in_eval_mode:
+                self._warn_if_passes_differ()
+                self._restore_local_weights()
+        elif module.training and not self.is_evaluating:
+            if (
+                self._may_be_inside_step
+            ):  # PPO and gradient caching compare this pass with the one that trains
+                self._restored_without_grad_at = self._step
+                self._restore_local_weights()
+            else:
+                self._no_grad_pass_at = self._step
+
+    @property
+    def _may_be_inside_step(self) -> bool:
+        """Whether a pass may belong to a step, unlike one on another loader or after the training loop."""
+        loader = self._accelerator.gradient_state.active_dataloader
+        return id(loader) == self._training_loader and (loader is not None or self._is_swap_periodic)
+
+    def _warn_if_passes_differ(self) -> None:
+        if self._no_grad_pass_at == self._step:
+            warn_once(
+                "A forward pass in training mode under no_grad used the shared model of streamed gossip, but "
+                "the next training pass uses this worker's weights. If it was an evaluation, call "
+                "model.eval() first. If the loss compares the two, as in PPO, run both inside the loop over "
+                "the prepared training DataLoader."
+            )
+
+    def _restore_local_weights(self) -> None:
+        self._remove_hook()
+        for handle in self._handler.handles:
+            handle.exchange.restore_local_weights()
 
     def _remove_hook(self) -> None:
         if self._hook is not None:

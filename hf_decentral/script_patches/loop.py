@@ -45,7 +45,8 @@ from hf_decentral.utils.patching import temporarily_set_attributes
 _ADVICE = "Call accelerator.wait_for_everyone() on all workers first: it averages the replicas."
 _LAGGING_SAVE = (
     "The script has saved or copied the shared model of streamed gossip, which lacks about one period's "
-    "progress. A save that all workers make between epochs catches up first."
+    "progress. It catches up for a save that all workers make between epochs, unless they have just "
+    "evaluated it."
 )
 _Reason = Literal["state_dict", "get_state_dict", "save_state", "evaluation", "wait", "end"]
 _MODEL_SAVES = {"state_dict", "get_state_dict"}
@@ -155,7 +156,8 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
 
     def _act_on_meeting(self, common: CommonModel, reasons: set[_Reason]) -> None:
         if len(reasons) > 1:
-            self.handler.catch_up_if_ended(may_be_last=True)
+            keeps_model = bool(reasons & {*_MODEL_SAVES, "save_state"}) and common.is_model_evaluated()
+            self.handler.catch_up_if_ended(may_be_last=not keeps_model)
             if "end" in reasons:
                 self._average_weight_copies()
         elif reasons <= _MODEL_SAVES:
@@ -274,6 +276,7 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
         finally:
             for plugin in filter(None, (ref() for ref, _ in begun)):
                 plugin._passes.remove(iteration)
+                plugin._set_evaluating(False)
 
     def _begin_loader_iteration(
         self, iteration: LoaderIteration, plugin_refs: Iterable[_Ref]
@@ -296,8 +299,13 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
                     plugin._swap_in_for_evaluation()
                 else:
                     plugin._warn_of_unaveraged_weights("An evaluation that not all workers joined used")
+            plugin._set_evaluating(not torch.is_grad_enabled())
             plugin._passes.append(iteration)
             yield ref, plugin._total_optimizer_steps
+
+    def _set_evaluating(self, is_evaluating: bool) -> None:
+        if self._common_model is not None:
+            self._common_model.is_evaluating = is_evaluating
 
     def _average_if_epoch_ended(self, iteration: LoaderIteration, first_step: int) -> None:
         def has_trained() -> bool:
@@ -307,6 +315,8 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
         self._catch_up("epoch", may_wait=not has_trained())  # else it catches up in the collective below
         if has_trained() and iteration.ends_epoch(self._passes):
             self._swap_in_common_model(CommonModel.swap_in_after_epoch)
+        elif self._common_model is not None:
+            self._common_model.warn_if_evaluated_in_training_mode()
 
     def _is_evaluating(self) -> bool:
         trained = filter(self.exchanges_parameters, self.accelerator._models)

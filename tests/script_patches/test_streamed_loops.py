@@ -1,6 +1,7 @@
 """Unmodified loops under streamed gossip: validating is free, and each ending has the workers' progress."""
 
 import copy
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -187,6 +188,65 @@ def check_the_main_process_saves_what_it_has_made_of_the_model(folder):
             script.save_on_main_process()
             assert same(script.saved, expected)
         script.plugin.warn_if_never_averaged()
+
+
+@forbid_exact_means()
+def check_a_loop_keeps_the_model_that_it_has_evaluated(folder):
+    def keep(script, copiers):
+        script.validate()
+        evaluated = script.weights()
+        if script.accelerator.process_index in copiers:
+            assert same(copy.deepcopy(dict(script.model.state_dict())), evaluated)
+        if len(copiers) == 2:
+            script.accelerator.save_state(folder)
+            assert same(load_file(f"{folder}/model.safetensors"), evaluated)
+        if script.epoch == 0:
+            script.best = evaluated
+
+    Script().train(after_epoch=partial(keep, copiers=[0]), epochs=2).plugin.warn_if_never_averaged()
+    script = Script().train(after_epoch=partial(keep, copiers=[0, 1]), epochs=2)
+    script.model.load_state_dict(script.best)
+    with record_warnings() as warnings:
+        script.wait()
+        script.validate()
+        script.plugin.warn_if_never_averaged()
+    assert same(script.weights(), script.best)
+    assert "wait_for_everyone" not in "".join(warnings)
+
+
+@forbid_exact_means()
+def check_passes_in_training_mode_see_the_same_weights(folder):
+    script = Script()
+    with record_warnings() as warnings:
+        for _ in range(2):
+            for x in script:
+                with torch.no_grad():
+                    old = script.model(x)
+                assert torch.equal(script.model(x), old)
+                script.step(x)
+    assert not warnings
+    assert same(script.weights(), Script().train(epochs=2).weights())
+
+
+@forbid_exact_means()
+def check_an_evaluation_in_training_mode_uses_the_shared_model_or_warns(folder):
+    script = Script().train(epochs=1)
+    shared = script.weights()
+    with torch.no_grad():
+        script.model(script.samples)
+        for x in script:
+            script.model(x)
+    for x in script.accelerator.prepare(DataLoader(script.samples, 32)):
+        with torch.no_grad():
+            script.model(x)
+    assert same(script.weights(), shared)
+    with record_warnings() as warnings:
+        script.train(epochs=1)
+        for x in script:
+            with torch.no_grad():
+                script.model(x)
+    if script.accelerator.is_local_main_process:
+        assert "used the shared model" in warnings[0] and "used one worker's weights" in warnings[1]
 
 
 def check_a_save_of_the_main_process_does_not_stall_what_follows(folder):

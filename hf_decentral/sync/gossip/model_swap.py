@@ -134,6 +134,11 @@ class ModelSwap:
         if self._local is not None and self.is_swapped_in:
             self._local.has_loaded = True
 
+    @property
+    def has_loaded(self) -> bool:
+        """Whether the script has loaded weights since :meth:`swap_in_until_step`."""
+        return self._local is not None and self._local.has_loaded
+
     def is_changed(self) -> bool:
         """Return whether the script has written or converted the weights that are swapped in."""
         return self._local is not None and self.is_swapped_in and bool(self._local.find_written())

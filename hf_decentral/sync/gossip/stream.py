@@ -367,8 +367,8 @@ class Stream(WeightExchange):
         """Return whether the swapped-in model is far behind this worker."""
         if self.model is None or self._has_caught_up or self.model.preview is not None:
             return False
-        if self.is_swapped_model_changed():  # it cannot be compared
-            return True
+        if self.is_swapped_model_changed():  # an edit of it still lags, unlike a model that was loaded
+            return not self._swap.has_loaded
         with self.use_local_weights():
             distance = self._outer_lr**2 * self.model.measure_squared_distance()
         return not is_close_enough(distance, float(self.model.progress), len(self.machines))
