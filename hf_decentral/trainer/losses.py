@@ -9,11 +9,12 @@ from typing import Any
 
 import torch
 import transformers.trainer
-from torch import Tensor, nn
+from torch import Tensor
 from transformers import Trainer
 
 from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.trainer.interface import PluginTrainer
+from hf_decentral.trainer.label_count import call_if_count_is_ignored
 from hf_decentral.utils.log import warn_for_all_machines
 from hf_decentral.utils.patching import temporarily_set_attributes
 
@@ -55,8 +56,7 @@ def gather_log_figures_once(
 
 
 def warn_if_loss_scaled_by_world_size(trainer: PluginTrainer) -> None:
-    """Warn if this model's logged loss is multiplied by the world size under All-Reduce, but not under
-    gossip.
+    """Warn if this model's losses are multiplied by the world size under All-Reduce, but not under gossip.
 
     With ``average_tokens_across_devices``, the Trainer assumes that the model has divided its loss by the
     token count of all processes, and multiplies by the world size to compensate. Many models return a plain
@@ -70,20 +70,13 @@ def warn_if_loss_scaled_by_world_size(trainer: PluginTrainer) -> None:
     if plugin.processes == 1 or args.process_index or not (gossips or args.average_tokens_across_devices):
         return
     model = trainer.accelerator.unwrap_model(trainer.model, keep_torch_compile=False)
-    model = model.get_base_model() if hasattr(model, "get_base_model") else model
-    if ignores_num_items_in_batch(model):
-        here = "Gossip has no such factor" if gossips else "That holds for this run"
-        if (steps := args.gradient_accumulation_steps) > 1:
-            here += f". As in one process, the loss is also the sum of {steps} micro-batches, not their mean"
-        warn_for_all_machines(
-            f"{type(model).__name__} ignores num_items_in_batch, so under All-Reduce transformers multiplies "
-            f"its training loss and gradients by the {plugin.processes} processes. {here}. To compare "
-            "losses, run All-Reduce with --average_tokens_across_devices false."
-        )
-
-
-def ignores_num_items_in_batch(model: nn.Module) -> bool:
-    """Return whether a model is known to ignore ``num_items_in_batch``, as BERT and T5 do."""
-    from hf_decentral.job.balance.heads import Divisor, find_divisor
-
-    return find_divisor(model) is Divisor.LABELS
+    head = model.get_base_model() if hasattr(model, "get_base_model") else model
+    here = "Gossip has no such factor" if gossips else "That holds for this run"
+    if (steps := args.gradient_accumulation_steps) > 1:
+        here += f". As in one process, the training loss is the sum of {steps} micro-batches, not their mean"
+    message = (
+        f"{type(head).__name__} ignores num_items_in_batch, so under All-Reduce transformers multiplies "
+        f"its training loss, evaluation loss and gradients by the {plugin.processes} processes. {here}. "
+        "To compare losses, run All-Reduce with --average_tokens_across_devices false."
+    )
+    call_if_count_is_ignored(model, trainer.model_wrapped, partial(warn_for_all_machines, message))

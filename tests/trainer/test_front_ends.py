@@ -10,12 +10,11 @@ from unittest.mock import patch
 import pytest
 import torch
 import transformers.trainer
-from transformers import BertConfig, BertForSequenceClassification, T5Config, T5ForConditionalGeneration
+from transformers import BertConfig, BertForSequenceClassification
 
 from hf_decentral.job.checkpoint.preemption import Preempted
 from hf_decentral.script_patches import patch_trainer_classes
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments, losses
-from hf_decentral.trainer.losses import ignores_num_items_in_batch
 from hf_decentral.trainer.trainers import DecentralizedTrainerMixin
 from hf_decentral.trainer.upstream import StockTrainer
 from tests.processes import run
@@ -120,8 +119,3 @@ def test_multiplied_losses_are_named_and_recompiled_methods_keep_our_behaviour(t
 def test_an_override_takes_the_stock_keywords(name):
     keywords = dict.fromkeys(inspect.signature(getattr(StockTrainer, name)).parameters)
     inspect.signature(getattr(DecentralizedTrainerMixin, name)).bind(**keywords)
-
-
-def test_which_models_ignore_the_label_count():
-    t5 = T5ForConditionalGeneration(T5Config(vocab_size=4, d_model=4, d_kv=2, d_ff=4, num_layers=1))
-    assert ignores_num_items_in_batch(t5) and not ignores_num_items_in_batch(runs.model())

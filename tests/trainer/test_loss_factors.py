@@ -3,6 +3,7 @@
 import pytest
 import torch
 from accelerate import Accelerator
+from transformers import ResNetConfig, ResNetForImageClassification
 
 from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.errors import MismatchError
@@ -53,3 +54,23 @@ def gossip_with_accumulation(rank, folder):
 def test_the_warning_states_the_factor_that_gossip_keeps(tmp_path):
     factor, (warning,) = processes.run(2, gossip_with_accumulation, str(tmp_path))[0]
     assert factor == pytest.approx(2) and "the sum of 2 micro-batches, not their mean" in warning
+    assert "training loss, evaluation loss and gradients by the 2 processes" in warning
+
+
+def train_a_resnet(rank, folder):
+    take_warnings = record_fallback_warnings("ignores num_items_in_batch")
+    samples = [{"pixel_values": torch.linspace(0, 1, 192).view(3, 8, 8), "labels": 1}] * 16
+    losses = []
+    for topology in ("ring", "allreduce"):
+        torch.manual_seed(0)
+        model = ResNetForImageClassification(ResNetConfig(embedding_size=4, hidden_sizes=[4], depths=[1]))
+        arguments = DecentralizedTrainingArguments(**runs.settings(folder, topology=topology, max_steps=1))
+        losses.append(DecentralizedTrainer(model, arguments, train_dataset=samples).train().training_loss)
+    return losses[1] / losses[0], take_warnings()
+
+
+@pytest.mark.processes
+def test_a_model_that_no_table_lists_gets_the_warning_too(tmp_path):
+    factor, (gossip, all_reduce) = processes.run(2, train_a_resnet, str(tmp_path))[0]
+    assert factor == pytest.approx(2)
+    assert "Gossip has no such factor" in gossip and "That holds for this run" in all_reduce

@@ -1,0 +1,64 @@
+"""Find out whether a model's loss ignores ``num_items_in_batch``, the Trainer's count of labels."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from torch import Tensor, nn
+
+# The names of autograd's nodes for torch's loss functions and means, and for what does not rescale a loss.
+_PLAIN_LOSS = re.compile(r"(\w*Loss\w*|BinaryCrossEntropy\w*|Mean)Backward\d")
+_SAME_SCALE = re.compile(r"(Add|Sum|Neg|ToCopy|Clone|View|Squeeze)Backward\d")
+
+
+def call_if_count_is_ignored(model: nn.Module, wrapped: nn.Module, callback: Callable[[], None]) -> None:
+    """Call ``callback`` if a model ignores the count: now for a known one, else in its first training pass.
+
+    Args:
+        wrapped: the model inside the wrappers with which it trains.
+    """
+    from hf_decentral.job.balance.heads import Divisor, find_divisor
+
+    divisor = find_divisor(model)
+    if divisor is Divisor.LABELS:
+        callback()
+    elif divisor is None and not any(map(_is_compiled, wrapped.modules())):
+        _FirstLossCheck(model, callback)
+
+
+def _is_compiled(module: nn.Module) -> bool:
+    """Return whether a module is compiled. A hook would break its graph, which hides the loss anyway."""
+    return hasattr(module, "_orig_mod") or getattr(module, "_compiled_call_impl", None) is not None
+
+
+class _FirstLossCheck:
+    """A forward hook that looks at one training loss, and removes itself. A model can be pickled with it."""
+
+    def __init__(self, model: nn.Module, callback: Callable[[], None]) -> None:
+        self._callback = callback
+        self._handle = model.register_forward_hook(self, with_kwargs=True)
+
+    def __call__(self, model: nn.Module, args: Any, kwargs: dict[str, Any], output: Any) -> None:
+        if not model.training:
+            return
+        self._handle.remove()
+        loss = None
+        if isinstance(output, Mapping):
+            loss = output.get("loss")
+        elif isinstance(output, tuple):
+            loss = output[0]
+        has_count = kwargs.get("num_items_in_batch") is not None
+        if has_count and isinstance(loss, Tensor) and _is_plain_loss(loss.grad_fn):
+            self._callback()
+
+
+def _is_plain_loss(node: Any) -> bool:
+    """Return whether an autograd node gives a loss of torch, or a sum of them, that nothing has rescaled."""
+    if node is None:
+        return False
+    if _PLAIN_LOSS.fullmatch(node.name()):
+        return True
+    terms = [term for term, _ in node.next_functions if term is not None]
+    return _SAME_SCALE.fullmatch(node.name()) is not None and all(map(_is_plain_loss, terms))
