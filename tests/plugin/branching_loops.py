@@ -1,6 +1,7 @@
 """Loops that step only if the gradient's norm is small, on two machines. One worker's loss has spikes."""
 
 import os
+import time
 from contextlib import nullcontext
 from itertools import count
 
@@ -270,6 +271,32 @@ def probe_gradient(folder, use, **options):
                 script.backward(step, script.accelerator.unwrap_model(script.model))
                 script.optimizer.zero_grad()
             use_weights(script, folder, use)
+    return script.finish()
+
+
+def skip_with_continue(logs, pause=0.0, **options):
+    """Stop after a number of steps that leaves out the skipped ones, unless there is a ``pause``.
+
+    With one, the loop counts batches, and each worker in turn keeps the other waiting for that long.
+    """
+    script = Script(skips=(2,), **options)
+    taken = 0
+    for batch in count():
+        loss = script.backward(batch)
+        if logs:
+            script.accelerator.gather(loss[None])
+        is_small = script.is_small()
+        if is_small:
+            script.optimizer.step()
+            taken += 1
+        script.optimizer.zero_grad()
+        if batch == 4:
+            script.accelerator.wait_for_everyone()
+        if batch == 5 + dist.get_rank():
+            time.sleep(pause)
+        if (batch if pause else taken) == 8:
+            break
+    script.plugin.average_parameters()
     return script.finish()
 
 

@@ -1,11 +1,15 @@
 """A step that only some workers skip still takes its turn, and one that all skip takes none."""
 
+import logging
+import os
+
 import pytest
 import torch
 
+from hf_decentral.sync.handlers import deadlocks
 from tests.plugin import branching_loops as loops
 from tests.plugin.branching_loops import SKIPS, STEPS, STREAM, train, train_and_resume, train_gan
-from tests.processes import run_cases
+from tests.processes import outcomes, run, run_cases
 
 pytestmark = pytest.mark.processes
 
@@ -166,3 +170,34 @@ def test_one_workers_extra_passes_take_no_turn_at_an_evaluation_or_save(results,
     for own in results[name]:
         assert not own["empty turns"]
         assert "alone" in name or not [text for text in own["warnings"] if "one worker's" in text]
+
+
+def run_watched_loop(rank, log, options):
+    os.environ["MASTER_ADDR"] = "127.0.0.1"
+    os.environ["LOCAL_WORLD_SIZE"] = os.environ["WORLD_SIZE"]
+    deadlocks._PERIOD_SECONDS = 0.1
+    deadlocks.logger.addHandler(logging.FileHandler(log))
+    return loops.skip_with_continue(comm_timeout=60, **options)
+
+
+UNCOUNTED_SKIPS = {
+    "waits for a round": {"logs": False},
+    "waits for a collective": {"logs": True},
+    "stream": {"logs": False, **STREAM},
+    "nodes": {"logs": False, "hosts": "2,2", **STREAM},
+}
+
+
+@pytest.mark.ci_cells("waits *")
+@pytest.mark.parametrize("name", UNCOUNTED_SKIPS)
+def test_a_loop_that_cannot_finish_after_an_uncounted_skip_names_that_step(name, tmp_path):
+    processes = 4 if name == "nodes" else 2
+    ended = outcomes(processes, run_watched_loop, tmp_path / "log", UNCOUNTED_SKIPS[name])
+    assert all(outcome.exit_code for outcome in ended)
+    error = (tmp_path / "log").read_text()
+    assert "has skipped step 3," in error and "Count skipped steps too" in error
+
+
+def test_workers_may_wait_long_for_each_other_after_a_skip(tmp_path):
+    processes = run(2, run_watched_loop, tmp_path / "log", {"logs": True, "pause": 1.0})
+    check_one_model(processes, [9])

@@ -11,14 +11,16 @@ import json
 import sys
 import weakref
 import zlib
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from torch import Tensor, nn
 
 from hf_decentral.sync.gossip.registry import list_gossip_handles
+from hf_decentral.sync.handlers.deadlocks import Exchanges, Status
 from hf_decentral.sync.replicas.call_site import identify_call_site
 from hf_decentral.sync.replicas.parameters import get_params
+from hf_decentral.sync.transport.processes import ProcessTransport
 
 if TYPE_CHECKING:
     from hf_decentral.sync.gossip.handle import Gossip
@@ -88,6 +90,27 @@ def classify_pass(losses: Sequence[Tensor], flags: Sequence[bool]) -> int:
     return zlib.crc32(f"{find_call_site()} {names} {flags}".encode())
 
 
+def collect_status(run: str, world_collectives: int, optimizers: Iterable[Attempts]) -> Status:
+    """Return what this process has begun, for the watch for deadlocks. Any thread may call it."""
+    collectives = {"world": world_collectives}
+    exchanges = {}
+    skipped_steps = []
+    for own in optimizers:
+        handle = own.find_handle()
+        # A spare process is no member of its transport's groups.
+        if handle is None or type(handle.transport) is not ProcessTransport:
+            continue
+        for transport in (handle.transport, handle.replica_transport):
+            if isinstance(transport, ProcessTransport):
+                collectives[transport.name] = transport.collectives
+        round, peers = handle.transport.find_blocking_wait()
+        exchanges[handle.transport.name] = Exchanges(
+            handle.worker, own.turns, handle.step, round, list(peers)
+        )
+        skipped_steps.append(own.skipped_step)
+    return Status(run, collectives, exchanges, next(filter(None, skipped_steps), 0))
+
+
 class Attempts:
     """The attempts of one optimizer that no step has followed.
 
@@ -97,6 +120,7 @@ class Attempts:
         pending: the latest attempt, unless a step has followed it.
         follows: the optimizers that have stepped between a backward pass and its step.
         stepped_at: the handle's count of steps when the script's latest step began.
+        skipped_step: the number of the step whose skip has led to the first empty turn, or 0.
     """
 
     def __init__(self, handle: Gossip, model: nn.Module) -> None:
@@ -105,6 +129,7 @@ class Attempts:
         self.pending: PassKey | None = None
         self.follows: set[int] = set()
         self.stepped_at = -1
+        self.skipped_step = self._latest_missed_step = 0
         # The passes that a step has followed, that another attempt has followed, and only the latter.
         self._stepped, self._unstepped, self._never_stepped = set[PassKey](), set[PassKey](), set[PassKey]()
         self._collectives = 0  # of the script, since the last pass
@@ -129,6 +154,7 @@ class Attempts:
         if key not in self._never_stepped:
             if self.pending and is_new_attempt:
                 self.missed += 1
+                self._latest_missed_step = self.turns + 1
                 self._unstepped.add(self.pending)
             self.pending = key
 
@@ -148,5 +174,7 @@ class Attempts:
 
     def record_empty_turn(self) -> None:
         """Record that the oldest attempt without a step has had its turn."""
+        if not self.skipped_step:
+            self.skipped_step = (self.missed and self._latest_missed_step) or self.turns + 1
         self.pending = self.pending if self.missed else None
         self.missed = max(0, self.missed - 1)

@@ -38,12 +38,14 @@ from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 
 from hf_decentral.sync.allreduce.reducer.join import announce_collective
+from hf_decentral.sync.handlers.deadlocks import DeadlockWatch, Status
 from hf_decentral.sync.handlers.skip_records import (
     Attempts,
     Position,
     Progress,
     Step,
     classify_pass,
+    collect_status,
     find_call_site,
 )
 from hf_decentral.sync.replicas.backward import add_backward_listener, call_after_gradients_are_averaged
@@ -60,6 +62,7 @@ _CALLS_OF_ALL = END, "epoch", "switch"
 GRACE_SECONDS = 30.0
 """How long a worker waits for the others in a call that the script may make on that worker alone."""
 _PUBLISHED_STEPS = 16
+_CALLS_THAT_NEED_ALL = "allgather", "all_gather", "allreduce", "barrier"  # a broadcast's root may leave early
 _POLL_SECONDS = 0.005
 _EMPTY_TURN = (
     "Worker %d has skipped an optimizer step that others took, so it exchanges its weights without an "
@@ -88,6 +91,7 @@ class SkippedSteps:
         self._stepping: int | None = None  # the optimizer whose step waits for earlier turns
         self._versions: dict[int, list[tuple[int, int]]] = {}
         self._timed_out: set[tuple[str, bool]] = set()  # a call, and whether it may have been made alone
+        self._world_collectives = 0
 
     def watch(
         self, handle: Gossip, model: nn.Module, gather: Callable[[Any], list[Any]], timeout: float
@@ -102,6 +106,7 @@ class SkippedSteps:
         self._world.add(dist.group.WORLD)
         self._progress, self._counts, self._timed_out = Progress(0, [0, 0], 0, "", [], {}), Counter(), set()
         self._steps.clear()
+        self._world_collectives = 0
         number = max(self._optimizers, default=0) + 1
         attempts = self._optimizers[number] = Attempts(handle, model)
         hook = handle.optimizer.register_step_pre_hook(partial(self._before_step, number, attempts))
@@ -112,6 +117,9 @@ class SkippedSteps:
         interception.wrap_process_group_methods()
         if self._observe not in interception.waiting_observers:
             interception.waiting_observers.insert(0, self._observe)
+            deadlock_watch = DeadlockWatch(self._read_status)
+            deadlock_watch.start()
+            atexit.register(deadlock_watch.close)
             atexit.register(self._end)
 
     def forget(self, handles: Sequence[Gossip]) -> None:
@@ -184,6 +192,14 @@ class SkippedSteps:
     def _observe(self, name: str, group: dist.ProcessGroup) -> None:
         if group is dist.group.WORLD and not name.startswith(("send", "recv", "monitored")):
             self.meet(is_scripts=True)
+            if self._is_active and name.lstrip("_").startswith(_CALLS_THAT_NEED_ALL):
+                self._world_collectives += 1
+
+    def _read_status(self) -> Status | None:
+        optimizers = list(self._optimizers.values())
+        if not optimizers or dist.group.WORLD not in self._world:
+            return None
+        return collect_status(self._name, self._world_collectives, optimizers)
 
     def _end(self) -> None:
         if getattr(sys, "last_type", None) is None:  # after an error, wait for no other worker

@@ -144,6 +144,7 @@ class DeadlineWaiter:
         self._active_waits: dict[
             int, tuple[float, int, tuple[int, ...]]
         ] = {}  # by thread: start, round, peers
+        self._is_waiting_for_job = False
         self._long_seconds = min(NOTE_SECONDS, deadline_seconds / 4)
         # Not an Event: garbage collection could set it in the thread that holds its lock, and deadlock.
         self._closed: SimpleQueue[None] = SimpleQueue()
@@ -175,6 +176,15 @@ class DeadlineWaiter:
         if time.perf_counter() - began > self._long_seconds:
             self._notes.post_waiting_status(round, peers)
 
+    def find_blocking_wait(self) -> tuple[int, tuple[int, ...]]:
+        """Return the round and the peers for which the training thread now waits, itself or through a
+        background job. The round is -1 if it waits for none. Any thread may call it.
+        """
+        for thread, (_, round, peers) in self._active_waits.copy().items():
+            if thread == self._owner or self._is_waiting_for_job:
+                return round, peers
+        return -1, ()
+
     def wait(self, waits: Waits, round: int, nccl: bool = False) -> None:
         """Wait for torch.distributed work handles in order, and raise :class:`PeerLost` if one fails.
 
@@ -195,6 +205,7 @@ class DeadlineWaiter:
         """
         self._check_not_forked()
         began = time.perf_counter()
+        self._is_waiting_for_job = threading.get_ident() == self._owner
         try:
             while self._get_seconds_left() > _POLL_SECONDS:  # another thread may shorten the deadline
                 with suppress(FutureTimeout):
@@ -204,6 +215,7 @@ class DeadlineWaiter:
             _, round, peers = min(list(self._active_waits.values()), default=(began, -1, other_workers))
             raise self._notes.make_peer_lost_error(peers, round, "this process ends") from error
         finally:
+            self._is_waiting_for_job = False
             self._add_wait_time(began)
 
     def time_stream_wait(self, wait: Callable[[], T]) -> T:

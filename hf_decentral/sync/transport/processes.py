@@ -110,6 +110,8 @@ class ProcessTransport:
     Attributes:
         sent_to: the gossip bytes sent to each worker; they add up to ``sent_bytes``.
         averaged_to: the bytes that :meth:`average_` sent to each worker; not included in ``sent_bytes``.
+        name: equal on the processes that share this transport's groups, and on no others.
+        collectives: the gathers and means that this process has entered.
 
     Raises:
         ParameterError: a mesh that does not divide the processes into workers.
@@ -140,7 +142,9 @@ class ProcessTransport:
         self._link: Link | None = None  # for the messages of gossip's rounds, unless NCCL sends them
         if groups.rounds is not None:
             self._set_gossip_process_group(groups.rounds)
-        self._notes = WorkerStatusStore(self.local[0], f"{next(_serial)}.{self._layout.shard}")
+        self.name = f"{next(_serial)}.{self._layout.shard}"
+        self.collectives = 0
+        self._notes = WorkerStatusStore(self.local[0], self.name)
         self._waiter = DeadlineWaiter(self._notes, deadline_seconds, timed=True)
         self._combine = WeightedSumCalculator()
         self._background = BackgroundThread()
@@ -153,6 +157,10 @@ class ProcessTransport:
     def waited_seconds(self) -> float:
         """Seconds that this process has waited for exchanges."""
         return self._waiter.seconds
+
+    def find_blocking_wait(self) -> tuple[int, tuple[int, ...]]:
+        """Return the round that blocks the training thread, or -1, and the workers that it waits for."""
+        return self._waiter.find_blocking_wait()
 
     @property
     def _process_groups(self) -> TransportGroups:
@@ -389,6 +397,7 @@ class ProcessTransport:
     def average_(self, tensor: Tensor) -> Tensor:
         """Replace a tensor by its mean over the workers, summing half precision in float32. Collective."""
         total = tensor.to(torch.float32) if tensor.dtype in HALF_DTYPES else tensor
+        self.collectives += 1
         self._run_collective(rings.sum_, total)
         self._add_ring_all_reduce_bytes(self.averaged_to, range(self.workers), total)
         return tensor.copy_(total.div_(self.workers))
@@ -403,6 +412,11 @@ class ProcessTransport:
         check_can_send(tensor, group)
         if tensor.is_cuda and self._process_groups.shared is not None:
             group = self._get_user_process_group(tensor)
+        elif tensor.is_cuda and get_backend(tensor.device, group) == _CPU_BACKEND:
+            on_host = tensor.cpu()
+            self._run_collective(collective, on_host)
+            tensor.copy_(on_host)
+            return
         with self._waiter.translate_errors(self._list_other_workers(), -1):
             collective(tensor, group=group)
             if tensor.is_cuda:  # NCCL's deadline counts from queueing, so a whole model must not queue up
@@ -433,6 +447,7 @@ class ProcessTransport:
         same shard. Collective.
         """
         groups = self._process_groups
+        self.collectives += 1
         with self._waiter.translate_errors(self._list_other_workers(), -1):
             values = [] if groups.calls is None else gather(value, groups.calls, mailbox=groups.gathers)
             return values if groups.relay is None else gather(values, groups.relay)[0]
