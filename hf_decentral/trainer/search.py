@@ -25,12 +25,14 @@ def run_search(trainer: PluginTrainer, search: Callable[..., Any], *args: Any, *
     """
     call = inspect.signature(StockTrainer.hyperparameter_search).bind(trainer, *args, **kwargs)
     call.apply_defaults()
-    if (
-        trainer.plugin.processes == 1
-        or (call.arguments["backend"] or default_hp_search_backend()) != "optuna"
-    ):
+    backend = call.arguments["backend"] or default_hp_search_backend()
+    if backend == "ray":  # it pickles the Trainer, and gives each trial a process
         return search(*args, **kwargs)
-    train, announced = trainer.train, set()
+    train = partial(_free_last_trial_and_train, trainer, trainer.train)
+    if trainer.plugin.processes == 1 or backend != "optuna":
+        with temporarily_set_attributes(trainer, train=train):
+            return search(*args, **kwargs)
+    announced = set()
     space = call.arguments["hp_space"] or default_hp_space_optuna
 
     def gather(has_trial: bool) -> Any:
@@ -59,6 +61,21 @@ def run_search(trainer: PluginTrainer, search: Callable[..., Any], *args: Any, *
     trainer.hp_space = space
     gather(False)
     return _share_result(trainer, best)
+
+
+def _free_last_trial_and_train(trainer: PluginTrainer, train: Callable[..., Any], /, **arguments: Any) -> Any:
+    """Train a trial without the last one's model and optimizer. Collective.
+
+    ``train()`` replaces their Accelerator, but its frame refers to the former plugin until it returns.
+    """
+    trainer.plugin.handler.close()
+    trainer.accelerator.free_memory()
+    trainer.plugin.handler.leave_node()
+    # The Trainer would replace these only after it has collected garbage.
+    trainer.callback_handler.model = None
+    trainer.callback_handler.optimizer = None
+    trainer.callback_handler.lr_scheduler = None
+    return train(**arguments)
 
 
 def _share_result(trainer: PluginTrainer, best: Any) -> Any:

@@ -9,6 +9,7 @@ from unittest.mock import patch
 
 import pytest
 import torch
+import torch.distributed as dist
 from transformers import TrainerCallback
 
 from hf_decentral.errors import LaunchError
@@ -22,6 +23,14 @@ from tests.virtual_gpu import events
 from tests.virtual_gpu.libraries import connect, open_trainer
 
 DEVICE_WAIT = "sync|synchronize"
+# As in the manual. ZeRO's later trainings reuse two of them.
+_OF_ZERO = {"plain": 3, "stream": 3, "split": 4}
+NCCL_GROUPS = {
+    "ddp": {"plain": 1, "stream": 2, "split": 3},
+    "fsdp": {"plain": 4, "stream": 4, "split": 5},
+    "zero2": _OF_ZERO,
+    "zero3": _OF_ZERO,
+}
 
 
 def spy_on(owner, name):
@@ -55,9 +64,16 @@ def watch_residuals():
     assert steady and all(steady), streams
 
 
+def list_nccl_groups():
+    return {
+        group for group in dist.distributed_c10d._world.pg_map if "nccl" in dist.get_backend_config(group)
+    }
+
+
 def check_overlap(library, method):
     """Check that from step 2 on, each pass has a message in flight, and nothing waits for the device."""
     in_flight = []
+    earlier_groups = list_nccl_groups()
     watch, width = (watch_residuals, 128) if method == "split" else (watch_gossip, 32)
     with watch() as count_messages, open_trainer(library, method, width) as (trainer, log):
 
@@ -67,6 +83,10 @@ def check_overlap(library, method):
         trainer.model.register_forward_hook(watch_backward)
         events.steps[-1].clear()  # the end of the last case
         trainer.train()
+    added_groups = list_nccl_groups() - earlier_groups
+    assert len(added_groups) <= NCCL_GROUPS[library][method], (library, method, len(added_groups))
+    for handle in trainer.plugin.handles:  # a stream's means go through the host
+        assert handle.transport.average_(torch.tensor([float(handle.worker)]).cuda()).item() == 0.5
     assert len(in_flight) == 8 and min(in_flight[2:]) > 0, (library, method, in_flight)
     device_waits = [key for step in log.events[1:] for key in step if key.startswith(DEVICE_WAIT)]
     assert not device_waits, (library, method, device_waits)

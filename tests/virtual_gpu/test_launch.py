@@ -255,8 +255,9 @@ def test_fsdp_nodes_train_and_resume(python, tmp_path):
 
 
 @pytest.mark.exhaustive
-def test_a_trainer_on_nodes_of_four_gpus_takes_no_more_memory_than_stock_ddp(python, tmp_path):
-    ended = run_on_gpus(8, python, "nodes.py", tmp_path)
+@pytest.mark.parametrize("node_size", [1, 4])
+def test_gossip_between_ddp_nodes_takes_the_manuals_memory(node_size, python, tmp_path):
+    ended = run_on_gpus(2 * node_size, python, "nodes.py", tmp_path)
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
 
 

@@ -29,7 +29,7 @@ from hf_decentral.sync.replicas.handshake import check_same_on_all_workers
 from hf_decentral.sync.replicas.initial_weights import get_named_tensors, synchronize_over_group
 from hf_decentral.sync.replicas.partitioned import view_stored_part
 from hf_decentral.sync.transport import messages
-from hf_decentral.sync.transport.groups import get_backend_string_with_gloo
+from hf_decentral.sync.transport.groups import get_backend_string_with_gloo, remove_nccl
 from hf_decentral.sync.transport.layout import create_groups_and_get_own
 from hf_decentral.sync.transport.nodes import NodeRanks, find_nodes, get_backend_inside_node
 from hf_decentral.topology.base import Hosts
@@ -52,7 +52,8 @@ class NodeGroups:
     def __init__(self, nodes: NodeRanks, timeout: timedelta) -> None:
         backend = get_backend_inside_node()
         self.inside = create_groups_and_get_own(nodes, timeout, backend)
-        alone = create_groups_and_get_own([[rank] for ranks in nodes for rank in ranks], timeout, backend)
+        single_ranks = [[rank] for ranks in nodes for rank in ranks]
+        alone = create_groups_and_get_own(single_ranks, timeout, remove_nccl(backend))  # it sends nothing
         columns = list(zip(*nodes, strict=True))
         self.between = create_groups_and_get_own(columns, timeout, get_backend_string_with_gloo())
         self.mesh = DeviceMesh.from_group(

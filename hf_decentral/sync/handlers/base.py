@@ -31,7 +31,7 @@ from hf_decentral.sync.replicas.parameters import (
     get_trainable_shards,
 )
 from hf_decentral.sync.transport import ProcessTransport, find_host_of_each_worker, messages
-from hf_decentral.sync.transport.groups import create_ring_group
+from hf_decentral.sync.transport.groups import create_ring_group, record_end_of_training
 from hf_decentral.sync.transport.lost import (
     WorkerStatusStore,
     is_connection_error,
@@ -120,6 +120,9 @@ class SyncHandler:
     def join_node(self, model: nn.Module) -> None:
         """Set :attr:`node`, once the machines are known and before the first model is wrapped."""
 
+    def leave_node(self) -> None:
+        """Free the group of :attr:`node`, after :meth:`close`, if this handler trains no further model."""
+
     def prepare_ddp(self, model: DistributedDataParallel) -> None:
         """Set up gradient communication for a model that was just wrapped in DDP."""
 
@@ -169,6 +172,8 @@ class SyncHandler:
         self.traffic.keep_totals()
         while self._step_hooks:
             self._step_hooks.pop().remove()
+        if self.models:
+            record_end_of_training()
         self.models, self.optimizers, self._looking_ahead = [], [], []
 
     def close(self) -> None:

@@ -11,13 +11,15 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
-from hf_decentral.sync.allreduce.reducer.join import NodeJoin, announce_collective
+from hf_decentral.sync.allreduce.reducer.join import NodeJoin, announce_collective, close_latest_join
 from hf_decentral.sync.allreduce.reducer.wrapper import name_feature_of_torch_reducer
+from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.gossip.ddp_node.moments import is_elementwise
 from hf_decentral.sync.gossip.ddp_node.slices import DDPSlices
 from hf_decentral.sync.handlers.base import CheckpointSupport, DDPGroup, SyncHandler
 from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.handlers.gossip import GossipHandler
+from hf_decentral.sync.transport.groups import destroy_unused_groups
 from hf_decentral.sync.transport.nodes import Node, find_nodes
 from hf_decentral.sync.transport.spare import open_transport_between_nodes
 from hf_decentral.utils.log import warn_once
@@ -47,6 +49,12 @@ class NodeGossipHandler(GossipHandler):
         self.ddp = _NodeGroup(self, self.node)
         self.state.nodes = nodes
 
+    def leave_node(self) -> None:
+        """Free the node's group, if this process has joined one. Collective."""
+        if self.node is not None:
+            close_latest_join()
+            self.node.release()
+
     def gather(self, value: Any) -> list[Any]:
         """Gather a value from every process, once this node's backward passes are over. Collective."""
         if self.node is not None:
@@ -66,7 +74,12 @@ class NodeGossipHandler(GossipHandler):
             slices_moments = self.state.has_trainer and is_elementwise(optimizer)
             slices_moments &= len(node.all_ranks) > 1 and len(node.ranks) > 1
             DDPSlices(optimizer, node, self.messages.transport, slices_moments).attach(optimizer)
-            transport = open_transport_between_nodes(node.all_ranks, self.config.comm_timeout)
+            destroy_unused_groups(self.gather)
+            transport = open_transport_between_nodes(
+                node.all_ranks,
+                self.config.comm_timeout,
+                averages_weights=not is_stream(self.config.averaging),
+            )
             options = options | {"transport": transport, "hosts": tuple(range(len(node.all_ranks)))}
         super()._decentralize_optimizer(optimizer, model, options)
 

@@ -6,6 +6,7 @@ under NCCL it is collective, and each process collects garbage at another time.
 
 from __future__ import annotations
 
+import gc
 import logging
 import os
 from collections.abc import Callable, Sequence
@@ -41,6 +42,7 @@ _CONNECT_TIMEOUT = timedelta(seconds=20)
 # Why gloo cannot connect, by default group and network setup. A failed trial takes five times its deadline.
 _gloo_problems: WeakKeyDictionary[Any, dict[tuple[Any, ...], str]] = WeakKeyDictionary()
 _owned: list[tuple[ref[Any], list[ref[Any]]]] = []  # owners and their groups, in the same order on every rank
+_has_training_ended = False  # since garbage was last collected
 
 
 @dataclass(frozen=True)
@@ -48,7 +50,8 @@ class TransportGroups:
     """The process groups on which the multi-process transport (:class:`ProcessTransport`) communicates.
     Releasing the transport destroys all but ``shared``.
 
-    To save GPU memory, only ``rounds`` gets an NCCL communicator. The others use gloo if it can connect.
+    An NCCL group takes GPU memory even while it is idle. So only ``rounds`` uses NCCL, and ``calls`` if it
+    averages GPU tensors. The others use gloo if it can connect.
 
     Attributes:
         layout: which rank belongs to which worker.
@@ -73,13 +76,21 @@ class TransportGroups:
 
     @classmethod
     def open(
-        cls, layout: ShardLayout, timeout: timedelta, mesh: DeviceMesh | None = None, *, rounds: bool = True
+        cls,
+        layout: ShardLayout,
+        timeout: timedelta,
+        mesh: DeviceMesh | None = None,
+        *,
+        rounds: bool = True,
+        averages_weights: bool = True,
     ) -> TransportGroups:
         """Create a transport's process groups over all ranks, and return them. Collective.
 
         Args:
             mesh: the device mesh axis that runs across the workers, from which ``layout`` was made.
             rounds: whether to create the group for gossip messages too.
+            averages_weights: whether blocking collectives send full weights. If not, gloo is fast enough for
+                their few GPU tensors.
         """
         backend = get_staged_backend() or get_backend_string_with_gloo()
         all_workers = range(len(layout.ranks_by_worker))
@@ -87,18 +98,19 @@ class TransportGroups:
         shared = None
         if "cpu:gloo" in config and "nccl" in config:
             shared = dist.group.WORLD if not sharded else None if mesh is None else mesh.get_group()
-        small = backend if shared is None else "gloo"
+        cpu_backend = remove_nccl(backend)
+        calls_backend = backend if shared is None and averages_weights else cpu_backend
 
         def new_group(workers: Sequence[int]) -> Any:
             return layout.new_group([workers], timeout, backend)
 
-        shards = create_groups_and_get_own(layout.ranks_by_worker, timeout, small) if sharded else None
+        shards = create_groups_and_get_own(layout.ranks_by_worker, timeout, cpu_backend) if sharded else None
         for_rounds = new_group(all_workers) if rounds else None
-        calls = layout.new_group([all_workers], timeout, small)
+        calls = layout.new_group([all_workers], timeout, calls_backend)
         relays = [
             (first, *spare) for first, spare in zip(layout.ranks[0], layout.spare, strict=False) if spare
         ]
-        relay = create_groups_and_get_own(relays, timeout, small)
+        relay = create_groups_and_get_own(relays, timeout, cpu_backend)
         link = None if calls is None else Link.open(calls, is_striped=False)
         return cls(
             layout, for_rounds, calls, shards, new_group, shared, Channel(link) if link else None, relay
@@ -138,6 +150,16 @@ def get_backend_string_with_gloo() -> str | None:
     return None if known[setups] else f"cpu:gloo,{config}"
 
 
+def remove_nccl(backend: str | None) -> str | None:
+    """Return the backend for a group without GPU tensors: gloo alone, if ``backend`` has it beside NCCL.
+
+    Args:
+        backend: a backend string, or None for the default group's.
+    """
+    config = backend or dist.get_backend_config()
+    return "gloo" if "cpu:gloo" in config and "nccl" in config else backend
+
+
 def _find_gloo_connection_error() -> str:
     """Return why gloo cannot connect all processes, or an empty string if it can. Collective."""
     trial, problem = None, ""
@@ -171,10 +193,22 @@ def create_ring_group(model: DistributedDataParallel, comm_timeout: float) -> An
     return group
 
 
+def record_end_of_training() -> None:
+    """Make the next :func:`destroy_unused_groups` collect garbage first. Hooks tie a model and its optimizer
+    into a reference cycle, so they outlive the script's last reference.
+    """
+    global _has_training_ended
+    _has_training_ended = True
+
+
 def destroy_unused_groups(gather: Callable[[Any], list[Any]]) -> None:
     """Destroy the tracked process groups whose owning object was garbage collected on every process.
     Collective.
     """
+    global _has_training_ended
+    if _has_training_ended:
+        _has_training_ended = False
+        gc.collect()
     unused = {index for index, (owner, _) in enumerate(_owned) if owner() is None}
     for index in sorted(set.intersection(*gather(unused)), reverse=True):
         for group in _owned.pop(index)[1]:

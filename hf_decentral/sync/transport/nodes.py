@@ -13,7 +13,7 @@ from torch import Tensor
 
 from hf_decentral.sync.transport import messages
 from hf_decentral.sync.transport.groups import create_and_track_process_groups, get_backend_string_with_gloo
-from hf_decentral.sync.transport.layout import create_groups_and_get_own, get_staged_backend
+from hf_decentral.sync.transport.layout import create_groups_and_get_own, destroy_group, get_staged_backend
 from hf_decentral.sync.transport.places import assign_host_numbers, get_hostname_and_node_rank
 from hf_decentral.topology.base import Hosts
 
@@ -59,6 +59,11 @@ class Node:
         """Return a new process group of this node, which lives as long as ``owner``. Collective."""
         create = partial(create_groups_and_get_own, self.all_ranks, self._timeout, get_backend_inside_node())
         return create_and_track_process_groups(create, owner)
+
+    def release(self) -> None:
+        """Destroy the node's group permanently. Collective."""
+        destroy_group(self.group)
+        self.group = None
 
     def gather(self, value: Any) -> list[Any]:
         """Return a value of each process of this node. Collective among them."""

@@ -38,9 +38,18 @@ class SpareTransport(ProcessTransport):
         pass
 
 
-def open_transport_between_nodes(nodes: NodeRanks, comm_timeout: float) -> ProcessTransport:
-    """Open a transport on which each node is a worker. Collective."""
+def open_transport_between_nodes(
+    nodes: NodeRanks, comm_timeout: float, averages_weights: bool = True
+) -> ProcessTransport:
+    """Open a transport on which each node is a worker. Collective.
+
+    Args:
+        averages_weights: whether evaluations and saves take the mean of the nodes' full weights.
+    """
     layout = ShardLayout.from_nodes(nodes)
     kind = ProcessTransport if dist.get_rank() in layout.ranks[layout.shard] else SpareTransport
-    open_groups = partial(TransportGroups.open, layout, timedelta(seconds=comm_timeout), rounds=False)
+    timeout = timedelta(seconds=comm_timeout)
+    open_groups = partial(
+        TransportGroups.open, layout, timeout, rounds=False, averages_weights=averages_weights
+    )
     return create_and_track_process_groups(lambda: kind(comm_timeout, groups=open_groups()))

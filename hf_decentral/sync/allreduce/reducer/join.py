@@ -65,7 +65,9 @@ class NodeJoin:
 
     def close(self) -> None:
         """Ignore further announcements, since each process frees a finished model at another time."""
-        self._is_closed = True
+        if not self._is_closed:
+            self._is_closed = True
+            del self._gather, self._announcements  # they keep the group's threads alive
 
     def add_model(self, model: Joinable) -> int:
         """Return the number that announces a model's exchanges. All processes add models in one order."""
@@ -141,6 +143,12 @@ def announce_collectives_to(join: NodeJoin | None) -> None:
         interception.wrap_process_group_methods()
         if announce_collective not in interception.waiting_observers:
             interception.waiting_observers.append(announce_collective)
+
+
+def close_latest_join() -> None:
+    """Stop announcing collectives, before the node's group is destroyed. All processes must do so at once."""
+    if join := _latest_joins.pop(dist.group.WORLD, None):
+        join.close()
 
 
 def announce_collective(name: str, group: dist.ProcessGroup | None = None) -> None:
