@@ -286,7 +286,8 @@ def _read_ascii_characters(path: str) -> str | None:
 
 def _find_settings(is_launched: bool = False) -> dict[str, bool]:
     """Return a worker's variables and files that hold settings, and whether each asks for a restart."""
-    ranked, by_accelerate = "LOCAL_RANK" in os.environ, "ACCELERATE_MIXED_PRECISION" in os.environ
+    ranked = "LOCAL_RANK" in os.environ
+    by_accelerate = any(name.startswith("ACCELERATE_") for name in os.environ)
     ranked = ranked or is_launched or _FORWARDED in os.environ  # mpirun and srun set no LOCAL_RANK
     # A single process of `accelerate launch` has no rank.
     if not ranked and not any(

@@ -11,7 +11,8 @@ def main() -> None:
     """Execute hf_decentral/startup.py, without importing its package, in a worker or for our --optim."""
     has_settings = "LOCAL_RANK" in os.environ and any(name.startswith("DECENTRAL_") for name in os.environ)
     has_flag = " --optim accumadam" in " ".join(sys.orig_argv).replace("=", " ").lower()
-    is_launched = "ACCELERATE_MIXED_PRECISION" in os.environ or "HF_DECENTRAL_RUNNING" in os.environ
+    # Accelerate promises none of its launcher's variables, so any of them counts.
+    is_launched = any(name.startswith(("ACCELERATE_", "HF_DECENTRAL_RUNNING")) for name in os.environ)
     is_deepspeed = any(
         os.path.basename(word).split(".")[0] in ("deepspeed", "ds") for word in sys.orig_argv[1:3]
     )

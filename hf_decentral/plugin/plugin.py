@@ -52,7 +52,7 @@ from hf_decentral.topology.base import Topology
 from hf_decentral.utils.combinations import BETWEEN_NODES, ELASTIC, make_refusal
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.method_wrappers import install_wrappers
-from hf_decentral.utils.patch_list import check_patched_names
+from hf_decentral.utils.patch_list import check_accelerator_attributes, check_patched_names
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
@@ -127,6 +127,8 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
                 "one plugin for one Accelerator, attached once",
                 "make a new DecentralizedPlugin for a new Accelerator",
             )
+        check_patched_names()
+        check_accelerator_attributes(accelerator)
         prepared = len(accelerator._models) + len(accelerator._optimizers)
         if prepared:
             raise LaunchError(
@@ -135,7 +137,6 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
                 "All-Reduce",
                 "call attach(accelerator) right after Accelerator(...)",
             )
-        check_patched_names()
         launch.check_world_size(accelerator)
         announce_worker()
         run = replace(self.settings, topology=self.topology)

@@ -28,6 +28,7 @@ from hf_decentral.sync.handlers.skipped_steps import GRACE_SECONDS
 from hf_decentral.sync.replicas.handshake import check_same_on_all_workers
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
+from hf_decentral.utils.patch_list import check_accelerator_attributes
 from hf_decentral.utils.wrappers import unwrap_compiled
 
 _serial = count()
@@ -40,6 +41,7 @@ class PlainDDPLoopPatches:
     """
 
     def __init__(self, accelerator: Accelerator, settings: Settings) -> None:
+        check_accelerator_attributes(accelerator)
         processes = accelerator.num_processes
         self._accelerator = accelerator
         self._handler = AllReduceHandler(build_sync_config(settings, processes))

@@ -27,6 +27,11 @@ from hf_decentral.utils.method_wrappers import (
     install_wrappers,
     wraps_method,
 )
+from hf_decentral.utils.patch_list import (
+    TRAINER_ATTRIBUTES,
+    TRAINING_LOOP_ATTRIBUTES,
+    check_trainer_attributes,
+)
 from hf_decentral.utils.patching import Overlay, temporarily_set_attributes
 from hf_decentral.utils.progress_file import ProgressFile
 
@@ -35,6 +40,7 @@ class StepEnd:
     """Wraps one Trainer's ``_maybe_log_save_evaluate``."""
 
     def __init__(self, trainer: PluginTrainer, stops: TrainerStops) -> None:
+        check_trainer_attributes(trainer, TRAINER_ATTRIBUTES)
         self._trainer, self._stops = trainer, stops
         self._progress = ProgressFile()
         install_wrappers(trainer, self._end_step)
@@ -44,6 +50,7 @@ class StepEnd:
     @wraps_method(TrainerLayer.CHECKPOINTS, "_maybe_log_save_evaluate")
     def _end_step(self, original: Method, *args: Any, **kwargs: Any) -> None:
         """Log, evaluate and save as due; then save and exit if a signal has arrived."""
+        check_trainer_attributes(self._trainer, TRAINING_LOOP_ATTRIBUTES)
         with self._trainer.plugin.report.time_part("logging"):
             self._stops.begin_step_end()
             self._log_save_evaluate(original, *args, **kwargs)
@@ -58,6 +65,7 @@ class StepEnd:
     def run_outside_loop(self, ignore_keys_for_eval: list[str] | None) -> None:
         """Do what the Trainer's control asks for, at a step that was resumed. Collective."""
         trainer = self._trainer
+        check_trainer_attributes(trainer, TRAINING_LOOP_ATTRIBUTES)
         place = self._stops.trial, trainer.state.epoch, ignore_keys_for_eval, time.time()
         self._log_save_evaluate(self._original, trainer._tr_loss, None, trainer.model_wrapped, *place)
 

@@ -1,6 +1,7 @@
 """Every patch of another library or of Python's own, and the check that what it relies on still exists.
 
 Many of these names are private. If one were renamed, its replacement might never run, and nothing would fail.
+The same check covers the private names of Accelerate and transformers that the package only reads.
 """
 
 from __future__ import annotations
@@ -8,11 +9,13 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from operator import attrgetter
-from typing import NamedTuple
+from types import SimpleNamespace
+from typing import Any, NamedTuple
 
 from hf_decentral.errors import LaunchError
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.method_wrappers import DECLARATIONS, TrainerLayer
+from hf_decentral.utils.patching import temporarily_set_attributes
 
 
 class Patch(NamedTuple):
@@ -243,6 +246,30 @@ PATCHES = {
     "shutil": [Patch("script_patches.single_gpu.files", "rmtree move", _SCRIPTS)],
 }
 
+_PUBLIC = "the library has a public name for it"
+
+# By class: the private members that we use without patching them.
+PRIVATE_NAMES = {
+    "accelerate.state:AcceleratorState": [Patch("plugin", "_shared_state", _PUBLIC)],
+    "accelerate.state:PartialState": [Patch("script_patches", "_shared_state", _SCRIPTS)],
+    "accelerate.state:GradientState": [Patch("job.balance", "_set_sync_gradients", _UNEVEN)],
+    "transformers.trainer:Trainer": [
+        Patch("trainer", "_get_train_sampler _get_grad_norm", _PUBLIC),
+        Patch("trainer.checkpoints", "_finish_current_push _save_scaler", _DISKS),
+    ],
+    "transformers.modeling_utils:PreTrainedModel": [
+        Patch("plugin.fsdp", "_keys_to_ignore_on_save _no_split_modules", _PUBLIC)
+    ],
+}
+# These exist only on instances.
+ACCELERATOR_ATTRIBUTES = (
+    Patch("plugin", "_models _optimizers _schedulers _dataloaders", _PUBLIC, "raise"),
+    Patch("job.checkpoint", "_custom_objects _save_model_state_pre_hook _load_model_state_pre_hook", _PUBLIC),
+)
+TRAINER_ATTRIBUTES = Patch("trainer", "_train_batch_size", _PUBLIC, "raise")
+# Only a warning, since a subclass with a loop of its own may run without them.
+TRAINING_LOOP_ATTRIBUTES = Patch("trainer", "_tr_loss _globalstep_last_logged", _PUBLIC)
+
 
 def list_patches() -> Iterator[tuple[str, Patch]]:
     """Yield each patch with its module or class: those above, and the wrappers of loaded modules."""
@@ -275,7 +302,8 @@ def check_trainer_version() -> None:
 
 def check_patched_names() -> None:
     """Warn of each name that an imported library lacks; raise if our Trainer is loaded and needs it."""
-    for owner, patch in list_patches():
+    private = [(owner, row) for owner, rows in PRIVATE_NAMES.items() for row in rows]
+    for owner, patch in (*list_patches(), *private):
         module, _, kind = owner.partition(":")
         if patch.if_missing == "ignore" or sys.modules.get(module) is None:
             continue
@@ -285,9 +313,39 @@ def check_patched_names() -> None:
             try:
                 attrgetter(f"{kind}.{name}" if kind else name)(sys.modules[module])
             except AttributeError:
-                home, library = f"hf_decentral.{patch.home}", module.partition(".")[0]
-                given = f"{kind or module} of {library} {sys.modules[library].__version__} has no {name}"
-                advice = f"install a newer hf-decentral, or the {library} of its constraints.txt"
-                if patch.if_missing == "raise" and home in sys.modules:
-                    raise LaunchError(given, f"{home} relies on it", advice) from None
-                warn_once(f"{given}, so {home} may fail or have no effect; {advice}.")
+                _report_missing_name(owner, name, patch)
+
+
+def check_accelerator_attributes(accelerator: Any) -> None:
+    """Raise or warn if an Accelerator lacks a private attribute that we use."""
+    owner = "accelerate:Accelerator"
+    for row in ACCELERATOR_ATTRIBUTES:
+        _check_attributes(accelerator, owner, row)
+    # We clear this mark to get a DDP wrapper. No object has it yet, so test whether Accelerate heeds it.
+    scheduler = SimpleNamespace(_is_accelerate_prepared=True, optimizer=None)
+    with temporarily_set_attributes(accelerator, _schedulers=[]):
+        prepared = type(accelerator).prepare_scheduler(accelerator, scheduler)
+    if prepared is not scheduler:
+        _report_missing_name(owner, "_is_accelerate_prepared", Patch("plugin", "", _PUBLIC))
+
+
+def check_trainer_attributes(trainer: object, row: Patch) -> None:
+    """Raise or warn if a Trainer lacks a private attribute of this row."""
+    _check_attributes(trainer, "transformers:Trainer", row)
+
+
+def _check_attributes(instance: object, owner: str, row: Patch) -> None:
+    for name in row.names.split():
+        if not hasattr(instance, name):
+            _report_missing_name(owner, name, row)
+
+
+def _report_missing_name(owner: str, name: str, patch: Patch) -> None:
+    module, _, kind = owner.partition(":")
+    home = f"hf_decentral.{patch.home}"
+    library = module.partition(".")[0]
+    given = f"{kind or module} of {library} {sys.modules[library].__version__} has no {name}"
+    advice = f"install a newer hf-decentral, or the {library} of its constraints.txt"
+    if patch.if_missing == "raise" and home in sys.modules:
+        raise LaunchError(given, f"{home} relies on it", advice) from None
+    warn_once(f"{given}, so {home} may fail or have no effect; {advice}.")

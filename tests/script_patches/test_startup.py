@@ -274,7 +274,8 @@ def test_the_hook_needs_no_other_package_and_stops_the_worker_if_it_fails(tmp_pa
     (tmp_path / "stock.yaml").write_text("num_processes: 2")
 
     def launch(file, **variables):
-        worker = environment(LOCAL_RANK="0", ACCELERATE_MIXED_PRECISION="no", PYTHONPATH="", **variables)
+        # Any variable of the launcher must do, since Accelerate may rename one.
+        worker = environment(LOCAL_RANK="0", ACCELERATE_PRECISION="no", PYTHONPATH="", **variables)
         words = ["sh", "accelerate", "launch", "--config_file", file]
         ended = subprocess.run(words, cwd=tmp_path, env=worker, capture_output=True, text=True)
         return ended.returncode, ended.stdout.strip(), ended.stderr

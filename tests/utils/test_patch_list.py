@@ -1,6 +1,7 @@
 """The list of patches is complete, its names exist, and a name that a library has dropped is noticed."""
 
 import ast
+import inspect
 import os
 import re
 import subprocess
@@ -17,14 +18,17 @@ from torch.nn.parallel import DistributedDataParallel
 from transformers import Trainer
 from transformers.trainer_callback import CallbackHandler
 
+from hf_decentral import DecentralizedPlugin
 from hf_decentral.errors import LaunchError
 from hf_decentral.trainer.lockstep import SyncedCallbackHandler
 from hf_decentral.trainer.trainers import DecentralizedTrainerMixin
+from hf_decentral.utils import patch_list
 from hf_decentral.utils.launched import FOLDER_VARIABLE
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.patch_list import check_patched_names, list_patches
 from tests.declarations import load_declarations
 from tests.style.sources import INSIDE, TEXTS, places
+from tests.trainer import runs
 from tests.versions import IS_OLD
 
 BY_NAME = re.compile(r"(setattr\((trainer|accelerator|self)|(replace_method|_wrap)\([\w.]+), name,")
@@ -140,3 +144,53 @@ def test_a_missing_method_of_the_trainer_stops_only_those_who_load_ours(monkeypa
         check_patched_names()
     monkeypatch.delitem(sys.modules, "hf_decentral.trainer")
     check_patched_names()
+
+
+def test_every_private_attribute_of_a_trainer_or_accelerator_that_we_read_is_listed():
+    source = inspect.getsource(transformers.trainer) + inspect.getsource(sys.modules[Accelerator.__module__])
+    rows = [row for rows in patch_list.PRIVATE_NAMES.values() for row in rows]
+    rows += [*patch_list.ACCELERATOR_ATTRIBUTES, patch_list.TRAINER_ATTRIBUTES]
+    rows += [patch_list.TRAINING_LOOP_ATTRIBUTES, *(row for _, row, _ in list_rows())]
+    listed = {name for row in rows for name in row.names.split()}
+    unlisted = set(re.findall(r"self\.(_[a-z]\w*)", source)) - listed
+    found = [
+        f"{place} {node.attr}"
+        for place, node in places(INSIDE, ast.Attribute)
+        if node.attr in unlisted
+        and isinstance(node.ctx, ast.Load)
+        and ast.unparse(node.value).endswith(("trainer", "accelerator"))
+    ]
+    assert not found, "\n".join(["add these to hf_decentral/utils/patch_list.py:", *found])
+
+
+def test_the_installed_libraries_have_the_private_attributes(tmp_path, caplog):
+    warn_once.cache_clear()
+    runs.shallow_trainer(str(tmp_path), max_steps=1, topology="ring").train()
+    assert "install a newer hf-decentral" not in caplog.text
+
+
+def test_a_renamed_attribute_of_the_accelerator_is_named_before_it_is_read():
+    accelerator = Accelerator(cpu=True)
+    del accelerator._optimizers
+    with pytest.raises(LaunchError, match=r"Accelerator of accelerate \S+ has no _optimizers"):
+        DecentralizedPlugin("ring").attach(accelerator)
+
+
+def test_a_renamed_mark_of_prepared_objects_is_a_warning(monkeypatch, caplog):
+    stock = Accelerator.prepare_scheduler
+
+    def prepare_scheduler(self, scheduler):
+        del scheduler._is_accelerate_prepared
+        return stock(self, scheduler)
+
+    warn_once.cache_clear()
+    monkeypatch.setattr(Accelerator, "prepare_scheduler", prepare_scheduler)
+    patch_list.check_accelerator_attributes(Accelerator(cpu=True))
+    assert "has no _is_accelerate_prepared" in caplog.text
+
+
+def test_a_renamed_attribute_of_the_trainer_is_named_before_it_is_read(monkeypatch, tmp_path):
+    unreadable = property(fset=lambda trainer, value: None)
+    monkeypatch.setattr(Trainer, "_train_batch_size", unreadable, raising=False)
+    with pytest.raises(LaunchError, match=r"Trainer of transformers \S+ has no _train_batch_size"):
+        runs.shallow_trainer(str(tmp_path), max_steps=1, topology="ring")
