@@ -6,7 +6,7 @@ from contextlib import suppress
 from itertools import count
 
 import torch.distributed as dist
-from torch import nn
+from torch import Tensor, nn
 
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.sync.handlers.skipped_steps import GRACE_SECONDS
@@ -83,7 +83,7 @@ def _compute_checksums(model: nn.Module) -> list[int]:
     """Return a checksum of each tensor that is saved with the model, and that an average would change."""
     from hf_decentral.sync.gossip.consensus import compute_checksums  # only gossip loads it
 
-    tensors = list(model.parameters())
+    tensors: list[Tensor] = list(model.parameters())
     for module in model.modules():
         buffers = module.named_buffers(recurse=False)
         tensors += [buffer for name, buffer in buffers if name not in module._non_persistent_buffers_set]
