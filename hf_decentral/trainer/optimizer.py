@@ -43,7 +43,8 @@ def announce_optimizer(trainer: PluginTrainer, resumes: bool) -> Iterator[None]:
     def create_and_announce(*args: Any, **kwargs: Any) -> Any:
         if not arguments.is_our_optimizer(trainer.args.optim):
             optimizer = create(*args, **kwargs)
-            report.state_optimizer(name_optimizer_class(trainer.optimizer))
+            if trainer.optimizer is not None:  # under DeepSpeed, a script's override may only return it
+                report.state_optimizer(name_optimizer_class(trainer.optimizer))
             return optimizer
         batch = trainer.get_total_train_batch_size(trainer.args) if is_pretrained(trainer.model) else 0
         with temporarily_set_attributes(

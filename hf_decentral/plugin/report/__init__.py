@@ -169,11 +169,12 @@ class RunReport:
 
     def _describe_further_steps(self, handler: SyncHandler, steps: int) -> str:
         has_neighbours = len(self._state.machines.hosts) > 1 or self._state.has_other_launches
-        if not (handler.handles and has_neighbours) and self._bits is None:
+        gossips = self._settings.strategy.uses_gossip and has_neighbours
+        if not gossips and self._bits is None:
             return ""
         from hf_decentral.plugin.report import further_steps  # it loads the planner
 
-        if handler.handles:
+        if gossips:
             return further_steps.describe_gossip_steps(handler, self._settings, steps, self._is_fine_tuning)
         if self._settings.strategy.gradient_format == AUTO_FORMAT:
             return ""  # the choice of a format states its own steps

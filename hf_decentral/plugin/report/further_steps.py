@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import replace
 
 from hf_decentral.job.config.settings import Settings
@@ -39,18 +38,19 @@ def describe_gossip_steps(handler: SyncHandler, settings: Settings, steps: int, 
     state = handler.state
     hosts = range(len(state.nodes)) or state.machines.hosts
     job = replace(read_job(state, handler.optimizers, hosts), steps=steps, is_fine_tuning=is_fine_tuning)
-    launches = Membership.from_settings(settings).launches
-    if launches > 1:
-        job = _place_workers(job, sorted(list(range(launches)) * job.workers))
+    membership = Membership.from_settings(settings)
+    if membership.can_change:  # fault-tolerant gossip makes each machine one worker
+        job = _make_machines_workers(job, membership.launches)
+    if job.workers == 1:
+        return ""
 
-    handle = handler.handles[0]
-    topology = handle.topology.name
-    averaging = handle.plan.averaging
-    amount = "about"
-    if settings.has_auto_topology:  # the run has yet to choose, and no choice needs fewer steps than this
-        topology = replace_auto_topology(settings.topology, USUAL_TOPOLOGY)
-        averaging = settings.averaging
-        amount = "at least"
+    # No later choice of `auto` needs fewer steps than the usual topology.
+    topology = replace_auto_topology(settings.topology, USUAL_TOPOLOGY)
+    amount = "at least" if settings.has_auto_topology else "about"
+    averaging = settings.averaging
+    if handler.handles and not settings.has_auto_topology:  # the script may have given objects
+        topology = handler.handles[0].topology.name
+        averaging = handler.handles[0].plan.averaging
     ratio = job.estimate_step_ratio(topology, averaging)
     if ratio <= MAX_SILENT_RATIO:
         return ""
@@ -71,10 +71,9 @@ def _suggest_other_gossip(job: Job, settings: Settings, present_ratio: float) ->
     """Return the settings of the gossip with the fewest steps, if that needs fewer than the run's."""
     flags = [] if job.has_accumadam else ["--optim accumadam"]
     flags.append(f"--topology {USUAL_TOPOLOGY}")
-    can_merge_gpus = job.gpus_per_worker == 1 and not settings.lighthouse
-    if can_merge_gpus and 1 < job.machines < job.workers:
+    if job.gpus_per_worker == 1 and 1 < job.machines < job.workers:
         flags.append("--gossip_between nodes")
-        job = _place_workers(job, range(job.machines))
+        job = _make_machines_workers(job, job.machines)
     ratio = replace(job, has_accumadam=True).estimate_step_ratio(USUAL_TOPOLOGY, PLAIN)
     if ratio >= present_ratio:
         return ""
@@ -85,12 +84,11 @@ def _suggest_other_gossip(job: Job, settings: Settings, present_ratio: float) ->
     return f"Gossip with {advice} needs about {ratio:g} times the steps."
 
 
-def _place_workers(job: Job, hosts: Sequence[int]) -> Job:
-    """Return the job with one worker for each entry of ``hosts``, and the same GPUs on each machine."""
-    machine_gpus = job.gpus_per_worker * job.workers // job.machines
+def _make_machines_workers(job: Job, machines: int) -> Job:
+    """Return the job on so many machines, each of which is one worker with all its GPUs."""
     return replace(
         job,
-        workers=len(hosts),
-        cluster=replace(job.cluster, hosts=tuple(hosts)),
-        gpus_per_worker=max(1, machine_gpus * len(set(hosts)) // len(hosts)),
+        workers=machines,
+        cluster=replace(job.cluster, hosts=tuple(range(machines))),
+        gpus_per_worker=job.gpus_per_worker * job.workers // job.machines,
     )
