@@ -196,6 +196,7 @@ def check_a_loop_keeps_the_model_that_it_has_evaluated(folder):
         script.validate()
         evaluated = script.weights()
         if script.accelerator.process_index in copiers:
+            script.plugin.warn_if_state_dict_unaveraged(script.model)  # as a launch's state_dict() does
             assert same(copy.deepcopy(dict(script.model.state_dict())), evaluated)
         if len(copiers) == 2:
             script.accelerator.save_state(folder)
