@@ -6,6 +6,7 @@ from transformers import GPT2LMHeadModel, TrainerCallback
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.plugin.report.further_steps import describe_format_steps
 from hf_decentral.sync.chooser import table
+from tests.job.elastic import hosts
 from tests.plugin.report.loops import Loop, listen
 from tests.processes import run
 from tests.trainer import runs
@@ -83,6 +84,18 @@ def test_a_loop_of_unknown_length_is_told_once(said):
     warning = "expect about 2.2 times All-Reduce's steps for the same loss, unless the run is long."
     assert said["loop"].count(warning) == 1
     assert "--optim accumadam --topology aer, and without --averaging, needs about 1.6" in said["loop"]
+
+
+def start_elastic_run(rank, store, folder):
+    table.STEP_RATIOS = RATIOS
+    log = listen()
+    runs.shallow_trainer(folder, topology="ring", optim="accumadam", max_steps=1).train()
+    return "\n".join(record.getMessage() for record in log.buffer)
+
+
+def test_a_fault_tolerant_run_counts_all_machines(tmp_path):
+    text = hosts.run(3, start_elastic_run, str(tmp_path))[0]
+    assert "expect about 1.39 times" in text  # between the rows for two and four workers
 
 
 def test_few_further_steps_are_not_announced(said):
