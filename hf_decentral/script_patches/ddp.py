@@ -21,7 +21,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hf_decentral.job.checkpoint.disks import elect_one_writer_per_disk
 from hf_decentral.job.config.sources import default_to_all_reduce, resolve_settings
-from hf_decentral.optimizers.conversion import warn_if_state_is_unconverted
+from hf_decentral.optimizers.conversion import check_unconverted_state
 from hf_decentral.plugin.ddp_backend import choose_ddp_bucket_cap_mb
 from hf_decentral.plugin.global_batch import refuse_same_batch_in_loop
 from hf_decentral.plugin.lifecycle import RunLifecycle
@@ -154,10 +154,11 @@ class DDPPatches:
 
     @_disable_dynamo
     def _register_optimizer(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
-        warn_if_state_is_unconverted(optimizer)
+        check_unconverted_state(optimizer)
         if self._run is None:
             return
         handler = self._run.handler
-        self._run.check_training()
         if optimizer not in handler.optimizers and find_trained_models(optimizer, handler.models):
             handler.prepare_optimizer(optimizer, handler.models)
+            self._run.report.state_loop_optimizer(*handler.optimizers)
+        self._run.check_training()
