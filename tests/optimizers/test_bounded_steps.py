@@ -236,3 +236,20 @@ def switch_to_all_reduce(rank):
 def test_a_switch_to_all_reduce_keeps_adams_bound():
     bound = 0.1**2 / (0.05 * (1 - 0.9**2 / 0.95))
     assert run(2, switch_to_all_reduce) == pytest.approx([bound, bound], rel=1e-5)
+
+
+class NormalizesFirst(torch.optim.Optimizer):
+    """Keeps the momentum of normalized gradients, as LaProp and ADOPT do, so Adam's bound does not apply."""
+
+    def __init__(self, params):
+        super().__init__(params, {"lr": LR, "betas": (0.9, 0.999)})
+        for p in params:
+            self.state[p] = {"exp_avg": torch.full_like(p, 0.5), "exp_avg_sq": torch.full_like(p, 1e-8)}
+
+
+def test_a_switch_to_all_reduce_never_raises_a_second_moment_above_the_workers_mean():
+    optimizer = NormalizesFirst([nn.Parameter(torch.zeros(3))])
+    decentralize(optimizer, "complete")
+    average_optimizer_state(optimizer, gossip(optimizer).transport)
+    (state,) = optimizer.state.values()
+    assert state["exp_avg_sq"].tolist() == pytest.approx([1e-8] * 3)

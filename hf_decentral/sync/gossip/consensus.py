@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from itertools import zip_longest
@@ -109,13 +109,23 @@ def average_optimizer_state(optimizer: Optimizer, transport: Transport) -> None:
         latest = max(states, key=lambda state: (len(state), _get_step_count(state)))
         for name, spec in latest.items():
             own = optimizer.state[p].get(name)
-            optimizer.state[p][name] = moment = _average_optimizer_state_entry(spec, own, p.device, transport)
-            if name in _SECOND_MOMENTS and torch.is_tensor(moment) and moment.is_floating_point():
-                moment.div_(transport.workers)
+            optimizer.state[p][name] = _average_optimizer_state_entry(spec, own, p.device, transport)
     for group in optimizer.param_groups:
         group.update(transport.gather({k: v for k, v in group.items() if isinstance(v, int | float)})[0])
         for p in group["params"]:
-            raise_second_moment(optimizer.state.get(p, {}), group)
+            _divide_second_moments(optimizer.state.get(p, {}), group, transport.workers)
+
+
+def _divide_second_moments(state: Mapping[str, Any], group: Mapping[str, Any], workers: int) -> None:
+    """Divide a parameter's second moments in place, but not below Adam's floor."""
+    moments = [x for x in map(state.get, _SECOND_MOMENTS) if torch.is_tensor(x) and x.is_floating_point()]
+    undivided = [moment.clone() for moment in moments]
+    for moment in moments:
+        moment.div_(workers)
+    raise_second_moment(state, group)
+    # Adam's floor is far too high where the first moment has other units, as in LaProp and ADOPT.
+    for moment, limit in zip(moments, undivided, strict=True):
+        moment.clamp_(max=limit)
 
 
 @dataclass(frozen=True)
