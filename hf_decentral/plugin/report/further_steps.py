@@ -17,6 +17,8 @@ from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.utils.log import PREFIX, join_lines
 
 MAX_SILENT_RATIO = 1.15
+# Not flags: a loop has none, and without --optim accumadam nothing may add ours to a Trainer script.
+_COMPRESSED_ALL_REDUCE = "DECENTRAL_TOPOLOGY=allreduce DECENTRAL_AVERAGING=auto"
 
 
 def describe_format_steps(ratio: float, averaging: str) -> str:
@@ -57,12 +59,11 @@ def describe_gossip_steps(handler: SyncHandler, settings: Settings, steps: int, 
 
     length = "" if steps or is_fine_tuning else ", unless the run is long"
     # Whoever streams has a slow link, on which other gossip is no option.
-    condition = " on a fast enough link" if is_stream(averaging) else ""
+    condition = " on a fast link" if is_stream(averaging) else ""
     without = ", and no --algorithm" if settings.algorithm else ""
     return join_lines(
         f"{PREFIX} expect {amount} {ratio:g} times All-Reduce's steps for the same loss{length}.",
-        f"To avoid that{condition}, use --topology allreduce --averaging auto with your usual optimizer"
-        f"{without}.",
+        f"To avoid that{condition}, use your usual optimizer with {_COMPRESSED_ALL_REDUCE}{without}.",
         "" if is_stream(averaging) else _suggest_other_gossip(job, settings, ratio),
     )
 
