@@ -10,9 +10,11 @@ from __future__ import annotations
 import json
 import logging
 import os
+import sys
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import NamedTuple
 
 import torch.distributed as dist
@@ -141,4 +143,6 @@ def _exit_with_error(skipped_step: int, other_rank: int) -> None:
         "count skipped steps too: put only optimizer.step() under the condition, instead of using continue",
     )
     logger.error("%s", error)
+    with suppress(AttributeError, OSError, ValueError):
+        sys.stdout.flush()  # a job's log would lose what the script has printed
     os._exit(1)
