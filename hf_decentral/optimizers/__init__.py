@@ -2,10 +2,11 @@
 
 The main modules::
 
-    accum_adam.py   AccumAdam and AccumAdamW (accum_rule.py, accum_kernel.py, accum_sliced.py)
-    muon_adamw.py   Muon for matrices, with AdamW for the other parameters
-    table.py        the optimizers by name
-    algorithms.py   the published algorithms, each as an optimizer with its settings for gossip
+    accum_adam.py     AccumAdam and AccumAdamW
+    accum_formula.py  their step as a formula; the other accum_*.py files make it fast
+    muon_adamw.py     Muon for matrices, with AdamW for the other parameters
+    table.py          the optimizers by name
+    algorithms.py     the published algorithms, each as an optimizer with its settings for gossip
 """
 
 import math

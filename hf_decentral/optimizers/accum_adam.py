@@ -22,6 +22,9 @@ Here ``m`` takes every gradient, so the divisor must cover them all. The term ``
 begun window. The floor ``m^2 / K`` covers those that cancel in a window, as in a rarely used row of an
 embedding. Adam's own moments obey that bound; see ``sync/replicas/moment_floor.py``.
 
+``accum_formula.py`` has both rules as plain tensor code, which long runs compile. Otherwise
+``accum_sliced.py`` computes them with torch's fused Adam. ``accum_packs.py`` joins small tensors for either.
+
 Every operation is elementwise, so that one parameter ``[W, *shape]`` may hold the replicas of W workers.
 Gossip may leave its average to the step; see ``sync/replicas/deferred.py``.
 """
@@ -31,9 +34,10 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
+from functools import cached_property
 from itertools import compress
 from operator import attrgetter, itemgetter
-from typing import Any, cast
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -53,24 +57,26 @@ from hf_decentral.optimizers import (
 )
 from hf_decentral.optimizers import describe_horizon as describe_horizon  # released in this module
 from hf_decentral.optimizers.accum_kernel import count_repaying_steps, is_large_enough, try_compiled_step
-from hf_decentral.optimizers.accum_rule import Operands, StepRule, are_lined_up
-from hf_decentral.optimizers.accum_sliced import get_kernel_device, step_any_tensor, step_in_slices
+from hf_decentral.optimizers.accum_packs import PackBatch
+from hf_decentral.optimizers.accum_plan import GroupParams, PackPlan
+from hf_decentral.optimizers.accum_rule import MOMENTS, Operands, State, StepRule, get_kernel_device
+from hf_decentral.optimizers.accum_sliced import step_any_tensor, step_in_slices
 from hf_decentral.optimizers.export_guard import allow_guarded_files
 from hf_decentral.sync.gossip.bucket import defer_interrupt
 from hf_decentral.sync.replicas.deferred import (
     APPLIES_AVERAGES,
     AVERAGES,
     LR_FACTOR,
-    DeferredAverage,
+    Averages,
     apply_without_update,
 )
 from hf_decentral.sync.replicas.parameters import get_params
 from hf_decentral.utils.log import warn_once
 
-_BUFFERS = ("exp_avg", "exp_avg_sq", "accum_grad")
-_get_buffers = itemgetter(*_BUFFERS)
+_get_moments = itemgetter(*MOMENTS)
 _get_mixing = attrgetter("weight", "adds_sent", "fills_received", "received.dtype")
 _ONE = torch.ones((), dtype=torch.int64, device="cpu")  # faster to add than a number
+_SMALLEST_EPS = torch.finfo(torch.float32).tiny
 
 
 class AccumAdam(Optimizer):
@@ -132,7 +138,17 @@ class AccumAdam(Optimizer):
             settings[STEP_SCALE] = step_scale
         super().__init__(params, {**settings, "accum": accum, "horizon": horizon, "foreach": foreach})
 
+    @cached_property
+    def _plan(self) -> PackPlan:
+        return PackPlan()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state as any torch optimizer does. No two of its tensors share their memory."""
+        self._plan.unpack()
+        return super().state_dict()
+
     def __getstate__(self) -> dict[str, Any]:
+        self._plan.unpack()
         return {**super().__getstate__(), "fused": self.fused, "_declared_steps": self._declared_steps}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -180,30 +196,54 @@ class AccumAdam(Optimizer):
     setattr(step, APPLIES_AVERAGES, True)
 
     @_disable_dynamo
-    def _update(self, averages: dict[int, DeferredAverage]) -> None:
+    def _update(self, averages: Averages) -> None:
         """Update the parameters, and apply and remove the averages that gossip has left to this step."""
         with defer_interrupt() if averages else nullcontext():
             try:
+                groups = [self._list_updated_params(group) for group in self.param_groups]
                 fused_from = self._find_first_fused_step()
-                for group in self.param_groups:
-                    self._update_group(group, averages, fused_from)
+                with self._plan.use(groups, averages):
+                    for batch in self._plan.batches:
+                        self._update_packs(batch, averages, fused_from)
+                    for index, updated in enumerate(groups):
+                        self._update_unpacked(index, updated, averages, fused_from)
             finally:
                 apply_without_update(averages)
 
-    def _update_group(
-        self, group: dict[str, Any], averages: dict[int, DeferredAverage], fused_from: float
+    def _update_packs(self, batch: PackBatch, averages: Averages, fused_from: float) -> None:
+        alike: dict[tuple[Any, ...], list[Operands]] = defaultdict(list)
+        with batch.use_scratch():
+            for pack, weights, gradients in batch.flat_tensors:
+                operands = pack.take_operands(weights, gradients, averages)
+                mixing = operands.average and _get_mixing(operands.average)
+                alike[pack.group, pack.count_step(), pack.is_for_kernel, mixing].append(operands)
+            for (index, step, is_for_kernel, _), parts in alike.items():
+                rule = self._make_rule(self.param_groups[index], step, parts[0].parameter.dtype)
+                _run_kernels(rule, parts, foreach=True, fused=is_for_kernel and step >= fused_from)
+
+    def _update_unpacked(
+        self, index: int, updated: GroupParams, averages: Averages, fused_from: float
     ) -> None:
-        params = [parameter for parameter in group["params"] if parameter.grad is not None]
-        if group.get(ACCUM_WARMUP) and any(parameter.itemsize < 4 for parameter in params):
-            group[ACCUM_WARMUP] = 0  # 16-bit weights would round the shorter steps away
-        if not params:
-            return
-        decoupled = self._decoupled or group.get(DECOUPLED, False)
-        for (step, dtype, *_), parameters in self._count_step_and_group(params, averages).items():
-            rule = StepRule.for_step(step, group, decoupled, dtype.itemsize < 4)
-            rule = rule._replace(rate=rule.rate * vars(self).get(LR_FACTOR, 1.0))
+        """Update the parameters of a param group that are in no pack."""
+        group = self.param_groups[index]
+        alike: dict[tuple[Any, ...], list[Operands]] = defaultdict(list)
+        for position in self._plan.unpacked[index]:
+            parameter = updated.params[position]
+            state = updated.states[position]
+            step = int(state["step"].add_(_ONE))  # a parameter that is listed twice takes two steps
+            average = averages.pop(id(parameter), None)
+            operands = Operands._make((parameter, parameter.grad, *_get_moments(state), average))
+            alike[step, parameter.dtype, parameter.device, average and _get_mixing(average)].append(operands)
+        for (step, dtype, *_), parameters in alike.items():
+            rule = self._make_rule(group, step, dtype)
             _step_parameters(rule, parameters, group["foreach"] is not False, step >= fused_from)
-        increment_version(params)  # Adam's kernel does not tell autograd that it has written
+        if updated.params:
+            increment_version(updated.params)  # Adam's kernel does not tell autograd that it has written
+
+    def _make_rule(self, group: dict[str, Any], step: int, dtype: torch.dtype) -> StepRule:
+        decoupled = self._decoupled or group.get(DECOUPLED, False)
+        rule = StepRule.for_step(step, group, decoupled, dtype.itemsize < 4)
+        return rule._replace(rate=rule.rate * vars(self).get(LR_FACTOR, 1.0))
 
     def _find_first_fused_step(self) -> float:
         """Return when to compile. No clock decides it, so a resumed run rounds as the original does."""
@@ -212,45 +252,30 @@ class AccumAdam(Optimizer):
         steps = count_repaying_steps(get_params(self))
         return 1 if self._declared_steps >= steps else steps
 
-    def _count_step_and_group(
-        self, params: list[Tensor], averages: dict[int, DeferredAverage]
-    ) -> dict[tuple[Any, ...], list[Operands]]:
-        """Count a step of these parameters. Return their operands by step, dtype, device and kind of average.
-
-        Nothing of this is kept for the next step, since a script may replace any tensor or its memory.
-        """
-        gradients = self._list_dense_gradients(params)
-        states = self._list_states(params)
-        # Each count is read at once, since a parameter that is listed twice takes two steps.
-        steps = [int(state["step"].add_(_ONE)) for state in states]
-        taken = [averages.pop(id(parameter), None) for parameter in params]
-        buffers = zip(*map(_get_buffers, states), strict=True)
-        rows = map(Operands._make, zip(params, gradients, *buffers, taken, strict=True))
-        alike: dict[tuple[Any, ...], list[Operands]] = defaultdict(list)
-        for step, parameter, average, operands in zip(steps, params, taken, rows, strict=True):
-            alike[step, parameter.dtype, parameter.device, average and _get_mixing(average)].append(operands)
-        return alike
-
-    def _list_dense_gradients(self, params: list[Tensor]) -> list[Tensor]:
-        """Return the gradients of parameters that have one."""
-        gradients = cast("list[Tensor]", [parameter.grad for parameter in params])
-        for gradient in gradients:
-            if gradient.is_sparse:
+    def _list_updated_params(self, group: dict[str, Any]) -> GroupParams:
+        """Return the parameters of a param group that have a gradient, with their states."""
+        params = [parameter for parameter in group["params"] if parameter.grad is not None]
+        for parameter in params:
+            if parameter.grad.is_sparse:
                 raise ParameterError(
-                    f"a parameter of shape {list(gradient.shape)} has a sparse gradient",
+                    f"a parameter of shape {list(parameter.shape)} has a sparse gradient",
                     f"{type(self).__name__} takes dense gradients",
                     "make the layer with sparse=False",
                 )
-        return gradients
+        if group.get(ACCUM_WARMUP) and min(map(Tensor.element_size, params), default=4) < 4:
+            group[ACCUM_WARMUP] = 0  # 16-bit weights would round the shorter steps away
+        # A pack's padding has no moments, so its step divides zero by eps.
+        may_pack = group["foreach"] is not False and group["eps"] >= _SMALLEST_EPS
+        return GroupParams(params, self._list_states(params), may_pack)
 
-    def _list_states(self, params: list[Tensor]) -> list[dict[str, Tensor]]:
+    def _list_states(self, params: list[Tensor]) -> list[State]:
         """Return the parameters' states, which are created as zeros on first use."""
         states = [self.state[parameter] for parameter in params]
         for parameter, state in zip(params, states, strict=True):
             if not state:
                 # A scalar on the CPU, as torch keeps it: reading it never waits for a GPU.
                 state["step"] = torch.zeros((), dtype=torch.int64, device="cpu")
-                for name in _BUFFERS:
+                for name in MOMENTS:
                     state[name] = torch.zeros_like(parameter, memory_format=torch.preserve_format)
             elif not state["step"].is_cpu:  # a resume has moved the whole state to the GPU
                 state["step"] = state["step"].cpu()
@@ -316,16 +341,19 @@ def warn_if_window_was_loaded(wanted: Mapping[str, Any], loaded: Mapping[str, An
 
 def _step_parameters(rule: StepRule, parameters: list[Operands], foreach: bool, fused: bool) -> None:
     """Update parameters of one step, dtype, device and kind of average, each in its fastest way."""
-    parts = parameters
+    parts = []
     has_kernels = get_kernel_device(parameters[0].parameter) is not None
-    if not (has_kernels and are_lined_up(parameters)):
-        parts = []
-        for operands in parameters:
-            part = operands.line_up() if has_kernels else None
-            if part is None:
-                step_any_tensor(rule, operands)
-            elif part.parameter.numel():
-                parts.append(part)
+    for operands in parameters:
+        part = operands.line_up() if has_kernels else None
+        if part is None:
+            step_any_tensor(rule, operands)
+        elif part.parameter.numel():
+            parts.append(part)
+    _run_kernels(rule, parts, foreach, fused)
+
+
+def _run_kernels(rule: StepRule, parts: list[Operands], foreach: bool, fused: bool) -> None:
+    """Update lined-up operands: large ones by the compiled kernel if ``fused``, and the others in slices."""
     if fused:
         is_large = [is_large_enough(part.parameter) for part in parts]
         if any(is_large) and try_compiled_step(rule, list(compress(parts, is_large))):

@@ -1,4 +1,4 @@
-"""AccumAdam's step as one compiled kernel, which reads and writes each tensor once.
+"""Compile ``accum_formula.py`` into one kernel, which reads and writes each tensor once.
 
 It includes a deferred average, the copy for sending, and the commit of a window. Its tensors are flat and its
 scalars come in a tensor, so that neither a new shape nor a new learning rate compiles it again.
@@ -17,8 +17,14 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from hf_decentral.optimizers.accum_rule import Operands, StepRule, view_flat
-from hf_decentral.optimizers.accum_sliced import get_kernel_device, step_in_slices
+from hf_decentral.optimizers.accum_formula import (
+    Coefficients,
+    average_with_neighbours,
+    compute_coefficients,
+    compute_step,
+)
+from hf_decentral.optimizers.accum_rule import Operands, StepRule, get_kernel_device, view_flat
+from hf_decentral.optimizers.accum_sliced import step_in_slices
 from hf_decentral.sync.replicas.deferred import DeferredAverage
 
 logger = logging.getLogger(__name__)
@@ -73,8 +79,14 @@ def is_large_enough(tensor: Tensor) -> bool:
 
 def count_repaying_steps(params: Iterable[Tensor]) -> float:
     """Return in how many updates of these parameters the kernel saves its compile time."""
-    trained = [p for p in params if p.requires_grad and is_large_enough(p)]
-    share = sum(p.numel() / REPAYING_UPDATES[p.device.type] for p in trained)
+    trained = [p for p in params if p.requires_grad]
+    sizes = {
+        "cpu": [p.numel() for p in trained if p.is_cpu],
+        "cuda": [p.numel() for p in trained if p.is_cuda],
+    }
+    share = 0.0
+    for kind, own in sizes.items():
+        share += sum([size / REPAYING_UPDATES[kind] for size in own if size >= MIN_ELEMENTS[kind]])
     return 1 / share if share else float("inf")
 
 
@@ -110,26 +122,8 @@ def _view_as_matrices(tensors: Sequence[Tensor], columns: int) -> Sequence[Tenso
 
 def _pack_scalars(rule: StepRule, operands: Operands) -> Tensor:
     """Return the kernel's scalars on the parameter's device, in the dtype in which it computes."""
-    old, new, correction1 = rule.compute_numerator()
-    correction2 = 1 - rule.beta2**rule.windows
-    parameter, average = operands.parameter, operands.average
-    values = [
-        1.0 if average is None else average.weight,
-        float(average is not None and average.adds_sent),
-        rule.l2,
-        1 - rule.rate * rule.decay,
-        rule.rate / correction1,
-        1 / correction2,
-        rule.eps,
-        rule.share,
-        rule.beta1,
-        1 - rule.beta1,  # for a beta near 1 the kernel's float32 would get this difference wrong
-        rule.beta2,
-        1 - rule.beta2,
-        old,
-        new,
-        rule.floor,
-    ]
+    parameter = operands.parameter
+    values = compute_coefficients(rule, operands.average)
     scalars = torch.tensor(values, dtype=torch.promote_types(parameter.dtype, torch.float32), device="cpu")
     if parameter.is_cuda:
         scalars = scalars.pin_memory()  # so that the host does not wait for the copy
@@ -138,29 +132,17 @@ def _pack_scalars(rule: StepRule, operands: Operands) -> Tensor:
 
 def _step(commits: bool, variant: _Variant, scalars: Tensor, *tensors: Tensor) -> tuple[()]:
     """Update the :attr:`Operands.tensors` in place."""
-    weight, adds_sent, l2, shrink, step_size, unbias, eps, share = (scalars[k] for k in range(8))
-    beta1, rest1, beta2, rest2, old, new, floor = (scalars[k] for k in range(8, 15))
+    coefficients = Coefficients._make(scalars[k] for k in range(len(Coefficients._fields)))
     parameter, _, mean, square, window, *buffers = tensors
-    x, g, m, v, total, *exchanged = (tensor.to(scalars.dtype) for tensor in tensors)
+    x, g, m, v, a, *exchanged = (tensor.to(scalars.dtype) for tensor in tensors)
     if exchanged:
-        sent, received = exchanged
-        x = (x - sent) + weight * torch.where(adds_sent != 0, received + sent, received)
-    g = torch.where(l2 != 0, g + l2 * x, g)  # a parameter may be infinite
-    earlier = beta2 * v
-    if variant.is_short:
-        earlier = torch.maximum(earlier + rest2 * total * total, floor * m * m)
-    second = earlier + rest2 * g * g
-    x = shrink * x - step_size * (old * m + new * g) / ((second * unbias).sqrt() + eps)
-    total = total + share * g
-    if variant.is_short:
-        m = beta1 * m + rest1 * g
+        x = average_with_neighbours(coefficients, x, *exchanged)
+    x, m, v, a = compute_step(coefficients, x, g, m, v, a, is_short=variant.is_short, commits=commits)
+    if commits or variant.is_short:
         mean.copy_(m)
-    elif commits:
-        mean.copy_(beta1 * m + rest1 * total)
     if commits:
-        v = beta2 * v + rest2 * total * total
-        square.copy_(torch.maximum(v, floor * m * m) if variant.is_short else v)
-    window.copy_(torch.zeros_like(total) if commits else total)
+        square.copy_(v)
+    window.copy_(a)
     # See copy_for_sending().
     for target in (parameter, *(buffers if variant.fills_received else buffers[:1])):
         target.copy_(x)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from itertools import chain
 from typing import Any, NamedTuple
 
 import torch
@@ -18,7 +17,11 @@ NESTEROV_SHARE = 0.15
 """The share of the newest gradient that a step takes beside the first moment, under the horizon "short"."""
 NESTEROV_SHARE_16_BIT = 0.3
 """That share for 16-bit weights. They round short steps away, so theirs stay as long as the paper's."""
-_PLAIN_CLASSES = frozenset((Tensor, nn.Parameter))
+MOMENTS = ("exp_avg", "exp_avg_sq", "accum_grad")
+"""The keys of a parameter's state that have its shape. The only other key is ``"step"``."""
+PLAIN_CLASSES = frozenset((Tensor, nn.Parameter))
+
+State = dict[str, Tensor]
 
 
 class StepRule(NamedTuple):
@@ -100,7 +103,7 @@ class Operands(NamedTuple):
                 return None
             tensors = tuple(map(to_local, tensors))
         first = tensors[0]
-        if not _PLAIN_CLASSES.issuperset(map(type, tensors)):
+        if not PLAIN_CLASSES.issuperset(map(type, tensors)):
             return None
         dtype = first.dtype
         shape = first.shape
@@ -136,31 +139,9 @@ class Operands(NamedTuple):
         return zip(*(tensor.split_with_sizes(lengths) for tensor in view_flat(self.tensors)), strict=True)
 
 
-def list_columns(parts: Sequence[Operands]) -> list[tuple[Tensor, ...]]:
-    """Return the :attr:`Operands.tensors` of several parameters as columns. All or none have an average."""
-    *columns, averages = zip(*parts, strict=True)
-    if averages[0] is not None:
-        _, sent, received, *_ = zip(*averages, strict=True)
-        columns += [sent, received]
-    return columns
-
-
-def are_lined_up(parts: Sequence[Operands]) -> bool:
-    """Return whether :meth:`Operands.line_up` would leave all these as they are, and none is empty.
-
-    That is the usual case, and checking whole columns for it is faster than a call for each parameter.
-    """
-    columns = list_columns(parts)
-    if not _PLAIN_CLASSES.issuperset(map(type, chain(*columns))):
-        return False
-    shapes, *others = ([tensor.shape for tensor in column] for column in columns[:5])
-    return (
-        all(shapes)
-        and min(chain.from_iterable(shapes)) > 1
-        and all(other == shapes for other in others)
-        and len({tensor.dtype for tensor in chain(*columns[:5])}) == 1
-        and all(map(torch.Tensor.is_contiguous, chain(*columns)))
-    )
+def get_kernel_device(tensor: Tensor) -> str | None:
+    """Return the type of a tensor's device if the kernels run there. Reading ``device.type`` is slower."""
+    return "cuda" if tensor.is_cuda else "cpu" if tensor.is_cpu else None
 
 
 def view_flat(tensors: Sequence[Tensor]) -> Sequence[Tensor]:

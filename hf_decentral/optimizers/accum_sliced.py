@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from itertools import compress
-from operator import itemgetter
 from typing import NamedTuple
 
 import torch
@@ -20,7 +19,7 @@ from torch import Tensor
 from torch._utils import _unflatten_dense_tensors
 from torch.nn.functional import pad
 
-from hf_decentral.optimizers.accum_rule import Operands, StepRule, list_columns
+from hf_decentral.optimizers.accum_rule import Operands, StepRule
 from hf_decentral.sync.replicas.deferred import Tensors, add_averages, copy_for_sending
 
 _CPU_BATCH = 1 << 17  # elements for each thread
@@ -39,11 +38,6 @@ class _Batch(NamedTuple):
     windows: Tensors
     sent: Tensors = ()
     received: Tensors = ()
-
-
-def get_kernel_device(tensor: Tensor) -> str | None:
-    """Return the type of a tensor's device if the kernels run there. Reading ``device.type`` is slower."""
-    return "cuda" if tensor.is_cuda else "cpu" if tensor.is_cpu else None
 
 
 def step_in_slices(rule: StepRule, parts: Sequence[Operands], foreach: bool) -> None:
@@ -134,14 +128,14 @@ def _iterate_batches(parts: Sequence[Operands], limit: int, foreach: bool) -> It
 
 def _iterate_rows(parts: Sequence[Operands], limit: int) -> Iterator[tuple[int, tuple[Tensor, ...]]]:
     """Yield the length and the tensors of each parameter, or of its slices if it exceeds ``limit``."""
-    columns = list_columns(parts)
-    sized = zip(map(torch.Tensor.numel, columns[0]), zip(*columns, strict=True), parts, strict=True)
     # By size, since a small tensor between two large ones would take a batch of its own.
-    for size, row, part in sorted(sized, key=itemgetter(0)):
-        if size <= limit:
-            yield size, row
-        else:
-            yield from ((piece[0].numel(), piece) for piece in part.split(limit))
+    for part in sorted(parts, key=_count_elements):
+        for piece in part.split(limit):
+            yield piece[0].numel(), piece
+
+
+def _count_elements(part: Operands) -> int:
+    return part.parameter.numel()
 
 
 def _take_short_step(

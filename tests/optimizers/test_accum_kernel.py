@@ -15,7 +15,6 @@ from torch.overrides import TorchFunctionMode
 from hf_decentral import AccumAdam, AccumAdamW, decentralize, gossip
 from hf_decentral.errors import SettingsError
 from hf_decentral.optimizers import accum_adam, accum_kernel
-from hf_decentral.optimizers.accum_rule import Operands, are_lined_up
 from hf_decentral.sync.replicas.deferred import AVERAGES, DeferredAverage
 from tests.processes import run
 from tests.trainer import runs
@@ -125,28 +124,6 @@ def test_a_parameter_gets_the_same_bits_whatever_else_its_group_holds():
     others = make_params(shapes=[(), (0,), (1, 5)]) + make_params(torch.bfloat16, [(7,)])
     alone, among_others = (train(AccumAdamW(make_params() + more), range(5)) for more in ([], others))
     torch.testing.assert_close(among_others[: len(alone)], alone, rtol=0, atol=0)
-
-
-class OtherTensor(torch.Tensor):
-    """A class that the kernels do not take."""
-
-
-def make_operands(tensors):
-    return Operands(*tensors[:5], DeferredAverage(tensors[0], *tensors[5:], 0.5, True))
-
-
-@pytest.mark.parametrize("place", range(7))
-def test_checking_columns_agrees_with_checking_each_parameter(place):
-    usual = torch.zeros(4, 4)
-    for odd in (usual.clone(), usual.T, usual.double(), usual.view(2, 8), usual.as_subclass(OtherTensor)):
-        tensors = [odd if k == place else usual for k in range(7)]
-        parts = [make_operands([usual] * 7), make_operands(tensors)]
-        assert are_lined_up(parts) == (parts[1].line_up() is parts[1])
-
-
-@pytest.mark.parametrize("shape", [(), (0,), (1, 4)])
-def test_scalars_empty_tensors_and_single_rows_are_lined_up_one_by_one(shape):
-    assert not are_lined_up([make_operands([torch.zeros(each)] * 7) for each in ((4, 4), shape)])
 
 
 def test_a_step_between_forward_and_backward_is_noticed():

@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cached_property
+from operator import attrgetter
 from typing import Any, cast
 
 import torch
@@ -16,9 +17,11 @@ from torch.autograd.profiler import record_function
 from hf_decentral.errors import ParameterError
 from hf_decentral.sync.gossip.averaging import Exchange, State
 from hf_decentral.sync.gossip.averaging.rules import get_tensor_averaging_rule_index
+from hf_decentral.sync.replicas.deferred import Averages, DeferredAverage
 from hf_decentral.sync.replicas.parameters import (
     all_finite,
     count_ranks_holding_same_shard,
+    is_dtensor,
     is_non_overlapping_and_dense,
     to_local,
 )
@@ -26,7 +29,10 @@ from hf_decentral.sync.transport import PendingExchange, ProcessTransport, Send,
 from hf_decentral.sync.transport.exchange import UnscaledSum
 
 MAX_BUCKETS = 32  # buckets of one dtype
-_ALIGN_BYTES = 64  # a cache line, and the widest vector register
+_CACHED_ROUNDS = 8
+ALIGN_BYTES = 64  # a cache line, and the widest vector register
+_get_shape = attrgetter("shape")
+_get_dtype = attrgetter("dtype")
 
 Land = Callable[[Tensor, Tensor, State], None]
 """See :attr:`Averaging.land`."""
@@ -145,7 +151,7 @@ class Bucket:
         self.rule = get_tensor_averaging_rule_index(tied[0][0])
         self._stack = stack
         params = self._params
-        rows, align = stack or 1, max(1, _ALIGN_BYTES // params[0].element_size())
+        rows, align = stack or 1, max(1, ALIGN_BYTES // params[0].element_size())
         offsets, total = [], 0
         for p in params:
             offsets.append(total)
@@ -163,7 +169,11 @@ class Bucket:
         self.dtype, self.device = params[0].dtype, params[0].device
         self._has_infinities = not all_finite([p.detach() for p in params])
         self.transfer: BucketTransfer | None = None
-        self._received: tuple[object, list[Tensor]] = None, []
+        # The optimizer's step can apply the average unless a parameter is tied or infinite.
+        self.can_defer_average = not self._has_infinities and all(len(same) == 1 for same in tied)
+        self._has_dtensors = any(is_dtensor(same[0]) for same in tied)
+        self._received_memory: object = None
+        self._averages: dict[tuple[float, bool, bool], Averages] = {}  # for each kind of round
 
     @cached_property
     def x(self) -> Tensor:
@@ -180,13 +190,23 @@ class Bucket:
         with torch.inference_mode(False):
             return [view for _, view in self.iterate_param_views(self.x)]
 
-    def view_received(self, received: Tensor) -> list[Tensor]:
-        """Return each parameter's slice of a receive buffer, which is mostly that of the last step."""
-        # The kept views keep their memory, so no other buffer can have that address.
-        key = received.data_ptr(), received.dtype
-        if key != self._received[0]:
-            self._received = key, [view for _, view in self.iterate_param_views(received)]
-        return self._received[1]
+    def split_average(self, total: UnscaledSum, fills_received: bool) -> Averages:
+        """Return each parameter's part of a finished exchange. Rounds repeat, so the result is cached."""
+        # The cached views keep their memory, so no other buffer can have that address.
+        memory = total.received.data_ptr(), total.received.dtype
+        if memory != self._received_memory or len(self._averages) > _CACHED_ROUNDS:
+            self._received_memory = memory
+            self._averages.clear()
+        mixing = total.weight, total.adds_payload, fills_received
+        if mixing not in self._averages:
+            views = zip(self.iterate_param_views(total.received), self.views, strict=True)
+            self._averages[mixing] = {
+                id(p): DeferredAverage(p, sent, received, *mixing) for ((p,), received), sent in views
+            }
+        averages = self._averages[mixing]
+        if self._has_dtensors:  # FSDP2 may replace a local shard
+            return {key: DeferredAverage(to_local(p), *rest) for key, (p, *rest) in averages.items()}
+        return averages
 
     def _allocate_flat(self) -> Tensor:
         return torch.zeros(self._shape, dtype=self.dtype, device=self.device)
@@ -195,11 +215,6 @@ class Bucket:
     def pending_exchange_step(self) -> int | None:
         """The step of this bucket's exchange that has started but is not applied yet, or None."""
         return None if self.transfer is None else self.transfer.step
-
-    @property
-    def can_defer_average(self) -> bool:
-        """Whether the optimizer's step can apply this bucket's average: no parameter is tied or infinite."""
-        return not self._has_infinities and all(len(same) == 1 for same in self.tied)
 
     @property
     def _params(self) -> list[Tensor]:
@@ -289,6 +304,8 @@ class ParameterBuckets(list[Bucket]):
 
     def __init__(self, params: Sequence[Tensor], stack: int, megabytes: float, shard_count: int = 1) -> None:
         self.params = list(params)
+        self._has_dtensors = any(map(is_dtensor, params))
+        self._matched: list[Any] = []  # the parameters' memory when they last matched
         groups = split_into_buckets(params, max(1, stack), megabytes, shard_count)
         super().__init__(Bucket(tied, stack, shard_count) for tied in groups)
 
@@ -300,6 +317,15 @@ class ParameterBuckets(list[Bucket]):
         """Return whether the buckets still hold these parameters, with the same shapes, dtypes and ties."""
         if list(map(id, params)) != list(map(id, self.params)):
             return False
+        local = list(map(to_local, params)) if self._has_dtensors else params
+        # Most steps change nothing, which `map` finds out without Python's time for each tensor.
+        memory = [list(map(read, local)) for read in (Tensor.data_ptr, _get_shape, _get_dtype)]
+        if memory != self._matched and not self._has_same_shapes_and_ties():
+            return False
+        self._matched = memory
+        return True
+
+    def _has_same_shapes_and_ties(self) -> bool:
         pointers = set()
         for bucket in self:
             for same, (_, shape) in zip(bucket.tied, bucket.layout, strict=True):

@@ -14,8 +14,7 @@ from torch.optim import Optimizer
 from hf_decentral.rounds import Order, Round
 from hf_decentral.sync.gossip.averaging.base import Averaging, Exchange, GossipPlan
 from hf_decentral.sync.gossip.bucket import Bucket
-from hf_decentral.sync.replicas.deferred import AVERAGES, DeferredAverage, apply_without_update
-from hf_decentral.sync.replicas.parameters import to_local
+from hf_decentral.sync.replicas.deferred import AVERAGES, Averages, apply_without_update
 from hf_decentral.sync.transport import Send
 
 _PLAIN = Averaging()
@@ -31,7 +30,7 @@ class AverageDeferral:
     """Collects the buckets' averages before one optimizer step, for that step to apply as it updates."""
 
     def __init__(self) -> None:
-        self._averages: dict[int, DeferredAverage] = {}  # by the parameter's id; the optimizer empties it
+        self._averages: Averages = {}  # the optimizer empties it
         self._copied_to: dict[Bucket, Tensor | None] = {}  # each deferred bucket's :attr:`Send.copied_to`
         self._is_collecting = False
 
@@ -57,11 +56,7 @@ class AverageDeferral:
             return False
         # An All-Reduce is mostly followed by another. Without this copy the transport makes or converts it.
         fills_received = total.is_summed_in_place and total.received.dtype == bucket.dtype
-        views = zip(bucket.tied, bucket.views, bucket.view_received(total.received), strict=True)
-        for (parameter,), sent, received in views:
-            self._averages[id(parameter)] = DeferredAverage(
-                to_local(parameter), sent, received, total.weight, total.adds_payload, fills_received
-            )
+        self._averages.update(bucket.split_average(total, fills_received))
         bucket.transfer = None
         self._copied_to[bucket] = total.received if fills_received else None
         return True

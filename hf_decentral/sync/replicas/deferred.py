@@ -45,6 +45,10 @@ class DeferredAverage(NamedTuple):
         copy_for_sending([self.parameter], [self.sent], [self.received], self.fills_received)
 
 
+Averages = dict[int, DeferredAverage]
+"""The averages that a step has yet to apply, by the ``id`` of their parameters."""
+
+
 def add_averages(params: Tensors, sent: Tensors, received: Tensors, weight: float, adds_sent: bool) -> None:
     """Apply deferred averages. A parameter that still equals what was sent becomes exactly the average."""
     if adds_sent:
@@ -61,7 +65,7 @@ def copy_for_sending(params: Tensors, sent: Tensors, received: Tensors, fills_re
 
 
 @torch.no_grad()
-def apply_without_update(averages: dict[int, DeferredAverage]) -> None:
+def apply_without_update(averages: Averages) -> None:
     """Apply and remove the averages of parameters that the optimizer does not update."""
     while averages:
         _, average = averages.popitem()

@@ -5,10 +5,12 @@ from __future__ import annotations
 from cmath import isfinite  # also takes the sum of a complex tensor
 from collections.abc import Iterable, Sequence
 from math import prod
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, TypeGuard, cast
 
 import torch
 from torch import Tensor, nn
+from torch._utils import _flatten_dense_tensors
 from torch.optim import Optimizer
 
 from hf_decentral.sync.replicas.local_tensors import is_worker_local
@@ -20,6 +22,8 @@ if TYPE_CHECKING:
     from hf_decentral.sync.transport import Transport
 
 _IS_SLICE = "_hf_decentral_is_slice"
+_JOINED_ELEMENTS = 1 << 12  # up to which copying a tensor on a CPU is faster than its own sum
+_get_gradient = attrgetter("grad")
 
 
 def is_dtensor(tensor: Any) -> TypeGuard[DTensor]:
@@ -126,9 +130,9 @@ def count_trained_bytes(optimizer: Optimizer) -> int:
 
 def get_gradients(optimizer: Optimizer) -> list[Tensor]:
     """Return the local shards of all gradients that are not None."""
-    return [
-        to_local(p.grad) for group in optimizer.param_groups for p in group["params"] if p.grad is not None
-    ]
+    gradients = [g for g in map(_get_gradient, get_params(optimizer)) if g is not None]
+    # Every step may check them, so a plain tensor must cost no call.
+    return [g if type(g) is Tensor else to_local(g) for g in gradients]
 
 
 @torch.no_grad()
@@ -163,10 +167,25 @@ def drop_gradients(optimizer: Optimizer) -> None:
 def all_finite(tensors: list[Tensor]) -> bool:
     """Return whether all elements of these tensors are finite."""
     dense = [t._values() if t.is_sparse else t for t in tensors if t.numel()]
+    dense = _join_small_tensors(dense)
     # A sum is the fastest pass over a tensor, but may overflow on finite values.
     totals = [t.sum() for t in dense]
     finite = (isfinite(s.item()) if type(s) is Tensor else bool(s.isfinite()) for s in totals)
     return all(ok or bool(t.isfinite().all()) for ok, t in zip(finite, dense, strict=True))
+
+
+def _join_small_tensors(tensors: list[Tensor]) -> list[Tensor]:
+    """Return tensors with the same elements, among which the small ones on the CPU are a single one."""
+    small = []
+    others = []
+    for tensor in tensors:
+        if type(tensor) is Tensor and tensor.is_cpu and tensor.numel() <= _JOINED_ELEMENTS:
+            small.append(tensor)
+        else:
+            others.append(tensor)
+    if len(small) < 2 or len({tensor.dtype for tensor in small}) > 1:
+        return tensors
+    return [_flatten_dense_tensors(small), *others]  # type: ignore[no-untyped-call]
 
 
 def view_with_worker_axis(tensor: Tensor, transport: Transport) -> Tensor:

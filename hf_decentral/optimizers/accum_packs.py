@@ -1,0 +1,186 @@
+"""Update many small parameters as one flat tensor, so that the host does not handle each in every step.
+
+The moments of a *pack* are flat tensors, of which ``optimizer.state`` holds views. Weights and gradients stay
+the script's own tensors: a step copies them into scratch space, and the weights back. Under gossip a pack has
+the layout of its part of a bucket, so the average needs no copy, and the bucket keeps its order.
+
+Every element goes through the same arithmetic as without a pack, so packing never changes a result.
+``accum_plan.py`` decides which parameters are packed, and when.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections import deque
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from operator import attrgetter
+from typing import NamedTuple, cast
+
+import torch
+from torch import Tensor
+
+from hf_decentral.optimizers.accum_kernel import is_large_enough
+from hf_decentral.optimizers.accum_rule import MOMENTS, Operands, State
+from hf_decentral.sync.gossip.bucket import ALIGN_BYTES
+from hf_decentral.sync.replicas.deferred import Averages, DeferredAverage
+
+SCRATCH_BYTES = {"cpu": 1 << 19, "cuda": 1 << 26}
+"""The most scratch space on a device, once for the weights and once for the gradients."""
+_get_gradient = attrgetter("grad")
+
+
+class Member(NamedTuple):
+    """A parameter that is about to be packed."""
+
+    parameter: Tensor
+    state: State
+    average: DeferredAverage | None
+
+
+def count_padded_elements(parameter: Tensor) -> int:
+    """Return the room that a parameter takes in a pack, which is the same as in a bucket."""
+    unit = ALIGN_BYTES // parameter.element_size()
+    return -(-parameter.numel() // unit) * unit
+
+
+class Pack:
+    """Parameters of one param group, step count, device and dtype. Creating it moves their state.
+
+    It holds no state tensor or bucket alive, so a script can still free those by moving or deleting them.
+
+    Attributes:
+        group: the index of the param group.
+        is_for_kernel: whether its parameters are large enough for the compiled kernel, which rounds
+            differently. Either all are, or none.
+    """
+
+    def __init__(self, group: int, members: Sequence[Member]) -> None:
+        self.group = group
+        self.params = [member.parameter for member in members]
+        self.is_for_kernel = is_large_enough(self.params[0])
+        self._keys = list(map(id, self.params))
+        self._lengths = list(map(count_padded_elements, self.params))
+        self.length = sum(self._lengths)
+        average = members[0].average
+        self._first_sent = None if average is None else weakref.ref(average.sent)
+        # For each key of the state: the members' tensors, and the memory that they are views of.
+        self._tensors: dict[str, list[weakref.ref[Tensor]]] = {}
+        self._storages: dict[str, weakref.ref[torch.UntypedStorage]] = {}
+        steps = torch.stack([member.state["step"] for member in members])
+        self._move_state(members, "step", steps.unbind())
+        for name in MOMENTS:
+            flat = members[0].state[name].new_zeros(self.length)
+            self._move_state(members, name, self.split(flat))
+
+    def _move_state(self, members: Sequence[Member], name: str, views: Sequence[Tensor]) -> None:
+        tensors = [member.state[name] for member in members]
+        torch._foreach_copy_(list(views), tensors)
+        self._tensors[name] = [weakref.ref(tensor) for tensor in tensors]
+        self._storages[name] = weakref.ref(views[0].untyped_storage())
+        for tensor, view in zip(tensors, views, strict=True):
+            tensor.data = view  # the script may hold this object
+
+    def unpack(self) -> None:
+        """Give each state tensor that is still a view of this pack its own memory again."""
+        for name, references in self._tensors.items():
+            storage = self._storages[name]()
+            for reference in references:
+                tensor = reference()
+                if tensor is not None and tensor.untyped_storage() is storage:
+                    tensor.data = tensor.clone()
+
+    def split(self, flat: Tensor) -> list[Tensor]:
+        """Return each parameter's part of a flat tensor with this pack's layout."""
+        parts = zip(flat.split(self._lengths), self.params, strict=True)
+        return [part[: parameter.numel()].view(parameter.shape) for part, parameter in parts]
+
+    def is_intact(self) -> bool:
+        """Return whether the flat tensors still exist, and count one step for all parameters."""
+        for name, storage in self._storages.items():
+            first = self._tensors[name][0]()
+            if first is None or first.untyped_storage() is not storage():
+                return False
+        return len(set(self._view_flat("step", len(self.params)).tolist())) == 1
+
+    def fits(self, averages: Averages) -> bool:
+        """Return whether a step has no averages for these parameters, or has them in this pack's layout."""
+        first = averages.get(self._keys[0])
+        if first is None:
+            return averages.keys().isdisjoint(self._keys)
+        return self._first_sent is not None and self._first_sent() is first.sent
+
+    def count_step(self) -> int:
+        """Count a step of all parameters, and return its number."""
+        return int(self._view_flat("step", len(self.params)).add_(1)[0])
+
+    def take_operands(self, weights: Tensor, gradients: Tensor, averages: Averages) -> Operands:
+        """Return the flat operands of a step, and remove the parameters' entries from ``averages``."""
+        mean, square, window = [self._view_flat(name, self.length) for name in MOMENTS]
+        average = averages.get(self._keys[0])
+        if average is not None:
+            deque(map(averages.pop, self._keys), maxlen=0)  # a loop without Python's time for each key
+            sent = average.sent.as_strided((self.length,), (1,))
+            received = average.received.as_strided((self.length,), (1,))
+            average = average._replace(parameter=weights, sent=sent, received=received)
+        return Operands(weights, gradients, mean, square, window, average)
+
+    def _view_flat(self, name: str, length: int) -> Tensor:
+        first = cast(Tensor, self._tensors[name][0]())
+        return first.as_strided((length,), (1,))
+
+
+class PackBatch:
+    """Packs whose weights and gradients are in the scratch space at the same time.
+
+    Args:
+        scratch: ``[2, elements]`` in the packs' dtype. Other batches use the same memory.
+
+    Attributes:
+        flat_tensors: each pack, with its weights and its gradients in the scratch space.
+    """
+
+    def __init__(self, packs: Sequence[Pack], scratch: Tensor) -> None:
+        lengths = [pack.length for pack in packs]
+        self._scratch = scratch[:, : sum(lengths)]
+        weights = self._scratch[0].split(lengths)
+        gradients = self._scratch[1].split(lengths)
+        self.flat_tensors = list(zip(packs, weights, gradients, strict=True))
+        self._params = [parameter for pack in packs for parameter in pack.params]
+        self._weights = [view for pack, flat, _ in self.flat_tensors for view in pack.split(flat)]
+        self._gradients = [view for pack, _, flat in self.flat_tensors for view in pack.split(flat)]
+        self._has_padding = sum(lengths) > sum(parameter.numel() for parameter in self._params)
+
+    @contextmanager
+    def use_scratch(self) -> Iterator[None]:
+        """Return a context in which the flat tensors hold the weights and gradients."""
+        if self._has_padding:
+            self._scratch.zero_()  # a bucket's padding is sent too, and must stay zero
+        gradients = list(map(_get_gradient, self._params))
+        torch._foreach_copy_(self._weights + self._gradients, self._params + gradients)
+        yield
+        torch._foreach_copy_(self._params, self._weights)
+
+
+def divide_into_batches(packs: Sequence[Pack]) -> list[PackBatch]:
+    """Return batches that fill the scratch space, which is allocated once for each device."""
+    by_device: dict[torch.device, list[list[Pack]]] = {}
+    for pack in packs:
+        first = pack.params[0]
+        batches = by_device.setdefault(first.device, [])
+        for batch in batches:
+            has_room = _count_bytes([*batch, pack]) <= SCRATCH_BYTES[first.device.type]
+            if has_room and batch[0].params[0].dtype == first.dtype:
+                batch.append(pack)
+                break
+        else:
+            batches.append([pack])
+    result = []
+    for device, batches in by_device.items():
+        scratch = torch.empty(2, max(map(_count_bytes, batches)), dtype=torch.uint8, device=device)
+        result += [PackBatch(batch, scratch.view(batch[0].params[0].dtype)) for batch in batches]
+    return result
+
+
+def _count_bytes(packs: Sequence[Pack]) -> int:
+    return sum(pack.length * pack.params[0].element_size() for pack in packs)
