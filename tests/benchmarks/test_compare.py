@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import json
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -152,7 +153,10 @@ def test_the_benchmark_compares_our_trainer_with_the_stock_one(tmp_path: Path) -
 def test_the_benchmark_times_the_host_in_a_translation_step(tmp_path: Path) -> None:
     pytest.importorskip("decent_dp")
     file = tmp_path / "host.json"
-    script = [str(ROOT / "benchmarks" / "benchmark_trainer.py"), "--host_work", "--blocks=1", "--steps=4"]
+    copy = shutil.copy(
+        ROOT / "scripts" / "benchmark_trainer.py", tmp_path
+    )  # as `hf-decentral init` makes one
+    script = [copy, "--host_work", "--blocks=1", "--steps=4"]
     code, output = finish(begin([*torchrun(2), *script, f"--json={file}"], file), file)
     assert code == 0, output
     content = json.loads(file.read_text())
