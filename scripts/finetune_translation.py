@@ -141,7 +141,8 @@ class Settings(DecentralizedSeq2SeqTrainingArguments):
     fused: bool = option("Under All-Reduce, use the fused kernel of adam or adamw.", True)
     paper_protocol: bool = option(
         "As the paper: validate on held-out training pairs (or --validation_file), with label smoothing; "
-        "search with GNMT's length penalty, up to the source's length plus 50; add tokenized scores.",
+        "search with GNMT's length penalty, up to the source's length plus 50; add tokenized scores; "
+        "give plain gossip buckets of 25 MB.",
         False,
     )
     validation_stride: int = option(
@@ -446,6 +447,7 @@ def restore_settings(s: Settings, arguments: list[str]) -> Settings:
         adopt_resume_variable(s)
     kept_flags.restore_kept_flags(s, record)
     kept_flags.pin_dataset_revision(s, "dataset_name", record)
+    kept_flags.choose_bucket_size(s, resolve_training_settings(s), record)
     return s
 
 

@@ -175,7 +175,9 @@ def create_plugin(s: Settings) -> DecentralizedPlugin:
     )
     if not accelerator.is_main_process:  # all read the same text
         logging.getLogger("hf_decentral.tools.text").setLevel(logging.ERROR)
-    return plugin.attach(accelerator)
+    record = Path(s.output_dir, "settings.json") if s.resume or s.auto_resume else None
+    kept_flags.choose_bucket_size(s, plugin.settings, record)
+    return DecentralizedPlugin(**get_settings_from_flags(s)).attach(accelerator)  # with that size
 
 
 def build_run(s: Settings) -> Run:

@@ -11,7 +11,7 @@
 dataset: openwebtext
 tokenizer: gpt2
 validation_fraction: 0.0005
-paper_protocol: true   # random validation documents and offsets
+paper_protocol: true   # random validation documents and offsets; buckets of 25 MB for plain gossip
 
 n_layer: 12
 n_head: 12

@@ -21,7 +21,7 @@ size: base
 vocabulary_size: 37120
 max_source_length: 156
 max_target_length: 156
-paper_protocol: true   # the authors' validation split, beam search and tokenized scores
+paper_protocol: true   # the authors' validation split, beam search and tokenized scores; buckets of 25 MB for plain gossip
 
 optim: accumadam
 accum: 8

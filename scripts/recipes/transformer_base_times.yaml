@@ -10,6 +10,7 @@ size: base
 vocabulary_size: 37120
 max_source_length: 156
 max_target_length: 156
+paper_protocol: true   # buckets of 25 MB for plain gossip
 
 optim: accumadam
 accum: 8

@@ -18,7 +18,7 @@ dropout: 0.1
 vocabulary_size: 32000
 max_source_length: 156
 max_target_length: 156
-paper_protocol: true   # the authors' validation split, beam search and tokenized scores
+paper_protocol: true   # the authors' validation split, beam search and tokenized scores; buckets of 25 MB for plain gossip
 validation_stride: 1333
 
 optim: accumadam

@@ -188,7 +188,9 @@ def list_setup_mismatches(baseline: FinishedRun, run: FinishedRun) -> list[str]:
             )
         if ours != theirs:
             warnings.append(f"{start} {part} ({ours} against {theirs})")
-    for flag in ("paper_protocol", "mixed_lengths"):
+    # The protocol changes no data of a run that is only timed.
+    data_flags = ("mixed_lengths",) if run.get("time_only") else ("paper_protocol", "mixed_lengths")
+    for flag in data_flags:
         if bool(run.get(flag)) != bool(baseline.get(flag)):
             warnings.append(f"{start} data (only one has --{flag})")
     if run.get("fused") and not baseline.get("fused"):

@@ -38,7 +38,10 @@ class Flags(SettingFlags):  # type: ignore[misc]
     text_column: str = option("Column, or JSON key, that holds the text.", "text")
     streaming: bool = option("Tokenize while training, and keep no tokens on disk.", False)
     validation_fraction: float = option("Share held out where the dataset has no validation split.", 0.05)
-    paper_protocol: bool = option("Draw validation documents and contexts' offsets at random.", False)
+    paper_protocol: bool = option(
+        "Draw validation documents and contexts' offsets at random; give plain gossip buckets of 25 MB.",
+        False,
+    )
     tokenizer: str = option("Hub name or folder, or bpe:SIZE to train one on the text.", "bpe:2048")
     cache_dir: str | None = option("Where tokens are kept; default: in the Hugging Face cache.")
     average_every: int = option("With gossip, steps between exact means of all workers; 0: none.", 0)

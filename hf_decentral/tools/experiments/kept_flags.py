@@ -11,6 +11,8 @@ from typing import Any
 import torch.distributed as dist
 from transformers.trainer_callback import ExportableState, TrainerCallback
 
+from hf_decentral.job.config.settings import Settings
+from hf_decentral.job.config.strategy import ALLREDUCE
 from hf_decentral.sync.transport import messages
 from hf_decentral.tools.experiments.catalog import find_bundled_file
 from hf_decentral.tools.experiments.records import FORMER_RECIPE
@@ -20,7 +22,8 @@ logger = logging.getLogger(__name__)
 
 # A checkpoint restores an optimizer's `fused`, but not how a gradient scaler must call that optimizer.
 _NAMES = ("paper_protocol", "mixed_lengths", "fused")
-_DATA_NAMES = ("dataset_name", "dataset_revision")
+_CHOSEN_AT_START = ("dataset_name", "dataset_revision", "bucket_mb")
+_PAPER_BUCKET_MB = 25.0  # as in DDP and Decent-DP
 _STATE_KEY = "KeptFlags"
 
 
@@ -34,7 +37,7 @@ class KeptFlags(TrainerCallback, ExportableState):
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Add the flags to the Trainer's state."""
         vars(self).update(_get_flags(args), former_recipe=getattr(args, FORMER_RECIPE, None))
-        vars(self).update({name: getattr(args, name, None) for name in _DATA_NAMES})
+        vars(self).update({name: getattr(args, name, None) for name in _CHOSEN_AT_START})
         state.stateful_callbacks[_STATE_KEY] = self.state()  # an older checkpoint's state has no such entry
 
     def state(self) -> dict[str, Any]:
@@ -100,6 +103,26 @@ def pin_dataset_revision(settings: Any, dataset_flag: str, record: Path | None) 
     commits = set(_gather(hub.find_commit(name, asked) if name else None))
     if len(commits) == 1:
         settings.dataset_revision = commits.pop() or asked
+
+
+def choose_bucket_size(settings: Any, run: Settings, record: Path | None) -> None:
+    """Set ``bucket_mb`` for plain gossip with ``--paper_protocol``, unless the user has. Collective.
+
+    A new run takes the paper's size. A resumed run keeps its own, since a checkpoint is stored by bucket.
+
+    Args:
+        run: this package's settings, from the flags and all other sources.
+        record: as for :func:`restore_kept_flags`.
+    """
+    saved = _gather_saved_flags(record)
+    is_plain_gossip = run.topology != ALLREDUCE and not run.has_auto_topology and run.averaging == "plain"
+    # A machine that joins through a lighthouse has no record of how the others began.
+    if not is_plain_gossip or run.lighthouse or run.is_explicitly_set("bucket_mb"):
+        return
+    if saved is None and settings.paper_protocol:
+        settings.bucket_mb = _PAPER_BUCKET_MB
+    elif saved is not None and saved.get("paper_protocol"):
+        settings.bucket_mb = saved.get("bucket_mb")
 
 
 def restore_kept_flags(settings: object, record: Path | None) -> None:
