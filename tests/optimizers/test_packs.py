@@ -149,7 +149,8 @@ REPEATED = [
 ]  # fmt: skip
 ONCE = [
     *REPEATED, transpose_weights, transpose_a_moment, replace_a_moments_data, scale_a_moment_in_place,
-    delete_a_state, reset_a_step, add_a_group, move_to_another_group, freeze, tie, overlap, convert_to_float64,
+    delete_a_state, reset_a_step, add_a_group, move_to_another_group, freeze, tie, overlap,
+    convert_to_float64,
 ]  # fmt: skip
 HABITS = [(habit, "once") for habit in ONCE] + [(habit, "always") for habit in REPEATED]
 

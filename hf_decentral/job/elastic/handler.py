@@ -357,6 +357,9 @@ class _HostTraffic(Traffic):
         share = compute_ring_traffic_factor(hosts * self.handler.config.workers) if hosts > 1 else 0.0
         return TrafficCounters(self.sent_bytes, self.waited_seconds, share)
 
+    def read_waited_seconds(self) -> float:
+        return self.waited_seconds
+
     def _list_senders(self) -> Sequence[object]:
         return [self.handler._membership] if hasattr(self.handler, "_membership") else []
 

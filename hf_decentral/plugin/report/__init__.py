@@ -197,7 +197,7 @@ class RunReport:
 
     def _read_waits(self) -> tuple[float, float]:
         if (handler := self._handler()) is not None:
-            self._waited = handler.traffic.read_counters().waited_seconds or self._waited
+            self._waited = handler.traffic.read_waited_seconds() or self._waited
         return self._waited, script_collectives.seconds
 
     @contextmanager

@@ -438,8 +438,11 @@ class _GradientTraffic(Traffic):
         sent, waited, share, averaged = super().read_counters()
         reducers, remote = self.handler.quantized_all_reduces, self.handler.tally.remote or ()
         sent += share * self.ring_bytes + sum(reducer.count_bytes_sent_to(remote) for reducer in reducers)
-        is_timed = self.times_ddp or (reducers and not self.ring_bytes)
-        return TrafficCounters(sent, waited if is_timed else None, share, averaged)
+        return TrafficCounters(sent, waited, share, averaged)
+
+    def read_waited_seconds(self) -> float | None:
+        is_timed = self.times_ddp or (self.handler.quantized_all_reduces and not self.ring_bytes)
+        return super().read_waited_seconds() if is_timed else None
 
     def _list_senders(self) -> Sequence[object]:
         return [*self.handler.handles, *self.handler.quantized_all_reduces]

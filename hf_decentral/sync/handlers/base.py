@@ -369,14 +369,18 @@ class Traffic(_Part):
                 peers = (tally.remote or ()) if transport.workers == workers else range(transport.workers)
                 sent += sum(transport.sent_to[peer] for peer in peers)
                 averaged += sum(transport.averaged_to[peer] for peer in peers)
-        waited = self.waited_seconds + self.stopwatch.seconds
-        waited += 0.0 if small is None else small.waited_seconds
         share = compute_ring_traffic_factor(workers) if tally.ring_leaves else 0.0
-        return TrafficCounters(sent + averaged, waited, share, averaged)
+        return TrafficCounters(sent + averaged, self.read_waited_seconds(), share, averaged)
+
+    def read_waited_seconds(self) -> float | None:
+        """Return the seconds that this process has waited for communication; None if that is unknown."""
+        small = self.handler.messages.opened
+        waited = self.waited_seconds + self.stopwatch.seconds
+        return waited if small is None else waited + small.waited_seconds
 
     def read_all_waited_seconds(self) -> float:
         """Return this process's waits in exchanges, and in the Trainer's or script's collectives."""
-        return (self.read_counters().waited_seconds or 0.0) + script_collectives.seconds
+        return (self.read_waited_seconds() or 0.0) + script_collectives.seconds
 
     @contextmanager
     def time_wait(self) -> Iterator[None]:

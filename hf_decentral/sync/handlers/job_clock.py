@@ -11,6 +11,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from io import FileIO
+from operator import sub
 from statistics import median
 from typing import NamedTuple
 
@@ -98,7 +99,7 @@ class JobClock:
         """Count the time since the last lap as ``part``, by default that of the surrounding context."""
         clock = read_clock_after_device_sync(self._device) if self._is_sampling else time.perf_counter()
         now = (clock, _read_preempted_seconds() if self._device.type == "cpu" else 0.0, *self._read_waits())
-        seconds, preempted, waited, collectives = (a - b for a, b in zip(now, self._last, strict=True))
+        seconds, preempted, waited, collectives = map(sub, now, self._last)
         self._last, part, busy = now, part or self._part, seconds - waited - collectives
         if part in OUTSIDE_STEPS:
             self._job.spent[part] += seconds

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -14,4 +15,9 @@ IGNORED_MARK = "_hf_decentral_ignored"  # the model tells DDP to ignore the tens
 
 def is_worker_local(tensor: Tensor) -> bool:
     """Return whether a tensor stays on its worker and is never averaged."""
-    return bool(getattr(tensor, RULE_MARK, 0) < 0 or getattr(tensor, IGNORED_MARK, False))
+    return not drop_worker_local([tensor])
+
+
+def drop_worker_local(tensors: Iterable[Tensor]) -> list[Tensor]:
+    """Return the tensors that are averaged. A step asks for all its parameters, so none may cost a call."""
+    return [t for t in tensors if getattr(t, RULE_MARK, 0) >= 0 and not getattr(t, IGNORED_MARK, False)]
