@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 from statistics import mean
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import torch
@@ -16,6 +17,11 @@ from hf_decentral.tools.text import bleu, load_pairs
 
 BLOCK, VOCABULARY, HELD_OUT = 64, 2048, 128
 LONGEST_SENTENCE, TEST_PAIRS, IGNORED = 24, 512, -100
+TEXT_TOKENS = 16
+TEST_TEXTS = 1024
+USERS = 1000
+ITEMS = 500
+TEST_RATINGS = 4096
 
 Rows = dict[str, Tensor]
 
@@ -91,6 +97,60 @@ def load_causal_task(
         )
     test = select(rows, slice(held_out))
     return Task(model, select(rows, slice(held_out, None)), lambda own: {"loss": compute_loss(own, test)})
+
+
+def add_adapter(task: Task, rank: int) -> Task:
+    """Return the task with a frozen model, and LoRA on all its linear layers."""
+    from peft import LoraConfig, get_peft_model
+
+    torch.manual_seed(0)
+    adapter = LoraConfig(r=rank, lora_alpha=rank, target_modules="all-linear")
+    return task._replace(model=get_peft_model(task.model, adapter))
+
+
+def load_classification_task(name: str, path: Path, needed: int) -> Task:
+    """Return a pretrained model with a new head, which must tell whether a text's tokens were shuffled."""
+    causal = load_causal_task(name, path, needed + TEST_TEXTS)
+    torch.manual_seed(0)
+    model = transformers.AutoModelForSequenceClassification.from_pretrained(name, dtype=torch.float32)
+    model.set_input_embeddings(causal.model.get_input_embeddings())
+    model.config.pad_token_id = -1  # no text is padded, so the head reads the last token
+    texts = causal.rows["input_ids"][: needed + TEST_TEXTS, :TEXT_TOKENS]
+    labels = torch.randint(2, (len(texts),))
+    shuffled = texts.gather(1, torch.rand(texts.shape).argsort(1))
+    rows = {"input_ids": torch.where(labels[:, None] == 1, shuffled, texts), "labels": labels}
+    test = select(rows, slice(TEST_TEXTS))
+    return Task(model, select(rows, slice(TEST_TEXTS, None)), lambda own: {"loss": compute_loss(own, test)})
+
+
+class Recommender(torch.nn.Module):
+    """Two embedding tables and an L1 loss. A row has a bias, and then factors."""
+
+    def __init__(self, scales: Tensor) -> None:
+        super().__init__()
+        self.users = torch.nn.Parameter(scales * torch.randn(USERS, len(scales)))
+        self.items = torch.nn.Parameter(scales * torch.randn(ITEMS, len(scales)))
+
+    def rate(self, user: Tensor, item: Tensor) -> Tensor:
+        users = self.users[user]
+        items = self.items[item]
+        return users[:, 0] + items[:, 0] + (users[:, 1:] * items[:, 1:]).sum(1)
+
+    def forward(self, user: Tensor, item: Tensor, labels: Tensor, **_: Any) -> SimpleNamespace:
+        return SimpleNamespace(loss=torch.nn.functional.l1_loss(self.rate(user, item), labels))
+
+
+@torch.no_grad()
+def make_recommendation_task(needed: int) -> Task:
+    """Return a new recommender, and the noisy ratings of another."""
+    torch.manual_seed(0)
+    teacher = Recommender(torch.tensor([0.5, 0.2, 0.2, 0.2, 0.2]))
+    count = needed + TEST_RATINGS
+    rows = {"user": torch.randint(USERS, (count,)), "item": torch.randint(ITEMS, (count,))}
+    rows["labels"] = teacher.rate(**rows) + 0.2 * torch.randn(count)
+    test = select(rows, slice(TEST_RATINGS))
+    model = Recommender(torch.full((5,), 0.1))
+    return Task(model, select(rows, slice(TEST_RATINGS, None)), lambda own: {"loss": compute_loss(own, test)})
 
 
 def load_translation_task(name: str, path: Path, needed: int) -> Task:
