@@ -3,6 +3,8 @@
     python benchmarks/step_ratios.py tune TEXT --rates 1e-4 1.4e-4 2e-4
     python benchmarks/step_ratios.py translate PAIRS --model google-t5/t5-small --rates 3e-4
     python benchmarks/step_ratios.py pretrain TEXT --batch 32 --rates 4e-3 8e-3
+    python benchmarks/step_ratios.py classify TEXT --steps 40 --batch 32 --rates 3e-4
+    python benchmarks/step_ratios.py recommend --batch 64 --rates 4e-2
 
 The tasks are those of small_tasks.py, with a cut vocabulary. `pretrain` trains a new GPT-2 on 20 tokens for
 each parameter. All runs have the Trainer's clipping and linear schedule, no dropout, and the same global
@@ -26,6 +28,7 @@ batch. The best of --rates is that of one machine with AdamW, on the first seed.
 
 AccumAdam has the defaults of `--optim accumadam` in a short run, unless --horizons, --accum or --step_scale
 is given. `--horizons short steps` compares our variant with the paper's rule at Adam's betas.
+`--max_windows 4 16` compares a window of 4 with one that follows the workers, both with their warm-up.
 The step ratio is estimated as in gossip_loss.py, from the loss of one machine with half the steps.
 """
 
@@ -47,9 +50,12 @@ from small_tasks import (
     BLOCK,
     Rows,
     Task,
+    add_adapter,
     check_length,
     load_causal_task,
+    load_classification_task,
     load_translation_task,
+    make_recommendation_task,
     select,
     split,
 )
@@ -77,6 +83,7 @@ LARGE, LARGE_STEPS, LARGE_BATCH = "large", 150, 64
 ROUND_BITS = {"streaming_diloco": 4.25 / 4, "sparseloco": 0.29}  # per parameter, to each other machine
 DELAY = 3  # what `auto` chooses where a round trip takes a quarter of a step
 HELD_OUT = 256  # blocks
+MAX_WINDOW = 1024  # no limit beside the package's own
 TOKENS_PER_PARAMETER, NEW_WIDTH, NEW_VOCABULARY = 20, 48, 512
 
 
@@ -90,6 +97,8 @@ class Run(NamedTuple):
     machines: int = 1
     bits: float = 0.0
     window: int | None = None  # AccumAdam's, if it is given
+    max_window: int = MAX_WINDOW  # of its default
+    machine_size: int = 1  # how many of plain gossip's `machines` are GPUs of one host
     horizon: str = SHORT
     step_scale: float = 1.0
     betas: tuple[float, float] = (0.9, 0.999)
@@ -104,7 +113,7 @@ class Run(NamedTuple):
 def choose_gossip(run: Run, replicas: nn.ParameterList) -> dict[str, Any]:
     """Return the arguments of decentralize() with which a run sends at most its bits."""
     if run.method == "gossip":
-        return {"topology": "aer", "hosts": list(range(run.machines))}
+        return {"topology": "aer", "hosts": [k // run.machine_size for k in range(run.machines)]}
     if run.method in ROUND_BITS:
         bits = run.bits / (run.machines - 1)
         algorithm = algorithms.build(run.method).with_averaging_period(round(ROUND_BITS[run.method] / bits))
@@ -121,7 +130,8 @@ def choose_gossip(run: Run, replicas: nn.ParameterList) -> dict[str, Any]:
 def build_optimizer(run: Run, replicas: nn.ParameterList) -> torch.optim.Optimizer:
     settings: dict[str, Any] = {"lr": run.rate, "betas": run.betas, "weight_decay": 0.0}
     if run.method in WITH_ACCUMADAM:
-        window = resolve_settings({"accum": run.window}, {}).choose_window(run.horizon)
+        settings_of_run = resolve_settings({"accum": run.window}, {})
+        window = settings_of_run.choose_window(run.horizon, min(run.machines, run.max_window), run.steps)
         if run.is_fine_tuning and run.window is None and run.horizon != "windows":
             window["accum_warmup"] = choose_warmup(window["accum"], run.steps, run.batch)
         optimizer = TrainerAccumAdam(replicas, step_scale=run.step_scale, **window, **settings)
@@ -224,7 +234,7 @@ def compare(task: Task, args: argparse.Namespace) -> None:
         return {name: mean(scores[name] for scores in every) for name in every[0]}
 
     def tune(rates: list[float], steps: int, batch: int) -> Run:
-        job = {"betas": tuple(args.betas), "is_fine_tuning": args.task != "pretrain"}
+        job = {"betas": tuple(args.betas), "is_fine_tuning": args.task not in ("pretrain", "recommend")}
         runs = (Run(rate, steps, batch, **job) for rate in rates)
         return min(runs, key=lambda run: measure(run, args.seeds[0])["loss"])
 
@@ -245,12 +255,15 @@ def compare_methods(
     target = measure_means(alone)
     gap = measure_means(alone._replace(steps=alone.steps // 2))["loss"] - target["loss"]
     print(f"{alone}: {format_scores(target)}; half the steps add {gap:.4f}", flush=True)
-    for machines, bits, method, horizon in product(args.machines, args.bits, args.methods, args.horizons):
+    variants = product(args.machines, args.bits, args.methods, args.horizons, args.max_windows)
+    for machines, bits, method, horizon, max_window in variants:
         run = alone._replace(
             method=method,
             machines=1 if method in ONE_MACHINE else machines,
             bits=0.0 if method in UNPACED else bits,
             window=args.accum,
+            max_window=max_window,
+            machine_size=args.machine_size,
             horizon=horizon if method in WITH_ACCUMADAM else SHORT,
             step_scale=args.step_scale,
         )
@@ -268,8 +281,13 @@ def load_task(args: argparse.Namespace) -> Task:
     needed = max(args.steps * args.batch, LARGE_STEPS * LARGE_BATCH * (LARGE in args.conditions))
     if args.task == "translate":
         return load_translation_task(args.model, args.data, needed)
+    if args.task == "classify":
+        return load_classification_task(args.model, args.data, needed)
+    if args.task == "recommend":
+        return make_recommendation_task(needed)
     if args.task == "tune":
-        return load_causal_task(args.model, args.data, needed, held_out=HELD_OUT)
+        task = load_causal_task(args.model, args.data, needed, held_out=HELD_OUT)
+        return add_adapter(task, args.lora) if args.lora else task
     task = load_causal_task(args.model, args.data, 0, True, HELD_OUT, NEW_VOCABULARY, NEW_WIDTH)
     args.steps = TOKENS_PER_PARAMETER * task.model.num_parameters() // (BLOCK * args.batch)
     check_length(args.data, len(task.rows["labels"]), args.steps * args.batch)
@@ -280,8 +298,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("task", choices=("tune", "translate", "pretrain"))
-    parser.add_argument("data", type=Path, help="plain text; for translate, English-German pairs")
+    parser.add_argument("task", choices=("tune", "translate", "pretrain", "classify", "recommend"))
+    parser.add_argument("data", type=Path, nargs="?", help="plain text; for translate, English-German pairs")
     parser.add_argument("--model", default="EleutherAI/pythia-14m", help="for pretrain, only its tokenizer")
     parser.add_argument("--rates", nargs="+", type=float, required=True, help="to try on one machine")
     parser.add_argument("--methods", nargs="+", choices=METHODS, default=["stream"])
@@ -290,6 +308,11 @@ def main() -> None:
     parser.add_argument("--horizons", nargs="+", choices=HORIZONS, default=[SHORT], help="AccumAdam's rules")
     parser.add_argument("--betas", nargs=2, type=float, default=[0.9, 0.999], help="of all runs")
     parser.add_argument("--accum", type=int, help="AccumAdam's window")
+    parser.add_argument(
+        "--max_windows", nargs="+", type=int, default=[MAX_WINDOW], help="limits of its default window"
+    )
+    parser.add_argument("--machine_size", type=int, default=1, help="gossip's --machines that share a host")
+    parser.add_argument("--lora", type=int, default=0, help="for tune, an adapter's rank; 0 trains all")
     parser.add_argument("--step_scale", type=float, default=1.0, help="multiplies AccumAdam's steps")
     parser.add_argument("--conditions", nargs="+", choices=[*CONDITIONS, LARGE], help="default: all")
     parser.add_argument("--large_rates", nargs="+", type=float, help="to try in the condition `large`")
@@ -297,6 +320,8 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=300)
     parser.add_argument("--batch", type=int, default=8, help="samples on all machines")
     args = parser.parse_args()
+    if args.data is None and args.task != "recommend":
+        parser.error(f"the task {args.task} needs a file of data")
     args.conditions = args.conditions or [*CONDITIONS, *([LARGE] if args.large_rates else [])]
     if LARGE in args.conditions and (args.task != "tune" or not args.large_rates):
         parser.error("the condition `large` needs the task `tune` and --large_rates")

@@ -52,7 +52,8 @@ class DemoCommand:
         console.out(f"# {_describe_cores(self.workers)} A step has {batch} samples in all.", highlight=False)
         if GOSSIP in experiment.variants:
             # The script builds its optimizer itself, so it is given what `--optim accumadam` would set.
-            window = Settings().choose_window(choose_horizon(self.steps or 0))
+            steps = self.steps or 0
+            window = Settings().choose_window(choose_horizon(steps), self.workers, steps)
             experiment = replace(experiment, variant_flags={GOSSIP: window})
         if (runs := len(experiment.variants)) > 1:
             console.out(f"# {runs} runs follow, one for each method, and then a table.", highlight=False)

@@ -26,6 +26,10 @@ STEP_SCALE = "step_scale"
 ACCUM_WARMUP = "accum_warmup"
 """The key of a param group with the number of first steps whose windows have one step. Without it, none."""
 _WARMUP_STEPS, _WARMUP_SHARE = 16, 1 / 8  # at most, of a run
+USUAL_WINDOW = 4
+"""The default of ``accum``, except in a short run on many workers."""
+_LONGEST_WINDOW = 16  # as far as it was measured
+_FEWEST_WINDOWS = 8  # in a run
 _LARGE_BATCH = 64  # samples, as in the condition `large` of benchmarks/step_ratios.py
 PAPERS_RULE = {STEP_SCALE: 1.0, ACCUM_WARMUP: 0}
 """The values that a param group without these two keys stands for."""
@@ -36,6 +40,16 @@ DECOUPLED = "decoupled_weight_decay"
 def get_window(group: Mapping[str, Any], step: float = math.inf) -> int:
     """Return the length of a param group's window at a 1-based step, which is always 1 for Adam."""
     return 1 if step <= group.get(ACCUM_WARMUP, 0) else int(group.get("accum", 1))
+
+
+def choose_short_window(workers: int, steps: int) -> int:
+    """Return the default of ``accum`` under the horizon "short", for a run of so many steps (0 if unknown).
+
+    One of n workers has n times the noise variance of All-Reduce's gradient, and a window divides that by its
+    length. So with a window of n, the steps are as long as those for which the learning rate was chosen.
+    """
+    longest = min(_LONGEST_WINDOW, steps // _FEWEST_WINDOWS) if steps > 0 else _LONGEST_WINDOW
+    return max(USUAL_WINDOW, min(workers, longest))
 
 
 def choose_warmup(accum: int, steps: int, global_batch: int) -> int:

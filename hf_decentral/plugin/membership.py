@@ -1,4 +1,4 @@
-"""Decide what it means for sharing out rows that a run is one launch, or one launch for each host."""
+"""Decide which workers make up a run that is one launch, or one launch for each host."""
 
 from __future__ import annotations
 
@@ -31,3 +31,17 @@ class Membership(NamedTuple):
         """Return the host of each worker of the whole run, given this launch's processes. Collective."""
         known = None if self.can_change else handler.messages.find_worker_hosts()
         return known or [launch for launch in range(self.launches) for _ in range(processes)]
+
+
+def count_gossiping_workers(handler: SyncHandler, settings: Settings) -> int:
+    """Return how many workers will train on their own gradients until the run ends. Collective.
+
+    It can be called before the model is prepared, when an optimizer's window is chosen.
+    """
+    if not settings.strategy.uses_gossip or settings.strategy.switch_step is not None:
+        return 1
+    membership = Membership.from_settings(settings)
+    if membership.can_change:  # fault-tolerant gossip makes each machine one worker
+        return membership.launches
+    predict = getattr(handler, "predict_separate_workers", None)  # only a handler of DDP nodes has it
+    return handler.separate_workers if predict is None else int(predict())

@@ -19,13 +19,17 @@ _UNSUPPORTED = ("amsgrad", "maximize", "capturable", "differentiable")
 
 
 def convert_to_accumadam(
-    optimizer: Optimizer, settings: Settings, workers: int | Callable[[], int] = 1
+    optimizer: Optimizer,
+    settings: Settings,
+    workers: int | Callable[[], int] = 1,
+    count_gossiping: Callable[[], int] = lambda: 1,
 ) -> None:
     """Convert Adam to AccumAdam, or AdamW to AccumAdamW, and log it; warn about any other optimizer.
 
     The conversion is in place, because the script and its scheduler hold references to the optimizer.
     Learning rates, betas and weight decay are kept, and by default the betas still count steps.
     ``workers`` is the number of workers, or a function that returns it when a state is loaded.
+    ``count_gossiping`` returns the number of workers that the default window follows.
     """
     name, groups = type(optimizer).__name__, optimizer.param_groups
     if isinstance(optimizer, AccumAdam):
@@ -43,7 +47,7 @@ def convert_to_accumadam(
     optimizer._patch_step_function()  # torch adds the step hooks to a class when it is first constructed
     vars(optimizer).pop("_step_supports_amp_scaling", None)  # of fused=True
     horizon = choose_horizon(0, settings.has_custom_window)  # a loop declares no length
-    window = settings.choose_window(horizon)
+    window = settings.choose_window(horizon, count_gossiping())
     optimizer.defaults.update(window, fused=None)
     for group in groups:
         group.update(window, fused=None)

@@ -35,6 +35,7 @@ from hf_decentral.optimizers import ACCUMADAM_NAMES
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.devices import should_use_cpu
 from hf_decentral.plugin.global_batch import refuse_same_batch_in_loop
+from hf_decentral.plugin.membership import count_gossiping_workers
 from hf_decentral.plugin.plugin import _PLUGIN
 from hf_decentral.plugin.report import finish_reports
 from hf_decentral.script_patches.ddp import DDPPatches
@@ -198,8 +199,11 @@ class ScriptPatches:
         plugin.attach(accelerator)
         if converts:
             state, replicas = plugin.handler.state, plugin.workers  # the nodes are found later
+            handler = weakref.proxy(plugin.handler)  # it must not outlive its Accelerator
             self._converting[accelerator] = partial(
-                self._converting[accelerator], workers=lambda: len(state.nodes) or replicas
+                self._converting[accelerator],
+                workers=lambda: len(state.nodes) or replicas,
+                count_gossiping=lambda: count_gossiping_workers(handler, run),
             )
         if not self._plugins:
             replace_method(nn.Module, "eval", self._set_eval_mode)

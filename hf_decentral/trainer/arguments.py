@@ -22,6 +22,7 @@ from hf_decentral.optimizers import (
     ACCUM_WARMUP,
     ACCUMADAM_NAMES,
     DECOUPLED,
+    STEP_SCALE,
     choose_horizon,
     choose_warmup,
     table,
@@ -193,7 +194,12 @@ def get_optimizer_cls_and_kwargs(args: TrainingArguments) -> tuple[Any, dict[str
     has_custom_window = run.has_custom_window or "accum" in given
     if not row.factory_taking_whole_model:
         values |= {**adam, DECOUPLED: True}  # the Trainer's weight_decay is AdamW's
-        values |= run.choose_window(papers_horizon or choose_horizon(steps, has_custom_window))
+        # These explicit settings were made for the usual window.
+        is_chosen_here = not papers_horizon and given.keys().isdisjoint(("horizon", ACCUM_WARMUP, STEP_SCALE))
+        workers = getattr(args, "_gossiping_workers", 1) if is_chosen_here else 1
+        values |= run.choose_window(
+            papers_horizon or choose_horizon(steps, has_custom_window), workers, steps
+        )
     values = {setting: value for setting, value in values.items() if setting in known}
     values |= given
     kind, warmup = row.make, 0
@@ -202,7 +208,7 @@ def get_optimizer_cls_and_kwargs(args: TrainingArguments) -> tuple[Any, dict[str
 
         kind = TrainerAccumAdam
         if values["horizon"] != "windows" and not (papers_horizon or has_custom_window):
-            warmup = choose_warmup(run.accum, steps, getattr(args, "_fine_tuning_batch", 0))
+            warmup = choose_warmup(values["accum"], steps, getattr(args, "_fine_tuning_batch", 0))
         warmup = values.pop(ACCUM_WARMUP, warmup)
     table.check_settings(name, values)
     if warmup:

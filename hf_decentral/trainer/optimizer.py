@@ -19,6 +19,7 @@ from hf_decentral.optimizers import (
 )
 from hf_decentral.optimizers.accum_adam import AccumAdam, TrainerAccumAdam, warn_if_window_was_loaded
 from hf_decentral.optimizers.muon_adamw import MuonAdamW
+from hf_decentral.plugin.membership import count_gossiping_workers
 from hf_decentral.plugin.report.start_line import list_wrapped, name_optimizer_class
 from hf_decentral.sync.replicas.parameters import is_pretrained
 from hf_decentral.trainer import arguments
@@ -34,7 +35,7 @@ def announce_optimizer(trainer: PluginTrainer, resumes: bool) -> Iterator[None]:
     """Prepare for training in this context, and say which optimizer runs, and if it needs many more steps.
 
     Only the built optimizer tells: a script may pass its own, or override any method that builds it.
-    While it is built, the arguments also hold the run's steps and batch, which choose AccumAdam's window.
+    While it is built, the arguments also hold the steps, batch and workers, which choose AccumAdam's window.
     """
     report = trainer.plugin.report
     create = trainer.create_optimizer
@@ -48,7 +49,10 @@ def announce_optimizer(trainer: PluginTrainer, resumes: bool) -> Iterator[None]:
             return optimizer
         batch = trainer.get_total_train_batch_size(trainer.args) if is_pretrained(trainer.model) else 0
         with temporarily_set_attributes(
-            trainer.args, _declared_steps=trainer.state.max_steps, _fine_tuning_batch=batch
+            trainer.args,
+            _declared_steps=trainer.state.max_steps,
+            _fine_tuning_batch=batch,
+            _gossiping_workers=count_gossiping_workers(trainer.plugin.handler, trainer.plugin.settings),
         ):
             optimizer = create(*args, **kwargs)
         _warn_if_flags_unused(trainer)
@@ -108,7 +112,7 @@ def describe_optimizer(trainer: PluginTrainer, resumes: bool = False) -> str:
     lines = [f"the script's own {other}" if other else name]
     if windows := _list_windows(trainer.optimizer):
         if trainer.plugin.workers > 1:
-            lines[0] += f" with the momentum window {' or '.join(sorted(set(map(describe_window, windows))))}"
+            lines[0] += f" with the window {' or '.join(sorted(set(map(describe_window, windows))))}"
         rule = _describe_rule_and_default(trainer, windows)
         # The checkpoint is read after the startup message.
         lines.append(f"Rule: {rule} unless the checkpoint differs" if resumes else f"Rule: {rule}")

@@ -252,7 +252,7 @@ def check_the_steps_are_scaled_only_on_request(folder):
         ({"optim_args": "step_scale=0.7"}, "accum=4, step_scale=0.7."),
     ):
         train(trainer := make(folder, max_steps=1, **given))
-        assert trainer.plugin.report.optimizer.startswith(f"accumadam with the momentum window {said}")
+        assert trainer.plugin.report.optimizer.startswith(f"accumadam with the window {said}")
 
 
 def check_a_model_that_is_compiled_as_one_graph(folder):

@@ -27,7 +27,7 @@ from hf_decentral.job.config.values import (
     parse_switch,
     parse_topology,
 )
-from hf_decentral.optimizers import HORIZONS, LONG_RUN_STEPS
+from hf_decentral.optimizers import HORIZONS, LONG_RUN_STEPS, SHORT, USUAL_WINDOW, choose_short_window
 from hf_decentral.sync.codecs.gradients.formats import FORMATS, PLAIN
 from hf_decentral.sync.gossip import Order
 from hf_decentral.utils.network import COMM_TIMEOUT, JOIN_TIMEOUT, LIGHTHOUSE_COMM_TIMEOUT
@@ -61,8 +61,9 @@ class Settings:
         parse=parse_topology,
     )
     accum: int = option(
-        "The window of accumadam(w): the optimizer steps from one update of its second moment to the next.",
-        4,
+        "The window of accumadam(w): the optimizer steps from one update of its second moment to the next. "
+        "Without this and `horizon`, a short run takes as many as it has workers, from 4 to 16.",
+        USUAL_WINDOW,
         parse=make_integer_parser("steps"),
     )
     horizon: str = option(
@@ -200,10 +201,18 @@ class Settings:
         """Whether the user has chosen ``accum``, also in settings that were built without their sources."""
         return self.is_explicitly_set("accum") or self.accum != Settings.accum
 
-    def choose_window(self, default_horizon: str) -> dict[str, Any]:
-        """Return the window's settings for an AccumAdam that takes over a script's settings of Adam."""
-        horizon = self.horizon if self.is_explicitly_set("horizon") else default_horizon
-        return {"accum": self.accum, "horizon": horizon}
+    def choose_window(self, default_horizon: str, workers: int = 1, steps: int = 0) -> dict[str, Any]:
+        """Return the window's settings for an AccumAdam that takes over a script's settings of Adam.
+
+        Args:
+            workers: how many gossip, each with its own optimizer.
+            steps: the run's length; 0 if it is unknown.
+        """
+        if self.is_explicitly_set("horizon"):
+            return {"accum": self.accum, "horizon": self.horizon}
+        if default_horizon == SHORT and not self.has_custom_window:
+            return {"accum": choose_short_window(workers, steps), "horizon": SHORT}
+        return {"accum": self.accum, "horizon": default_horizon}
 
     def has_one_worker(self, processes: int) -> bool:
         """Return whether a launch of this many processes trains alone, also counting a lighthouse's hosts."""

@@ -61,7 +61,7 @@ def describe_loop_optimizer(optimizer: Optimizer) -> str:
     groups = (group for group in optimizer.param_groups if "accum" in group and "horizon" in group)
     windows = dict.fromkeys(f"{describe_window(group)} and {_name_horizon(group)}" for group in groups)
     name = name_optimizer_class(optimizer)
-    return f"{name} with the momentum window {', or '.join(windows)}" if windows else name
+    return f"{name} with the window {', or '.join(windows)}" if windows else name
 
 
 def list_wrapped(optimizer: Any) -> list[Any]:

@@ -19,8 +19,10 @@ from hf_decentral.sync.gossip.ddp_node.slices import DDPSlices
 from hf_decentral.sync.handlers.base import CheckpointSupport, DDPGroup, SyncHandler
 from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.handlers.gossip import GossipHandler
+from hf_decentral.sync.replicas.machines import get_machine
 from hf_decentral.sync.transport.groups import destroy_unused_groups
-from hf_decentral.sync.transport.nodes import Node, find_nodes
+from hf_decentral.sync.transport.nodes import Node, NodeRanks, find_nodes
+from hf_decentral.sync.transport.places import assign_host_numbers
 from hf_decentral.sync.transport.spare import open_transport_between_nodes
 from hf_decentral.utils.log import warn_once
 
@@ -37,10 +39,20 @@ class NodeGossipHandler(GossipHandler):
         self._is_required = is_required
         self.checkpoints = _NodeCheckpointSupport(self)
 
+    def predict_separate_workers(self) -> int:
+        """Return :attr:`separate_workers`, also before :meth:`join_node` has seen a model. Collective."""
+        if self.state.machines.places or self.config.workers == 1:
+            return self.separate_workers
+        nodes = find_nodes(self.config.hosts or assign_host_numbers(self.gather(get_machine())))
+        return len(nodes) if self._are_workers(nodes) else self.config.workers
+
+    def _are_workers(self, nodes: NodeRanks) -> bool:
+        return len(nodes) < self.config.workers and (len(nodes) > 1 or self._is_required)
+
     def join_node(self, model: nn.Module) -> None:
         """Make this process's node one worker, if the run and its first model allow it. Collective."""
         nodes = find_nodes(tuple(self.state.machines.hosts))
-        if len(nodes) == self.config.workers or (len(nodes) == 1 and not self._is_required):
+        if not self._are_workers(nodes):
             return
         if not self._is_required and (obstacle := max(self.gather(_name_obstacle_to_ddp(model)))):
             warn_once(f"Each GPU is a worker, since DDP inside a node may fail on {obstacle}.")

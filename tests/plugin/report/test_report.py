@@ -83,7 +83,7 @@ def test_the_start_line(settings, sizes, sentence):
 
 def test_a_loops_accumadam_is_named_with_its_window_and_horizon():
     optimizer = AccumAdamW(nn.Linear(1, 1).parameters(), accum=3, horizon="steps")
-    name = "AccumAdamW with the momentum window"
+    name = "AccumAdamW with the window"
     assert describe_loop_optimizer(optimizer) == f"{name} accum=3 and horizon=steps"
     for group in optimizer.param_groups:
         group["step_scale"] = 0.5

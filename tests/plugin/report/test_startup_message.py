@@ -126,5 +126,5 @@ def test_the_lines_are_short_and_name_the_optimizer(said):
         assert text.count("Optimizer: ") == 1, name
     for name in ("gpus", "nodes", "auto", "stream", "int4"):
         assert max(map(len, said[name].splitlines())) <= 120, name
-    assert "\n  Optimizer: accumadam with the momentum window accum=4.\n" in said["nodes"]
+    assert "\n  Optimizer: accumadam with the window accum=4.\n" in said["nodes"]
     assert "\n  Optimizer: SGD.\n" in said["int4"]

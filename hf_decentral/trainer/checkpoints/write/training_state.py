@@ -25,8 +25,9 @@ from hf_decentral.job.checkpoint.random_states import NUMBERED, UNNUMBERED, guar
 from hf_decentral.job.checkpoint.shards import write_state
 from hf_decentral.job.checkpoint.snapshot import State
 from hf_decentral.job.checkpoint.source import EXACT_ADVICE, lacks_optimizer_files
-from hf_decentral.optimizers import SHORT, get_window
+from hf_decentral.optimizers import ACCUM_WARMUP, SHORT, USUAL_WINDOW, choose_short_window, get_window
 from hf_decentral.optimizers.export_guard import save_guarded
+from hf_decentral.plugin.membership import count_gossiping_workers
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.gossip.registry import STATE_KEY
 from hf_decentral.trainer.arguments import is_in_optim_args
@@ -65,24 +66,37 @@ def _list_short_groups(trainer: PluginTrainer) -> list[dict[str, Any]]:
 
 
 def record_horizon(trainer: PluginTrainer) -> dict[str, Any]:
-    """Return the manifest's entry that names AccumAdam's variant for short runs, if this run follows it."""
-    return {"horizon": SHORT} if _list_short_groups(trainer) else {}
+    """Return the manifest's entries for AccumAdam's variant for short runs, if this run follows it."""
+    groups = _list_short_groups(trainer)
+    if not groups:
+        return {}
+    window = groups[0]["accum"]
+    return {"horizon": SHORT} if window == USUAL_WINDOW else {"horizon": SHORT, "accum": window}
 
 
 def restore_horizon(trainer: PluginTrainer, folder: Path) -> None:
     """Keep a run's rule if its checkpoint has no optimizer state, which would hold it. Collective.
 
-    Without the manifest's entry, the run took the horizon "steps", which was the default up to 0.6.0.
+    Without the manifest's entries, the run took the horizon "steps" and the usual window. Those were the
+    defaults up to 0.6.0 and 0.7.0.
     """
     groups, settings = _list_short_groups(trainer), trainer.plugin.settings
     if not groups or settings.is_explicitly_set("horizon") or is_in_optim_args(trainer.args, "horizon"):
         return
     manifest = read_manifest(folder)
-    has_no_state = lacks_optimizer_files(manifest) or has_lost_optimizer(folder)
-    took_steps = has_no_state and "horizon" not in manifest
-    if trainer.plugin.handler.gather(took_steps)[0]:
-        for group in groups:
-            group["horizon"] = "steps"
+    saved = {}
+    if lacks_optimizer_files(manifest) or has_lost_optimizer(folder):
+        saved = {"horizon": manifest.get("horizon", "steps"), "accum": manifest.get("accum", USUAL_WINDOW)}
+    saved = trainer.plugin.handler.gather(saved)[0]
+    if not saved:
+        return
+    workers = count_gossiping_workers(trainer.plugin.handler, settings)
+    for group in groups:
+        group["horizon"] = saved["horizon"]
+        if group["accum"] == choose_short_window(workers, trainer.state.max_steps):  # else a script chose it
+            group["accum"] = saved["accum"]
+            if ACCUM_WARMUP in group:
+                group[ACCUM_WARMUP] -= group[ACCUM_WARMUP] % group["accum"]
 
 
 class TrainingStateFiles:
