@@ -36,7 +36,7 @@ from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 from functools import cached_property
 from itertools import compress
-from operator import attrgetter, itemgetter
+from operator import itemgetter
 from typing import Any
 
 import torch
@@ -57,9 +57,17 @@ from hf_decentral.optimizers import (
 )
 from hf_decentral.optimizers import describe_horizon as describe_horizon  # released in this module
 from hf_decentral.optimizers.accum_kernel import count_repaying_steps, is_large_enough, try_compiled_step
-from hf_decentral.optimizers.accum_packs import PackBatch
-from hf_decentral.optimizers.accum_plan import GroupParams, PackPlan
-from hf_decentral.optimizers.accum_rule import MOMENTS, Operands, State, StepRule, get_kernel_device
+from hf_decentral.optimizers.accum_members import GroupParams
+from hf_decentral.optimizers.accum_packs import PackBatch, preserve_gaps
+from hf_decentral.optimizers.accum_plan import PackPlan
+from hf_decentral.optimizers.accum_rule import (
+    MOMENTS,
+    Operands,
+    State,
+    StepRule,
+    get_kernel_device,
+    get_mixing,
+)
 from hf_decentral.optimizers.accum_sliced import step_any_tensor, step_in_slices
 from hf_decentral.optimizers.export_guard import allow_guarded_files
 from hf_decentral.sync.gossip.bucket import defer_interrupt
@@ -74,7 +82,6 @@ from hf_decentral.sync.replicas.parameters import get_params
 from hf_decentral.utils.log import warn_once
 
 _get_moments = itemgetter(*MOMENTS)
-_get_mixing = attrgetter("weight", "adds_sent", "fills_received", "received.dtype")
 _ONE = torch.ones((), dtype=torch.int64, device="cpu")  # faster to add than a number
 _SMALLEST_EPS = torch.finfo(torch.float32).tiny
 
@@ -212,14 +219,19 @@ class AccumAdam(Optimizer):
 
     def _update_packs(self, batch: PackBatch, averages: Averages, fused_from: float) -> None:
         alike: dict[tuple[Any, ...], list[Operands]] = defaultdict(list)
-        with batch.use_scratch():
+        gaps: dict[tuple[Any, ...], list[Tensor]] = defaultdict(list)
+        with batch.use_scratch(averages):
             for pack, weights, gradients in batch.flat_tensors:
                 operands = pack.take_operands(weights, gradients, averages)
-                mixing = operands.average and _get_mixing(operands.average)
-                alike[pack.group, pack.count_step(), pack.is_for_kernel, mixing].append(operands)
-            for (index, step, is_for_kernel, _), parts in alike.items():
+                mixing = operands.average and get_mixing(operands.average)
+                kind = pack.group, pack.count_step(), pack.is_for_kernel, mixing
+                alike[kind].append(operands)
+                gaps[kind] += pack.list_gaps(operands.average)
+            for kind, parts in alike.items():
+                index, step, is_for_kernel, _ = kind
                 rule = self._make_rule(self.param_groups[index], step, parts[0].parameter.dtype)
-                _run_kernels(rule, parts, foreach=True, fused=is_for_kernel and step >= fused_from)
+                with preserve_gaps(gaps[kind]):
+                    _run_kernels(rule, parts, foreach=True, fused=is_for_kernel and step >= fused_from)
 
     def _update_unpacked(
         self, index: int, updated: GroupParams, averages: Averages, fused_from: float
@@ -233,7 +245,7 @@ class AccumAdam(Optimizer):
             step = int(state["step"].add_(_ONE))  # a parameter that is listed twice takes two steps
             average = averages.pop(id(parameter), None)
             operands = Operands._make((parameter, parameter.grad, *_get_moments(state), average))
-            alike[step, parameter.dtype, parameter.device, average and _get_mixing(average)].append(operands)
+            alike[step, parameter.dtype, parameter.device, average and get_mixing(average)].append(operands)
         for (step, dtype, *_), parameters in alike.items():
             rule = self._make_rule(group, step, dtype)
             _step_parameters(rule, parameters, group["foreach"] is not False, step >= fused_from)

@@ -1,11 +1,14 @@
 """Update many small parameters as one flat tensor, so that the host does not handle each in every step.
 
 The moments of a *pack* are flat tensors, of which ``optimizer.state`` holds views. Weights and gradients stay
-the script's own tensors: a step copies them into scratch space, and the weights back. Under gossip a pack has
-the layout of its part of a bucket, so the average needs no copy, and the bucket keeps its order.
+the script's own tensors: a step copies them into scratch space, and the weights back.
+
+Gossip's buckets keep their order, since checkpoints store them. A pack of neighbours in a bucket takes their
+layout, so its average is flat too. It may skip a few small tensors, whose places are its *gaps*. The members
+of any other pack are averaged one by one, before they are copied.
 
 Every element goes through the same arithmetic as without a pack, so packing never changes a result.
-``accum_plan.py`` decides which parameters are packed, and when.
+``accum_members.py`` decides which parameters are packed, and ``accum_plan.py`` when.
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ import weakref
 from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from itertools import compress, pairwise
 from operator import attrgetter
 from typing import NamedTuple, cast
 
@@ -21,9 +25,9 @@ import torch
 from torch import Tensor
 
 from hf_decentral.optimizers.accum_kernel import is_large_enough
-from hf_decentral.optimizers.accum_rule import MOMENTS, Operands, State
+from hf_decentral.optimizers.accum_rule import MOMENTS, Operands, State, get_mixing
 from hf_decentral.sync.gossip.bucket import ALIGN_BYTES
-from hf_decentral.sync.replicas.deferred import Averages, DeferredAverage
+from hf_decentral.sync.replicas.deferred import Averages, DeferredAverage, add_averages, copy_for_sending
 
 SCRATCH_BYTES = {"cpu": 1 << 19, "cuda": 1 << 26}
 """The most scratch space on a device, once for the weights and once for the gradients."""
@@ -49,21 +53,31 @@ class Pack:
 
     It holds no state tensor or bucket alive, so a script can still free those by moving or deleting them.
 
+    Args:
+        offsets: each member's place in gossip's bucket, if the pack is to take that layout.
+
     Attributes:
         group: the index of the param group.
         is_for_kernel: whether its parameters are large enough for the compiled kernel, which rounds
             differently. Either all are, or none.
     """
 
-    def __init__(self, group: int, members: Sequence[Member]) -> None:
+    def __init__(self, group: int, members: Sequence[Member], offsets: Sequence[int] = ()) -> None:
         self.group = group
         self.params = [member.parameter for member in members]
         self.is_for_kernel = is_large_enough(self.params[0])
         self._keys = list(map(id, self.params))
-        self._lengths = list(map(count_padded_elements, self.params))
+        padded = list(map(count_padded_elements, self.params))
+        self._lengths = padded
+        if offsets:
+            self._lengths = [following - offset for offset, following in pairwise(offsets)] + padded[-1:]
         self.length = sum(self._lengths)
+        # The sizes of the members and of the gaps behind them, in turn.
+        self._pieces = [n for own, room in zip(padded, self._lengths, strict=True) for n in (own, room - own)]
+        self._is_gap = [k % 2 == 1 and size > 0 for k, size in enumerate(self._pieces)]
         average = members[0].average
-        self._first_sent = None if average is None else weakref.ref(average.sent)
+        self._expects_averages = average is not None
+        self._first_sent = weakref.ref(average.sent) if average is not None and offsets else None
         # For each key of the state: the members' tensors, and the memory that they are views of.
         self._tensors: dict[str, list[weakref.ref[Tensor]]] = {}
         self._storages: dict[str, weakref.ref[torch.UntypedStorage]] = {}
@@ -104,11 +118,28 @@ class Pack:
         return len(set(self._view_flat("step", len(self.params)).tolist())) == 1
 
     def fits(self, averages: Averages) -> bool:
-        """Return whether a step has no averages for these parameters, or has them in this pack's layout."""
+        """Return whether a step has no averages for these parameters, or has them as this pack expects."""
         first = averages.get(self._keys[0])
         if first is None:
             return averages.keys().isdisjoint(self._keys)
-        return self._first_sent is not None and self._first_sent() is first.sent
+        if self._first_sent is not None:
+            return self._first_sent() is first.sent
+        if not (self._expects_averages and averages.keys() >= set(self._keys)):
+            return False
+        return len(set(map(get_mixing, map(averages.__getitem__, self._keys)))) == 1
+
+    def take_single_averages(self, averages: Averages) -> list[DeferredAverage]:
+        """Remove and return the members' averages, unless the pack has a flat one."""
+        if self._first_sent is not None or self._keys[0] not in averages:
+            return []
+        return list(map(averages.pop, self._keys))
+
+    def list_gaps(self, average: DeferredAverage | None) -> list[Tensor]:
+        """Return the parts of a flat average's buffers that belong to other parameters."""
+        if average is None or not any(self._is_gap):
+            return []
+        pieces = average.sent.split(self._pieces) + average.received.split(self._pieces)
+        return list(compress(pieces, 2 * self._is_gap))
 
     def count_step(self) -> int:
         """Count a step of all parameters, and return its number."""
@@ -152,14 +183,35 @@ class PackBatch:
         self._has_padding = sum(lengths) > sum(parameter.numel() for parameter in self._params)
 
     @contextmanager
-    def use_scratch(self) -> Iterator[None]:
-        """Return a context in which the flat tensors hold the weights and gradients."""
+    def use_scratch(self, averages: Averages) -> Iterator[None]:
+        """Return a context in which the flat tensors hold the weights and gradients.
+
+        It applies and removes the averages that are not flat.
+        """
+        exchanges = []
+        for pack, _, _ in self.flat_tensors:
+            taken = pack.take_single_averages(averages)
+            if taken:
+                params, sent, received, *_ = zip(*taken, strict=True)
+                add_averages(params, sent, received, taken[0].weight, taken[0].adds_sent)
+                exchanges.append((params, sent, received, taken[0].fills_received))
         if self._has_padding:
             self._scratch.zero_()  # a bucket's padding is sent too, and must stay zero
         gradients = list(map(_get_gradient, self._params))
         torch._foreach_copy_(self._weights + self._gradients, self._params + gradients)
         yield
         torch._foreach_copy_(self._params, self._weights)
+        for exchange in exchanges:
+            copy_for_sending(*exchange)
+
+
+@contextmanager
+def preserve_gaps(gaps: list[Tensor]) -> Iterator[None]:
+    """Return a context after which these parts of gossip's buffers are as before, whatever a kernel wrote."""
+    kept = torch._foreach_mul(gaps, 1) if gaps else ()  # one kernel, where clone() takes one for each
+    yield
+    if gaps:
+        torch._foreach_copy_(gaps, kept)
 
 
 def divide_into_batches(packs: Sequence[Pack]) -> list[PackBatch]:

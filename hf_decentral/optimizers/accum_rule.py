@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 import torch
@@ -20,6 +21,8 @@ NESTEROV_SHARE_16_BIT = 0.3
 MOMENTS = ("exp_avg", "exp_avg_sq", "accum_grad")
 """The keys of a parameter's state that have its shape. The only other key is ``"step"``."""
 PLAIN_CLASSES = frozenset((Tensor, nn.Parameter))
+get_mixing = attrgetter("weight", "adds_sent", "fills_received", "received.dtype")
+"""Returns what must be equal for two deferred averages to be applied together."""
 
 State = dict[str, Tensor]
 

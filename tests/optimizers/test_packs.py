@@ -13,7 +13,7 @@ from safetensors.torch import save as save_safetensors
 from torch import nn
 
 from hf_decentral import AccumAdam, AccumAdamW, decentralize, gossip
-from hf_decentral.optimizers import accum_adam, accum_kernel, accum_packs, accum_plan
+from hf_decentral.optimizers import accum_adam, accum_kernel, accum_members, accum_packs, accum_plan
 from hf_decentral.optimizers.accum_rule import MOMENTS
 from tests.processes import run
 
@@ -24,12 +24,14 @@ STEPS, CHANGED_STEP = 12, 4
 class Job:
     """An optimizer with two param groups, and gradients that depend only on the worker and the step."""
 
-    def __init__(self, kind=AccumAdamW, dtype=torch.float32, worker=0, **settings):
+    def __init__(self, kind=AccumAdamW, dtype=torch.float32, worker=0, has_one_group=False, **settings):
         draw = torch.Generator().manual_seed(0)
         self.params = [nn.Parameter(torch.randn(shape, generator=draw).to(dtype)) for shape in SHAPES]
         matrices = [p for p in self.params if p.dim() > 1]
         vectors = [p for p in self.params if p.dim() < 2]
         groups = [{"params": matrices}, {"params": vectors, "weight_decay": 0.0, "lr": 0.03}]
+        if has_one_group:  # small and large tensors then alternate in gossip's buckets
+            groups = [{"params": list(self.params)}]
         self.optimizer = kind(groups, 0.1, weight_decay=0.1, accum=3, **settings)
         self.state = self.optimizer.state
         self.worker = worker
@@ -120,7 +122,7 @@ def move_to_another_group(job):
 
 
 def change_the_rate(job):
-    job.optimizer.param_groups[1]["lr"] *= 0.7
+    job.optimizer.param_groups[-1]["lr"] *= 0.7
 
 
 def freeze(job):
@@ -167,7 +169,7 @@ def train_with_habit(job, habit, when):
 def train_with_and_without_packs(train):
     packed = train()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setitem(accum_plan.MAX_ELEMENTS, "cpu", 0)
+        patch.setitem(accum_members.MAX_ELEMENTS, "cpu", 0)
         return packed, train()
 
 
@@ -192,16 +194,23 @@ GOSSIP = {
     "one bucket": {"topology": "complete"},
     "many buckets": {"topology": "complete", "bucket_mb": 0.004},
     "idle rounds": {"topology": "every(2, complete)", "bucket_mb": 0.004},
+    "gaps": {"topology": "every(2, complete)"},
     "quantized": {"topology": "complete", "averaging": "int8"},
     "streamed": {"topology": "complete", "averaging": "stream(3, 1)"},
 }
 GOSSIP_CASES = [(name, clamp_weights, "always") for name in GOSSIP]
-GOSSIP_CASES += [("many buckets", habit, when) for habit, when in HABITS if habit is not overlap]
+GOSSIP_CASES += [
+    (name, habit, when)
+    for name in ("many buckets", "gaps")
+    for habit, when in HABITS
+    if habit is not overlap and (name, habit) != ("gaps", move_to_another_group)
+]
 
 
 def gossip_with_habits(rank):
     def train(name, habit, when):
-        job = Job(worker=rank, horizon="short")
+        accum_kernel.MIN_ELEMENTS["cpu"] = 200 if name == "gaps" else 1 << 15
+        job = Job(worker=rank, horizon="short", has_one_group=name == "gaps")
         decentralize(job.optimizer, hosts=(0, 1), **GOSSIP[name])
         results = train_with_habit(job, habit, when)
         packed.append(job.count_packed())
@@ -222,6 +231,33 @@ def test_gossip_gives_the_same_bits_and_sends_the_same_buckets():
         assert min(packed[::2]) >= 10 and max(packed[1::2]) == 0
         for case, pair in zip(GOSSIP_CASES, results, strict=True):
             torch.testing.assert_close(*pair, rtol=0, atol=0, msg=str(case))
+
+
+def gossip_with_the_compiled_kernel(rank):
+    from torch._inductor import config
+
+    def train():
+        job = Job(worker=rank, has_one_group=True, fused=True)
+        decentralize(job.optimizer, "complete")
+        results = train_with_habit(job, clamp_weights, "always")
+        packed.append(job.count_packed())
+        gossip(job.optimizer).remove()
+        return results
+
+    packed = []
+    accum_kernel.MIN_ELEMENTS["cpu"] = 200
+    with config.patch({"cpp.vec_isa_ok": True, "cpp.simdlen": 256, "compile_threads": 1}):
+        return train_with_and_without_packs(train), packed, dict(accum_kernel.failures)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.needs("g++")
+@pytest.mark.processes
+@pytest.mark.timeout(900)
+def test_the_compiled_kernel_gives_the_same_bits_across_gaps():
+    for results, packed, failures in run(2, gossip_with_the_compiled_kernel, timeout=850):
+        assert packed[0] >= 16 and packed[1] == 0 and not failures
+        torch.testing.assert_close(*results, rtol=0, atol=0)
 
 
 def test_the_compiled_kernel_gets_the_same_elements_as_without_packs(monkeypatch):
