@@ -249,8 +249,8 @@ class AccumAdam(Optimizer):
         for (step, dtype, *_), parameters in alike.items():
             rule = self._make_rule(group, step, dtype)
             _step_parameters(rule, parameters, group["foreach"] is not False, step >= fused_from)
-        if updated.params:
-            increment_version(updated.params)  # Adam's kernel does not tell autograd that it has written
+            # Adam's kernel does not tell autograd that it has written.
+            increment_version([operands.parameter for operands in parameters])
 
     def _make_rule(self, group: dict[str, Any], step: int, dtype: torch.dtype) -> StepRule:
         decoupled = self._decoupled or group.get(DECOUPLED, False)

@@ -12,6 +12,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from functools import cache
+from operator import attrgetter
 from typing import NamedTuple
 
 import torch
@@ -79,14 +80,12 @@ def is_large_enough(tensor: Tensor) -> bool:
 
 def count_repaying_steps(params: Iterable[Tensor]) -> float:
     """Return in how many updates of these parameters the kernel saves its compile time."""
-    trained = [p for p in params if p.requires_grad]
-    sizes = {
-        "cpu": [p.numel() for p in trained if p.is_cpu],
-        "cuda": [p.numel() for p in trained if p.is_cuda],
-    }
+    smallest = min(MIN_ELEMENTS.values())  # every step asks, so most tensors must cost no call
+    trained = [p for p in params if p.numel() >= smallest and p.requires_grad]
     share = 0.0
-    for kind, own in sizes.items():
-        share += sum([size / REPAYING_UPDATES[kind] for size in own if size >= MIN_ELEMENTS[kind]])
+    for kind, is_there in (("cpu", attrgetter("is_cpu")), ("cuda", attrgetter("is_cuda"))):
+        sizes = map(Tensor.numel, filter(is_there, trained))
+        share += sum([size / REPAYING_UPDATES[kind] for size in sizes if size >= MIN_ELEMENTS[kind]])
     return 1 / share if share else float("inf")
 
 

@@ -116,18 +116,15 @@ class PackPlan:
     def _read_signature(self, groups: Sequence[GroupParams]) -> list[Any]:
         """Return everything that a script can change, and on which the packs depend."""
         params = list(chain.from_iterable([group.params for group in groups]))
-        states = list(chain.from_iterable([group.states for group in groups]))
+        states = list(map(_get_state_tensors, chain.from_iterable([group.states for group in groups])))
         packed = list(compress(params, self._is_packed))
-        packed_states = compress(states, self._is_packed)
         gradients = list(map(_get_gradient, packed))
         return [
             [(len(group.params), group.may_pack) for group in groups],
-            list(map(id, params)),
-            list(map(id, chain.from_iterable(map(_get_state_tensors, states)))),
-            list(map(Tensor.data_ptr, chain.from_iterable(map(_get_state_tensors, packed_states)))),
-            list(map(Tensor.data_ptr, packed)),
+            list(map(id, chain(params, *states))),
+            list(map(Tensor.data_ptr, chain(packed, *compress(states, self._is_packed)))),
             list(map(_get_shape, packed)),
-            list(map(_get_dtype, packed + gradients)),
+            list(map(_get_dtype, gradients)),  # a parameter's new dtype shows here too
             set(map(type, gradients)),
-            all(map(Tensor.is_contiguous, packed + gradients)),
+            all(map(Tensor.is_contiguous, chain(packed, gradients))),
         ]

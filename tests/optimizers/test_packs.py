@@ -138,6 +138,12 @@ def overlap(job):
     job.params[1].data = job.params[0].data[3]
 
 
+def prune_rows(job):
+    p = job.params[3]
+    for tensor in (p, p.grad, *(job.state[p][name] for name in MOMENTS)):
+        tensor.data = tensor.data[:40]
+
+
 def convert_to_float64(job):
     for p in job.params:
         p.data = p.data.double()
@@ -152,7 +158,7 @@ REPEATED = [
 ONCE = [
     *REPEATED, transpose_weights, transpose_a_moment, replace_a_moments_data, scale_a_moment_in_place,
     delete_a_state, reset_a_step, add_a_group, move_to_another_group, freeze, tie, overlap,
-    convert_to_float64,
+    prune_rows, convert_to_float64,
 ]  # fmt: skip
 HABITS = [(habit, "once") for habit in ONCE] + [(habit, "always") for habit in REPEATED]
 
@@ -203,7 +209,7 @@ GOSSIP_CASES += [
     (name, habit, when)
     for name in ("many buckets", "gaps")
     for habit, when in HABITS
-    if habit is not overlap and (name, habit) != ("gaps", move_to_another_group)
+    if habit not in (overlap, prune_rows) and (name, habit) != ("gaps", move_to_another_group)
 ]
 
 
@@ -284,6 +290,15 @@ def test_a_script_keeps_the_state_tensors_that_it_holds():
     job.train(range(1, 4))
     assert job.count_packed() == 18
     assert all(held[name] is tensor for name, tensor in job.state[job.params[0]].items())
+
+
+def test_autograd_notices_a_packed_step_between_forward_and_backward():
+    job = Job()
+    job.train(range(3))
+    loss = job.params[0].square().sum()
+    job.train(range(3, 4))
+    with pytest.raises(RuntimeError, match="modified by an inplace operation"):
+        loss.backward()
 
 
 def test_a_state_in_the_scripts_own_buffer_stays_there():

@@ -6,11 +6,13 @@ data loading grow with the rows, waits and exchanges fall away, and all else tak
 
 from __future__ import annotations
 
+import os
+import threading
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from io import FileIO
+from functools import cache
 from operator import sub
 from statistics import median
 from typing import NamedTuple
@@ -191,6 +193,13 @@ def estimate_pass_seconds(laps: Sequence[Lap], sizes: Sequence[float] = ()) -> t
 
 def _read_preempted_seconds() -> float:
     """Return how long this thread has waited for a processor so far; 0 outside Linux."""
-    with suppress(OSError, ValueError, IndexError), FileIO("/proc/thread-self/schedstat") as file:
-        return int(file.readall().split()[1]) / 1e9
+    with suppress(OSError, ValueError, IndexError, AttributeError):
+        statistics = os.pread(_open_scheduler_statistics(threading.get_native_id()), 128, 0)
+        return int(statistics.split()[1]) / 1e9
     return 0.0
+
+
+@cache
+def _open_scheduler_statistics(thread_id: int) -> int:
+    """Return a descriptor that stays open, since a step reads it nine times and opening is the slow part."""
+    return os.open("/proc/thread-self/schedstat", os.O_RDONLY)

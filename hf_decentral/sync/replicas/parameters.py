@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from cmath import isfinite  # also takes the sum of a complex tensor
 from collections.abc import Iterable, Sequence
+from itertools import compress
 from math import prod
-from operator import attrgetter
+from operator import attrgetter, not_
 from typing import TYPE_CHECKING, Any, TypeGuard, cast
 
 import torch
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
 
 _IS_SLICE = "_hf_decentral_is_slice"
 _JOINED_ELEMENTS = 1 << 12  # up to which copying a tensor on a CPU is faster than its own sum
+_get_kind = attrgetter("dtype", "layout")
 _get_gradient = attrgetter("grad")
 
 
@@ -166,8 +168,7 @@ def drop_gradients(optimizer: Optimizer) -> None:
 @torch.no_grad()
 def all_finite(tensors: list[Tensor]) -> bool:
     """Return whether all elements of these tensors are finite."""
-    dense = [t._values() if t.is_sparse else t for t in tensors if t.numel()]
-    dense = _join_small_tensors(dense)
+    dense = [t._values() if t.is_sparse else t for t in _join_small_tensors(tensors) if t.numel()]
     # A sum is the fastest pass over a tensor, but may overflow on finite values.
     totals = [t.sum() for t in dense]
     finite = (isfinite(s.item()) if type(s) is Tensor else bool(s.isfinite()) for s in totals)
@@ -176,15 +177,11 @@ def all_finite(tensors: list[Tensor]) -> bool:
 
 def _join_small_tensors(tensors: list[Tensor]) -> list[Tensor]:
     """Return tensors with the same elements, among which the small ones on the CPU are a single one."""
-    small = []
-    others = []
-    for tensor in tensors:
-        if type(tensor) is Tensor and tensor.is_cpu and tensor.numel() <= _JOINED_ELEMENTS:
-            small.append(tensor)
-        else:
-            others.append(tensor)
-    if len(small) < 2 or len({tensor.dtype for tensor in small}) > 1:
+    is_small = [type(t) is Tensor and t.is_cpu and t.numel() <= _JOINED_ELEMENTS for t in tensors]
+    small = list(compress(tensors, is_small))
+    if len(small) < 2 or len(set(map(_get_kind, small))) > 1 or small[0].layout != torch.strided:
         return tensors
+    others = compress(tensors, map(not_, is_small))
     return [_flatten_dense_tensors(small), *others]  # type: ignore[no-untyped-call]
 
 
