@@ -70,7 +70,7 @@ def _free_last_trial_and_train(trainer: PluginTrainer, train: Callable[..., Any]
     """
     trainer.plugin.handler.close()
     trainer.accelerator.free_memory()
-    trainer.plugin.handler.leave_node()
+    trainer.plugin.handler.ddp.release()
     # The Trainer would replace these only after it has collected garbage.
     trainer.callback_handler.model = None
     trainer.callback_handler.optimizer = None

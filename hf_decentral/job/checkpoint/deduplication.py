@@ -169,7 +169,7 @@ def restore_shared_model(state: State, folder: Path, models: list[nn.Module]) ->
 
 def _index_rows(models: list[nn.Module], start: int, stop: int, shape: torch.Size) -> dict[int, Tensor]:
     """Return a range of rows of each unsharded parameter in which it has this shape, by their checksums."""
-    params = (p for model in models for p in model.parameters() if p.dim() and not is_dtensor(p))
+    params = (p for model in models for p in model.parameters() if type(p) is nn.Parameter and p.dim())
     candidates = (p.detach()[start:stop] for p in params)
     return {compute_tensor_checksum(rows): rows for rows in candidates if rows.shape == shape}
 

@@ -11,7 +11,7 @@ from operator import attrgetter
 from typing import Any, cast
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.autograd.profiler import record_function
 
 from hf_decentral.errors import ParameterError
@@ -21,7 +21,6 @@ from hf_decentral.sync.replicas.deferred import Averages, DeferredAverage
 from hf_decentral.sync.replicas.parameters import (
     all_finite,
     count_ranks_holding_same_shard,
-    is_dtensor,
     is_non_overlapping_and_dense,
     to_local,
 )
@@ -171,7 +170,7 @@ class Bucket:
         self.transfer: BucketTransfer | None = None
         # The optimizer's step can apply the average unless a parameter is tied or infinite.
         self.can_defer_average = not self._has_infinities and all(len(same) == 1 for same in tied)
-        self._has_dtensors = any(is_dtensor(same[0]) for same in tied)
+        self._has_local_shards = any(local is not same[0] for local, same in zip(params, tied, strict=True))
         self._received_memory: object = None
         self._averages: dict[tuple[float, bool, bool], Averages] = {}  # for each kind of round
 
@@ -204,7 +203,7 @@ class Bucket:
                 id(p): DeferredAverage(p, sent, received, *mixing) for ((p,), received), sent in views
             }
         averages = self._averages[mixing]
-        if self._has_dtensors:  # FSDP2 may replace a local shard
+        if self._has_local_shards:  # FSDP2 may replace them
             return {key: DeferredAverage(to_local(p), *rest) for key, (p, *rest) in averages.items()}
         return averages
 
@@ -304,7 +303,6 @@ class ParameterBuckets(list[Bucket]):
 
     def __init__(self, params: Sequence[Tensor], stack: int, megabytes: float, shard_count: int = 1) -> None:
         self.params = list(params)
-        self._has_dtensors = any(map(is_dtensor, params))
         self._matched: list[Any] = []  # the parameters' memory when they last matched
         groups = split_into_buckets(params, max(1, stack), megabytes, shard_count)
         super().__init__(Bucket(tied, stack, shard_count) for tied in groups)
@@ -317,7 +315,7 @@ class ParameterBuckets(list[Bucket]):
         """Return whether the buckets still hold these parameters, with the same shapes, dtypes and ties."""
         if list(map(id, params)) != list(map(id, self.params)):
             return False
-        local = list(map(to_local, params)) if self._has_dtensors else params
+        local = [p if type(p) is nn.Parameter else to_local(p) for p in params]
         # Most steps change nothing, which `map` finds out without Python's time for each tensor.
         memory = [list(map(read, local)) for read in (Tensor.data_ptr, _get_shape, _get_dtype)]
         if memory != self._matched and not self._has_same_shapes_and_ties():

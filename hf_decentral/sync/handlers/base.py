@@ -120,9 +120,6 @@ class SyncHandler:
     def join_node(self, model: nn.Module) -> None:
         """Set :attr:`node`, once the machines are known and before the first model is wrapped."""
 
-    def leave_node(self) -> None:
-        """Free the group of :attr:`node`, after :meth:`close`, if this handler trains no further model."""
-
     def prepare_ddp(self, model: DistributedDataParallel) -> None:
         """Set up gradient communication for a model that was just wrapped in DDP."""
 
@@ -456,6 +453,9 @@ class DDPGroup(_Part):
     def open_join(self) -> NodeJoin | None:
         """Return what lets a node's processes run unequal backward passes in a new training. Collective."""
         return None
+
+    def release(self) -> None:
+        """Free a node's group, once the handler is closed and trains no further model. Collective."""
 
     def create_process_group(self, model: DistributedDataParallel) -> Any:
         """Return a new group of these processes, for a model's gradients. Collective."""

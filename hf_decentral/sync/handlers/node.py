@@ -61,12 +61,6 @@ class NodeGossipHandler(GossipHandler):
         self.ddp = _NodeGroup(self, self.node)
         self.state.nodes = nodes
 
-    def leave_node(self) -> None:
-        """Free the node's group, if this process has joined one. Collective."""
-        if self.node is not None:
-            close_latest_join()
-            self.node.release()
-
     def gather(self, value: Any) -> list[Any]:
         """Gather a value from every process, once this node's backward passes are over. Collective."""
         if self.node is not None:
@@ -109,6 +103,10 @@ class _NodeGroup(DDPGroup):
 
     def open_join(self) -> NodeJoin:
         return NodeJoin(self._node)
+
+    def release(self) -> None:
+        close_latest_join()
+        self._node.release()
 
     def create_process_group(self, model: DistributedDataParallel) -> Any:
         return self._node.create_group(model)

@@ -15,6 +15,7 @@ from hf_decentral.sync.gossip import decentralize
 from hf_decentral.sync.gossip.averaging import TABLE
 from hf_decentral.sync.gossip.bucket import Bucket
 from hf_decentral.sync.transport import InMemoryTransport
+from hf_decentral.sync.transport.exchange import UnscaledSum
 from hf_decentral.tools.simulator.per_worker import ELEMENTWISE
 from tests.processes import run
 from tests.sync.cases import parameters, train_one, train_stacked, works
@@ -136,7 +137,12 @@ def test_an_error_in_one_bucket_leaves_the_optimizer_usable() -> None:
 def test_a_bucket_keeps_its_views_of_a_receive_buffer_until_another_arrives() -> None:
     bucket = Bucket([[torch.zeros(2, 3)], [torch.zeros(5)]], stack=0)
     first = torch.ones_like(bucket.x)
-    assert bucket.view_received(first) is bucket.view_received(first[0])
+
+    def split(received, weight=0.5):
+        return bucket.split_average(UnscaledSum(received, weight, True, False), fills_received=False)
+
+    assert split(first) is split(first[0])
+    assert {average.weight for average in split(first, 0.25).values()} == {0.25}
     del first  # its address is free for the next, unless the views keep it
-    views = bucket.view_received(torch.full_like(bucket.x, 2))
+    views = [average.received for average in split(torch.full_like(bucket.x, 2)).values()]
     assert [view.tolist() for view in views] == [[[2] * 3] * 2, [2] * 5]
