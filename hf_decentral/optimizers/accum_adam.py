@@ -151,11 +151,14 @@ class AccumAdam(Optimizer):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state as any torch optimizer does. No two of its tensors share their memory."""
-        self._plan.unpack()
-        return super().state_dict()
+        # On a DDP node, reading the state makes a thread copy these tensors. They may move only after that.
+        state = super().state_dict()
+        self._plan.unpack()  # the tensors stay the same objects
+        return state
 
     def __getstate__(self) -> dict[str, Any]:
-        self._plan.unpack()
+        if len(self.state) > 0:  # this reads the state first, as in state_dict()
+            self._plan.unpack()
         return {**super().__getstate__(), "fused": self.fused, "_declared_steps": self._declared_steps}
 
     def __setstate__(self, state: dict[str, Any]) -> None:

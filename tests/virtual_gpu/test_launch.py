@@ -193,6 +193,11 @@ def test_accumadam_averages_in_its_step_and_survives_an_overflow(python):
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
 
 
+def test_packs_take_only_their_scratch_space_and_ddp_nodes_can_read_them(python, tmp_path):
+    ended = run_on_gpus(4, python, "packs.py", tmp_path)
+    assert not ended.returncode and MARK not in ended.stderr, ended.stderr
+
+
 @pytest.mark.exhaustive
 def test_a_second_pass_needs_free_memory(python):
     ended = run_on_two_gpus(python, "second_pass.py")
