@@ -4,7 +4,7 @@ import pytest
 import torch
 from transformers import TrainerCallback
 
-from hf_decentral import DecentralizedTrainingArguments
+from hf_decentral import AccumAdamW, DecentralizedTrainingArguments
 from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.optimizers import choose_short_window
 from hf_decentral.script_patches.optimizer import convert_to_accumadam
@@ -93,12 +93,17 @@ def train_on_six_processes(rank, folder):
             output = folder / f"{name} {only_model}"
             train_one_step(output, horizon=horizon, **saving)
             windows[name, only_model] = train_one_step(output, resume=True, **saving)
-    return windows
+    own = runs.shallow_trainer(
+        folder / "usual True", topology="complete", max_steps=100, callbacks=[StopAfterStep()]
+    )
+    own.optimizer = AccumAdamW(own.model.parameters(), accum=6, horizon="short")
+    own.train(resume_from_checkpoint=True)
+    return windows | {"the script's own": own.optimizer.param_groups[0]["accum"]}
 
 
 @pytest.mark.processes
 def test_a_trainer_counts_the_workers_that_gossip_and_a_resumed_run_keeps_its_window(tmp_path):
-    expected = {name: window for name, (_, window) in TRAININGS.items()}
+    expected = {name: window for name, (_, window) in TRAININGS.items()} | {"the script's own": 6}
     for only_model in (False, True):
         expected |= {("usual", only_model): 4, ("followed", only_model): 6}
     assert run(6, train_on_six_processes, tmp_path) == [expected] * 6

@@ -30,7 +30,7 @@ from hf_decentral.optimizers.export_guard import save_guarded
 from hf_decentral.plugin.membership import count_gossiping_workers
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.gossip.registry import STATE_KEY
-from hf_decentral.trainer.arguments import is_in_optim_args
+from hf_decentral.trainer.arguments import is_in_optim_args, is_our_optimizer
 from hf_decentral.trainer.checkpoints.write import worker_files
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.upstream import is_overridden
@@ -91,9 +91,11 @@ def restore_horizon(trainer: PluginTrainer, folder: Path) -> None:
     if not saved:
         return
     workers = count_gossiping_workers(trainer.plugin.handler, settings)
+    default_window = choose_short_window(workers, trainer.state.max_steps)
     for group in groups:
         group["horizon"] = saved["horizon"]
-        if group["accum"] == choose_short_window(workers, trainer.state.max_steps):  # else a script chose it
+        # A window that the script has chosen stays.
+        if is_our_optimizer(trainer.args.optim) and group["accum"] == default_window:
             group["accum"] = saved["accum"]
             if ACCUM_WARMUP in group:
                 group[ACCUM_WARMUP] -= group[ACCUM_WARMUP] % group["accum"]
