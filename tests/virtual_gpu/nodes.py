@@ -70,6 +70,7 @@ def train_with_loop(model, settings):
 @patch("hf_decentral.sync.gossip.stream._CATCH_UP_BYTES", 1 << 13)
 @patch("hf_decentral.sync.gossip.ddp_node.slices._BROADCAST_BYTES", 1 << 15)
 @patch("hf_decentral.optimizers.accum_sliced._GPU_BATCH", 1 << 14)
+@patch.dict("hf_decentral.optimizers.accum_members.MAX_ELEMENTS", cuda=1 << 10)
 @fill_card()
 def measure_peak(train, settings):
     """Return the largest peak of any GPU in five steps and a checkpoint."""
