@@ -227,14 +227,14 @@ class AccumAdam(Optimizer):
             for pack, weights, gradients in batch.flat_tensors:
                 operands = pack.take_operands(weights, gradients, averages)
                 mixing = operands.average and get_mixing(operands.average)
-                kind = pack.group, pack.count_step(), pack.is_for_kernel, mixing
+                kind = pack.group, pack.advance_step(), pack.may_compile, mixing
                 alike[kind].append(operands)
                 gaps[kind] += pack.list_gaps(operands.average)
             for kind, parts in alike.items():
-                index, step, is_for_kernel, _ = kind
+                index, step, may_compile, _ = kind
                 rule = self._make_rule(self.param_groups[index], step, parts[0].parameter.dtype)
                 with preserve_gaps(gaps[kind]):
-                    _run_kernels(rule, parts, foreach=True, fused=is_for_kernel and step >= fused_from)
+                    _run_kernels(rule, parts, foreach=True, fused=may_compile and step >= fused_from)
 
     def _update_unpacked(
         self, index: int, updated: GroupParams, averages: Averages, fused_from: float

@@ -58,14 +58,14 @@ class Pack:
 
     Attributes:
         group: the index of the param group.
-        is_for_kernel: whether its parameters are large enough for the compiled kernel, which rounds
+        may_compile: whether its parameters are large enough for the compiled kernel, which rounds
             differently. Either all are, or none.
     """
 
     def __init__(self, group: int, members: Sequence[Member], offsets: Sequence[int] = ()) -> None:
         self.group = group
         self.params = [member.parameter for member in members]
-        self.is_for_kernel = is_large_enough(self.params[0])
+        self.may_compile = is_large_enough(self.params[0])
         self._keys = list(map(id, self.params))
         padded = list(map(count_padded_elements, self.params))
         self._lengths = padded
@@ -141,7 +141,7 @@ class Pack:
         pieces = average.sent.split(self._pieces) + average.received.split(self._pieces)
         return list(compress(pieces, 2 * self._is_gap))
 
-    def count_step(self) -> int:
+    def advance_step(self) -> int:
         """Count a step of all parameters, and return its number."""
         return int(self._view_flat("step", len(self.params)).add_(1)[0])
 

@@ -62,7 +62,7 @@ class Settings:
     )
     accum: int = option(
         "The window of accumadam(w): the optimizer steps from one update of its second moment to the next. "
-        "Without this and `horizon`, a short run takes as many as it has workers, from 4 to 16.",
+        "Without this and `horizon`, a short run takes up to as many as it has workers, from 4 to 16.",
         USUAL_WINDOW,
         parse=make_integer_parser("steps"),
     )
