@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import math
 import os
 import shutil
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -12,6 +14,7 @@ from safetensors.torch import load_file
 
 from hf_decentral.job.checkpoint.position import read_position
 from hf_decentral.job.checkpoint.user_files import list_received_files
+from hf_decentral.optimizers import accum_rule
 from tests.fixtures import write_packed
 from tests.fixtures.write_moved_stream import train_on_stream
 from tests.fixtures.write_runs import count_workers, run_script
@@ -49,7 +52,9 @@ ARCHIVES = sorted(
 def resume(rank, name, folder):
     if name == "stream_2x2":  # tests/trainer/test_nodes.py migrates it to a worker on each node
         os.environ["DECENTRAL_GOSSIP_BETWEEN"] = "gpus"
-    return run_script(rank, name, folder, True)
+    # The released weights are those of 0.7.0's rule for short runs, which had no floor.
+    with patch.object(accum_rule, "compute_moment_bound", lambda *_: math.inf):
+        return run_script(rank, name, folder, True)
 
 
 @pytest.mark.parametrize("archive", ARCHIVES, ids=lambda path: f"{path.parent.name}-{path.stem}")

@@ -204,6 +204,16 @@ def correct(state):
     return torch.stack([mean / (1 - beta1**steps), square / (1 - beta2 ** (steps - extra))])
 
 
+def raise_to_adams_floor(moments, group, steps):
+    """Return corrected moments whose second covers the first, as Adam's does after so many steps."""
+    mean, square = moments
+    if "accum" in group:  # its second moment lacks the begun window
+        beta1, beta2 = group["betas"]
+        bound = (1 - beta1) ** 2 / ((1 - beta2) * (1 - beta1**2 / beta2))
+        square = square.maximum((mean * (1 - beta1**steps)) ** 2 / bound / (1 - beta2**steps))
+    return torch.stack([mean, square])
+
+
 CASES = [(workers, *pair) for workers, pairs in TABLE.items() for pair in pairs]
 CASES += [(2, source, "stock") for source in SOURCES[1:]]
 
@@ -215,7 +225,10 @@ def test_a_job_continues_with_its_moments_schedule_and_data(results, front_end, 
     new = [result[front_end, source, target] for result in results[workers]]
     was_gossip, is_gossip = source in GOSSIP, target in GOSSIP
     factor = (workers / WINDOW if is_gossip else 1) / (2 / WINDOW if was_gossip else 1)
-    mean, square = torch.stack([correct(seen["saved"]) for seen in old]).mean(0)
+    group = old[0]["saved"]["group"]
+    each = torch.stack([raise_to_adams_floor(correct(seen["saved"]), group, SAVED) for seen in old])
+    end_of_window = -(-SAVED // WINDOW) * WINDOW  # the step count of the workers' mean
+    mean, square = raise_to_adams_floor(each.mean(0), group, end_of_window)
     expected = torch.stack([mean, square + (factor - 1) * (square - mean**2).clamp(min=0)])
     for rank, seen in enumerate(new):
         if was_gossip and is_gossip and workers == 2:  # each worker keeps its own
