@@ -25,6 +25,7 @@ from hf_decentral.sync.allreduce.reducer.owners import find_synchronizer
 from hf_decentral.sync.codecs.gradients.formats import SPLIT, is_quantized
 from hf_decentral.sync.handlers.base import SmallMessages, SyncHandler, Traffic
 from hf_decentral.sync.handlers.config import SyncConfig
+from hf_decentral.sync.handlers.earlier_trainings import free_earlier_trainings
 from hf_decentral.sync.handlers.tally import TrafficCounters
 from hf_decentral.sync.replicas import replicas
 from hf_decentral.sync.replicas.backward import call_after_gradients_are_averaged
@@ -204,6 +205,7 @@ class AllReduceHandler(SyncHandler):
     def _create_quantized_all_reduce(self, model: nn.Module) -> QuantizedAllReduce:
         from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce  # only quantized runs load them
 
+        free_earlier_trainings([model])
         destroy_unused_groups(self.gather)
         config, timeout = self.config, timedelta(seconds=self.config.comm_timeout)
         hosts = self.messages.find_worker_hosts()

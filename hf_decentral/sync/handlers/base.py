@@ -22,6 +22,7 @@ from hf_decentral.sync.allreduce.reducer.join import NodeJoin
 from hf_decentral.sync.gossip import registry
 from hf_decentral.sync.gossip.averaging.rules import mark_ddp_ignored_tensors
 from hf_decentral.sync.handlers.config import SyncConfig
+from hf_decentral.sync.handlers.earlier_trainings import record_end_of_training
 from hf_decentral.sync.handlers.state import RunState
 from hf_decentral.sync.handlers.tally import StepStatistics, TrafficCounters
 from hf_decentral.sync.replicas import replicas
@@ -31,7 +32,7 @@ from hf_decentral.sync.replicas.parameters import (
     get_trainable_shards,
 )
 from hf_decentral.sync.transport import ProcessTransport, find_host_of_each_worker, messages
-from hf_decentral.sync.transport.groups import create_ring_group, record_end_of_training
+from hf_decentral.sync.transport.groups import create_ring_group
 from hf_decentral.sync.transport.lost import (
     WorkerStatusStore,
     is_connection_error,

@@ -18,6 +18,7 @@ from hf_decentral.sync.gossip.averaging import rules
 from hf_decentral.sync.gossip.handle import Gossip
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.handlers.config import SyncConfig
+from hf_decentral.sync.handlers.earlier_trainings import free_earlier_trainings
 from hf_decentral.sync.handlers.gathered_loss import watch_for_gathered_loss
 from hf_decentral.sync.handlers.skipped_steps import skipped_steps
 from hf_decentral.sync.replicas.initial_weights import get_named_tensors, synchronize_over_transport
@@ -60,6 +61,7 @@ class GossipHandler(SyncHandler):
             options["averaging"] = rules.drop_rules_meant_for_other_models(
                 options["averaging"], model, models
             )
+            free_earlier_trainings(models)
             self._decentralize_optimizer(optimizer, model, options)
             _decentralized.add(optimizer)
         super().prepare_optimizer(optimizer, models)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any
 
 from torch import nn
@@ -23,6 +24,7 @@ from hf_decentral.sync.replicas.machines import get_machine
 from hf_decentral.sync.transport.groups import destroy_unused_groups
 from hf_decentral.sync.transport.nodes import Node, NodeRanks, find_nodes
 from hf_decentral.sync.transport.places import assign_host_numbers
+from hf_decentral.sync.transport.processes import gather_from_all_processes
 from hf_decentral.sync.transport.spare import open_transport_between_nodes
 from hf_decentral.utils.log import warn_once
 
@@ -80,7 +82,8 @@ class NodeGossipHandler(GossipHandler):
             slices_moments = self.state.has_trainer and is_elementwise(optimizer)
             slices_moments &= len(node.all_ranks) > 1 and len(node.ranks) > 1
             DDPSlices(optimizer, node, self.messages.transport, slices_moments).attach(optimizer)
-            destroy_unused_groups(self.gather)
+            # Not self.gather, which would meet an earlier model's node for its skipped steps.
+            destroy_unused_groups(partial(gather_from_all_processes, self.messages.transport))
             transport = open_transport_between_nodes(
                 node.all_ranks,
                 self.config.comm_timeout,

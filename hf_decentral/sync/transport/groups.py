@@ -6,7 +6,6 @@ under NCCL it is collective, and each process collects garbage at another time.
 
 from __future__ import annotations
 
-import gc
 import logging
 import os
 from collections.abc import Callable, Sequence
@@ -42,7 +41,6 @@ _CONNECT_TIMEOUT = timedelta(seconds=20)
 # Why gloo cannot connect, by default group and network setup. A failed trial takes five times its deadline.
 _gloo_problems: WeakKeyDictionary[Any, dict[tuple[Any, ...], str]] = WeakKeyDictionary()
 _owned: list[tuple[ref[Any], list[ref[Any]]]] = []  # owners and their groups, in the same order on every rank
-_has_training_ended = False  # since garbage was last collected
 
 
 @dataclass(frozen=True)
@@ -193,22 +191,10 @@ def create_ring_group(model: DistributedDataParallel, comm_timeout: float) -> An
     return group
 
 
-def record_end_of_training() -> None:
-    """Make the next :func:`destroy_unused_groups` collect garbage first. Hooks tie a model and its optimizer
-    into a reference cycle, so they outlive the script's last reference.
-    """
-    global _has_training_ended
-    _has_training_ended = True
-
-
 def destroy_unused_groups(gather: Callable[[Any], list[Any]]) -> None:
     """Destroy the tracked process groups whose owning object was garbage collected on every process.
     Collective.
     """
-    global _has_training_ended
-    if _has_training_ended:
-        _has_training_ended = False
-        gc.collect()
     unused = {index for index, (owner, _) in enumerate(_owned) if owner() is None}
     for index in sorted(set.intersection(*gather(unused)), reverse=True):
         for group in _owned.pop(index)[1]:

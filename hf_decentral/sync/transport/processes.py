@@ -414,7 +414,8 @@ class ProcessTransport:
             group = self._get_user_process_group(tensor)
         elif tensor.is_cuda and get_backend(tensor.device, group) == _CPU_BACKEND:
             on_host = tensor.cpu()
-            self._run_collective(collective, on_host)
+            with self._waiter.translate_errors(self._list_other_workers(), -1):
+                collective(on_host, group=group)
             tensor.copy_(on_host)
             return
         with self._waiter.translate_errors(self._list_other_workers(), -1):

@@ -174,7 +174,8 @@ def pickling(rank, how):
     for model in (torch.load(io.BytesIO(file.getvalue()), weights_only=False), copy.deepcopy(loop.model)):
         assert torch.equal(weights(model), expected)
         with torch.no_grad():
-            assert torch.equal(model(torch.ones(32)), loop.model(torch.ones(32)))
+            assert torch.equal(model.eval()(torch.ones(32)), loop.model.eval()(torch.ones(32)))
+        loop.model.train()
     assert not torch.equal(loop.train([3]), expected)
 
 
