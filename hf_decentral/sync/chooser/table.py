@@ -32,14 +32,15 @@ class StepRatio(NamedTuple):
 
 
 ASSUMED = "assumed"
-_SKETCH = "assumed from a prototype"
 _AUTHORS = "published in WangZesen/tiny-llm"
 _PLAN = "compare_quality.py --dataset TEXT --output_dir found --plan benchmarks/plans/"
-_TUNE = "step_ratios.py tune TEXT --conditions best"
-_MANY = f"{_TUNE} --batch 16 --rates 3e-4 --machines"
-# Rows with this flag were measured with that horizon, and may overstate the steps that the default needs.
-_STEPS = "--horizons steps"
-_PRETRAIN = "step_ratios.py pretrain TEXT --conditions best --batch 32 --rates 5.6e-3"
+_TUNE = "step_ratios.py tune TEXT --conditions best --batch 16 --rates 3e-4 --seeds 0"
+_GOSSIP = "--methods gossip --machines"
+_TWO_NODES = "--methods gossip --machines 16 --machine_size 8"
+# A run of many steps but few tokens for each parameter has the paper's window of 4.
+_LIKE_FINE_TUNING = "assumed from fine-tuning with a window of 4"
+_PRETRAIN = "step_ratios.py pretrain TEXT --conditions best --batch 32 --rates 5.6e-3 --seeds 0"
+_LORA = "step_ratios.py tune TEXT --conditions best --lora 16 --steps 100 --batch 16 --rates 2e-3"
 _ADAPTER = "adapter_loss.py TEXT --model MODEL --task TASK --rates RATES"
 
 STEP_RATIOS = (
@@ -50,24 +51,26 @@ STEP_RATIOS = (
     StepRatio(ADAPTER_GRADIENTS, 1, 10, 1.15, _ADAPTER),
     StepRatio(ADAPTER_GRADIENTS, 1, 20, 1.04, _ADAPTER),
     StepRatio(PRETRAINING, 4, 1, 1.3, f"{_PLAN}short_runs.yaml"),
-    StepRatio(PRETRAINING, 8, 1, 1.50, f"assumed from fine-tuning with {_STEPS}"),
-    StepRatio(PRETRAINING, 16, 1, 1.77, _SKETCH),
+    StepRatio(PRETRAINING, 8, 1, 1.44, _LIKE_FINE_TUNING),
+    StepRatio(PRETRAINING, 16, 1, 1.67, _LIKE_FINE_TUNING),
     StepRatio(PRETRAINING, 4, 20, 1.12, _AUTHORS),
-    StepRatio(PRETRAINING, 8, 20, 1.23, f"{_PRETRAIN} --methods gossip --machines 8 {_STEPS}"),
+    StepRatio(PRETRAINING, 8, 20, 1.24, f"{_PRETRAIN} {_GOSSIP} 8"),
+    StepRatio(PRETRAINING, 16, 20, 1.40, f"{_PRETRAIN} {_TWO_NODES}"),
     StepRatio(PRETRAINING, 4, 80, 1.03, _AUTHORS),
     StepRatio(PRETRAINING, 16, 2400, 1.0, "published in arXiv 2410.11998"),
-    StepRatio(FINE_TUNING, 2, 0, 1.02, f"{_TUNE} --rates 2e-4 --methods gossip"),
-    StepRatio(FINE_TUNING, 4, 0, 1.07, f"{_MANY} 4 --methods gossip"),
-    StepRatio(FINE_TUNING, 8, 0, 1.32, f"{_MANY} 8 --methods gossip --seeds 0"),
-    StepRatio(FINE_TUNING, 16, 0, 1.77, _SKETCH),
+    StepRatio(FINE_TUNING, 2, 0, 1.03, f"{_TUNE} {_GOSSIP} 2"),
+    StepRatio(FINE_TUNING, 4, 0, 1.16, f"{_TUNE} {_GOSSIP} 4"),
+    StepRatio(FINE_TUNING, 8, 0, 1.45, f"{_TUNE} {_GOSSIP} 8"),
+    StepRatio(FINE_TUNING, 16, 0, 1.49, f"{_TUNE} {_TWO_NODES}"),
     StepRatio(ADAPTER_GOSSIP, 4, 16, 1.02, "gossip_loss.py TEXT --lora 16 --rates 2e-3"),
+    StepRatio(ADAPTER_GOSSIP, 8, 16, 1.15, f"{_LORA} {_GOSSIP} 8"),
     StepRatio(OTHER_GOSSIP, 2, 0, 1.3, ASSUMED),
-    StepRatio(STREAM, 2, 5, 1.07, f"{_TUNE} --rates 2e-4 --bits 0.25 --seeds 0"),
-    StepRatio(STREAM, 2, 25, 1.21, f"{_TUNE} --rates 2e-4"),
-    StepRatio(STREAM, 4, 8, 1.32, f"{_MANY} 4 --bits 0.25 {_STEPS}"),
-    StepRatio(STREAM, 4, 38, 1.96, f"{_MANY} 4 --seeds 0 1 {_STEPS}"),
-    StepRatio(STREAM, 8, 9, 1.71, f"{_MANY} 8 --bits 0.25 --seeds 0 {_STEPS}"),
-    StepRatio(STREAM, 8, 44, 3.40, f"{_MANY} 8 --seeds 0 {_STEPS}"),
+    StepRatio(STREAM, 2, 5, 1.10, f"{_TUNE} --bits 0.25"),
+    StepRatio(STREAM, 2, 25, 1.27, _TUNE),
+    StepRatio(STREAM, 4, 8, 1.28, f"{_TUNE} --machines 4 --bits 0.25"),
+    StepRatio(STREAM, 4, 38, 1.84, f"{_TUNE} --machines 4"),
+    StepRatio(STREAM, 8, 9, 1.80, f"{_TUNE} --machines 8 --bits 0.25"),
+    StepRatio(STREAM, 8, 44, 3.41, f"{_TUNE} --machines 8"),
 )
 
 # These assumptions extend the rows to other runs.

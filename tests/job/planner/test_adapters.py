@@ -134,7 +134,7 @@ def test_ratios_of_ones_own_hold_for_an_adapter():
     assert [row.steps_to_same_loss for row in rows if row.codec == "subbit"] == [3]
 
 
-@pytest.mark.parametrize(("each", "ratio"), [(1, 1.02), (4, estimate_gossip_ratio(Training(2, 8)))])
+@pytest.mark.parametrize(("each", "ratio"), [(1, 1.02), (8, estimate_gossip_ratio(Training(2, 16)))])
 def test_gossip_gets_the_adapters_step_ratio_with_few_optimizers(each, ratio):
     profile = make_adapter(16, each=each)
     planned = plan(profile, topologies=["aer"], averagings=["plain"])
