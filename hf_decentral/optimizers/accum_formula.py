@@ -59,7 +59,8 @@ def compute_coefficients(rule: StepRule, average: DeferredAverage | None) -> Coe
 def average_with_neighbours(c: Coefficients, x: Tensor, sent: Tensor, received: Tensor) -> Tensor:
     """Return the weights after gossip's round. What a script has written since they were sent is kept."""
     total = torch.where(c.adds_sent != 0, received + sent, received)
-    return (x - sent) + c.neighbour_weight * total
+    average: Tensor = c.neighbour_weight * total
+    return (x - sent) + average
 
 
 def compute_step(

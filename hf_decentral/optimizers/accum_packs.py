@@ -106,7 +106,7 @@ class Pack:
 
     def split(self, flat: Tensor) -> list[Tensor]:
         """Return each parameter's part of a flat tensor with this pack's layout."""
-        parts = zip(flat.split(self._lengths), self.params, strict=True)
+        parts = zip(flat.split_with_sizes(self._lengths), self.params, strict=True)
         return [part[: parameter.numel()].view(parameter.shape) for part, parameter in parts]
 
     def is_intact(self) -> bool:
@@ -138,7 +138,8 @@ class Pack:
         """Return the parts of a flat average's buffers that belong to other parameters."""
         if average is None or not any(self._is_gap):
             return []
-        pieces = average.sent.split(self._pieces) + average.received.split(self._pieces)
+        pieces = average.sent.split_with_sizes(self._pieces)
+        pieces += average.received.split_with_sizes(self._pieces)
         return list(compress(pieces, 2 * self._is_gap))
 
     def advance_step(self) -> int:
@@ -174,8 +175,8 @@ class PackBatch:
     def __init__(self, packs: Sequence[Pack], scratch: Tensor) -> None:
         lengths = [pack.length for pack in packs]
         self._scratch = scratch[:, : sum(lengths)]
-        weights = self._scratch[0].split(lengths)
-        gradients = self._scratch[1].split(lengths)
+        weights = self._scratch[0].split_with_sizes(lengths)
+        gradients = self._scratch[1].split_with_sizes(lengths)
         self.flat_tensors = list(zip(packs, weights, gradients, strict=True))
         self._params = [parameter for pack in packs for parameter in pack.params]
         self._weights = [view for pack, flat, _ in self.flat_tensors for view in pack.split(flat)]

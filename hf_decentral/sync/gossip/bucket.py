@@ -204,7 +204,7 @@ class Bucket:
             }
         averages = self._averages[mixing]
         if self._has_local_shards:  # FSDP2 may replace them
-            return {key: DeferredAverage(to_local(p), *rest) for key, (p, *rest) in averages.items()}
+            return {key: own._replace(parameter=to_local(own.parameter)) for key, own in averages.items()}
         return averages
 
     def _allocate_flat(self) -> Tensor:
