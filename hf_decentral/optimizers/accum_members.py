@@ -9,8 +9,9 @@ from typing import Any, NamedTuple, cast
 from torch import Tensor
 
 from hf_decentral.optimizers.accum_kernel import MIN_ELEMENTS, is_large_enough
-from hf_decentral.optimizers.accum_packs import SCRATCH_BYTES, Member, count_padded_elements
+from hf_decentral.optimizers.accum_packs import SCRATCH_BYTES, Member
 from hf_decentral.optimizers.accum_rule import MOMENTS, PLAIN_CLASSES, State, get_kernel_device, get_mixing
+from hf_decentral.sync.gossip.bucket import count_padded_elements
 from hf_decentral.sync.replicas.deferred import Averages, DeferredAverage
 
 MAX_ELEMENTS = {"cpu": 1 << 12, "cuda": 1 << 20}

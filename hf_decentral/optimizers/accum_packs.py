@@ -26,7 +26,7 @@ from torch import Tensor
 
 from hf_decentral.optimizers.accum_kernel import is_large_enough
 from hf_decentral.optimizers.accum_rule import MOMENTS, Operands, State, get_mixing
-from hf_decentral.sync.gossip.bucket import ALIGN_BYTES
+from hf_decentral.sync.gossip.bucket import count_padded_elements
 from hf_decentral.sync.replicas.deferred import Averages, DeferredAverage, add_averages, copy_for_sending
 
 SCRATCH_BYTES = {"cpu": 1 << 19, "cuda": 1 << 26}
@@ -40,12 +40,6 @@ class Member(NamedTuple):
     parameter: Tensor
     state: State
     average: DeferredAverage | None
-
-
-def count_padded_elements(parameter: Tensor) -> int:
-    """Return the room that a parameter takes in a pack, which is the same as in a bucket."""
-    unit = ALIGN_BYTES // parameter.element_size()
-    return -(-parameter.numel() // unit) * unit
 
 
 class Pack:

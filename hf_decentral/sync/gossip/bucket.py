@@ -29,12 +29,18 @@ from hf_decentral.sync.transport.exchange import UnscaledSum
 
 MAX_BUCKETS = 32  # buckets of one dtype
 _CACHED_ROUNDS = 8
-ALIGN_BYTES = 64  # a cache line, and the widest vector register
+_ALIGN_BYTES = 64  # a cache line, and the widest vector register
 _get_shape = attrgetter("shape")
 _get_dtype = attrgetter("dtype")
 
 Land = Callable[[Tensor, Tensor, State], None]
 """See :attr:`Averaging.land`."""
+
+
+def count_padded_elements(parameter: Tensor, workers: int = 1) -> int:
+    """Return the room that one worker's part of a parameter takes in a bucket, or in AccumAdam's pack."""
+    unit = max(1, _ALIGN_BYTES // parameter.element_size())
+    return -(-(parameter.numel() // workers) // unit) * unit
 
 
 class BucketTransfer:
@@ -150,11 +156,11 @@ class Bucket:
         self.rule = get_tensor_averaging_rule_index(tied[0][0])
         self._stack = stack
         params = self._params
-        rows, align = stack or 1, max(1, ALIGN_BYTES // params[0].element_size())
+        rows = stack or 1
         offsets, total = [], 0
         for p in params:
             offsets.append(total)
-            total += -(-(p.numel() // rows) // align) * align
+            total += count_padded_elements(p, rows)
         shapes = [tuple(p.shape[1:] if stack else p.shape) for p in params]
         self.layout = list(zip(offsets, shapes, strict=True))
         # Keep each parameter's memory format, such as channels-last.
