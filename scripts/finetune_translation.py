@@ -29,7 +29,7 @@ from transformers import DataCollatorForSeq2Seq, IntervalStrategy, set_seed
 from transformers.utils.import_utils import is_torch_tf32_available
 
 from hf_decentral import DecentralizedSeq2SeqTrainingArguments
-from hf_decentral.errors import DataError, SettingsError, exit_without_traceback
+from hf_decentral.errors import SettingsError, exit_without_traceback
 from hf_decentral.tools.experiments import (
     RESUME_LATEST,
     RESUME_VARIABLE,
@@ -40,7 +40,6 @@ from hf_decentral.tools.experiments import (
     TranslationScorer,
     TranslationTrainer,
     check_minimums,
-    check_scoring,
     describe_preparation,
     gather,
     identity,
@@ -52,6 +51,7 @@ from hf_decentral.tools.experiments import (
     option,
     parse_flags_and_recipe,
     pin_to_one_core,
+    read_pairs,
     resolve_training_settings,
     should_use_cpu,
     step_timing,
@@ -68,9 +68,7 @@ from hf_decentral.tools.text import (
     build_transformer,
     get_language_id,
     get_task_prefix,
-    hold_out_training_pairs,
     load_or_train_joint_bpe,
-    load_pairs,
     load_seq2seq_model_and_tokenizer,
     read_attention_ffn_dropout,
     tokenize_pairs,
@@ -201,42 +199,6 @@ def check_settings(s: Settings) -> None:
         raise make_unsupported_error(
             "finetune_translation.py", "its batches by tokens are planned for fixed workers"
         )
-
-
-def read_pairs(s: Settings) -> dict[str, Any]:
-    """Return the splits as text. Without a test split, the validation pairs serve as one."""
-    pairs = load_pairs(
-        s.source_lang, s.target_lang, train=s.train_file, validation=s.validation_file, test=s.test_file,
-        dataset_name=s.dataset_name, dataset_config=s.dataset_config_name,
-        source_column=s.source_column, target_column=s.target_column, limit=s.max_samples,
-        revision=s.dataset_revision,
-    )  # fmt: skip
-    if "train" not in pairs and not (s.eval_only and s.model):
-        raise DataError(
-            f"the data has only {' and '.join(pairs)} pairs",
-            "expected pairs to train on",
-            "give --train_file, or score a --model with --eval_only",
-        )
-    if s.time_only:
-        return {"train": pairs["train"]}
-    if s.paper_protocol and not s.validation_file:
-        pairs = hold_out_training_pairs(pairs, s.validation_stride)
-    splits = dict(pairs)
-    for name, most in (("validation", s.max_eval_samples), ("test", s.max_predict_samples)):
-        split = pairs.get(name, pairs.get("validation"))
-        if split is not None:
-            splits[name] = split.select(range(most)) if most and most < len(split) else split
-    if "test" in splits:
-        if s.average_last and s.save_strategy == "no" and not s.eval_only:
-            average_checkpoints([])  # raises an error with advice, before training and not after it
-        check_scoring(s)
-    elif s.eval_only:
-        raise DataError(
-            "--eval_only was given with training pairs only",
-            "expected pairs to score",
-            "give --test_file or --validation_file",
-        )
-    return splits
 
 
 def adopt_resume_variable(s: Settings) -> None:

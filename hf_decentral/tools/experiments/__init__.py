@@ -50,6 +50,7 @@ if TYPE_CHECKING:
         describe_preparation,
     )
     from hf_decentral.tools.experiments.trainer_log import MetricsLogCallback
+    from hf_decentral.tools.experiments.translation_data import read_pairs
     from hf_decentral.tools.experiments.translation_scores import SCORES, TranslationScorer, check_scoring
     from hf_decentral.tools.experiments.translation_trainer import TranslationTrainer
     from hf_decentral.trainer.arguments import resolve_training_settings
@@ -90,6 +91,7 @@ __all__ = [
     "option",
     "parse_flags_and_recipe",
     "pin_to_one_core",
+    "read_pairs",
     "read_run",
     "resolve_training_settings",
     "restore_torch_reducer",
@@ -109,6 +111,7 @@ _EXPORTS = {
     "run_length": "TrainingDuration",
     "script_output": "complete_summary create_progress_bar describe_preparation",
     "trainer_log": "MetricsLogCallback",
+    "translation_data": "read_pairs",
     "translation_scores": "SCORES TranslationScorer check_scoring",
     "translation_trainer": "TranslationTrainer",
     "hf_decentral.job.checkpoint.directory": "CheckpointDir TRAINER_PREFIX",
