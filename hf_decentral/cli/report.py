@@ -19,9 +19,9 @@ class ReportCommand:
     a paired bootstrap over the test sentences, which leaves out variation between seeds and proves no
     equality. Two models get no p if neither translates: BLEU is below 2, or half of the outputs are repeats.
 
-    The verdict compares gossip with the best stock choice among the runs, and then with plain DDP. It states
-    no speedup if the workers had no link between them, or if other processes held a worker's CPU core for
-    over 10 % of a run.
+    The verdict compares gossip with the best stock choice among the runs, and then with plain DDP. It also
+    names any other method that wins. It states no speedup if the workers had no link between them, or if
+    other processes held a worker's CPU core for over 10 % of a run.
 
     A step's time is the median over logging intervals. Times leave out validation and checkpoints, but
     include any gossip exchange that these wait for. Bytes are those between machines, as a mean over workers;
@@ -29,7 +29,7 @@ class ReportCommand:
 
     The JSON has methods (mean, sd and values of each figure), runs, times (measured or computed), verdict,
     speedup, compared_with, samples, warnings and paper. similar_cluster gives the share of its time that DDP
-    waits, and the link on which GPT-2 124M on A100s would wait as long.
+    waits, and the link on which `hf-decentral plan` predicts that wait for GPT-2 124M on A100s.
     """
 
     folders: list[Path] = option(

@@ -11,6 +11,7 @@ The main modules::
     predict.py       predicts each candidate's step time, and takes its step ratio from sync/chooser/
     planning.py      ranks the candidates, and recommends one (launch_file.py, scaling.py)
     verdict.py       compares that one with the fastest setup without this package
+    ddp_wait.py      gives DDP's predicted step to the verdicts of experiments and to a run's report
     stream.py        fits streamed gossip to a link and a step time
 """
 

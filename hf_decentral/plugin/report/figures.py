@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from statistics import fmean
 
+from hf_decentral.job.planner.ddp_wait import DdpJob
 from hf_decentral.plugin.report import stock
 from hf_decentral.plugin.report.fastest import NOTICEABLE, WORTHWHILE, Baselines
 from hf_decentral.plugin.report.gain import (
@@ -25,12 +26,12 @@ from hf_decentral.sync.handlers.state import Shares, StockJob
 from hf_decentral.sync.handlers.tally import HostFaultCounts, TrainingTotals
 from hf_decentral.sync.handlers.token_totals import TokenTotals
 from hf_decentral.sync.transport.link_test import LinkBandwidth
+from hf_decentral.sync.transport.processes import compute_ring_traffic_factor
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.log import PREFIX, format_seconds, format_with_unit
 from hf_decentral.utils.network import estimate_tcp_rate
 
 KEY_PREFIX = "sync_"
-_BACKWARD_SHARE = 2 / 3  # of a step's computing; DDP can hide its transfer behind no more than that
 _WORTH_A_LINE = 0.05  # of the bytes sent
 _SAME_SHARE = 0.02  # of the time
 _LONG_TRANSFER = 1.0  # seconds
@@ -230,8 +231,8 @@ def _estimate_ddp_step_time(
 ) -> tuple[float, float]:
     """Estimate lower and upper bounds for the time that a step would take with plain DDP on this link.
 
-    The lower bound assumes that the gradient transfer overlaps with backward. The upper bound assumes no
-    overlap, and adds this run's other waiting: latency, uneven steps, evaluations and checkpoints.
+    The lower bound is the planner's step, in which the transfer overlaps with backward. The upper bound has
+    no overlap, and adds this run's other waiting: latency, uneven steps, evaluations and checkpoints.
     DDP has one connection. The launcher's test of it may end before the first lost packet, so the upper bound
     also takes the bandwidth that TCP keeps at the measured loss.
 
@@ -249,8 +250,17 @@ def _estimate_ddp_step_time(
     own_transfer = 8 * metrics["bytes_per_step"] / link.bits_per_second
     if link.is_lower_bound:  # on a faster link, bytes beyond DDP's may have cost nothing
         own_transfer = min(own_transfer, transfer)
-    exposed = 0.0 if one.is_lower_bound else max(0.0, transfer - _BACKWARD_SHARE * busy)
-    return busy + exposed, max(busy, metrics["step_seconds"] - own_transfer) + bits / tcp_bandwidth
+    longest = max(busy, metrics["step_seconds"] - own_transfer) + bits / tcp_bandwidth
+    if one.is_lower_bound or not bits:
+        return busy, longest
+    if not busy:
+        return transfer, longest
+    machines = max(2, len(summary.totals))  # a fault-tolerant run has only this machine's totals
+    parameter_bytes = metrics["ddp_bytes_per_step"] / compute_ring_traffic_factor(machines)
+    ddp = DdpJob(parameter_bytes, machines, busy, step_cv=0.0)
+    # A job that sends half as much fills the same buckets, as if its link were twice as fast.
+    shortest = ddp.predict_step_seconds(one.bits_per_second / traffic)
+    return min(shortest, longest), longest
 
 
 def _estimate_stock_steps(

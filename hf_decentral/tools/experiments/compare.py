@@ -173,6 +173,19 @@ def describe_scatter(method_runs: MethodRuns, baseline: MethodRuns) -> str:
     return f"; {100 * min(gaps):+.1f} to {100 * max(gaps):+.1f} % over {len(gaps)} seeds"
 
 
+def describe_bleu_gap(method_runs: MethodRuns, baseline: MethodRuns) -> str:
+    """Return a phrase such as "0.70 BLEU higher than DDP with this seed". Both methods must have a BLEU."""
+    gaps = [run.get("bleu") - other.get("bleu") for run, other in pair_by_seed(method_runs, baseline)]
+    gap = round(statistics.fmean(gaps), 2)
+    if gap == 0:
+        text = f"the same BLEU as {baseline.label}"
+    else:
+        text = f"{abs(gap):.2f} BLEU {'higher' if gap > 0 else 'lower'} than {baseline.label}"
+    if len(gaps) == 1:
+        return f"{text} with this seed"
+    return f"{text} on average ({min(gaps):+.2f} to {max(gaps):+.2f} over {len(gaps)} seeds)"
+
+
 def list_setup_mismatches(baseline: FinishedRun, run: FinishedRun) -> list[str]:
     """Return a warning for each of task, model, tokenizer and data in which two runs differ."""
     start = f"{run.name} and {baseline.name} differ in"

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 
-from hf_decentral.job.planner.units import MODELS, parse_bit_rate
+from hf_decentral.job.planner.units import DTYPES, MODELS, parse_bit_rate
 from hf_decentral.tools.experiments.results import FinishedRun, MethodRuns
 
 # The share of a run's time for which other processes may hold a worker's core. An idle machine takes about
 # 2 %, for the progress bar and the kernel's threads; one busy process takes up to half.
 MAX_DISTURBANCE = 0.1
-# The paper's GPT-2: its parameters, and a step of gossip on its A100s, which is almost all computing.
-_GPT2_PARAMETERS, _GPT2_STEP_SECONDS = MODELS["gpt2"], 0.18
+# A step of gossip on the paper's A100s, which is almost all computing.
+_GPT2_STEP_SECONDS = 0.18
+_SAME_WAIT = 0.02  # of the time
 
 
 def compute_disturbance(run: FinishedRun) -> float:
@@ -92,12 +94,21 @@ class Conditions:
         return f"{start} {100 * share:.0f} % of its time{scale}"
 
 
+@lru_cache
 def _describe_similar_cluster(share: float, workers: int | None) -> str:
-    """Return a phrase that puts a small run's link into scale: the bandwidth at which GPT-2 124M on A100s
-    would spend the same share of a step communicating.
+    """Return a clause that puts a small run's link into scale: the bandwidth at which the planner expects
+    DDP to wait as long with GPT-2 124M on A100s. It is empty if there is no such bandwidth.
     """
     if not workers or not 0.05 < share < 0.95:
         return ""
-    bits = 2 * (workers - 1) / workers * 32 * _GPT2_PARAMETERS  # a ring All-Reduce in float32
-    gigabits = float(f"{bits / (_GPT2_STEP_SECONDS * share / (1 - share)) / 1e9:.2g}")
-    return f", about as for GPT-2 124M on {workers} A100s linked at {gigabits:g} Gbit/s"
+    from hf_decentral.job.planner.ddp_wait import DdpJob  # here, so that --help loads no numpy
+
+    gpt2 = DdpJob(MODELS["gpt2"] * DTYPES["float32"], workers, _GPT2_STEP_SECONDS)
+    bandwidth = gpt2.find_bandwidth(share)
+    predicted = gpt2.predict_wait_share(bandwidth)
+    if abs(predicted - share) > _SAME_WAIT:  # many workers wait longer than this for each other alone
+        return ""
+    return (
+        f"; the planner predicts a wait of {100 * predicted:.0f} % for GPT-2 124M on {workers} A100s linked "
+        f"at {bandwidth / 1e9:g} Gbit/s ({_GPT2_STEP_SECONDS} s of compute a step)"
+    )

@@ -29,7 +29,7 @@ LINK_FILE = "link.json"
 LINK_LOG = "link_log.txt"
 _EXAMPLE_LINK = "100mbit"
 # DDP's transfer as a share of a step without it. Below 1, so that DDP waits for less than half of its time
-# even if the processor speeds up a little.
+# even if none of the transfer overlaps with compute, and the processor speeds up a little.
 TRANSFER_SHARE = 0.85
 
 

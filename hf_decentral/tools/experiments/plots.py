@@ -7,12 +7,13 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from hf_decentral.optimizers import ACCUMADAM_NAMES, SHORT
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.tools.experiments.compare import format_duration
 from hf_decentral.tools.experiments.conditions import Conditions
-from hf_decentral.tools.experiments.results import MethodRuns, find_one_machine
+from hf_decentral.tools.experiments.results import FinishedRun, MethodRuns, find_one_machine
 from hf_decentral.tools.experiments.significance import METRICS
-from hf_decentral.tools.experiments.tables import ROWS, format_score
+from hf_decentral.tools.experiments.tables import ROWS
 from hf_decentral.tools.experiments.verdict import Verdict
 from hf_decentral.utils import pictures
 
@@ -24,6 +25,8 @@ def plot_comparison(
 ) -> None:
     """Plot each run's validation loss over time, beside its loss over tokens or its translation scores.
 
+    Translation runs that were validated only once have no curve, so bars show their training time instead.
+
     Args:
         brief: plot only the loss over time.
 
@@ -34,14 +37,25 @@ def plot_comparison(
     scores = [key for key in METRICS if any(method.mean(key) is not None for method in methods)]
     curves = {f"{key} curve": logged for key in scores if (logged := _find_logged_score(methods, key))}
     layout = [["seconds"] if brief else ["seconds", "tokens"]]
-    if scores:
-        layout = [[key, *[f"{key} curve"] * (len(curves) == len(scores)), "seconds"] for key in scores]
-    figure = pictures.create_figure(17 if len(layout[0]) > 2 else 12, 4.8)
+    size = (12.0, 4.8)
+    if scores and len(curves) == len(scores):
+        layout = [[key, f"{key} curve", "seconds"] for key in scores]
+        size = (17.0, 4.8)
+    elif scores and not _has_loss_curve(methods):
+        layout = [[*scores, "duration"]]
+        size = (12.0, 1.6 + 0.5 * len(methods))
+    elif scores:
+        layout = [[key, "seconds"] for key in scores]
+    figure = pictures.create_figure(*size)
     axes = figure.subplot_mosaic(layout)
     time_label = "seconds of training" + " (computed)" * bool(conditions.computed_link)
     for name, panel in axes.items():
         if name in scores:
-            _draw_intervals(panel, name, methods, colours)
+            _draw_scores(panel, name, methods, colours)
+        elif name == "duration":
+            durations = [method.mean("seconds") if method.runs[0].was_trained else None for method in methods]
+            _draw_bars(panel, durations, ROWS["seconds"].format, methods, colours)
+            panel.set(title=time_label)
         elif name in curves:  # as the paper's figure 7
             _draw_curves(panel, "seconds", curves[name], methods, colours)
             panel.set(title=ROWS[curves[name]].heading, xlabel=time_label)
@@ -49,8 +63,12 @@ def plot_comparison(
             _draw_curves(panel, "tokens", "val_loss", methods, colours)
             panel.set(title="loss over tokens", xlabel="tokens")
             panel.xaxis.set_major_formatter(_format_tokens)
-    _draw_loss_over_time(axes["seconds"], methods, colours, verdict.reference, labels_ends=brief)
-    axes["seconds"].set(xlabel=time_label, title="" if brief else "loss over time")
+        elif name == "seconds":
+            _draw_loss_over_time(panel, methods, colours, verdict.reference, labels_ends=brief)
+            panel.set(xlabel=time_label, title="" if brief else "loss over time")
+    if "duration" in axes:  # the panels share their rows, so the first one names them for all
+        for name in layout[0][1:]:
+            axes[name].tick_params(labelleft=False)
     figure.supxlabel(_write_caption(methods, conditions.about), fontsize=9, color="0.3", parse_math=False)
     write_above(figure, verdict.findings, verdict.caveats)
     pictures.save_figure(figure, path)
@@ -89,11 +107,36 @@ def _format_tokens(tokens: float, _place: int) -> str:
 
 
 def _write_caption(methods: Sequence[MethodRuns], about: str) -> str:
+    """Return the lines below the panels: the setup, the seeds, and which runs do not follow the paper."""
+    trained = [run for method in methods for run in method.runs if run.was_trained]
+    setup = [about] if about else []
     parameters = methods[0].runs[0].get("parameters")
-    lines = [f"{about}; {parameters:,} parameters" if about and parameters else about]
+    if about and parameters:
+        setup.append(f"{parameters:,} parameters")
+    seeds = sorted({run.get("seed") for run in trained} - {None})
+    if seeds:
+        setup.append(f"{'seeds' if len(seeds) > 1 else 'seed'} {', '.join(map(str, seeds))}")
+    lines = ["; ".join(setup)]
     if any(len(method.runs) > 1 for method in methods):
-        lines.append("Dark: the first seed. Faint: the other seeds. Figures: means over the seeds.")
+        shades = "Dark: the first seed. Faint: the other seeds. " if _has_loss_curve(methods) else ""
+        lines.append(f"{shades}Figures: means over the seeds.")
+    with_variant = dict.fromkeys(run.name for run in trained if _uses_our_variant(run))
+    if with_variant:
+        lines.append(
+            f"{', '.join(with_variant)}: our variant for short runs (horizon={SHORT}), not the paper's rule."
+        )
     return "\n".join(filter(None, lines))
+
+
+def _uses_our_variant(run: FinishedRun) -> bool:
+    # A recipe sets the horizon for all its runs, also for those whose optimizer has none.
+    return run.get("horizon") == SHORT and str(run.get("optim")).lower() in ACCUMADAM_NAMES
+
+
+def _has_loss_curve(methods: Sequence[MethodRuns]) -> bool:
+    """Return whether any run was validated more than once."""
+    runs = [run for method in methods for run in method.runs]
+    return any(len(run.get_metric_curve("seconds", "val_loss")[0]) > 1 for run in runs)
 
 
 def _choose_colours(methods: Sequence[MethodRuns]) -> list[str]:
@@ -175,16 +218,29 @@ def _find_logged_score(methods: Sequence[MethodRuns], metric: str) -> str | None
     return metric if any(run.get_metric_curve("seconds", metric)[0] for run in runs) else None
 
 
-def _draw_intervals(axes: Any, metric: str, methods: Sequence[MethodRuns], colours: Sequence[str]) -> None:
-    """Draw each method's final score with its interval, over a band for the baseline's."""
-    if band := methods[0].intervals.get(metric):
-        axes.axvspan(*band, color=colours[0], alpha=0.12, linewidth=0)
-    for place, (method, colour) in enumerate(zip(methods, colours, strict=True)):
-        if (score := method.mean(metric)) is not None:
-            axes.plot(method.intervals.get(metric, (score, score)), (place, place), color=colour, marker="|")
-            axes.plot(score, place, "o", color=colour)
-            above = {"xytext": (0, 5), "textcoords": "offset points", "horizontalalignment": "center"}
-            axes.annotate(format_score(method, metric), (score, place), fontsize=8, **above)
-    axes.set_yticks(range(len(methods)), [method.label for method in methods], fontsize=9, parse_math=False)
-    title = ROWS[metric].heading + ", with 95 % intervals" * bool(band)
-    axes.set(title=title, ylim=(len(methods) - 0.6, -0.8), xmargin=0.15)
+def _draw_scores(axes: Any, metric: str, methods: Sequence[MethodRuns], colours: Sequence[str]) -> None:
+    """Draw each method's final score as a bar, with a whisker for its interval."""
+    _draw_bars(axes, [method.mean(metric) for method in methods], ROWS[metric].format, methods, colours)
+    title = ROWS[metric].heading
+    for place, method in enumerate(methods):
+        if metric in method.intervals:
+            axes.plot(method.intervals[metric], (place, place), color="black", marker="|", linewidth=1)
+            title = f"{ROWS[metric].heading}, with 95 % intervals"
+    axes.set_title(title)
+
+
+def _draw_bars(
+    axes: Any,
+    values: Sequence[float | None],
+    number_format: str,
+    methods: Sequence[MethodRuns],
+    colours: Sequence[str],
+) -> None:
+    """Draw a row for each method, with a bar that starts at 0 and its value at the right edge."""
+    for place, value in enumerate(values):
+        if value is not None:
+            axes.barh(place, value, height=0.6, color=colours[place], alpha=0.7)
+            text = format(value, number_format)
+            axes.text(0.98, place, text, transform=axes.get_yaxis_transform(), ha="right", va="center")
+    axes.set_yticks(range(len(methods)), [method.label for method in methods], parse_math=False)
+    axes.set(ylim=(len(methods) - 0.5, -0.5), xmargin=0.25)

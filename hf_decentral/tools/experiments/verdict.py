@@ -11,7 +11,7 @@ from hf_decentral.job.config.strategy import ALLREDUCE
 from hf_decentral.tools.experiments import compare, significance
 from hf_decentral.tools.experiments.conditions import Conditions
 from hf_decentral.tools.experiments.results import MethodRuns, find_one_machine
-from hf_decentral.tools.experiments.tables import ROWS, format_score
+from hf_decentral.tools.experiments.tables import ROWS
 
 _STOCK = (ALLREDUCE, f"{ALLREDUCE}+bf16")
 
@@ -43,10 +43,15 @@ class Verdict:
 
 
 class _Contest(NamedTuple):
-    """The method that a verdict is about, and its rivals: the stock choices, or else the first method."""
+    """The method that a verdict is about, and its rivals: the stock choices, or else the first method.
+
+    Attributes:
+        others: the remaining methods that trained, such as gradient compression beside gossip.
+    """
 
     subject: MethodRuns
     rivals: list[MethodRuns]
+    others: list[MethodRuns]
 
     @property
     def baseline(self) -> MethodRuns:
@@ -121,7 +126,8 @@ def _find_contest(methods: Sequence[MethodRuns]) -> _Contest | None:
     others = [method for method in trained if method not in rivals]
     if not others:
         return None
-    return _Contest(next(filter(gossips, others), None) or compare.rank_methods(others, rivals[0])[0], rivals)
+    subject = next(filter(gossips, others), None) or compare.rank_methods(others, rivals[0])[0]
+    return _Contest(subject, rivals, [method for method in others if method is not subject])
 
 
 def reach_verdict(
@@ -153,7 +159,7 @@ def reach_verdict(
     else:
         # After equal time, beating only the slowest stock choice's loss would read as a gain.
         best, speedup = best if contest.has_equal_time else baseline, None
-        findings = [f"{contest.name} {compare.describe_result(contest.subject, best, with_time=False)}"]
+        findings = [f"{contest.name} {_describe_quality(contest, best)}{_name_lowest_loss(contest, best)}"]
     wait = conditions.describe_wait(baseline) if allows_speedups and _is_plain_ddp(baseline) else None
     findings = _add_scores([*findings, *filter(None, [wait])], contest, methods)
     return Verdict(findings, caveats, best, allows_speedups, speedup, wait)
@@ -166,12 +172,12 @@ def _describe_gains(contest: _Contest, best: MethodRuns, is_computed: bool) -> l
         kind = "best stock choice here" if len(contest.rivals) > 1 else "only stock choice that ran"
         name = f"the {kind} ({name})"
     label = "; the times are computed" if is_computed else ""
-    findings = [f"{contest.name} {_describe_gain(contest, best, name)}{label}"]
+    findings = [f"{contest.name} {_describe_gain(contest, best, name)}{_name_fastest(contest, best)}{label}"]
     times = contest.compute_times(baseline)
     if times and contest.has_equal_steps:
-        loss = "" if best is baseline else _describe_loss_beside_time(subject, baseline)
+        quality = "" if best is baseline else _describe_quality_beside_time(subject, baseline)
         share = f"{times[0] / times[1]:.2f} of {baseline.label}'s time"
-        findings.append(f"It takes {share} ({compare.format_durations(*times)}){loss}")
+        findings.append(f"It takes {share} ({compare.format_durations(*times)}){quality}")
     elif best is not baseline:
         findings.append(f"It {_describe_gain(contest, baseline, baseline.label)}")
     return findings
@@ -186,7 +192,61 @@ def _describe_gain(contest: _Contest, rival: MethodRuns, name: str) -> str:
     speed = f"{times[1] / times[0]:.2f} times as fast as {name}"
     if contest.has_equal_time:
         return f"is {speed}: it reaches that run's final loss in {compare.format_durations(*times)}"
-    return f"takes the same steps {speed}{_describe_loss_beside_time(subject, rival)}"
+    return f"takes the same steps {speed}{_describe_quality_beside_time(subject, rival)}"
+
+
+def _name_fastest(contest: _Contest, best: MethodRuns) -> str:
+    """Return a clause on the fastest method, if that is neither the subject nor the best stock choice."""
+    clause = ""
+    speedup_to_beat = max(1.0, round(contest.compute_speedup(best) or 0.0, 2))
+    for method in contest.others:
+        times = contest._replace(subject=method).compute_times(best)
+        if times is None or (contest.has_equal_steps and _has_higher_loss(method, best)):
+            continue
+        seconds, stock_seconds = times
+        speedup = round(stock_seconds / seconds, 2)  # as it is printed
+        if speedup > speedup_to_beat:
+            speedup_to_beat = speedup
+            duration = compare.format_duration(seconds)
+            clause = f"; {method.label} wins, with {duration} ({speedup:.2f} times as fast as {best.label})"
+    return clause
+
+
+def _name_lowest_loss(contest: _Contest, best: MethodRuns) -> str:
+    """Return a clause on the lowest loss after equal time, if the headline does not name its method."""
+    if not contest.has_equal_time:
+        return ""
+    methods = [contest.subject, best, *contest.others]
+    lowest = min(methods, key=lambda method: method.mean("val_loss") or math.inf)
+    if lowest is contest.subject or lowest is best:
+        return ""
+    return f"; {lowest.label} ends at the lowest loss"
+
+
+def _has_higher_loss(method: MethodRuns, rival: MethodRuns) -> bool:
+    gap = compare.compute_loss_gap(method, rival) or 0.0
+    return gap > 0 and not compare.is_loss_tied_with_baseline(method, rival)
+
+
+def _describe_quality(contest: _Contest, rival: MethodRuns) -> str:
+    """Compare the subject's final model with a rival's, without their times."""
+    subject = contest.subject
+    if contest.has_equal_steps and significance.has_learned(subject) and significance.has_learned(rival):
+        return _describe_bleu(subject, rival)
+    return compare.describe_result(subject, rival, with_time=False)
+
+
+def _describe_quality_beside_time(method: MethodRuns, rival: MethodRuns) -> str:
+    """Return the clause on the final models: their BLEU if both translate, and otherwise their loss."""
+    if significance.has_learned(method) and significance.has_learned(rival):
+        return f", and {_describe_bleu(method, rival)}"
+    return _describe_loss_beside_time(method, rival)
+
+
+def _describe_bleu(method: MethodRuns, rival: MethodRuns) -> str:
+    """Compare two models that translate. Their loss is mentioned only as a warning."""
+    warning = _describe_loss_beside_time(method, rival) if _has_higher_loss(method, rival) else ""
+    return f"scores {compare.describe_bleu_gap(method, rival)}{warning}"
 
 
 def _describe_loss_beside_time(method: MethodRuns, rival: MethodRuns) -> str:
@@ -208,40 +268,20 @@ def _add_scores(findings: list[str], contest: _Contest, methods: Sequence[Method
     if not metrics:
         return findings
     failed = [method.label for method in pair if not significance.has_learned(method)]
+    scores = ", and ".join(f"{each.label} has {_list_scores(each, metrics)}" for each in pair)
     if len(failed) == len(pair):
-        scores = [f"{each.label} has {_list_scores(each, metrics)}" for each in pair]
-        return [f"Neither model has learned to translate: {', and '.join(scores)}", *findings]
+        return [f"Neither model has learned to translate: {scores}", *findings]
     untouched = [each for each in methods if not each.runs[0].was_trained and each.mean("bleu") is not None]
     return [
         *(f"{label} has not learned to translate" for label in failed),
         *findings,
-        *(_describe_score(contest, key, is_tested=contest.baseline is methods[0]) for key in metrics),
+        f"In the end, {scores}",
         *(_describe_tuning(contest, each, metrics) for each in untouched),
     ]
 
 
 def _list_scores(method: MethodRuns, metrics: Sequence[str]) -> str:
     return " and ".join(f"{ROWS[key].heading} {method.mean(key):{ROWS[key].format}}" for key in metrics)
-
-
-def _describe_score(contest: _Contest, metric: str, is_tested: bool) -> str:
-    """Compare a score with the baseline's. ``is_tested`` says whether the p-values are against it."""
-    subject, baseline = contest.subject, contest.baseline
-    score, relation = subject.mean(metric) or 0.0, f"against {baseline.label}'s"
-    if metric in subject.intervals and metric in baseline.intervals:
-        low, high = baseline.intervals[metric]
-        place = "below" if score < low else "above" if score > high else "within"
-        relation = f"{place} the interval of {baseline.label}'s"
-    owner = "Gossip" if gossips(subject) else subject.label
-    text = f"{owner}'s {ROWS[metric].heading} is {format_score(subject, metric)}, "
-    text += f"{relation} {format_score(baseline, metric)}"
-    if is_tested and (p_values := subject.get_values_per_seed(f"{metric}_p_value")):
-        count = sum(p < significance.SIGNIFICANT for p in p_values)
-        seeds = f" with {count} of {len(p_values)} seeds" if len(p_values) > 1 else ""
-        text += (
-            f"; in a paired test, the difference is {f'significant{seeds}' if count else 'not significant'}"
-        )
-    return text
 
 
 def _describe_tuning(contest: _Contest, untouched: MethodRuns, metrics: Sequence[str]) -> str:

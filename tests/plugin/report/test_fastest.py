@@ -68,19 +68,19 @@ def test_both_lines_compare_with_a_faster_machine(monkeypatch, speeds, seconds, 
 
 
 def test_under_another_launcher_both_lines_compare_with_the_stock_job():
-    # DDP sends 400 kB in bf16, which take 160 ms and can hide behind 2 s of computing. The run waits for 1 s.
+    # DDP sends 400 kB in bf16, in one bucket, which takes 160 ms after 2 s of computing. The run waits 1 s.
     run = replace(make_run((1, 4), 30, 2e7, compares_with_stock=True), compute_seconds={0: 2.0, 1: 0.5})
     step = JobTimes.add_up()
     step.spent.update(computing=2.0, waiting=1.0)
     step.alone["computing"] = 10.0
     for text in (describe(run), format_early_line(run, [step] * 2)):
-        assert "a step takes 3 s, an estimated 0.67 to 0.83 times as fast as the best stock choice" in text
+        assert "a step takes 3 s, an estimated 0.72 to 0.83 times as fast as the best stock choice" in text
         assert (
             "(DDP on rented or DDP with bf16 gradients on all machines), so the stock job is faster" in text
         )
         assert not re.search("alone|leave|launch", text)
-    assert "or 0.33 to 0.42 to the same loss with 2 times" in describe(replace(run, step_ratio=2))
-    assert "2.5 s for DDP on rented, and 2 s to 3.12 s for DDP with" in describe(run)
+    assert "or 0.36 to 0.42 to the same loss with 2 times" in describe(replace(run, step_ratio=2))
+    assert "2.5 s for DDP on rented, and 2.16 s to 3.12 s for DDP with" in describe(run)
     assert "To measure it" in describe(run)
     assert "estimated" not in (plain := describe(replace(run, is_ddp=True))) and "plain DDP" in plain
 
@@ -167,7 +167,7 @@ def test_an_ordinary_report_has_few_rows(monkeypatch):
         "(the best stock choice).",
         "  time      11 steps, 6 s each; computing 83%, waiting 17%",
         "  sent      100 kB per machine and step in int4; DDP sends 8.0 times as much, "
-        "and would take 65.7 s to 69 s a step",
+        "and would take 69 s a step",
     ]
     unequal = replace(make_run((1, 2), 40), shares={0: 1 / 3, 1: 2 / 3}, follows_speeds=True)
     assert [row.split()[0] for row in describe(unequal).splitlines()[1:]] == ["time", "sent", "shares"]

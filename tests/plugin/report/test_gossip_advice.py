@@ -97,9 +97,9 @@ def test_a_streamed_gain_counts_the_further_steps_and_the_end():
     ratio = estimate_stream_ratio(Training(steps=1000), 25)
     words = f"or {1.6 / ratio:.2f} to the same loss with {ratio:g} times the steps"
     assert f"{words} and the wait at the end." in early and f"{words}." in report
-    # On a faster link, the stock job takes at least 1 s on all machines.
+    # On a faster link, the stock job takes at least 1.06 s on all machines.
     early, _ = report_stream(end=2.75, steps=1000)
-    assert f"or {0.8 / ratio:.2f} to " in early and "the steps and the wait at the end" in early
+    assert f"or {0.8 * 1.06 / ratio:.2f} to " in early and "the steps and the wait at the end" in early
 
 
 def test_the_advice_of_a_streamed_run_names_its_real_cause():

@@ -115,11 +115,12 @@ def estimate_ddp(link):
 
 
 def test_the_estimate_of_ddp_claims_only_what_the_link_test_allows():
-    assert "would take 3.2 s to 3.62 s a step" in lines(4.0, LinkBandwidth(8e6 / 3, False))
+    # DDP's megabyte fits into one bucket, so its 3 s begin only after the 0.6 s of computing.
+    assert "would take 3.6 s to 3.62 s a step" in lines(4.0, LinkBandwidth(8e6 / 3, False))
     assert estimate_ddp(LinkBandwidth(8e6 / 3, True)) == pytest.approx([0.6, 3.625], abs=0.006)
     assert "would take" not in lines(4.0, LinkBandwidth(8e6 / 3, True))  # that range includes our own step
     # 1 ms of transfer does not explain a wait of 400 ms, so DDP may have that wait too.
-    assert estimate_ddp(LinkBandwidth(1e9, False)) == [0.6, 1.01]
+    assert estimate_ddp(LinkBandwidth(1e9, False)) == [0.61, 1.01]
     text = lines(4.0, LinkBandwidth(1e9, True), faults=HostFaultCounts(2, 1, 0, 12.0))
     for part in (
         "125 kB per machine",
@@ -137,9 +138,9 @@ def test_the_estimate_of_ddp_takes_the_rate_of_one_connection(monkeypatch):
         monkeypatch.setenv(VARIABLE, LaunchInfo(**measured).to_environment()[VARIABLE])
         return estimate_ddp(LinkBandwidth(1e9, False))
 
-    assert estimate(one_connection=8e6 / 3) == [3.2, 4]
+    assert estimate(one_connection=8e6 / 3) == [3.6, 4]
     # The launcher's test of one connection ended before it lost a packet. TCP keeps 9 Mbit/s there.
-    assert estimate(one_connection=1e9, round_trip=0.05, loss=0.001) == [0.6, 1.89]
+    assert estimate(one_connection=1e9, round_trip=0.05, loss=0.001) == [0.61, 1.89]
 
 
 def test_a_run_that_gains_little_gets_the_cause_and_advice(monkeypatch):

@@ -2,6 +2,7 @@
 
 from itertools import pairwise
 
+import pytest
 from matplotlib.colors import to_rgb
 from matplotlib.text import Text
 
@@ -40,6 +41,23 @@ def test_methods_are_compared_with_the_best_stock_choice():
     hook = method("DDP bf16 hook", [7.0, 6.0, 5.5], averaging="bf16", max_seconds=30)
     table = read_table(compare(hook, method(*INT4, averaging="int4", max_seconds=30)))
     assert [row[2] for row in table[1:]] == ["–", "–", "1.00", "1.50"]
+
+
+@pytest.mark.parametrize(
+    ("losses", "disturbed", "end"),
+    [
+        ([7.0, 6.0, 5.5], 0, "30 s; 4-bit compression wins, with 15 s (2.00 times as fast as one machine)"),
+        ([7.0, 6.5, 6.1], 0, "time; 4-bit compression wins, with 15 s (2.00 times as fast as one machine)"),
+        ([6.0, 5.0, 4.0], 0, "in 10 s instead of 30 s"),
+        ([7.0, 6.0, 5.5], 9, "of one machine; 4-bit compression ends at the lowest loss"),
+        ([6.0, 5.0, 4.0], 9, "below the loss of one machine"),
+    ],
+)
+def test_the_headline_names_the_winner_beside_gossip(losses, disturbed, end):
+    int4 = method(*INT4, averaging="int4", max_seconds=30)
+    gossip = method("gossip", losses, topology="aer", max_seconds=30)
+    headline = compare(int4, gossip, disturbed_seconds=disturbed).verdict.findings[0]
+    assert headline.startswith("Gossip") and headline.endswith(end)
 
 
 def test_it_says_so_if_one_machine_wins():

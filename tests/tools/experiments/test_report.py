@@ -61,7 +61,8 @@ def test_a_gap_that_every_seed_shows_is_not_level(tmp_path):
     [
         (
             "25mbit",
-            "a's transfers take 80 % of its time, about as for GPT-2 124M on 4 A100s linked at 8.3 Gbit/s",
+            "a's transfers take 80 % of its time; the planner predicts a wait of 80 % for GPT-2 124M on "
+            "4 A100s linked at 7.3 Gbit/s (0.18 s of compute a step)",
         ),
         ("10gbit", "a's transfers take 0 % of its time"),
         ("none", None),

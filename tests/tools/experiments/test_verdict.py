@@ -2,6 +2,7 @@
 
 import io
 import json
+import re
 from itertools import pairwise
 
 import pytest
@@ -10,6 +11,7 @@ from rich.console import Console
 from hf_decentral.tools.experiments import report
 from hf_decentral.tools.experiments.conditions import Conditions
 from hf_decentral.tools.experiments.report import MethodComparison
+from hf_decentral.tools.experiments.results import MethodRuns
 from hf_decentral.utils import pictures
 from tests.tools.experiments.loss_curves import ALONE, DDP, method
 from tests.tools.experiments.run_folders import REFERENCES, translation
@@ -17,6 +19,7 @@ from tests.tools.text import small_wordnet
 
 LINK = Conditions(link="10mbit")
 HOOK = "the best stock choice here (DDP with the bf16 hook)"
+WINNER = "; int4 wins, with 10 s (2.50 times as fast as DDP with the bf16 hook)"
 
 
 def compare_equal_steps(conditions=LINK, loss=6.21, seconds=20, **shared):
@@ -49,10 +52,11 @@ def draw(tmp_path, monkeypatch):
 def test_equal_steps_lead_with_the_fastest_stock_choice():
     verdict = compare_equal_steps().verdict
     assert verdict.sentences == [
-        f"Gossip (aer) takes the same steps 1.25 times as fast as {HOOK}, with a level loss (+0.16 %)",
+        f"Gossip (aer) takes the same steps 1.25 times as fast as {HOOK}, with a level loss (+0.16 %)"
+        + WINNER,
         "It takes 0.67 of DDP's time (20 s instead of 30 s), with a level loss (+0.16 %)",
-        "DDP waits for the network for 40 % of its time, "
-        "about as for GPT-2 124M on 2 A100s linked at 33 Gbit/s",
+        "DDP waits for the network for 40 % of its time; the planner predicts a wait of 39 % for GPT-2 124M "
+        "on 2 A100s linked at 18 Gbit/s (0.18 s of compute a step)",
     ]
     assert verdict.speedup == 1.25
 
@@ -83,7 +87,13 @@ def test_equal_time_without_a_speedup_still_leads_with_the_best_stock_choice(con
 
 @pytest.mark.parametrize(("loss", "end"), [(6.5, ", but with a 4.8 % higher loss"), (None, "not measured")])
 def test_a_worse_loss_stands_beside_the_speed(loss, end):
-    assert compare_equal_steps(loss=loss).verdict.findings[0].endswith(end)
+    assert compare_equal_steps(loss=loss).verdict.findings[0].endswith(end + WINNER)
+
+
+def test_faster_steps_with_a_higher_loss_do_not_win():
+    comparison = compare_equal_steps()
+    comparison.methods[1].runs[0].summary["val_loss"] = 6.5
+    assert "int4" not in comparison.verdict.findings[0]
 
 
 def test_other_steps_in_another_time_are_no_speedup():
@@ -186,25 +196,72 @@ def write_translations(tmp_path, references=REFERENCES, **errors):
 
 
 @pytest.mark.parametrize(
-    ("errors", "place", "test"), [(0.19, "within", "not significant"), (0.4, "below", "significant")]
+    ("errors", "direction", "warning"),
+    [(0.19, "higher", ""), (0.4, "lower", ", but with a 16.7 % higher loss")],
 )
-def test_translation_gets_both_scores_with_intervals_and_the_gain_of_fine_tuning(
-    tmp_path, draw, errors, place, test
+def test_translation_with_one_seed_gets_one_reading_and_the_gain_of_fine_tuning(
+    tmp_path, draw, errors, direction, warning
 ):
     comparison = report.load_comparison(write_translations(tmp_path, DDP=0.2, aer=errors, untouched=0.5))
-    *_, bleu, meteor, tuning = comparison.verdict.sentences
+    headline, _, scores, tuning = comparison.verdict.sentences
     ddp, gossip, untouched = (each["bleu"] for each in comparison.as_dict()["methods"])
     assert all(each["interval"][0] < each["mean"] < each["interval"][1] for each in (ddp, gossip, untouched))
-    ours, theirs = ("{:.2f} [{:.2f} to {:.2f}]".format(x["mean"], *x["interval"]) for x in (gossip, ddp))
-    assert (
-        bleu == f"Gossip's BLEU is {ours}, {place} the interval of DDP's {theirs}; "
-        f"in a paired test, the difference is {test}"
+    gap = abs(gossip["mean"] - ddp["mean"])
+    assert headline.endswith(f"and scores {gap:.2f} BLEU {direction} than DDP with this seed{warning}")
+    assert scores == (
+        f"In the end, aer has BLEU {gossip['mean']:.2f} and METEOR {1 - errors:.4f}, "
+        f"and DDP has BLEU {ddp['mean']:.2f} and METEOR 0.8000"
     )
-    assert meteor.startswith("Gossip's METEOR is") and meteor.endswith(f"is {test}")
+    assert not re.search("level|interval|significant", " ".join(comparison.verdict.sentences))
+    (p_value,) = comparison.as_dict()["methods"][1]["bleu_p_value"]
+    assert (p_value < 0.05) == (direction == "lower")
     assert tuning.endswith(f"{ddp['mean'] - untouched['mean']:+.2f} BLEU and +0.3000 METEOR with DDP")
     assert print_tables(comparison).count("95 % interval") == 2
     (axes,) = [axes for axes in draw(comparison).axes if axes.get_title().startswith("BLEU")]
-    assert list(axes.lines[2].get_xdata()) == gossip["interval"]
+    assert list(axes.lines[1].get_xdata()) == gossip["interval"]
+    assert [bar.get_width() for bar in axes.patches] == [each["mean"] for each in (ddp, gossip, untouched)]
+
+
+def compare_scores(gossip_scores, validations=1, **shared):
+    """DDP has a BLEU of 30 with each seed."""
+
+    def join_seeds(label, scores, **summary):
+        seeds = [
+            method(label, [2.0] * validations, bleu=score, seed=seed, steps=9, **summary, **shared)
+            for seed, score in enumerate(scores, 3)
+        ]
+        return MethodRuns([each.runs[0] for each in seeds])
+
+    ddp = join_seeds("DDP", [30.0] * len(gossip_scores), optim="adam")
+    gossip = join_seeds("aer", gossip_scores, optim="accumadam", topology="aer")
+    return MethodComparison([ddp, gossip], [], [], Conditions("t5", "10mbit"))
+
+
+@pytest.mark.parametrize(
+    ("scores", "reading"),
+    [
+        ([30.7], "0.70 BLEU higher than DDP with this seed"),
+        ([30.001], "the same BLEU as DDP with this seed"),
+        ([29.0, 30.5], "0.25 BLEU lower than DDP on average (-1.00 to +0.50 over 2 seeds)"),
+    ],
+)
+def test_a_headline_without_a_speedup_gives_the_gap_in_bleu(scores, reading):
+    assert compare_scores(scores, disturbed_seconds=5).verdict.findings[0] == f"Gossip (aer) scores {reading}"
+
+
+def test_the_picture_names_the_seeds_and_only_the_runs_of_our_variant(draw):
+    assert draw(compare_scores([31], horizon="short")).get_supxlabel().splitlines() == [
+        "t5; seed 3",
+        "aer: our variant for short runs (horizon=short), not the paper's rule.",
+    ]
+    caption = draw(compare_scores([31, 32], horizon="windows")).get_supxlabel()
+    assert caption.splitlines() == ["t5; seeds 3, 4", "Figures: means over the seeds."]
+
+
+@pytest.mark.parametrize(("validations", "title"), [(1, "seconds of training"), (2, "loss over time")])
+def test_a_single_validation_is_not_drawn_as_a_curve(draw, validations, title):
+    figure = draw(compare_scores([31], validations))
+    assert [axes.get_title() for axes in figure.axes] == ["BLEU", title]
 
 
 @pytest.mark.parametrize("repeats", [False, True])
