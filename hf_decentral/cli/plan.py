@@ -79,6 +79,7 @@ class PlanCommand(PlanSettings):
         averagings = self.parse_list_flag("averaging")
         by_tokens = self.lengths and not given.is_sharded
         topologies = ["allreduce"] if by_tokens else self.parse_list_flag("topology")
+        given_ratios = None if self.prices is None else prices.read_steps_to_loss_ratios(self.prices)
         make_plan = partial(
             plan,
             topologies=topologies,
@@ -88,7 +89,7 @@ class PlanCommand(PlanSettings):
             price=self.price,
             step_tokens=self.step_tokens,
             fine_tuning=self.fine_tuning,
-            prices=None if self.prices is None else prices.read_steps_to_loss_ratios(self.prices),
+            prices=given_ratios,
         )
         planned = make_plan(measured)
         if self.steps is None:  # the assumed length gives step ratios, but no hours or cost
@@ -121,8 +122,21 @@ class PlanCommand(PlanSettings):
         # The user named them, or they decide the gain, as they do for an adapter.
         all_formats = bool(averagings or find_rank(measured))
         console.print(_build_table(verdict, all_formats, self.global_batch is not None), width=WIDTH)
-        footnotes = plan_report.list_table_footnotes(planned, notes, all_formats, given)
-        show(_wrap_lines(["", *gain, *footnotes]))
+        as_planned = replace(
+            job,
+            steps=self.steps or ASSUMED_STEPS,
+            step_tokens=self.step_tokens or 0.0,
+            given_ratios=prices.validate_steps_to_loss_ratios(given_ratios or {}),
+        )
+        footnotes = plan_report.list_table_footnotes(
+            planned,
+            [*gain, *notes],
+            all_formats,
+            as_planned,
+            verdict.is_worthwhile,
+            verdict.stock[0].step_seconds,
+        )
+        show(_wrap_lines(["", *footnotes]))
         result = {
             "verdict": verdict.summarize(),
             "speedup_over_stock": verdict.speedup,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -9,12 +10,14 @@ from pathlib import Path
 from hf_decentral.job.planner import units
 from hf_decentral.job.planner.adapters import find_rank
 from hf_decentral.job.planner.assumed import count_workers_per_host
-from hf_decentral.job.planner.job import estimate_inside_seconds
+from hf_decentral.job.planner.job import Job, estimate_inside_seconds
 from hf_decentral.job.planner.measured import ClusterProfile
+from hf_decentral.job.planner.plan_settings import UNMEASURED
 from hf_decentral.job.planner.planning import (
     PlannerResult,
     format_launch_flags,
     format_method_name,
+    gossips_between_nodes,
     pick_best_prediction,
 )
 from hf_decentral.job.planner.predict import Prediction
@@ -24,6 +27,8 @@ from hf_decentral.sync.codecs.gradients.formats import get_caution, is_gradient_
 from hf_decentral.utils import pictures
 
 MAX_ROWS = 5
+MAX_NOTES = 3
+_TRIAL_STEPS = 1000  # of a short run, which takes at most a tenth of the job
 
 
 def format_cluster_summary(profile: ClusterProfile) -> str:
@@ -107,32 +112,45 @@ def list_table_footnotes(
     notes: Sequence[str],
     all_formats: bool = False,
     profile: ClusterProfile | None = None,
+    is_advised: bool = True,
+    stock_seconds: float = math.inf,
 ) -> list[str]:
-    """Return the lines printed below the plan's table: warnings, omitted configurations and notes."""
-    rows, codec = select_rows_to_print(plan, all_formats), plan.recommendation.codec
-    is_measured = profile and uses_adapter_format(codec, find_rank(profile))  # so auto may take it too
-    one_machine_wins = profile and is_one_machine_faster(profile, plan)
-    check = [] if one_machine_wins else _suggest_checking_loss(plan.recommended_row)
-    cautions = [] if is_measured else [*check, get_caution(codec)]
-    return [
-        *filter(None, cautions),
-        *_describe_auto_choice(plan),
-        *_describe_gossip(rows),
-        *([] if one_machine_wins else _describe_gossip_break_even(plan)),
-        *(
-            f"{format_method_name(row)}: each GPU lacks {row.missing_bytes / 1e9:.3g} GB for it"
-            for row in rows
-            if row.missing_bytes
-        ),
-        *(f"{format_method_name(row)}: {row.mark}" for row in rows if row.mark),
-        *(f"left out: {name}: {reason}" for name, reason in plan.left_out.items()),
-        *(f"note: {note}" for note in notes),
-        *(
-            [f"note: {len(rows)} of {len(plan.rows)} configurations are shown; --json FILE saves all"]
-            if len(rows) < len(plan.rows)
-            else []
-        ),
+    """Return the notes below the plan's table: at most :data:`MAX_NOTES`, the most important first.
+
+    The first three kinds of note are therefore never left out.
+
+    Args:
+        notes: what the plan assumes about the job.
+        profile: the cluster, or the :class:`Job` with the length and the step ratios of the plan.
+        is_advised: False if the verdict is to change nothing.
+        stock_seconds: the step time of the best stock choice.
+    """
+    rows = select_rows_to_print(plan, all_formats)
+    job = None if profile is None else Job.from_profile(profile)
+    one_machine_wins = job is not None and is_one_machine_faster(job, plan)
+    ranked = [
+        "; ".join(_list_row_problems(plan, rows)),
+        _describe_loss_risk(plan.recommended_row, job, is_advised),
+        "; ".join(note for note in notes if note != UNMEASURED),
+        _describe_auto_choice(plan),
+        "" if one_machine_wins else _describe_gossip_break_even(plan, stock_seconds),
+        UNMEASURED if UNMEASURED in notes else "",
     ]
+    if len(rows) < len(plan.rows):
+        ranked.append(f"{len(rows)} of {len(plan.rows)} configurations are shown; --json FILE saves all")
+    return [f"note: {note}" for note in ranked if note][:MAX_NOTES]
+
+
+def _list_row_problems(plan: PlannerResult, rows: Sequence[Prediction]) -> list[str]:
+    """Return which of the printed methods would not fit or train badly, and which were left out."""
+    problems = []
+    for row in rows:
+        name = format_method_name(row)
+        if row.missing_bytes:
+            problems.append(f"{name}: each GPU lacks {row.missing_bytes / 1e9:.3g} GB for it")
+        if row.mark:
+            problems.append(f"{name}: {row.mark}")
+    return problems + [f"left out: {name}: {reason}" for name, reason in plan.left_out.items()]
 
 
 def describe_batch_balancing_gain(balanced: PlannerResult, equal: PlannerResult) -> str:
@@ -146,14 +164,30 @@ def describe_batch_balancing_gain(balanced: PlannerResult, equal: PlannerResult)
     )
 
 
-def _suggest_checking_loss(row: Prediction) -> list[str]:
-    """Return the advice to check a recommended method whose step ratio varies by model."""
+def _describe_loss_risk(row: Prediction, job: Job | None, is_advised: bool) -> str:
+    """Return what to know about the recommended method's loss, if its step ratio varies by model."""
     if row.topology == "allreduce" and not is_gradient_only(row.codec):
-        return []
-    return [
-        "check in a short run that the recommended method reaches one machine's loss "
-        f"{_format_extra_steps(row.steps_to_same_loss)}, as this plan assumes"
-    ]
+        return ""
+    if job is not None and uses_adapter_format(row.codec, find_rank(job)):  # measured, so auto takes it too
+        return ""
+    check = _suggest_checking_loss(row, job) if is_advised and job is not None else ""
+    return "; ".join(filter(None, (check, get_caution(row.codec))))
+
+
+def _suggest_checking_loss(row: Prediction, job: Job) -> str:
+    """Return the advice to check the step ratio in a trial, or a warning if the trial's ratio is higher."""
+    steps = min(_TRIAL_STEPS, max(1, job.steps // 10)) if job.steps else _TRIAL_STEPS
+    trial = replace(job, steps=steps)
+    if gossips_between_nodes(trial, row.topology, row.codec):
+        trial = trial.merge_nodes()
+    trial_ratio = trial.estimate_step_ratio(row.topology, row.codec)
+    claim = f"the recommended method reaches one machine's loss {_format_extra_steps(row.steps_to_same_loss)}"
+    if round(trial_ratio, 2) <= round(row.steps_to_same_loss, 2):
+        return f"check in a trial of {steps:,} steps that {claim}, as this plan assumes"
+    return (
+        f"this plan assumes that {claim}. A trial of {steps:,} steps will look worse: expect it to get there "
+        f"{_format_extra_steps(trial_ratio)}"
+    )
 
 
 def _format_extra_steps(ratio: float) -> str:
@@ -164,39 +198,27 @@ def _format_extra_steps(ratio: float) -> str:
     return f"with {abs(percent)} % {'more' if percent > 0 else 'fewer'} steps"
 
 
-def _describe_auto_choice(plan: PlannerResult) -> list[str]:
-    """Return what ``--averaging auto`` would choose, if that is known."""
-    if plan.auto_choice is None:
-        return []
+def _describe_auto_choice(plan: PlannerResult) -> str:
+    """Return what ``--averaging auto`` would choose, if that is known and All-Reduce is recommended."""
+    if plan.auto_choice is None or plan.recommendation.topology != "allreduce":
+        return ""
     chosen, usual = plan.auto_choice
     condition = "" if chosen == usual else f" under Adam or AdamW with usual betas, and otherwise {usual}"
-    return [f"decentral_averaging: auto would take {chosen}{condition}"]
+    return f"decentral_averaging: auto would take {chosen}{condition}"
 
 
-def _describe_gossip(rows: Sequence[Prediction]) -> list[str]:
-    """Return what the row ``auto`` is, and what gossip's step ratios assume."""
-    notes = []
-    if any(row.topology == "auto" for row in rows):
-        notes.append("the row auto is the gossip that decentral_topology: auto would take")
-    if any(row.optim for row in rows):
-        notes.append(
-            "gossip's step ratios assume AccumAdam, and follow --steps, --step-tokens and --fine-tuning"
-        )
-    return notes
-
-
-def _describe_gossip_break_even(plan: PlannerResult) -> list[str]:
-    """Return a note on how much more slowly gossip may converge than All-Reduce and still be recommended."""
-    if plan.gossip_break_even is not None:
-        gossip = [replace(row, steps_to_same_loss=1.0) for row in plan.rows if row.topology != "allreduce"]
-        fastest = format_method_name(pick_best_prediction(gossip))
-        return [
-            f"gossip ({fastest}) is the better choice if it needs at most {plan.gossip_break_even:.2f} times "
-            "as many steps as All-Reduce; --prices takes your own step ratios"
-        ]
-    if plan.recommendation.topology == "allreduce" and any(r.topology != "allreduce" for r in plan.rows):
-        return ["gossip would not be the better choice even if it needed no extra steps"]
-    return []
+def _describe_gossip_break_even(plan: PlannerResult, stock_seconds: float) -> str:
+    """Return how many more steps gossip may need, and still beat All-Reduce and the best stock choice."""
+    gossip = [replace(row, steps_to_same_loss=1.0) for row in plan.rows if row.topology != "allreduce"]
+    if not gossip or (plan.gossip_break_even is None and plan.recommendation.topology != "allreduce"):
+        return ""
+    limit = min(plan.gossip_break_even or 0.0, stock_seconds / pick_best_prediction(gossip).step_seconds)
+    if limit < 1:
+        return "gossip would not be the better choice even if it needed no extra steps"
+    text = f"gossip is the better choice if it needs at most {limit:.2f} times All-Reduce's steps"
+    if any(row.optim for row in gossip):
+        text += ". Its step ratios assume AccumAdam"
+    return f"{text}; --prices takes your own"
 
 
 def format_milliseconds(seconds: float) -> str:

@@ -30,6 +30,8 @@ if TYPE_CHECKING:
     from hf_decentral.job.planner.measured import ClusterProfile
 
 WARNING = "warning: "  # begins a note that is printed before the answer
+UNMEASURED = "nothing was measured; `hf-decentral calibrate` narrows the uncertainty"
+_LARGE_ADAPTER = 13e6  # parameters for each unit of rank, on all linear layers of a 70B Llama
 _MAX_MEMORY_BANDWIDTH = 8e12  # bytes/s; bounds the step time, as a step reads every parameter
 _GPU_GB = 80
 _MAX_PLANNED_SAMPLES = 16_384
@@ -219,16 +221,28 @@ class PlanSettings:
             profile, notes = override_measurements(known, figures, "--model" if self.model else "--params")
         else:
             profile = build_nominal_cluster_profile(figures, self.model or f"{self.params} parameters")
-            notes = ["nothing was measured; `hf-decentral calibrate` narrows the uncertainty"]
+            notes = [UNMEASURED]
         profile = self._apply_job_flags(profile, known)
         if self.speeds is not None:
             profile = replace_worker_speeds(profile, parse_speeds("--speeds", self.speeds))
-        if self.same_batch:
-            notes.append("all rows assume the setting same_batch")
+        notes += self._warn_of_large_adapter()
         if self.loss:
             profile, note = apply_packet_loss(profile, self.loss)
             notes.append(note)
         return self._fit_memory(profile, notes), notes
+
+    def _warn_of_large_adapter(self) -> list[str]:
+        """Return a warning if ``--params`` seems to count the base model instead of its adapter."""
+        if self.rank is None or self.params is None:
+            return []
+        large = _LARGE_ADAPTER * self.rank
+        if units.parse_parameter_count("--params", self.params) <= large:
+            return []
+        return [
+            f"{WARNING}--params {self.params} is very large for an adapter of rank {self.rank}: even on a "
+            f"70B Llama, it has about {large / 1e6:,.0f}M. Count only the trained parameters, without the "
+            "frozen model"
+        ]
 
     def _fit_memory(self, profile: ClusterProfile, notes: list[str]) -> Job:
         """Return the job on the given GPUs, and add a note if DDP would not fit them."""

@@ -249,9 +249,16 @@ def _list_job_candidates(
     if topologies is None and averagings is None and job.machines > 1:
         compared.append(CandidateStrategy(AUTO, choose_gossip(nodes).codec, aer(job.machines)))
     for index, each in enumerate(compared):
-        if each.rounds is not None and (job.is_sharded or each.topology == AUTO or is_stream(each.averaging)):
-            compared[index] = replace(each, between_nodes=job.machines > 1)
+        if gossips_between_nodes(job, each.topology, each.averaging):
+            compared[index] = replace(each, between_nodes=True)
     return compared, left_out | repeated
+
+
+def gossips_between_nodes(job: Job, topology: str, averaging: str) -> bool:
+    """Return whether a method treats each of the job's machines as one worker."""
+    if topology == ALLREDUCE or job.machines == 1:
+        return False
+    return job.is_sharded or topology == AUTO or is_stream(averaging)
 
 
 def recommend_strategy(
