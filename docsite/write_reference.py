@@ -59,6 +59,11 @@ MEMBERS = {
         "averaged average_parameters distance catch_up apply_pending_exchange postpone_exchange remove "
         "state_dict load_state_dict"
     ),
+    "PretrainingHarness": (
+        "fill_data_cache set_up_process choose_plugin_settings open_run allow_slow_hosts make_batches "
+        "fit_schedule_to_time_limit prepare steps track_step log_and_save finish"
+    ),
+    "TextData": "make_train_batches make_validation_batches",
     "Topology": "rounds",
     "TokenBudgetBatchSampler": "set_epoch",
 }

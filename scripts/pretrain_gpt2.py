@@ -1,455 +1,250 @@
-"""Pretrain GPT-2 with workers that gossip, or with All-Reduce: a plain Accelerate loop to copy from.
+"""Pretrain GPT-2 with gossip or with All-Reduce, in a plain Accelerate loop.
 
     accelerate launch --config_file accelerate_configs/decentralized_aer.yaml scripts/pretrain_gpt2.py \\
         --recipe scripts/recipes/gpt2_tiny.yaml --dataset my/texts --output_dir runs/mine
     torchrun --nproc-per-node 4 scripts/pretrain_gpt2.py --topology allreduce --max_steps 500
 
-Writes metrics.jsonl, summary.json, checkpoints/ and model/ (the consensus; loads with from_pretrained) into
---output_dir, which all hosts share. What is special about gossip here is the three calls marked with (*).
-The flags and their checks are in hf_decentral/tools/experiments/gpt2_flags.py.
+Copy this file to try another model, loss or schedule: each has a function below. Gossip needs the three
+lines marked (*). The harness does the bookkeeping of a benchmark: it writes metrics.jsonl, checkpoints/ and
+summary.json into --output_dir, and has flags of its own, which --help lists.
 """
 
 from __future__ import annotations
 
-import logging
-import math
-import shutil
-import statistics
 import sys
-from contextlib import ExitStack
-from dataclasses import asdict, dataclass
-from datetime import timedelta
-from fractions import Fraction
-from functools import partial
+from dataclasses import dataclass
 from pathlib import Path
+from types import MethodType
 from typing import Any
 
 import torch
 from accelerate import Accelerator
-from accelerate.utils import InitProcessGroupKwargs, ProjectConfiguration, set_seed
-from tqdm import tqdm
-from transformers import GPT2LMHeadModel
+from accelerate.utils import set_seed
+from transformers import AutoModelForCausalLM, GPT2Config
 from transformers.optimization import get_cosine_with_min_lr_schedule_with_warmup
 
 from hf_decentral import DecentralizedPlugin
-from hf_decentral.errors import LeftBehind, exit_without_traceback, out_of_range_error
+from hf_decentral.errors import exit_without_traceback, out_of_range_error
 from hf_decentral.tools.experiments import (
-    RunFolder,
-    ThroughputMeter,
-    TrainingDuration,
-    can_resume,
-    complete_summary,
-    create_progress_bar,
-    describe_preparation,
-    estimate_consensus_distance,
-    get_host_output_folder,
-    get_hyperparameters,
-    get_settings_from_flags,
-    gpt2_flags,
-    identity,
-    is_quantized,
-    keep_freed_memory,
-    kept_flags,
-    mark_unfinished,
+    PretrainingFlags,
+    PretrainingHarness,
+    option,
     parse_flags_and_recipe,
-    pin_to_one_core,
-    restore_torch_reducer,
-    should_use_cpu,
-    tune_ddp,
-    wait_for_data_preparation,
+    serve_former_names,
 )
-from hf_decentral.tools.text import TextData, build_gpt2, copy_to_device, load_text
+from hf_decentral.tools.text import TextData, allow_flash_attention, copy_to_device, load_text
 
 
 @dataclass
-class Settings(gpt2_flags.Flags):
-    """The script's flags, which --help lists. In a copy, add a field here for a new flag or default."""
+class Settings(PretrainingFlags):
+    """The script's flags. Each may also be set in the --recipe; the command line takes precedence."""
 
+    # Data
+    dataset: str | None = option("File, folder or Hub id (OWNER/NAME[:CONFIG]); default: a small text.")
+    text_column: str = option("Column, or JSON key, that holds the text.", "text")
+    streaming: bool = option("Tokenize while training, and keep no tokens on disk.", False)
+    validation_fraction: float = option("Share held out where the dataset has no validation split.", 0.05)
+    eval_contexts: int = option("Validation contexts, over all workers; 0: all there are.", 512)
+    tokenizer: str = option("Hub name or folder, or bpe:SIZE to train one on the text.", "bpe:2048")
+    cache_dir: str | None = option("Where tokens are kept; default: in the Hugging Face cache.")
+    block_size: int = option("Tokens in a context.", 64)
 
-check_settings = gpt2_flags.check_settings
-split_batch = gpt2_flags.split_batch
+    # Model
+    n_layer: int = option("Number of layers.", 4)
+    n_head: int = option("Number of attention heads.", 4)
+    n_embd: int = option("Hidden size.", 128)
+    vocab_size: int | None = option("Rows of the embedding; default: the tokenizer's size.")
+    bias: bool = option("Train biases. Without, they are zero and stay zero.", True)
+    dropout: float = option("Dropout probability of all layers.", 0.0)
+    mixed_precision: str | None = option("no, bf16 or fp16; default: as launched.")
+    compile: bool = option("Compile the model with torch.compile.", False)
 
-COUNTS = gpt2_flags.COUNTS  # for code that imports it from this script
-SIZES = gpt2_flags.SIZES
-TEXT = ("dataset", "text_column", "tokenizer", "streaming", "validation_fraction")
-FIXED = (*SIZES, *TEXT, "vocab_size", "bias", "optim", "seed")  # may not change on resume
-SCHEDULE = ("lr", "min_lr", "warmup_steps", "clip", "eval_every", "average_every")
-SAME = (*SCHEDULE, "seed", "batch_size", "gradient_accumulation_steps", "global_batch_size")  # on all hosts
+    # Training
+    seed: int = option("Seed of the weights, of dropout and of the order of the data.", 0)
+    max_steps: int = option("Optimizer steps.", 200)
+    batch_size: int = option("Contexts in a micro-batch of one worker.", 8)
+    gradient_accumulation_steps: int = option("Micro-batches in a step; default: 1, or as many as needed.")
+    global_batch_size: int | None = option("Contexts in a step of all workers; makes --batch_size a maximum.")
 
-
-def build_model(s: Settings, tokenizer: Any) -> GPT2LMHeadModel:
-    """Return a randomly initialized GPT-2 of transformers that returns only its loss."""
-    vocabulary = len(tokenizer) if s.vocab_size is None else s.vocab_size
-    if vocabulary < len(tokenizer):
-        raise out_of_range_error(
-            "--vocab_size", vocabulary, f"{len(tokenizer)} (tokenizer) or more", "raise it"
-        )
-    return build_gpt2(
-        vocab_size=vocabulary,
-        n_positions=s.block_size,
-        n_layer=s.n_layer,
-        n_head=s.n_head,
-        n_embd=s.n_embd,
-        resid_pdrop=s.dropout,
-        embd_pdrop=s.dropout,
-        attn_pdrop=s.dropout,
-        bos_token_id=tokenizer.eos_token_id,
-        eos_token_id=tokenizer.eos_token_id,
-        bias=s.bias,
+    # Optimizer and schedule
+    optim: str | None = option(
+        "adamw, adam, sgd, muon, accumadamw, ...; default: adamw; with gossip accumadamw or the algorithm's."
     )
+    lr: float = option("Highest learning rate.", 1e-3)
+    min_lr: float | None = option("Last learning rate; default: by --min_lr_ratio.")
+    min_lr_ratio: float | None = option("Last learning rate as a share of --lr; default: a tenth.")
+    warmup_steps: int = option("Steps in which the learning rate rises to --lr.", 20)
+    weight_decay: float = option("Decay of matrices only; an L2 penalty under adam and accumadam.", 0.1)
+    beta1: float = option("First beta of Adam.", 0.9)
+    beta2: float = option("Second beta of Adam.", 0.98)
+    clip: float = option("Largest norm of a worker's gradient; 0: unlimited.", 1.0)
+    embedding_scale: float | None = option("Multiplies --lr for the embeddings; try the worker count.")
+    step_scale: float | None = option("Multiplies AccumAdam's steps, but not its weight decay; default: 1.")
+    fused: bool = option("Under All-Reduce, use the fused kernel of adam or adamw.", True)
+
+    def __post_init__(self) -> None:
+        if self.min_lr is None and self.min_lr_ratio is not None:
+            self.min_lr = self.min_lr_ratio * self.lr
 
 
-def load_data(s: Settings) -> TextData:
+def load_data(settings: Settings) -> TextData:
     """Download and tokenize the text, unless the cache has it."""
     return load_text(
-        s.dataset,
-        s.tokenizer,
-        text_column=s.text_column,
-        validation_fraction=s.validation_fraction,
-        streaming=s.streaming,
-        cache_dir=s.cache_dir,
-        paper_protocol=s.paper_protocol,
-        revision=s.dataset_revision,
+        settings.dataset,
+        settings.tokenizer,
+        text_column=settings.text_column,
+        validation_fraction=settings.validation_fraction,
+        streaming=settings.streaming,
+        cache_dir=settings.cache_dir,
+        paper_protocol=settings.paper_protocol,
+        revision=settings.dataset_revision,
     )
 
 
-@dataclass
-class Run:
-    """The objects of a training run, and its current step."""
-
-    settings: Settings
-    accelerator: Accelerator
-    plugin: DecentralizedPlugin
-    folder: RunFolder
-    model: torch.nn.Module
-    optimizer: Any
-    scheduler: Any
-    batches: Any  # this worker's endless batches, [contexts, block_size] each
-    mean_batch: Fraction  # contexts; micro-batches differ by one if they do not divide the global batch
-    held_out: list[torch.Tensor]  # this worker's part of the validation contexts
-    tokenizer: Any
-    meter: ThroughputMeter
-    length: TrainingDuration
-    identity: dict[str, str]  # of model, tokenizer and data
-    step: int = 0
-    other_steps: int = 0  # with a lighthouse, the sum of the steps that the other live hosts took
-
-    @property
-    def same(self) -> dict[str, Any]:
-        """The settings and data that all hosts of a lighthouse run must share."""
-        flags = {f"--{name}": getattr(self.settings, name) for name in SAME}
-        return flags | {f"the {name}": self.identity[name] for name in ("tokenizer", "data")}
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return the step, data position and timings, which each worker saves in a checkpoint."""
-        steps = {"step": self.step, "other_steps": self.other_steps, "length": self.length.state_dict()}
-        return {**steps, "batches": self.batches.state_dict(), **self.meter.get_time_and_byte_totals()}
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        self.step, self.other_steps = state["step"], state.get("other_steps", 0)
-        self.length.load_state_dict(state.get("length", {}), self.step)
-        self.meter.restore_totals(state)
-        self.meter.start(self.step)
-        self.batches.load_state_dict(state["batches"])
-
-
-def create_plugin(s: Settings) -> DecentralizedPlugin:
-    """Join the other processes; return the plugin, attached to its Accelerator."""
-    plugin = DecentralizedPlugin(**get_settings_from_flags(s))  # (*)
-    if plugin.settings.lighthouse:  # each host keeps its own log and checkpoints, and may be restarted
-        if s.max_seconds:
-            raise out_of_range_error(
-                "--max_seconds", s.max_seconds, "no time limit with a lighthouse", "leave it out"
-            )
-        s.output_dir = get_host_output_folder(s.output_dir, plugin.settings.slot)
-        s.resume, s.auto_resume = False, True
-    trackers = [] if s.report_to == "none" else s.report_to.split(",")
-    accelerator = Accelerator(
-        cpu=should_use_cpu(),  # must be told, or N processes without GPU train alone
-        mixed_precision=s.mixed_precision,
-        dynamo_backend="inductor" if s.compile else None,
-        step_scheduler_with_optimizer=False,  # else a prepared scheduler steps num_processes times a step
-        log_with=trackers or None,
-        project_config=ProjectConfiguration(project_dir=s.output_dir),
-        kwargs_handlers=[InitProcessGroupKwargs(timeout=timedelta(seconds=plugin.settings.comm_timeout))],
+def build_model(settings: Settings, tokenizer: Any) -> Any:
+    """Return a randomly initialized language model. For another one, change the config."""
+    vocab_size = len(tokenizer) if settings.vocab_size is None else settings.vocab_size
+    if vocab_size < len(tokenizer):
+        expected = f"{len(tokenizer)} (tokenizer) or more"
+        raise out_of_range_error("--vocab_size", vocab_size, expected, "raise it")
+    config = GPT2Config(
+        vocab_size=vocab_size,
+        n_positions=settings.block_size,
+        n_layer=settings.n_layer,
+        n_head=settings.n_head,
+        n_embd=settings.n_embd,
+        resid_pdrop=settings.dropout,
+        embd_pdrop=settings.dropout,
+        attn_pdrop=settings.dropout,
+        bos_token_id=tokenizer.eos_token_id,
+        eos_token_id=tokenizer.eos_token_id,
     )
-    if not accelerator.is_main_process:  # all read the same text
-        logging.getLogger("hf_decentral.tools.text").setLevel(logging.ERROR)
-    record = Path(s.output_dir, "settings.json") if s.resume or s.auto_resume else None
-    kept_flags.choose_bucket_size(s, plugin.settings, record)
-    return DecentralizedPlugin(**get_settings_from_flags(s)).attach(accelerator)  # with that size
+    model = AutoModelForCausalLM.from_config(config)
+    allow_flash_attention(model)
+    model.loss_type = "ForCausalLM"  # transformers would fall back to this loss, but with a warning
+    # A model that returned its logits would have to store them, and convert them to float32.
+    model.forward = MethodType(compute_loss, model)
+    if not settings.bias:  # GPT-2 cannot be built without biases, but frozen ones stay zero
+        for name, parameter in model.named_parameters():
+            if name.endswith(".bias"):
+                parameter.requires_grad_(False)
+    return model
 
 
-def build_run(s: Settings) -> Run:
-    """Create the data, model, optimizer and scheduler, in the order that Accelerate needs."""
-    length = TrainingDuration(s.max_steps, s.eval_every, s.max_seconds, s.assumed_link)
-    plugin = create_plugin(s)
-    accelerator = plugin.accelerator
-    readers = plugin.processes * (plugin.settings.slots or 1)
-    reader = plugin.processes * (plugin.settings.slot or 0) + accelerator.process_index
-    mean_batch, s.gradient_accumulation_steps = split_batch(s, readers)
-    s.batch_size = math.ceil(mean_batch)
-    accelerator.gradient_accumulation_steps = s.gradient_accumulation_steps
-    s.optim = s.optim or (plugin.default_optimizer if plugin.gossips else "adamw")
-    s.resume = s.resume or (s.auto_resume and can_resume(plugin, s.output_dir))
-    record = Path(s.output_dir, "settings.json") if s.resume else None
-    kept_flags.restore_kept_flags(s, record)
-    kept_flags.pin_dataset_revision(s, "dataset", record)
-    folder = RunFolder(plugin, s.output_dir, asdict(s), resume=s.resume, fixed=FIXED)
-    set_seed(s.seed)
-    part = {"worker": accelerator.process_index, "workers": accelerator.num_processes}
-    with wait_for_data_preparation(plugin.settings.comm_timeout):  # hosts may finish hours apart
-        data = load_data(s)
-        batches = data.make_train_batches(
-            s.block_size, mean_batch, worker=reader, workers=readers, seed=s.seed
-        )
-        held_out = data.make_validation_batches(s.block_size, s.batch_size, **part, limit=s.eval_contexts)
-        model = build_model(s, data.tokenizer)
-        about = {
-            "model": f"{identity.describe_model(model)}, {s.n_layer} layers, {s.n_head} heads",
-            "tokenizer": identity.describe_tokenizer(data.tokenizer),
-            "data": identity.describe_pretraining_data(data),
-        }
-    rates = {"lr": s.lr, "weight_decay": s.weight_decay, "embedding_scale": s.embedding_scale}
-    is_ddp = not plugin.gossips and not plugin.settings.lighthouse
-    if is_ddp:
-        tune_ddp(accelerator)
-    if s.fused and not plugin.gossips and s.optim in ("adam", "adamw"):
-        rates["fused"] = True
-    betas = (s.beta1, s.beta2) if "ada" in s.optim else None  # of the Adam family only
-    optimizer = plugin.optimizer(model, s.optim, **rates, betas=betas, step_scale=s.step_scale)  # (*)
-    length.declare_steps(optimizer)
-    warmup, min_lr = min(s.warmup_steps, s.max_steps // 2), s.lr / 10 if s.min_lr is None else s.min_lr
-    scheduler = get_cosine_with_min_lr_schedule_with_warmup(optimizer, warmup, s.max_steps, min_lr=min_lr)
-    length.fit_lr_schedule_to_duration(scheduler, warmup)
-    # The batches are not prepared: each worker reads its own part already.
-    model, optimizer, scheduler = accelerator.prepare(model, optimizer, scheduler)
-    if is_ddp and not is_quantized(plugin.averaging):
-        restore_torch_reducer(model)  # the baselines are torch's own DDP
-    accelerator.init_trackers("logs", config={k: v for k, v in asdict(s).items() if v is not None})
-    return Run(
-        s,
-        accelerator,
-        plugin,
-        folder,
+def compute_loss(model: Any, input_ids: torch.Tensor) -> torch.Tensor:
+    """Return the mean loss of a batch. This function serves as the model's ``forward``.
+
+    Add a term of your own under ``if model.training``, so that validation losses stay comparable.
+    """
+    output = type(model).forward(model, input_ids=input_ids, labels=input_ids, use_cache=False)
+    return output.loss
+
+
+def build_optimizer(settings: Settings, plugin: DecentralizedPlugin, model: Any) -> torch.optim.Optimizer:
+    """Return the optimizer that --optim names. An argument of None keeps that optimizer's default."""
+    has_betas = "ada" in settings.optim
+    is_fused = settings.fused and not plugin.gossips and settings.optim in ("adam", "adamw")
+    return plugin.optimizer(  # (*)
         model,
-        optimizer,
-        scheduler,
-        batches,
-        mean_batch,
-        held_out,
-        data.tokenizer,
-        ThroughputMeter(plugin),
-        length,
-        about,
+        settings.optim,
+        lr=settings.lr,
+        weight_decay=settings.weight_decay,
+        betas=(settings.beta1, settings.beta2) if has_betas else None,
+        embedding_scale=settings.embedding_scale,
+        step_scale=settings.step_scale,
+        fused=True if is_fused else None,
     )
 
 
-def train_step(run: Run) -> torch.Tensor:
-    """Take one optimizer step; return the mean loss of its micro-batches."""
-    accelerator, s = run.accelerator, run.settings
-    loss_sum = torch.zeros((), device=accelerator.device)
-    for _ in range(s.gradient_accumulation_steps):
-        with accelerator.accumulate(run.model):
-            tokens = copy_to_device(next(run.batches), accelerator.device)
-            loss = run.model(input_ids=tokens)
-            accelerator.backward(loss * float(len(tokens) / run.mean_batch))  # all contexts count equally
-            if accelerator.sync_gradients and s.clip > 0:
-                accelerator.clip_grad_norm_(run.model.parameters(), s.clip)
-            run.optimizer.step()
-            if accelerator.sync_gradients:
-                run.scheduler.step()
-            run.optimizer.zero_grad()
-        loss_sum += loss.detach()
-    return loss_sum / s.gradient_accumulation_steps
+def build_scheduler(settings: Settings, optimizer: torch.optim.Optimizer, warmup: int) -> Any:
+    """Return a linear warm-up, followed by a cosine decay to the last learning rate."""
+    min_lr = settings.lr / 10 if settings.min_lr is None else settings.min_lr
+    return get_cosine_with_min_lr_schedule_with_warmup(optimizer, warmup, settings.max_steps, min_lr=min_lr)
 
 
-def train(run: Run) -> dict[str, Any]:
-    """Train to the end of the run; return the last line of metrics.jsonl."""
-    s, accelerator, length = run.settings, run.accelerator, run.length
-    line = run.folder.start_metrics_log(run.step)
-    if accelerator.is_main_process and run.step < length.total:
-        mark_unfinished(run.folder.output)
-    bar = create_progress_bar(length.total, run.step, visible=accelerator.is_main_process)
-    losses: list[torch.Tensor] = []
-    run.meter.start(run.step)
-    for done in length.iterate_steps(run.plugin, run.step, run.same):
-        step = done + 1
-        with ExitStack() as postponed:
-            for gossip in run.plugin.handles:  # send after logging, so that the next step hides the exchange
-                postponed.enter_context(gossip.postpone_exchange())
-            losses.append(train_step(run))
-            if s.average_every and step % s.average_every == 0 and run.plugin.gossips:
-                run.plugin.average_parameters()
-                run.meter.count_averaging_bytes(run.model)
-            run.step = step
-            run.other_steps += count_live_hosts(run) - 1
-            length.update_total_steps(step, run.meter, run.plugin.handler.gather)
-            bar.total = length.total
-            bar.update(step - bar.n)
-            saves = s.save_every > 0 and step % s.save_every == 0
-            if saves or step >= length.total:
-                postponed.close()  # a checkpoint and the final model wait for the exchange, on the clock
-            line = log_and_save(run, bar, losses, saves) or line
-        if step < length.total:
-            run.plugin.exit_if_preempted(partial(save_before_exit, run, bar, [], saves))
-    bar.close()
-    accelerator.wait_for_everyone()
-    return line
-
-
-def log_and_save(run: Run, bar: tqdm[Any], losses: list[torch.Tensor], saves: bool) -> dict[str, Any] | None:
-    """Log, validate and save if this step is due; return the logged line, which empties ``losses``."""
-    evaluates = run.length.should_validate(run.step)
-    logs = evaluates or run.step % run.settings.log_every == 0
-    pauses = evaluates or saves
-    if pauses and run.step < run.length.total and run.plugin.gossips:  # the mean may take too long
-        run.plugin.exit_if_preempted(partial(save_before_exit, run, bar, losses if logs else []))
-    if pauses:
-        run.meter.stop(run.step)
-    elif logs:
-        run.meter.update_totals(run.step)
-    line = None
-    if logs:
-        line = collect_metrics(run, torch.stack(losses).mean(), evaluates)
-        run.folder.log_metrics(line)
-        bar.set_postfix({name: line[name] for name in line if name.endswith("loss")}, refresh=False)
-        losses.clear()
-    if saves:
-        save_checkpoint(run)
-    if pauses:
-        run.meter.start(run.step)
-    return line
-
-
-def save_checkpoint(run: Run) -> Path:
-    """Save a checkpoint whose totals count the bytes of all workers; return its path."""
-    run.meter.gather()
-    return run.folder.save_checkpoint(run.step)
-
-
-def count_live_hosts(run: Run) -> int:
-    """Return the number of separately launched hosts that are training: 1 without a lighthouse."""
-    return len(run.plugin.elastic.slots) if run.plugin.elastic else 1
-
-
-def save_before_exit(run: Run, bar: tqdm[Any], losses: list[torch.Tensor], saved: bool = False) -> Path:
-    """Log ``losses`` and save a checkpoint after a signal, unless this step has one; return its path."""
-    bar.close()
-    if saved:
-        return run.folder.list_checkpoints()[-1]
-    run.meter.stop(run.step)
-    if losses:
-        run.folder.log_metrics(collect_metrics(run, torch.stack(losses).mean(), evaluated=False))
-    return save_checkpoint(run)
-
-
-def collect_metrics(run: Run, loss: torch.Tensor, evaluated: bool) -> dict[str, Any]:
-    """Return a line of metrics.jsonl. Every worker must call it, since it averages over workers."""
-    s, plugin = run.settings, run.plugin
-    step_tokens = run.mean_batch * s.gradient_accumulation_steps * plugin.processes * s.block_size
-    losses = run.meter.gather(loss.item())  # also adds up the bytes between machines
-    line = {
-        "step": run.step,
-        "tokens": int((run.step + run.other_steps) * step_tokens),
-        **run.meter.get_time_and_byte_totals(),
-        "train_loss_worker": loss.item(),
-        "train_loss": statistics.fmean(losses),
-        "learning_rate": run.scheduler.get_last_lr()[0],
-        "tokens_per_second": float(step_tokens * count_live_hosts(run)) * run.meter.steps_per_second,
-        "consensus_distance": estimate_consensus_distance(plugin),
-    }
-    if s.max_seconds:
-        line["planned_steps"] = run.length.total
-    if evaluated:
-        with plugin.averaged(run.model):  # (*)
-            line["val_loss"] = evaluate(run)
-    return line
-
-
-def evaluate(run: Run) -> float:
-    """Return the mean loss over the validation contexts of all workers."""
-    accelerator = run.accelerator
-    # By default Accelerate would take DDP out of the compiled model in place, and no_sync() with it.
-    model = accelerator.unwrap_model(run.model, keep_torch_compile=False)
+@torch.no_grad()
+def compute_validation_loss(plugin: DecentralizedPlugin, model: Any, batches: list[torch.Tensor]) -> float:
+    """Return the mean loss over the validation batches of all workers."""
+    accelerator = plugin.accelerator
+    # By default, Accelerate would remove DDP from the compiled model that is being trained.
+    model = accelerator.unwrap_model(model, keep_torch_compile=False)
     model.eval()
-    total = torch.zeros(2, dtype=torch.float32, device=accelerator.device)  # sum of losses, contexts
-    # Devices that share a model compute every batch together, so those with fewer add some that do not count.
-    missing = max(run.plugin.handler.gather(len(run.held_out))) - len(run.held_out)
-    blanks = [torch.zeros(1, run.settings.block_size, dtype=torch.long)] * missing
-    with torch.no_grad(), accelerator.autocast():
-        for number, batch in enumerate(run.held_out + blanks):
-            tokens = copy_to_device(batch, accelerator.device)
-            loss = model(input_ids=tokens).float()
-            contexts = len(tokens) if number < len(run.held_out) else 0
-            total += torch.stack([loss * contexts, torch.full_like(loss, contexts)])
+    loss_sum = torch.zeros((), device=accelerator.device)
+    most_batches = max(plugin.gather(len(batches)))
+    with accelerator.autocast():
+        for batch in batches:
+            loss = model(input_ids=copy_to_device(batch, accelerator.device))
+            loss_sum += loss.float() * len(batch)
+        # Processes that shard a model must all call it equally often.
+        for _ in range(most_batches - len(batches)):
+            model(input_ids=torch.zeros(1, 2, dtype=torch.long, device=accelerator.device))
     model.train()
-    sums, contexts = zip(*run.plugin.handler.gather(total.tolist()), strict=True)
-    return float(sum(sums) / sum(contexts))
-
-
-def save_results(run: Run, line: dict[str, Any]) -> None:
-    """Save the consensus in transformers' format, and write summary.json."""
-    accelerator, folder = run.accelerator, run.folder.output / "model"
-    weights = accelerator.get_state_dict(run.model)  # the consensus; every worker takes part
-    run.plugin.report.finish()  # so that the result is printed last
-    if accelerator.is_main_process:
-        model = accelerator.unwrap_model(run.model, keep_torch_compile=False)
-        model.save_pretrained(folder, state_dict=weights)
-        run.tokenizer.save_pretrained(folder)
-        if not run.plugin.gossips and line and not line.get("waited_seconds"):
-            line["waited_seconds"] = None  # torch's own All-Reduce does not measure it
-        about = line | {
-            "task": "gpt2",
-            "identity": run.identity,
-            "topology": run.plugin.topology,
-            "averaging": run.plugin.averaging,
-            "optim": run.settings.optim,
-            "workers": run.plugin.workers * count_live_hosts(run),
-            "steps": run.step,
-            "step_seconds": run.meter.step_seconds or line.get("seconds", 0) / run.step,
-            "parameters": sum(parameter.numel() for parameter in run.model.parameters()),
-            "settings": asdict(run.settings),
-            "hyperparameters": get_hyperparameters(run.optimizer),
-        }
-        if "val_loss" in line:  # else it was resumed beyond --max_steps
-            run.folder.write_json("summary.json", about)
-            print(complete_summary(run.folder, run.settings.baseline))
-    if run.plugin.elastic and run.plugin.publishes:
-        shutil.copytree(
-            run.folder.output,
-            run.folder.output.parent,
-            ignore=shutil.ignore_patterns("checkpoints"),
-            dirs_exist_ok=True,
-        )
-    accelerator.end_training()
+    contexts = sum(len(batch) for batch in batches)
+    all_sums, all_contexts = zip(*plugin.gather((loss_sum.item(), contexts)), strict=True)
+    return sum(all_sums) / sum(all_contexts)
 
 
 def main(arguments: list[str]) -> None:
-    logging.basicConfig(format="%(message)s")  # for the start line and the closing report
-    logging.getLogger("hf_decentral").setLevel(logging.INFO)
     settings = parse_flags_and_recipe(Settings, arguments, "Pretrain GPT-2, with gossip or with All-Reduce.")
-    check_settings(settings)
+    harness = PretrainingHarness(settings)
     if settings.prepare_only:
-        kept_flags.pin_dataset_revision(settings, "dataset", None)
-        data = identity.describe_pretraining_data(load_data(settings))
-        print(describe_preparation(data, settings.dataset_revision))
+        harness.fill_data_cache(load_data)
         return
-    if settings.one_core and should_use_cpu():
-        pin_to_one_core()
-        torch.set_num_threads(1)
-        keep_freed_memory(2**30)  # or page faults take a tenth of a small model's step
-    run = build_run(settings)
-    run.accelerator.register_for_checkpointing(run)
-    set_seed(settings.seed, device_specific=True)  # equal initial weights, but different dropout
-    if settings.resume:
-        run.folder.load_latest_checkpoint(run.optimizer)
-    while True:
-        try:
-            return save_results(run, train(run))
-        except LeftBehind as error:
-            logging.warning("%s Joining again.", str(error).splitlines()[0])
 
+    accelerator = Accelerator(
+        mixed_precision=settings.mixed_precision,
+        dynamo_backend="inductor" if settings.compile else None,
+        step_scheduler_with_optimizer=False,  # or the scheduler would step once for each process
+        **harness.set_up_process(),
+    )
+    plugin = DecentralizedPlugin(**harness.choose_plugin_settings()).attach(accelerator)  # (*)
+    harness.open_run(plugin)
+
+    set_seed(settings.seed)
+    with harness.allow_slow_hosts():
+        data = load_data(settings)
+        train_batches, validation_batches = harness.make_batches(data)
+        model = build_model(settings, data.tokenizer)
+
+    optimizer = build_optimizer(settings, plugin, model)
+    warmup_steps = min(settings.warmup_steps, settings.max_steps // 2)
+    scheduler = build_scheduler(settings, optimizer, warmup_steps)
+    harness.fit_schedule_to_time_limit(scheduler, warmup_steps)
+    model, optimizer, scheduler = harness.prepare(model, optimizer, scheduler)
+    set_seed(settings.seed, device_specific=True)  # the workers have equal weights, but not equal dropout
+
+    def validate() -> dict[str, float]:
+        with plugin.averaged(model):  # (*) the model holds the mean of all workers' weights
+            return {"val_loss": compute_validation_loss(plugin, model, validation_batches)}
+
+    for _step in harness.steps():
+        with harness.track_step():
+            loss_sum = torch.zeros((), device=accelerator.device)
+            for _ in range(settings.gradient_accumulation_steps):
+                with accelerator.accumulate(model):
+                    input_ids = copy_to_device(next(train_batches), accelerator.device)
+                    loss = model(input_ids=input_ids)
+                    # Micro-batches may differ in size, and all contexts must count equally.
+                    accelerator.backward(loss * float(len(input_ids) / harness.mean_batch_size))
+                    if accelerator.sync_gradients and settings.clip > 0:
+                        accelerator.clip_grad_norm_(model.parameters(), settings.clip)
+                    optimizer.step()
+                    if accelerator.sync_gradients:
+                        scheduler.step()
+                    optimizer.zero_grad()
+                loss_sum += loss.detach()
+            harness.log_and_save(loss_sum / settings.gradient_accumulation_steps, validate)
+
+    weights = accelerator.get_state_dict(model)  # all workers take part
+    if accelerator.is_main_process:
+        folder = Path(settings.output_dir, "model")
+        accelerator.unwrap_model(model, keep_torch_compile=False).save_pretrained(folder, state_dict=weights)
+        data.tokenizer.save_pretrained(folder)
+    harness.finish()
+    accelerator.end_training()
+
+
+__getattr__ = serve_former_names("pretrain_gpt2")  # for programs that import this file; a copy can drop it
 
 if __name__ == "__main__":
     with exit_without_traceback():

@@ -357,6 +357,7 @@ MODULES: dict[str, tuple[str, ...]] = {
     "tools.bench.rivals": ("tools.bench.variants",),
     "tools.bench.starting": (),
     "tools.bench.world": (),
+    "tools.experiments.gpt2_flags": ("_former.gpt2_flags",),
     "tools.experiments.headline": (),
     "tools.simulator.counted": (),
     "tools.simulator.evaluation": (),

@@ -11,6 +11,7 @@ import sys
 from pathlib import Path
 from types import ModuleType
 from typing import Any
+from unittest.mock import patch
 
 import psutil
 import pytest
@@ -97,6 +98,22 @@ def script(name: str = "pretrain_gpt2") -> ModuleType:
     sys.modules[name] = module  # dataclasses look their module up
     place.loader.exec_module(module)
     return module
+
+
+def set_up_pretraining(*arguments: str) -> Any:
+    """Run the pretraining script in this process up to its first step, and return its harness."""
+
+    from hf_decentral.tools.experiments import PretrainingHarness
+
+    class Ready(Exception):
+        pass
+
+    def stop(harness):
+        raise Ready(harness)
+
+    with patch.object(PretrainingHarness, "steps", stop), pytest.raises(Ready) as caught:
+        script().main([*SMALL, *arguments])
+    return caught.value.args[0]
 
 
 def refused(output: Path, *arguments: str) -> str:

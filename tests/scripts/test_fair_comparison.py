@@ -34,20 +34,19 @@ def read_summary(folder):
 
 
 def test_gpt2_s_baseline_is_tuned(tmp_path):
-    gpt2 = launches.script()
-    flags = [*launches.SMALL, "--topology=allreduce", "--paper_protocol", f"--output_dir={tmp_path}"]
-    run = gpt2.build_run(parse_flags_and_recipe(gpt2.Settings, flags))
-    check_tuned(run.accelerator, run.optimizer)
-    assert type(run.batches).__name__ == "RandomOffsetBatches"
-    assert gpt2.Settings().batch_size == GPT2_BATCH_SIZE
+    harness = launches.set_up_pretraining(
+        "--topology=allreduce", "--paper_protocol", f"--output_dir={tmp_path}"
+    )
+    check_tuned(harness._plugin.accelerator, harness._optimizer)
+    assert type(harness._train_batches).__name__ == "RandomOffsetBatches"
+    assert launches.script().Settings().batch_size == GPT2_BATCH_SIZE
 
 
 @pytest.mark.parametrize(("limit", "declared"), [([], 600_000), (["--max_seconds=5"], 0)])
 def test_gpt2_declares_its_length_to_accumadam(tmp_path, limit, declared):
-    gpt2 = launches.script()
-    flags = [*launches.SMALL, "--topology=aer", "--max_steps=600000", f"--output_dir={tmp_path}", *limit]
-    run = gpt2.build_run(parse_flags_and_recipe(gpt2.Settings, flags))
-    assert (run.optimizer.optimizer._declared_steps, run.optimizer.optimizer.fused) == (declared, None)
+    flags = ["--topology=aer", "--max_steps=600000", f"--output_dir={tmp_path}", *limit]
+    optimizer = launches.set_up_pretraining(*flags)._optimizer.optimizer
+    assert (optimizer._declared_steps, optimizer.fused) == (declared, None)
 
 
 def test_translation_declares_the_steps_of_its_epochs_to_accumadam(tmp_path):

@@ -4,7 +4,10 @@ import json
 from pathlib import Path
 
 import pytest
+from accelerate import Accelerator
 
+from hf_decentral import DecentralizedPlugin
+from hf_decentral.tools.experiments import PretrainingHarness
 from hf_decentral.tools.experiments.compare import list_setup_mismatches
 from hf_decentral.tools.experiments.recipe import parse_flags_and_recipe
 from hf_decentral.tools.experiments.reproduce_settings import ReproduceSettings
@@ -73,7 +76,9 @@ def test_a_gpt2_run_resumes_with_its_own_buckets(tmp_path, flag, saved, expected
     (tmp_path / "settings.json").write_text(json.dumps({"paper_protocol": True, "bucket_mb": saved}))
     flags = [f"--recipe={RECIPES / 'gpt2_small_paper.yaml'}", "--topology=aer", f"--output_dir={tmp_path}"]
     flags += ["--mixed_precision=no", "--compile=false", flag]
-    plugin = script.create_plugin(parse_flags_and_recipe(script.Settings, flags))
+    harness = PretrainingHarness(parse_flags_and_recipe(script.Settings, flags))
+    accelerator = Accelerator(**harness.set_up_process())
+    plugin = DecentralizedPlugin(**harness.choose_plugin_settings()).attach(accelerator)
     assert plugin.handler.config.bucket_mb == expected
 
 

@@ -7,6 +7,7 @@ from transformers import MarianConfig, T5Config
 
 from hf_decentral.errors import DecentralizedError, SettingsError
 from hf_decentral.tools.experiments import paper
+from hf_decentral.tools.experiments.pretraining_flags import split_batch
 from hf_decentral.tools.experiments.recipe import parse_flags_and_recipe
 from hf_decentral.tools.experiments.reproduce_settings import ReproduceSettings
 from hf_decentral.tools.text.models import get_task_prefix
@@ -90,14 +91,14 @@ def test_the_authors_betas_for_gpt2():
 def test_the_global_batch_does_not_depend_on_the_workers():
     gpt2 = script()
     s = parse_flags_and_recipe(gpt2.Settings, [PAPER])
-    splits = [gpt2.split_batch(s, workers) for workers in (1, 8, 13, 16, 32, 64)]
+    splits = [split_batch(s, workers) for workers in (1, 8, 13, 16, 32, 64)]
     assert splits == [(30, 16), (30, 2), (Fraction(480, 26), 2), (30, 1), (15, 1), (7.5, 1)]
     with pytest.raises(SettingsError, match="Give 512"):
-        gpt2.split_batch(s, 512)
+        split_batch(s, 512)
     explicit = parse_flags_and_recipe(
         gpt2.Settings, [PAPER, "--batch_size=4", "--gradient_accumulation_steps=3"]
     )
-    assert gpt2.split_batch(explicit, 64) == (4, 3)
+    assert split_batch(explicit, 64) == (4, 3)
 
 
 def test_fine_tuning_has_its_own_defaults(translation):

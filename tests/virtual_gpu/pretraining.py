@@ -1,31 +1,34 @@
 """Count the host waits in a step of pretrain_gpt2.py, in the paper's fp16, under DDP and under gossip."""
 
 import sys
+from unittest.mock import patch
 
 from hf_decentral.sync.allreduce.reducer.owners import find_synchronizer
-from hf_decentral.tools.experiments.recipe import parse_flags_and_recipe
+from hf_decentral.tools.experiments import PretrainingHarness
 from tests.scripts import launches
 from tests.virtual_gpu import events
 
 
-def list_waits(run) -> list[str]:
-    for _ in range(7):
-        gpt2.train_step(run)
-    return [event for event in events.steps[-2].elements() if event.startswith("sync")]
-
-
-def build_run(topology: str):
-    flags = ["--mixed_precision=fp16", "--bias=false", f"--output_dir={sys.argv[1]}/{topology}"]
-    flags += [*launches.SMALL, f"--topology={topology}"]
-    return gpt2.build_run(parse_flags_and_recipe(gpt2.Settings, flags))
+def train(topology: str):
+    """Run the script; return its model, and the waits of a step in which nothing is logged."""
+    flags = [*launches.SMALL, "--mixed_precision=fp16", "--bias=false", "--max_steps=8", "--log_every=100"]
+    flags += [f"--topology={topology}", f"--output_dir={sys.argv[1]}/{topology}"]
+    first = len(events.steps)
+    finish = patch.object(PretrainingHarness, "finish", autospec=True, side_effect=PretrainingHarness.finish)
+    # The second run needs the process group.
+    with finish as finished, patch("accelerate.Accelerator.end_training"):
+        launches.script().main(flags)
+    (harness,) = finished.call_args.args
+    step = events.steps[first + 5]
+    assert events.count(step, "kernel") > 0
+    return harness._model, [event for event in step.elements() if event.startswith("sync")]
 
 
 if __name__ == "__main__":
-    gpt2 = launches.script()
-    baseline = build_run("allreduce")
-    assert list_waits(baseline) == []
-    assert find_synchronizer(baseline.model) is None
-    assert len(baseline.model.reducer._get_zeros_like_grad_buckets()[0].parameters()) > 1
+    model, waits = train("allreduce")
+    assert waits == []
+    assert find_synchronizer(model) is None
+    assert len(model.reducer._get_zeros_like_grad_buckets()[0].parameters()) > 1
     # Gossip itself may wait, to learn of an overflow.
-    waits = list_waits(build_run("complete"))
+    _, waits = train("complete")
     assert all("/gossip/" in wait or "/replicas/" in wait for wait in waits), waits

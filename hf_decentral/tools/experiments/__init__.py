@@ -33,7 +33,10 @@ if TYPE_CHECKING:
     from hf_decentral.tools.bench.allocator import keep_freed_memory
     from hf_decentral.tools.bench.baseline import tune_ddp
     from hf_decentral.tools.bench.cores import pin_to_one_core
+    from hf_decentral.tools.experiments.former_scripts import serve_former_names
     from hf_decentral.tools.experiments.preparing import wait_for_data_preparation
+    from hf_decentral.tools.experiments.pretraining_flags import PretrainingFlags
+    from hf_decentral.tools.experiments.pretraining_harness import PretrainingHarness
     from hf_decentral.tools.experiments.recipe import check_minimums, parse_flags_and_recipe
     from hf_decentral.tools.experiments.results import read_run
     from hf_decentral.tools.experiments.run_folder import (
@@ -65,6 +68,8 @@ __all__ = [
     "TRAINER_PREFIX",
     "CheckpointDir",
     "MetricsLogCallback",
+    "PretrainingFlags",
+    "PretrainingHarness",
     "RunFolder",
     "SettingFlags",
     "ThroughputMeter",
@@ -95,6 +100,7 @@ __all__ = [
     "read_run",
     "resolve_training_settings",
     "restore_torch_reducer",
+    "serve_former_names",
     "should_use_cpu",
     "to_jsonable",
     "tune_ddp",
@@ -104,7 +110,10 @@ __all__ = [
 ]
 
 _EXPORTS = {
+    "former_scripts": "serve_former_names",
     "preparing": "wait_for_data_preparation",
+    "pretraining_flags": "PretrainingFlags",
+    "pretraining_harness": "PretrainingHarness",
     "recipe": "check_minimums parse_flags_and_recipe",
     "results": "read_run",
     "run_folder": "RunFolder can_resume get_host_output_folder get_hyperparameters mark_unfinished",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 import shutil
 from collections import defaultdict
@@ -64,16 +65,18 @@ def estimate_data_caches(values: Mapping[str, object]) -> list[DiskUse]:
 
 def _has_recorded_tokens(values: Mapping[str, object]) -> bool:
     """Return whether the cache has tokens of a GPT-2 run's text that load without its download."""
-    from hf_decentral.tools.experiments.gpt2_flags import Flags  # imports torch
+    from hf_decentral.tools.text.pretraining import load_text  # imports torch
 
-    given = {**vars(Flags()), **values}
+    # The script's flags have the defaults of the function that it passes them to.
+    given = {name: parameter.default for name, parameter in inspect.signature(load_text).parameters.items()}
+    given.update(values)
     try:
         fraction = float(given["validation_fraction"])
     except (TypeError, ValueError):
         return False  # the script refuses it
     names = str(given["dataset"]), str(given["tokenizer"]), str(given["text_column"])
     source = TextSource(*names, fraction, is_flag_on(given, "paper_protocol"), str(given["cache_dir"] or ""))
-    revision = str(given["dataset_revision"])
+    revision = str(given.get("dataset_revision"))
     return bool(source.list_records(revision if hub.is_commit(revision) else None))
 
 

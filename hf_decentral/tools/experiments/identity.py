@@ -26,6 +26,18 @@ def describe_model(model: Any) -> str:
     return f"{model.name_or_path or model.config.model_type}, {model.num_parameters():,} parameters"
 
 
+def describe_language_model(model: Any) -> str:
+    """Return :func:`describe_model` with the numbers of layers and heads, or a plain module's class name."""
+    if not hasattr(model, "num_parameters"):
+        parameters = sum(parameter.numel() for parameter in model.parameters())
+        return f"{type(model).__name__}, {parameters:,} parameters"
+    parts = [describe_model(model)]
+    for attribute, unit in (("num_hidden_layers", "layers"), ("num_attention_heads", "heads")):
+        if hasattr(model.config, attribute):
+            parts.append(f"{getattr(model.config, attribute)} {unit}")
+    return ", ".join(parts)
+
+
 def describe_tokenizer(tokenizer: Any) -> str:
     """Return a short text that identifies a tokenizer: the size and a hash of its vocabulary."""
     return f"{len(tokenizer):,} tokens ({hash_json(tokenizer.get_vocab())})"

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
         set_languages,
         tokenize_pairs,
     )
-    from hf_decentral.tools.text.gpt2 import build_gpt2, copy_to_device
+    from hf_decentral.tools.text.gpt2 import allow_flash_attention, build_gpt2, copy_to_device
     from hf_decentral.tools.text.metrics import bleu, meteor
     from hf_decentral.tools.text.models import (
         SIZES,
@@ -52,6 +52,7 @@ __all__ = [
     "TextData",
     "TokenBatches",
     "TokenBudgetBatchSampler",
+    "allow_flash_attention",
     "average_checkpoints",
     "bleu",
     "build_gpt2",
@@ -83,7 +84,7 @@ _EXPORTS = {
     "batches": "ContextBatches PackedSequenceBatches StreamBatches TokenBatches TokenBudgetBatchSampler",
     "corpus": "Corpus open_corpus resolve",
     "encoding": "encode get_language_id get_token_counts language_id lengths set_languages tokenize_pairs",
-    "gpt2": "build_gpt2 copy_to_device",
+    "gpt2": "allow_flash_attention build_gpt2 copy_to_device",
     "metrics": "bleu meteor",
     "models": "SIZES average_checkpoints build_transformer get_task_prefix load_model "
     "load_seq2seq_model_and_tokenizer read_attention_ffn_dropout transformer",

@@ -10,6 +10,22 @@ from transformers import AttentionInterface, GPT2Config, GPT2LMHeadModel
 from transformers.integrations.sdpa_attention import sdpa_attention_forward
 
 _ATTENTION = "causal_without_mask"
+_LOCAL_ATTENTION_SETTINGS = ("sliding_window", "attention_chunk_size")
+
+
+def allow_flash_attention(model: Any) -> None:
+    """Let a causal language model of transformers attend without a mask. Its batches must have no padding.
+
+    Without a cache, or under ``torch.compile``, transformers gives SDPA a dense mask, which rules out
+    FlashAttention. A model that needs its mask, as for a sliding window, is left as it is.
+    """
+    config = model.config
+    has_local_attention = any(getattr(config, name, None) for name in _LOCAL_ATTENTION_SETTINGS)
+    if config._attn_implementation != "sdpa" or not model.is_backend_compatible() or has_local_attention:
+        return
+    # For a name that has no mask function transformers builds no mask, and SDPA then applies `is_causal`.
+    AttentionInterface.register(_ATTENTION, sdpa_attention_forward)
+    model.set_attn_implementation(_ATTENTION)
 
 
 def build_gpt2(*, bias: bool = True, **config: Any) -> GPT2LMHeadModel:
@@ -21,11 +37,8 @@ def build_gpt2(*, bias: bool = True, **config: Any) -> GPT2LMHeadModel:
         bias: whether the biases are trained.
         config: the arguments of ``GPT2Config``.
     """
-    # Without a cache, or under torch.compile, transformers gives "sdpa" a dense mask, which rules out
-    # FlashAttention. For a name that has no mask function it builds none, and SDPA then applies `is_causal`.
-    AttentionInterface.register(_ATTENTION, sdpa_attention_forward)
-    settings = config | {"attn_implementation": _ATTENTION}
-    model = GPT2LMHeadModel(GPT2Config(**settings))
+    model = GPT2LMHeadModel(GPT2Config(**config | {"attn_implementation": "sdpa"}))
+    allow_flash_attention(model)
     # A subclass would put its name into config.json.
     model.forward = MethodType(_compute_loss, model)
     model.loss_type = "ForCausalLM"  # what transformers falls back to, with a warning

@@ -1,26 +1,16 @@
-"""Declare and check the flags of ``scripts/pretrain_gpt2.py``, which has the training loop.
-
-Users' copies of that script import this module, so a changed name or default reaches them too.
-"""
+"""The flags of ``scripts/pretrain_gpt2.py`` in 0.7.0, which copies of that script import."""
 
 from __future__ import annotations
 
-import logging
-import math
 from dataclasses import dataclass
-from fractions import Fraction
-from pathlib import Path
-from typing import Any
 
-from accelerate.utils import PrecisionType
-
-from hf_decentral.errors import out_of_range_error, unknown_name_error
 from hf_decentral.job.config.options import option
 from hf_decentral.job.config.settings import SettingFlags
-from hf_decentral.optimizers.table import get_optimizer_entry
-from hf_decentral.tools.experiments.recipe import check_minimums
-from hf_decentral.tools.experiments.results import read_run
+from hf_decentral.tools.experiments.pretraining_flags import check_pretraining_flags, split_batch
 
+__all__ = ["COUNTS", "SIZES", "Flags", "check_settings", "split_batch"]
+
+check_settings = check_pretraining_flags
 SIZES = ("n_layer", "n_head", "n_embd", "block_size")
 COUNTS = (*SIZES, "max_steps", "batch_size", "gradient_accumulation_steps", "log_every")  # 1 or more
 
@@ -91,52 +81,3 @@ class Flags(SettingFlags):  # type: ignore[misc]
     def __post_init__(self) -> None:
         if self.min_lr is None and self.min_lr_ratio is not None:
             self.min_lr = self.min_lr_ratio * self.lr
-
-
-def check_settings(s: Flags) -> None:
-    """Reject invalid settings before the data is downloaded and tokenized."""
-    check_minimums(s, 1, (*COUNTS, "global_batch_size"))
-    check_minimums(s, 0, ("warmup_steps", "eval_every", "eval_contexts", "save_every", "average_every"))
-    if not 0 <= (s.min_lr_ratio or 0) <= 1:
-        raise out_of_range_error("--min_lr_ratio", s.min_lr_ratio, "0 to 1", "write 10 % as 0.1")
-    check_minimums(s, 0, ("lr", "min_lr", "weight_decay", "seed"))
-    for name in ("beta1", "beta2", "dropout"):
-        if not 0 <= getattr(s, name) < 1:
-            raise out_of_range_error(
-                f"--{name}", getattr(s, name), "0 to below 1", "correct the flag or the recipe"
-            )
-    for name in ("max_seconds", "embedding_scale", "step_scale"):
-        if (value := getattr(s, name)) is not None and not 0 < value < math.inf:
-            raise out_of_range_error(f"--{name}", value, "a number above 0", "correct it or leave it out")
-    if s.n_embd % s.n_head:
-        raise out_of_range_error(
-            "--n_embd", s.n_embd, f"a multiple of --n_head {s.n_head}", "change one of them"
-        )
-    if s.mixed_precision is not None and s.mixed_precision not in PrecisionType.list():
-        raise unknown_name_error("--mixed_precision", s.mixed_precision, PrecisionType.list())
-    if s.prepare_only and s.streaming:
-        raise out_of_range_error(
-            "--streaming", True, "tokens that --prepare_only can store", "leave one of them out"
-        )
-    if s.optim:
-        get_optimizer_entry(s.optim)
-    if s.baseline and not s.prepare_only:
-        read_run(Path(s.baseline))
-
-
-def split_batch(s: Flags, processes: int) -> tuple[Fraction, int]:
-    """Return the mean size of a micro-batch, and their number in a step of one process."""
-    total = s.global_batch_size
-    given: Any = s.gradient_accumulation_steps  # declared as int, but None until the script fills it in
-    if total is None or given is not None:
-        if total is not None and total != (actual := s.batch_size * given * processes):
-            logging.warning("--gradient_accumulation_steps makes the global batch %d, not %d", actual, total)
-        return Fraction(s.batch_size), given or 1
-    count = math.ceil(total / (processes * s.batch_size))
-    if total < count * processes:
-        expected = f"at least one context in every micro-batch of the {processes} processes"
-        other = "start fewer processes" if total < processes else "--batch_size 2"
-        raise out_of_range_error(
-            "--global_batch_size", total, expected, f"give {count * processes}, or {other}"
-        )
-    return Fraction(total, count * processes), count
