@@ -6,7 +6,6 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from statistics import fmean
 
-from hf_decentral.job.planner.ddp_wait import DdpJob
 from hf_decentral.plugin.report import stock
 from hf_decentral.plugin.report.fastest import NOTICEABLE, WORTHWHILE, Baselines
 from hf_decentral.plugin.report.gain import (
@@ -26,7 +25,6 @@ from hf_decentral.sync.handlers.state import Shares, StockJob
 from hf_decentral.sync.handlers.tally import HostFaultCounts, TrainingTotals
 from hf_decentral.sync.handlers.token_totals import TokenTotals
 from hf_decentral.sync.transport.link_test import LinkBandwidth
-from hf_decentral.sync.transport.processes import compute_ring_traffic_factor
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.log import PREFIX, format_seconds, format_with_unit
 from hf_decentral.utils.network import estimate_tcp_rate
@@ -251,15 +249,12 @@ def _estimate_ddp_step_time(
     if link.is_lower_bound:  # on a faster link, bytes beyond DDP's may have cost nothing
         own_transfer = min(own_transfer, transfer)
     longest = max(busy, metrics["step_seconds"] - own_transfer) + bits / tcp_bandwidth
-    if one.is_lower_bound or not bits:
+    if one.is_lower_bound:
         return busy, longest
-    if not busy:
-        return transfer, longest
-    machines = max(2, len(summary.totals))  # a fault-tolerant run has only this machine's totals
-    parameter_bytes = metrics["ddp_bytes_per_step"] / compute_ring_traffic_factor(machines)
-    ddp = DdpJob(parameter_bytes, machines, busy, step_cv=0.0)
     # A job that sends half as much fills the same buckets, as if its link were twice as fast.
-    shortest = ddp.predict_step_seconds(one.bits_per_second / traffic)
+    shortest = stock.predict_even_step(
+        metrics["ddp_bytes_per_step"], len(summary.totals), busy, one.bits_per_second / traffic
+    )
     return min(shortest, longest), longest
 
 

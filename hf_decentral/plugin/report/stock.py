@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from hf_decentral.job.planner.ddp_wait import DdpJob
+from hf_decentral.sync.transport.processes import compute_ring_traffic_factor
 from hf_decentral.utils.log import format_seconds
 
 StockSteps = Mapping[str, tuple[float, float]]
@@ -11,6 +13,19 @@ StockSteps = Mapping[str, tuple[float, float]]
 
 One machine comes first, and all machines second. It is empty if the run's measurements give no estimate.
 """
+
+
+def predict_even_step(sent_bytes: float, machines: int, busy: float, bits_per_second: float) -> float:
+    """Return the planner's time for a step of DDP, if every machine computes for exactly ``busy`` seconds.
+
+    Args:
+        sent_bytes: what each machine sends in a step of DDP.
+    """
+    if not sent_bytes or not busy:  # nothing can overlap
+        return busy + 8 * sent_bytes / bits_per_second
+    machines = max(2, machines)  # a fault-tolerant run counts only the machine that reports
+    parameter_bytes = sent_bytes / compute_ring_traffic_factor(machines)
+    return DdpJob(parameter_bytes, machines, busy, step_cv=0.0).predict_step_seconds(bits_per_second)
 
 
 def can_all_machines_win(choices: StockSteps) -> bool:
