@@ -71,7 +71,10 @@ def _field_to_typer_parameter(field: Field[Any], field_type: Any) -> inspect.Par
 
 
 class _HelpWithoutMetavarMixin:
-    """A mixin that lists ``--help`` without typer's ``<bool>``, and suggests no hidden flag for a typo."""
+    """A mixin that lists ``--help`` without typer's ``<bool>``, and suggests no hidden flag for a typo.
+
+    A command's dataclass may define ``advise_on_unknown_flag(flag)``, whose text is added to that error.
+    """
 
     def get_help_option(self, context: Any) -> Any:
         option = super().get_help_option(context)  # type: ignore[misc]
@@ -86,7 +89,17 @@ class _HelpWithoutMetavarMixin:
             if suggested := getattr(error, "possibilities", None):
                 hidden = {o for p in context.command.params if getattr(p, "hidden", False) for o in p.opts}
                 suggested[:] = [flag for flag in suggested if flag not in hidden]
+            command_class = getattr(context.command.callback, "command_class", None)
+            if hasattr(error, "possibilities") and hasattr(command_class, "advise_on_unknown_flag"):
+                _add_advice(error, command_class)
             raise
+
+
+def _add_advice(error: Any, command_class: Any) -> None:
+    """Add a command's advice to click's error for an unknown flag."""
+    advice = command_class.advise_on_unknown_flag(error.option_name, error.possibilities or ())
+    error.message = f"{error.message.rstrip('.')}. {advice}"
+    error.possibilities = None  # the advice names those that are plausible
 
 
 def _subclass_without_help_metavar(command_class: type[Any]) -> Any:
