@@ -16,7 +16,7 @@ class ReportCommand:
 
     Scores and losses are those of the final model, as mean and standard deviation over seeds. A loss is
     "level" with the baseline's within 0.5 %, or if the sign differs between seeds. Intervals and p come from
-    a paired bootstrap over the test sentences, which leaves out variation between seeds and proves no
+    a paired bootstrap over the sentences, which leaves out variation between seeds and proves no
     equality. Two models get no p if neither translates: BLEU is below 2, or half of the outputs are repeats.
 
     The verdict compares gossip with the best stock choice among the runs, and then with plain DDP. It also

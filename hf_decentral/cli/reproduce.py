@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 import shlex
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from difflib import get_close_matches
 from pathlib import Path
 
-from hf_decentral.errors import SettingsError, out_of_range_error
+from rich.console import Console
+
+from hf_decentral.errors import DecentralizedError, SettingsError, out_of_range_error
 from hf_decentral.job.config.options import option
 from hf_decentral.launch.slurm.job import SlurmJob
-from hf_decentral.tools.experiments.experiment import Experiment
+from hf_decentral.tools.experiments.catalog import TASKS
+from hf_decentral.tools.experiments.experiment import Experiment, advise_on_script_flag
+from hf_decentral.tools.experiments.former_defaults import list_begun_runs
 from hf_decentral.tools.experiments.link_fit import fit_link
 from hf_decentral.tools.experiments.reproduce_settings import ReproduceSettings
 from hf_decentral.tools.experiments.runner import ExperimentRunner
@@ -43,6 +49,8 @@ class ReproduceCommand(ReproduceSettings):
         job = SlurmJob.from_environment() if self.slurm else None
         experiment = (self if job is None else self._fit_to_job(job)).build_experiment()
         console = make_console()
+        if experiment.task == "translation":
+            self._check_pairs(experiment, console)
         if self._needs_fitted_link(experiment):
             experiment = fit_link(experiment, console, self.dry_run)
         runner = ExperimentRunner(
@@ -64,6 +72,32 @@ class ReproduceCommand(ReproduceSettings):
             runner.prepare()
         else:
             runner.run()
+
+    @staticmethod
+    def advise_on_unknown_flag(flag: str, similar: Sequence[str]) -> str:
+        """Return what to do about a flag that this command lacks, and that may be a training script's."""
+        if instead := advise_on_script_flag(flag):
+            return f"Use {instead} instead."
+        advice = f"A flag of the training script goes at the end, after `--`, as in: -- {flag} VALUE"
+        # Click counts the dashes as a likeness, and so offers --only for --lr.
+        close = get_close_matches(flag.lstrip("-"), [name.lstrip("-") for name in similar], n=1, cutoff=0.7)
+        return f"Did you mean --{close[0]}? {advice}" if close else advice
+
+    def _check_pairs(self, experiment: Experiment, console: Console) -> None:
+        """Say which languages the runs translate, or raise the error that they would meet in the data."""
+        from hf_decentral.tools.experiments.data_notes import check_pairs  # would slow --help
+
+        if list_begun_runs(experiment.output_dir, TASKS[self.task].checkpoint_prefix):
+            return  # they keep their languages, which the report names
+        try:
+            notes = check_pairs(experiment)
+        except DecentralizedError:
+            # A dry run only notes problems, and other machines may have data that this one lacks.
+            if self.dry_run or self.submit or experiment.hosts > 1:
+                return
+            raise
+        for note in notes:
+            console.out(f"# {note}", highlight=False)
 
     def _needs_fitted_link(self, experiment: Experiment) -> bool:
         """Return whether the size chooses the link: the user gave none, and several workers train locally."""

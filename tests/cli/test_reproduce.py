@@ -143,7 +143,7 @@ def test_flags_reach_their_runs_unchanged():
         ("gpt2 --hosts 3 --workers 4", "multiple of --hosts"),
         ("gpt2 --size paper --link 1gbit", "real hosts"),
         ("gpt2 --recipe missing.yaml", "cannot be used"),
-        ("translation -- --train_file pairs.tsv", "only training pairs"),
+        ("translation -- --train_file pairs.tsv --hold_out false", "only training pairs"),
     ],
 )
 def test_bad_input_is_refused_before_any_work(arguments, message):

@@ -195,6 +195,12 @@ TASKS = {
 }
 
 
+def drop_replaced_dataset(recipe_values: Flags, flags: Flags) -> dict[str, Any]:
+    """Return a recipe's values, without its dataset if the flags give a ``train_file`` instead."""
+    replaced = ("dataset_name", "dataset_config_name", "dataset_revision") if flags.get("train_file") else ()
+    return {name: value for name, value in recipe_values.items() if name not in replaced}
+
+
 def find_bundled_file(folder: str, name: str) -> Path:
     """Return the path of a bundled script, recipe or launch file, in the wheel or in the repository.
 

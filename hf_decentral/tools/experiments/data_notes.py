@@ -1,15 +1,22 @@
-"""Find what a dry run can tell about an experiment's data, without downloading or caching anything."""
+"""Find what can be told about an experiment's data before its runs, without downloading or caching it."""
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import islice
 
 from hf_decentral.errors import DecentralizedError
+from hf_decentral.tools.experiments import translation_languages
 from hf_decentral.tools.experiments.experiment import DATA_FLAGS, GPT2_BATCH_SIZE, Experiment, is_flag_on
 from hf_decentral.tools.text import corpus, hub, pairs
+from hf_decentral.tools.text.direction import Direction
+from hf_decentral.tools.text.held_out import check_enough_to_hold_out
+from hf_decentral.tools.text.languages import UNKNOWN
 from hf_decentral.utils.log import format_with_unit
 
 Values = Mapping[str, object]
+_WITHOUT_VALIDATION_PAIRS = ("hold_out", "paper_protocol", "time_only")
 _MANY_EPOCHS = 10
 _MOST_BYTES = 20_000_000  # to read, so that a dry run stays quick
 
@@ -27,6 +34,8 @@ def list_data_notes(experiment: Experiment) -> list[str]:
     if hub.is_save_to_disk_folder(path):
         return []
     try:
+        if experiment.task == "translation":
+            check_pairs(experiment)
         return list(_check_local_data(experiment, values, name))
     except DecentralizedError as error:
         return [f"The runs would fail here: {' '.join(str(error).split())}"]
@@ -39,12 +48,12 @@ def _check_local_data(experiment: Experiment, values: Values, name: str) -> Iter
         contexts *= _get_count(values, "gradient_accumulation_steps", 1)
         step_tokens = _get_count(values, "global_batch_size", contexts) * _get_count(values, "block_size")
     else:
-        splits = _open_pairs(values)
-        needs_validation = not (is_flag_on(values, "paper_protocol") or is_flag_on(values, "time_only"))
+        splits = _open_pairs(values, translation_languages.find_direction(values))
+        needs_validation = not any(is_flag_on(values, flag) for flag in _WITHOUT_VALIDATION_PAIRS)
         if splits and "validation" not in splits and needs_validation:
             yield (
                 f"{name!r} has no validation pairs, so the runs get no validation loss to compare. "
-                "Add a file with `valid` in its name."
+                "Add a file with `valid` in its name, or end the command with: -- --hold_out"
             )
         if "train" not in splits:
             yield from [f"{name!r} has no training pairs."] * bool(splits)
@@ -57,11 +66,34 @@ def _check_local_data(experiment: Experiment, values: Values, name: str) -> Iter
     yield from _check_size(name, texts, steps * step_tokens)
 
 
-def _open_pairs(values: Values) -> dict[str, Iterator[list[str]]]:
+def check_pairs(experiment: Experiment) -> list[str]:
+    """Read the first pairs of local data as the runs will, and return sentences that say what they translate.
+
+    Raises:
+        DataError, SettingsError: the runs would fail on the data, or need to be told its languages.
+    """
+    values = experiment.merge_with_recipe(experiment.list_jobs()[0].flags)
+    found = translation_languages.find_direction(values)
+    splits = _open_pairs(values, found)
+    if "train" in splits:
+        count = min(translation_languages.SAMPLE_PAIRS, _get_count(values, "max_samples", sys.maxsize))
+        sample = list(islice(filter(all, splits["train"]), count))
+        if is_flag_on(values, "hold_out") and len(sample) < count:
+            check_enough_to_hold_out([source for source, _ in sample])
+        found = translation_languages.settle_languages(found, sample, values)
+    elif UNKNOWN in (found.source_lang, found.target_lang):
+        return []  # the runs decide, once they have the text
+    notes = [f"{translation_languages.describe_translation(found)}."]
+    if is_flag_on(values, "hold_out"):
+        notes.append("The same validation and test pairs are held out of training in all runs.")
+    return notes + translation_languages.list_contradictions(found)
+
+
+def _open_pairs(values: Values, found: Direction) -> dict[str, Iterator[list[str]]]:
     text = {name: str(value) for name, value in values.items() if value is not None}
     return pairs.open_local_pairs(
-        (text.get("source_lang", "en"), text.get("target_lang", "de")),
-        (text.get("source_column"), text.get("target_column")),
+        (found.source_lang, found.target_lang),
+        (found.source_column, found.target_column),
         text.get("dataset_name"),
         text.get("dataset_config_name"),
         **{split: text.get(f"{split}_file") for split in ("train", "validation", "test")},

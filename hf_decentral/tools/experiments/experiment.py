@@ -127,11 +127,11 @@ class Experiment:
             )
 
     def _check_data_flags(self, values: Flags) -> None:
-        if values.get("train_file") and not values.get("validation_file"):
+        if _lacks_validation_file(values) and not is_flag_on({"hold_out": True, **values}, "hold_out"):
             raise DataError(
-                f"only training pairs were given ({values['train_file']!r})",
+                f"only training pairs were given ({values['train_file']!r}), and --hold_out is off",
                 "runs are compared on validation and test pairs",
-                "give --data a folder with these splits, or add: -- --validation_file FILE",
+                "leave out --hold_out, or add: -- --validation_file FILE",
             )
         if self.size_preset.needs_data and not any(map(values.get, DATA_FLAGS)):
             raise DataError(
@@ -172,7 +172,7 @@ class Experiment:
 
     def merge_with_recipe(self, flags: Flags) -> dict[str, Any]:
         """Return the recipe's settings, overridden by the script's ``flags``."""
-        return {**self.recipe_values, **flags}
+        return {**catalog.drop_replaced_dataset(self.recipe_values, flags), **flags}
 
     def is_only_timed(self, job: TrainingJob) -> bool:
         """Return whether a run only times its steps, and so neither scores nor saves a model."""
@@ -221,6 +221,8 @@ class Experiment:
             }
         if name == catalog.ALONE and self.task == "gpt2":  # translation's max_tokens is global already
             flags |= self._scale_batch_for_one_worker(flags)
+        if _lacks_validation_file(self.merge_with_recipe(flags)):
+            flags.setdefault("hold_out", True)
         flags["topology"] = variant.topology
         if variant.averaging is not None:
             flags["averaging"] = variant.averaging
@@ -255,6 +257,20 @@ class Experiment:
         for name, value in {**flags, "output_dir": job.folder}.items():
             command += [f"--{name}", *value] if isinstance(value, tuple) else [f"--{name}={value}"]
         return command
+
+
+def _lacks_validation_file(values: Flags) -> bool:
+    return bool(values.get("train_file")) and not values.get("validation_file")
+
+
+def advise_on_script_flag(flag: str) -> str | None:
+    """Return the flag of ``reproduce`` to use instead of a flag of the training scripts, if it has one."""
+    name = flag.lstrip("-").replace("-", "_")
+    if name in DATA_FLAGS:
+        return "--data"
+    if name in ("topology", "averaging"):
+        return "--variants (as in --variants allreduce,ring,aer+int8)"
+    return "--steps" if name == "max_steps" else _RESERVED.get(name)
 
 
 def get_hub_dataset(values: Flags) -> str | None:

@@ -17,12 +17,14 @@ from hf_decentral.sync.transport import messages
 from hf_decentral.tools.experiments.catalog import find_bundled_file
 from hf_decentral.tools.experiments.records import FORMER_RECIPE
 from hf_decentral.tools.text import hub
+from hf_decentral.tools.text.direction import DEFAULT_SOURCE, DEFAULT_TARGET
+from hf_decentral.tools.text.languages import identify_language, strip_region
 
 logger = logging.getLogger(__name__)
 
 # A checkpoint restores an optimizer's `fused`, but not how a gradient scaler must call that optimizer.
-_NAMES = ("paper_protocol", "mixed_lengths", "fused")
-_CHOSEN_AT_START = ("dataset_name", "dataset_revision", "bucket_mb")
+_NAMES = ("paper_protocol", "mixed_lengths", "fused", "hold_out")
+_CHOSEN_AT_START = ("dataset_name", "dataset_revision", "bucket_mb", "source_lang", "target_lang", "prefix")
 _PAPER_BUCKET_MB = 25.0  # as in DDP and Decent-DP
 _STATE_KEY = "KeptFlags"
 
@@ -139,3 +141,19 @@ def restore_kept_flags(settings: object, record: Path | None) -> None:
         setattr(settings, name, saved)
         if saved != asked:
             _warn(f"The run resumes with --{name} {str(saved).lower()}, as it began.")
+    if hasattr(settings, "source_lang"):
+        _restore_languages(settings, flags)
+
+
+def _restore_languages(settings: Any, saved: Mapping[str, Any]) -> None:
+    """Set the languages and the prefix that the user has left out, as the run began with them."""
+    # Older runs recorded neither. They took the default languages, whatever their columns were called.
+    settings.source_lang = settings.source_lang or saved.get("source_lang") or DEFAULT_SOURCE
+    settings.target_lang = settings.target_lang or saved.get("target_lang") or DEFAULT_TARGET
+    if settings.prefix is not None or not settings.model:
+        return
+    # They also found a prefix only by two-letter codes, and none for `French` or `fra`.
+    languages = (settings.source_lang, settings.target_lang)
+    has_other_names = any(identify_language(name) not in (None, strip_region(name)) for name in languages)
+    if saved.get("prefix") or has_other_names:
+        settings.prefix = saved.get("prefix") or ""

@@ -72,6 +72,7 @@ def _download(script: ModuleType, arguments: list[str]) -> None:
     from transformers import TrainingArguments  # these import torch
 
     from hf_decentral.tools.experiments.recipe import parse_flag_values
+    from hf_decentral.tools.experiments.translation_languages import find_direction
     from hf_decentral.tools.text import load_seq2seq_model_and_tokenizer, pairs
     from hf_decentral.tools.text.sources import TextSource
 
@@ -80,7 +81,9 @@ def _download(script: ModuleType, arguments: list[str]) -> None:
         text = (s.dataset, s.tokenizer, s.text_column, s.validation_fraction, s.paper_protocol, s.cache_dir)
         TextSource(*text).download(s.dataset_revision)
         return
-    languages, columns = (s.source_lang, s.target_lang), (s.source_column, s.target_column)
+    found = find_direction(vars(s))
+    languages = (found.source_lang, found.target_lang)
+    columns = (found.source_column, found.target_column)
     pairs.download_pairs(languages, columns, s.dataset_name, s.dataset_config_name, s.dataset_revision)
     if s.model and not Path(s.model).exists():
         load_seq2seq_model_and_tokenizer(s.model)

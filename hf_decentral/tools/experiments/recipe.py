@@ -25,7 +25,7 @@ from hf_decentral.job.config.options import option
 from hf_decentral.job.config.settings import get_settings_from_flags
 from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.job.config.strategy import ALLREDUCE
-from hf_decentral.tools.experiments.catalog import get_optimizer_family
+from hf_decentral.tools.experiments.catalog import drop_replaced_dataset, get_optimizer_family
 from hf_decentral.utils.files import ConfigYamlLoader, read_config_as_yaml_nodes, read_text
 
 __all__ = ["check_minimums", "option", "parse_flags_and_recipe"]
@@ -95,6 +95,7 @@ def parse_flag_values(kind: type, arguments: Sequence[str], description: str = "
             if field.init
         }
         common, sections = _read_recipe(Path(given.recipe).expanduser(), known)
+        common = drop_replaced_dataset(common, vars(given))
         given = parser.parse_args(arguments, Namespace(**common))
         if sections and (overrides := sections.get(_choose_section(kind, given))):
             given = parser.parse_args(arguments, Namespace(**common | overrides))

@@ -27,6 +27,7 @@ from hf_decentral.tools.experiments.joining import Group, join_seeds
 from hf_decentral.tools.experiments.results import MethodRuns, pair_by_seed, read_run
 from hf_decentral.tools.experiments.step_times import StepTimes, are_timings
 from hf_decentral.tools.experiments.verdict import Verdict, reach_verdict
+from hf_decentral.tools.text.languages import describe_direction
 from hf_decentral.tools.text.metrics import advise_downloading_wordnet
 from hf_decentral.utils.files import write_json
 
@@ -69,6 +70,8 @@ class MethodComparison:
         verdict, computed = self.verdict, self.conditions.computed_link is not None
         if samples := significance.list_samples(self.methods):
             console.print(tables.build_samples_table(samples))
+        for line in self._describe_translations():
+            console.out(line, highlight=False)
         if brief:
             console.print(build_brief_table(self.methods, verdict, computed))
         else:
@@ -80,6 +83,16 @@ class MethodComparison:
         if verdict.sentences:
             lines = "".join(f"\n{sentence}." for sentence in verdict.sentences)
             console.print(Text(f"{lines}\n"), soft_wrap=not console.is_terminal)
+
+    def _describe_translations(self) -> list[str]:
+        """Return what the runs translate and on which pairs they are scored; one line, unless they differ."""
+        lines = []
+        for run in (run for method in self.methods for run in method.runs):
+            if run.get("source_lang") and run.get("target_lang"):
+                direction = describe_direction(run.get("source_lang"), run.get("target_lang"))
+                split = run.get("scored_split")  # earlier releases did not record it
+                lines.append(f"{direction}, scored on {split} pairs:" if split else f"{direction}:")
+        return list(dict.fromkeys(lines))
 
     def _list_differences_from_paper(self) -> list[str]:
         baseline, *others = (method.runs[0] for method in self.methods)

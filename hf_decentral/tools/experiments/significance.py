@@ -76,7 +76,7 @@ def _score_resamples(run: FinishedRun, folder: Path, baseline_folder: Path) -> d
     lines, references = (_read_sentences(folder / name) for name in ("predictions.txt", "references.txt"))
     if references != _read_sentences(baseline_folder / "references.txt"):
         raise DataError(
-            "its test sentences are not the baseline's", "a paired test needs the same", "use one test set"
+            "its scored sentences are not the baseline's", "a paired test needs the same", "use one test set"
         )
     run.summary["distinct_translations"] = len(set(lines)) / len(set(references))
     count = len(references)

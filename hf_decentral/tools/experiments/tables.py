@@ -153,7 +153,7 @@ def build_comparison_table(runs: Sequence[FinishedRun | MethodRuns], estimated_t
             rows.append(["  against the baseline", "", *gaps])
     caption = [f"In common: {'; '.join(shared)}."] if shared else []
     if any(method.intervals for method in methods):
-        caption.append(f"Intervals: {RESAMPLES:,} bootstrap resamples of the test sentences, not of seeds.")
+        caption.append(f"Intervals: {RESAMPLES:,} bootstrap resamples of the sentences, not of seeds.")
     if any(method.get_values_per_seed("bleu_p_value") for method in methods):
         caption.append(f"p: paired bootstrap for each seed; below {SIGNIFICANT} is significant.")
     return build_table(["", *(method.label for method in methods)], rows, caption="\n".join(caption))

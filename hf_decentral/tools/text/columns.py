@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from hf_decentral.errors import DataError
+from hf_decentral.tools.text.languages import identify_language
 
 TEXT_ADVICE = "name the column that holds the text with --text_column"
 TRANSLATION = "translation"
@@ -32,8 +33,8 @@ class ColumnSelection:
 
     Attributes:
         names: the column names, as the user gave them.
-        languages: whether the names are language codes. Then ``en_XX`` also matches a column ``en``, and the
-            columns may be nested in a ``translation`` column.
+        languages: whether the names are language codes. Then ``en_XX`` also matches a column ``en`` or
+            ``English``, and the columns may be nested in a ``translation`` column.
         advice: the last line of the error for a missing column.
     """
 
@@ -47,6 +48,10 @@ class ColumnSelection:
             return name
         for wanted in (name, re.split("[_-]", name)[0]) if self.languages else (name,):
             found = [key for key in keys if _normalize_column_name(key) == _normalize_column_name(wanted)]
+            if len(found) == 1:
+                return found[0]
+        if self.languages and (language := identify_language(name)):
+            found = [key for key in keys if identify_language(key) == language]
             if len(found) == 1:
                 return found[0]
         return name

@@ -94,12 +94,7 @@ def read_rows(path: Path, columns: ColumnSelection, warn: Warn) -> Iterator[list
     Raises:
         DataError: no header with these columns, unbalanced quotes, or a row with too many cells.
     """
-    csv.field_size_limit(max(csv.field_size_limit(), CELL_CHARACTERS))
-    head = list(
-        itertools.islice(
-            (item for item in _read_lines_without_endings(path) if item[1].strip()), HEADER_LINES
-        )
-    )
+    head = _read_first_lines(path)
     if not head:
         return
     table = _detect_header(path, head, columns, warn) or _detect_headerless_layout(path, head, columns)
@@ -128,6 +123,21 @@ def read_rows(path: Path, columns: ColumnSelection, warn: Warn) -> Iterator[list
         if not quoted and '""' in lines[0] and any(map(_has_escaped_quotes, cells)):
             warn_once(number, "only some rows are quoted as in CSV, so all quotes are kept as text")
         yield [cells[index] for index in indices]
+
+
+def split_first_lines(path: Path) -> Iterator[list[list[str]]]:
+    """Yield, for each line that may be the header, its cells by each separator that gives it several."""
+    for _, line in _read_first_lines(path):
+        splittings = [_split_cells(line, separator) for separator in SEPARATORS]
+        splittings = [cells for cells in splittings if sum(map(bool, cells)) > 1]
+        if splittings:
+            yield splittings
+
+
+def _read_first_lines(path: Path) -> list[tuple[int, str]]:
+    csv.field_size_limit(max(csv.field_size_limit(), CELL_CHARACTERS))
+    lines = (item for item in _read_lines_without_endings(path) if item[1].strip())
+    return list(itertools.islice(lines, HEADER_LINES))
 
 
 def _read_lines_without_endings(path: Path) -> Iterator[tuple[int, str]]:

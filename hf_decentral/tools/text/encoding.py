@@ -14,6 +14,7 @@ import numpy.typing as npt
 
 from hf_decentral.errors import SettingsError, out_of_range_error
 from hf_decentral.tools.text import packing, pair_cache
+from hf_decentral.tools.text.languages import identify_language
 
 logger = logging.getLogger(__name__)
 
@@ -26,8 +27,8 @@ def set_languages(tokenizer: Any, source_lang: str, target_lang: str) -> None:
 
     Args:
         tokenizer: any tokenizer of transformers; changed in place.
-        source_lang, target_lang: the tokenizer's own codes (``de_DE``), or the part before the region where
-            only one code has it (``de`` with mBART).
+        source_lang, target_lang: the tokenizer's own codes (``de_DE``), or any other code or name of a
+            language that has only one there (``de`` or ``German`` with mBART).
 
     Raises:
         SettingsError: the tokenizer does not know the language.
@@ -49,6 +50,11 @@ def get_language_id(tokenizer: Any, language: str) -> int | None:
     return codes[_resolve_language_code(tokenizer, language)] if codes else None
 
 
+def has_language_codes(tokenizer: Any) -> bool:
+    """Return whether a tokenizer marks each sentence with its language, as those of mBART and NLLB do."""
+    return bool(_get_language_ids(tokenizer))
+
+
 def _get_language_ids(tokenizer: Any) -> dict[str, int]:
     numbers = getattr(tokenizer, "lang_code_to_id", None)
     if numbers or not hasattr(tokenizer, "src_lang"):
@@ -60,6 +66,8 @@ def _get_language_ids(tokenizer: Any) -> dict[str, int]:
 def _resolve_language_code(tokenizer: Any, language: str) -> str:
     codes = sorted(_get_language_ids(tokenizer))
     regions = [code for code in codes if code.split("_")[0] == language]
+    if not regions and (wanted := identify_language(language)):
+        regions = [code for code in codes if identify_language(code) == wanted]
     if language in codes or len(regions) == 1:
         return language if language in codes else regions[0]
     near = regions or [code for code in codes if code[:2] == language[:2].lower()]

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import torch
 
 from hf_decentral.errors import CheckpointError, SettingsError, out_of_range_error, unknown_name_error
+from hf_decentral.tools.text import encoding, languages
 
 logger = logging.getLogger(__name__)
 
@@ -67,25 +68,69 @@ def get_task_prefix(config: Any, source_lang: str, target_lang: str, given: str 
 
     Args:
         config: the model's configuration, whose ``task_specific_params`` hold the prefixes.
-        source_lang, target_lang: language codes; case and region (``de_DE``) are ignored.
+        source_lang, target_lang: language codes or names; case and region (``de_DE``) are ignored.
         given: a prefix to use instead. It is stored in ``config``, so that the saved model knows it.
     """
-    source, target = (code.lower().replace("-", "_").split("_")[0] for code in (source_lang, target_lang))
-    task, tasks = f"translation_{source}_to_{target}", getattr(config, "task_specific_params", None) or {}
+    tasks = getattr(config, "task_specific_params", None) or {}
+    task = _get_task_name(config, source_lang, target_lang)
     if given is not None:
         config.task_specific_params = tasks | {task: tasks.get(task, {}) | {"prefix": given}}
         return given
-    prefixes = {name: str(params["prefix"]) for name, params in tasks.items() if "prefix" in params}
+    prefixes = _get_prefixes(config)
     if task in prefixes:
         logger.info("source prefix %r, from the model's config", prefixes[task])
-    elif any(prefixes.values()) or config.model_type == "t5":
+    elif _expects_prefix(config):
         logger.warning(
             "this model expects a task prefix, but its config has none for %s to %s, so none is used; give "
-            "one, as in --prefix 'translate English to German: ', or --prefix '' if that is intended",
+            "one, as in --prefix 'translate %s: ', or --prefix '' if that is intended",
             source_lang,
             target_lang,
+            languages.describe_direction(source_lang, target_lang),
         )
     return prefixes.get(task, "")
+
+
+def _get_task_name(config: Any, source_lang: str, target_lang: str) -> str:
+    """Return the key of ``task_specific_params``: with two-letter codes, unless it has the given names."""
+    source = languages.strip_region(source_lang)
+    target = languages.strip_region(target_lang)
+    if f"translation_{source}_to_{target}" not in _get_prefixes(config):
+        source = languages.identify_language(source_lang) or source
+        target = languages.identify_language(target_lang) or target
+    return f"translation_{source}_to_{target}"
+
+
+def _get_prefixes(config: Any) -> dict[str, str]:
+    tasks = getattr(config, "task_specific_params", None) or {}
+    return {name: str(params["prefix"]) for name, params in tasks.items() if "prefix" in params}
+
+
+def _expects_prefix(config: Any) -> bool:
+    return any(_get_prefixes(config).values()) or config.model_type == "t5"
+
+
+def explain_need_for_languages(
+    name: str, source_lang: str, target_lang: str, prefix: str | None
+) -> str | None:
+    """Return why a pretrained model cannot do with a language that is unknown, or None if it can.
+
+    It loads no weights.
+    """
+    from transformers import AutoConfig, AutoTokenizer  # slow to import
+
+    try:
+        config = AutoConfig.from_pretrained(name)
+        tokenizer = AutoTokenizer.from_pretrained(name)
+    except Exception:  # load_seq2seq_model_and_tokenizer reports it
+        return None
+    if encoding.has_language_codes(tokenizer):
+        return f"the tokenizer of {name} needs their codes"
+    has_prefix = prefix is not None or _get_task_name(config, source_lang, target_lang) in _get_prefixes(
+        config
+    )
+    if _expects_prefix(config) and not has_prefix:
+        return f"the model {name} needs them, for the prefix that tells it what to translate"
+    return None
 
 
 def build_transformer(

@@ -35,7 +35,10 @@ BATCH = 10_000
 
 _LINE_ENDS = re.compile(r"[\t-\r\x1c-\x1e\x85\u2028\u2029]+")
 _CONTROLS = re.compile(r"[\x00-\x1f\x7f-\x9f\ufeff]")
-_ADVICE = "name others with --source_lang and --target_lang, or --source_column and --target_column"
+_ADVICE = (
+    "name others with --source_lang and --target_lang, or --source_column and --target_column (for "
+    "`reproduce`, after a `--`)"
+)
 
 
 def normalize_to_one_line(text: str) -> str:
@@ -71,8 +74,8 @@ def load_pairs(
     one line, and a file with NUL bytes is rejected. The result is stored in the cache of `datasets`.
 
     Args:
-        source_lang, target_lang: languages to translate from and to, for example ``en`` and ``de``; the code
-            without the region is tried too (``en_XX``: ``en``).
+        source_lang, target_lang: languages to translate from and to, for example ``en`` and ``de``. A column
+            may name its language in another way: ``en_XX`` also finds ``en``, ``eng`` and ``English``.
         train, validation, test: JSON, JSONL, CSV, TSV, Parquet or Moses files; a split may have none.
         dataset_name: a dataset of the hub (``wmt/wmt14``), or a folder of such files, named by split.
         dataset_config: its configuration (``de-en``).

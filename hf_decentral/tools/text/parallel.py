@@ -8,6 +8,7 @@ from pathlib import Path
 from hf_decentral.errors import DataError
 from hf_decentral.tools.text import decoding, readers
 from hf_decentral.tools.text.columns import ColumnSelection
+from hf_decentral.tools.text.languages import identify_language
 
 LINE_CHARACTERS = 1 << 24
 
@@ -54,6 +55,16 @@ def find_source_and_target_files(file: Path, columns: ColumnSelection) -> tuple[
     return next(
         (pair for pair in pair_source_and_target_files([file, *others], columns) if file in pair), (file,)
     )
+
+
+def list_languages(file: Path) -> list[str]:
+    """Return the language suffixes of the corpus that ``file`` belongs to, beginning with its own."""
+    corpus, language = _split_off_language_suffix(file)
+    if not identify_language(language):
+        return []
+    names = map(_split_off_language_suffix, sorted(file.parent.iterdir()))
+    others = [tag for stem, tag in names if stem == corpus and identify_language(tag)]
+    return list(dict.fromkeys([language, *others]))
 
 
 def make_missing_language_error(file: Path, columns: ColumnSelection) -> DataError:

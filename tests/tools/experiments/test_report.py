@@ -163,7 +163,7 @@ def test_other_test_sentences_are_not_paired(tmp_path):
     comparison = report.load_comparison(
         [translation(tmp_path / "a", 0), translation(tmp_path / "b", 0, REFERENCES[::-1])]
     )
-    assert "test sentences" in comparison.notes[0]
+    assert "scored sentences" in comparison.notes[0]
     assert comparison.methods[1].get_values_per_seed("bleu_p_value") == []
 
 

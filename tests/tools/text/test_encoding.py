@@ -139,14 +139,21 @@ def test_a_language_without_its_region() -> None:
 
 
 @pytest.mark.parametrize(
-    ("make", "language", "near"),
+    ("make", "language", "code"),
     [
         (mbart, "de_AT", "de_DE"),
         (mbart, "EN_xx", "en_XX"),
+        (mbart, "French", "fr_XX"),
         (nllb, "de", "deu_Latn"),
-        (nllb, "zho", "zho_Hans"),
     ],
 )
+def test_another_code_or_name_of_a_language(make: Any, language: str, code: str) -> None:
+    tokenizer = make()
+    set_languages(tokenizer, language, "en")
+    assert tokenizer.src_lang == code
+
+
+@pytest.mark.parametrize(("make", "language", "near"), [(mbart, "dee", "de_DE"), (nllb, "zho", "zho_Hans")])
 def test_an_unknown_language_lists_near_ones(make: Any, language: str, near: str) -> None:
     with pytest.raises(SettingsError, match=rf"{language}(.|\n)*language codes(.|\n)*{near}"):
         tokenize_pairs(pairs(("a", "b")), make(), source_lang=language, target_lang="en")

@@ -101,8 +101,8 @@ BAD = {
     "ids.jsonl": (lines((1, "Eins."), (None, "Nichts."), (2.5, "Zwei.")), r"'en' of .*holds only numbers"),
     "language.jsonl": (b'{"translation": {"en": "a", "fr": "b"}}', r"no language 'de'(.|\n)*'en', 'fr'"),
     "columns.jsonl": (
-        b'{"en": "a", "german": "b"}',
-        r"no column 'de'(.|\n)*'en', 'german'(.|\n)*--target_col",
+        b'{"en": "a", "french": "b"}',
+        r"no column 'de'(.|\n)*'en', 'french'(.|\n)*--target_col",
     ),
     "sides.jsonl": (lines(("", "a"), ("b", " ")), "all 2 training rows of .*are blank"),
 }

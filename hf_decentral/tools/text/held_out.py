@@ -1,0 +1,78 @@
+"""Take validation and test pairs out of the training pairs."""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import re
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from hf_decentral.errors import DataError
+from hf_decentral.tools.text import pair_cache
+
+logger = logging.getLogger(__name__)
+
+# Each held-out split gets one source sentence in this many, up to the maximum.
+_SENTENCES_PER_HELD_OUT = 10
+_MAX_HELD_OUT = 500
+# Part of the cache key. Increase it when the same pairs would be split differently.
+_CACHE_VERSION = 1
+
+
+def hold_out_missing_splits(splits: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the splits with those of ``validation`` and ``test`` that they lack, taken out of ``train``.
+
+    A hash of the source sentence chooses the pairs, so all workers and seeds hold out the same ones. Other
+    pairs with a held-out source are dropped, also if they differ in case or punctuation.
+
+    Raises:
+        DataError: there are too few training pairs.
+    """
+    missing = [name for name in ("validation", "test") if name not in splits]
+    if "train" not in splits or not missing:
+        return dict(splits)
+    train = splits["train"]
+    key = {"form": _CACHE_VERSION, "value": "held-out pairs", "splits": missing}
+    chosen = pair_cache.compute_once(train, partial(_choose_pairs, split_count=len(missing)), key)
+    held_out = {name: train.select(rows) for name, rows in zip(missing, chosen["splits"], strict=True)}
+    repeats = len(chosen["removed"]) - sum(map(len, held_out.values()))
+    if repeats:
+        logger.info("%d pairs repeat the source of a held-out pair, and are left out of training", repeats)
+    remaining = train.select(np.delete(np.arange(len(train)), chosen["removed"]))
+    return {**splits, "train": remaining, **held_out}
+
+
+def check_enough_to_hold_out(sources: list[str]) -> None:
+    """Raise a DataError if these training sentences are too few to hold any out."""
+    _count_held_out(len(set(map(_hash_sentence, sources))))
+
+
+def _choose_pairs(train: Any, split_count: int) -> dict[str, Any]:
+    """Return the indices of each held-out split, and of all pairs to remove from training."""
+    sources = (text for batch in train.select_columns("source").iter(10_000) for text in batch["source"])
+    hashes = np.fromiter(map(_hash_sentence, sources), np.uint64, len(train))
+    distinct, first_indices = np.unique(hashes, return_index=True)  # sorted by hash, so in a random order
+    total = split_count * _count_held_out(len(distinct))
+    return {
+        "splits": first_indices[:total].reshape(split_count, -1).tolist(),
+        "removed": np.flatnonzero(hashes <= distinct[total - 1]).tolist(),
+    }
+
+
+def _count_held_out(distinct_sources: int) -> int:
+    if distinct_sources < _SENTENCES_PER_HELD_OUT:
+        raise DataError(
+            f"the number of different source sentences in the training pairs is {distinct_sources}",
+            f"expected at least {_SENTENCES_PER_HELD_OUT}, to hold out validation and test pairs",
+            "give more pairs, or a --validation_file",
+        )
+    return min(distinct_sources // _SENTENCES_PER_HELD_OUT, _MAX_HELD_OUT)
+
+
+def _hash_sentence(sentence: str) -> int:
+    words = " ".join(re.findall(r"\w+", sentence.casefold()))
+    return int.from_bytes(hashlib.sha256(words.encode()).digest()[:8], "big")
