@@ -63,6 +63,14 @@ MEMBERS = {
         "fill_data_cache set_up_process choose_plugin_settings open_run allow_slow_hosts make_batches "
         "fit_schedule_to_time_limit prepare steps track_step log_and_save finish"
     ),
+    "TranslationHarness": (
+        "from_command_line allow_slow_hosts print_preparation prepare attach summarize_training "
+        "average_last_checkpoints compute_validation_loss translate_and_score finish"
+    ),
+    "TranslationFlags": "has_wordnet",
+    "BaseTranslationTrainer": (
+        "build_sampler compute_training_loss build_schedule compute_scores batch_tokens"
+    ),
     "TextData": "make_train_batches make_validation_batches",
     "Topology": "rounds",
     "TokenBudgetBatchSampler": "set_epoch",

@@ -533,9 +533,13 @@ NAMES: dict[str, str] = {
     "timing.planning.predict_scaling": "job.planner.scaling.predict_scaling",
     "tools.bench.report.check_writable": "utils.files.check_writable",
     "tools.bench.report.write_text": "utils.files.write_text",
+    "tools.experiments.TranslationTrainer": "_former.finetune_translation.TranslationTrainer",
     "tools.experiments.brief.get_plain_name": "tools.experiments.results.get_plain_name",
     "tools.experiments.runner.POLL_SECONDS": "tools.experiments.progress.POLL_SECONDS",
     "tools.experiments.runner.poll_training_progress": "tools.experiments.progress.poll_training_progress",
+    "tools.experiments.translation_trainer.TranslationTrainer": (
+        "_former.finetune_translation.TranslationTrainer"
+    ),
     "trainer.checkpoints.SaveReason": "trainer.checkpoints.write.writer.SaveReason",
     "trainer.checkpoints.TrainerCheckpoints": "trainer.checkpoints.write.writer.TrainerCheckpoints",
     "trainer.checkpoints.rescue.LastStepRescuer": "trainer.checkpoints.rescue.rescuer.LastStepRescuer",

@@ -23,7 +23,15 @@ def list_package_imports(path):
 @pytest.mark.parametrize("script", ["pretrain_gpt2.py", "finetune_translation.py"])
 def test_a_script_imports_only_from_public_modules(script):
     modules = {node.module for node in list_package_imports(ROOT / "scripts" / script)}
-    assert modules == {"hf_decentral", "hf_decentral.errors", *LAZY}
+    assert modules - {"hf_decentral"} == {"hf_decentral.errors", *LAZY}
+
+
+@pytest.mark.parametrize("script", ["pretrain_gpt2.py", "finetune_translation.py"])
+def test_the_reference_describes_every_name_that_a_script_imports(script):
+    page = (ROOT / "docs" / "reference" / "python.md").read_text(encoding="utf-8")
+    imports = list_package_imports(ROOT / "scripts" / script)
+    names = [f"{node.module}.{item.name}" for node in imports for item in node.names]
+    assert [name for name in names if f"### `{name.removeprefix('hf_decentral.')}`" not in page] == []
 
 
 @pytest.mark.parametrize("package", LAZY)

@@ -54,8 +54,11 @@ if TYPE_CHECKING:
     )
     from hf_decentral.tools.experiments.trainer_log import MetricsLogCallback
     from hf_decentral.tools.experiments.translation_data import read_pairs
+    from hf_decentral.tools.experiments.translation_flags import TranslationFlags
+    from hf_decentral.tools.experiments.translation_harness import TranslationHarness
     from hf_decentral.tools.experiments.translation_scores import SCORES, TranslationScorer, check_scoring
-    from hf_decentral.tools.experiments.translation_trainer import TranslationTrainer
+    from hf_decentral.tools.experiments.translation_trainer import BaseTranslationTrainer
+    from hf_decentral.tools.text.batches import MixedLengthBatchSampler
     from hf_decentral.trainer.arguments import resolve_training_settings
     from hf_decentral.trainer.checkpoints.read.choice import RESUME_LATEST
     from hf_decentral.utils.files import to_jsonable, write_json
@@ -66,14 +69,18 @@ __all__ = [
     "RESUME_VARIABLE",
     "SCORES",
     "TRAINER_PREFIX",
+    "BaseTranslationTrainer",
     "CheckpointDir",
     "MetricsLogCallback",
+    "MixedLengthBatchSampler",
     "PretrainingFlags",
     "PretrainingHarness",
     "RunFolder",
     "SettingFlags",
     "ThroughputMeter",
     "TrainingDuration",
+    "TranslationFlags",
+    "TranslationHarness",
     "TranslationScorer",
     "TranslationTrainer",
     "can_resume",
@@ -121,8 +128,10 @@ _EXPORTS = {
     "script_output": "complete_summary create_progress_bar describe_preparation",
     "trainer_log": "MetricsLogCallback",
     "translation_data": "read_pairs",
+    "translation_flags": "TranslationFlags",
+    "translation_harness": "TranslationHarness",
     "translation_scores": "SCORES TranslationScorer check_scoring",
-    "translation_trainer": "TranslationTrainer",
+    "translation_trainer": "BaseTranslationTrainer",
     "hf_decentral.job.checkpoint.directory": "CheckpointDir TRAINER_PREFIX",
     "hf_decentral.job.checkpoint.folder": "lacks_averaged_weights",
     "hf_decentral.job.checkpoint.rescue": "RESUME_VARIABLE",
@@ -138,6 +147,7 @@ _EXPORTS = {
     "hf_decentral.tools.bench.allocator": "keep_freed_memory",
     "hf_decentral.tools.bench.baseline": "tune_ddp",
     "hf_decentral.tools.bench.cores": "pin_to_one_core",
+    "hf_decentral.tools.text.batches": "MixedLengthBatchSampler",
     "hf_decentral.trainer.arguments": "resolve_training_settings",
     "hf_decentral.trainer.checkpoints.read.choice": "RESUME_LATEST",
     "hf_decentral.utils.files": "to_jsonable write_json",

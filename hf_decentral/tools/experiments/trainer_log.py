@@ -8,7 +8,6 @@ from typing import Any
 
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.tools.experiments.run_folder import append_metrics, mark_unfinished, truncate_metrics
-from hf_decentral.tools.experiments.translation_scores import SCORES
 from hf_decentral.trainer.consensus import StepTimer
 
 _COLUMNS = {
@@ -16,8 +15,8 @@ _COLUMNS = {
     "eval_loss": "val_loss",
     "learning_rate": "learning_rate",
     "consensus_distance": "consensus_distance",
-    **{f"test_{name}": name for name in SCORES},
 }
+_SCORE_PREFIX = "test_"
 
 
 class MetricsLogCallback(StepTimer):
@@ -45,7 +44,12 @@ class MetricsLogCallback(StepTimer):
 
     def on_log(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Append the logged losses or scores to metrics.jsonl."""
-        values = {_COLUMNS[name]: value for name, value in kwargs["logs"].items() if name in _COLUMNS}
+        values = {}
+        for name, value in kwargs["logs"].items():
+            if name in _COLUMNS:
+                values[_COLUMNS[name]] = value
+            elif name.startswith(_SCORE_PREFIX):
+                values[name.removeprefix(_SCORE_PREFIX)] = value
         if values:
             self._append_metrics_line(args, state, values)
 

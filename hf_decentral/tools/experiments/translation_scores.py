@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from importlib.util import find_spec
+from numbers import Real
 from pathlib import Path
 from typing import Any
 
@@ -39,25 +41,53 @@ def check_scoring(settings: Any) -> None:
 
 def compute_scores(settings: Any, predictions: Sequence[str], references: Sequence[str]) -> dict[str, Any]:
     """Return BLEU and, if WordNet is installed, METEOR; under the paper's protocol also of tokenized text."""
-    language, has_wordnet = settings.target_lang, find_wordnet(settings.wordnet) is not None
-    scored = bleu(predictions, references, target_lang=language)
+    scores = _compute_plain_scores(settings, predictions, references)
+    return scores | _compute_tokenized_scores(settings, predictions, references)
+
+
+def _compute_plain_scores(
+    settings: Any, predictions: Sequence[str], references: Sequence[str]
+) -> dict[str, Any]:
+    scored = bleu(predictions, references, target_lang=settings.target_lang)
     scores: dict[str, Any] = {"bleu": scored.score, "bleu_signature": scored.signature, "meteor": None}
-    if has_wordnet:
+    if find_wordnet(settings.wordnet):
         scores["meteor"] = meteor(predictions, references, wordnet=settings.wordnet)
-    if settings.paper_protocol and find_spec("sacremoses"):
-        scores["tokenized_bleu"] = paper_protocol.compute_tokenized_bleu(predictions, references, language)
-        if has_wordnet:
-            scores["tokenized_meteor"] = paper_protocol.compute_tokenized_meteor(
-                predictions, references, language, settings.wordnet
-            )
+    return scores
+
+
+def _compute_tokenized_scores(
+    settings: Any, predictions: Sequence[str], references: Sequence[str]
+) -> dict[str, float]:
+    """Return the scores that compare with the paper's, if the run follows its protocol."""
+    if not (settings.paper_protocol and find_spec("sacremoses")):
+        return {}
+    language = settings.target_lang
+    scores = {"tokenized_bleu": paper_protocol.compute_tokenized_bleu(predictions, references, language)}
+    if find_wordnet(settings.wordnet):
+        scores["tokenized_meteor"] = paper_protocol.compute_tokenized_meteor(
+            predictions, references, language, settings.wordnet
+        )
     return scores
 
 
 class TranslationScorer:
-    """Scores the consensus model of a Trainer on fixed pairs, given as text and as tokens."""
+    """Scores the consensus model of a Trainer on fixed pairs, given as text and as tokens.
 
-    def __init__(self, trainer: Any, text: Any, encoded: Any) -> None:
-        self._trainer, self._encoded = trainer, encoded
+    Args:
+        score: returns the scores of predictions and references; by default BLEU and METEOR. The paper's
+            protocol adds its tokenized scores to them.
+    """
+
+    def __init__(
+        self,
+        trainer: Any,
+        text: Any,
+        encoded: Any,
+        score: Callable[[list[str], list[str]], dict[str, Any]] | None = None,
+    ) -> None:
+        self._trainer = trainer
+        self._encoded = encoded
+        self._score = score or partial(_compute_plain_scores, trainer.args)
         self._sources = [normalize_to_one_line(sentence) for sentence in text["source"]]
         self._references = [normalize_to_one_line(sentence) for sentence in text["target"]]
 
@@ -78,13 +108,18 @@ class TranslationScorer:
         with torch.random.fork_rng([device] if device.type == "cuda" else []):
             predictions = self.translate()
         is_scorer = trainer.is_world_process_zero()
-        scores = compute_scores(trainer.args, predictions, self._references) if is_scorer else {}
-        scores = trainer.plugin.handler.gather(scores)[0]  # the others wait here, and not in a timed step
-        trainer.log({f"test_{name}": scores[name] for name in SCORES if scores.get(name) is not None})
+        scores = self._compute_scores(predictions) if is_scorer else {}
+        names = dict.fromkeys([*SCORES, *scores])
+        logs = {f"test_{name}": float(scores[name]) for name in names if isinstance(scores.get(name), Real)}
+        trainer.log(trainer.plugin.handler.gather(logs)[0])  # the others wait here, and not in a timed step
 
     def save_and_score(self, predictions: Sequence[str], folder: Path) -> dict[str, Any]:
         """Write sources.txt, predictions.txt and references.txt, and return the scores."""
         texts = {"sources": self._sources, "predictions": predictions, "references": self._references}
         for name, lines in texts.items():
             (folder / f"{name}.txt").write_text("".join(f"{line}\n" for line in lines), encoding="utf-8")
-        return compute_scores(self._trainer.args, predictions, self._references)
+        return self._compute_scores(predictions)
+
+    def _compute_scores(self, predictions: Sequence[str]) -> dict[str, Any]:
+        scores = self._score(list(predictions), self._references)
+        return scores | _compute_tokenized_scores(self._trainer.args, predictions, self._references)

@@ -1,19 +1,19 @@
-"""The Trainer of finetune_translation.py, whose flags it takes as its arguments."""
+"""The base of finetune_translation.py's Trainer: its loader, its lean step, and its validation."""
 
 from __future__ import annotations
 
 import logging
+from abc import ABC, abstractmethod
 from functools import cached_property
 from itertools import islice
 from typing import Any
 
-from torch.nn.functional import cross_entropy
+import torch
 from torch.utils.data import DataLoader
 
 from hf_decentral.sync.allreduce.reducer.wrapper import restore_torch_reducer
 from hf_decentral.tools.experiments.translation_scores import TranslationScorer
 from hf_decentral.tools.text import TokenBudgetBatchSampler, get_token_counts, paper_protocol
-from hf_decentral.tools.text.batches import MixedLengthBatchSampler
 from hf_decentral.trainer import DecentralizedSeq2SeqTrainer
 
 logger = logging.getLogger(__name__)
@@ -27,40 +27,61 @@ class Loader(DataLoader[Any]):
         self.batch_sampler.set_epoch(epoch)  # type: ignore[union-attr]
 
 
-class TranslationTrainer(DecentralizedSeq2SeqTrainer):
-    """A Trainer that batches by token count, and by default validates without label smoothing.
+class BaseTranslationTrainer(DecentralizedSeq2SeqTrainer, ABC):
+    """A ``DecentralizedSeq2SeqTrainer`` whose subclass gives the batches, loss, schedule and scores.
 
-    Attributes:
-        uses_torch_reducer: whether DDP keeps torch's reducer, which runs no Python for each gradient.
+    Its arguments are the translation script's flags. The validation loss is the model's own, with label
+    smoothing only under ``--paper_protocol``. So it stays comparable when the training loss changes.
     """
 
     train_dataset: Any
+    lr_scheduler: Any
     processing_class: Any
     scorer: TranslationScorer | None = None
-    uses_torch_reducer = False
+    uses_torch_reducer = False  # torch's reducer runs no Python for each gradient
+
+    # ---- what the script defines ----
+    # These are not the Trainer's compute_loss and create_scheduler: a script that overrides those may keep
+    # gradients or state, so it loses DDP's bucket views and the fastest evaluation between hosts.
+
+    @abstractmethod
+    def build_sampler(self) -> TokenBudgetBatchSampler:
+        """Return this worker's batches, as lists of indices. All workers need equally many.
+
+        The sampler has a length and ``set_epoch``, and gives the same batches whenever it is built again.
+        """
+
+    @abstractmethod
+    def compute_training_loss(self, model: Any, batch: dict[str, torch.Tensor]) -> torch.Tensor:
+        """Return one batch's mean loss. The Trainer divides it by the number of accumulated batches."""
+
+    @abstractmethod
+    def build_schedule(self, optimizer: torch.optim.Optimizer, steps: int) -> Any:
+        """Return the scheduler of the learning rate, for a run of this many steps."""
+
+    @abstractmethod
+    def compute_scores(self, predictions: list[str], references: list[str]) -> dict[str, Any]:
+        """Return the scores of the test pairs' translations by name. Only worker 0 calls it.
+
+        They go into summary.json. With ``--score_during_training``, the numbers also go into metrics.jsonl.
+        """
+
+    # ---- batches and schedule ----
 
     @property
-    def _batch_tokens(self) -> int:
-        """The most tokens in one batch of a worker."""
-        s = self.args
-        return int(max(1, s.max_tokens // (s.world_size * s.gradient_accumulation_steps)))
+    def batch_tokens(self) -> int:
+        """The most tokens in one batch: ``--max_tokens``, divided among workers and accumulated batches."""
+        batches_per_step = self.args.world_size * self.args.gradient_accumulation_steps
+        return int(max(1, self.args.max_tokens // batches_per_step))
 
     def _state_global_batch(self, loader: Any) -> None:
-        tokens, accumulation = self._batch_tokens, self.args.gradient_accumulation_steps
+        accumulation = self.args.gradient_accumulation_steps
         workers = self.args.world_size
-        factors = f"{tokens:,} a batch x gradient accumulation {accumulation:,}"
+        factors = f"{self.batch_tokens:,} a batch x gradient accumulation {accumulation:,}"
         if workers > 1:
             factors += f" x {workers} processes"
-        total = tokens * accumulation * workers
+        total = self.batch_tokens * accumulation * workers
         self.plugin.report.state_batch(f"Global batch: up to {total:,} tokens ({factors}).")
-
-    def build_sampler(self) -> TokenBudgetBatchSampler:
-        """Return the sampler of this worker's batches."""
-        s = self.args
-        seed = s.data_seed or s.seed
-        sides = get_token_counts(self.train_dataset)
-        kind = MixedLengthBatchSampler if s.mixed_lengths else TokenBudgetBatchSampler
-        return kind(sides, self._batch_tokens, worker=s.process_index, workers=s.world_size, seed=seed)
 
     def get_train_dataloader(self) -> Loader:
         """Return a loader of this worker's batches, which Accelerate does not deal again."""
@@ -81,7 +102,11 @@ class TranslationTrainer(DecentralizedSeq2SeqTrainer):
                 num_training_steps,
                 self.args.warmup_steps,
             )
-        return super().create_scheduler(num_training_steps, optimizer)
+        if self.lr_scheduler is None:
+            optimizer = self.optimizer if optimizer is None else optimizer
+            self.lr_scheduler = self.build_schedule(optimizer, num_training_steps)
+            self._created_lr_scheduler = True  # a second train() then builds a new one
+        return self.lr_scheduler
 
     def _prepare_for_training(self, *args: Any, **kwargs: Any) -> Any:
         prepared = super()._prepare_for_training(*args, **kwargs)
@@ -94,19 +119,18 @@ class TranslationTrainer(DecentralizedSeq2SeqTrainer):
     def compute_loss(
         self, model: Any, inputs: Any, return_outputs: bool = False, num_items_in_batch: Any = None
     ) -> Any:
-        """Compute the loss. Torch smooths labels with fewer passes over the logits than the Trainer does."""
-        smoother = self.label_smoother
-        if smoother is None or return_outputs or num_items_in_batch is not None or self.compute_loss_func:
+        """Return the subclass's loss in training, and the stock Trainer's in validation."""
+        is_validation = return_outputs
+        if is_validation or num_items_in_batch is not None or self.compute_loss_func:
             return super().compute_loss(model, inputs, return_outputs, num_items_in_batch)
-        logits = model(**{name: value for name, value in inputs.items() if name != "labels"})["logits"]
-        labels = inputs["labels"].flatten()
-        return cross_entropy(logits.flatten(0, 1).float(), labels, label_smoothing=smoother.epsilon)
+        return self.compute_training_loss(model, dict(inputs))
 
     def _get_grad_norm(self, model: Any, grad_norm: Any = None) -> Any:
         """Return the gradient's norm. If nothing is clipped by it, compute it only for a line of the log."""
-        s, step = self.args, self.state.global_step + 1
-        is_due = s.logging_strategy == "steps" and step % self.state.logging_steps == 0
-        is_logged = is_due or s.logging_strategy == "epoch" or (step == 1 and s.logging_first_step)
+        args = self.args
+        step = self.state.global_step + 1
+        is_due = args.logging_strategy == "steps" and step % self.state.logging_steps == 0
+        is_logged = is_due or args.logging_strategy == "epoch" or (step == 1 and args.logging_first_step)
         return super()._get_grad_norm(model, grad_norm) if is_logged or grad_norm is not None else None  # type: ignore[no-untyped-call]
 
     @cached_property
@@ -143,20 +167,25 @@ class TranslationTrainer(DecentralizedSeq2SeqTrainer):
 
     def prediction_step(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
         """Predict a batch; under the paper's protocol, with the authors' search."""
-        s, eos = self.args, self.processing_class.eos_token_id
-        if s.paper_protocol and s.predict_with_generate:
-            kwargs["max_length"] = s.generation_max_length
+        flags = self.args
+        if flags.paper_protocol and flags.predict_with_generate:
+            eos = self.processing_class.eos_token_id
+            kwargs["max_length"] = flags.generation_max_length
             kwargs |= paper_protocol.build_search_arguments(
-                inputs["attention_mask"], eos, s.generation_num_beams, s.length_penalty
+                inputs["attention_mask"], eos, flags.generation_num_beams, flags.length_penalty
             )
         return super().prediction_step(model, inputs, *args, **kwargs)
 
     def count_target_tokens(self) -> int:
         """Return the target tokens that all workers have trained on since step 0. Collective."""
-        batches, targets, total = self.build_sampler(), get_token_counts(self.train_dataset)[:, 1], 0
-        left, epoch = self.state.global_step * self.args.gradient_accumulation_steps, 0
-        while left > 0:
-            batches.set_epoch(epoch)
-            total += sum(int(targets[rows].sum()) for rows in islice(batches, left))
-            left, epoch = left - len(batches), epoch + 1
+        sampler = self.build_sampler()
+        target_lengths = get_token_counts(self.train_dataset)[:, 1]
+        batches_left = self.state.global_step * self.args.gradient_accumulation_steps
+        epoch = 0
+        total = 0
+        while batches_left > 0:
+            sampler.set_epoch(epoch)
+            total += sum(int(target_lengths[batch].sum()) for batch in islice(sampler, batches_left))
+            batches_left -= len(sampler)
+            epoch += 1
         return sum(self.plugin.handler.gather(total))

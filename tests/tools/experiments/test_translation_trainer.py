@@ -7,9 +7,14 @@ import pytest
 import torch
 from transformers import DataCollatorForSeq2Seq, Trainer
 
-from hf_decentral.tools.experiments import TranslationTrainer, parse_flags_and_recipe
+from hf_decentral.tools.experiments import parse_flags_and_recipe
 from hf_decentral.tools.text import build_transformer, load_or_train_joint_bpe, load_pairs, tokenize_pairs
+from hf_decentral.trainer import bucket_views
+from hf_decentral.trainer.evaluation.limits import explain_side_effects
 from tests.scripts.launches import script
+
+SCRIPT = script("finetune_translation")
+TranslationTrainer = SCRIPT.TranslationTrainer
 
 
 class StockStep(TranslationTrainer):
@@ -21,7 +26,7 @@ class StockStep(TranslationTrainer):
 @pytest.fixture(scope="module")
 def build(tmp_path_factory):
     """A function that returns a Trainer of the given class, with the script's flags."""
-    folder, settings = tmp_path_factory.mktemp("lean_step"), script("finetune_translation").Settings
+    folder = tmp_path_factory.mktemp("lean_step")
     pairs = load_pairs("en", "de", limit=20)["train"]
     tokenizer = load_or_train_joint_bpe(pairs, 300, str(folder))
     data = tokenize_pairs(pairs, tokenizer, max_source_length=8, max_target_length=8)
@@ -30,7 +35,7 @@ def build(tmp_path_factory):
     def build(kind, *flags):
         common = f"--output_dir={folder} --max_steps=4 --max_tokens=32 --warmup_steps=1 --logging_steps=2"
         quiet = "--report_to=none --save_strategy=no --disable_tqdm=true --use_cpu=true"
-        args = parse_flags_and_recipe(settings, [*common.split(), *quiet.split(), *flags])
+        args = parse_flags_and_recipe(SCRIPT.Settings, [*common.split(), *quiet.split(), *flags])
         torch.manual_seed(0)
         model = build_transformer("tiny", tokenizer, max_positions=8)
         trainer = kind(model, args, DataCollatorForSeq2Seq(tokenizer, model=model), train_dataset=data)
@@ -65,3 +70,17 @@ def test_a_loss_that_is_not_finite_shows_in_its_line_only(build):
     trainer = build(Overflowing)
     trainer.train()
     assert list(map(math.isnan, list_logged(trainer, "loss"))) == [True, False]
+
+
+def test_the_script_s_subclass_keeps_bucket_views_and_the_fast_evaluation(build):
+    trainer = build(TranslationTrainer)
+    trainer.train()
+    assert bucket_views._has_only_known_code(trainer)
+    assert explain_side_effects(trainer, is_declared_stateless=False) == ""
+
+
+def test_a_second_training_starts_a_new_schedule(build):
+    trainer = build(TranslationTrainer)
+    trainer.train()
+    trainer.train()
+    assert trainer.lr_scheduler.last_epoch == 4

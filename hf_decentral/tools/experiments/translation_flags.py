@@ -1,0 +1,158 @@
+"""The flags that the harness of finetune_translation.py reads, their checks, and what a resumed run keeps."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+from transformers.utils.import_utils import is_torch_tf32_available
+
+from hf_decentral.errors import SettingsError
+from hf_decentral.job.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
+from hf_decentral.job.checkpoint.rescue import RESUME_VARIABLE
+from hf_decentral.job.config.options import option
+from hf_decentral.plugin.devices import should_use_cpu
+from hf_decentral.plugin.elastic import make_unsupported_error
+from hf_decentral.sync.transport.messages import gather
+from hf_decentral.tools.bench.allocator import keep_freed_memory
+from hf_decentral.tools.bench.cores import pin_to_one_core
+from hf_decentral.tools.experiments import kept_flags, step_timing
+from hf_decentral.tools.experiments.recipe import check_minimums, parse_flags_and_recipe
+from hf_decentral.tools.text.metrics import find_wordnet
+from hf_decentral.tools.text.models import read_attention_ffn_dropout
+from hf_decentral.tools.text.paper_protocol import VALIDATION_STRIDE
+from hf_decentral.trainer.arguments import DecentralizedSeq2SeqTrainingArguments, resolve_training_settings
+from hf_decentral.trainer.checkpoints.read.choice import RESUME_LATEST
+from hf_decentral.utils.log import warn_once
+
+
+@dataclass
+class TranslationFlags(DecentralizedSeq2SeqTrainingArguments):
+    """The base of the translation script's flags: those of the Trainer, and those of the harness.
+
+    The harness's flags choose a recipe (``recipe``), a kind of run (``eval_only``, ``prepare_only``,
+    ``time_only``), and the conditions of a fair comparison (``paper_protocol``, ``one_core``, ``fused``). The
+    script's ``--help`` explains each.
+    """
+
+    default_horizon = "windows"  # as published
+
+    recipe: str | None = option("YAML file with defaults for all other flags.")
+    former_recipe: str | None = option(
+        "Set by a recipe that has changed: the bundled one that older runs keep."
+    )
+    eval_only: bool = option("Validate, translate and score without training, as does --max_steps 0.", False)
+    prepare_only: bool = option("Download the model and tokenize the data into the cache, then exit.", False)
+    time_only: bool = option("Only time --max_steps steps: no validation, checkpoints or scores.", False)
+    one_core: bool = option("Without GPUs, keep each worker on one core, for a fair comparison.", False)
+    fused: bool = option("Under All-Reduce, use the fused kernel of adam or adamw.", True)
+    dataset_revision: str | None = option(
+        "Commit, branch or tag on the Hub; default: the latest, which the run then keeps."
+    )
+    paper_protocol: bool = option(
+        "As the paper: validate on held-out training pairs (or --validation_file), with label smoothing; "
+        "search with GNMT's length penalty, up to the source's length plus 50; add tokenized scores; "
+        "give plain gossip buckets of 25 MB.",
+        False,
+    )
+    validation_stride: int = option(
+        "With --paper_protocol, hold out one training pair in this many.", VALIDATION_STRIDE
+    )
+    score_during_training: bool = option(
+        "At each validation, also add the test pairs' BLEU and METEOR to metrics.jsonl.", False
+    )
+    wordnet: str | None = option("Folder or zip of WordNet, for METEOR; default: where nltk looks.")
+    logging_nan_inf_filter: bool = option(
+        "Hide losses that are not finite from the log. The host then waits for the GPU in each step.", False
+    )
+
+    def __post_init__(self) -> None:
+        if self.time_only:
+            step_timing.adjust_settings(self)
+        if self.max_steps == 0:
+            self.eval_only = True
+        if self.tf32 and not is_torch_tf32_available():  # the Trainer would refuse the paper's recipes
+            warn_once("--tf32 is not used: it needs a GPU of the Ampere generation or newer.")
+            self.tf32 = False
+        # The process group starts below, and its threads must stay on that core too.
+        if self.one_core and (self.use_cpu or should_use_cpu(self.ddp_backend)):
+            pin_to_one_core()
+            torch.set_num_threads(1)
+            keep_freed_memory(2**30)  # or page faults take a tenth of a small model's step
+        super().__post_init__()
+
+    @property
+    def has_wordnet(self) -> bool:
+        """Whether this machine has WordNet, which METEOR needs."""
+        return find_wordnet(self.wordnet) is not None
+
+
+def check_settings(settings: Any) -> None:
+    """Reject invalid flags of the translation script before anything is downloaded."""
+    counts = ("max_samples", "max_tokens", "vocabulary_size", "max_source_length", "max_target_length")
+    check_minimums(settings, 1, (*counts, "generation_num_beams", "max_eval_samples", "max_predict_samples"))
+    check_minimums(settings, 2, ("validation_stride",))
+    check_minimums(settings, 0, ("average_last", "learning_rate", "weight_decay"))
+    if settings.eval_only:
+        holds_model = (Path(settings.output_dir) / "config.json").exists()
+        if settings.resume_from_checkpoint or holds_model:
+            raise SettingsError(
+                "--eval_only was given with the checkpoint or the --output_dir of a training run",
+                "it scores --model, and would overwrite that run's results",
+                "give the run's folder as --model, and a new --output_dir",
+            )
+    if resolve_training_settings(settings).lighthouse:
+        raise make_unsupported_error(
+            "finetune_translation.py", "its batches by tokens are planned for fixed workers"
+        )
+
+
+def adopt_resume_variable(settings: Any) -> None:
+    """Take the checkpoint that any machine's environment names, as the Trainer will. Collective."""
+    local_request = os.environ.get(RESUME_VARIABLE)
+    requests = gather(local_request) if settings.world_size > 1 else [local_request]
+    settings.resume_from_checkpoint = next(filter(None, requests), settings.resume_from_checkpoint)
+
+
+def find_resumed_checkpoint(settings: Any) -> Path | None:
+    """Return the checkpoint from which the run resumes, if any."""
+    requested = settings.resume_from_checkpoint
+    if not requested:
+        return None
+    if requested in RESUME_LATEST:
+        return CheckpointDir(settings.output_dir, TRAINER_PREFIX).find_latest()
+    return Path(requested)
+
+
+def choose_inner_dropout(settings: Any) -> float | None:
+    """Return the flag, or else the resumed run's value: older checkpoints were trained with 0."""
+    given: float | None = settings.inner_dropout
+    checkpoint = find_resumed_checkpoint(settings)
+    if checkpoint and given is None and settings.model is None:
+        return read_attention_ffn_dropout(checkpoint)
+    return given
+
+
+def restore_settings(settings: Any, arguments: Sequence[str]) -> Any:
+    """Return the settings with which a resumed run began; those of a new run stay as they are. Collective.
+
+    Args:
+        arguments: the command line, which is parsed again if the run began with an older recipe.
+    """
+    adopt_resume_variable(settings)
+    checkpoint = find_resumed_checkpoint(settings)
+    record = checkpoint / "trainer_state.json" if checkpoint else None
+    recipe = kept_flags.find_former_recipe(settings, record)
+    if recipe:
+        # Parsing the newer recipe has turned TF32 on for the process.
+        settings = parse_flags_and_recipe(type(settings), ["--tf32=false", *arguments, f"--recipe={recipe}"])
+        adopt_resume_variable(settings)
+    kept_flags.restore_kept_flags(settings, record)
+    kept_flags.pin_dataset_revision(settings, "dataset_name", record)
+    kept_flags.choose_bucket_size(settings, resolve_training_settings(settings), record)
+    settings.inner_dropout = choose_inner_dropout(settings)
+    return settings

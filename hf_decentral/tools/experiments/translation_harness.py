@@ -1,0 +1,213 @@
+"""The bookkeeping around finetune_translation.py, which makes its runs resumable and comparable."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
+from pathlib import Path
+from typing import Any
+
+import datasets
+from transformers import IntervalStrategy
+
+from hf_decentral.job.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
+from hf_decentral.job.checkpoint.folder import lacks_averaged_weights
+from hf_decentral.sync.codecs.gradients.formats import is_quantized
+from hf_decentral.tools.bench.baseline import tune_ddp
+from hf_decentral.tools.experiments import kept_flags, step_timing, translation_summary
+from hf_decentral.tools.experiments.preparing import wait_for_data_preparation
+from hf_decentral.tools.experiments.recipe import parse_flags_and_recipe
+from hf_decentral.tools.experiments.script_output import describe_preparation
+from hf_decentral.tools.experiments.trainer_log import MetricsLogCallback
+from hf_decentral.tools.experiments.translation_data import describe_scores, describe_splits
+from hf_decentral.tools.experiments.translation_flags import check_settings, restore_settings
+from hf_decentral.tools.experiments.translation_scores import TranslationScorer
+from hf_decentral.tools.experiments.translation_trainer import BaseTranslationTrainer
+from hf_decentral.tools.text import average_checkpoints
+from hf_decentral.trainer.arguments import resolve_training_settings
+from hf_decentral.utils.files import to_jsonable, write_json
+from hf_decentral.utils.log import warn_once
+
+
+class TranslationHarness:
+    """The bookkeeping of a translation run: its timing, metrics.jsonl, summary.json and resumed flags.
+
+    It also gives the All-Reduce baseline DDP's fastest settings. Every worker calls the methods in the order
+    in which they are listed here.
+
+    Attributes:
+        settings: the script's flags, which are also the Trainer's arguments.
+        trainer: the Trainer that was given to ``attach``.
+    """
+
+    trainer: BaseTranslationTrainer
+    timer: MetricsLogCallback
+
+    def __init__(self, settings: Any) -> None:
+        self.settings = settings
+        self._pairs: Mapping[str, Any] = {}
+
+    @classmethod
+    def from_command_line(cls, settings_class: type, arguments: Sequence[str]) -> TranslationHarness:
+        """Parse and check the flags, and restore those that a resumed run keeps from its start. Collective.
+
+        Args:
+            settings_class: the script's dataclass, a subclass of :class:`TranslationFlags`.
+            arguments: the command line, which overrides the ``--recipe``.
+        """
+        description = "Train a translation model, with gossip or with All-Reduce."
+        settings: Any = parse_flags_and_recipe(settings_class, arguments, description)
+        check_settings(settings)
+        logging.basicConfig(format="%(message)s")
+        logging.getLogger("hf_decentral").setLevel(logging.INFO)  # for the startup message and the report
+        if settings.process_index > 0:  # all workers read the same pairs, so only one logs them
+            logging.getLogger("hf_decentral.tools.text").setLevel(logging.ERROR)
+            datasets.disable_progress_bars()
+        return cls(restore_settings(settings, arguments))
+
+    def allow_slow_hosts(self) -> AbstractContextManager[None]:
+        """Return a context for downloading and tokenizing, which hosts may finish hours apart.
+
+        At its end, each worker waits for the others without a timeout. The block must not communicate.
+        """
+        return wait_for_data_preparation(resolve_training_settings(self.settings).comm_timeout)
+
+    def print_preparation(self, pairs: Mapping[str, Any]) -> None:
+        """Print what ``--prepare_only`` has put into the cache."""
+        print(describe_preparation(describe_splits(pairs), self.settings.dataset_revision))  # noqa: T201
+
+    def prepare(self, model: Any, tokenized: dict[str, Any]) -> None:
+        """Adapt the run to its model and data. Call it before the Trainer is built.
+
+        It turns validation off if there are no validation pairs. With ``--time_only``, it enlarges the
+        model's vocabulary and ``tokenized["train"]`` in place, to the size of a real run.
+        """
+        settings = self.settings
+        if settings.model is None:
+            settings.inner_dropout = getattr(model.config, "attention_dropout", None)
+        if settings.time_only:
+            tokenized["train"] = step_timing.enlarge_workload(model, tokenized["train"], settings)
+        validates = settings.eval_strategy != "no"
+        if validates and "validation" not in tokenized and not settings.load_best_model_at_end:
+            settings.eval_strategy = IntervalStrategy.NO
+        if settings.score_during_training and settings.eval_strategy == "no" and not settings.eval_only:
+            warn_once("--score_during_training is not used: it needs validations; see --eval_strategy.")
+
+    def attach(
+        self, trainer: BaseTranslationTrainer, pairs: Mapping[str, Any], tokenized: Mapping[str, Any]
+    ) -> None:
+        """Make the Trainer time its steps, write metrics.jsonl, and store the kept flags in its checkpoints.
+
+        Args:
+            pairs: the splits as text.
+            tokenized: the same splits as tokens.
+        """
+        self.trainer = trainer
+        self._pairs = pairs
+        # The loss is the mean over a batch's tokens. Given their count, the stock Trainer would multiply it
+        # by the number of workers.
+        trainer.model_accepts_loss_kwargs = False
+        if "test" in pairs:
+            trainer.scorer = TranslationScorer(
+                trainer, pairs["test"], tokenized["test"], score=trainer.compute_scores
+            )
+        if not trainer.plugin.gossips:
+            tune_all_reduce(trainer)
+        self.timer = MetricsLogCallback(trainer.plugin, counts_network_bytes=True)
+        trainer.add_callback(kept_flags.KeptFlags)
+        trainer.add_callback(self.timer)
+        if self.settings.eval_only:  # no train() will start metrics.jsonl
+            self.timer.begin(self.settings, trainer.state)
+
+    def summarize_training(self) -> dict[str, Any]:
+        """Return the training's steps, tokens, seconds, bytes and flags, for summary.json. Collective."""
+        return translation_summary.summarize_training(self.trainer, self._pairs, self.timer.meter)
+
+    def average_last_checkpoints(self, number: int) -> None:
+        """Load the mean of the last ``number`` checkpoints' weights into the model."""
+        load_checkpoint_average(self.trainer, number)
+
+    def compute_validation_loss(self) -> float:
+        """Return the final model's validation loss, evaluating only if the last step has not. Collective."""
+        return compute_final_loss(self.trainer)
+
+    def translate_and_score(self) -> dict[str, Any]:
+        """Translate the test pairs, and write sources.txt, predictions.txt and references.txt. Collective.
+
+        Returns:
+            On worker 0, the result of the Trainer's ``compute_scores``. On the others, an empty dict.
+        """
+        return translate_and_score(self.trainer)
+
+    def finish(self, summary: dict[str, Any]) -> None:
+        """Write summary.json, print the results, and close the workers' connections. Collective."""
+        write_summary(self.trainer, summary, self._pairs)
+        self.trainer.accelerator.wait_for_everyone()  # no worker leaves while another needs its connections
+        self.trainer.accelerator.end_training()
+
+
+def tune_all_reduce(trainer: BaseTranslationTrainer) -> None:
+    """Give All-Reduce its fastest settings, except where flags ask for others."""
+    args = trainer.args
+    plugin = trainer.plugin
+    model_type = trainer.model.config.model_type
+    is_paper_transformer = not args.model and model_type == "marian"
+    may_skip_layers = not is_paper_transformer and model_type != "t5"  # by LayerDrop or a choice of experts
+    find_unused = args.ddp_find_unused_parameters
+    if find_unused is None and may_skip_layers:
+        find_unused = trainer.accelerator.ddp_handler.find_unused_parameters
+    # The baselines are torch's own DDP, unless the run needs what this package's reducer adds.
+    shares_batches = plugin.settings.same_batch or plugin.settings.balance != "equal"
+    trainer.uses_torch_reducer = not (may_skip_layers or shares_batches or is_quantized(plugin.averaging))
+    tune_ddp(trainer.accelerator, bool(find_unused), bool(args.ddp_broadcast_buffers))
+    if args.fused and args.optim in ("adam", "adamw") and not args.optim_args:
+        args.optim_args = "fused=True"
+
+
+def load_checkpoint_average(trainer: BaseTranslationTrainer, number: int) -> None:
+    """Load the mean of the last ``number`` checkpoints' weights into the Trainer's model."""
+    saved = CheckpointDir(trainer.args.output_dir, TRAINER_PREFIX).list_complete_checkpoints()
+    last = trainer.state.global_step  # a higher step is of another run in the same folder
+    steps = [step for step, folder in saved.items() if step <= last and not lacks_averaged_weights(folder)]
+    steps = steps[-number:]
+    if steps and steps[0] < last / 2:
+        warn_once(
+            f"--average_last {number} goes back to step {steps[0]:,} of {last:,}, which may lower the "
+            "scores. Average fewer checkpoints, or train with a smaller --save_steps."
+        )
+    trainer.model.load_state_dict(average_checkpoints([saved[step] for step in steps]), strict=False)
+
+
+def compute_final_loss(trainer: BaseTranslationTrainer) -> float:
+    """Return the final model's validation loss, evaluating only if the last step has not. Collective."""
+    args = trainer.args
+    state = trainer.state
+    losses = {line["step"]: line["eval_loss"] for line in state.log_history if "eval_loss" in line}
+    has_other_weights = args.average_last or args.load_best_model_at_end
+    if state.global_step in losses and not has_other_weights:
+        return float(losses[state.global_step])
+    args.predict_with_generate = False
+    return float(trainer.evaluate()["eval_loss"])
+
+
+def translate_and_score(trainer: BaseTranslationTrainer) -> dict[str, Any]:
+    """Translate any test pairs. Worker 0 writes the sentences and returns their scores. Collective."""
+    if trainer.scorer is None:
+        return {}
+    predictions = trainer.scorer.translate()
+    if not trainer.is_world_process_zero():
+        return {}
+    return trainer.scorer.save_and_score(predictions, Path(trainer.args.output_dir))
+
+
+def write_summary(trainer: BaseTranslationTrainer, summary: dict[str, Any], pairs: Mapping[str, Any]) -> None:
+    """Write summary.json and print the results, on worker 0. Collective."""
+    if trainer.args.time_only:
+        step_timing.save_summary(trainer, summary)
+    elif trainer.is_world_process_zero():
+        if "meteor" in summary and summary["meteor"] is None:
+            print("METEOR is left out: no WordNet found; give --wordnet, or set NLTK_DATA")  # noqa: T201
+        write_json(Path(trainer.args.output_dir) / "summary.json", to_jsonable(summary))
+        print(describe_scores(trainer.args, pairs))  # noqa: T201
+        translation_summary.print_results(summary)
