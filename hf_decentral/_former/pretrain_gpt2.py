@@ -365,8 +365,8 @@ def evaluate(run: Run) -> float:
             contexts = len(tokens) if number < len(run.held_out) else 0
             total += torch.stack([loss * contexts, torch.full_like(loss, contexts)])
     model.train()
-    sums, contexts = zip(*run.plugin.handler.gather(total.tolist()), strict=True)
-    return float(sum(sums) / sum(contexts))
+    sums, counts = zip(*run.plugin.handler.gather(total.tolist()), strict=True)
+    return float(sum(sums) / sum(counts))
 
 
 def save_results(run: Run, line: dict[str, Any]) -> None:

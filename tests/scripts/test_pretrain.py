@@ -15,6 +15,7 @@ from transformers import AutoTokenizer, GPT2LMHeadModel
 
 from hf_decentral.job.config.settings import SettingsKwargs
 from hf_decentral.tools.experiments.recipe import parse_flags_and_recipe
+from hf_decentral.tools.text import load_text
 from tests.scripts.launches import CONFIGS, ROOT, accelerate, lines, run, script, torchrun
 from tests.warm import PYTHON
 
@@ -173,3 +174,19 @@ def test_a_global_batch_that_the_workers_do_not_divide_gives_the_same_update(tmp
     whole = run([PYTHON], tmp_path / "whole", *flags, "--batch_size=7")
     assert uneven["tokens"] == whole["tokens"] == 2 * 7 * 16
     torch.testing.assert_close(weights(tmp_path / "uneven"), weights(tmp_path / "whole"))
+
+
+@pytest.mark.processes
+def test_under_a_time_limit_the_last_validation_is_of_the_saved_model(tmp_path):
+    """The shared model of streamed gossip lags, and only a run that knows its last step lets it catch up."""
+    flags = [
+        "--topology=complete",
+        "--averaging=stream(40, 2)",
+        "--hosts=1,1",
+        "--lr=0.02",
+        "--max_seconds=0.5",
+    ]
+    summary = run(torchrun(2), tmp_path / "run", *flags)
+    model = GPT2LMHeadModel.from_pretrained(tmp_path / "run" / "model")
+    contexts = torch.cat(load_text(None, "bpe:300").make_validation_batches(16, 16, limit=16))
+    assert model(contexts, labels=contexts).loss.item() == pytest.approx(summary["val_loss"], abs=1e-4)

@@ -45,6 +45,7 @@ class TrainingDuration:
         self._next_estimate = 1
         self._first: tuple[int, float] | None = None  # step and seconds of the first estimate
         self._validations = 0
+        self._plugin: DecentralizedPlugin | None = None
 
     def declare_steps(self, optimizer: Optimizer) -> None:
         """Tell an AccumAdam the run's length, by which it decides whether to compile its kernel.
@@ -60,9 +61,9 @@ class TrainingDuration:
         """Yield the index of each training step until the run ends. Call :meth:`update_total_steps` after
         each step.
         """
-        for step in plugin.steps(
-            self.total if self._seconds is None else sys.maxsize, start, shared_settings
-        ):
+        self._plugin = plugin
+        most_steps = self.total if self._seconds is None else sys.maxsize
+        for step in plugin.steps(most_steps, start, shared_settings):
             if step >= self.total:
                 plugin.average_parameters()
                 return
@@ -75,8 +76,17 @@ class TrainingDuration:
 
         Collective.
         """
-        if self._seconds is None or step < self._next_estimate:
+        if self._seconds is None:
             return
+        if step >= self._next_estimate:
+            self._estimate_total_steps(step, self._seconds, meter, gather)
+        if step >= self.total and self._plugin is not None:
+            # Streamed gossip then catches up before the last validation, as it does for the saved model.
+            self._plugin.handler.state.planned_steps = step
+
+    def _estimate_total_steps(
+        self, step: int, seconds: float, meter: ThroughputMeter, gather: Callable[[float], list[float]]
+    ) -> None:
         meter.update_totals(step)
         totals = meter.get_time_and_byte_totals()
         transfer = 8 * totals["sent_bytes"] / self._rate if self._rate else 0
@@ -84,11 +94,11 @@ class TrainingDuration:
         if self._first is None:
             # The first step allocates and may compile, so it says nothing about the speed.
             self._first = step, spent
-            self.total = max(self.total, step + 1) if spent < self._seconds else step
+            self.total = max(self.total, step + 1) if spent < seconds else step
             self._next_estimate = step + 1
             return
         step_seconds = (spent - self._first[1]) / (step - self._first[0])
-        remaining = max(0, round((self._seconds - spent) / step_seconds))
+        remaining = max(0, round((seconds - spent) / step_seconds))
         self.total = step + remaining
         self._next_estimate = step + max(1, min(step, remaining // 2))
 
