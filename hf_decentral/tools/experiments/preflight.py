@@ -51,6 +51,7 @@ def _check_run(script: ModuleType, run: RunCheck, is_dry_run: bool = False) -> l
 
     from hf_decentral.job.config.settings import get_settings_from_flags
     from hf_decentral.job.config.sources import resolve_settings
+    from hf_decentral.tools.experiments import pretraining_flags, translation_flags
     from hf_decentral.tools.experiments.recipe import parse_flag_values, parse_flags_and_recipe
 
     uses_trainer = issubclass(script.Settings, TrainingArguments)
@@ -60,10 +61,12 @@ def _check_run(script: ModuleType, run: RunCheck, is_dry_run: bool = False) -> l
     settings: Any = parse(script.Settings, arguments)
     if getattr(settings, "baseline", None):
         settings.baseline = None  # it may be a run that has yet to train
-    script.check_settings(settings)
-    if not uses_trainer:  # whose check includes this
+    if uses_trainer:
+        translation_flags.check_settings(settings)
+    else:
+        pretraining_flags.check_pretraining_flags(settings)
         resolve_settings(get_settings_from_flags(settings))
-        script.split_batch(settings, run.workers)
+        pretraining_flags.split_batch(settings, run.workers)
     return None if getattr(settings, "streaming", False) else [*arguments, "--prepare_only"]
 
 
