@@ -5,6 +5,7 @@ import shlex
 from pathlib import Path
 
 import pytest
+from transformers import T5Config
 from typer.testing import CliRunner
 
 from hf_decentral.cli.app import build_app
@@ -24,6 +25,14 @@ def test_one_file_replaces_the_dataset_of_the_recipe():
     assert "# Translating English to French." in output
     assert "would fail" not in output
     assert ["--hold_out=True" in command for command in commands(arguments)] == [True] * 3
+
+
+@pytest.mark.parametrize(("header", "is_noted"), [("English,French", False), ("English,Spanish", True)])
+def test_a_model_without_a_prefix_for_the_languages_is_noted(header, is_noted):
+    write_pairs(header)
+    T5Config(task_specific_params={"translation_en_to_fr": {"prefix": "to French: "}}).save_pretrained("t5")
+    output = reproduce("--dry-run translation --size quick --data pairs.csv --model t5")
+    assert ("# t5 has no prefix for English to" in output) == is_noted
 
 
 def test_nothing_is_held_out_beside_a_validation_file():

@@ -10,9 +10,9 @@ from hf_decentral.errors import DecentralizedError
 from hf_decentral.tools.experiments import translation_languages
 from hf_decentral.tools.experiments.experiment import DATA_FLAGS, GPT2_BATCH_SIZE, Experiment, is_flag_on
 from hf_decentral.tools.text import corpus, hub, pairs
-from hf_decentral.tools.text.direction import Direction
+from hf_decentral.tools.text.direction import DEFAULT_SOURCE, DEFAULT_TARGET, Direction
 from hf_decentral.tools.text.held_out import check_enough_to_hold_out
-from hf_decentral.tools.text.languages import UNKNOWN
+from hf_decentral.tools.text.languages import UNKNOWN, describe_direction
 from hf_decentral.utils.log import format_with_unit
 
 Values = Mapping[str, object]
@@ -86,7 +86,23 @@ def check_pairs(experiment: Experiment) -> list[str]:
     notes = [f"{translation_languages.describe_translation(found)}."]
     if is_flag_on(values, "hold_out"):
         notes.append("The same validation and test pairs are held out of training in all runs.")
-    return notes + translation_languages.list_contradictions(found)
+    return [*notes, *translation_languages.list_contradictions(found), *_check_prefix(values, found)]
+
+
+def _check_prefix(values: Values, found: Direction) -> Iterator[str]:
+    """Say if the model has no prefix for the languages, which the runs would only put in their logs."""
+    # The recipes' models know the default languages, and the check takes seconds.
+    is_default = (found.source_lang, found.target_lang) == (DEFAULT_SOURCE, DEFAULT_TARGET)
+    if is_default or not values.get("model") or values.get("prefix") is not None:
+        return
+    from hf_decentral.tools.text.models import lacks_task_prefix  # imports torch
+
+    if lacks_task_prefix(str(values["model"]), found.source_lang, found.target_lang):
+        direction = describe_direction(found.source_lang, found.target_lang)
+        yield (
+            f"{values['model']} has no prefix for {direction}, so it was probably not trained for it and "
+            "will score low. Give a --model for these languages."
+        )
 
 
 def _open_pairs(values: Values, found: Direction) -> dict[str, Iterator[list[str]]]:

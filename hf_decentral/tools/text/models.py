@@ -109,6 +109,18 @@ def _expects_prefix(config: Any) -> bool:
     return any(_get_prefixes(config).values()) or config.model_type == "t5"
 
 
+def lacks_task_prefix(name: str, source_lang: str, target_lang: str) -> bool:
+    """Return whether a pretrained model expects a prefix, and has none for these languages."""
+    from transformers import AutoConfig  # slow to import
+
+    try:
+        config = AutoConfig.from_pretrained(name)
+    except Exception:  # load_seq2seq_model_and_tokenizer reports it
+        return False
+    task = _get_task_name(config, source_lang, target_lang)
+    return _expects_prefix(config) and task not in _get_prefixes(config)
+
+
 def explain_need_for_languages(
     name: str, source_lang: str, target_lang: str, prefix: str | None
 ) -> str | None:
@@ -116,19 +128,15 @@ def explain_need_for_languages(
 
     It loads no weights.
     """
-    from transformers import AutoConfig, AutoTokenizer  # slow to import
+    from transformers import AutoTokenizer  # slow to import
 
     try:
-        config = AutoConfig.from_pretrained(name)
         tokenizer = AutoTokenizer.from_pretrained(name)
     except Exception:  # load_seq2seq_model_and_tokenizer reports it
         return None
     if encoding.has_language_codes(tokenizer):
         return f"the tokenizer of {name} needs their codes"
-    has_prefix = prefix is not None or _get_task_name(config, source_lang, target_lang) in _get_prefixes(
-        config
-    )
-    if _expects_prefix(config) and not has_prefix:
+    if prefix is None and lacks_task_prefix(name, source_lang, target_lang):
         return f"the model {name} needs them, for the prefix that tells it what to translate"
     return None
 
