@@ -170,7 +170,7 @@ def compute_validation_loss(plugin: DecentralizedPlugin, model: Any, batches: li
     model = accelerator.unwrap_model(model, keep_torch_compile=False)
     model.eval()
     loss_sum = torch.zeros((), device=accelerator.device)
-    most_batches = max(plugin.gather(len(batches)))
+    most_batches = max(plugin.handler.gather(len(batches)))
     with accelerator.autocast():
         for batch in batches:
             loss = model(input_ids=copy_to_device(batch, accelerator.device))
@@ -180,7 +180,7 @@ def compute_validation_loss(plugin: DecentralizedPlugin, model: Any, batches: li
             model(input_ids=torch.zeros(1, 2, dtype=torch.long, device=accelerator.device))
     model.train()
     contexts = sum(len(batch) for batch in batches)
-    all_sums, all_contexts = zip(*plugin.gather((loss_sum.item(), contexts)), strict=True)
+    all_sums, all_contexts = zip(*plugin.handler.gather((loss_sum.item(), contexts)), strict=True)
     return sum(all_sums) / sum(all_contexts)
 
 

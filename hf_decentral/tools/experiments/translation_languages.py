@@ -7,10 +7,12 @@ from pathlib import Path
 from typing import Any
 
 from hf_decentral.errors import SettingsError
+from hf_decentral.tools.experiments.experiment import is_flag_on
 from hf_decentral.tools.text import direction, hub, languages
 from hf_decentral.tools.text.direction import DEFAULT_SOURCE, DEFAULT_TARGET, Direction
 from hf_decentral.tools.text.headers import Header, list_headers
 from hf_decentral.tools.text.languages import UNKNOWN
+from hf_decentral.utils.log import warn_once
 
 SAMPLE_PAIRS = 1_000
 
@@ -85,13 +87,26 @@ def settle_languages(
         need = explain_need_for_languages(
             str(flags["model"]), found.source_lang, found.target_lang, _get_flag(flags, "prefix")
         )
-    if need:
-        raise SettingsError(
-            f"the columns {found.source_column!r} and {found.target_column!r} do not name both languages",
-            need,
-            "name them in the header, as in `en,fr`, or add --source_lang en --target_lang fr (for "
-            "`reproduce`, after a `--`)",
-        )
+    if not need:
+        return found
+    problem = f"the columns {found.source_column!r} and {found.target_column!r} do not name both languages"
+    advice = (
+        "name them in the header, as in `en,fr`, or add --source_lang en --target_lang fr (for "
+        "`reproduce`, after a `--`)"
+    )
+    sides = ((found.source_lang, sources), (found.target_lang, targets))
+    may_be_defaults = all(
+        languages.is_too_short_to_identify(texts) for code, texts in sides if code == UNKNOWN
+    )
+    # Earlier releases assumed the defaults, and had no --hold_out. Commands that may be right still run.
+    if not may_be_defaults or is_flag_on(flags, "hold_out"):
+        raise SettingsError(problem, need, advice)
+    if found.source_lang == UNKNOWN:
+        found = found._replace(source_lang=DEFAULT_SOURCE)
+    if found.target_lang == UNKNOWN:
+        found = found._replace(target_lang=DEFAULT_TARGET)
+    assumed = languages.describe_direction(found.source_lang, found.target_lang)
+    warn_once(f"The run translates {assumed} by default, since {problem}. If that is wrong, {advice}.")
     return found
 
 

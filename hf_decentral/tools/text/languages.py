@@ -99,6 +99,7 @@ _FUNCTION_WORDS = {
     "de": "und nicht ist ein eine einen sie ich wir mit zu auf für von wird werden sich auch kann dem sind",
 }
 _MIN_SHARE_WITH_FUNCTION_WORDS = 0.2
+_MIN_SENTENCE_WORDS = 6
 
 
 class ColumnLabel(NamedTuple):
@@ -180,6 +181,12 @@ def is_written_in(language: str, sentences: Sequence[str]) -> bool:
     words = set(_FUNCTION_WORDS[language].split())
     count = sum(not words.isdisjoint(re.findall(r"\w+", sentence.lower())) for sentence in sentences)
     return count > _MIN_SHARE_WITH_FUNCTION_WORDS * len(sentences)
+
+
+def is_too_short_to_identify(sentences: Sequence[str]) -> bool:
+    """Return whether most entries are words or short phrases, which lack their language's frequent words."""
+    count = sum(len(text.split()) < _MIN_SENTENCE_WORDS for text in sentences)
+    return count > len(sentences) / 2 and not is_east_asian(sentences)
 
 
 def is_east_asian(sentences: Sequence[str]) -> bool:

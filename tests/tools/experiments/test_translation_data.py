@@ -157,6 +157,15 @@ def test_german_pairs_in_unnamed_columns_keep_the_default_languages(t5):
     assert read_first_pair(train_file=write_table("a.csv", "ab", GERMAN), **flags)[:2] == ("en", "de")
 
 
+def test_a_word_list_in_unnamed_columns_keeps_the_default_languages_with_a_warning(t5, caplog):
+    words = [(f"file {k}", f"Datei {k}") for k in range(50)]
+    flags = {"train_file": write_table("a.csv", "ab", words), "source_column": "a", "target_column": "b"}
+    assert read_first_pair(**flags, model=t5)[:2] == ("en", "de")
+    assert "translates English to German by default" in caplog.text
+    with pytest.raises(SettingsError, match="--target_lang"):
+        read_first_pair(**flags, model=t5, hold_out=True)
+
+
 def test_a_flag_that_contradicts_a_column_gets_a_warning(caplog):
     flags = {"source_column": "English", "target_column": "French", "target_lang": "de"}
     read_first_pair(train_file=write_table("a.csv", ["English", "French"]), **flags)
