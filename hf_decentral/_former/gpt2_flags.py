@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from fractions import Fraction
 
 from hf_decentral.job.config.options import option
 from hf_decentral.job.config.settings import SettingFlags
-from hf_decentral.tools.experiments.pretraining_flags import check_pretraining_flags, split_batch
+from hf_decentral.tools.experiments import pretraining_flags
 
-__all__ = ["COUNTS", "SIZES", "Flags", "check_settings", "split_batch"]
-
-check_settings = check_pretraining_flags
 SIZES = ("n_layer", "n_head", "n_embd", "block_size")
 COUNTS = (*SIZES, "max_steps", "batch_size", "gradient_accumulation_steps", "log_every")  # 1 or more
 
@@ -81,3 +79,13 @@ class Flags(SettingFlags):  # type: ignore[misc]
     def __post_init__(self) -> None:
         if self.min_lr is None and self.min_lr_ratio is not None:
             self.min_lr = self.min_lr_ratio * self.lr
+
+
+def check_settings(s: Flags) -> None:
+    """Reject invalid settings before the data is downloaded and tokenized."""
+    pretraining_flags.check_pretraining_flags(s)
+
+
+def split_batch(s: Flags, processes: int) -> tuple[Fraction, int]:
+    """Return the mean size of a micro-batch, and their number in a step of one process."""
+    return pretraining_flags.split_batch(s, processes)
