@@ -61,7 +61,7 @@ MEMBERS = {
     ),
     "PretrainingHarness": (
         "fill_data_cache set_up_process choose_plugin_settings open_run allow_slow_hosts make_batches "
-        "fit_schedule_to_time_limit prepare steps track_step log_and_save finish"
+        "fit_schedule_to_time_limit prepare steps track_step log_and_save save_model finish"
     ),
     "TranslationHarness": (
         "from_command_line allow_slow_hosts print_preparation prepare attach summarize_training "

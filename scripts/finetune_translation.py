@@ -71,7 +71,7 @@ class Settings(TranslationFlags):
     train_file: str | None = option("Pairs to train on: JSON, JSONL, CSV, TSV or Parquet.")
     validation_file: str | None = option("Pairs to validate on.")
     test_file: str | None = option("Pairs to translate and score at the end.")
-    hold_out: bool = option("Take missing validation and test pairs out of the training pairs.", False)
+    hold_out: bool = option("Take missing validation and test pairs from the --max_samples pairs.", False)
     dataset_name: str | None = option(
         "Hub id, or a folder of train, valid and test files; default: a small set."
     )

@@ -13,8 +13,7 @@ from __future__ import annotations
 
 import sys
 from dataclasses import dataclass
-from pathlib import Path
-from types import MethodType
+from functools import partial
 from typing import Any
 
 import torch
@@ -102,7 +101,7 @@ def load_data(settings: Settings) -> TextData:
 
 
 def build_model(settings: Settings, tokenizer: Any) -> Any:
-    """Return a randomly initialized language model. For another one, change the config."""
+    """Return a new model. Swap its config, or return any module that maps ``input_ids`` to a loss."""
     vocab_size = len(tokenizer) if settings.vocab_size is None else settings.vocab_size
     if vocab_size < len(tokenizer):
         expected = f"{len(tokenizer)} (tokenizer) or more"
@@ -123,7 +122,7 @@ def build_model(settings: Settings, tokenizer: Any) -> Any:
     allow_flash_attention(model)
     model.loss_type = "ForCausalLM"  # transformers would fall back to this loss, but with a warning
     # A model that returned its logits would have to store them, and convert them to float32.
-    model.forward = MethodType(compute_loss, model)
+    model.forward = partial(compute_loss, settings, model)
     if not settings.bias:  # GPT-2 cannot be built without biases, but frozen ones stay zero
         for name, parameter in model.named_parameters():
             if name.endswith(".bias"):
@@ -131,7 +130,7 @@ def build_model(settings: Settings, tokenizer: Any) -> Any:
     return model
 
 
-def compute_loss(model: Any, input_ids: torch.Tensor) -> torch.Tensor:
+def compute_loss(settings: Settings, model: Any, input_ids: torch.Tensor) -> torch.Tensor:
     """Return the mean loss of a batch. This function serves as the model's ``forward``.
 
     Add a term of your own under ``if model.training``, so that validation losses stay comparable.
@@ -235,11 +234,7 @@ def main(arguments: list[str]) -> None:
                 loss_sum += loss.detach()
             harness.log_and_save(loss_sum / settings.gradient_accumulation_steps, validate)
 
-    weights = accelerator.get_state_dict(model)  # all workers take part
-    if accelerator.is_main_process:
-        folder = Path(settings.output_dir, "model")
-        accelerator.unwrap_model(model, keep_torch_compile=False).save_pretrained(folder, state_dict=weights)
-        data.tokenizer.save_pretrained(folder)
+    harness.save_model(data.tokenizer)  # the mean of all workers, for from_pretrained
     harness.finish()
     accelerator.end_training()
 

@@ -6,6 +6,7 @@ import shutil
 
 import pytest
 import torch
+from safetensors.torch import load_file
 from transformers import AutoConfig, AutoModelForCausalLM
 
 from hf_decentral.tools.experiments import parse_flags_and_recipe
@@ -52,6 +53,33 @@ def test_a_copy_trains_another_model_with_another_loss_and_schedule(tmp_path):
     guessing = math.log(300)
     assert summary["val_loss"] == pytest.approx(guessing, rel=0.02)
     assert summary["train_loss"] == pytest.approx(guessing + guessing**2, rel=0.02)
+
+
+PLAIN_MODULE = """
+class Bigrams(torch.nn.Embedding):
+    def forward(self, input_ids):
+        logits = super().forward(input_ids[:, :-1])
+        return torch.nn.functional.cross_entropy(logits.flatten(0, 1), input_ids[:, 1:].flatten())
+
+
+def build_model(settings, tokenizer):
+    return Bigrams(len(tokenizer), len(tokenizer))
+
+
+def main("""
+
+
+@pytest.mark.processes
+def test_a_copy_saves_a_plain_module_and_says_why_an_early_stop_has_no_summary(tmp_path):
+    end_of_step = "gradient_accumulation_steps, validate)\n"
+    edits = {
+        "\ndef main(": PLAIN_MODULE,
+        end_of_step: f"{end_of_step}        if _step == 2:\n            break\n",
+    }
+    process = start_copy(tmp_path, edits, launches.torchrun(2), "--topology=aer")
+    code, text = launches.finish(process, tmp_path / "run")
+    assert code == 0 and "no summary.json, because step 2 has no val_loss" in text
+    assert load_file(tmp_path / "run/model/model.safetensors")["weight"].shape == (300, 300)
 
 
 @pytest.mark.processes

@@ -85,7 +85,7 @@ def check_pairs(experiment: Experiment) -> list[str]:
         return []  # the runs decide, once they have the text
     notes = [f"{translation_languages.describe_translation(found)}."]
     if is_flag_on(values, "hold_out"):
-        notes.append("The same validation and test pairs are held out of training in all runs.")
+        notes.append("All runs hold the same pairs out of training.")
     return [*notes, *translation_languages.list_contradictions(found), *_check_prefix(values, found)]
 
 

@@ -301,6 +301,24 @@ class PretrainingHarness:
             self._postponed_exchanges.close()
         self._log.log_and_save(validate)
 
+    def save_model(self, tokenizer: Any) -> None:
+        """Save the mean of all workers' weights, and the tokenizer, in the output folder's ``model``.
+
+        A model of transformers loads with ``from_pretrained``. Any other is saved as ``model.safetensors``
+        or, if it is large, in several such files.
+        """
+        accelerator = self._plugin.accelerator
+        folder = self._folder.output / "model"
+        model = accelerator.unwrap_model(self._model, keep_torch_compile=False)
+        if hasattr(model, "save_pretrained"):
+            weights = accelerator.get_state_dict(self._model)
+            if accelerator.is_main_process:
+                model.save_pretrained(folder, state_dict=weights)
+        else:
+            accelerator.save_model(model, folder)
+        if accelerator.is_main_process:
+            tokenizer.save_pretrained(folder)
+
     def finish(self) -> None:
         """Write ``summary.json``, which marks the run as finished, and print the result."""
         plugin = self._plugin

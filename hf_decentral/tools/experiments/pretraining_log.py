@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import statistics
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass
@@ -17,6 +18,8 @@ from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.tools.experiments.run_folder import RunFolder, mark_unfinished
 from hf_decentral.tools.experiments.run_length import TrainingDuration
 from hf_decentral.tools.experiments.script_output import complete_summary, create_progress_bar
+
+logger = logging.getLogger(__name__)
 
 Validation = Callable[[], Mapping[str, float]]
 
@@ -196,7 +199,8 @@ class PretrainingLog:
         """Write summary.json, and print the result. Only the main process calls this method."""
         plugin = self._plugin
         summary = dict(self._last_line)
-        if "val_loss" not in summary:  # the run was resumed beyond --max_steps
+        if "val_loss" not in summary:
+            logger.warning("There is no summary.json, because step %d has no val_loss.", self.run.step)
             return
         if not plugin.gossips and not summary.get("waited_seconds"):
             summary["waited_seconds"] = None  # torch's own All-Reduce does not measure it

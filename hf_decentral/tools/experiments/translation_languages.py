@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from hf_decentral.errors import SettingsError
+from hf_decentral.errors import DataError, SettingsError
 from hf_decentral.tools.experiments.experiment import is_flag_on
 from hf_decentral.tools.text import direction, hub, languages
 from hf_decentral.tools.text.direction import DEFAULT_SOURCE, DEFAULT_TARGET, Direction
@@ -72,6 +72,8 @@ def settle_languages(
     """
     sources = [pair[0] for pair in sample]
     targets = [pair[1] for pair in sample]
+    _refuse_row_numbers(found.source_lang, sources, flags.get("source_lang"))
+    _refuse_row_numbers(found.target_lang, targets, flags.get("target_lang"))
     if found.source_lang == UNKNOWN and languages.is_written_in(DEFAULT_SOURCE, sources):
         found = found._replace(source_lang=DEFAULT_SOURCE)
     if found.target_lang == UNKNOWN and languages.is_written_in(DEFAULT_TARGET, targets):
@@ -95,9 +97,7 @@ def settle_languages(
         "`reproduce`, after a `--`)"
     )
     sides = ((found.source_lang, sources), (found.target_lang, targets))
-    may_be_defaults = all(
-        languages.is_too_short_to_identify(texts) for code, texts in sides if code == UNKNOWN
-    )
+    may_be_defaults = all(languages.is_latin_word_list(texts) for code, texts in sides if code == UNKNOWN)
     # Earlier releases assumed the defaults, and had no --hold_out. Commands that may be right still run.
     if not may_be_defaults or is_flag_on(flags, "hold_out"):
         raise SettingsError(problem, need, advice)
@@ -108,6 +108,17 @@ def settle_languages(
     assumed = languages.describe_direction(found.source_lang, found.target_lang)
     warn_once(f"The run translates {assumed} by default, since {problem}. If that is wrong, {advice}.")
     return found
+
+
+def _refuse_row_numbers(language: str, texts: Sequence[str], flag_value: object) -> None:
+    """Raise if a column ``id`` was taken for Indonesian, whose code that is, although it holds numbers."""
+    numbers = sum(text.strip().isdigit() for text in texts)
+    if language == "id" and flag_value is None and numbers > len(texts) / 2:
+        raise DataError(
+            "the column 'id' holds numbers",
+            "expected two columns of sentences, a source and its translation",
+            "give a file with a column for each language, as in `en,fr`",
+        )
 
 
 def list_contradictions(found: Direction) -> list[str]:

@@ -96,16 +96,18 @@ class BaseTranslationTrainer(DecentralizedSeq2SeqTrainer, ABC):
 
     def create_scheduler(self, num_training_steps: int, optimizer: Any = None) -> Any:
         """Create the scheduler, and warn if the run ends within its warm-up."""
-        if self.args.warmup_steps > num_training_steps and self.is_world_process_zero():
+        optimizer = self.optimizer if optimizer is None else optimizer
+        if self.lr_scheduler is None:
+            self.lr_scheduler = self.build_schedule(optimizer, num_training_steps)
+            self._created_lr_scheduler = True  # a second train() then builds a new one
+        # A script's custom schedule may ignore --warmup_steps, and then does not start at zero.
+        is_warming_up = optimizer.param_groups[0]["lr"] == 0
+        if is_warming_up and self.args.warmup_steps > num_training_steps and self.is_world_process_zero():
             logger.warning(
                 "the run ends after %d steps, within the warm-up of %d; --warmup_steps 0.06 is a share of it",
                 num_training_steps,
                 self.args.warmup_steps,
             )
-        if self.lr_scheduler is None:
-            optimizer = self.optimizer if optimizer is None else optimizer
-            self.lr_scheduler = self.build_schedule(optimizer, num_training_steps)
-            self._created_lr_scheduler = True  # a second train() then builds a new one
         return self.lr_scheduler
 
     def _prepare_for_training(self, *args: Any, **kwargs: Any) -> Any:

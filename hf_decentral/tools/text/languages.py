@@ -99,7 +99,7 @@ _FUNCTION_WORDS = {
     "de": "und nicht ist ein eine einen sie ich wir mit zu auf für von wird werden sich auch kann dem sind",
 }
 _MIN_SHARE_WITH_FUNCTION_WORDS = 0.2
-_MIN_SENTENCE_WORDS = 6
+_MIN_SENTENCE_WORDS = 4
 
 
 class ColumnLabel(NamedTuple):
@@ -183,10 +183,11 @@ def is_written_in(language: str, sentences: Sequence[str]) -> bool:
     return count > _MIN_SHARE_WITH_FUNCTION_WORDS * len(sentences)
 
 
-def is_too_short_to_identify(sentences: Sequence[str]) -> bool:
-    """Return whether most entries are words or short phrases, which lack their language's frequent words."""
-    count = sum(len(text.split()) < _MIN_SENTENCE_WORDS for text in sentences)
-    return count > len(sentences) / 2 and not is_east_asian(sentences)
+def is_latin_word_list(entries: Sequence[str]) -> bool:
+    """Return whether most entries are in Latin letters, and too short to have a language's frequent words."""
+    short = [text for text in entries if len(text.split()) < _MIN_SENTENCE_WORDS]
+    count = sum(bool(re.search("[A-Za-z]", text)) for text in short)
+    return count > len(entries) / 2
 
 
 def is_east_asian(sentences: Sequence[str]) -> bool:

@@ -166,6 +166,13 @@ def test_a_word_list_in_unnamed_columns_keeps_the_default_languages_with_a_warni
         read_first_pair(**flags, model=t5, hold_out=True)
 
 
+@pytest.mark.parametrize("header", ["id,en", "id,text"])
+def test_row_numbers_are_not_read_as_indonesian(header):
+    rows = [(str(number), english) for number, (english, _) in enumerate(FRENCH)]
+    with pytest.raises(DataError, match="'id' holds numbers"):
+        read_first_pair(train_file=write_table("a.csv", header.split(","), rows))
+
+
 def test_a_flag_that_contradicts_a_column_gets_a_warning(caplog):
     flags = {"source_column": "English", "target_column": "French", "target_lang": "de"}
     read_first_pair(train_file=write_table("a.csv", ["English", "French"]), **flags)
