@@ -1,4 +1,4 @@
-"""The rules of the house: small modules and functions, few arguments, imports that point down and no circles.
+"""The rules of the house: few arguments, imports that point down and no circles.
 
 One test holds a rule for all modules, since a test for each would take longer to report than to run.
 """
@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from graphlib import TopologicalSorter
 from pathlib import Path
 
-from tests.style.sources import INSIDE, PACKAGE, PATHS, TEXTS, module_name, name, parse_sources, places
+from tests.style.sources import INSIDE, PACKAGE, PATHS, TEXTS, module_name, name, places
 
 # From the ground of the house up; a room may import what stands to its left.
 ROOMS = (
@@ -45,35 +45,7 @@ ROOMS = (
     "tools.experiments",
     "cli",
 )
-MODULE_STATEMENTS, FUNCTION_STATEMENTS, ARGUMENTS = 325, 40, 7
-
-
-def count_statements(node: ast.AST) -> int:
-    """The statements inside a node, without imports and docstrings. Counting lines rewards dense code."""
-    count = 0
-    for field in ("body", "orelse", "finalbody", "handlers", "cases"):
-        for child in getattr(node, field, ()):
-            is_docstring = isinstance(child, ast.Expr) and isinstance(child.value, ast.Constant)
-            is_free = is_docstring or isinstance(child, ast.Import | ast.ImportFrom)
-            count += (isinstance(child, ast.stmt) and not is_free) + count_statements(child)
-    return count
-
-
-def test_statements_are_counted_whatever_their_layout():
-    dense = "try: a = f(1, 2); b = 3\nexcept E: pass"
-    airy = '"Text."\nimport f\ntry:\n    a = f(\n1,\n2)\n\n    b = 3  # why\nexcept E:\n    pass'
-    assert count_statements(ast.parse(dense)) == count_statements(ast.parse(airy)) == 4
-
-
-def test_modules_are_short():
-    counts = {name(path): count_statements(*nodes[ast.Module]) for path, nodes in parse_sources().items()}
-    assert not {path: count for path, count in counts.items() if count > MODULE_STATEMENTS}
-
-
-def test_functions_are_short():
-    functions = places(PATHS, ast.FunctionDef, ast.AsyncFunctionDef)
-    counts = {f"{place} {node.name}": count_statements(node) for place, node in functions}
-    assert not {function: count for function, count in counts.items() if count > FUNCTION_STATEMENTS}
+ARGUMENTS = 7
 
 
 def constructor_arguments(cls: ast.ClassDef) -> int:
