@@ -27,7 +27,8 @@ from typing import Any
 
 _PART_SEPARATOR = "\n  "
 # With more known names than this, a message lists only the closest matches.
-_MAX_LISTED_NAMES, _MAX_SUGGESTIONS = 20, 5
+_MAX_LISTED_NAMES = 20
+_MAX_SUGGESTIONS = 5
 
 
 class DecentralizedError(Exception):

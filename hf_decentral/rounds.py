@@ -149,7 +149,8 @@ class Round:
         for pairs in self.matchings:
             rows: list[Row] = [((i, 1.0),) for i in range(self.workers)]
             for i, j in pairs:
-                rows[i], rows[j] = ((j, 1.0),), ((i, 1.0),)
+                rows[i] = ((j, 1.0),)
+                rows[j] = ((i, 1.0),)
             rounds.append(Round(tuple(rows)))
         return tuple(rounds)
 

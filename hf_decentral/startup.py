@@ -61,7 +61,8 @@ def parse_python_command(argv: Sequence[str]) -> PythonCommand | None:
     """Parse ``python``'s arguments into interpreter flags, script or module, and script arguments; return
     None for ``-c`` and standard input.
     """
-    flags, rest = [], list(argv)
+    flags = []
+    rest = list(argv)
     while rest and rest[0].startswith("-") and rest[0] != "-":
         word = rest.pop(0)
         option = re.fullmatch(r"(-[a-zA-Z]*?)([cmWX])(.*)", word, re.S)
@@ -134,7 +135,8 @@ def _read_parent_commands_without_proc() -> list[tuple[list[str], Path]]:
 def _extract_launcher_flags(argv: Sequence[str]) -> list[str] | None:
     """Return what follows ``accelerate launch`` on a command line, or None for another program."""
     for k, word in enumerate(argv[:5]):
-        program, rest = Path(word).name.removesuffix(".exe"), list(argv[k + 1 :])
+        program = Path(word).name.removesuffix(".exe")
+        rest = list(argv[k + 1 :])
         if program == "accelerate" or word == "accelerate.commands.accelerate_cli":
             return rest[1:] if rest[:1] == ["launch"] else None
         module = word.replace("\\", "/").removesuffix(".py").replace("/", ".")
@@ -148,7 +150,8 @@ def _extract_launcher_flags(argv: Sequence[str]) -> list[str] | None:
 
 def _find_config_file(flags: Sequence[str], folder: Path) -> Path | None:
     """Return the launcher's ``--config_file``, or the default file. The script's own flags are ignored."""
-    given, words = None, iter(flags)
+    given = None
+    words = iter(flags)
     for word in words:
         if not word.startswith("-"):
             break

@@ -78,12 +78,14 @@ class Meetings:
     def __init__(
         self, params: Iterable[Tensor], neighbours: Neighbours, seed: int = 0, deadline_seconds: float = 600.0
     ) -> None:
-        self.worker, workers = dist.get_rank(), dist.get_world_size()
+        self.worker = dist.get_rank()
+        workers = dist.get_world_size()
         if len(neighbours) != workers:
             advice = "take the neighbours in a topology for the workers of this run"
             raise out_of_range_error("neighbours", len(neighbours), f"those of {workers} workers", advice)
         pairs = find_partners(neighbours, split=True)
-        self._partners, self._seed = pairs[self.worker], seed
+        self._partners = pairs[self.worker]
+        self._seed = seed
         self._deadline = timedelta(seconds=deadline_seconds)
         self._params = [p.detach() for p in params]
         self._x, self._views = _make_flat_buffer(self._params)
@@ -261,7 +263,8 @@ class Meetings:
                 *(int(self._notes._read_status(_PROGRESS, w) or 0) for w in missing),
             ]
             if progress != seen:
-                seen, since = progress, time.perf_counter()
+                seen = progress
+                since = time.perf_counter()
             elif time.perf_counter() - since > self._deadline.total_seconds():
                 raise self._make_peer_lost_error(
                     missing, time.perf_counter() - since, "no sign, and no goodbye"

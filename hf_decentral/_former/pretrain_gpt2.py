@@ -127,7 +127,8 @@ class Run:
         return {**steps, "batches": self.batches.state_dict(), **self.meter.get_time_and_byte_totals()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self.step, self.other_steps = state["step"], state.get("other_steps", 0)
+        self.step = state["step"]
+        self.other_steps = state.get("other_steps", 0)
         self.length.load_state_dict(state.get("length", {}), self.step)
         self.meter.restore_totals(state)
         self.meter.start(self.step)
@@ -143,7 +144,8 @@ def create_plugin(s: Settings) -> DecentralizedPlugin:
                 "--max_seconds", s.max_seconds, "no time limit with a lighthouse", "leave it out"
             )
         s.output_dir = get_host_output_folder(s.output_dir, plugin.settings.slot)
-        s.resume, s.auto_resume = False, True
+        s.resume = False
+        s.auto_resume = True
     trackers = [] if s.report_to == "none" else s.report_to.split(",")
     accelerator = Accelerator(
         cpu=should_use_cpu(),  # must be told, or N processes without GPU train alone
@@ -200,7 +202,8 @@ def build_run(s: Settings) -> Run:
     betas = (s.beta1, s.beta2) if "ada" in s.optim else None  # of the Adam family only
     optimizer = plugin.optimizer(model, s.optim, **rates, betas=betas, step_scale=s.step_scale)
     length.declare_steps(optimizer)
-    warmup, min_lr = min(s.warmup_steps, s.max_steps // 2), s.lr / 10 if s.min_lr is None else s.min_lr
+    warmup = min(s.warmup_steps, s.max_steps // 2)
+    min_lr = s.lr / 10 if s.min_lr is None else s.min_lr
     scheduler = get_cosine_with_min_lr_schedule_with_warmup(optimizer, warmup, s.max_steps, min_lr=min_lr)
     length.fit_lr_schedule_to_duration(scheduler, warmup)
     # The batches are not prepared: each worker reads its own part already.
@@ -228,7 +231,8 @@ def build_run(s: Settings) -> Run:
 
 def train_step(run: Run) -> torch.Tensor:
     """Take one optimizer step; return the mean loss of its micro-batches."""
-    accelerator, s = run.accelerator, run.settings
+    accelerator = run.accelerator
+    s = run.settings
     loss_sum = torch.zeros((), device=accelerator.device)
     for _ in range(s.gradient_accumulation_steps):
         with accelerator.accumulate(run.model):
@@ -247,7 +251,9 @@ def train_step(run: Run) -> torch.Tensor:
 
 def train(run: Run) -> dict[str, Any]:
     """Train to the end of the run; return the last line of metrics.jsonl."""
-    s, accelerator, length = run.settings, run.accelerator, run.length
+    s = run.settings
+    accelerator = run.accelerator
+    length = run.length
     line = run.folder.start_metrics_log(run.step)
     if accelerator.is_main_process and run.step < length.total:
         mark_unfinished(run.folder.output)
@@ -327,7 +333,8 @@ def save_before_exit(run: Run, bar: tqdm[Any], losses: list[torch.Tensor], saved
 
 def collect_metrics(run: Run, loss: torch.Tensor, evaluated: bool) -> dict[str, Any]:
     """Return a line of metrics.jsonl. Every worker must call it, since it averages over workers."""
-    s, plugin = run.settings, run.plugin
+    s = run.settings
+    plugin = run.plugin
     step_tokens = run.mean_batch * s.gradient_accumulation_steps * plugin.processes * s.block_size
     losses = run.meter.gather(loss.item())  # also adds up the bytes between machines
     line = {
@@ -371,7 +378,8 @@ def evaluate(run: Run) -> float:
 
 def save_results(run: Run, line: dict[str, Any]) -> None:
     """Save the consensus in transformers' format, and write summary.json."""
-    accelerator, folder = run.accelerator, run.folder.output / "model"
+    accelerator = run.accelerator
+    folder = run.folder.output / "model"
     weights = accelerator.get_state_dict(run.model)  # the consensus; every worker takes part
     run.plugin.report.finish()  # so that the result is printed last
     if accelerator.is_main_process:

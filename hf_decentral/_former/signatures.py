@@ -194,7 +194,9 @@ def _adapt_error_init(init: Function, self: Exception, *text: object) -> None:
     "errors:PeerLost.__init__", "text", lambda args, kwargs: len(args) + len(kwargs) == 4
 )
 def _adapt_peer_lost_init(init: Function, self: Any, text: str, workers: tuple[int, ...], round: int) -> None:
-    self.args, self.workers, self.round = (text,), workers, round
+    self.args = (text,)
+    self.workers = workers
+    self.round = round
 
 
 # ---- custom averaging methods, codecs and topologies ----

@@ -181,5 +181,6 @@ def build_app(subcommand: str = "") -> typer.Typer:
     for command in app.registered_commands:
         command.rich_help_panel = panels[str(command.name)]
     for group in app.registered_groups:
-        group.rich_help_panel, group.cls = panels[str(group.name)], _subclass_without_help_metavar(TyperGroup)
+        group.rich_help_panel = panels[str(group.name)]
+        group.cls = _subclass_without_help_metavar(TyperGroup)
     return app

@@ -57,7 +57,8 @@ class DemoCommand:
             experiment = replace(experiment, variant_flags={GOSSIP: window})
         if (runs := len(experiment.variants)) > 1:
             console.out(f"# {runs} runs follow, one for each method, and then a table.", highlight=False)
-        png, json = self.output_dir / "demo.png", self.json or self.output_dir / "demo.json"
+        png = self.output_dir / "demo.png"
+        json = self.json or self.output_dir / "demo.json"
         ExperimentRunner(experiment, console, png, json, reuse=False, with_paper=False, brief=True).run()
 
 

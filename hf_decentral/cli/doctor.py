@@ -108,7 +108,8 @@ class DoctorCommand:
             format_block,
         )
 
-        began, heading = time.monotonic(), describe_machine()
+        began = time.monotonic()
+        heading = describe_machine()
         outcomes = dict.fromkeys(RUNS, Outcome("not finished: interrupted"))
         errors.print(f"Training {len(RUNS)} runs on two GPUs, for at most {self.minutes:g} minutes.")
         with exit_on_signals(), TemporaryDirectory(prefix="hfd-doctor-") as folder:

@@ -162,7 +162,9 @@ class PlanCommand(PlanSettings):
         from hf_decentral.job.planner.adapters import find_rank
         from hf_decentral.job.planner.verdict import PAPER_STEPS
 
-        job, planned, lines = verdict.job, verdict.plan, verdict.describe(measured)
+        job = verdict.job
+        planned = verdict.plan
+        lines = verdict.describe(measured)
         has_all_formats = self.averaging or find_rank(measured)  # an adapter's plan has every format
         if plan_report.is_one_machine_faster(job, planned) and not has_all_formats:
             smallest = make_plan(measured, topologies=["allreduce"], averagings=AUTO_SUGGESTIONS[-1:])
@@ -201,7 +203,8 @@ def _build_table(verdict: Verdict, all_formats: bool, samples: bool) -> Table:
         "cost": lambda row: None if row.cost is None else format_number(row.cost * row.steps_to_same_loss),
         "speedup over\nbest stock": lambda row: f"x {verdict.compute_speedup(row):.2f}",
     }
-    rows, advice = plan_report.select_rows_to_print(plan, all_formats), plan.recommendation
+    rows = plan_report.select_rows_to_print(plan, all_formats)
+    advice = plan.recommendation
     table = Table(box=box.SIMPLE, padding=(0, 1, 0, 0), show_edge=False)
     texts = [text for text in columns.values() if text(rows[0]) is not None]
     for heading, text in columns.items():

@@ -135,7 +135,8 @@ class ReproduceCommand(ReproduceSettings):
         )
         task, *flags = fixed.list_arguments()
         arguments = [task, *["--drop-checkpoints"] * self.drop_checkpoints, *flags]
-        gpu_flags, cpu_flags = _split("--sbatch", self.sbatch), _split("--cpu-sbatch", self.cpu_sbatch)
+        gpu_flags = _split("--sbatch", self.sbatch)
+        cpu_flags = _split("--cpu-sbatch", self.cpu_sbatch)
         return Submission(experiment, arguments, gpu_flags, cpu_flags)
 
 

@@ -73,7 +73,8 @@ class SimulateCommand(SweepSettings):
     def _print_results(self, runs: list[dict[str, Any]], failed_runs: list[dict[str, Any]]) -> None:
         from hf_decentral.tools.simulator import plots, tables
 
-        console, seeds = files.make_console(), self.seed_list
+        console = files.make_console()
+        seeds = self.seed_list
         if runs:
             over = (
                 f"mean of {len(seeds)} seeds ± standard deviation" if len(seeds) > 1 else f"seed {seeds[0]}"

@@ -199,16 +199,15 @@ def _format_topology_summary(topology: Topology, mixing: Spectrum | None) -> lis
     """Return the lines printed below a topology's rounds: legend, period, traffic, mixing speed and stable
     learning rate.
     """
-    shown, repeats = _select_rounds_to_show(topology), topology.list_repeating_rounds() is not None
+    shown = _select_rounds_to_show(topology)
+    repeats = topology.list_repeating_rounds() is not None
     period = (
         f"none; these are the first {len(shown)} steps"
         if repeats
         else "none, every step has new random rounds"
     )
-    multiple, words = (
-        count_mean_model_copies_sent(topology, topology.rounds()),
-        " ".join(map(format_round, shown)),
-    )
+    multiple = count_mean_model_copies_sent(topology, topology.rounds())
+    words = " ".join(map(format_round, shown))
     lines = [
         *(meaning for sign, meaning in _LEGEND.items() if sign in words),
         f"period: {_format_steps(topology.period) if topology.period else period}",

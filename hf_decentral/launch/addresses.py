@@ -27,7 +27,9 @@ from hf_decentral.utils.network import (
 
 PORT = 29400
 ADDRESS = re.compile(r"(?P<host>\w[\w.-]*|\[[\w:.]+\])(:(?P<port>\d{1,5}))?")
-NO_ANSWER, REFUSED, NO_ROUTE = "no answer", "connection refused", "no route"
+NO_ANSWER = "no answer"
+REFUSED = "connection refused"
+NO_ROUTE = "no route"
 CONNECT_SECONDS = 4.0  # covers two lost SYN packets
 _LOCAL_INTERFACES = ("docker", "br-", "veth", "virbr", "lxcbr", "lxdbr", "cni", "flannel", "podman")
 _OUTSIDE_ADDRESS = "198.51.100.1"  # reserved for documentation, so only the default route leads there
@@ -50,7 +52,8 @@ def parse_endpoints(text: str) -> list[Endpoint]:
             host, port = split_host_port(part if has_port else f"{part}:{PORT}")
             host.encode("idna")
         except (SettingsError, UnicodeError):
-            host, port = "", 0
+            host = ""
+            port = 0
         if not port:
             raise SettingsError(
                 f"--join {text!r} was given",

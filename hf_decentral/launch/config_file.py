@@ -35,7 +35,8 @@ def read_accelerate_variables(path: str) -> dict[str, str]:
     """Return the variables for the file's mixed precision, compilation and FSDP, equal on all machines."""
     content = read_launch_file(Path(path), _FLAG)
     # YAML reads an unquoted `no` as false.
-    kind, precision = content.get("distributed_type") or "NO", content.get("mixed_precision") or "no"
+    kind = content.get("distributed_type") or "NO"
+    precision = content.get("mixed_precision") or "no"
     types = ("FSDP",) if content.get("fsdp_config") else _TYPES  # or that section would be ignored
     if kind not in types:
         raise SettingsError(

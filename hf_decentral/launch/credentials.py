@@ -48,9 +48,12 @@ _CODE_SUFFIXES = (
     ".md",
     ".log",
 )
-_FEWEST_CHARACTERS, _LONGER_THAN_A_WORD = 8, 16
+_FEWEST_CHARACTERS = 8
+_LONGER_THAN_A_WORD = 16
 _ALPHANUMERIC_TO_A = re.sub(rb"[A-Za-z0-9]", b"a", bytes(range(256)))
-_SMALL, _LARGEST_KEY, _LARGEST_CODE = 1 << 12, 1 << 15, 1 << 25
+_SMALL = 1 << 12
+_LARGEST_KEY = 1 << 15
+_LARGEST_CODE = 1 << 25
 
 
 def is_credential(path: str | Path) -> bool:
@@ -58,7 +61,8 @@ def is_credential(path: str | Path) -> bool:
 
     Tokens are looked for in code, configurations and small files only: training data may quote a stranger's.
     """
-    name, size = _COPY.sub("", os.path.basename(path).lower()), os.path.getsize(path)
+    name = _COPY.sub("", os.path.basename(path).lower())
+    size = os.path.getsize(path)
     if _NAMES.fullmatch(name):
         return True
     is_code = name.endswith(_CODE_SUFFIXES) or "config" in name

@@ -26,7 +26,8 @@ import time
 import tty
 from contextlib import suppress
 
-SIGNAL_FILE, SUCCESSOR_FILE = "signal", "successor"
+SIGNAL_FILE = "signal"
+SUCCESSOR_FILE = "successor"
 LOG_VARIABLE = "HF_DECENTRAL_LOG"
 RUN_LOCK_VARIABLE = "HF_DECENTRAL_RUN_LOCK"
 _TAIL_BYTES = 16_384
@@ -44,7 +45,8 @@ class _OutputRelay:
 
     def __init__(self, stream: int) -> None:
         self.tail = b""
-        self._stream, self._busy = stream, threading.Lock()
+        self._stream = stream
+        self._busy = threading.Lock()
         if os.isatty(stream):  # progress bars and colours need a terminal
             self._reader, self.writer = os.openpty()
             tty.setraw(self.writer)

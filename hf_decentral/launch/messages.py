@@ -8,7 +8,8 @@ from dataclasses import asdict, dataclass, field
 from hf_decentral.launch.output import escape_control_characters
 from hf_decentral.launch.typed_json import convert_json_value
 
-LAUNCHER_ENDED, SSH_ENDED = "its launcher has ended", "its ssh connection has ended"
+LAUNCHER_ENDED = "its launcher has ended"
+SSH_ENDED = "its ssh connection has ended"
 """The reasons for which a machine is gone without any timeout."""
 
 

@@ -24,7 +24,9 @@ COMPARED = ("versions", "script", "arguments", "data")
 MAX_MACHINES = 256
 MAX_CONNECTIONS = 64
 MAX_COPY_MB = 500.0
-JOIN_SECONDS, SAVE_SECONDS, RESTARTS = 1800.0, 600.0, 3
+JOIN_SECONDS = 1800.0
+SAVE_SECONDS = 600.0
+RESTARTS = 3
 _IDLE_SECONDS = 600.0
 _UNIT_SECONDS = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}
 
@@ -178,7 +180,8 @@ class LaunchOptions:
                 raise out_of_range_error("--with", text, expected, "repeat the flag for each") from None
 
     def _check_peer_addresses(self) -> None:
-        given, count = self.peer_address, len(self.ssh) - 1
+        given = self.peer_address
+        count = len(self.ssh) - 1
         if given and not (self.is_detached and len(given) == count and all(map(is_valid_address, given))):
             raise SettingsError(
                 f"--peer-address is {','.join(given)!r}",

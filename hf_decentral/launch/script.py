@@ -79,7 +79,8 @@ def build_script_description(options: LaunchOptions) -> ScriptDescription:
 
 def _hash_paths(arguments: list[str]) -> tuple[dict[str, str], dict[str, str]]:
     """Return the digests of the configuration files among the arguments, and of all other paths."""
-    files, data = {}, {}
+    files = {}
+    data = {}
     for word in arguments:
         name = word.partition("=")[2] if word.startswith("-") else word
         with suppress(OSError):

@@ -26,7 +26,8 @@ class StopSignalRecorder:
     def __init__(self) -> None:
         self.received = 0
         self.kill_requested = False
-        self._since, self._exits = 0.0, False
+        self._since = 0.0
+        self._exits = False
         self._previous: dict[int, Any] = {}
 
     def __enter__(self) -> StopSignalRecorder:

@@ -12,7 +12,8 @@ _get_field_types = cache(get_type_hints)
 
 def convert_json_value(value: Any, expected_type: Any) -> Any:
     """Return a JSON value as the declared type, or raise TypeError or ValueError."""
-    container, inner = get_origin(expected_type), get_args(expected_type)
+    container = get_origin(expected_type)
+    inner = get_args(expected_type)
     if expected_type is Any or (value is None and NoneType in (expected_type, *inner)):
         return value
     if container is UnionType:  # with None

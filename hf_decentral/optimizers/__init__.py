@@ -25,7 +25,8 @@ STEP_SCALE = "step_scale"
 """The key of a param group that shortens AccumAdam's steps. A group without it takes unscaled steps."""
 ACCUM_WARMUP = "accum_warmup"
 """The key of a param group with the number of first steps whose windows have one step. Without it, none."""
-_WARMUP_STEPS, _WARMUP_SHARE = 16, 1 / 8  # at most, of a run
+_WARMUP_STEPS = 16  # at most, of a run
+_WARMUP_SHARE = 1 / 8  # at most, of a run
 USUAL_WINDOW = 4
 """The default of ``accum``, except in a short run on many workers."""
 _LONGEST_WINDOW = 16  # as far as it was measured

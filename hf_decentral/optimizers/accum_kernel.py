@@ -91,7 +91,8 @@ def count_repaying_steps(params: Iterable[Tensor]) -> float:
 
 def try_compiled_step(rule: StepRule, parts: Sequence[Operands]) -> bool:
     """Update lined-up operands of one device, dtype and kind of average; return False if compiling fails."""
-    first, average = parts[0].parameter, parts[0].average
+    first = parts[0].parameter
+    average = parts[0].average
     received_dtype = None if average is None else average.received.dtype
     fills_received = average is not None and average.fills_received
     variant = _Variant(first.device, first.dtype, received_dtype, fills_received, rule.is_short)

@@ -47,7 +47,8 @@ class StepRule(NamedTuple):
     @classmethod
     def for_step(cls, step: int, group: Mapping[str, Any], decoupled: bool, is_16_bit: bool) -> StepRule:
         """Compute the scalars of a param group's weights for the 1-based ``step``."""
-        accum, decay = get_window(group, step), float(group["weight_decay"])
+        accum = get_window(group, step)
+        decay = float(group["weight_decay"])
         scale = group.get(STEP_SCALE, 1.0)
         is_short = group["horizon"] == SHORT
         power = 1 if group["horizon"] == "windows" else accum
@@ -100,7 +101,8 @@ class Operands(NamedTuple):
 
         Most tensors are taken as they are. Views of them would cost the host more time than the update.
         """
-        tensors, first = self.tensors, self.parameter
+        tensors = self.tensors
+        first = self.parameter
         if is_dtensor(first):
             if any(getattr(tensor, "placements", None) != first.placements for tensor in tensors[:5]):
                 return None

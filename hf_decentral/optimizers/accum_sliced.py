@@ -50,7 +50,8 @@ def step_in_slices(rule: StepRule, parts: Sequence[Operands], foreach: bool) -> 
         for part in parts:
             step_any_tensor(rule, part)
         return
-    first, average = parts[0].parameter, parts[0].average
+    first = parts[0].parameter
+    average = parts[0].average
     limit = _CPU_BATCH * torch.get_num_threads() if first.is_cpu else _GPU_BATCH
     # Once the average is applied its buffers are free, and they are in the cache.
     borrows_buffers = average is not None and average.received.dtype == first.dtype

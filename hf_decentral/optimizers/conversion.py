@@ -78,9 +78,11 @@ def _compute_corrections(group: Mapping[str, Any], windows: int) -> list[float]:
 def read_moments(entry: Mapping[str, Any], group: Mapping[str, Any]) -> Moments:
     """Return the moments in a parameter's state. A partly filled window enters the first moment."""
     group = _get_group_at(group, int(entry["step"]))
-    window, dtype = get_window(group), torch.promote_types(entry["exp_avg"].dtype, torch.float32)
+    window = get_window(group)
+    dtype = torch.promote_types(entry["exp_avg"].dtype, torch.float32)
     windows, extra_steps = divmod(int(entry["step"]), window)
-    mean, square = entry["exp_avg"].to(dtype), entry["exp_avg_sq"].to(dtype)
+    mean = entry["exp_avg"].to(dtype)
+    square = entry["exp_avg_sq"].to(dtype)
     weight, square_weight = _compute_corrections(group, windows)
     if extra_steps:
         filled = extra_steps / window
@@ -137,7 +139,8 @@ def shrink_windows(state: State) -> State:
         for index in group["params"]:
             if "horizon" in group and _WINDOW_MEAN in entries.get(index, {}):
                 entry = entries[index] = dict(entries[index])
-                window, step = entry.pop(_WINDOW_MEAN), int(entry["step"])
+                window = entry.pop(_WINDOW_MEAN)
+                step = int(entry["step"])
                 if step % get_window(group, step):
                     recent = {_WINDOW_MEAN: window, "exp_avg": entry["exp_avg"]}
                     entry |= tree_map_only(Tensor, Tensor.bfloat16, recent)
@@ -196,7 +199,8 @@ def convert_state(state: State, groups: list[State], noise: float = 1.0, in_plac
             "only Adam, AdamW and AccumAdam take each other's state, and not with amsgrad or maximize",
             "resume with the optimizer that saved it, or start a new run from the checkpoint's weights",
         )
-    entries, new_groups = dict(state["state"]), []
+    entries = dict(state["state"])
+    new_groups = []
     for saved, current in zip(state["param_groups"], groups, strict=True):
         group = saved
         if is_new_kind:

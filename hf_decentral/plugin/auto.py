@@ -198,7 +198,8 @@ class TopologyChooser:
 
         It acts only if the saved averaging differs from the present one, and is then collective.
         """
-        saved, handle = state.get(STATE_KEY, {}), find_gossip_handle(optimizer)
+        saved = state.get(STATE_KEY, {})
+        handle = find_gossip_handle(optimizer)
         if handle is None or saved.get("averaging", handle.plan.averaging) == handle.plan.averaging:
             return
         has_one_machine = len(group_by_host(self._workers, handle.plan.hosts)) == 1
@@ -303,7 +304,8 @@ class TopologyChooser:
             self._end_trial(trial, self.chosen)
 
     def _end_trial(self, trial: StepTimingTrial, choice: AutoTopologyChoice) -> None:
-        shared, trial.initial_weights = trial.initial_weights, None
+        shared = trial.initial_weights
+        trial.initial_weights = None
         if shared is None and is_stream(choice.averaging) and self._first:
             print_status("topology auto: the stream starts from the exact mean, so all weights are sent once")
         self._switch_to_choice(trial, choice, shared)
@@ -322,7 +324,8 @@ class TopologyChooser:
 
         All processes return the first one's choice.
         """
-        transport, hosts = trial.handle.transport, self._get_host_of_each_worker(trial)
+        transport = trial.handle.transport
+        hosts = self._get_host_of_each_worker(trial)
         if self._state.link is None:
             why = "the link was not measured"
             return AutoTopologyChoice(self._find_usual_topology(trial), self._settings.averaging, why)
@@ -353,7 +356,8 @@ class TopologyChooser:
 
     def _measure_and_ask_planner(self, trial: StepTimingTrial) -> AutoTopologyChoice:
         """Measure the network, and return the topology and averaging that worker 0 picks. Collective."""
-        transport, hosts = trial.handle.transport, self._get_host_of_each_worker(trial)
+        transport = trial.handle.transport
+        hosts = self._get_host_of_each_worker(trial)
         methods = self._list_candidate_topologies(trial)[1] or AVERAGINGS
         writes = self._settings.write_cluster is not None
         if writes:
@@ -389,7 +393,8 @@ class TopologyChooser:
 
     def _choose_from_cluster_file(self, trial: StepTimingTrial) -> None:
         """Choose the topology from saved cluster measurements, which must match this run. Collective."""
-        transport, hosts = trial.handle.transport, self._get_host_of_each_worker(trial)
+        transport = trial.handle.transport
+        hosts = self._get_host_of_each_worker(trial)
         path = Path(str(self._settings.cluster)).expanduser()
 
         def make() -> AutoTopologyChoice:
@@ -426,7 +431,8 @@ class TopologyChooser:
             choice = recommend_gossip(job)
         else:
             names, averagings = self._list_candidate_topologies(trial)
-            order, delay = self._settings.order, self._settings.delay
+            order = self._settings.order
+            delay = self._settings.delay
             choice = recommend_strategy(
                 job, topologies=names, averagings=averagings, order=order, delay=delay
             )
@@ -462,7 +468,8 @@ class TopologyChooser:
     def _find_settings_conflict(
         self, topology: str, averaging: str, trial: StepTimingTrial
     ) -> Exception | None:
-        s, hosts = self._settings, self._get_host_of_each_worker(trial)
+        s = self._settings
+        hosts = self._get_host_of_each_worker(trial)
         try:
             plan = make_gossip_plan(topology, s.order, averaging, self._workers, hosts, s.bucket_mb, s.delay)
             plan.check_optimizer(trial.optimizer)
@@ -496,5 +503,6 @@ class TopologyChooser:
 def _describe_workers_per_host(hosts: Sequence[int]) -> str:
     sizes = [str(len(list(group))) for _, group in groupby(hosts)]
     many = f" ({' + '.join(sizes)})" if len(sizes) > 1 else ""
-    total, count = len(hosts), len(set(hosts))
+    total = len(hosts)
+    count = len(set(hosts))
     return f"{total} worker{'s' if total > 1 else ''} on {count} host{'s' if count > 1 else ''}{many}"

@@ -25,7 +25,9 @@ from hf_decentral.utils.method_wrappers import Method
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
 
-BETWEEN, INSIDE = "dp_replicate", "dp_shard_cp"  # Accelerate's names of a mesh's dimensions
+# Accelerate's names of a mesh's dimensions.
+BETWEEN = "dp_replicate"
+INSIDE = "dp_shard_cp"
 
 
 class NodeBackend:
@@ -45,7 +47,8 @@ class NodeBackend:
 
     def __init__(self, accelerator: Accelerator, sharding: str = "", axis: DeviceMesh | None = None) -> None:
         self._accelerator = accelerator
-        self.sharding, self.axis = sharding, axis
+        self.sharding = sharding
+        self.axis = axis
         self.stock_sharding = sharding if axis is None else ""
         self.workers: int = accelerator.num_processes if axis is None else axis.size()
 
@@ -63,7 +66,8 @@ class NodeBackend:
 
     def connect(self, handler: SyncHandler, settings: Settings) -> None:
         """Take the run's handler, before anything is prepared."""
-        self._handler, self._settings = handler, settings
+        self._handler = handler
+        self._settings = settings
 
     def send_only_differing_weights(self) -> AbstractContextManager[None]:
         """Return a context in which preparing a model sends no weights that all workers have."""
@@ -100,7 +104,8 @@ def needs_nodes(settings: Settings) -> bool:
 
 def check_node_sizes(library: str, sizes: Sequence[int], smallest: int) -> None:
     """Raise a LaunchError unless there are several equal nodes, of at least ``smallest`` processes."""
-    given, fewest = f"{library} was started on nodes with {', '.join(map(str, sizes))} processes", min(sizes)
+    given = f"{library} was started on nodes with {', '.join(map(str, sizes))} processes"
+    fewest = min(sizes)
     if len(sizes) == 1:
         half, is_odd = divmod(fewest, 2)
         split = f"; to try two workers on one node, `DECENTRAL_HOSTS={half},{half}`"

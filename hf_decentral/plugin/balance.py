@@ -91,7 +91,9 @@ def create_batch_balancer(
         CannotBalanceError: the run must keep equal shares.
         SettingsError: fixed shares that fit neither the hosts nor the workers.
     """
-    settings, accelerator, handler = plugin.settings, plugin.accelerator, plugin.handler
+    settings = plugin.settings
+    accelerator = plugin.accelerator
+    handler = plugin.handler
     check_run_can_share_rows(plugin, list(handler.models), settings.same_batch)
     membership = Membership.from_settings(settings)
     plugin.lifecycle.comparison.compare_loaders(accelerator._dataloaders, gather)
@@ -119,14 +121,16 @@ def create_batch_balancer(
     if handler.replicas_differ or (settings.same_batch and settings.balance == EQUAL):
         script = script._replace(find_padding_rule=None)
     shares = handler.state.shares
-    shares.is_balanced, shares.worker_hosts = True, list(hosts)
+    shares.is_balanced = True
+    shares.worker_hosts = list(hosts)
     shares.pass_tokens.clear()  # of an earlier training
     return BatchBalancer(accelerator, handler, gather, script, worker, speeds), reader
 
 
 def check_run_can_share_rows(plugin: Plugin, models: Sequence[nn.Module], same_batch: bool) -> None:
     """Raise CannotBalanceError if the run's sharding, topology or compilation needs equal shares."""
-    settings, accelerator = plugin.settings, plugin.accelerator
+    settings = plugin.settings
+    accelerator = plugin.accelerator
     if not plugin.backend.can_share_samples(same_batch):
         raise CannotBalanceError(FALLS_BACK[BALANCE]["sharding"])
     if Membership.from_settings(settings).can_change and plugin.gossips:
@@ -207,7 +211,9 @@ class BalancedLoader:
     """
 
     def __init__(self, plugin: Plugin, loader: DataLoaderShard, count: LabelCounter | None = None) -> None:
-        self._plugin, self.loader, self._epoch = plugin, loader, 0
+        self._plugin = plugin
+        self.loader = loader
+        self._epoch = 0
         self._count = count
         self._started: tuple[BatchBalancer, GlobalBatchReader] | None = None
         self._is_equal = False
@@ -226,7 +232,8 @@ class BalancedLoader:
         self.loader.set_epoch(epoch)
 
     def __iter__(self) -> Iterator[Any]:
-        epoch, self._epoch = self._epoch, self._epoch + 1
+        epoch = self._epoch
+        self._epoch = self._epoch + 1
         accumulation = self._plugin.accelerator.gradient_accumulation_steps
         for step in self._iterate_epoch(epoch, 0, accumulation):
             yield from self._iterate_micro_batches(step)
@@ -276,7 +283,8 @@ class BalancedLoader:
     def _iterate_micro_batches(self, step: GlobalBatch) -> Iterator[Any]:
         if self._started is None:
             return
-        accelerator, (balancer, reader) = self._plugin.accelerator, self._started
+        accelerator = self._plugin.accelerator
+        (balancer, reader) = self._started
         for batch in balancer.iterate_batches(reader, step, self._plugin.handler.models):
             guard = _MicroBatchLoopChecker(self._plugin, batch)
             with temporarily_set_attributes(accelerator, **guard.make_accelerator_overrides()):
@@ -284,7 +292,8 @@ class BalancedLoader:
             guard.check()
 
     def _create_batch_balancer(self) -> tuple[BatchBalancer, GlobalBatchReader]:
-        plugin, models = self._plugin, self._plugin.handler.models
+        plugin = self._plugin
+        models = self._plugin.handler.models
         # The call of plugin.balance declares a mean for the loop's own loss, but not for one of transformers.
         pretrained = [model for model in models if isinstance(unwrap_to_head(model)[-1], PreTrainedModel)]
         unknown = "" if self._count else next(filter(None, map(explain_unknown_loss, pretrained)), "")
@@ -307,16 +316,15 @@ class _MicroBatchLoopChecker:
     """Checks that a loop treats one micro-batch as a part of a step, since workers get unequally many."""
 
     def __init__(self, plugin: Plugin, batch: WeightedMicroBatch) -> None:
-        self._accelerator, self._optimizers, self._batch = (
-            plugin.accelerator,
-            plugin.handler.optimizers,
-            batch,
-        )
+        self._accelerator = plugin.accelerator
+        self._optimizers = plugin.handler.optimizers
+        self._batch = batch
         self._after_backward: list[object] | None = None
 
     def make_accelerator_overrides(self) -> dict[str, object]:
         """Return methods for the Accelerator that clip and communicate only at the end of a step."""
-        accelerator, backward = self._accelerator, self._accelerator.backward
+        accelerator = self._accelerator
+        backward = self._accelerator.backward
 
         def record_backward(loss: Tensor, **kwargs: object) -> None:
             backward(loss, **kwargs)

@@ -30,7 +30,8 @@ Topics = dict[str, str]
 _COMPARED_BY_VERSION = ("hf_decentral", "torch")
 _INSTALLED = {"site-packages", "dist-packages"}
 _STANDARD_LIBRARY = os.path.dirname(os.__file__) + os.sep
-_MOST_MODULES, _MOST_ARGUMENTS = 5, 12  # of one machine in one warning
+_MOST_MODULES = 5  # of one machine in one warning
+_MOST_ARGUMENTS = 12  # of one machine in one warning
 _MOST_PASSES_APART = 100  # between two comparisons of the code
 _WARNINGS = {
     "script": "The machines run different code, which can give a wrong model: {}. Copy the same files to all "
@@ -206,7 +207,8 @@ class MachineComparison:
 
     def _compare_code(self, first: Any, other: Any, first_name: str, name: str) -> list[str]:
         """Compare the modules that both machines have imported, since rank 0 often imports more."""
-        (ours, our_files), (theirs, their_files) = first, other
+        (ours, our_files) = first
+        (theirs, their_files) = other
         self._add_differences("script", dict.fromkeys((our_files, their_files)))  # the launcher has warned
         new = self._select_new(
             f"on {name}", sorted(key for key in ours if theirs.get(key, ours[key]) != ours[key])

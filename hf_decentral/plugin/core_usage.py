@@ -7,7 +7,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-IDLE, DISTURBED = "idle_seconds", "disturbed_seconds"
+IDLE = "idle_seconds"
+DISTURBED = "disturbed_seconds"
 # Linux counts a thread's nanoseconds on a core, and then those in which it was ready but had none.
 _SCHEDULER_COUNTERS = Path("/proc/thread-self/schedstat")
 
@@ -48,7 +49,8 @@ class CoreUsage:
     def restore(self, saved: Mapping[str, Any]) -> None:
         """Continue counting from a checkpoint's totals. If it lacks ours, no share of its time is known."""
         self._is_known = IDLE in saved or not saved.get("seconds")
-        self._idle, self._restored = saved.get(IDLE, 0.0), saved.get(DISTURBED, 0.0)
+        self._idle = saved.get(IDLE, 0.0)
+        self._restored = saved.get(DISTURBED, 0.0)
         self.disturbed = self._most_disturbed = 0.0
 
     def start(self) -> None:

@@ -41,7 +41,8 @@ class DDPBackend(NodeBackend):
 
     def prepare_model(self, original: Method, model: nn.Module, **options: Any) -> Any:
         """Prepare a model for training, with the DDP wrapper that the handler needs. Collective."""
-        accelerator, handler = self._accelerator, self._handler
+        accelerator = self._accelerator
+        handler = self._handler
         wraps = handler.ddp.is_used
         ddp_kwargs = accelerator.ddp_handler  # only now: a user's Trainer may set one after attach()
         if handler.node is not None:
@@ -77,7 +78,8 @@ class DDPBackend(NodeBackend):
 
 def choose_ddp_bucket_cap_mb(handler: SyncHandler, model: nn.Module) -> float | None:
     """Return a default DDP ``bucket_cap_mb`` for this model, or None to keep torch's. Collective."""
-    config, between_hosts = handler.config, isinstance(handler, AllReduceHandler)
+    config = handler.config
+    between_hosts = isinstance(handler, AllReduceHandler)
     if handler.uses_stock_all_reduce or (
         not may_span_multiple_hosts(handler.messages.find_worker_hosts())
         if between_hosts

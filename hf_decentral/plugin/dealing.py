@@ -50,7 +50,8 @@ def shard_loader(
             running job replaces them.
     """
     check_dataset_is_indexable(loader.dataset)
-    number, generator = len(accelerator._dataloaders), getattr(get_sampler(loader), "generator", None)
+    number = len(accelerator._dataloaders)
+    generator = getattr(get_sampler(loader), "generator", None)
     given = accelerator.dataloader_config.data_seed
     seeds.setdefault(number, (generator or torch).initial_seed() if given is None else given)
     prepare = partial(accelerator.prepare, loader)
@@ -80,9 +81,11 @@ def build_sharded_loader(
             cannot be split, and makes this return None.
         get_seed, get_epoch: return the run's seed and current epoch, so that all hosts shuffle alike.
     """
-    state, own = accelerator.state, (accelerator.num_processes, accelerator.process_index)
+    state = accelerator.state
+    own = (accelerator.num_processes, accelerator.process_index)
     total = (settings.slots or 1) * own[0]
-    state.num_processes, state.process_index = total, (settings.slot or 0) * own[0] + own[1]
+    state.num_processes = total
+    state.process_index = (settings.slot or 0) * own[0] + own[1]
     try:
         with use_temporary_seed(get_seed()):
             loader = prepare_loader()
@@ -101,7 +104,9 @@ class SeededBatchSampler:
     """A batch sampler that shuffles identically on all hosts, whatever their global random state."""
 
     def __init__(self, batches: Any, seed: Callable[[], int], epoch: Callable[[], int]) -> None:
-        self._batches, self._seed, self._epoch = batches, seed, epoch
+        self._batches = batches
+        self._seed = seed
+        self._epoch = epoch
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.__dict__.get("_batches"), name)
@@ -113,7 +118,8 @@ class SeededBatchSampler:
         sampler = getattr(self._batches, "sampler", self._batches)
         seed = (self._seed() + self._epoch()) % 2**64
         if isinstance(sampler, SeedableRandomSampler):
-            sampler.initial_seed, sampler.epoch = seed, 0
+            sampler.initial_seed = seed
+            sampler.epoch = 0
         if isinstance(generator := getattr(sampler, "generator", None), torch.Generator):
             generator.manual_seed(seed)
         with use_temporary_seed(seed):

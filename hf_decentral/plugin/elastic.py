@@ -131,7 +131,8 @@ class ElasticRunReport(RunReport):
     """The start message and final report of one host in a fault-tolerant (lighthouse) run."""
 
     def _describe_run(self, workers: int, processes: int, hosts: int, sharding: str) -> str:
-        run, slots = self._settings, self._settings.slots or 1
+        run = self._settings
+        slots = self._settings.slots or 1
         how = describe_strategy(run.strategy, several_hosts=slots > 1)
         who = describe_workers(workers, processes)
         sentence = f"up to {slots} machine{'s' * (slots != 1)} with {who} each {how}"
@@ -146,14 +147,16 @@ class ElasticRunReport(RunReport):
         return super()._describe_bits(model, slots, slots, device)
 
     def _start_traffic_accounting(self, *_: Any, **__: Any) -> None:
-        self._units, self._tally.remote = [0], frozenset()
+        self._units = [0]
+        self._tally.remote = frozenset()
 
     def _count_workers(self, handler: Any) -> tuple[float, int]:
         return handler.config.workers, handler.config.workers * max(1, len(handler.slots))
 
     def _end_step(self) -> None:
         """End a step. The early comparison waits while this machine trains alone."""
-        handler, clock = self._handler(), self._tally.clock
+        handler = self._handler()
+        clock = self._tally.clock
         if clock and isinstance(handler, ElasticHandler) and len(handler.slots) == 1:
             clock.recent.clear()
         super()._end_step()
@@ -162,7 +165,8 @@ class ElasticRunReport(RunReport):
         """Do nothing, since the hosts' statuses carry their times."""
 
     def _collect_summary(self, stage: str) -> RunSummary:
-        tally, slot = self._tally, self._settings.slot or 0
+        tally = self._tally
+        slot = self._settings.slot or 0
         local_totals = tally.get_totals()
         seconds = tally.others | {slot: local_totals.compute_seconds}
         names = {k: describe_host(k) for k in range(self._settings.slots or 1)}

@@ -57,13 +57,15 @@ class GradientSyncPatches:
     ) -> None:
         # Weak, since a wrapper that the script keeps must not keep the Accelerator's other objects alive.
         self._find_accelerator = weakref.ref(accelerator)
-        self._handler, self._settings = handler, settings
+        self._handler = handler
+        self._settings = settings
         self._shares_batch = settings.same_batch and not settings.has_one_worker(accelerator.num_processes)
         self._wrappers: list[_WrapperRef] = []  # of the latest training
         self._earlier_wrappers: list[_WrapperRef] = []
         self._freed_optimizers: list[weakref.ref[Optimizer]] = []
         self._resumed: list[DistributedDataParallel] = []  # held until free_memory(), as prepared ones are
-        self._is_freed, self._is_sharded = False, bool(backend.sharding)
+        self._is_freed = False
+        self._is_sharded = bool(backend.sharding)
         self._outside = OutsideWeights(handler, self._shares_batch)
         self._join: NodeJoin | None = None
         install_wrappers(

@@ -19,7 +19,8 @@ logger = logging.getLogger(__name__)
 
 def describe_gpu_oversubscription() -> str:
     """Describe the problem and its fix if this host has more processes than GPUs; else return ``""``."""
-    processes, gpus = int(os.environ.get("LOCAL_WORLD_SIZE") or 1), torch.accelerator.device_count()
+    processes = int(os.environ.get("LOCAL_WORLD_SIZE") or 1)
+    gpus = torch.accelerator.device_count()
     if not 0 < gpus < processes or os.environ.get(GPU_VARIABLE):
         return ""
     total = gpus * max(int(os.environ.get("WORLD_SIZE") or 1) // processes, 1)

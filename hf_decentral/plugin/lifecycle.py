@@ -89,7 +89,8 @@ class RunLifecycle:
         return int(max(sizes))
 
     def _measure_link(self, model_bytes: int, device: torch.device) -> None:
-        state, times = self._state, []
+        state = self._state
+        times = []
 
         def average_(values: Tensor) -> None:
             began = time.perf_counter()
@@ -118,7 +119,8 @@ class RunLifecycle:
 
     def _check_loss_scaling(self, scales_loss: bool) -> None:
         """Refuse to average scaled gradients with unscaled ones. Collective."""
-        scales, firsts = self.handler.gather(scales_loss), self._state.machines.first_ranks
+        scales = self.handler.gather(scales_loss)
+        firsts = self._state.machines.first_ranks
         if any(scales) and not all(scales):
             ranks = scales.index(True), scales.index(False)
             scaled, unscaled = (f"worker {k} on {firsts[k]}" if k in firsts else f"worker {k}" for k in ranks)

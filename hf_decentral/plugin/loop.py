@@ -39,7 +39,9 @@ def iterate_step_batches(
         )
     number = next((k for k, held in enumerate(accelerator._dataloaders) if held is loader), -1)
     shuffle = _make_epoch_seeder(loader, partial(seeds.setdefault, number))  # before joining changes it
-    batches, shares, per_step = None, None, accelerator.gradient_accumulation_steps
+    batches = None
+    shares = None
+    per_step = accelerator.gradient_accumulation_steps
     for step in steps:
         if balanced is not None:
             shares = shares or balanced.iterate_steps(step * per_step, shuffle)
@@ -82,7 +84,8 @@ class _LoaderSeedState:
     """Wraps the loaders' shuffling seeds in a ``state_dict`` interface, to send them to a joining host."""
 
     def __init__(self, seeds: dict[int, int]) -> None:
-        self.state_dict, self.load_state_dict = seeds.copy, seeds.update
+        self.state_dict = seeds.copy
+        self.load_state_dict = seeds.update
 
 
 def collect_stateful_objects(accelerator: Accelerator, seeds: dict[int, int]) -> dict[str, Any]:

@@ -40,7 +40,8 @@ class TrainingLoopHelpersMixin:
 
         Prefer to pass a DataLoader that is not yet prepared: it then yields the same batches as under DDP.
         """
-        run, self._shard_was_called = self.settings, True
+        run = self.settings
+        self._shard_was_called = True
         launches, number, _ = Membership.from_settings(run)
         if launches == 1:
             return dataset

@@ -33,7 +33,8 @@ class _NetworkTraffic:
 
     def restore(self, total: float | None) -> None:
         self.total = self._restored = total
-        self.count, self._offset = 0.0, self._read_sent_bytes()
+        self.count = 0.0
+        self._offset = self._read_sent_bytes()
 
     def read_counter(self) -> None:
         self.count = self._read_sent_bytes() - self._offset
@@ -71,13 +72,16 @@ class ThroughputMeter:
 
     def start(self, step: int) -> None:
         """Start the clock; ``step`` is the number of steps taken so far."""
-        self._began, self._step = read_clock_after_device_sync(self._plugin.accelerator.device), step
+        self._began = read_clock_after_device_sync(self._plugin.accelerator.device)
+        self._step = step
         self._waited_at_start = self._plugin.waited_seconds
         self._core.start()
 
     def update_totals(self, step: int) -> None:
         """Add the time and bytes up to ``step`` to the totals, without pausing the clock or gossip."""
-        began, steps, waited = self._began, step - self._step, self._waited_at_start
+        began = self._began
+        steps = step - self._step
+        waited = self._waited_at_start
         self._core.update()
         self.start(step)
         self._seconds += self._began - began
@@ -98,10 +102,8 @@ class ThroughputMeter:
 
         The traffic of this ``plugin.average_parameters()`` call is computed as for a ring All-Reduce.
         """
-        size, workers = (
-            sum(to_local(p).nbytes for p in model.parameters() if p.requires_grad),
-            self._plugin.workers,
-        )
+        size = sum(to_local(p).nbytes for p in model.parameters() if p.requires_grad)
+        workers = self._plugin.workers
         self._extra_bytes += 2 * (workers - 1) / workers * size
 
     def gather(self, value: Any = None) -> list[Any]:
@@ -140,7 +142,8 @@ class ThroughputMeter:
 
     def restore_totals(self, saved: Mapping[str, Any]) -> None:
         """Continue counting from the :meth:`get_time_and_byte_totals` of a checkpoint."""
-        self._seconds, self._waited_seconds = saved.get("seconds", 0.0), saved.get("waited_seconds", 0.0)
+        self._seconds = saved.get("seconds", 0.0)
+        self._waited_seconds = saved.get("waited_seconds", 0.0)
         self._extra_bytes = saved.get("sent_bytes", 0.0) - self._plugin.sent_bytes
         self._network.restore(saved.get("network_bytes") if saved else 0.0)
         self._core.restore(saved)
@@ -173,7 +176,8 @@ def estimate_consensus_distance(plugin: DecentralizedPlugin) -> float:
         return 0.0
     from hf_decentral.sync.gossip.schedule import SKETCH_WIDTH, RandomProjection  # only gossip needs it
 
-    transport, sketcher = handles[0].transport, RandomProjection()
+    transport = handles[0].transport
+    sketcher = RandomProjection()
     sketch = torch.zeros((1, SKETCH_WIDTH), dtype=torch.float64, device=plugin.accelerator.device)
     params = (p for handle in handles for p in handle.slices.list_slices(get_params(handle.optimizer)))
     for number, p in enumerate(dict.fromkeys(params)):

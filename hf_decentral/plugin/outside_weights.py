@@ -32,7 +32,8 @@ class OutsideWeights:
     """
 
     def __init__(self, handler: SyncHandler, shares_batch: bool) -> None:
-        self._handler, self._shares_batch = handler, shares_batch
+        self._handler = handler
+        self._shares_batch = shares_batch
         self._adopted: weakref.WeakKeyDictionary[Optimizer, None] = weakref.WeakKeyDictionary()
         self._in_first_loss: set[Tensor] | None = None
         self._was_last_pass_training = False
@@ -78,7 +79,8 @@ class OutsideWeights:
         if self._in_first_loss is None or optimizer in self.list_optimizers() or is_nested_step():
             return {}
         # If no other pass has run since the training's, any gradient is of its loss.
-        known, has_own_pass = set(self.list_optimized()), not self._was_last_pass_training
+        known = set(self.list_optimized())
+        has_own_pass = not self._was_last_pass_training
         trained = [
             p
             for p in get_params(optimizer)

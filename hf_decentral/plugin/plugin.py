@@ -352,7 +352,8 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         Raises:
             SettingsError: an unknown name, or a setting that this optimizer does not have.
         """
-        name, algorithm = name or self.default_optimizer, self.settings.build_algorithm()
+        name = name or self.default_optimizer
+        algorithm = self.settings.build_algorithm()
         if algorithm is not None and name == algorithm.optimizer:
             settings = {"lr": algorithm.lr, **algorithm.settings, **settings}
         known = table.get_optimizer_argument_names(name)

@@ -25,7 +25,8 @@ from hf_decentral.sync.transport.tunnel import is_tunnelled
 
 # A run does not count its micro-batches, so it suggests All-Reduce only if that wins without overlap.
 _FORWARD_SHARE = 0.99
-_THREAD_BYTES_PER_SECOND, _HOST_BYTES_PER_SECOND = 10e9, 150e9  # assumed bandwidths of the host's memory
+_THREAD_BYTES_PER_SECOND = 10e9  # assumed bandwidths of the host's memory
+_HOST_BYTES_PER_SECOND = 150e9  # assumed bandwidths of the host's memory
 _MAX_OFFLOADED_SHARE = 0.8  # of a step, for an update on the host
 
 
@@ -64,7 +65,8 @@ def add_step_time(job: Job, seconds: float) -> Job:
     """
     figures = NominalClusterSpec(job.work.parameter_bytes / job.gpus_per_worker, step_seconds=seconds)
     gpu = build_nominal_cluster_profile(figures)
-    update, passes = gpu.work.local_seconds, gpu.cluster.distribution
+    update = gpu.work.local_seconds
+    passes = gpu.cluster.distribution
     if job.is_offloaded:
         threads = job.gpus_per_worker * torch.get_num_threads()
         bandwidth = min(threads * _THREAD_BYTES_PER_SECOND, _HOST_BYTES_PER_SECOND)

@@ -30,7 +30,8 @@ def replace_fsdp_broadcast(accelerator: Accelerator) -> Iterator[None]:
 
     With ``cpu_ram_efficient_loading`` Accelerate would send all weights from rank 0, and without it none.
     """
-    original, known = fsdp_utils.fsdp2_load_full_state_dict, len(accelerator._models)
+    original = fsdp_utils.fsdp2_load_full_state_dict
+    known = len(accelerator._models)
     prepare = accelerate.accelerator.fsdp2_prepare_model
 
     def prepare_from_own_weights(accelerator: Accelerator, model: nn.Module) -> object:
@@ -89,7 +90,9 @@ def _distribute_weights(
     model: nn.Module, loaded: Mapping[str, Tensor], shard_group: dist.ProcessGroup, device: torch.device
 ) -> Iterator[tuple[str, Tensor]]:
     """Yield this process's shards: from its worker's first process, or from rank 0 where workers differ."""
-    empty, is_first, is_main = model.state_dict(keep_vars=True), shard_group.rank() == 0, dist.get_rank() == 0
+    empty = model.state_dict(keep_vars=True)
+    is_first = shard_group.rank() == 0
+    is_main = dist.get_rank() == 0
     own = {name: tensor for name, tensor in loaded.items() if is_first and not tensor.is_meta}
     checksums = [compute_tensor_checksum(own[name]) if name in own else None for name in empty]
     names, receivers = initial_weights.compare_checksums(

@@ -88,7 +88,8 @@ def measure_job(
         trial: the optimizer whose steps were timed.
         trials: all optimizers, which share the link.
     """
-    transport, job = trial.handle.transport, read_job(state, [each.optimizer for each in trials], hosts)
+    transport = trial.handle.transport
+    job = read_job(state, [each.optimizer for each in trials], hosts)
     local = [to_local(p) for each in trials for p in each.handle.exchanged_slices]
     device = local[0].device if local else torch.device("cpu")
     spare = read_spare_bytes(device, job.workers * job.gpus_per_worker // job.machines)
@@ -107,7 +108,8 @@ def measure_job(
 
 def add_codec_times(job: Job, trial: StepTimingTrial) -> Job:
     """Time the codecs of bf16 and of streamed gossip, and return the job with those times. Collective."""
-    transport, device = trial.handle.transport, trial.handle.exchanged_slices[0].device
+    transport = trial.handle.transport
+    device = trial.handle.exchanged_slices[0].device
     model = trial.initial_weights or SharedModel(trial.handle.exchanged_slices, transport)
     model.move_to_gpu_if_fits()  # time it where the steps will have it
     model.pin_values()
@@ -172,11 +174,15 @@ class PeriodTuner:
         Args:
             trials: all optimizers, which share the link.
         """
-        now, waited, late = time.perf_counter(), self._read_waited_seconds(), stream.late_seconds
+        now = time.perf_counter()
+        waited = self._read_waited_seconds()
+        late = stream.late_seconds
         self._steps.append(
             (now - self._step_ended, max(waited - self._waited_before, late - self._late_before))
         )
-        self._step_ended, self._waited_before, self._late_before = now, waited, late
+        self._step_ended = now
+        self._waited_before = waited
+        self._late_before = late
         if stream.schedule != self._schedule:
             self._schedule = stream.schedule
             self._steps.clear()

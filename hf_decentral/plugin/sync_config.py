@@ -28,7 +28,8 @@ def build_sync_config(
     run: Settings, processes: int, workers: int | None = None, mesh: DeviceMesh | None = None
 ) -> SyncConfig:
     """Return a handler's settings. By default each process is a worker."""
-    workers, hosts = workers or processes, resolve_hosts_setting_for_training(run.hosts, processes)
+    workers = workers or processes
+    hosts = resolve_hosts_setting_for_training(run.hosts, processes)
     hosts = hosts and hosts[:: processes // workers]
     timeout = _resolve_comm_timeout(run)
     return SyncConfig(workers, run.averaging, hosts, timeout, run.bucket_mb, mesh, run.look_ahead)

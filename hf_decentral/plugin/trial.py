@@ -26,8 +26,10 @@ from hf_decentral.topology.base import Topology
 
 # The time budgets for probing links and timing codecs, in steps: together 1 % of a 400-step run. They are
 # clamped to a range of seconds, since steps of milliseconds would leave too little time to measure.
-_PROBE_STEPS, _PROBE_SECONDS = 3.0, (0.3, 5.0)
-_CODEC_STEPS, _CODEC_SECONDS = 1.0, (0.1, 2.0)
+_PROBE_STEPS = 3.0
+_PROBE_SECONDS = (0.3, 5.0)
+_CODEC_STEPS = 1.0
+_CODEC_SECONDS = (0.1, 2.0)
 _MAX_CODEC_BYTES = 12_000_000  # codecs are timed on at most this much, and the result is scaled
 
 _WARM_UP = 2  # the first steps are slower, and are not timed
@@ -123,7 +125,8 @@ class StepTimingTrial:
                 which ``torch.compile(fullgraph=True)`` may refuse.
         """
         self.stop_timing()
-        self._first_step, self._length = None, steps
+        self._first_step = None
+        self._length = steps
         self.initial_weights = None
         self.timer = StepPhaseTimer(self.optimizer, self.model) if times_phases else None
         self._durations = []

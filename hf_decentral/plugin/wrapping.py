@@ -99,9 +99,12 @@ class AcceleratorPatches:
         backend: NodeBackend,
     ) -> None:
         handler = lifecycle.handler
-        self._accelerator, self._handler = accelerator, handler
-        self._average_parameters, self._check_agreement = average_parameters, check_agreement
-        self._auto, self._lifecycle = auto, lifecycle
+        self._accelerator = accelerator
+        self._handler = handler
+        self._average_parameters = average_parameters
+        self._check_agreement = check_agreement
+        self._auto = auto
+        self._lifecycle = lifecycle
         self._backend = backend
         self._depth = 0
         self._new_models: list[nn.Module] = []
@@ -184,7 +187,8 @@ class AcceleratorPatches:
             if self._register_optimizer(prepared.optimizer) and prepared.scaler is not None:
                 self._add_gradient_overflow_hook(prepared)
         self._lifecycle.report.state_loop_optimizer(*self._handler.optimizers)
-        new, self._new_models = self._new_models, []
+        new = self._new_models
+        self._new_models = []
         for model in new:
             # The handler may have the DDP wrapper of a compiled model already.
             if unwrap_compiled(model) not in map(unwrap_compiled, self._handler.models):
@@ -194,7 +198,8 @@ class AcceleratorPatches:
         """Register an optimizer with the synchronization handler; return True if this made it gossip."""
         if optimizer in self._handler.optimizers:
             return False
-        before, models = find_gossip_handle(optimizer), self._accelerator._models
+        before = find_gossip_handle(optimizer)
+        models = self._accelerator._models
         self._handler.prepare_optimizer(optimizer, models)
         if find_gossip_handle(optimizer) is before:
             return False

@@ -49,7 +49,8 @@ def log_to_stderr() -> None:
     """Send hf_decentral's INFO log messages to standard error, unless the script configures logging
     itself.
     """
-    ours, handler = logging.getLogger("hf_decentral"), logging.StreamHandler()
+    ours = logging.getLogger("hf_decentral")
+    handler = logging.StreamHandler()
     handler.addFilter(lambda record: not logging.getLogger().handlers)
     ours.addHandler(handler)
     ours.setLevel(logging.INFO)
@@ -198,7 +199,8 @@ def _execute_as_main(path: Path, script_args: Sequence[str]) -> None:
     absolute = str(path.absolute())
     loader = SourceFileLoader("__main__", absolute)
     script = ModuleType("__main__")
-    script.__file__, script.__loader__ = absolute, loader
+    script.__file__ = absolute
+    script.__loader__ = loader
     sys.modules["__main__"] = script
     exec(loader.source_to_code(loader.get_data(absolute), absolute), vars(script))
 

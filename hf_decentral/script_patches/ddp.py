@@ -49,7 +49,8 @@ def _warn_if_no_shared_filesystem() -> None:
     """Warn if the hosts do not share the working directory, since DDP scripts save on rank 0 only.
     Collective.
     """
-    folder, rank = Path.cwd(), dist.get_rank()
+    folder = Path.cwd()
+    rank = dist.get_rank()
     disks = len(elect_one_writer_per_disk(folder, rank, messages.gather))
     # A read-only folder looks separate to every process, and holds no checkpoint.
     if disks > 1 and rank == 0 and os.access(folder, os.W_OK):
@@ -125,7 +126,8 @@ class DDPPatches:
         share. Collective.
         """
         self._flags.export_flags()
-        run, workers = default_to_all_reduce(resolve_settings({})), dist.get_world_size()
+        run = default_to_all_reduce(resolve_settings({}))
+        workers = dist.get_world_size()
         if run.lighthouse:
             raise make_loop_not_fault_tolerant_error()
         refuse_same_batch_in_loop(run, workers)

@@ -34,11 +34,15 @@ class FirstLibraryImport:
     """
 
     def __init__(self, folder: str, callback: Callable[[], object]) -> None:
-        self._folder, self._callback = folder, callback
-        self.is_pending, self._has_torch = True, False
+        self._folder = folder
+        self._callback = callback
+        self.is_pending = True
+        self._has_torch = False
         call_after_import("torch", lambda: setattr(self, "_has_torch", True))
-        self._stock_import, self._stock_import_module = builtins.__import__, importlib.import_module
-        builtins.__import__, importlib.import_module = self._import, self._import_module
+        self._stock_import = builtins.__import__
+        self._stock_import_module = importlib.import_module
+        builtins.__import__ = self._import
+        importlib.import_module = self._import_module
 
     def cancel(self) -> None:
         """Stop watching, and restore the import functions unless other code has wrapped them since."""
@@ -101,7 +105,8 @@ class _ImportWatcher:
     """A finder that leaves the search to those after it, and adds a callback to the loader."""
 
     def __init__(self, package: str, callback: Callable[[], object]) -> None:
-        self._package, self._callback = package, callback
+        self._package = package
+        self._callback = callback
 
     def find_spec(self, name: str, path: Any = None, target: ModuleType | None = None) -> ModuleSpec | None:
         if name != self._package:

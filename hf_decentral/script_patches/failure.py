@@ -8,7 +8,8 @@ from pathlib import Path
 from hf_decentral import errors
 from hf_decentral.utils.launched import FOLDER_VARIABLE
 
-CONSEQUENCE_FILE, PERMANENT_FILE = "{}.consequence", "{}.permanent"  # with the local rank
+CONSEQUENCE_FILE = "{}.consequence"  # with the local rank
+PERMANENT_FILE = "{}.permanent"  # with the local rank
 _PERMANENT = (errors.SettingsError, errors.TopologyError, errors.DataError, errors.ParameterError)
 
 

@@ -66,7 +66,8 @@ class WeightCopyTracker:
         self, model: nn.Module, prepared: Sequence[nn.Module]
     ) -> tuple[dict[int, tuple[int, Copy]], set[int]]:
         """Return the updated copies with their containers' ids, and the ids of containers that are gone."""
-        known, changed = self._known.get(model, {}), {}
+        known = self._known.get(model, {})
+        changed = {}
         copies = dict(_find_weight_copies(model, prepared)) if known else {}
         gone = known.keys() - copies.keys()  # the script may build a new list or dictionary in every update
         for key, copy in copies.items():
@@ -124,7 +125,8 @@ def _find_weight_copies(model: nn.Module, prepared_models: Sequence[nn.Module]) 
     layouts = [
         layout for layout in (parameters, trained, state) if all(map(_is_dense_non_view_tensor, layout))
     ]
-    lengths, kinds = {len(layout) for layout in layouts}, (list, dict, OrderedDict)
+    lengths = {len(layout) for layout in layouts}
+    kinds = (list, dict, OrderedDict)
     for item in _list_live_objects(model):
         if type(item) is type(model) and "_modules" in vars(item):
             tensors: list[Any] = list(item.parameters())

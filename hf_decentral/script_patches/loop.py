@@ -137,7 +137,8 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
         Often the main process saves alone. That is the script's result if the other workers end meanwhile.
         If they begin another step instead, the lagging model will do.
         """
-        common, rendezvous = self._common_model, self._rendezvous
+        common = self._common_model
+        rendezvous = self._rendezvous
         if common is None or rendezvous is None or not self._holds_lagging_model:
             return
         can_communicate = dist.is_initialized() and threading.current_thread() is threading.main_thread()
@@ -216,7 +217,8 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
             self._rendezvous.record_collective()
         super().average_parameters()
         self._average_weight_copies()
-        self._equal_at, self._eval_at = self._total_optimizer_steps, None
+        self._equal_at = self._total_optimizer_steps
+        self._eval_at = None
 
     def _list_gossiping_models(self) -> list[nn.Module]:
         whole = self.workers > 1 and self.axis is None
@@ -359,7 +361,8 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
 
         The Accelerator's own methods average or warn by themselves.
         """
-        before, self._quiet_reads = self._quiet_reads, True
+        before = self._quiet_reads
+        self._quiet_reads = True
         try:
             yield
         finally:
@@ -395,7 +398,9 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
     def _free_memory(self, original: Method, *objects: Any) -> Any:
         self._meet_over_lagging_model("end")
         released = original(*objects)
-        self._equal_at, self._saved_at = 0, None  # the next optimizer counts its steps from zero
+        # The next optimizer counts its steps from zero.
+        self._equal_at = 0
+        self._saved_at = None
         return released
 
     @wraps_method(AcceleratorLayer.UNMODIFIED_SCRIPT, "get_state_dict")
@@ -443,4 +448,6 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
     def _load_state(self, original: Method, input_dir: Any = None, *args: Any, **kwargs: Any) -> None:
         original(input_dir, *args, **kwargs)
         self._weight_copies.clear()
-        self._equal_at, self._saved_at, self._eval_at = None, self._total_optimizer_steps, None
+        self._equal_at = None
+        self._saved_at = self._total_optimizer_steps
+        self._eval_at = None

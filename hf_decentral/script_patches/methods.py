@@ -35,7 +35,8 @@ def replace_function(module: ModuleType, names: str, wrapper: Method) -> None:
         original = getattr(module, name)
         replace_method(module, name, wrapper)
         function = getattr(module, name)
-        function.__module__, function.__qualname__ = module.__name__, name
+        function.__module__ = module.__name__
+        function.__qualname__ = name
         for capable in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
             if original in capable:
                 capable.add(function)

@@ -31,7 +31,8 @@ def convert_to_accumadam(
     ``workers`` is the number of workers, or a function that returns it when a state is loaded.
     ``count_gossiping`` returns the number of workers that the default window follows.
     """
-    name, groups = type(optimizer).__name__, optimizer.param_groups
+    name = type(optimizer).__name__
+    groups = optimizer.param_groups
     if isinstance(optimizer, AccumAdam):
         return
     options = [option for option in _UNSUPPORTED if any(group.get(option) for group in groups)]

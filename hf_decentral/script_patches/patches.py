@@ -90,7 +90,8 @@ class ScriptPatches:
         self._ddp = DDPPatches(flags)
         self._hub_variables = _read_hub_env_variables()
         self._has_stepped_alone = False
-        self._progress, self._steps = ProgressFile(), Counter[int]()  # by the id of an optimizer
+        self._progress = ProgressFile()
+        self._steps = Counter[int]()  # by the id of an optimizer
         register_optimizer_step_pre_hook(self._refuse_same_batch_without_trainer)
         register_optimizer_step_post_hook(self._on_optimizer_step)
 
@@ -148,7 +149,8 @@ class ScriptPatches:
         if trains and accelerator not in self._seen:
             self._seen.add(accelerator)
             mark_as_training_process(True)  # a single worker has no process group
-            self._checked, self._trained_in = True, os.getpid()
+            self._checked = True
+            self._trained_in = os.getpid()
             self._warn_of_hub_env_set_after_import()
             if hasattr(accelerator, _PLUGIN):
                 self._warn_if_optim_flag_unused(self._flags.applied)
@@ -159,7 +161,8 @@ class ScriptPatches:
                 return getattr(accelerator, original.__name__).apply_to(rest)(*args, **kwargs)
         if accelerator not in self._converting:
             return original(accelerator, *args, **kwargs)
-        items, convert = (*args, *kwargs.values()), self._converting[accelerator]
+        items = (*args, *kwargs.values())
+        convert = self._converting[accelerator]
         for item in items:
             if isinstance(item, Optimizer) and not isinstance(item, AcceleratedOptimizer):
                 convert(item)
@@ -198,7 +201,8 @@ class ScriptPatches:
             warn_once("accum and horizon have no effect: the script builds its own optimizer.")
         plugin.attach(accelerator)
         if converts:
-            state, replicas = plugin.handler.state, plugin.workers  # the nodes are found later
+            state = plugin.handler.state
+            replicas = plugin.workers  # the nodes are found later
             handler = weakref.proxy(plugin.handler)  # it must not outlive its Accelerator
             self._converting[accelerator] = partial(
                 self._converting[accelerator],

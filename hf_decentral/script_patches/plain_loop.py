@@ -64,7 +64,8 @@ class PlainDDPLoopPatches:
     @wraps_method(AcceleratorLayer.PLUGIN, "prepare", "prepare_model", "prepare_optimizer")
     def _prepare(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         """Prepare as Accelerate does, then register the new models and optimizers for the run report."""
-        accelerator, handler = self._accelerator, self._handler
+        accelerator = self._accelerator
+        handler = self._handler
         known = len(handler.models)
         self._lifecycle.report.state_loop_batch(accelerator, args)
         with self._backend.send_only_differing_weights():
@@ -103,7 +104,8 @@ class PlainDDPLoopPatches:
 
     def _save_on_each_disk(self, original: Method, output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
         """Save a stock Accelerate checkpoint; if the hosts have separate disks, write a copy on each."""
-        accelerator, project = self._accelerator, self._accelerator.project_configuration
+        accelerator = self._accelerator
+        project = self._accelerator.project_configuration
         automatic = project.automatic_checkpoint_naming
         if self._handler.state.machines.num_hosts == 1 or not (automatic or output_dir is not None):
             return original(output_dir, *args, **kwargs)
@@ -126,7 +128,8 @@ class PlainDDPLoopPatches:
             CheckpointDir(project.project_dir, ACCELERATE_PREFIX).delete_oldest_to_make_room(
                 project.total_limit
             )
-        given, project.save_on_each_node = project.save_on_each_node, accelerator.process_index in writers
+        given = project.save_on_each_node
+        project.save_on_each_node = accelerator.process_index in writers
         try:
             return original(output_dir, *args, **kwargs)
         finally:

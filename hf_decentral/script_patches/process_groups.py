@@ -72,9 +72,11 @@ def _run_barrier_on_own_gpu(original: Method, *args: Any, **kwargs: Any) -> obje
     if options is not None and options.device_ids and os.environ.get(GPU_VARIABLE):
         # Accelerate names the local rank, which under same_batch is another worker's GPU, or none.
         if _is_own_gpu_first() or options.device_ids[0] >= torch.cuda.device_count():
-            options.device, options.device_ids = torch.device("cuda", 0), [0]
+            options.device = torch.device("cuda", 0)
+            options.device_ids = [0]
     elif options is not None and options.device == torch.device("cuda") and not options.device_ids:
-        gpus, rank = torch.cuda.device_count(), torch.distributed.get_rank()
+        gpus = torch.cuda.device_count()
+        rank = torch.distributed.get_rank()
         if gpus > 1 and os.environ.get(GPU_VARIABLE):  # under same_batch, beside spare GPUs
             options.device = torch.device("cuda", 0)
             options.device_ids = [0]
@@ -82,7 +84,8 @@ def _run_barrier_on_own_gpu(original: Method, *args: Any, **kwargs: Any) -> obje
             used = [gpu for gpu in range(gpus) if torch.cuda.memory_reserved(gpu)]
             # GPU 0 is also the current one in a script that has selected none.
             own = torch.cuda.current_device() or (used[0] if len(used) == 1 else local)
-            options.device, options.device_ids = torch.device("cuda", own), [own]
+            options.device = torch.device("cuda", own)
+            options.device_ids = [own]
     return original(*args, **kwargs)
 
 
@@ -98,7 +101,8 @@ def _create_group(original: Method, *args: Any, **kwargs: Any) -> tuple[object, 
     from hf_decentral.sync.transport.layout import STAGED_BACKEND
 
     given = inspect.signature(original).bind(*args, **kwargs).arguments
-    asked, machines = given["backend"], _list_machines(given["global_ranks_in_group"], given["group_size"])
+    asked = given["backend"]
+    machines = _list_machines(given["global_ranks_in_group"], given["group_size"])
     if len(set(machines)) > 1 and "nccl" in str(c10d.BackendConfig(asked)):
         if STAGED_BACKEND not in c10d.Backend.backend_list:
             c10d.Backend.register_backend(STAGED_BACKEND, _create_staged_group, True, ["cpu", "cuda"])
@@ -131,7 +135,8 @@ def _init_gloo_on_forwarded_device(
     options = kwargs.get("options", timeout)  # the other overload, whose caller has chosen the devices
     if isinstance(options, timedelta):
         options = type(backend)._Options()
-        options._devices, options._timeout = [get_gloo_device()], timeout
+        options._devices = [get_gloo_device()]
+        options._timeout = timeout
         # Now, so that they are ready before the model is. With --elastic, only some workers need them.
         if read_launch_info().connections > 1 and size > int(os.environ.get("LOCAL_WORLD_SIZE", size)):
             from hf_decentral.sync.transport.link.stripes import start_forwarding_devices

@@ -32,7 +32,8 @@ class EarlyZeroGroups:
     def __init__(
         self, resolve_settings: Callable[[], Settings], has_training_args: Callable[[], bool]
     ) -> None:
-        self._resolve_settings, self._has_training_args = resolve_settings, has_training_args
+        self._resolve_settings = resolve_settings
+        self._has_training_args = has_training_args
         self._has_partitioned = False
         call_after_import("deepspeed", self._watch_partitioning)
         replace_method(Accelerator, "__init__", self._init_accelerator)

@@ -80,7 +80,8 @@ def _plan_simple_base_graph(nodes: Sequence[int], k: int) -> list[_RoundGroupsAn
     if _divide_out_small_primes(len(nodes), k) == 1:
         return _plan_hypercube_rounds(nodes, k)
     sets: list[list[Sequence[int]]] = []  # each the list of its parts
-    begin, size = 0, 1
+    begin = 0
+    size = 1
     while size * (k + 1) <= len(nodes):
         size *= k + 1
     while size:
@@ -107,12 +108,14 @@ def _plan_hypercube_rounds(nodes: Sequence[int], k: int) -> list[_RoundGroupsAnd
     """Return rounds that average ``nodes`` exactly, as on a hypercube: the node count is split into factors
     of at most ``k + 1``, and each round averages groups of one factor's size.
     """
-    factors, left = [], len(nodes)
+    factors = []
+    left = len(nodes)
     for factor in range(min(k + 1, left), 1, -1):
         while left % factor == 0:
             factors.append(factor)
             left //= factor
-    steps, stride = [], 1
+    steps = []
+    stride = 1
     for factor in sorted(factors):
         first = [i for i in range(len(nodes)) if i // stride % factor == 0]
         groups = tuple(tuple(nodes[i + d * stride] for d in range(factor)) for i in first)

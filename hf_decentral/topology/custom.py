@@ -52,7 +52,8 @@ def from_graph(graph: Any, workers: int | None = None, name: str | None = None) 
 
 def find_reachable_workers(successors: Sequence[Iterable[int]], start: int) -> set[int]:
     """Return the workers reachable from ``start``, itself included, given each one's successors."""
-    seen, todo = {start}, [start]
+    seen = {start}
+    todo = [start]
     while todo:
         new = set(successors[todo.pop()]) - seen
         seen |= new

@@ -69,7 +69,8 @@ def _choose_neighbour_offsets(
     or more draws if none gives a connected graph.
     """
     best: list[int] = []
-    smallest, draw = 1.0, 0
+    smallest = 1.0
+    draw = 0
     while draw < _DRAWS or not best:
         shifts = sorted(1 + u for u in draw_permutation(workers - 1, name, seed, draw)[:num_offsets])
         # Rounded, so that last bits that differ between machines cannot change the choice.
@@ -77,7 +78,8 @@ def _choose_neighbour_offsets(
             _compute_second_eigenvalue(workers, [sign * u for u in shifts for sign in directions]), 9
         )
         if eigenvalue < smallest:
-            best, smallest = shifts, eigenvalue
+            best = shifts
+            smallest = eigenvalue
         draw += 1
     return tuple(best)
 

@@ -52,7 +52,8 @@ def _build_weighted_host_pair_round(
     size = len(host_groups[0])
     weights = {host: {host: 1.0} for host in range(len(host_groups))}
     for i, j, weight in edges:
-        weights[i], weights[j] = {i: 1 - weight, j: weight}, {j: 1 - weight, i: weight}
+        weights[i] = {i: 1 - weight, j: weight}
+        weights[j] = {j: 1 - weight, i: weight}
     for host, peers in weights.items():
         row = tuple(sorted((worker, w / size) for other, w in peers.items() for worker in host_groups[other]))
         for worker in host_groups[host]:
@@ -114,7 +115,8 @@ def _list_worker_groups_per_round(host_groups: list[Group]) -> list[list[Group]]
         first = _find_unpaired_hosts(pairs, host_groups)
         second = list(first)
         for i, j in pairs:
-            alone, union = [host_groups[i], host_groups[j]], [host_groups[i] + host_groups[j]]
+            alone = [host_groups[i], host_groups[j]]
+            union = [host_groups[i] + host_groups[j]]
             first += alone if number % 2 == 0 else union
             second += union if number % 2 == 0 else alone
             number += 1
@@ -133,7 +135,8 @@ def _pair_hosts_at_distance(distance: int, count: int) -> list[tuple[int, int]]:
     pairs: list[tuple[int, int]] = []
     seen: set[int] = set()
     for start in range(count):
-        cycle, host = [], start
+        cycle = []
+        host = start
         while host not in seen:
             seen.add(host)
             cycle.append(host)

@@ -17,12 +17,16 @@ if TYPE_CHECKING:
     from numpy import ndarray as Array
     from torch import Tensor
 
-_SAMPLES, _DRAWS = 4, 5
-MAX_ROUNDS, _QUICK_ROUNDS = 20_000, 1_000
+_SAMPLES = 4
+_DRAWS = 5
+MAX_ROUNDS = 20_000
+_QUICK_ROUNDS = 1_000
 _EXACT = 1e-12  # relative differences below this are rounding error
 _SIGNIFICANT = 1e-6  # only a drop from above this to rounding error, in one round, counts as exact
 _DOUBLINGS = 40  # squarings in Gelfand's formula; enough for the root of the norm to converge
-_SEARCH_STEP, _SEARCH_LIMIT = 0.02, 2.2  # search for the stable step; none exceeds a single worker's 2
+# Search for the stable step; none exceeds a single worker's 2.
+_SEARCH_STEP = 0.02
+_SEARCH_LIMIT = 2.2
 
 
 @dataclass(frozen=True)
@@ -73,7 +77,8 @@ def measure_consensus_contraction(topology: Topology) -> float:
     workers' values are. For its mixing matrices ``M``, the expectation of ``M^T M`` scales all zero-mean
     vectors equally.
     """
-    workers, rounds = topology.workers, topology.rounds()
+    workers = topology.workers
+    rounds = topology.rounds()
     squares = fmean(math.fsum(w * w for row in round.rows for _, w in row) for round in rounds)
     return (squares - 1) / (workers - 1) if workers > 1 else 0.0
 
@@ -113,7 +118,8 @@ def spectral_radius(matrix: Tensor, *, stop_below: float = 0.0) -> float:
     """
     import torch
 
-    power, logarithm = matrix, 0.0
+    power = matrix
+    logarithm = 0.0
     for doubling in range(_DOUBLINGS):
         norm = float(torch.linalg.matrix_norm(power))
         if norm == 0.0:
@@ -190,7 +196,8 @@ def _simulate_mixing(topology: Topology, factor: float, max_rounds: int, first_s
         return MixingSpeed(0, 0)
     period = topology.period
     apply = lru_cache(maxsize=period or 1)(lambda step: make_mixing_function(topology(step)))
-    before, needed = begin, None
+    before = begin
+    needed = None
     for count in range(1, max_rounds + 1):
         step = first_step + count - 1
         x = apply(step % period if period else step)(x)

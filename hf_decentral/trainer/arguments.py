@@ -184,8 +184,10 @@ def get_optimizer_cls_and_kwargs(args: TrainingArguments) -> tuple[Any, dict[str
 
     Values in ``--optim_args`` override the other training arguments, but not the Trainer's decay groups.
     """
-    name, run = parse_optimizer_name(args.optim), resolve_training_settings(args)
-    row, known = table.get_optimizer_entry(name), table.get_optimizer_argument_names(name)
+    name = parse_optimizer_name(args.optim)
+    run = resolve_training_settings(args)
+    row = table.get_optimizer_entry(name)
+    known = table.get_optimizer_argument_names(name)
     values: dict[str, Any] = {"lr": args.learning_rate, "weight_decay": args.weight_decay}
     adam = {"betas": (args.adam_beta1, args.adam_beta2), "eps": args.adam_epsilon}
     steps = getattr(args, "_declared_steps", args.max_steps)  # only train() can turn epochs into steps
@@ -202,7 +204,8 @@ def get_optimizer_cls_and_kwargs(args: TrainingArguments) -> tuple[Any, dict[str
         )
     values = {setting: value for setting, value in values.items() if setting in known}
     values |= given
-    kind, warmup = row.make, 0
+    kind = row.make
+    warmup = 0
     if name == "accumadam" and values.pop(DECOUPLED, True):
         from hf_decentral.optimizers.accum_adam import TrainerAccumAdam
 

@@ -106,7 +106,8 @@ class BalancedTrainerPatches:
                 raise refusal
         try:
             self._loss = loss = describe_loss(trainer)
-            rule, accumulation = loss.rule, trainer.args.gradient_accumulation_steps
+            rule = loss.rule
+            accumulation = trainer.args.gradient_accumulation_steps
             if accumulation > 1:
                 self._check_no_callback_between_passes()
             self._check_no_weights_outside_model()
@@ -208,7 +209,8 @@ class BalancedTrainerPatches:
             return self._alone.run_pass(lambda group: original(model, group, *args, **kwargs), model, inputs)
         if not isinstance(inputs, MicroBatchPlaceholder) or self._started is None:
             return original(model, inputs, *args, **kwargs)
-        trainer, (balancer, reader) = self._trainer, self._started
+        trainer = self._trainer
+        (balancer, reader) = self._started
         total = zero = torch.zeros((), device=trainer.args.device)
         if inputs.step is None:
             return zero
@@ -216,7 +218,8 @@ class BalancedTrainerPatches:
         computed: list[Mapping[str, Tensor]] = []
         for batch in balancer.iterate_batches(reader, inputs.step, [model]):
             if batch.is_first:
-                total, computed = zero, []
+                total = zero
+                computed = []
             items = self._compute_num_items_in_batch(batch, reader)
             with (
                 suppress(PassInterrupted),
@@ -273,7 +276,8 @@ class BalancedTrainerPatches:
     ) -> Tensor | None:
         """Return the ``num_items_in_batch`` that these rows would get under DDP, or on one worker alone."""
         # The Trainer multiplies the loss only by the processes of its own launch, or not at all.
-        args, parts = self._trainer.args, reader.workers if self._is_same_batch else self._launches
+        args = self._trainer.args
+        parts = reader.workers if self._is_same_batch else self._launches
         count = batch.total_labels / parts if args.average_tokens_across_devices else batch.worker_labels
         return torch.full((), count or 1.0, device=args.device) if self._loss.uses_num_items else None
 

@@ -28,7 +28,8 @@ def use_bucket_views_if_safe(trainer: Trainer) -> None:
 
     That code may keep a gradient beyond ``zero_grad()``, and the next backward pass would overwrite it.
     """
-    plugin, ddp = cast(PluginTrainer, trainer).plugin, trainer.accelerator.ddp_handler
+    plugin = cast(PluginTrainer, trainer).plugin
+    ddp = trainer.accelerator.ddp_handler
     quantizes = type(plugin.handler) is AllReduceHandler and is_quantized(plugin.averaging)
     only_gossips = not plugin.handler.reduces_gradients  # any DDP is then that inside a node
     if ddp is None or not (quantizes or only_gossips):

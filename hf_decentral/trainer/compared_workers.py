@@ -47,7 +47,8 @@ def compare_workers_of_each_machine(trainer: PluginTrainer, loader: Any) -> None
     Raises:
         SettingsError: on all workers, unless the launcher's ``--allow-different`` accepts the difference.
     """
-    gather, places = trainer.plugin.handler.gather, trainer.plugin.handler.state.machines.places
+    gather = trainer.plugin.handler.gather
+    places = trainer.plugin.handler.state.machines.places
     pairs = [(places.index(place), rank) for rank, place in enumerate(places) if places.index(place) < rank]
     if not pairs:
         return

@@ -64,7 +64,8 @@ class WorkerMetrics:
     def reset(self, plugin: DecentralizedPlugin) -> None:
         """Start counting sent bytes and waiting time."""
         self._before = (plugin.sent_bytes, plugin.waited_seconds)
-        self._shares, self._steps = [], 0
+        self._shares = []
+        self._steps = 0
 
     def record_tokens(self, token_counts: Sequence[float]) -> None:
         """Record each worker's token count in one step.
@@ -86,7 +87,8 @@ class WorkerMetrics:
         shares = [total / self._steps for total in self._shares] or [1.0] * len(losses)
         losses = [loss / share for loss, share in zip(losses, shares, strict=True) if share] or losses
         metrics: dict[str, Any] = {"loss_worker_min": min(losses), "loss_worker_max": max(losses)}
-        self._shares, self._steps = [], 0
+        self._shares = []
+        self._steps = 0
         if with_consensus_distance:
             metrics["consensus_distance"] = estimate_consensus_distance(plugin)
         metrics["sent_bytes"] = plugin.sent_bytes - self._before[0]

@@ -89,7 +89,8 @@ def compare_data_between_machines(trainer: Trainer) -> None:
 
 def find_global_batch(trainer: PluginTrainer, loader: object) -> BatchFactors | None:
     """Return the factors of a step's samples over all workers, unless a custom loader hides them."""
-    plugin, args = trainer.plugin, trainer.args
+    plugin = trainer.plugin
+    args = trainer.args
     # GRPO's loader reads the rows of several steps at once.
     is_own = is_overridden(trainer, "get_train_dataloader", ("trl.",))
     if not (size := get_batch_size(loader) if is_own else trainer._train_batch_size):
@@ -157,7 +158,8 @@ def sync_step_counts_to_shortest_loader(gather: Gather, step_counts: tuple[Any, 
     per epoch, examples, training samples, batch size, batches per epoch, total steps.
     """
     gathered = gather((step_counts[5], step_counts[0], step_counts[1], step_counts[6]))
-    batches, fewest = [count for count, *_ in gathered], min(gathered)
+    batches = [count for count, *_ in gathered]
+    fewest = min(gathered)
     if fewest[0] == 0:
         workers = [worker for worker, count in enumerate(batches) if count == 0]
         raise DataError(
@@ -243,7 +245,8 @@ def find_stream_resume_position(checkpoint: str, accumulation_steps: int, max_st
     # Trainer._run_epoch: epoch + batches / (max_steps * accumulation), of the run that was saved.
     epoch, part = divmod(state.epoch or 0, 1)
     if epoch and not part:  # the saved run took all of its steps before the stream ended
-        epoch, part = epoch - 1, 1
+        epoch = epoch - 1
+        part = 1
     return int(epoch), round(part * state.max_steps * accumulation_steps)
 
 
@@ -276,7 +279,8 @@ def make_dataset_evenly_shardable(data: Any, workers: int) -> Any:
 
 def warn_if_epoch_length_changed(state: Any, steps_per_epoch: int) -> None:
     """Warn if a resumed run has a different number of steps per epoch than its checkpoint had."""
-    step, epoch = state.global_step, state.epoch or 0
+    step = state.global_step
+    epoch = state.epoch or 0
     if state.is_local_process_zero and abs(epoch * steps_per_epoch - step) > 1:
         logger.warning(
             "The checkpoint reached epoch %.2f in %d steps, but an epoch now has %d steps. The run continues "
@@ -287,7 +291,8 @@ def warn_if_epoch_length_changed(state: Any, steps_per_epoch: int) -> None:
 
 def warn_if_position_changed(state: TrainerState, steps_per_epoch: int) -> None:
     """Warn if a resumed run of a fixed number of steps continues elsewhere in the data than it stopped."""
-    step, epoch = state.global_step, state.epoch or 0
+    step = state.global_step
+    epoch = state.epoch or 0
     if state.is_local_process_zero and abs(epoch * steps_per_epoch - step) > 1:
         logger.warning(
             "The checkpoint reached epoch %.2f in %d steps, but the run continues as if at epoch %.2f, since "

@@ -52,7 +52,8 @@ class _HostSyncCallback(TrainerCallback):
     """A callback that keeps the hosts of an elastic run consistent, though each evaluates and saves alone."""
 
     def __init__(self, handler: ElasticHandler, is_evaluation_scheduled: Callable[[], bool]) -> None:
-        self._handler, self._is_evaluation_scheduled = handler, is_evaluation_scheduled
+        self._handler = handler
+        self._is_evaluation_scheduled = is_evaluation_scheduled
 
     def on_evaluate(self, args: Any, state: Any, control: Any, metrics: Any = None, **_: Any) -> None:
         """Average ``metric_for_best_model`` over hosts, so that early stopping and LR schedules agree."""
@@ -76,7 +77,10 @@ class ElasticTrainerPatches:
         stops: TrainerStops,
         resumed_step: ResumedStep,
     ) -> None:
-        self._trainer, self._handler, self._stops, self._resumed_step = trainer, handler, stops, resumed_step
+        self._trainer = trainer
+        self._handler = handler
+        self._stops = stops
+        self._resumed_step = resumed_step
         for flag in REFUSED[ELASTIC]:
             if flag.startswith("--") and getattr(trainer.args, flag.removeprefix("--")):
                 raise make_elastic_refusal(flag)
@@ -103,7 +107,8 @@ class ElasticTrainerPatches:
         self, train: Method, resume_from_checkpoint: Any = None, trial: Any = None, *args: Any, **kwargs: Any
     ) -> Any:
         """Run ``train`` with this host's own output folder, and leave the group of hosts afterwards."""
-        trainer, handler = self._trainer, self._handler
+        trainer = self._trainer
+        handler = self._handler
         if trial is not None:
             raise make_elastic_refusal("a hyperparameter search")
         self._slot_checkpoints.restore_backups(trainer.args.process_index, handler.gather)
@@ -138,7 +143,8 @@ class ElasticTrainerPatches:
 
     def _lacks_checkpoint(self, folder: Path) -> bool:
         """Return whether this host is one of several, and has no such folder. Collective."""
-        handler, rank = self._handler, self._trainer.args.process_index
+        handler = self._handler
+        rank = self._trainer.args.process_index
         CheckpointDir(folder.parent, TRAINER_PREFIX).restore_backups(
             rank, handler.gather, folder_name=folder.name
         )
@@ -147,7 +153,8 @@ class ElasticTrainerPatches:
     @wraps_method(TrainerLayer.ELASTIC, "get_train_dataloader")
     def _get_train_dataloader(self, original: Method) -> Any:
         """Return a training loader with this host's share of the batches that DDP would read."""
-        trainer, config = self._trainer, self._handler.elastic
+        trainer = self._trainer
+        config = self._handler.elastic
         seed = trainer.args.seed if trainer.args.data_seed is None else trainer.args.data_seed
         loader = build_sharded_loader(
             original, trainer.accelerator, trainer.plugin.settings, lambda: seed, lambda: self._epoch
@@ -202,7 +209,8 @@ class ElasticTrainerPatches:
 
     def _join_run(self, loader: Any) -> None:
         """Join the hosts that are already training, and take over their step and training state."""
-        trainer, state = self._trainer, self._trainer.state
+        trainer = self._trainer
+        state = self._trainer.state
         objects = {"the scheduler": trainer.lr_scheduler, "the Trainer": self}
         if trainer.accelerator.scaler is not None:
             objects["the loss scaler"] = trainer.accelerator.scaler
@@ -243,7 +251,9 @@ class ElasticTrainerPatches:
 
     def _save_while_waiting(self, reason: SaveReason) -> Path:
         """Save the last complete step without the other hosts, with the work that is still due at it."""
-        trainer, control, history = self._trainer, self._trainer.control, self._trainer.state.log_history
+        trainer = self._trainer
+        control = self._trainer.control
+        history = self._trainer.state.log_history
         due = {flag for flag in DUE_FLAGS if getattr(control, flag)}
         if self._before_evaluation:  # a resume repeats it, since no callback has seen its result
             due.add("should_evaluate")
@@ -276,7 +286,8 @@ class ElasticTrainerPatches:
     @wraps_method(TrainerLayer.ELASTIC, "get_batch_samples")
     def _get_batch_samples(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         """Return a step's batches, and a token count averaged over hosts to normalize the loss as in DDP."""
-        trainer, handler = self._trainer, self._handler
+        trainer = self._trainer
+        handler = self._handler
         handler.begin_step(trainer.state.global_step)
         if trainer.state.global_step + 1 == trainer.state.max_steps:
             handler.request_replica_check()  # hosts compare only inside a step
@@ -323,7 +334,8 @@ class ElasticTrainerPatches:
             and not self._is_evaluation_scheduled()
         ):
             self._handler.finish_training()  # the others may train on, and would not answer
-        trainer, before = self._trainer, self._before_evaluation
+        trainer = self._trainer
+        before = self._before_evaluation
         with self._handler.averaged(trainer.model):
             if self._handler.joined and trainer.control.should_evaluate and not before:
                 before = [*trainer.state.log_history], WeightSample(trainer)
@@ -335,7 +347,8 @@ class ElasticTrainerPatches:
 
         A host that stops early may evaluate alone, outside the schedule.
         """
-        state, strategy = self._trainer.state, self._trainer.args.eval_strategy
+        state = self._trainer.state
+        strategy = self._trainer.args.eval_strategy
         if strategy == "steps" and state.global_step % state.eval_steps == 0:
             return True
         return bool(state.global_step >= state.max_steps or (strategy == "epoch" and state.epoch % 1 == 0))

@@ -30,7 +30,9 @@ class TrainerLoss:
     """
 
     def __init__(self, trainer: Trainer, model: torch.nn.Module, declared: str | None) -> None:
-        self._trainer, self._model, self.uses_num_items = trainer, model, False
+        self._trainer = trainer
+        self._model = model
+        self.uses_num_items = False
         self._own_count: losses.LabelCounter | None = getattr(trainer, "balance_count_labels", None)
         self._count_model_labels = losses.make_label_counter(model)
         metrics = getattr(trainer, "_deferred_metrics", None)

@@ -54,7 +54,8 @@ def make_desync_detecting_gather(plugin: DecentralizedPlugin, operation: str) ->
         except PeerLost as error:
             if not operation.endswith("()"):
                 raise
-            problem, cause = str(error).splitlines()[0].rstrip("."), error
+            problem = str(error).splitlines()[0].rstrip(".")
+            cause = error
         raise MismatchError(
             f"worker {plugin.accelerator.process_index} called {operation}, "
             f"and not every worker did ({problem})",
@@ -94,7 +95,9 @@ class SyncedCallbackHandler(CallbackHandler):
             handler.optimizer,
             handler.lr_scheduler,
         )
-        self._gather, self._consensus, self._watch_weights = gather, consensus, watch_weights
+        self._gather = gather
+        self._consensus = consensus
+        self._watch_weights = watch_weights
         self._prepare_update = prepare_update
         self._events: frozenset[str] = frozenset()
         self._deferred_flags: set[str] = set()
@@ -130,7 +133,8 @@ class SyncedCallbackHandler(CallbackHandler):
         return control
 
     def _show_saved_weights(self, state: TrainerState) -> AbstractContextManager[None]:
-        follows_save, self._saved_together = self._saved_together == state.global_step, None
+        follows_save = self._saved_together == state.global_step
+        self._saved_together = None
         # The mean costs an All-Reduce of the weights, so it is taken only for a callback that can see it.
         if self._consensus and follows_save and any(self._gather(self._has_save_callback())):
             return self._consensus()

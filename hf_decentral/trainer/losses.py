@@ -34,7 +34,9 @@ def gather_log_figures_once(
     if metrics := getattr(trainer, "_deferred_metrics", None):  # those of TRL
         gather = partial(metrics.exchange_with, gather)
     losses, flops = zip(*gather((loss.item(), trainer.current_flos)), strict=True)
-    stock, version, is_counted = dict(vars(transformers.trainer)), loss._version, False
+    stock = dict(vars(transformers.trainer))
+    version = loss._version
+    is_counted = False
 
     def gather_loss(tensors: object, *args: Any, **kwargs: Any) -> Any:
         on_stock_gather()
@@ -62,7 +64,8 @@ def warn_if_loss_scaled_by_world_size(trainer: PluginTrainer) -> None:
     token count of all processes, and multiplies by the world size to compensate. Many models return a plain
     local mean instead.
     """
-    plugin, args = trainer.plugin, trainer.args
+    plugin = trainer.plugin
+    args = trainer.args
     own_loss = trainer.compute_loss_func or trainer.label_smoother or not trainer.model_accepts_loss_kwargs
     if plugin.settings.same_batch or own_loss or type(trainer).compute_loss is not Trainer.compute_loss:
         return

@@ -46,8 +46,10 @@ class OneWorkerRegrouping:
     """Replaces the micro-batches of a step by at most as many groups with less padding."""
 
     def __init__(self, trainer: PluginTrainer, loss: TrainerLoss) -> None:
-        self._trainer, self._reduction = trainer, loss.rule.limits.reduction
-        self._watch, self._rule = PaddingWatch(trainer, loss), PaddingRule()
+        self._trainer = trainer
+        self._reduction = loss.rule.limits.reduction
+        self._watch = PaddingWatch(trainer, loss)
+        self._rule = PaddingRule()
         self._is_planned = True
         self._collated: Sequence[Any] = ()
         self._batches: list[BatchLengths] = []
@@ -57,11 +59,14 @@ class OneWorkerRegrouping:
 
     def begin_step(self, collated: Sequence[Any]) -> None:
         """Take the micro-batches that the Trainer has loaded. A callback may still add a hook."""
-        self._collated, self._is_planned = collated, False
+        self._collated = collated
+        self._is_planned = False
         self._queue.clear()
 
     def _plan_step(self) -> None:
-        collated, self._rule, self._is_planned = self._collated, self._watch.find_rule(), True
+        collated = self._collated
+        self._rule = self._watch.find_rule()
+        self._is_planned = True
         tokens = list(map(count_tokens, collated))
         self._stock_tokens += sum(tokens)
         if self._rule.obstacle and len(set(tokens[:-1])) > 1:  # an epoch's last one may be short
@@ -79,7 +84,8 @@ class OneWorkerRegrouping:
                 f"{PREFIX} regrouping each step's samples by length; --balance equal turns that off."
             )
         self._saved_tokens += saved
-        self._batches, self._passes = batches, len(groups)
+        self._batches = batches
+        self._passes = len(groups)
         self._queue.extend([*[None] * (len(batches) - len(groups)), *groups])  # the last call ends the step
         self._sums = samples.MetricSums() if table.find_known_trainer(self._trainer) else None
 
@@ -89,7 +95,8 @@ class OneWorkerRegrouping:
             self._plan_step()
         if not self._queue or inputs is not self._collated[-len(self._queue)]:
             return training_step(inputs)
-        accelerator, group = self._trainer.accelerator, self._queue.popleft()
+        accelerator = self._trainer.accelerator
+        group = self._queue.popleft()
         if group is None:
             return torch.zeros((), device=self._trainer.args.device)
         share = group.size / len(self._batches[group.batch].lengths)
@@ -101,7 +108,8 @@ class OneWorkerRegrouping:
                 stack.enter_context(self._sums.watch_pass(model, group.batch_indices))
             loss = training_step(build_inputs(group, self._collated, self._batches, self._rule))
         if self._sums is not None and not self._queue:
-            logged, means = cast(Any, self._trainer)._metrics["train"], self._sums.compute_means().values()
+            logged = cast(Any, self._trainer)._metrics["train"]
+            means = self._sums.compute_means().values()
             for name in samples.OUTPUTS:
                 logged[name][-self._passes :] = [values[name][0] for values in means]
         return weight * loss

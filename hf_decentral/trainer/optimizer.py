@@ -153,7 +153,8 @@ def _list_differences_from_adamw(args: Any, name: str) -> list[str]:
     """Return a note for each training argument that acts otherwise in the optimizer ``name``."""
     _, values = arguments.get_optimizer_cls_and_kwargs(args)
     notes = []
-    is_muon, changed = name.endswith("muon"), arguments.format_changed_adam_flags(args)
+    is_muon = name.endswith("muon")
+    changed = arguments.format_changed_adam_flags(args)
     if changed and "betas" not in values:
         notes.append(f"{'its hidden matrices ignore' if is_muon else 'it ignores'} {changed}")
     if is_muon and values["weight_decay"]:

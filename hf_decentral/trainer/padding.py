@@ -32,7 +32,8 @@ class PaddingWatch:
     """Keeps a Trainer's rule up to date with the hooks that callbacks add during training."""
 
     def __init__(self, trainer: PluginTrainer, loss: TrainerLoss) -> None:
-        self._trainer, self._loss = trainer, loss
+        self._trainer = trainer
+        self._loss = loss
         self._models = join_models(trainer)
         self._parameters = list(self._models.parameters())
         self._tables = [getattr(layer, name) for layer in self._models.modules() for name in _HOOK_TABLES]
@@ -47,7 +48,8 @@ class PaddingWatch:
         ]
         hooks = [hook for table in filter(None, self._tables + tables) for hook in table.values()]
         if hooks != self._hooks:
-            self._hooks, self._rule = hooks, _find_rule(self._trainer, self._loss, self._models, hooks)
+            self._hooks = hooks
+            self._rule = _find_rule(self._trainer, self._loss, self._models, hooks)
         return self._rule
 
 

@@ -23,7 +23,8 @@ class QuantizationResidualCache:
 
     def store(self, handler: SyncHandler, optimizer: Optimizer | None) -> None:
         """Copy the quantization residuals to the CPU, if the next ``train()`` reuses the last optimizer."""
-        self._kept, self._general = {}, {}
+        self._kept = {}
+        self._general = {}
         if getattr(optimizer, "optimizer", optimizer) not in handler.optimizers:
             return
         for prepared, state in zip(handler.models, handler.state_dict(), strict=False):
@@ -39,7 +40,10 @@ class QuantizationResidualCache:
 
     def restore(self, handler: SyncHandler, model: nn.Module) -> None:
         """Load the kept quantization residuals, except those of parameters that were replaced or resized."""
-        kept, general, self._kept, self._general = self._kept, self._general, {}, {}
+        kept = self._kept
+        general = self._general
+        self._kept = {}
+        self._general = {}
         state = {
             name + suffix: tensor
             for name, p in model.named_parameters()

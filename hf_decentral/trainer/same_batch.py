@@ -54,7 +54,8 @@ class SameBatchPatches:
     @wraps_method(TrainerLayer.SAME_BATCH, "get_train_dataloader")
     def _get_train_dataloader(self, original: Callable[[], DataLoader[object]]) -> DataLoader[object]:
         """Return the script's loader, dealt only to the processes of one worker."""
-        accelerator, processes = self._trainer.accelerator, count_processes_of_worker(self._trainer.plugin)
+        accelerator = self._trainer.accelerator
+        processes = count_processes_of_worker(self._trainer.plugin)
         config = accelerator.dataloader_config
         # Without dispatching, a stream may be split by file. For one process both ways give the same rows.
         dispatches = None if processes == 1 else config.dispatch_batches
@@ -62,7 +63,8 @@ class SameBatchPatches:
             loader = original()
         for shard in (getattr(loader, "batch_sampler", None), getattr(loader, "dataset", None)):
             if isinstance(shard, BatchSamplerShard | IterableDatasetShard):
-                shard.num_processes, shard.process_index = processes, shard.process_index % processes
+                shard.num_processes = processes
+                shard.process_index = shard.process_index % processes
             if isinstance(shard, BatchSamplerShard) and processes == 1:
                 shard.even_batches = False  # one process does not fill up its last batch
         if isinstance(loader, DataLoaderDispatcher) and has_length(loader):
@@ -72,7 +74,8 @@ class SameBatchPatches:
     @wraps_method(TrainerLayer.SAME_BATCH, "_get_train_sampler")
     def _get_train_sampler(self, original: Callable[..., object], *args: object, **kwargs: object) -> object:
         """Return the sampler of one worker; some arrange their rows by the arguments' ``world_size``."""
-        arguments, processes = self._trainer.args, count_processes_of_worker(self._trainer.plugin)
+        arguments = self._trainer.args
+        processes = count_processes_of_worker(self._trainer.plugin)
         index = arguments.process_index % processes
         alone = Overlay(arguments.distributed_state, num_processes=processes, process_index=index)
         with temporarily_set_attributes(arguments, distributed_state=alone):
@@ -100,7 +103,8 @@ def would_accept_same_batch(trainer: PluginTrainer, loader: object) -> bool:
 
 def find_same_batch_refusal(trainer: PluginTrainer, loader: object) -> DecentralizedError | None:
     """Return why a Trainer cannot keep one worker's batch, whatever its data is. Collective."""
-    plugin, args = trainer.plugin, trainer.args
+    plugin = trainer.plugin
+    args = trainer.args
     readers = plugin.processes * Membership.from_settings(plugin.settings).launches
     try:
         rule = describe_loss(trainer).rule
@@ -157,7 +161,8 @@ def count_weights_outside_model(trainer: PluginTrainer) -> int:
 
 def warn_of_limits_to_sharing(trainer: PluginTrainer, loader: DataLoader[object], rule: SplitRule) -> None:
     """Warn of what limits the shares of a step."""
-    plugin, size = trainer.plugin, get_batch_size(loader) or trainer._train_batch_size
+    plugin = trainer.plugin
+    size = get_batch_size(loader) or trainer._train_batch_size
     accumulation = trainer.args.gradient_accumulation_steps
     parts = sum(count_units([size] * accumulation, rule.limits))
     workers = plugin.workers * Membership.from_settings(plugin.settings).launches

@@ -41,7 +41,8 @@ class StepEnd:
 
     def __init__(self, trainer: PluginTrainer, stops: TrainerStops) -> None:
         check_trainer_attributes(trainer, TRAINER_ATTRIBUTES)
-        self._trainer, self._stops = trainer, stops
+        self._trainer = trainer
+        self._stops = stops
         self._progress = ProgressFile()
         install_wrappers(trainer, self._end_step)
         # Also for run_outside_loop(), which no wrapper calls.
@@ -70,8 +71,11 @@ class StepEnd:
         self._log_save_evaluate(self._original, trainer._tr_loss, None, trainer.model_wrapped, *place)
 
     def _log_save_evaluate(self, original: Method, tr_loss: Tensor, *args: Any, **kwargs: Any) -> None:
-        trainer, stops, control = self._trainer, self._stops, self._trainer.control
-        has_work, saves = control.should_log or control.should_evaluate or control.should_save, stops.saves
+        trainer = self._trainer
+        stops = self._stops
+        control = self._trainer.control
+        has_work = control.should_log or control.should_evaluate or control.should_save
+        saves = stops.saves
         is_stock = not is_overridden(trainer, "_maybe_log_save_evaluate") and is_defined_in(original, STOCK)
         if stops.rescuer:
             stops.rescuer.mark()  # after a machine fails, a resume repeats all that follows

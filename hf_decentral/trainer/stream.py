@@ -75,7 +75,9 @@ class StreamedSteps:
 
     def _warn_of_short_patience(self) -> None:
         """Warn if early stopping may take the shared model's lag for a lack of progress."""
-        trainer, state, lag = self._trainer, self._trainer.state, self._lag_steps
+        trainer = self._trainer
+        state = self._trainer.state
+        lag = self._lag_steps
         if not lag or not trainer.is_world_process_zero():
             return
         by_steps = trainer.args.eval_strategy == "steps"
@@ -91,7 +93,9 @@ class StreamedSteps:
 
     def _warn_of_lagging_best_model(self) -> None:
         """Warn if training has ended with so early a checkpoint that the lag is most of its steps."""
-        trainer, state, lag = self._trainer, self._trainer.state, self._lag_steps
+        trainer = self._trainer
+        state = self._trainer.state
+        lag = self._lag_steps
         best = state.best_global_step if trainer.args.load_best_model_at_end else None
         if best and best < min(state.global_step, _PATIENT_PERIODS * lag) and trainer.is_world_process_zero():
             warn_once(

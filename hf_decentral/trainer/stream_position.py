@@ -34,7 +34,9 @@ class StreamPosition(TrainerCallback, ExportableState):
     """
 
     def __init__(self, global_batch: int, epoch: int = 0, offset: int = 0) -> None:
-        self.global_batch, self.epoch, self.offset = global_batch, epoch, offset
+        self.global_batch = global_batch
+        self.epoch = epoch
+        self.offset = offset
 
     def count_samples(self, epoch: int, steps: int) -> int:
         """Return the samples in the first steps of an epoch."""
@@ -50,10 +52,14 @@ class _ShiftedStream(IterableDataset[Any]):
     """Drops a stream's first samples in one epoch; for a negative offset, it adds some to be skipped."""
 
     def __init__(self, stream: Any, epoch: int, offset: int) -> None:
-        self._stream, self._shifted_epoch, self._epoch, self._offset = stream, epoch, epoch, offset
+        self._stream = stream
+        self._shifted_epoch = epoch
+        self._epoch = epoch
+        self._offset = offset
 
     def __iter__(self) -> Iterator[Any]:
-        samples, offset = iter(self._stream), self._offset if self._epoch == self._shifted_epoch else 0
+        samples = iter(self._stream)
+        offset = self._offset if self._epoch == self._shifted_epoch else 0
         if offset >= 0:
             return islice(samples, offset, None)
         first = list(islice(samples, 1))
@@ -80,7 +86,8 @@ def keep_stream_position(
     if has_length(loader) or (factors := find_global_batch(trainer, loader)) is None:
         return
     global_batch = factors.samples
-    epoch, steps = start[0], start[1] // trainer.args.gradient_accumulation_steps
+    epoch = start[0]
+    steps = start[1] // trainer.args.gradient_accumulation_steps
     position = StreamPosition(global_batch, epoch)
     if checkpoint and steps and trainer.state.global_step < trainer.args.max_steps:
         if saved and read_position(Path(checkpoint)).run:  # a stock Trainer passes on an outdated record

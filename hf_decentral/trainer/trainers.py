@@ -100,7 +100,8 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         install_wrappers(self, self._time_evaluation, self._time_model_save)
 
     def _take_over_checkpoints(self) -> None:
-        trainer, checkpoints = cast(PluginTrainer, self), self._decentral_checkpoints
+        trainer = cast(PluginTrainer, self)
+        checkpoints = self._decentral_checkpoints
         loader = self._decentral_loader = CheckpointLoader(trainer, checkpoints)
         stops = self._decentral_stops = TrainerStops(trainer, checkpoints)
         self._resumed_step = ResumedStep(trainer, checkpoints, stops, StepEnd(trainer, stops))
@@ -232,7 +233,9 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         trial: Any,
     ) -> tuple[int, int]:
         """Initialize the Trainer's state; on data of unknown length, resume in the checkpoint's epoch."""
-        per_epoch, epochs, checkpoint = num_update_steps_per_epoch, num_train_epochs, resume_from_checkpoint
+        per_epoch = num_update_steps_per_epoch
+        epochs = num_train_epochs
+        checkpoint = resume_from_checkpoint
         position = super()._init_training_state(max_steps, per_epoch, epochs, checkpoint, trial)
         if self.args.max_steps <= 0:
             data.warn_if_epoch_length_changed(self.state, per_epoch)
@@ -390,7 +393,8 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         """Log as usual, adding the workers' loss range, consensus distance, bytes sent and waiting time."""
         hidden: dict[str, float] = {}
         if "loss" in logs:
-            ours, self._worker_metrics.entry = self._worker_metrics.entry, {}
+            ours = self._worker_metrics.entry
+            self._worker_metrics.entry = {}
             (logs if self.gossips else hidden).update(ours)
         if "train_runtime" in logs:
             hidden |= self.plugin.report.compute_metrics()  # the report follows

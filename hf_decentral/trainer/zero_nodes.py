@@ -38,7 +38,8 @@ class ZeroTrainerPatches:
         for handle in self._trainer.plugin.handles:
             handle.optimizer.before_step = self._prepare_update
         # If none of the script's code reads the weights, the look-ahead can spare a gather in each step.
-        handler, callbacks = self._trainer.plugin.handler, self._trainer.callback_handler.callbacks
+        handler = self._trainer.plugin.handler
+        callbacks = self._trainer.callback_handler.callbacks
         is_unread = all(type(x).__module__.startswith(_LIBRARIES) for x in (self._trainer, *callbacks))
         handler.stays_ahead = all(handler.gather(is_unread))
         return prepared
@@ -56,8 +57,10 @@ class ZeroTrainerPatches:
     @wraps_method(_LAYER, "save_model")
     def _save_model(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         """Save the weights as they are, since an outer layer has averaged them, and on any node."""
-        trainer, accelerator = self._trainer, self._trainer.accelerator
-        adapter, save = self._gather_partitioned_adapter(), trainer._save
+        trainer = self._trainer
+        accelerator = self._trainer.accelerator
+        adapter = self._gather_partitioned_adapter()
+        save = trainer._save
 
         def save_on_any_node(output_dir: str | None = None, state_dict: Any = None) -> None:
             save(output_dir, state_dict=adapter if state_dict is None else state_dict)

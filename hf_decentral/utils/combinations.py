@@ -16,11 +16,18 @@ class Conflict(NamedTuple):
     error: type[DecentralizedError] = SettingsError
 
 
-ELASTIC, GOSSIP, FSDP2, NOT_STOCK = "--elastic", "gossip", "FSDP2", "gossip or compression"
-BALANCE, SAME_BATCH, COMPRESSION = "balance", "--same-batch", "compression"
-BETWEEN_NODES, BETWEEN_GPUS = "gossip_between=nodes", "gossip_between=gpus"
+ELASTIC = "--elastic"
+GOSSIP = "gossip"
+FSDP2 = "FSDP2"
+NOT_STOCK = "gossip or compression"
+BALANCE = "balance"
+SAME_BATCH = "--same-batch"
+COMPRESSION = "compression"
+BETWEEN_NODES = "gossip_between=nodes"
+BETWEEN_GPUS = "gossip_between=gpus"
 ZERO = "ZeRO"
-SAVE_ON_LOSS, EDITED_FILES = "save on failure", "an edited checkpoint"
+SAVE_ON_LOSS = "save on failure"
+EDITED_FILES = "an edited checkpoint"
 _DIVIDE = "and divide gradient_accumulation_steps or the batch size by the number of workers"
 _USE_STOCK = "leave it to Accelerate: topology='allreduce', plain averaging, no look_ahead"
 

@@ -29,7 +29,9 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 # Limits of a configuration file. Values are counted with YAML's aliases expanded.
-MAX_BYTES, MAX_DEPTH, MAX_VALUES = 16 << 20, 32, 500_000
+MAX_BYTES = 16 << 20
+MAX_DEPTH = 32
+MAX_VALUES = 500_000
 _TOO_DEEP = f"it is nested deeper than the limit of {MAX_DEPTH} levels"
 
 
@@ -150,7 +152,8 @@ def _list_nested_values(root: Any) -> list[Any]:
     """Return every value nested in a YAML node or in parsed JSON; raise ValueError if they are too deep or
     too many.
     """
-    values, level = [root], [root]
+    values = [root]
+    level = [root]
     for _ in range(MAX_DEPTH + 1):
         start = len(values)
         for value in level:

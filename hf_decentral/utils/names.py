@@ -100,7 +100,8 @@ def _parse_ast_node(node: ast.expr) -> Any:
 
 def split_outside_parentheses(text: str) -> list[str]:
     """Split a list at its commas, but not at those inside parentheses: ``ddp,every(8, ring)``."""
-    parts, depth = [""], 0
+    parts = [""]
+    depth = 0
     for letter in text:
         depth += (letter == "(") - (letter == ")")
         if letter == "," and depth <= 0:

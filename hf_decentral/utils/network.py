@@ -24,7 +24,9 @@ INTERFACE_VARIABLES = ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME")
 PACKET_BYTES = 1448  # of TCP data, on Ethernet
 LOOPBACK = "127.0.0.1"
 LIGHTHOUSE_PORT = 29510
-COMM_TIMEOUT, LIGHTHOUSE_COMM_TIMEOUT, JOIN_TIMEOUT = 600.0, 60.0, 1800.0  # seconds
+COMM_TIMEOUT = 600.0  # seconds
+LIGHTHOUSE_COMM_TIMEOUT = 60.0  # seconds
+JOIN_TIMEOUT = 1800.0  # seconds
 
 
 def split_host_port(address: str, setting_name: str = "lighthouse") -> tuple[str, int]:

@@ -14,7 +14,8 @@ from pathlib import Path
 
 from hf_decentral.utils.launched import OUTPUTS_VARIABLE
 
-_PAUSE_SECONDS, _TIMED_WRITES = 1.0, 200
+_PAUSE_SECONDS = 1.0
+_TIMED_WRITES = 200
 
 
 class ProgressFile:
@@ -25,7 +26,8 @@ class ProgressFile:
         self._path = Path(outputs).with_name("progress.json") if outputs else None
         self._writes: deque[tuple[int, float]] = deque(maxlen=_TIMED_WRITES)  # their steps and times
         self._latest: tuple[int, int | None, float | None, float] | None = None
-        self._is_due, self._lock = False, threading.Lock()
+        self._is_due = False
+        self._lock = threading.Lock()
         if self._path:
             atexit.register(self._flush)
 
@@ -43,14 +45,18 @@ class ProgressFile:
 
     def _flush(self) -> None:
         with self._lock:
-            latest, self._latest, self._is_due = self._latest, None, False
+            latest = self._latest
+            self._latest = None
+            self._is_due = False
             if not (self._path and latest):
                 return
-            (step, total_steps, loss, now), writes = latest, self._writes
+            (step, total_steps, loss, now) = latest
+            writes = self._writes
             if writes and step < writes[-1][0]:  # another training has begun
                 writes.clear()
             writes.append((step, now))
-            (first_step, first_time), seconds_left = writes[0], None
+            (first_step, first_time) = writes[0]
+            seconds_left = None
             if total_steps and step > first_step:
                 seconds_left = (now - first_time) / (step - first_step) * (total_steps - step)
             progress = {"step": step, "total_steps": total_steps, "loss": loss, "seconds_left": seconds_left}

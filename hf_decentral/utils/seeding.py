@@ -29,7 +29,8 @@ def use_temporary_seed(seed: int) -> Iterator[None]:
 def iterate_with_own_seed(items: Iterable[T], seed: int) -> Iterator[T]:
     """Iterate over ``items``, which alone draw from global generators that began with ``seed``."""
     with use_temporary_seed(seed):
-        iterator, own = iter(items), _get_global_rng_states()
+        iterator = iter(items)
+        own = _get_global_rng_states()
     while True:
         outside = _get_global_rng_states()
         _set_global_rng_states(own)

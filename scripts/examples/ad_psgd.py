@@ -40,14 +40,17 @@ class AsyncPairs:
     """
 
     def __init__(self, params: Iterable[Tensor], neighbours: Neighbours, seed: int = 0) -> None:
-        self.worker, self.averages = dist.get_rank(), 0
+        self.worker = dist.get_rank()
+        self.averages = 0
         pairs = find_partners(neighbours, split=True)
-        self._partners, self._random = pairs[self.worker], random.Random(f"{seed}/{self.worker}")
+        self._partners = pairs[self.worker]
+        self._random = random.Random(f"{seed}/{self.worker}")
         self._params = [p.detach() for p in params]
         self._x = torch.cat([p.flatten().cpu() for p in self._params])
         self._inbox = torch.empty_like(self._x)
         self._group = dist.new_group(backend="gloo", timeout=DEADLINE)
-        self._writing, self._answering = Lock(), Lock()
+        self._writing = Lock()
+        self._answering = Lock()
         askers = [worker for worker, near in enumerate(pairs) if self.worker in near]
         self._threads = ThreadPoolExecutor(1 + len(askers))
         self._answers = [self._threads.submit(self._answer_requests, worker) for worker in askers]

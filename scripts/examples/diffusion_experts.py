@@ -19,7 +19,10 @@ from torch.nn.functional import cross_entropy, silu
 from hf_decentral import decentralize
 from hf_decentral.sync.transport import InMemoryTransport
 
-WORKERS, WIDTH, BATCH, RADIUS = 4, 32, 128, 3.0
+WORKERS = 4
+WIDTH = 32
+BATCH = 128
+RADIUS = 3.0
 
 
 class Networks(nn.Module):
@@ -42,7 +45,8 @@ class Networks(nn.Module):
 def train(steps: int = 600) -> tuple[Networks, Networks]:
     """Return the experts, trained by flow matching, and the router, trained to name the cluster."""
     torch.manual_seed(0)
-    experts, router = Networks(2), Networks(WORKERS)
+    experts = Networks(2)
+    router = Networks(WORKERS)
     local = torch.optim.Adam(experts.parameters(), lr=0.01)
     # SGD: each worker sees a single label, which would bias Adam's separate moments.
     shared = torch.optim.SGD(router.parameters(), lr=0.05, momentum=0.9)
@@ -51,7 +55,8 @@ def train(steps: int = 600) -> tuple[Networks, Networks]:
     for _ in range(steps):
         angle = (clusters + torch.rand(WORKERS, BATCH)) * math.tau / WORKERS
         data = RADIUS * torch.stack([angle.cos(), angle.sin()], -1)
-        noise, t = torch.randn_like(data), torch.rand(WORKERS, BATCH, 1)
+        noise = torch.randn_like(data)
+        t = torch.rand(WORKERS, BATCH, 1)
         x = noise.lerp(data, t)
         loss = (experts(x, t) - (data - noise)).square().mean() + cross_entropy(router(x, t).mT, clusters)
         (WORKERS * loss).backward()

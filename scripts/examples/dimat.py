@@ -19,7 +19,11 @@ from torch.nn.functional import cross_entropy
 from hf_decentral import topology
 from hf_decentral.tools.simulator import problems
 
-WORKERS, FEATURES, WIDTH, CLASSES, BATCH = 4, 8, 16, 10, 64
+WORKERS = 4
+FEATURES = 8
+WIDTH = 16
+CLASSES = 10
+BATCH = 64
 
 
 def mlp() -> nn.Sequential:
@@ -69,7 +73,8 @@ def train(match: bool, rounds: int = 4, steps: int = 60) -> list[float]:
     problem = problems.build("logistic", FEATURES, separation=4.0)
     inputs, targets = (part.chunk(WORKERS) for part in problem.train)
     weights = topology.build("ring", WORKERS)(0).matrix().tolist()
-    models, losses = [mlp() for _ in range(WORKERS)], []
+    models = [mlp() for _ in range(WORKERS)]
+    losses = []
     for _ in range(rounds):
         for model, x, y in zip(models, inputs, targets, strict=True):
             optimizer = torch.optim.SGD(model.parameters(), lr=0.5)

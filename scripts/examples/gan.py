@@ -17,7 +17,8 @@ from torch import Tensor, nn
 
 from hf_decentral import decentralize, gossip
 
-MEAN, STD = torch.tensor([0.5, -0.5]), torch.tensor([0.8, 1.2])
+MEAN = torch.tensor([0.5, -0.5])
+STD = torch.tensor([0.8, 1.2])
 BATCH = 1024
 
 
@@ -26,7 +27,8 @@ class Gan(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.shift, self.scale = nn.Parameter(torch.zeros(2)), nn.Parameter(torch.ones(2))
+        self.shift = nn.Parameter(torch.zeros(2))
+        self.scale = nn.Parameter(torch.ones(2))
         self.critic = nn.Parameter(torch.zeros(4))
 
     def forward(self, real: Tensor, noise: Tensor) -> Tensor:
@@ -50,7 +52,8 @@ def real_batch(rank: int, workers: int) -> Tensor:
 
 def train(averaging: str, lr: float, steps: int) -> float:
     """Return the error of the workers' mean generator."""
-    rank, workers = dist.get_rank(), dist.get_world_size()
+    rank = dist.get_rank()
+    workers = dist.get_world_size()
     torch.manual_seed(rank)
     gan = Gan()
     players = [{"params": [gan.shift, gan.scale]}, {"params": [gan.critic], "maximize": True}]

@@ -17,7 +17,8 @@ from torch.nn.functional import batch_norm, cross_entropy
 
 from hf_decentral.tools.simulator import problems
 
-WORKERS, BATCH = 4, 64
+WORKERS = 4
+BATCH = 64
 SIZES = (8, 128, 128, 10)
 Slice = list[tuple[Tensor, Tensor]]  # rows and columns of each matrix
 
@@ -32,7 +33,8 @@ def forward(weights: list[Tensor], x: Tensor) -> Tensor:
 def partition(workers: int) -> list[Slice]:
     """Return each worker's slice: all inputs and outputs, and a random share of each hidden layer."""
     hidden = [torch.randperm(size).tensor_split(workers) for size in SIZES[1:-1]]
-    first, last = torch.arange(SIZES[0]), torch.arange(SIZES[-1])
+    first = torch.arange(SIZES[0])
+    last = torch.arange(SIZES[-1])
     return [
         [(rows[:, None], columns) for rows, columns in pairwise([first, *units, last])]
         for units in zip(*hidden, strict=True)

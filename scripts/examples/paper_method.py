@@ -33,8 +33,11 @@ class AccumAdam:
     """Adam whose moments are updated once per window of steps, by the window's less noisy mean gradient."""
 
     def __init__(self, weights: Tensor, lr: float, window: int) -> None:
-        self.lr, self.window = lr, window
-        self.beta1, self.beta2, self.eps = 0.9, 0.999, 1e-8
+        self.lr = lr
+        self.window = window
+        self.beta1 = 0.9
+        self.beta2 = 0.999
+        self.eps = 1e-8
         self.m, self.v, self.mean_grad = (torch.zeros_like(weights) for _ in range(3))
 
     def compute_update(self, grad: Tensor, step: int) -> Tensor:

@@ -13,7 +13,11 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, layer_norm, scaled_dot_product_attention
 
-VOCABULARY, LENGTH, WIDTH, HEADS, BATCH = 16, 8, 32, 2, 32
+VOCABULARY = 16
+LENGTH = 8
+WIDTH = 32
+HEADS = 2
+BATCH = 32
 
 
 class Block(nn.Module):
@@ -23,7 +27,8 @@ class Block(nn.Module):
         super().__init__()
         rank = basis.shape[1]
         self.basis = nn.Buffer(basis)
-        self.qkv, self.out = nn.Linear(WIDTH, 3 * WIDTH), nn.Linear(WIDTH, rank)
+        self.qkv = nn.Linear(WIDTH, 3 * WIDTH)
+        self.out = nn.Linear(WIDTH, rank)
         self.mlp = nn.Sequential(nn.Linear(WIDTH, 2 * WIDTH), nn.GELU(), nn.Linear(2 * WIDTH, rank))
 
     def forward(self, h: Tensor) -> Tensor:
@@ -41,7 +46,8 @@ class Pipeline(nn.Module):
         super().__init__()
         self.basis = nn.Buffer(torch.linalg.qr(torch.randn(WIDTH, rank, dtype=dtype)).Q)
         self.tokens, self.positions = (nn.Buffer(torch.randn(n, WIDTH)) for n in (VOCABULARY, LENGTH))
-        self.embedding, self.first = nn.Embedding(VOCABULARY, rank), Block(self.basis)
+        self.embedding = nn.Embedding(VOCABULARY, rank)
+        self.first = Block(self.basis)
         self.second = nn.Sequential(
             Block(torch.eye(WIDTH)), nn.LayerNorm(WIDTH), nn.Linear(WIDTH, VOCABULARY)
         )

@@ -14,7 +14,9 @@ import torch
 from transformers import GPT2Config, GPT2LMHeadModel, HfArgumentParser, Trainer, TrainingArguments, set_seed
 from transformers.trainer_utils import get_last_checkpoint
 
-DIGITS, EQUALS, NO_LOSS = 8, 10, -100
+DIGITS = 8
+EQUALS = 10
+NO_LOSS = -100
 
 
 def make_rows(count: int, seed: int) -> list[dict[str, torch.Tensor]]:

@@ -43,7 +43,8 @@ from hf_decentral.job.balance.token_sharing import LengthReport, Phase, TokenSha
 from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.sync.handlers.base import SyncHandler
 
-_EARLY_GOSSIP_REVIEWS, _GOSSIP_REVIEW_EVERY = (4, 8), 16
+_EARLY_GOSSIP_REVIEWS = (4, 8)
+_GOSSIP_REVIEW_EVERY = 16
 _MEMORY_STEPS = 3  # the first steps, which have equal shares and create the optimizer's state
 
 
@@ -107,14 +108,18 @@ class RowAgreement:
         fixed_speeds: Sequence[float],
         find_padding_rule: Callable[[], PaddingRule] | None,
     ) -> None:
-        self._handler, self._gather, self._count_labels, self._worker = handler, gather, count_labels, worker
+        self._handler = handler
+        self._gather = gather
+        self._count_labels = count_labels
+        self._worker = worker
         self._policy = None if any(fixed_speeds) else RebalancePolicy()
         self._speeds: Speeds = {k: float(speed or 1) for k, speed in enumerate(fixed_speeds)}
         self.limits = MicroBatchSplitLimits()
         self._sharing = TokenSharing(worker, find_padding_rule, is_measured=self._policy is not None)
         self._lengths: dict[int, LengthReport] = {}
         self.timer = ComputeTimer(accelerator.device.type == "cuda", self._sharing.model.add_step)
-        self._device, self._workers = accelerator.device, len(fixed_speeds)
+        self._device = accelerator.device
+        self._workers = len(fixed_speeds)
         self._is_memory_full = False
         self._single_pass: tuple[int, ...] = ()
         self._typical_sizes: tuple[int, ...] = ()
@@ -143,10 +148,12 @@ class RowAgreement:
     @contextmanager
     def measure_passes(self, step: GlobalBatch, models: Sequence[nn.Module]) -> Iterator[None]:
         """Time this worker's passes of a step."""
-        sizes, shares = step.micro_batch_sizes, self._handler.state.shares
+        sizes = step.micro_batch_sizes
+        shares = self._handler.state.shares
         own = self.get_assignment(sizes)[self._worker]
         cost = self._policy.costs.get(self._worker) if self._policy else None
-        fixed, full = cost.fixed if cost else 0.0, max(sizes)
+        fixed = cost.fixed if cost else 0.0
+        full = max(sizes)
         whole = Load(len(sizes), sum(sizes) / full).count_full_passes(fixed)
         shares.pass_sizes = [Load(1, rows.size / full).count_full_passes(fixed) / whole for rows in own]
         shares.equal_share_seconds = self._policy.equal_share_seconds if self._policy else None
@@ -162,7 +169,8 @@ class RowAgreement:
 
     def finish_step(self, reader: GlobalBatchReader, sizes: Sequence[int]) -> None:
         """Record a step that need not be repeated."""
-        tally, by_tokens = self._handler.tally, self._sharing.plan is not None
+        tally = self._handler.tally
+        by_tokens = self._sharing.plan is not None
         shares = self._handler.state.shares
         if by_tokens or shares.by_tokens:
             tally.rows.clear()  # tokens are summed, since a single step's say little
@@ -171,7 +179,8 @@ class RowAgreement:
             if by_tokens
             else count_rows_per_worker(self._assign_rows(sizes))
         )
-        shares.by_tokens, shares.single_pass_workers = by_tokens, self._single_pass
+        shares.by_tokens = by_tokens
+        shares.single_pass_workers = self._single_pass
         self._sharing.review(self.limits, reader.loading_seconds)
         self._steps += 1
 
@@ -197,7 +206,8 @@ class RowAgreement:
                 self._sharing.adopt(self._lengths, has_same_view, is_first_step=not self._steps)
                 or not has_same_view
             ):
-                self._speeds, self._single_pass = speeds, single_pass
+                self._speeds = speeds
+                self._single_pass = single_pass
                 self.limits = take_strictest_split_limits(report.rule for report in reports)
                 self._policy = self._policy and RebalancePolicy()  # so that a new host decides alike
                 self._policy_began = self._steps
@@ -211,7 +221,8 @@ class RowAgreement:
     def _load_rows_and_build_report(
         self, reader: GlobalBatchReader, step: GlobalBatch
     ) -> WorkerSpeedAndLabelCounts:
-        sizes, labels = step.micro_batch_sizes, [0.0] * len(step.batches)
+        sizes = step.micro_batch_sizes
+        labels = [0.0] * len(step.batches)
         if reader.loader.num_workers:  # what they prefetched for other shares is missed only for a few steps
             self.timer.end_step()
         self._sharing.load_and_plan(reader, step, self._speeds, self.limits)
@@ -225,7 +236,8 @@ class RowAgreement:
                 labels[batch] += count * (samples / part.size)
         state = sorted(self._speeds.items()), self._single_pass, self._steps - self._policy_began
         view = zlib.crc32(repr((*state, *map(int, self.limits), *self._sharing.view)).encode())
-        speed, times = self._speeds[self._worker], self.timer.estimate_times()
+        speed = self._speeds[self._worker]
+        times = self.timer.estimate_times()
         may_begin = self._may_share_by_tokens(accumulates=len(sizes) > reader.workers)
         lengths = self._sharing.build_report(step, passes, self.limits, may_begin)
         return WorkerSpeedAndLabelCounts(

@@ -95,14 +95,19 @@ class BatchBalancer:
         worker: int,
         fixed_speeds: Sequence[float],
     ) -> None:
-        self._accelerator, self._handler, self._script = accelerator, handler, script
-        self._worker, self.workers = worker, len(fixed_speeds)
+        self._accelerator = accelerator
+        self._handler = handler
+        self._script = script
+        self._worker = worker
+        self.workers = len(fixed_speeds)
         self._is_incomplete = False
         self._agreement = RowAgreement(
             accelerator, handler, gather, self._count_labels, worker, fixed_speeds, script.find_padding_rule
         )
         self._agreement.restrict(script.rule.limits)
-        self._live_workers, self._busy_workers, self._has_ddp_passes = 0, 0, True
+        self._live_workers = 0
+        self._busy_workers = 0
+        self._has_ddp_passes = True
         self._communicates = self._is_interrupted = self._ran_backward = False
         self._step_began = self._step_seconds = 0.0
         self.labels_by_worker: list[float] = []
@@ -151,7 +156,8 @@ class BatchBalancer:
 
     def _begin_passes(self, sizes: Sequence[int]) -> None:
         assignment = self._agreement.get_assignment(sizes).values()
-        self._live_workers, self._step_began = len(assignment), time.monotonic()
+        self._live_workers = len(assignment)
+        self._step_began = time.monotonic()
         is_busy = [not ranges[0].is_padding for ranges in assignment]
         # A node that is one worker has a full gradient if any of its processes has samples.
         nodes = self._handler.state.nodes or [(k,) for k in range(len(is_busy))]
@@ -194,10 +200,8 @@ class BatchBalancer:
     def _iterate_weighted_batches(
         self, reader: GlobalBatchReader, step: GlobalBatch, reports: Sequence[WorkerSpeedAndLabelCounts]
     ) -> Iterator[WeightedMicroBatch]:
-        ranges, accumulation = (
-            self._agreement.get_assignment(step.micro_batch_sizes)[self._worker],
-            len(step.batches) // reader.workers,
-        )
+        ranges = self._agreement.get_assignment(step.micro_batch_sizes)[self._worker]
+        accumulation = len(step.batches) // reader.workers
         is_local = self._handler.replicas_differ
         counted = [report.labels for report in reports if not is_local or report.worker == self._worker]
         labels = [sum(counts) for counts in zip(*counted, strict=True)]
@@ -232,7 +236,8 @@ class BatchBalancer:
 
     def _compute_loss_weight(self, step: GlobalBatch, rows: Pass, labels: Sequence[float]) -> float:
         """Return the factor that makes a range's loss its part of its micro-batch's loss."""
-        reduction, share = self._agreement.limits.reduction, rows.size / len(step.batches[rows.batch])
+        reduction = self._agreement.limits.reduction
+        share = rows.size / len(step.batches[rows.batch])
         if rows.is_padding:
             return 0.0
         if reduction is LossReduction.SUM or share == 1:
@@ -249,12 +254,14 @@ class BatchBalancer:
         self, batch: WeightedMicroBatch, models: Sequence[nn.Module]
     ) -> Iterator[None]:
         """Make the Accelerator weight a batch's loss, and synchronize only after the last batch."""
-        accelerator, backward = self._accelerator, self._accelerator.backward
+        accelerator = self._accelerator
+        backward = self._accelerator.backward
         watch = CollectiveWatch(partial(self._handle_collective, batch))
 
         def weighted_backward(loss: Tensor, **kwargs: object) -> None:
             watch.stop()  # the plugin's own collectives follow
-            loss, self._ran_backward = loss if batch.weight == 1 else loss * batch.weight, True
+            loss = loss if batch.weight == 1 else loss * batch.weight
+            self._ran_backward = True
             if not batch.is_last:
                 with loss.register_hook(lambda _: watch.start()):  # type: ignore[no-untyped-call]
                     backward(loss, **kwargs)
@@ -294,7 +301,8 @@ def _list_counted_inputs(step: GlobalBatch, part: Pass) -> list[Any]:
     wholes = list_whole_ranges(step.micro_batch_sizes)
     if not isinstance(part, RowRange):
         return [step.loaded[wholes[sample.batch]] for sample in part.samples if sample.place == 0]
-    whole, size = step.loaded.get(wholes[part.batch]), wholes[part.batch].size
+    whole = step.loaded.get(wholes[part.batch])
+    size = wholes[part.batch].size
     if part.size == size or not isinstance(whole, Mapping) or "input_ids" not in whole:
         return [step.loaded[part]]
     # A range that is collated alone has other padding. These parts add up to the whole in any layout.

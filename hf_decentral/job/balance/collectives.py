@@ -16,7 +16,9 @@ from hf_decentral.sync.transport.interception import observers, wrap_process_gro
 
 _ARRIVALS_KEY = "hf_decentral/interrupted_passes"
 _REFUSED_KEY = "hf_decentral/refused_collective"
-_MIN_WAIT_SECONDS, _WAIT_STEPS, _POLL_SECONDS = 10.0, 5, 0.02
+_MIN_WAIT_SECONDS = 10.0
+_WAIT_STEPS = 5
+_POLL_SECONDS = 0.02
 
 
 class PassInterrupted(BaseException):
@@ -29,7 +31,8 @@ class CollectiveWatch:
     _active: ClassVar[CollectiveWatch | None] = None
 
     def __init__(self, on_call: Callable[[str], None]) -> None:
-        self._on_call, self._thread = on_call, threading.get_ident()
+        self._on_call = on_call
+        self._thread = threading.get_ident()
         wrap_process_group_methods()
 
     def start(self) -> None:
@@ -44,7 +47,8 @@ class CollectiveWatch:
     @contextmanager
     def pause(self) -> Iterator[None]:
         """Let the collectives inside the context pass unseen."""
-        active, CollectiveWatch._active = CollectiveWatch._active, None
+        active = CollectiveWatch._active
+        CollectiveWatch._active = None
         try:
             yield
         finally:
@@ -84,7 +88,8 @@ def wait_until_all_interrupted(step_seconds: float) -> bool:
 
     It uses the store, since the others may be inside the All-Reduce of their gradients.
     """
-    store, processes = dist.distributed_c10d._get_default_store(), dist.get_world_size()
+    store = dist.distributed_c10d._get_default_store()
+    processes = dist.get_world_size()
     arrived = store.add(_ARRIVALS_KEY, 1)
     complete = arrived + -arrived % processes  # the count runs on over several trainings
     deadline = time.monotonic() + _MIN_WAIT_SECONDS + _WAIT_STEPS * step_seconds

@@ -45,7 +45,8 @@ class StepShape(NamedTuple):
 
     def compute_loads(self, speeds: Speeds) -> dict[int, Load]:
         """Return what each worker computes under these speeds."""
-        assignment, full = assign_rows_to_workers(self.sizes, speeds, self.limits), max(self.sizes)
+        assignment = assign_rows_to_workers(self.sizes, speeds, self.limits)
+        full = max(self.sizes)
         return {k: Load(len(own), sum(rows.size for rows in own) / full) for k, own in assignment.items()}
 
     def fits_memory(self, speeds: Speeds) -> bool:
@@ -80,7 +81,8 @@ class CostModel:
 
     def fit_costs(self, now: TimedLoads) -> dict[int, PassCost]:
         """Return each worker's cost of a pass: its fixed part by least squares, its seconds from ``now``."""
-        products, squares = dict.fromkeys(now, 0.0), dict.fromkeys(now, 0.0)
+        products = dict.fromkeys(now, 0.0)
+        squares = dict.fromkeys(now, 0.0)
         for before, after in self.changes:
             for worker in now:
                 offset, slope = _compute_residual_line(*before[worker], *after[worker])
@@ -110,7 +112,8 @@ def propose_splits(shape: StepShape, costs: Mapping[int, PassCost]) -> Iterator[
 
     The rests of cut micro-batches can cost further passes, so coarser cuts are proposed too, and first.
     """
-    workers, batches = sorted(costs), len(shape.sizes)
+    workers = sorted(costs)
+    batches = len(shape.sizes)
 
     def predict(units: int, index: int, count: int) -> float:
         load = Load(math.ceil(count * batches / units), count * batches / units)

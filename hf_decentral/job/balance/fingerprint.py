@@ -30,8 +30,12 @@ Fingerprints = dict[str, tuple[int | None, dict[str, int]]]
 _TOKENIZER = "the tokenizer"
 # A data set is read whole within this budget, and beyond it in blocks that are spread evenly.
 _BUDGET_BYTES = 1 << 28
-_OBJECT_BYTES, _TABLE_ROW_BYTES = 256, 1024  # the time for a Python object and a shuffled row, as bytes
-_BLOCKS, _MAX_PARTS, _MAX_DEPTH = 64, 64, 5
+# The time for a Python object and a shuffled row, as bytes.
+_OBJECT_BYTES = 256
+_TABLE_ROW_BYTES = 1024
+_BLOCKS = 64
+_MAX_PARTS = 64
+_MAX_DEPTH = 5
 # Machines keep the same files in different folders. A path has a root, or else no space and a file's suffix.
 _PATH = re.compile(r"(file://|~|\.{0,2})/[^\n*/][^\n]*|[^\s/]*/\S*\.[A-Za-z]\w{0,10}")
 
@@ -62,7 +66,8 @@ def describe_differences(first: Fingerprints, other: Fingerprints, here: str, th
     for name in filter(other.__contains__, first):
         if len(first) != len(other) and (other[name] in first.values() or first[name] in other.values()):
             continue  # a loader that only one of them has prepared shifts the numbers
-        (rows, checksums), (other_rows, others) = first[name], other[name]
+        (rows, checksums) = first[name]
+        (other_rows, others) = other[name]
         parts = [part for part, checksum in checksums.items() if others.get(part, checksum) != checksum]
         if rows != other_rows and None not in (rows, other_rows):
             yield f"{name} has {other_rows} samples on {there}, but {rows} on {here}"
@@ -112,7 +117,8 @@ def _is_table(value: object) -> bool:
 
 def _find_stored_rows(name: str, value: Any, rows: int, depth: int) -> Iterator[tuple[str, Any]]:
     """Yield the columns, arrays and lists with at least ``rows`` entries, but no seeds or other settings."""
-    length, children = _count_rows(value), {}
+    length = _count_rows(value)
+    children = {}
     if not length or not depth:
         return
     if _is_table(value):
@@ -123,7 +129,8 @@ def _find_stored_rows(name: str, value: Any, rows: int, depth: int) -> Iterator[
             plain._format_type = "arrow"
             yield f"{name}.{column}".lstrip("."), plain
     elif isinstance(value, ConcatDataset):
-        children, rows = {str(k): part for k, part in enumerate(value.datasets)}, 1
+        children = {str(k): part for k, part in enumerate(value.datasets)}
+        rows = 1
     elif isinstance(value, list | tuple):
         if length < rows or isinstance(value[0], Dataset) or _is_table(value[0]):
             children = {str(k): item for k, item in enumerate(value[:_MAX_PARTS])}
@@ -140,7 +147,8 @@ def _find_stored_rows(name: str, value: Any, rows: int, depth: int) -> Iterator[
         stored = value if isinstance(value, dict) else getattr(value, "data", {})  # a BatchEncoding
         children = {key: item for key, item in islice(stored.items(), _MAX_PARTS) if isinstance(key, str)}
     elif isinstance(value, Dataset) or not name:
-        children, rows = _select_attributes(value, length, depth), length
+        children = _select_attributes(value, length, depth)
+        rows = length
     for key in sorted(children):
         yield from _find_stored_rows(f"{name}.{key}".lstrip("."), children[key], rows, depth - 1)
 
@@ -155,7 +163,8 @@ def _select_attributes(dataset: object, rows: int, depth: int) -> dict[str, Any]
 
 
 def _hash_rows(rows: Any, budget: int) -> int:
-    checksum, length = _Checksum(), len(rows)
+    checksum = _Checksum()
+    length = len(rows)
     checksum.add([length, rows[:1], rows[length - 1 :]])
     size = max(1, budget // _BLOCKS // checksum.cost)
     bits = (length // size).bit_length()
@@ -172,7 +181,8 @@ class _Checksum:
     """A running checksum of values, which ignores their layout in memory, and what they cost to read."""
 
     def __init__(self) -> None:
-        self.state, self.cost = xxhash.xxh3_64(), 0
+        self.state = xxhash.xxh3_64()
+        self.cost = 0
 
     def add(self, value: Any) -> None:
         self.cost += _OBJECT_BYTES

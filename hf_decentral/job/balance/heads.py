@@ -94,8 +94,10 @@ def explain_unknown_loss(model: nn.Module, any_head: bool = False) -> str:
     Args:
         any_head: accept every head of a listed family, for a trainer that takes only its outputs.
     """
-    layers, divisor = unwrap_to_head(model), find_divisor(model)
-    head, name = layers[-1], _get_class(layers[-1]).__name__
+    layers = unwrap_to_head(model)
+    divisor = find_divisor(model)
+    head = layers[-1]
+    name = _get_class(layers[-1]).__name__
     module = _get_class(head).__module__
     is_family_listed = module.startswith("transformers.models.") and HEADS.keys() & vars(sys.modules[module])
     if divisor is None and not (any_head and is_family_listed):

@@ -34,7 +34,8 @@ class CannotBalanceError(Exception):
 
 def iterate_sampler_batches_by_worker(loader: Any, epoch: int, gather: Gather) -> Iterator[Sequence[Rows]]:
     """Yield the rounds of a prepared loader's epoch, padded at the end as Accelerate does. Collective."""
-    shard, sampler = loader.batch_sampler, loader.batch_sampler.batch_sampler
+    shard = loader.batch_sampler
+    sampler = loader.batch_sampler.batch_sampler
     if loader.rng_types is not None:
         synchronize_rng_states(loader.rng_types, loader.synchronized_generator)
     if len(set(gather(len(sampler) if _has_length(sampler) else -1))) > 1:
@@ -76,7 +77,9 @@ class _PrefetchedBatchSampler:
     """Batches that were drawn already, in the form of the batch sampler that ``BatchSamplerShard`` takes."""
 
     def __init__(self, batches: Iterator[Rows], shard: BatchSamplerShard) -> None:
-        self._batches, self.batch_size, self.drop_last = batches, shard.batch_size, shard.drop_last
+        self._batches = batches
+        self.batch_size = shard.batch_size
+        self.drop_last = shard.drop_last
 
     def __iter__(self) -> Iterator[Rows]:
         return map(list, self._batches)  # copies, since the shard pads the last one in place
@@ -91,7 +94,8 @@ def iterate_stream_batches_by_worker(
         make_loader: a function from a ``collate_fn`` to a DataLoader over the whole stream.
     """
     loader.set_epoch(epoch)
-    size, seed = loader.batch_size, _agree_on_epoch_seed(epoch, gather)
+    size = loader.batch_size
+    seed = _agree_on_epoch_seed(epoch, gather)
     source = make_loader(_convert_tensors_to_bytes if loader.num_workers else list)
     first: Rows = []
     try:
@@ -134,7 +138,8 @@ class _TensorBytes:
     """
 
     def __init__(self, tensor: Tensor) -> None:
-        self._dtype, self._shape = tensor.dtype, tensor.shape
+        self._dtype = tensor.dtype
+        self._shape = tensor.shape
         self._data = tensor.detach().contiguous().view(-1).view(torch.uint8).numpy()
 
     def to_tensor(self) -> Tensor:

@@ -63,7 +63,10 @@ def balance_by_tokens(
             "correct it, --accumulation or --same-batch",
         )
     costs = {k: TokenCost(1 / speed) for k, speed in enumerate(list_relative_worker_speeds(profile))}
-    draw, stock, regrouped, shared = random.Random(0), 0.0, 0.0, 0.0
+    draw = random.Random(0)
+    stock = 0.0
+    regrouped = 0.0
+    shared = 0.0
     for _ in range(math.ceil(_DRAWN_SAMPLES / global_batch)):
         batches = [_draw_batch(draw, int(global_batch / count), *lengths) for _ in range(count)]
         plan = plan_step(batches, costs, is_measured=True)

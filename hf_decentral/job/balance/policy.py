@@ -18,7 +18,8 @@ from hf_decentral.job.balance.speed import Duration, WorkerTimes
 
 _MIN_GAIN = 1.02
 _CLEARLY = 1.15  # a ratio of two times that one sample may show
-_SHORTEST_TRIAL, _LONGEST_TRIAL = 3, 8  # samples before a change is kept
+_SHORTEST_TRIAL = 3  # samples before a change is kept
+_LONGEST_TRIAL = 8  # samples before a change is kept
 _TRIAL_BUDGET = 0.01  # the part of a run's time that repeated failures may cost
 _SEARCH_EVERY = 16  # steps, while the times are steady
 _FIRST_DOUBT, _DOUBT_FACTOR = 256, 3  # steps after which old measurements are dropped; growth of that gap
@@ -63,8 +64,10 @@ class RebalancePolicy:
         self._before_trial: _Measurement | None = None
         self._settled: _Measurement | None = None
         self._has_failed = False
-        self._next_trial, self._trial_end = 0.0, 0
-        self._next_doubt, self._doubt_gap = 0, _FIRST_DOUBT
+        self._next_trial = 0.0
+        self._trial_end = 0
+        self._next_doubt = 0
+        self._doubt_gap = _FIRST_DOUBT
         self.equal_share_seconds: dict[int, float] = {}
         self.costs: dict[int, PassCost] = {}
 
@@ -95,11 +98,13 @@ class RebalancePolicy:
     def _judge_trial(self, step: int, before: _Measurement, now: _Measurement) -> Speeds:
         """Return the earlier speeds as soon as it is clear that the new ones are no better."""
         if now.samples < _SHORTEST_TRIAL:
-            is_better, is_worse = False, now.step.seconds > _CLEARLY * before.step.seconds
+            is_better = False
+            is_worse = now.step.seconds > _CLEARLY * before.step.seconds
             if now.samples == 1 and _is_unexplained(before, now):
                 return now.speeds
         else:
-            is_better, is_worse = now.step.high < before.step.low, now.step.low > before.step.high
+            is_better = now.step.high < before.step.low
+            is_worse = now.step.low > before.step.high
         if now.samples >= _LONGEST_TRIAL and not (is_better or is_worse):  # a noisy link hides the effect
             is_worse = now.step.seconds + now.compute.seconds >= before.step.seconds + before.compute.seconds
         elif not (is_better or is_worse):
@@ -110,8 +115,10 @@ class RebalancePolicy:
             lost_steps = now.samples * (now.step.seconds / before.step.seconds - 1)
             self._next_trial = step + max(_SEARCH_EVERY, lost_steps / _TRIAL_BUDGET)
         self._has_failed |= is_worse
-        self._before_trial, self._settled = None, before if is_worse else now
-        self._trial_end, self._next_doubt = step, self._next_doubt or step + self._doubt_gap
+        self._before_trial = None
+        self._settled = before if is_worse else now
+        self._trial_end = step
+        self._next_doubt = self._next_doubt or step + self._doubt_gap
         return self._settled.speeds
 
     def _notice_changed_speeds(self, step: int, now: _Measurement) -> bool:
@@ -123,28 +130,36 @@ class RebalancePolicy:
             return False
         if self._model.changes and step <= self._trial_end + _SHORTEST_TRIAL:
             self._model.changes.pop()  # that trial compared two speeds, not two splits
-        self._settled, self._seen, self._next_trial = now, {}, 0
+        self._settled = now
+        self._seen = {}
+        self._next_trial = 0
         return True
 
     def _choose_trial(self, step: int, now: _Measurement, shape: StepShape) -> Speeds:
         """Return the split that promises the shortest step, if its gain exceeds the noise."""
-        equal, costs = dict.fromkeys(now.speeds, 1.0), self._model.fit_costs(now.timed_loads)
-        self.costs, equal_loads = costs, shape.compute_loads(equal)
+        equal = dict.fromkeys(now.speeds, 1.0)
+        costs = self._model.fit_costs(now.timed_loads)
+        self.costs = costs
+        equal_loads = shape.compute_loads(equal)
         self.equal_share_seconds = {k: costs[k].predict_seconds(load) for k, load in equal_loads.items()}
         if step < self._next_trial:
             return now.speeds
         if 0 < self._next_doubt <= step:  # a disturbance may have decided an earlier trial
-            self._seen, self._next_doubt, self._doubt_gap = {}, 0, _DOUBT_FACTOR * self._doubt_gap
+            self._seen = {}
+            self._next_doubt = 0
+            self._doubt_gap = _DOUBT_FACTOR * self._doubt_gap
             if now.loads == equal_loads:
                 self._model.changes.clear()
             elif max(self.equal_share_seconds.values()) < _UNDOUBTED_GAIN * now.compute.seconds:
                 return equal
-        best, largest = now.speeds, (_MIN_GAIN - 1) * now.step.seconds
+        best = now.speeds
+        largest = (_MIN_GAIN - 1) * now.step.seconds
         for speeds in (equal, *(seen.speeds for seen in self._seen.values()), *propose_splits(shape, costs)):
             loads = shape.compute_loads(speeds)
             saved = self._estimate_saved_seconds(now, loads, costs)
             if saved > largest and loads != now.loads and shape.fits_memory(speeds):
-                best, largest = speeds, saved
+                best = speeds
+                largest = saved
         return best
 
     def _estimate_saved_seconds(

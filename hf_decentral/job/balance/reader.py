@@ -154,19 +154,24 @@ class GlobalBatchReader:
     """
 
     def __init__(self, loader: Any, workers: int, gather: Gather) -> None:
-        self.loader, self.workers, self._gather = loader, workers, gather
+        self.loader = loader
+        self.workers = workers
+        self._gather = gather
         if not isinstance(loader, DataLoaderShard | DataLoaderDispatcher):
             raise CannotBalanceError("the training loader is not one that Accelerate has prepared")
         if loader.use_stateful_dataloader:
             raise CannotBalanceError("the training loader is a StatefulDataLoader")
-        self._dataset, self.is_stream = loader.dataset, isinstance(loader.dataset, IterableDataset)
+        self._dataset = loader.dataset
+        self.is_stream = isinstance(loader.dataset, IterableDataset)
         if isinstance(self._dataset, IterableDatasetShard):
-            self._splitter, self._dataset = self._dataset, self._dataset.dataset
+            self._splitter = self._dataset
+            self._dataset = self._dataset.dataset
         else:
             self._splitter = loader if self.is_stream else loader.batch_sampler
         self._check_loader_sharding_is_supported()
         self._collator = _RowRangeCollator(self._dataset, loader.collate_fn)
-        self._loads_whole_steps, self._is_random = workers == 1 and not self.is_stream, False
+        self._loads_whole_steps = workers == 1 and not self.is_stream
+        self._is_random = False
         self._spare_seeds = count(torch.initial_seed() % 2**32 + 1)
         self.loading_seconds = 0.0
 
@@ -214,7 +219,8 @@ class GlobalBatchReader:
             pending = yield from self._iterate_whole_steps(steps)
             if not pending:
                 return
-            steps, generator = chain(pending, steps), self._make_spare_generator()
+            steps = chain(pending, steps)
+            generator = self._make_spare_generator()
         # Without processes nothing is gained by loading before the shares are final.
         prefetches = bool(self.loader.num_workers)
         requests = ((step, predict(list(map(len, step))) if prefetches else ()) for step in steps)
@@ -268,7 +274,8 @@ class GlobalBatchReader:
             self._loads_whole_steps = not missing
         if not missing:
             return
-        request, began = (step.batches, missing), time.monotonic()
+        request = (step.batches, missing)
+        began = time.monotonic()
         if self.is_stream or not self.loader.num_workers:
             loaded = self._collator[request]
         else:  # a file that this process opened would be shared by the processes of later epochs

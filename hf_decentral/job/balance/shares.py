@@ -101,7 +101,8 @@ def _assign_rows_cached(
         counts = apportion_units(sum(units), len(rates), lambda worker, count: count / rates[worker])
 
     def to_rows(part: RowRange) -> RowRange:
-        batch, rows = part.batch, split_limits.min_rows
+        batch = part.batch
+        rows = split_limits.min_rows
         stop = micro_batch_sizes[batch] if part.stop == units[batch] else part.stop * rows
         return RowRange(batch, part.start * rows, stop)
 
@@ -139,7 +140,8 @@ def _pack_units(units: Sequence[int], counts: Sequence[int]) -> list[list[RowRan
 
     All take whole micro-batches first. Then the slowest cut first, since a further pass costs them most.
     """
-    left, needs = dict(enumerate(units)), list(counts)
+    left = dict(enumerate(units))
+    needs = list(counts)
     parts: list[list[RowRange]] = [[] for _ in counts]
 
     def take(worker: int, batch: int) -> None:
@@ -174,7 +176,8 @@ def summarize_row_shares_by_host(
         steps: each live worker's rows, for some steps.
         hosts: the host of each worker.
     """
-    shares, loads = defaultdict[int, float](float), defaultdict[int, list[float]](list)
+    shares = defaultdict[int, float](float)
+    loads = defaultdict[int, list[float]](list)
     full = max(reversed(steps), key=lambda rows: sum(rows.values()))  # an epoch's last step may be short
     for worker, count in full.items():
         shares[hosts[worker]] += count / sum(full.values())

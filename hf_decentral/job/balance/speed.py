@@ -14,7 +14,8 @@ from torch._compile import _disable_dynamo
 from hf_decentral.job.balance.lengths.costs import TimedPass
 from hf_decentral.sync.transport.stopwatch import Stopwatch, wait_wrappers
 
-_RECENT_SAMPLES, _MAX_SAMPLES = 3, 32
+_RECENT_SAMPLES = 3
+_MAX_SAMPLES = 32
 _FEW_SAMPLES_ERROR = 0.12
 _JUMP = 1.25  # recent samples that all differ by this factor replace the older ones
 
@@ -57,7 +58,8 @@ class DurationEstimator:
         """Record one step's seconds."""
         self._samples.append(seconds)
         samples = list(self._samples)
-        older, recent = samples[:-_RECENT_SAMPLES], samples[-_RECENT_SAMPLES:]
+        older = samples[:-_RECENT_SAMPLES]
+        recent = samples[-_RECENT_SAMPLES:]
         if older and (min(recent) > _JUMP * median(older) or _JUMP * max(recent) < median(older)):
             self._samples = deque(recent, maxlen=_MAX_SAMPLES)
 
@@ -84,7 +86,9 @@ class ComputeTimer:
 
     def __init__(self, on_gpu: bool, on_step: Callable[[list[TimedPass]], None] = lambda _: None) -> None:
         self._on_step = on_step
-        self._on_gpu, self._is_warm, self._has_gradient = on_gpu, False, False
+        self._on_gpu = on_gpu
+        self._is_warm = False
+        self._has_gradient = False
         self._is_running = False
         self._last_param: Any = None
         self._stopwatch = Stopwatch()
@@ -94,7 +98,8 @@ class ComputeTimer:
 
     def reset(self) -> None:
         """Forget the steps so far, which had other shares."""
-        self._compute, self._step = DurationEstimator(), DurationEstimator()
+        self._compute = DurationEstimator()
+        self._step = DurationEstimator()
         self._pending: deque[tuple[list[tuple[int, Stopwatch]], float]] = deque()
         self._step_began: float | None = None
 
@@ -105,7 +110,8 @@ class ComputeTimer:
         params: list[Any] = [self._last_param]
         if not (self._has_gradient and self._last_param.requires_grad):  # it may be unused or frozen
             params = [p for model in models for p in model.parameters() if p.requires_grad]
-        self._has_gradient, self._is_running = False, True
+        self._has_gradient = False
+        self._is_running = True
         hooks = [p.register_post_accumulate_grad_hook(self._record_gradient_ready_time) for p in params]
         self._passes = []
         wait_wrappers.append(self.exclude_from_timing)
@@ -137,7 +143,8 @@ class ComputeTimer:
     @_disable_dynamo
     def _record_gradient_ready_time(self, param: Tensor) -> None:
         self._add_elapsed_time()
-        self._began, self._last_param = self._stopwatch.record_timestamp(), param
+        self._began = self._stopwatch.record_timestamp()
+        self._last_param = param
         self._has_gradient = True
 
     def _add_elapsed_time(self) -> None:

@@ -32,7 +32,8 @@ from hf_decentral.sync.handlers.state import Shares
 from hf_decentral.sync.handlers.token_totals import TokenTotals
 from hf_decentral.utils.log import warn_for_all_machines
 
-_FEWEST_STEPS, _RECENT_STEPS = 6, 16
+_FEWEST_STEPS = 6
+_RECENT_STEPS = 16
 _TOLERATED_LOSS = 0.5  # steps, within the recent ones
 _SLOWER = (
     "that is predicted to be faster. If loading all samples on each worker is slow, try more "
@@ -90,8 +91,11 @@ class TokenSharing:
     """
 
     def __init__(self, worker: int, find_rule: Callable[[], PaddingRule] | None, is_measured: bool) -> None:
-        self._worker, self._find_rule, self._is_measured = worker, find_rule, is_measured
-        self._rule, self._is_slower = PaddingRule(), False
+        self._worker = worker
+        self._find_rule = find_rule
+        self._is_measured = is_measured
+        self._rule = PaddingRule()
+        self._is_slower = False
         self.phase = Phase.ENDED if find_rule is None else Phase.WATCHING
         self.model = TokenCostModel()
         self.plan: Plan | None = None
@@ -165,7 +169,8 @@ class TokenSharing:
         every = reports.values()
         costs = {k: TokenCost(report.seconds_per_token, report.overhead) for k, report in reports.items()}
         self._costs = {} if UNMEASURED in costs.values() else costs
-        shortest, longest = min(report.shortest for report in every), max(report.longest for report in every)
+        shortest = min(report.shortest for report in every)
+        longest = max(report.longest for report in every)
         self._have_lengths_differed = 0 < shortest < longest or self.plan is not None
         if self._have_lengths_differed and self._rule.obstacle:
             self._rule.warn_of_obstacle()

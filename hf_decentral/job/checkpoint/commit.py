@@ -75,12 +75,16 @@ class CheckpointWriter:
     def __init__(
         self, target: Path, worker: int, gather: Gather, in_place: bool = False, is_stock: bool = False
     ) -> None:
-        self.target, self._is_stock = target, is_stock
+        self.target = target
+        self._is_stock = is_stock
         self._new = target.with_name(f".{target.name}.new")
         self._previous = target.with_name(f".{target.name}.{'former' if in_place else 'old'}")
         self.path = target if in_place else self._new
-        self.is_writer, self.disks = worker == 0, 1
-        self._worker, self._gather, self._in_place = worker, gather, in_place
+        self.is_writer = worker == 0
+        self.disks = 1
+        self._worker = worker
+        self._gather = gather
+        self._in_place = in_place
         self._token = ""
         self.wait_for_disks: Callable[[], None] = lambda: None
         self._checksums: dict[str, int] | None = None
@@ -91,9 +95,11 @@ class CheckpointWriter:
     def begin_save(self) -> None:
         """Start the save: pick one rank per disk, which creates the empty checkpoint folder. Collective."""
         self._token = self._gather(uuid.uuid4().hex)[0]
-        folder, name = self.target.parent, self.target.name
+        folder = self.target.parent
+        name = self.target.name
         writers = elect_one_writer_per_disk(folder, self._worker, self._gather, name, self._token)
-        self.is_writer, self.disks = self._worker in writers, len(writers)
+        self.is_writer = self._worker in writers
+        self.disks = len(writers)
         self.run_on_all_ranks(lambda: self._create_folder() if self.is_writer else None)
 
     @contextmanager
@@ -274,7 +280,8 @@ class CheckpointWriter:
             self._previous.unlink(missing_ok=True)
         if not self._previous.exists():
             return
-        manifest, names = read_manifest(self._previous), set(user_files.list_entries(self._previous))
+        manifest = read_manifest(self._previous)
+        names = set(user_files.list_entries(self._previous))
         ours = {MANIFEST, JIT_MARKER, *manifest.get("files", {})}
         if lacks_averaged_weights(self.target):  # older weights would pass for those of this step
             ours |= set(filter(WEIGHTS.fullmatch, names))
@@ -291,7 +298,8 @@ class CheckpointWriter:
 
 def write_manifest(folder: Path, metadata: dict[str, Any]) -> None:
     """Flush a checkpoint's files to the disk, and write the manifest that marks it as complete."""
-    names, known = list_files(folder), metadata.get("crc32", {})
+    names = list_files(folder)
+    known = metadata.get("crc32", {})
     sums = known | finish_files(folder, (name for name in names if name not in known))
     content = {
         **metadata,
@@ -318,7 +326,8 @@ def install_checkpoint(staged: Path, target: Path, is_addition: bool = False) ->
     try:
         staged.rename(target)
     except OSError:  # it exists
-        token, earlier = read_manifest(staged).get("token"), read_manifest(target)
+        token = read_manifest(staged).get("token")
+        earlier = read_manifest(target)
         if not is_addition and token and token == earlier.get("token"):
             files = []  # another machine on this disk was first
         elif not is_addition:

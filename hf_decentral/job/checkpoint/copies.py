@@ -68,10 +68,14 @@ class _LocalCopy:
             edited = edits.find_edited_files(folder) if sizes else {}
             contents = edits.compute_contents(folder, edited) if sizes and compares else {}
         except OSError:  # loading reports it, on every rank
-            sizes, edited, contents = {}, {}, {}
+            sizes = {}
+            edited = {}
+            contents = {}
         sizes = {n: size for n, size in sizes.items() if not is_local_file(n)}
-        position, step = read_position(folder), read_state_entry(folder, "global_step")
-        origin, missing = (position.run, position.call or 1), list_missing_files(folder)
+        position = read_position(folder)
+        step = read_state_entry(folder, "global_step")
+        origin = (position.run, position.call or 1)
+        missing = list_missing_files(folder)
         return cls(folder.name, read_manifest(folder), sizes, origin, step, missing, edited, contents)
 
     def get_checksum(self, name: str) -> int | None:
@@ -164,18 +168,21 @@ def share_checkpoint(plugin: CheckpointablePlugin, folder: Path, compares: bool 
     Raises:
         CheckpointError: on every rank, if a copy is needed and cannot be made.
     """
-    gather, ranks = plugin.handler.gather, range(plugin.accelerator.num_processes)
+    gather = plugin.handler.gather
+    ranks = range(plugin.accelerator.num_processes)
     held = _select_one_save(gather(_LocalCopy.read(folder, compares))) if len(ranks) > 1 else {}
     if not held:
         return
-    manifest, lacking = held[min(held)].manifest, [rank for rank in ranks if rank not in held]
+    manifest = held[min(held)].manifest
+    lacking = [rank for rank in ranks if rank not in held]
     if not plugin.stock_files.can_send(manifest):
         if lacking:
             raise _make_copy_by_hand_error(folder, lacking, list(held), gather(get_machine()))
         return
     workers.record_lost_worker_files(manifest, _lacks_worker_files(held))
     is_exact = not manifest or workers.has_file_for_each_rank(plugin, manifest)
-    first, name = held[min(held)], edits.OPTIMIZER_FILES[0]
+    first = held[min(held)]
+    name = edits.OPTIMIZER_FILES[0]
     leaves_gossip = workers.has_differing_replicas(manifest) and not plugin.handler.replicas_differ
     if leaves_gossip and name in first.contents and not fnmatch.filter(first.sizes, WORKER.format("*")):
         first.edited[name] = first.contents[name]  # each disk has its own moments, and all need the same
@@ -217,7 +224,9 @@ def _send_needed_files(
     held: dict[int, _LocalCopy],
     needed: list[dict[str, FileSource]],
 ) -> None:
-    gather, ranks, manifest = plugin.handler.gather, range(len(needed)), held[min(held)].manifest
+    gather = plugin.handler.gather
+    ranks = range(len(needed))
+    manifest = held[min(held)].manifest
     if plugin.accelerator.is_main_process:
         names = {name for files in needed for name in files} - {MANIFEST, "training_args.bin"}
         if unsent := sorted(name for name in names if not is_sendable(name)):

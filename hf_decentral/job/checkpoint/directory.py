@@ -44,8 +44,11 @@ class CheckpointDir:
     """
 
     def __init__(self, root: str | Path, prefix: str, by_run: bool = False) -> None:
-        self.root, self._prefix, self._by_run = Path(root), prefix, by_run
-        self.folder, self._stem = (self.root / prefix).parent, Path(prefix).name
+        self.root = Path(root)
+        self._prefix = prefix
+        self._by_run = by_run
+        self.folder = (self.root / prefix).parent
+        self._stem = Path(prefix).name
 
     def get_checkpoint_path(self, number: int, digits: int = 1) -> Path:
         """Return the path of checkpoint ``number``, which is zero-padded to ``digits`` digits in the name."""

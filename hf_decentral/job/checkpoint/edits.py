@@ -28,7 +28,8 @@ from hf_decentral.job.checkpoint.folder import (
 from hf_decentral.job.checkpoint.missing import list_shared_files
 from hf_decentral.job.checkpoint.position import read_state_entry
 
-SCALER, FSDP_OPTIMIZER = "scaler.pt", "optimizer.bin"
+SCALER = "scaler.pt"
+FSDP_OPTIMIZER = "optimizer.bin"
 OPTIMIZER_FILES = ("optimizer.pt", "scheduler.pt", SCALER)
 _WORKER_STATE = re.compile(r"decentral_(worker|owed)_[0-9]+\.pt")
 _SCHEDULE = ("epoch", "logging_steps", "eval_steps", "save_steps", "best_global_step", "best_metric")
@@ -58,7 +59,9 @@ def find_edited_files(folder: Path) -> dict[str, int]:
         return {}
     manifest = read_manifest(folder)
     saved_at = (folder / (MANIFEST if manifest else TRAINER_STATE)).stat().st_mtime_ns
-    sizes, sums, edited = manifest.get("files", {}), manifest.get("crc32", {}), {}
+    sizes = manifest.get("files", {})
+    sums = manifest.get("crc32", {})
+    edited = {}
     for path in folder.rglob("*"):
         name = path.relative_to(folder).as_posix()
         if not path.is_file() or name.startswith(OWN_PREFIX):

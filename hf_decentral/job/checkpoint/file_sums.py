@@ -18,7 +18,8 @@ class SummedFile(BufferedWriter):
 
     def __init__(self, path: Path) -> None:
         super().__init__(FileIO(path, "w"))
-        self._path, _written[path] = path, 0
+        self._path = path
+        _written[path] = 0
 
     def write(self, data: Any, /) -> int:
         """Append some bytes."""

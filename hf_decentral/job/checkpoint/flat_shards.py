@@ -34,9 +34,13 @@ def find_start(saved: Any) -> int | None:
 def find_range(saved: Any, shape: Sequence[int], start: int, size: int) -> Tensor | None:
     """Return some elements of a whole tensor, or of an encoded or loaded shard; None if it lacks them."""
     if isinstance(saved, dict):
-        values, saved_shape, first = saved[SHARD], saved["shape"], saved["placements"][-1][_START]
+        values = saved[SHARD]
+        saved_shape = saved["shape"]
+        first = saved["placements"][-1][_START]
     else:
-        values, saved_shape, first = getattr(saved, "local", saved), saved.shape, find_start(saved) or 0
+        values = getattr(saved, "local", saved)
+        saved_shape = saved.shape
+        first = find_start(saved) or 0
     found: Tensor = values.reshape(-1)[max(0, start - first) :][:size]
     fits = list(saved_shape) == list(shape) and len(found) == size and (first <= start or not size)
     return found if fits else None

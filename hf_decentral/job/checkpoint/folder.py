@@ -62,7 +62,9 @@ def run_on_all_ranks(gather: Gather, action: Callable[[], T], error_parts: tuple
     Raises:
         CheckpointError: on every rank.
     """
-    problem, cause, result = None, None, None
+    problem = None
+    cause = None
+    result = None
     try:
         result = action()
     except Exception as error:  # report any failure, or the other ranks would wait forever
@@ -155,7 +157,8 @@ def verify_file_checksums(
         raise UnusableCheckpointError(f"{folder} holds no {MANIFEST}, which every complete checkpoint has")
     sums = manifest.get("crc32", {})  # older checkpoints have no checksums
     for name, size in manifest.get("files", {}).items():
-        path, common = folder / name, not name.startswith("decentral_") or bool(_SHARD_FILE.fullmatch(name))
+        path = folder / name
+        common = not name.startswith("decentral_") or bool(_SHARD_FILE.fullmatch(name))
         if name in changed:
             continue
         if not path.is_file():

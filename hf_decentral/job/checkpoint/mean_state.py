@@ -117,7 +117,8 @@ def average_states(
         for group in state["param_groups"]:
             for index in filter(saved.__contains__, group["params"]):
                 parts = [[shard[number]["state"].get(index) for shard in replica] for replica in replicas]
-                used, keep = [part for part in parts if part[0]], partial(place, number, index)
+                used = [part for part in parts if part[0]]
+                keep = partial(place, number, index)
                 entries[index] = _average_entry(used, saved[index], group, add_up, keep)
         kept = {name: value for name, value in state.items() if name != FLAT_STATE_KEY}
         means.append(kept | {"state": entries})
@@ -158,7 +159,8 @@ def read_mean_states(
 
     A worker is left out if no disk has its files. Without any, the moments are empty.
     """
-    files, readers = list_replica_files(folder), dict[int, int]()
+    files = list_replica_files(folder)
+    readers = dict[int, int]()
     seen = handler.gather(list(files))
     for worker in sorted(set().union(*seen)):
         ranks = [rank for rank, workers in enumerate(seen) if worker in workers]

@@ -22,7 +22,8 @@ import torch.distributed as dist
 
 from hf_decentral.job.checkpoint.disks import write_files_atomically
 
-_WAIT_SECONDS, _POLL_SECONDS = 10.0, 0.05
+_WAIT_SECONDS = 10.0
+_POLL_SECONDS = 0.05
 _LOCK = ".saving.lock"
 _MODEL_CARD = "README.md"
 _SHARD_NUMBER = re.compile(r"-[0-9]{5}-of-[0-9]{5}")
@@ -32,7 +33,9 @@ class ModelSave:
     """One worker's part in a save to ``folder``, which has the same ``name`` on all workers."""
 
     def __init__(self, folder: Path, name: str, rank: int) -> None:
-        self._folder, self._name, self._rank = folder, name, rank
+        self._folder = folder
+        self._name = name
+        self._rank = rank
         attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")  # torchrun's store outlives its workers
         self._key = f"hf_decentral/models/{attempt}/{os.path.realpath(folder)!a}"
         self._store: Any = dist.distributed_c10d._get_default_store() if dist.is_initialized() else None
@@ -95,7 +98,8 @@ def _read_stamp(path: Path) -> list[int] | None:
 def _lock_folder(folder: Path) -> Iterator[bool]:
     """Wait for the folder's lock. Yield False if its holder has removed it, so the caller must try again."""
     folder.mkdir(parents=True, exist_ok=True)
-    path, is_current = folder / _LOCK, False
+    path = folder / _LOCK
+    is_current = False
     with path.open("a") as file:  # NFS locks only files that are open for writing
         try:
             fcntl.flock(file, fcntl.LOCK_EX)

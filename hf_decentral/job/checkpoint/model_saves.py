@@ -37,7 +37,8 @@ logger = logging.getLogger(__name__)
 SHARDING = (DistributedType.FSDP, DistributedType.DEEPSPEED, DistributedType.MEGATRON_LM)
 _is_suspended = ContextVar("is_suspended", default=False)
 # How many saves of each module are in progress; a rescue saves from another thread.
-_saving_parts, _saving_lock = Counter[int](), threading.Lock()
+_saving_parts = Counter[int]()
+_saving_lock = threading.Lock()
 
 
 class ModelSaver:
@@ -49,14 +50,17 @@ class ModelSaver:
 
     def __init__(self) -> None:
         self.shares_disk = False
-        self._is_enabled, self._rank, self._steps = False, 0, 0
+        self._is_enabled = False
+        self._rank = 0
+        self._steps = 0
         self._calls = Counter[tuple[str, str]]()  # since the last step, by folder and kind
         self._step_hook: object = None
 
     def attach(self, accelerator: Accelerator) -> None:
         """Take over the saves of this Accelerator, and of all models of transformers and PEFT."""
         self._is_enabled = accelerator.num_processes > 1 and accelerator.distributed_type not in SHARDING
-        self._rank, self.shares_disk = accelerator.process_index, not accelerator.is_local_main_process
+        self._rank = accelerator.process_index
+        self.shares_disk = not accelerator.is_local_main_process
         if not self._is_enabled:
             return
         self._step_hook = self._step_hook or register_optimizer_step_post_hook(self._count_step)

@@ -30,7 +30,8 @@ def drop_common_state(state: State, accelerator: Accelerator, node: Node) -> Sta
     """Return a process's state without what the first process of its node saves."""
     if node.local_rank == 0:
         return state
-    models, optimizers = [], []
+    models = []
+    optimizers = []
     for model, weights in zip(get_models(accelerator), state["models"], strict=True):
         common = _list_common_parameters(model)
         models.append({name: value for name, value in weights.items() if name not in common})
@@ -53,7 +54,8 @@ def add_common_state(state: State, folder: Path, device: torch.device) -> State:
     first = read_state(folder / WORKER.format(state[_FIRST_RANK]), mmap=device.type != "cpu")
     if MOMENTS_ARE_LOST in first:  # each process reads optimizer.pt, which may fail for this one alone
         state = state | {MOMENTS_ARE_LOST: True}
-    models, optimizers = list(map(copy, first["models"])), []
+    models = list(map(copy, first["models"]))
+    optimizers = []
     for weights, local in zip(models, state["models"], strict=True):
         weights.update(local)
     for common, local in zip(first["optimizers"], state["optimizers"], strict=True):

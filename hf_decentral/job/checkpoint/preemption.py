@@ -73,21 +73,23 @@ class StopSignalCoordinator:
         if StopSignalCoordinator._latest is not None:
             StopSignalCoordinator._latest.close()
         tokens = _gather_from_ranks(uuid.uuid4().hex)  # the store may outlive a restart of the workers
-        self._key, self._size = f"hf_decentral/stop/{tokens[0]}", len(tokens)
+        self._key = f"hf_decentral/stop/{tokens[0]}"
+        self._size = len(tokens)
         self._rank = dist.get_rank() if self._size > 1 else 0
-        self._lock, self._wake, self._decided = threading.Lock(), threading.Event(), threading.Event()
+        self._lock = threading.Lock()
+        self._wake = threading.Event()
+        self._decided = threading.Event()
         self._ending = threading.Event()
-        self._step, self._stop_step = 0, _NEVER
+        self._step = 0
+        self._stop_step = _NEVER
         self._answered = self.closed = False
         self._cause: tuple[int, int] | None = None  # rank and signal
         self._problem = "the launcher's store does not answer"
         self._missing: tuple[int, ...] = ()
         self._thread: threading.Thread | None = None
         self.signals = DeferredSignalHandler(override)
-        self.signals.received, StopSignalCoordinator._postponed = (
-            self.signals.received or StopSignalCoordinator._postponed,
-            0,
-        )
+        self.signals.received = self.signals.received or StopSignalCoordinator._postponed
+        StopSignalCoordinator._postponed = 0
         if self._size > 1:
             store = dist.distributed_c10d._get_default_store()
             self._thread = threading.Thread(
@@ -137,7 +139,8 @@ class StopSignalCoordinator:
             with stopping.saving_final_checkpoint():
                 folder = save()
             if self._rank == 0:
-                name, where = signal.Signals(number).name, folder or "the checkpoint"
+                name = signal.Signals(number).name
+                where = folder or "the checkpoint"
                 logger.warning("Stopped by %s on worker %d. Resume from %s.", name, rank, where)
             _gather_from_ranks(None)  # a launcher ends the other processes as soon as one exits
             if marker := os.environ.get(SAVED_VARIABLE):

@@ -26,7 +26,8 @@ class CompletedStepCounter:
 
     def resolve_start_step(self, start: int | None, total_steps: int, log_resume: bool) -> int:
         """Return the step at which the training loop starts: ``start``, a just loaded checkpoint's, or 0."""
-        loaded, self._loaded = self._loaded, None
+        loaded = self._loaded
+        self._loaded = None
         if start is not None or loaded is None:
             return start or 0
         if log_resume and loaded:

@@ -12,7 +12,8 @@ from typing import Any
 
 from hf_decentral.job.checkpoint.folder import read_manifest
 
-UNNUMBERED, NUMBERED = "rng_state.pth", "rng_state_{}.pth"
+UNNUMBERED = "rng_state.pth"
+NUMBERED = "rng_state_{}.pth"
 # In a stock checkpoint on several disks, none of which shows how many processes saved it.
 WORLD_SIZE_FILE = "decentral_processes.txt"
 _HOST_GENERATORS = "python", "numpy", "cpu", "xla"

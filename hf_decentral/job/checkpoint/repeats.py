@@ -81,7 +81,8 @@ def split_into_chunks(size: int, repeats: Sequence[Repeat], chunk_bytes: int) ->
                 room = chunk_bytes
             length = min(room, end - start)
             chunks[-1].append((start, start + length))
-            start, room = start + length, room - length
+            start = start + length
+            room = room - length
     return chunks
 
 

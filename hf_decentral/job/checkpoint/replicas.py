@@ -173,7 +173,10 @@ class _StateDictAverager:
     """
 
     def __init__(self, like: State, layout: State, processes: int, workers: int) -> None:
-        self._like, self._layout, self._processes, self._workers = like, layout, processes, workers
+        self._like = like
+        self._layout = layout
+        self._processes = processes
+        self._workers = workers
         self._added: list[tuple[int, State, State]] = []
 
     def add(self, process: int, values: State, layout: State) -> None:

@@ -108,7 +108,8 @@ class RescueFolder:
             return json.loads(path.read_bytes())
 
         def gather(value: Any) -> list[Any]:
-            number, part = next(rounds), self.path / f"{os.getpid()}.value"
+            number = next(rounds)
+            part = self.path / f"{os.getpid()}.value"
             part.write_text(json.dumps(value), encoding="utf-8")
             part.replace(part.with_suffix(f".{number}"))
             return [read(pid, number) for pid in pids]

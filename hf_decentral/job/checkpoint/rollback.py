@@ -28,7 +28,8 @@ class _Save(NamedTuple):
 
     @classmethod
     def read(cls, directory: CheckpointDir, folder: Path) -> _Save:
-        position, manifest = read_position(folder), read_manifest(folder)
+        position = read_position(folder)
+        manifest = read_manifest(folder)
         return cls(
             name=folder.name,
             recency=directory.get_recency(folder),
@@ -54,7 +55,8 @@ def find_deleted_checkpoints(directory: CheckpointDir, gather: Gather) -> set[st
     kept = [save for save in first if save.is_complete]
     if not kept:  # the machine is new, or has lost its disk
         return set()
-    latest, present = max(save.recency for save in kept), {save.name for save in first}
+    latest = max(save.recency for save in kept)
+    present = {save.name for save in first}
     remote = [save for _, saves in others for save in saves if save.is_complete]
     later = [save for save in remote if save.recency > latest and save.name not in present]
     deleted = [save for save in later if save.was_written_on(host, kept)]

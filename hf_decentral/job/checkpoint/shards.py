@@ -41,7 +41,8 @@ class SavedShard(Tensor):
 
     def __setstate__(self, state: Any) -> None:
         _, slots = state  # of a pickled DTensor
-        self.local, self.placements = slots["_local_tensor"], _describe_placements(slots["_spec"])
+        self.local = slots["_local_tensor"]
+        self.placements = _describe_placements(slots["_spec"])
 
 
 class _StandIn:
@@ -124,7 +125,8 @@ def read_state(path: Path, mmap: bool = False) -> dict[str, Any]:
 
     def decode(item: Any) -> SavedShard:
         shard = Tensor._make_wrapper_subclass(SavedShard, item["shape"], dtype=item[_SHARD].dtype)
-        shard.local, shard.placements = item[_SHARD], item["placements"]
+        shard.local = item[_SHARD]
+        shard.placements = item["placements"]
         return shard
 
     allowed = serialization.get_safe_globals()

@@ -80,12 +80,14 @@ class DeferredSignalHandler:
 
     def _listen_for_signals(self) -> None:
         """Record signals from the wakeup socket, even while the main thread is blocked."""
-        first, since = 0, 0.0
+        first = 0
+        since = 0.0
         while number := self._reader.recv(1)[0]:
             if not self._is_installed_for(number):
                 continue
             if not first:
-                first, since = number, time.monotonic()
+                first = number
+                since = time.monotonic()
                 self.received = self.received or number
                 text = f"{signal.Signals(number).name}: saving after this step; Ctrl-C now exits at once.\n"
                 with suppress(OSError):  # Ctrl-C also ends a `tee` that reads this

@@ -20,8 +20,10 @@ from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.sync.transport.background import BackgroundThread
 from hf_decentral.utils.log import warn_once
 
-_BEAT_SECONDS, _SILENCE_SECONDS = 0.25, 3.0
-_NOTICE_SECONDS, _LIMIT_SECONDS = 300, 7200  # a disk may also hang for good
+_BEAT_SECONDS = 0.25
+_SILENCE_SECONDS = 3.0
+_NOTICE_SECONDS = 300  # a disk may also hang for good
+_LIMIT_SECONDS = 7200  # a disk may also hang for good
 
 
 class DiskBarrier:
@@ -29,7 +31,9 @@ class DiskBarrier:
 
     def __init__(self, token: str) -> None:
         self._store = PrefixStore(f"hf_decentral/save {token}", dist.distributed_c10d._get_default_store())
-        self._expected, self._is_waiting, self._closed = 0, False, Event()
+        self._expected = 0
+        self._is_waiting = False
+        self._closed = Event()
         self._requests = BackgroundThread()  # since a request over a cut link would block
         Thread(target=self._beat, name="hf_decentral save", daemon=True).start()
 
@@ -57,7 +61,8 @@ class DiskBarrier:
 
     def _poll(self) -> None:
         began = last_beat = time.monotonic()
-        arrivals, beats = self._add("arrivals", 1), 0
+        arrivals = self._add("arrivals", 1)
+        beats = 0
         while arrivals < self._expected:
             now = time.monotonic()
             if now - began > _BEAT_SECONDS and beats != (beats := self._add("beats")):

@@ -115,7 +115,8 @@ def list_frozen_parameter_keys(model: nn.Module, local_tensors: Iterable[torch.T
     parameters = [*model.named_parameters(remove_duplicate=False)]
     parameters += [(name, p) for name, p in state.items() if isinstance(p, nn.Parameter)]
     names = [n for n, p in parameters if not (p.requires_grad or id(p) in local_ids or is_worker_local(p))]
-    exact, within = set(names), tuple(f"{name}." for name in names)
+    exact = set(names)
+    within = tuple(f"{name}." for name in names)
     return {name for name in state if name in exact or name.startswith(within)}
 
 
@@ -252,7 +253,8 @@ def load_weights_strict(model: nn.Module, state_dict: State) -> None:
 
     Of tied weights, only one needs to be present.
     """
-    missing, present = load_weights_non_strict(model, state_dict), read_local_state(model, keep_vars=True)
+    missing = load_weights_non_strict(model, state_dict)
+    present = read_local_state(model, keep_vars=True)
 
     def identify(name: str) -> int:
         return to_local(present[name]).data_ptr() or id(present[name])  # an empty shard has no address
@@ -264,7 +266,8 @@ def load_weights_strict(model: nn.Module, state_dict: State) -> None:
 
 def load_weights_non_strict(model: nn.Module, state_dict: State) -> list[str]:
     """Load weights into a model that may be sharded, and return the keys that ``state_dict`` lacks."""
-    current, values = read_local_state(model), copy(state_dict)  # a copy keeps the modules' versions
+    current = read_local_state(model)
+    values = copy(state_dict)  # a copy keeps the modules' versions
     loaded = ModelWeights.find(model).load_outside_model(values)
     for name in loaded:
         values.pop(name, None)

@@ -45,7 +45,8 @@ def choose_source(
         is_loop: whether ``load_state`` asks, and not a Trainer.
         is_stock: whether this run would save only stock files.
     """
-    gather, manifest = plugin.handler.gather, read_manifest(folder)
+    gather = plugin.handler.gather
+    manifest = read_manifest(folder)
     if is_loop:
         return Source.STOCK_FILES if all(gather(is_accelerate_checkpoint(folder))) else Source.WORKER_STATES
     if has_rescued_shards(folder):
@@ -102,7 +103,8 @@ def lacks_optimizer_files(manifest: Mapping[str, Any]) -> bool:
 
 def _prefers_worker_files(plugin: CheckpointablePlugin, folder: Path, is_stock: bool) -> bool:
     """Return whether the workers' files hold more for this run than the stock files. Collective."""
-    manifest, files = read_manifest(folder), plugin.stock_files
+    manifest = read_manifest(folder)
+    files = plugin.stock_files
     path = folder / WORKER.format(workers.choose_rank_to_load_from(plugin, folder))
     has_optimizer = any(
         name.startswith(files.optimizer_names) and not is_placeholder(folder / name)

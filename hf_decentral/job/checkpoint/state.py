@@ -88,7 +88,8 @@ def save_state(
     Raises:
         CheckpointError: on every worker, if one could not write its part.
     """
-    accelerator, project = plugin.accelerator, plugin.accelerator.project_configuration
+    accelerator = plugin.accelerator
+    project = plugin.accelerator.project_configuration
     if project.automatic_checkpoint_naming:
         last = max(_get_checkpoint_dir(plugin).list_all_checkpoints(), default=-1)
         project.iteration = max(plugin.handler.gather(max(project.iteration, last + 1)))
@@ -233,7 +234,8 @@ def load_state(
 
 def _load_worker_files(plugin: CheckpointablePlugin, folder: Path) -> None:
     """Load a checkpoint that :func:`save_state` has written. Collective."""
-    accelerator, project = plugin.accelerator, plugin.accelerator.project_configuration
+    accelerator = plugin.accelerator
+    project = plugin.accelerator.project_configuration
     mean = None
     needs_mean = lacks_averaged_weights(folder) and not can_resume_exactly(plugin, read_manifest(folder))
     if all(plugin.handler.gather(needs_mean)):
@@ -256,7 +258,8 @@ def _find_and_share_checkpoint(
     """Return the folder to load, after sending it to the machines that lack it. Collective."""
     from hf_decentral.job.checkpoint import copies  # only a resume loads it
 
-    accelerator, project = plugin.accelerator, plugin.accelerator.project_configuration
+    accelerator = plugin.accelerator
+    project = plugin.accelerator.project_configuration
     if input_dir is None and project.automatic_checkpoint_naming:
         directory = _get_checkpoint_dir(plugin)
         directory.restore_backups(accelerator.process_index, plugin.handler.gather)
@@ -295,11 +298,13 @@ def _load_accelerate_checkpoint(plugin: CheckpointablePlugin, folder: Path, opti
 
 def _read_worker_state(plugin: CheckpointablePlugin, folder: Path, mean_weights: list[State] | None) -> State:
     """Return this worker's saved state on the CPU, after checking that it matches the run."""
-    accelerator, manifest = plugin.accelerator, read_manifest(folder)
+    accelerator = plugin.accelerator
+    manifest = read_manifest(folder)
     verify_worker_files(plugin, folder)
     if not plugin.accepts_topology(str(manifest.get("topology"))) and not _switches_method(plugin, manifest):
         raise make_run_mismatch_error("the topology", repr(manifest.get("topology")), repr(plugin.topology))
-    saved, expected = manifest.get("fingerprint", {}), snapshot.build_compatibility_fingerprint(accelerator)
+    saved = manifest.get("fingerprint", {})
+    expected = snapshot.build_compatibility_fingerprint(accelerator)
     for what in (*expected, *saved):
         if _unify_adams(what, saved.get(what)) != _unify_adams(what, expected.get(what)):
             raise make_run_mismatch_error(what, saved.get(what, "not there"), expected.get(what, "not there"))

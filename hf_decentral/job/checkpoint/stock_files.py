@@ -38,7 +38,8 @@ class StockFiles:
     is_scattered = has_master_weights = False
 
     def __init__(self, accelerator: Accelerator, handler: SyncHandler) -> None:
-        self._accelerator, self._handler = accelerator, handler
+        self._accelerator = accelerator
+        self._handler = handler
         self.layout: State = {}
 
     def record_sharding_layout(self) -> None:

@@ -62,7 +62,8 @@ class Switch(NamedTuple):
     @classmethod
     def read(cls, folder: Path, plugin: CheckpointablePlugin, headroom: float) -> Switch:
         """Return the change from a checkpoint to this run."""
-        saved, current = Method.read(folder), Method(plugin.topology, plugin.handler.separate_workers)
+        saved = Method.read(folder)
+        current = Method(plugin.topology, plugin.handler.separate_workers)
         if plugin.handler.state.has_other_launches:  # this host does not know how many workers they have
             saved = saved._replace(workers=current.workers)
         return cls(saved, current, headroom)
@@ -82,14 +83,16 @@ class Switch(NamedTuple):
         notes = []
         if converted is not state:
             notes.append(self._describe_conversion(state, converted))
-        handle, rounds = find_gossip_handle(optimizer), state.get(STATE_KEY, {})
+        handle = find_gossip_handle(optimizer)
+        rounds = state.get(STATE_KEY, {})
         if handle is not None and not rounds:
             converted = converted | {STATE_KEY: {}}
         elif handle is not None and _changes_streaming(rounds, handle.plan.averaging):
             converted = converted | {STATE_KEY: {name: rounds.get(name, 0) for name in ("step", "skipped")}}
             notes.append(f"Averaging {rounds['averaging']} continues as {handle.plan.averaging}.")
         if notes or self.saved.gossips != self.current.gossips:
-            before, after = _describe_method(self.saved, state), _describe_method(self.current, converted)
+            before = _describe_method(self.saved, state)
+            after = _describe_method(self.current, converted)
             warn_once(" ".join([f"The checkpoint of {before} continues as {after}.", *notes]))
         return converted
 
@@ -121,7 +124,8 @@ def _changes_streaming(rounds: State, averaging: str) -> bool:
 
 def _describe_method(method: Method, state: State) -> str:
     """Return a phrase such as "gossip on 4 workers with AccumAdam (accum=4, horizon=steps)"."""
-    text, group = f"gossip on {method.workers} workers", state["param_groups"][0]
+    text = f"gossip on {method.workers} workers"
+    group = state["param_groups"][0]
     if not method.gossips:
         text = "All-Reduce" if method.topology == ALLREDUCE else f"topology {method.topology}"
     if "accum" in group:

@@ -85,10 +85,12 @@ def send_checkpoint_files(
     Raises:
         CheckpointError: on every rank, if a file is damaged or cannot be read or written.
     """
-    machines, me = handler.gather(get_machine()), dist.get_rank()
+    machines = handler.gather(get_machine())
+    me = dist.get_rank()
     senders = name_ranks(sorted({source.rank for source in files.values()}), machines)
     route = f"{'a part of ' * is_addition}{folder.name} from {senders} to {name_ranks([receiver], machines)}"
-    staged, repeats = folder.with_name(f".{folder.name}.receiving"), _gather_repeats(handler, folder, files)
+    staged = folder.with_name(f".{folder.name}.receiving")
+    repeats = _gather_repeats(handler, folder, files)
     chunks = {name: split_into_chunks(files[name].size, repeats[name], _CHUNK_BYTES) for name in files}
     total = sum(_count_bytes(spans) for name in files for spans in chunks[name])
     error_parts = (

@@ -203,7 +203,8 @@ def verify_worker_files(plugin: CheckpointablePlugin, folder: Path) -> None:
     """Raise UnusableCheckpointError if a file that this worker needs is missing or damaged."""
     worker = choose_rank_to_load_from(plugin, folder)
     worker_files = (WORKER.format(worker), CUSTOM_OBJECTS.format(worker), RESIDUALS.format(worker))
-    edited, deleted = sorted(edits.find_edited_files(folder)), edits.list_deleted_files(folder)
+    edited = sorted(edits.find_edited_files(folder))
+    deleted = edits.list_deleted_files(folder)
     removed = [name for name in edits.list_dispensable_files(folder) if not (folder / name).is_file()]
     changed = [*edited, *deleted, *removed]
     verify_file_checksums(folder, worker_files, plugin.accelerator.is_local_main_process, changed)
@@ -321,7 +322,8 @@ def load_handler_state(plugin: CheckpointablePlugin, residuals: Sequence[State],
         [a | b for a, b in zip_longest(choices, residuals, fillvalue=dict[str, Any]())]
     )
     if names := list(filter(None, plugin.handler.state.chosen_formats)):
-        kept, is_dense = ", ".join(names), any(parse_format(name).is_dense for name in names)
+        kept = ", ".join(names)
+        is_dense = any(parse_format(name).is_dense for name in names)
         choice.announce(
             f"{plugin.averaging} keeps {kept}, as in the checkpoint; --averaging can name another."
             + " That sends an adapter in up to 6 bits a parameter, as release 0.1 did." * is_dense
@@ -376,7 +378,8 @@ def restore_worker_states(
 
     run_on_all_ranks(plugin.handler.gather, load_on_rank, describe_partly_loaded_checkpoint(folder))
     if not exact and plugin.accelerator.is_main_process:
-        saved, nodes = list_ranks_by_worker(manifest), plugin.handler.state.nodes
+        saved = list_ranks_by_worker(manifest)
+        nodes = plugin.handler.state.nodes
         reset = "loaders and random numbers" if "loaders" in state else "random numbers"
         logger.warning(
             "%s was written by %s%s and is loaded by %s: every worker starts from %s%s",

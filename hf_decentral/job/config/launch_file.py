@@ -57,7 +57,8 @@ def read_settings_from_file(
     prefix = PREFIX
     entries = {key: value for key, value in (content | section).items() if str(key).startswith(PREFIX)}
     if prefix_optional and not entries and not _ACCELERATE_KEYS & content.keys():
-        prefix, entries = "", content
+        prefix = ""
+        entries = content
     else:
         _check_for_misspelt_keys(path, content, known_settings)
     known = [prefix + name for name in (*known_settings, OPTIM)]

@@ -59,7 +59,8 @@ def drop_gossip_settings(values: dict[str, Any], sources: dict[str, str]) -> Non
 def _drop(name: str, values: dict[str, Any], sources: dict[str, str], reason: str) -> None:
     if values[name] != getattr(Settings, name):
         warn_once(f"{name}={values[name]} ({sources.get(name, 'argument')}) is ignored: {reason}.")
-        values[name], sources[name] = getattr(Settings, name), "default"
+        values[name] = getattr(Settings, name)
+        sources[name] = "default"
 
 
 def _apply_algorithm_settings(
@@ -69,7 +70,8 @@ def _apply_algorithm_settings(
 
     A setting keeps its value if its source has at least the precedence of the algorithm's source.
     """
-    name, own = values["algorithm"], precedence["algorithm"]
+    name = values["algorithm"]
+    own = precedence["algorithm"]
     if name is None:
         if values["period"] is not None:
             raise unsupported_period_error(None, values["topology"], values["period"])
@@ -84,7 +86,8 @@ def _apply_algorithm_settings(
         )
     given = {setting: values[setting] for setting in ("order", "averaging") if precedence[setting] <= own}
     algorithm = algorithm.with_averaging_period(values["period"]).with_settings(**given)
-    base, asked = values["topology"], precedence["topology"] <= own
+    base = values["topology"]
+    asked = precedence["topology"] <= own
     if base == ALLREDUCE and asked:
         raise SettingsError(
             f"algorithm={name!r} was given with topology='allreduce'",
@@ -109,14 +112,16 @@ def _apply_algorithm_settings(
         if precedence[setting] > own:
             if values[setting] != how[setting]:
                 _drop(setting, values, sources, f"algorithm={name} ({sources['algorithm']}) has its own")
-            values[setting], sources[setting] = how[setting], f"algorithm {name}"
+            values[setting] = how[setting]
+            sources[setting] = f"algorithm {name}"
     values["averaging"] = how["averaging"]  # with diloco, int4 is short for diloco(int4)
 
 
 def _merge_workers_per_host_into_hosts(
     values: dict[str, Any], sources: dict[str, str], precedence: Mapping[str, int]
 ) -> None:
-    hosts, size = values["hosts"], values["workers_per_host"]
+    hosts = values["hosts"]
+    size = values["workers_per_host"]
     if size is not None and isinstance(hosts, int):
         values["hosts"] = (size,) * hosts
     elif size is not None and precedence["workers_per_host"] <= precedence["hosts"]:
@@ -173,7 +178,8 @@ def _resolve_averaging_conflicts(values: dict[str, Any], sources: dict[str, str]
 
 def _switch_to_all_reduce_or_raise(values: dict[str, Any], sources: dict[str, str]) -> None:
     """Switch to All-Reduce, which the chosen ``averaging`` needs; raise if the user asked for gossip."""
-    averaging, name = values["averaging"], values["topology"]
+    averaging = values["averaging"]
+    name = values["topology"]
     for setting in ("algorithm", "write_cluster"):
         if values[setting] is not None:
             check_gossip_averaging(averaging, f"with {setting}={values[setting]!r}, which needs gossip")

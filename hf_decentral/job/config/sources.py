@@ -118,7 +118,8 @@ def default_to_all_reduce(settings: Settings) -> Settings:
         averaging = settings.averaging if settings.is_explicitly_set("averaging") else default
         settings = replace(settings, averaging=averaging, sources=tuple(sources.items()))
     check_all_reduce_averaging(settings.averaging)
-    values, sources = {name: getattr(settings, name) for name in NAMES}, dict(settings.sources)
+    values = {name: getattr(settings, name) for name in NAMES}
+    sources = dict(settings.sources)
     values["topology"] = ALLREDUCE
     drop_gossip_settings(values, sources)
     return Settings(**values, sources=tuple(sources.items()))
@@ -136,7 +137,8 @@ def default_to_auto_topology(settings: Settings) -> Settings:
 
 def list_gossip_choices(settings: Settings) -> list[str]:
     """Return the settings by which the user, and not the launcher, has said how the workers synchronize."""
-    sources, defaults = dict(settings.sources), ("default", LAUNCHER, _DEFAULT_AVERAGING)
+    sources = dict(settings.sources)
+    defaults = ("default", LAUNCHER, _DEFAULT_AVERAGING)
     return [name for name in _GOSSIP_CHOICES if sources.get(name, "default") not in defaults]
 
 

@@ -13,7 +13,8 @@ ALLREDUCE = "allreduce"
 AUTO = "auto"
 """Stands for a topology that the run chooses once it knows its cluster."""
 
-NODES, GPUS = "nodes", "gpus"
+NODES = "nodes"
+GPUS = "gpus"
 """The values of ``gossip_between``."""
 
 

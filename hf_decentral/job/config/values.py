@@ -18,7 +18,8 @@ from hf_decentral.sync.codecs.gradients.formats import (
 from hf_decentral.sync.gossip import averaging
 from hf_decentral.sync.gossip.averaging.rules import parse_per_parameter_rules
 
-EQUAL, SPEED = "equal", "speed"
+EQUAL = "equal"
+SPEED = "speed"
 Parser = Callable[[str, Any], Any]
 """Takes the name of a setting and a value that is not None."""
 
@@ -54,7 +55,8 @@ def make_choice_parser(list_names: Callable[[], Iterable[str]]) -> Parser:
     """Return a parser that accepts only the names that ``list_names()`` returns, ignoring case."""
 
     def parse(name: str, value: Any) -> str:
-        text, known = str(value).strip().lower(), list(list_names())
+        text = str(value).strip().lower()
+        known = list(list_names())
         if text not in known:
             raise unknown_name_error(name, value, known)
         return text

@@ -24,7 +24,9 @@ from hf_decentral.job.elastic.quorum import (
 )
 from hf_decentral.utils.network import get_local_address_for_host, split_host_port
 
-_CONNECT_SECONDS, _RETRY_SECONDS, _TRIES = 5.0, 0.5, 3
+_CONNECT_SECONDS = 5.0
+_RETRY_SECONDS = 0.5
+_TRIES = 3
 _TRIAL_STEPS = 2  # a gossiping host first exchanges in its second step
 
 
@@ -37,7 +39,8 @@ class ReachabilityTester:
     """
 
     def __init__(self, config: ElasticConfig, status: HostStatus, notify: Callable[[], None]) -> None:
-        self._status, self._notify = status, notify
+        self._status = status
+        self._notify = notify
         self._timeout = min(_CONNECT_SECONDS, config.comm_timeout)
         self._stores: list[object] = []
         self._tests: dict[str, list[str]] = {}  # by store; empty until the outcome is known
@@ -108,7 +111,8 @@ class JoinFailureTracker:
     """
 
     def __init__(self, config: ElasticConfig, status: HostStatus) -> None:
-        self._status, self._refusal_seconds = status, REFUSAL_TIMEOUTS * config.comm_timeout
+        self._status = status
+        self._refusal_seconds = REFUSAL_TIMEOUTS * config.comm_timeout
         self._failures: dict[int, tuple[int, float]] = {}  # their number, and the time of the last
         self._joined_at: dict[int, int] = {}
 

@@ -72,9 +72,12 @@ class ElasticAllReduce(ElasticHandler):
         self._gradient_hooks = _GradientHooks()
         self._mean: GradientAverager | None = None
         self._reduced = self._rates_differ = self._in_backward = self._queued = False
-        self._overlaps, self._wants_check = True, False
+        self._overlaps = True
+        self._wants_check = False
         self._buffers = PersistentBuffers([])
-        self._step, self._losses, self._hosts_in_mean = 0, list[Tensor](), 0
+        self._step = 0
+        self._losses = list[Tensor]()
+        self._hosts_in_mean = 0
 
     def prepare_ddp(self, model: DistributedDataParallel) -> None:
         """Register a DDP hook that sends each gradient bucket to the other hosts once this host has averaged
@@ -102,7 +105,8 @@ class ElasticAllReduce(ElasticHandler):
         for model in () if self.state.has_trainer else self.models:  # a Trainer does so after its callbacks
             self.move_weights(model, ahead=True)
         self._reduced = self._queued = False
-        self._step, self._losses = step, []
+        self._step = step
+        self._losses = []
         self._wants_check |= replicas.is_replica_check_due(step)
 
     def average_token_count(self, count: float) -> float:
@@ -150,13 +154,16 @@ class ElasticAllReduce(ElasticHandler):
             try:
                 yield
             finally:
-                self._gradient_hooks.mean, self._in_backward = None, False
+                self._gradient_hooks.mean = None
+                self._in_backward = False
             if sync_gradients:
                 self._average_and_broadcast_gradients()
             self._reduced = sync_gradients
 
     def _average_and_broadcast_gradients(self) -> None:
-        own, self._losses, self._queued = float(sum(self._losses)), [], False
+        own = float(sum(self._losses))
+        self._losses = []
+        self._queued = False
         host_loss = sum(self.gather(own)) / self.config.workers
         names, loss, checks, self._hosts_in_mean = self._run_on_first_process(
             partial(self._average_gradients_with_retry, host_loss)
@@ -180,7 +187,8 @@ class ElasticAllReduce(ElasticHandler):
         """
         if self._hosts_in_mean * self.config.workers == expected_workers:
             return False
-        self.loss_offset, self._reduced = 0.0, False
+        self.loss_offset = 0.0
+        self._reduced = False
         return True
 
     def _average_again_after_extra_backward(self, _: Tensor) -> None:
@@ -267,7 +275,8 @@ class ElasticAllReduce(ElasticHandler):
         membership = self._membership
 
         def attempt() -> tuple[list[int], replicas.ReplicaDrift | None, list[Tensor] | None]:
-            group, slots = membership.group, membership.slots
+            group = membership.group
+            slots = membership.slots
             drift = replicas.find_replica_drift(
                 self._params, *membership.wait_for_jobs([group.start_all_gather(weight_checksums)])
             )
@@ -294,7 +303,8 @@ class ElasticAllReduce(ElasticHandler):
     def leave(self) -> None:
         """Leave the run, and free the copy of the gradients."""
         super().leave()
-        self._mean, self._buffers = None, PersistentBuffers([])
+        self._mean = None
+        self._buffers = PersistentBuffers([])
 
 
 class _HostCheckpointSupport(CheckpointSupport):

@@ -11,7 +11,8 @@ from hf_decentral.utils.launched import FOLDER_VARIABLE
 from hf_decentral.utils.network import JOIN_TIMEOUT, LIGHTHOUSE_COMM_TIMEOUT
 
 # In the folder that the launcher shares with its workers.
-RUN_STARTED_FILE, RUN_FINISHED_FILE = "run_started", "run_finished"
+RUN_STARTED_FILE = "run_started"
+RUN_FINISHED_FILE = "run_finished"
 
 
 @dataclass(frozen=True)

@@ -91,7 +91,8 @@ class ElasticGossip(ElasticHandler):
         )
 
     def _prepare_optimizer_step(self) -> None:
-        due, self._due = self._due, False
+        due = self._due
+        self._due = False
         if due and self._run_on_first_process(self._average_params_with_neighbours):
             self._local_group.broadcast_(list(self._params.values()))
 
@@ -101,7 +102,8 @@ class ElasticGossip(ElasticHandler):
 
         If the exchange fails, nothing of it is applied.
         """
-        round, self._round = self._round, None
+        round = self._round
+        self._round = None
         if round is None or round[0] is not self._membership.group:
             return False
         try:
@@ -144,7 +146,8 @@ class ElasticGossip(ElasticHandler):
 
         One extra element in the reduced vector counts those hosts.
         """
-        membership, params = self._membership, self._list_tensors_to_average()
+        membership = self._membership
+        params = self._list_tensors_to_average()
         if not (finite := _are_params_finite(list(self._params.values()))):
             logger.warning("The weights of this host are not finite; the mean omits them.")
 
@@ -153,7 +156,8 @@ class ElasticGossip(ElasticHandler):
         def attempt() -> Tensor:
             if membership.group is not first_group:  # the failed attempt's error refers to its copy
                 gc.collect()
-            group, flat = membership.group, _flatten([*params, params[0].new_ones(1)])
+            group = membership.group
+            flat = _flatten([*params, params[0].new_ones(1)])
             chunks = torch.split(
                 flat if finite else flat.zero_(), choose_unquantized_chunk_size(flat, group.size)
             )

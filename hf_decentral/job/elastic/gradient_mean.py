@@ -44,7 +44,8 @@ class GradientAverager:
         fuse: bool,
         wait_for_jobs: Callable[[list[Job]], list[Any]],
     ) -> None:
-        self.group, self._params = group, dict(reversed(list(params.items())))
+        self.group = group
+        self._params = dict(reversed(list(params.items())))
         sizes = {name: p.numel() for name, p in self._params.items()}
         flat = next(iter(params.values())).new_empty(sum(sizes.values()), dtype=torch.float32)
         self.means = split_by_parameter(flat, sizes)
@@ -52,7 +53,8 @@ class GradientAverager:
         self.notes: list[ScalarsSentWithGradients] = []
         self.stale = False
         self._offered: set[str] = set()
-        self._wait_for_jobs, self._scalars = wait_for_jobs, list[Job]()
+        self._wait_for_jobs = wait_for_jobs
+        self._scalars = list[Job]()
         pipeline = group.open_pipeline(MessageTag.GRADIENTS, wait_for_jobs)
         # In a fixed order, since hosts may use different parameters.
         self.host_mean = HostMean(averaging, pipeline, in_order=True, compiles=fuse)
@@ -91,7 +93,8 @@ class GradientAverager:
     def wait(self) -> None:
         """Wait for the means, and for the other hosts' scalars."""
         self.host_mean.wait()
-        (received,), fields = self._wait_for_jobs(self._scalars), len(ScalarsSentWithGradients._fields)
+        (received,) = self._wait_for_jobs(self._scalars)
+        fields = len(ScalarsSentWithGradients._fields)
         self.notes = [ScalarsSentWithGradients(*row) for row in received[:, :fields].tolist()]
         self.used = received[:, fields:].any(0).tolist()
 

@@ -135,7 +135,9 @@ class _GroupWaiter:
     stop_errors: tuple[type[BaseException], ...] = (Preempted,)
 
     def __init__(self, group: HostGroup, wait_for_jobs: Callable[[list[Job]], list[Any]]) -> None:
-        self._group, self._wait_for_jobs, self.seconds = group, wait_for_jobs, 0.0
+        self._group = group
+        self._wait_for_jobs = wait_for_jobs
+        self.seconds = 0.0
 
     def translate_errors(self, peers: tuple[int, ...], round: int) -> AbstractContextManager[None]:
         return _translate_gloo_errors()
@@ -164,7 +166,9 @@ class HostGroup:
     """
 
     def __init__(self, rank: int, size: int, timeout: float) -> None:
-        self.rank, self.size, self._timeout = rank, size, timeout
+        self.rank = rank
+        self.size = size
+        self._timeout = timeout
         self.peers = [peer for peer in range(size) if peer != rank]
         self._link: Link | None = None
         self._channels: dict[int, Channel] = {}
@@ -183,10 +187,12 @@ class HostGroup:
         with _translate_gloo_errors():
             options = gloo._Options()
             device = tunnel.get_gloo_device() if tunnel.is_tunnelled() else gloo.create_device(address)
-            options._devices, options._threads = [device], 1
+            options._devices = [device]
+            options._threads = 1
             options._timeout = timedelta(seconds=min(self._timeout, _CONNECT_SECONDS))
             dial = partial(TCPStore, *split_host_port(store), is_master=False, timeout=options._timeout)
-            first, striping = gloo(PrefixStore(name, dial()), self.rank, self.size, options), None
+            first = gloo(PrefixStore(name, dial()), self.rank, self.size, options)
+            striping = None
             if self.peers and read_launch_info().connections > 1:
                 striping = Future[list[Any]]()
                 striping.set_result(stripes.connect_stripes(first, lambda _: dial(), name, options._timeout))
@@ -257,7 +263,8 @@ class HostGroup:
     def start_all_gather(self, tensor: Tensor) -> Job:
         """Start to gather a small CPU tensor; return a function that waits for all, stacked by rank."""
         every = torch.stack([tensor] * self.size)
-        inbox, outbox = [(peer, every[peer]) for peer in self.peers], product(self.peers, [tensor])
+        inbox = [(peer, every[peer]) for peer in self.peers]
+        outbox = product(self.peers, [tensor])
         works = self.post_sends_and_receives(MessageTag.SMALL, inbox, outbox, recurs=True)
 
         def wait() -> Tensor:
@@ -309,7 +316,9 @@ class HostGroup:
 
     def close(self) -> None:
         """Close the connections to the other hosts. The background threads then end by themselves."""
-        link, self._link, self._closed = self._link, None, True
+        link = self._link
+        self._link = None
+        self._closed = True
         if link is not None:
             link.abort()
         self._thread = BackgroundThread()

@@ -73,7 +73,8 @@ class ElasticHandler(SyncHandler):
 
     def __init__(self, config: SyncConfig, elastic: ElasticConfig, topology: str) -> None:
         super().__init__(config)
-        self.elastic, self.topology = elastic, topology
+        self.elastic = elastic
+        self.topology = topology
         self.joined = self.started_run = False
         self.slots = [elastic.slot]
         self.save_on_lost_majority: Callable[[], None] | None = None
@@ -232,13 +233,15 @@ class ElasticHandler(SyncHandler):
                 cast(Callable[[], None], self.save_on_lost_majority)()
             result, self.slots, status = outcome
         except LeftBehind:
-            self.joined, self.slots = False, []
+            self.joined = False
+            self.slots = []
             raise
         if status == 0:
             self.joined = False
             raise SystemExit(0)  # the rest of the script would save or upload an unfinished model
         if status:
-            save, self.joined = self.save_on_signal if self.joined else None, False
+            save = self.save_on_signal if self.joined else None
+            self.joined = False
             folder = save and save()
             if self._local_group.leads:
                 advice = f"Resume from {folder or 'the checkpoint'}" if save else "Nothing was saved"
@@ -331,7 +334,10 @@ class ElasticHandler(SyncHandler):
 
     def leave(self) -> None:
         """Disconnect this host from the training run; the other hosts continue without this one."""
-        self.joined, self._state, self._params, self.save_on_signal = False, None, {}, None
+        self.joined = False
+        self._state = None
+        self._params = {}
+        self.save_on_signal = None
         self.save_on_lost_majority = None
         while self._hooks:
             self._hooks.pop().remove()

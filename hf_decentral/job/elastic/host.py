@@ -25,7 +25,8 @@ class _IntraHostChannel:
     """Carries the training state between the processes of a host."""
 
     def __init__(self, group: Any, on_progress: Callable[[], None] = lambda: None) -> None:
-        self._group, self._on_progress = group, on_progress
+        self._group = group
+        self._on_progress = on_progress
 
     def post_sends_and_receives(self, inbox: Messages = (), outbox: Messages = ()) -> list[Any]:
         works = [self._group.recv([tensor], peer, ONLY_TAG) for peer, tensor in inbox]
@@ -59,7 +60,8 @@ class LocalProcessGroup:
         """
         if self._group is None:
             return work()
-        result, problem = None, None
+        result = None
+        problem = None
         if self.leads:
             try:
                 result = work()

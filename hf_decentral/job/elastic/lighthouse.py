@@ -22,8 +22,10 @@ from hf_decentral.utils.network import join_host_port, split_host_port
 _HEARTBEAT_SECONDS = 0.2
 SLOW_LINK_HEARTBEAT_TIMEOUT = 10.0
 """Seconds that outlast the queue of a full link and a few retransmissions."""
-_CONNECT, _REQUEST = timedelta(seconds=5), timedelta(seconds=SLOW_LINK_HEARTBEAT_TIMEOUT)
-_QUORUM_SECONDS, _QUORUM_ROUND_TRIPS = 4.0, 3
+_CONNECT = timedelta(seconds=5)
+_REQUEST = timedelta(seconds=SLOW_LINK_HEARTBEAT_TIMEOUT)
+_QUORUM_SECONDS = 4.0
+_QUORUM_ROUND_TRIPS = 3
 _DAY_MS = 86_400_000
 _EXTENSION = "torchft._torchft"
 
@@ -34,7 +36,9 @@ def require_torchft() -> Any:
     try:
         return _load_torchft_extension()
     except ImportError as error:
-        system, machine, python = platform.system(), platform.machine(), sys.version_info[:2]
+        system = platform.system()
+        machine = platform.machine()
+        python = sys.version_info[:2]
         if (system, machine) == ("Linux", "x86_64") and python < (3, 14):  # as in pyproject.toml
             raise LaunchError(
                 f"torchft cannot be imported ({error})",
@@ -98,9 +102,11 @@ class LighthouseConnection:
 
     def __init__(self, address: str, name: str) -> None:
         self._connect = require_torchft().LighthouseClient
-        self._url, self._name = f"http://{join_host_port(*split_host_port(address))}", name
+        self._url = f"http://{join_host_port(*split_host_port(address))}"
+        self._name = name
         self._client: Any = None
-        self._round_trip, self._answered_at = 0.0, time.monotonic()
+        self._round_trip = 0.0
+        self._answered_at = time.monotonic()
         self._closed = threading.Event()
         self._thread = threading.Thread(
             target=self._send_heartbeats, name="hf_decentral heartbeat", daemon=True

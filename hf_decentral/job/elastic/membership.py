@@ -53,9 +53,14 @@ from hf_decentral.utils.network import split_host_port
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
-_POLL_SECONDS, _SIGNAL_SECONDS, _REPORT_SECONDS = 0.05, 2.0, 15.0
+_POLL_SECONDS = 0.05
+_SIGNAL_SECONDS = 2.0
+_REPORT_SECONDS = 15.0
 _SILENT_SECONDS = 10.0  # that a signalled host waits for an exchange; torchrun kills it after 30
-_ATTEMPTS, _NEWCOMER_ATTEMPTS, _ENDING_ATTEMPTS = 6, 3, 2  # so that the others outlast these two kinds
+# So that the others outlast these two kinds.
+_ATTEMPTS = 6
+_NEWCOMER_ATTEMPTS = 3
+_ENDING_ATTEMPTS = 2
 
 
 class HostFinishedBeforeMajority(Exception):
@@ -95,15 +100,19 @@ class HostMembership:
         model_bytes: int,
         compare_data: Callable[[NextGroupPlan], bool],
     ) -> None:
-        self.config, self._state, self._compare_data = config, state, compare_data
-        self._handler, self._model_bytes = handler, model_bytes
+        self.config = config
+        self._state = state
+        self._compare_data = compare_data
+        self._handler = handler
+        self._model_bytes = model_bytes
         name = f"{time.time_ns()}-{secrets.token_hex(4)}"
         self.status = HostStatus(name, config.slot, config.slots, run)
         self._monitor = QuorumMonitor(config, self.status)
         self.group = HostGroup(0, 1, config.comm_timeout)
         self.slots: list[int] = []
         self.formed_at = 0
-        self.patience, self.ending = config.join_timeout, False
+        self.patience = config.join_timeout
+        self.ending = False
         self.on_lost_majority: Callable[[], None] = lambda: None
         self.waited_seconds = 0.0
         self._sent_before = self._attempts = 0
@@ -122,8 +131,11 @@ class HostMembership:
 
         ``saved_step`` is the step of the results on this host's disk, which the run must not overwrite.
         """
-        self.status.step, self.status.saved, self._waiting_since = step, saved_step, time.monotonic()
-        self.status.mixed, self._attempts = self._state.mixed, 0
+        self.status.step = step
+        self.status.saved = saved_step
+        self._waiting_since = time.monotonic()
+        self.status.mixed = self._state.mixed
+        self._attempts = 0
         self.status.loaded = 0 if self._names else step
         try:
             self.form_new_group(between_steps=True)
@@ -137,7 +149,8 @@ class HostMembership:
     def begin_step(self, step: int) -> None:
         """Form a new group if hosts wait to join or a member has left. Otherwise communicates nothing."""
         if step != self.status.step:
-            self.status.step, self._attempts = step, 0
+            self.status.step = step
+            self._attempts = 0
         self._monitor.active_at = self._waiting_since = time.monotonic()
         self.status.compute_seconds = float(self._handler.tally.get_totals().compute_seconds)
         self._handler.tally.others = {
@@ -150,7 +163,8 @@ class HostMembership:
 
     def admit_first_host_at_end(self, total: int) -> None:
         """Let slot 0 join after the last of ``total`` steps, so that it writes the final model."""
-        self.status.step, self._waiting_since = total, time.monotonic()
+        self.status.step = total
+        self._waiting_since = time.monotonic()
         is_back = any(host.slot == 0 for host in list_hosts_ready_to_join(self._monitor.hosts))
         if 0 not in self.slots and (is_back or not is_majority(self.slots, self.config.slots)):
             self.form_new_group(between_steps=True)
@@ -217,7 +231,9 @@ class HostMembership:
         """Leave the group and mark this host's training state as outdated, so that the next :meth:`join`
         receives another host's.
         """
-        self.status.committed, self.status.prepared, self.slots = [], [], []
+        self.status.committed = []
+        self.status.prepared = []
+        self.slots = []
         self.group.close()
 
     def wait_for_all_to_finish(self) -> None:
@@ -268,7 +284,9 @@ class HostMembership:
             PeerLost: no majority in time, or live hosts that cannot exchange.
             MismatchError, LaunchError, CheckpointError: this host is refused.
         """
-        began, paused_at, self._adopted = time.monotonic(), self._waiting_since, []
+        began = time.monotonic()
+        paused_at = self._waiting_since
+        self._adopted = []
         while True:
             self.group.close()
             if cause:
@@ -294,7 +312,8 @@ class HostMembership:
             if plan.joiners:
                 self._record_failed_join(plan, cause)
                 began = time.monotonic()
-        before, self.slots = self.slots, [host.slot for host in plan.members]
+        before = self.slots
+        self.slots = [host.slot for host in plan.members]
         seconds = time.monotonic() - paused_at
         notices.report_new_group(plan, before, self.status.step, cause, seconds, self._handler)
 
@@ -321,7 +340,8 @@ class HostMembership:
             self._monitor.joins.record_failed_join(slots)
 
     def _wait_for_group_plan(self, start_time: float) -> NextGroupPlan:
-        report_at, has_saved = _REPORT_SECONDS, False
+        report_at = _REPORT_SECONDS
+        has_saved = False
         while True:
             with suppress(Empty):
                 answer = self._monitor.answers.get(timeout=_SIGNAL_SECONDS)
@@ -356,7 +376,8 @@ class HostMembership:
         return answer
 
     def _connect_planned_group(self, plan: NextGroupPlan) -> None:
-        status, rank = self.status, self._names.index(self.status.name)
+        status = self.status
+        rank = self._names.index(self.status.name)
         if plan.committed and status.prepared == plan.committed:
             status.committed = plan.committed
             self._adopted.append(plan.committed)
@@ -369,7 +390,8 @@ class HostMembership:
         self._handler.state.chosen_formats = [plan.donor.chosen_format]
         if plan.joiners:
             self._transfer_state(plan, plan.members[rank])
-        status.loaded, differs = 0, self._compare_data(plan)
+        status.loaded = 0
+        differs = self._compare_data(plan)
         status.began_with_other_data = plan.donor.began_with_other_data if plan.committed else differs
         self._confirm_collective_on_all_hosts(self._make_next_collective_id(plan.step, plan.committed))
         if plan.committed:
@@ -381,11 +403,13 @@ class HostMembership:
         short.
         """
         if not plan.committed and self.group.size > 1:
-            sent, waited = self.sent_bytes, self.waited_seconds
+            sent = self.sent_bytes
+            waited = self.waited_seconds
             self.status.link = list(
                 measure_link_bandwidth(self.average_, self.group.size, self._model_bytes, torch.device("cpu"))
             )
-            self._sent_before, self.waited_seconds = self._sent_before - (self.sent_bytes - sent), waited
+            self._sent_before = self._sent_before - (self.sent_bytes - sent)
+            self.waited_seconds = waited
         self.status.link = self.status.link or plan.donor.link
         self._handler.state.link = (
             LinkBandwidth(*self.status.link) if len(self.status.link) == len(LinkBandwidth._fields) else None
@@ -434,7 +458,8 @@ class HostMembership:
         channel.send_progress_to_waiting_hosts(is_done=True)
 
     def _receive_state(self, plan: NextGroupPlan, channel: transfer.InterHostChannel) -> None:
-        status, donor = self.status, plan.donor
+        status = self.status
+        donor = plan.donor
         if status.step > donor.step:
             logger.warning("This host goes back from step %d to the live run's.", status.step)
         status.prepared = []  # of an earlier attempt, whose state is overwritten now

@@ -18,7 +18,8 @@ from hf_decentral.job.elastic.names import describe_lighthouse
 from hf_decentral.job.elastic.notices import announce
 from hf_decentral.job.elastic.quorum import HostStatus, NextGroupPlan
 
-_CALM_SECONDS, _URGENT_SECONDS = 0.5, 0.05  # between quorums
+_CALM_SECONDS = 0.5  # between quorums
+_URGENT_SECONDS = 0.05  # between quorums
 _REFUSALS = 3  # quorums in a row; a killed host may still appear in one, beside its successor
 
 
@@ -37,14 +38,16 @@ class QuorumMonitor:
     """
 
     def __init__(self, config: ElasticConfig, status: HostStatus) -> None:
-        self.status, self._config = status, config
+        self.status = status
+        self._config = config
         self.hosts: list[HostStatus] = []
         self.last_seen: list[HostStatus] = []
         self.answers: SimpleQueue[NextGroupPlan | DecentralizedError | None] = SimpleQueue()
         self.active_at = self._waiting_since = time.monotonic()
         self._refusals: Counter[str] = Counter()
         self._closed = False
-        self._wake, self._lock = threading.Event(), threading.Lock()
+        self._wake = threading.Event()
+        self._lock = threading.Lock()
         self.joins = JoinFailureTracker(config, status)
         self._reachability = ReachabilityTester(config, status, self._wake.set)
         self._client = LighthouseConnection(config.lighthouse, status.name)
@@ -59,8 +62,10 @@ class QuorumMonitor:
         """Publish that this host has left its group and wants a new one; the reply arrives in ``answers``."""
         with self._lock:
             self.answers = SimpleQueue()  # an answer to a request that was given up is void
-            self.status.group, self.status.request = "", secrets.token_hex(4)
-            self.status.between_steps, self._waiting_since = between_steps, waiting_since
+            self.status.group = ""
+            self.status.request = secrets.token_hex(4)
+            self.status.between_steps = between_steps
+            self._waiting_since = waiting_since
         self._wake.set()
 
     def close(self) -> None:
@@ -100,7 +105,8 @@ class QuorumMonitor:
 
     def _handle_host_statuses(self, statuses: list[HostStatus]) -> None:
         hosts, refused = quorum.split_admitted_and_refused_hosts(statuses)
-        self.hosts, self.last_seen = hosts, hosts or self.last_seen
+        self.hosts = hosts
+        self.last_seen = hosts or self.last_seen
         if not quorum.has_majority(hosts) and not any(host.committed for host in hosts):
             self._waiting_since = time.monotonic()  # latecomers get their time from a majority on
             if len({host.slot for host in statuses}) < self._config.slots:
@@ -119,7 +125,9 @@ class QuorumMonitor:
             self._deliver_group_plan_or_error(None)
         elif (plan := quorum.plan_next_group(hosts)) and me in plan.members:
             if not (refusal := quorum.find_checkpoint_overwrite_error(plan)):
-                self.status.group, self.hosts = plan.group_id, []  # later quorums show who uses the new group
+                # Later quorums show who uses the new group.
+                self.status.group = plan.group_id
+                self.hosts = []
             self._deliver_group_plan_or_error(refusal or plan)
 
     def _deliver_group_plan_or_error(self, answer: NextGroupPlan | DecentralizedError | None) -> None:

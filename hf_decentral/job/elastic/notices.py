@@ -57,7 +57,8 @@ def report_new_group(
 
 def track_transfer(plan: NextGroupPlan, slot: int, total_bytes: int) -> TransferProgress:
     """Return the progress display of a state transfer, as the donor or the joiner ``slot`` shows it."""
-    joiners, is_shown = [host.slot for host in plan.joiners], not read_launch_info().attached
+    joiners = [host.slot for host in plan.joiners]
+    is_shown = not read_launch_info().attached
     if slot in joiners:
         action = f"receiving the training state from {describe_host(plan.donor.slot)}"
         return TransferProgress(action, total_bytes, is_shown)

@@ -82,7 +82,8 @@ def parse_statuses(messages: Iterable[Any]) -> list[HostStatus]:
     """Parse the hosts' JSON status messages, skipping malformed ones, as from another program on the same
     server.
     """
-    hosts, types = [], [type(value) for value in vars(HostStatus("", 0, 0)).values()]
+    hosts = []
+    types = [type(value) for value in vars(HostStatus("", 0, 0)).values()]
     for message in messages:
         with suppress(TypeError, ValueError):
             host = HostStatus(**json.loads(message))
@@ -255,7 +256,8 @@ def has_latest_collective_result(host: HostStatus, hosts: Sequence[HostStatus]) 
 
 def _has_first_half_trained_on(hosts: Sequence[HostStatus]) -> bool:
     """Return whether slot 0 has restarted from a checkpoint that it wrote while the other half waited."""
-    live, total = [host for host in hosts if host.committed], hosts[0].slots
+    live = [host for host in hosts if host.committed]
+    total = hosts[0].slots
     reach = max(host.step for host in live) + total  # gossiping hosts may be that many steps apart
     return 2 * len(live) == total and any(h.slot == 0 and h.loaded > reach and not h.mixed for h in hosts)
 

@@ -23,7 +23,9 @@ from hf_decentral.sync.replicas.parameters import get_params
 from hf_decentral.sync.replicas.scales import add_scales
 from hf_decentral.sync.transport import messages
 
-_BYTES_PER_WEIGHT, _OTHER_BYTES = 64, 1 << 28  # far above any common optimizer
+# Far above any common optimizer.
+_BYTES_PER_WEIGHT = 64
+_OTHER_BYTES = 1 << 28
 Fill = Callable[[Sequence[Tensor], int], None]
 """Overwrites tensors with the donor's next section; also takes the bytes of all sections."""
 
@@ -113,7 +115,8 @@ class TrainingState:
         """
         if self.mixed:
             _raise_partial_state_error()
-        own, by_name = self.get_weights(), {name: held.state_dict() for name, held in self._objects.items()}
+        own = self.get_weights()
+        by_name = {name: held.state_dict() for name, held in self._objects.items()}
         remaining = iter(differs[len(own) :])
         for name, optimizer in self._optimizers.items():
             equal = {k for k in range(len(get_params(optimizer))) if not next(remaining, True)}
@@ -136,7 +139,8 @@ class TrainingState:
             weights, states = messages.decode(structure, "another host")
             total = self._check_received_shapes(weights, states, own)
             kept = {name: _find_kept_moments(held, states[name]) for name, held in self._optimizers.items()}
-        self.mixed, self.received = True, False
+        self.mixed = True
+        self.received = False
         for held in filter(_uses_stock_load_state_dict, self._objects.values()):
             held.state.clear()
         for name, held in self._objects.items():
@@ -150,7 +154,8 @@ class TrainingState:
                 else:
                     held.load_state_dict(state)
         receive_into([own[name] for name in weights], total)
-        self.mixed, self.received = False, True
+        self.mixed = False
+        self.received = True
 
     def _check_received_shapes(
         self, received_weights: Any, received_states: Any, local_weights: Mapping[str, Tensor]
@@ -290,7 +295,8 @@ def _load_optimizer_state(optimizer: Optimizer, state: dict[str, Any]) -> None:
     """Load an optimizer's state dict and keep its dtypes, such as float32 moments of bf16 parameters, which
     torch would cast.
     """
-    params, given = get_params(optimizer), {index: dict(moments) for index, moments in state["state"].items()}
+    params = get_params(optimizer)
+    given = {index: dict(moments) for index, moments in state["state"].items()}
     tensors = [(k, name, t) for k in given for name, t in given[k].items() if isinstance(t, Tensor)]
     if _uses_stock_load_state_dict(optimizer):
         for index, name, sent in tensors:

@@ -55,7 +55,10 @@ class InterHostChannel:
     def __init__(
         self, group: HostGroup, wait: Callable[[Job], object], timeout: float, idle_ranks: Sequence[int] = ()
     ) -> None:
-        self._group, self._wait, self._timeout, self._idle_ranks = group, wait, timeout, idle_ranks
+        self._group = group
+        self._wait = wait
+        self._timeout = timeout
+        self._idle_ranks = idle_ranks
         self._told_at = time.monotonic()
 
     def post_sends_and_receives(self, inbox: Messages = (), outbox: Messages = ()) -> list[Any]:
@@ -104,7 +107,9 @@ class _InFlightMessageLimiter:
     def __init__(
         self, channel: TensorChannel, limit: int = _WINDOW, progress: TransferProgress | None = None
     ) -> None:
-        self._channel, self._limit, self._progress = channel, limit, progress
+        self._channel = channel
+        self._limit = limit
+        self._progress = progress
         self._posted: deque[tuple[list[Any], int]] = deque()
 
     def post_sends_and_receives(self, inbox: Messages = (), outbox: Messages = (), nbytes: int = 0) -> None:
@@ -139,16 +144,15 @@ def send_state(
     Args:
         on_compared: is called before sending, with each rank and the names of its differing weights.
     """
-    window, hashes = _InFlightMessageLimiter(channel, _HASH_WINDOW), []
+    window = _InFlightMessageLimiter(channel, _HASH_WINDOW)
+    hashes = []
     for own in state.iter_weight_hashes():
         theirs = [_make_int_tensor(0) for _ in ranks]
         hashes.append((own, theirs))
         window.post_sends_and_receives(zip(ranks, theirs, strict=True))
     window.wait_for_all_messages()
-    differs, weights = (
-        [[int(other) != own for other in theirs] for own, theirs in hashes],
-        state.get_weights(),
-    )
+    differs = [[int(other) != own for other in theirs] for own, theirs in hashes]
+    weights = state.get_weights()
     for k, rank in enumerate(ranks):
         on_compared(rank, [name for name, flags in zip(weights, differs, strict=False) if flags[k]])
     outline, sections = state.split_structure_and_tensors(list(map(any, differs)))
@@ -172,7 +176,8 @@ def _send_tensors(
     for data, chunk in assign_chunks_to_buffers(tensors, buffers):
         for part, place in chunk:
             place.copy_(part)
-        inbox, outbox = [(rank, _make_int_tensor(0)) for rank in ranks], [(rank, data) for rank in ranks]
+        inbox = [(rank, _make_int_tensor(0)) for rank in ranks]
+        outbox = [(rank, data) for rank in ranks]
         window.post_sends_and_receives(inbox, outbox, sum(part.nbytes for part, _ in chunk))
     window.wait_for_all_messages()
 
@@ -184,7 +189,8 @@ def receive_state(
     """Receive the training state from rank ``donor``, and load it in place. If the transfer fails half way,
     ``state.mixed`` stays True to mark the state as inconsistent.
     """
-    window, header = _InFlightMessageLimiter(channel, _HASH_WINDOW), _make_int_tensor(0)
+    window = _InFlightMessageLimiter(channel, _HASH_WINDOW)
+    header = _make_int_tensor(0)
     for own in state.iter_weight_hashes():
         window.post_sends_and_receives(outbox=[(donor, _make_int_tensor(own))])
     window.post_sends_and_receives([(donor, header)])
@@ -210,7 +216,9 @@ class _ChunkReceiver:
     """Receives another host's training state in chunks, and writes them into tensors."""
 
     def __init__(self, channel: TensorChannel, donor: int, buffers: Tensor) -> None:
-        self._channel, self._donor, self._buffers = channel, donor, buffers
+        self._channel = channel
+        self._donor = donor
+        self._buffers = buffers
 
     def receive_into(self, tensors: Sequence[Tensor], progress: TransferProgress | None) -> None:
         """Receive the next chunks of the training state into ``tensors``."""

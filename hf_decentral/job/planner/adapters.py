@@ -64,7 +64,8 @@ def schedule_chunks(profile: ClusterProfile, fmt: str) -> tuple[Piece, ...]:
 
     A chunk holds only matrices of one kind, so one chunk of each kind is complete only when backward ends.
     """
-    work, declared = profile.work, is_declared_adapter(profile)
+    work = profile.work
+    declared = is_declared_adapter(profile)
     sizes = {name: math.prod(shape) for name, shape in name_gradients(work.shapes, declared).items()}
     times, shares = zip(*work.pieces, strict=True)
     produced = np.fromiter(accumulate(sizes.values()), float) / sum(sizes.values())

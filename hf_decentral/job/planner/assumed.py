@@ -20,7 +20,8 @@ def get_parameter_count(name: str) -> int:
     return MODELS[key if key in MODELS else name]
 
 
-STEP_PASSES, COMBINE_PASSES = 7, 3
+STEP_PASSES = 7
+COMBINE_PASSES = 3
 """Memory passes over the parameters in an Adam step (four reads, three writes), and in a weighted sum."""
 
 MAX_WORKERS = 4096
@@ -30,8 +31,12 @@ UNCERTAINTY: Mapping[str, float] = {"compute": 0.1, "link": 0.2, "inside": 0.3}
 
 _MEMORY_BYTES_PER_SECOND = 600e9  # memory bandwidth of an A40, which limits the optimizer step
 _MAX_OPTIMIZER_SHARE = 0.2  # of the step time
-_LATENCY, _INSIDE_LATENCY = 30e-6, 5e-6  # seconds, between hosts and inside a host
-_CONNECTIONS, _CONNECTION_USE = 32, 0.3  # a message waits for the slowest; fitted to bare_exchange.py
+# Seconds, between hosts and inside a host.
+_LATENCY = 30e-6
+_INSIDE_LATENCY = 5e-6
+# A message waits for the slowest; fitted to bare_exchange.py.
+_CONNECTIONS = 32
+_CONNECTION_USE = 0.3
 _BACKWARD_SHARE = 1 - ModelWorkload.forward_share  # of a micro-batch
 _SIZE_TOLERANCE = 0.02  # two models within this relative size count as the same
 
@@ -112,7 +117,8 @@ def override_measurements(
     notes: list[str] = []
     other = _override_step_time(_override_model_size(profile, overrides, model_size_flag), overrides)
     other = _override_host_layout(other, overrides, notes)
-    cluster, changes = other.cluster, dict[str, Any]()
+    cluster = other.cluster
+    changes = dict[str, Any]()
     # A link that did not exist in the measurement has a latency of 0.
     if overrides.link is not None:
         changes = {"link": overrides.link, "latency": cluster.latency or _LATENCY}
@@ -189,7 +195,8 @@ def matches_model_size(profile: ClusterProfile, parameter_bytes: float) -> bool:
 def _override_model_size(
     profile: ClusterProfile, overrides: NominalClusterSpec, model_size_flag: str
 ) -> ClusterProfile:
-    work, size = profile.work, overrides.parameter_bytes
+    work = profile.work
+    size = overrides.parameter_bytes
     measured_dtype = profile.about.get("dtype", "float32")
     dtype = overrides.dtype or measured_dtype
     if size is None or (matches_model_size(profile, size) and dtype == measured_dtype):
@@ -209,8 +216,10 @@ def _override_model_size(
 
 
 def _override_step_time(profile: ClusterProfile, overrides: NominalClusterSpec) -> ClusterProfile:
-    law, work = profile.cluster.distribution, profile.work
-    mean, step = law.mean, overrides.step_seconds
+    law = profile.cluster.distribution
+    work = profile.work
+    mean = law.mean
+    step = overrides.step_seconds
     if step is not None:
         local = min(work.local_seconds, _MAX_OPTIMIZER_SHARE * step)
         mean = step - local
@@ -278,10 +287,8 @@ def _resolve_host_layout(
         if value is not None and value < 1:
             advice = "count the machines, and the workers on each"
             raise out_of_range_error(flag, value, "a whole number, 1 or more", advice)
-    default_hosts, default_workers_per_host = (
-        overrides.hosts or default_hosts,
-        overrides.workers_per_host or default_workers_per_host,
-    )
+    default_hosts = overrides.hosts or default_hosts
+    default_workers_per_host = overrides.workers_per_host or default_workers_per_host
     if default_hosts * default_workers_per_host > MAX_WORKERS:
         raise SettingsError(
             f"{default_hosts * default_workers_per_host:,} workers were asked for",

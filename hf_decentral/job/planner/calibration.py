@@ -80,7 +80,8 @@ def measure_cluster(
     probed = probe_links(
         hosts, largest_bytes=parameter_bytes, seconds=link_seconds, device=device, progress=progress
     )
-    barrier, dtype = partial(gather, None), step_summaries[0].dtype
+    barrier = partial(gather, None)
+    dtype = step_summaries[0].dtype
     timed_bytes = min(parameter_bytes, max_codec_bytes or parameter_bytes)
     costs = measure_codec_costs(timed_bytes, device, methods, codec_seconds, barrier, dtype)
     costs = costs.scaled(parameter_bytes / timed_bytes)

@@ -78,7 +78,8 @@ _MATRIX_SIDE = 512  # large enough that incomplete blocks do not affect the byte
 _WEIGHT_STD = 0.02  # typical for freshly initialized weights
 _BUCKET_MB = 4.0  # `make_gossip_plan` needs one, but it does not affect the result
 
-ENCODE_PASSES, DECODE_PASSES = 6, 3
+ENCODE_PASSES = 6
+DECODE_PASSES = 3
 """Memory passes over the parameters to encode with error feedback, and to add a decoded message."""
 
 # Encoding time of LowBitQuantizer relative to int4, on a CPU. Their decoding times are about equal.
@@ -124,7 +125,9 @@ def run_trial_exchange(averaging_name: str, dtype: torch.dtype = torch.float32) 
     method = methods.build(averaging_name)
     if method.stream is not None:
         return _try_stream(method.stream.period, dtype)
-    topology, transport, state = complete(2), _CodecDetectingTransport(2), State()
+    topology = complete(2)
+    transport = _CodecDetectingTransport(2)
+    state = State()
     state.local = LocalStepInfo(workers=(0, 1), loss=torch.ones(2))
     x = torch.zeros(2, _MATRIX_SIDE, _MATRIX_SIDE, dtype=dtype)
     bucket = ParameterBuckets([x], 2, inf)[0]
@@ -186,7 +189,8 @@ def estimate_quantizer_cost(profile: ClusterProfile, fmt: str) -> CompressionCos
     measured ones if available. Otherwise they are estimated from the matching gossip codec or, failing that,
     from the optimizer's step time.
     """
-    work, share = profile.work, _count_payload_share(profile, fmt)
+    work = profile.work
+    share = _count_payload_share(profile, fmt)
     if known := work.gradient_codings.get(strip_arguments(fmt)) or work.codings.get(fmt):
         return replace(known, payload=share)
     if uses_adapter_format(fmt, find_rank(profile)):  # not measured here; on a CPU, up to twice int4's
@@ -288,7 +292,8 @@ def list_candidates(
     tried = [name for name in asked if not is_gradient_only(name)]
     for name in tried:
         methods.build(name)
-    chosen, left_out = [CandidateStrategy(ALLREDUCE, PLAIN)], dict[str, str]()
+    chosen = [CandidateStrategy(ALLREDUCE, PLAIN)]
+    left_out = dict[str, str]()
     if profile.workers == 1:
         return chosen, left_out
     chosen += [CandidateStrategy(ALLREDUCE, fmt) for fmt in _list_gradient_formats(profile, asked)]

@@ -94,7 +94,9 @@ class SimulatedClock:
             raise out_of_range_error("late_by", late_by, "0 or more", "0 means no extra delay")
         self.step = 0
         self.links = NetworkCostModel(cluster, workers, topology)
-        self._cluster, self._seed, self._order = cluster, seed, Order(order)
+        self._cluster = cluster
+        self._seed = seed
+        self._order = Order(order)
         self._times: Vector = np.zeros(workers)
         self._arrived: Vector = np.zeros(workers)  # end of each worker's latest exchange
         # Start times of the latest exchanges.

@@ -23,7 +23,8 @@ def convert_value(value: Any, kind: Any, key: str = "") -> Any:
     Raises:
         ValueError: it has another type, lacks a key, or is out of range. The text names the key.
     """
-    origin, arguments = get_origin(kind), get_args(kind)
+    origin = get_origin(kind)
+    arguments = get_args(kind)
     if origin is UnionType:
         (present,) = set(arguments) - {NoneType}
         return None if value is None else convert_value(value, present, key)

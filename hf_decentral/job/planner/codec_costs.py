@@ -91,7 +91,8 @@ def measure_codec_costs(
 
 def _make_averaging_microbenchmark(x: Tensor) -> Workload:
     """Return a function that averages the tensor ``x`` with a copy of it, and returns the seconds taken."""
-    arrived, combine = x.clone(), WeightedSumCalculator()
+    arrived = x.clone()
+    combine = WeightedSumCalculator()
 
     def run(now: Callable[[], float]) -> tuple[float, ...]:
         began = now()
@@ -109,7 +110,9 @@ class _CodecMicrobenchmark:
     """
 
     def __init__(self, name: str, x: Tensor) -> None:
-        self._x, self._state, self._method = x, State(), averaging.build(name)
+        self._x = x
+        self._state = State()
+        self._method = averaging.build(name)
         self._state.is_offloaded = x.device.type == "cuda"
         if self._method.prepare is not None:
             self._method.prepare(x, [_PAIR], [(0, (x.shape[1],))], self._state)
@@ -214,7 +217,8 @@ def measure_quantizer_costs(
         seconds: the approximate time budget.
         barrier: waits for all workers, so that they compete for processors and memory as in training.
     """
-    codings, on_cpu = {}, device.type == "cpu"
+    codings = {}
+    on_cpu = device.type == "cpu"
     for fmt in QUANTIZED:
         barrier()
         payload = compute_quantized_bytes_per_element(shapes, fmt, workers, on_cpu) / dtype.itemsize
@@ -239,7 +243,8 @@ def _make_quantizer_microbenchmark(chunk: GradientChunk, device: torch.device) -
     fmt = cast(TileFormat, chunk.format)
     draw = torch.Generator(device).manual_seed(0)
     gradients = torch.randn(chunk.shape, generator=draw, device=device, dtype=torch.float32)
-    residual, quantizer = torch.zeros_like(gradients), fmt.make_quantizer(*chunk.shape[1:], device)
+    residual = torch.zeros_like(gradients)
+    quantizer = fmt.make_quantizer(*chunk.shape[1:], device)
     state = {**fmt.make_state(residual), **({"turn": 0} if fmt.takes_turn else {})}
 
     def run(now: Callable[[], float]) -> tuple[float, ...]:

@@ -64,7 +64,8 @@ def fit_distribution(samples: Sequence[float]) -> str:
             "expected one or more, each in seconds, finite and above 0",
             "measure a few steps first",
         )
-    mean, logs = float(times.mean()), np.log(times)
+    mean = float(times.mean())
+    logs = np.log(times)
     deviation, sigma = (float(x.std(ddof=1)) if len(x) > 1 else 0.0 for x in (times, logs))
     if deviation < _CONSTANT_CV * mean:
         return Distribution("constant", (mean,)).spec_string
@@ -110,7 +111,8 @@ def _fit_empirical_quantiles(times: Vector) -> tuple[float, ...]:
 
     def distribute(values: Vector) -> Vector:
         ends = parts + 1
-        left, right = (1 - weight) * values, weight * values
+        left = (1 - weight) * values
+        right = weight * values
         return np.asarray(np.bincount(part, left, ends) + np.bincount(part + 1, right, ends), np.float64)
 
     # Rounding may put equal points out of order.
@@ -254,7 +256,8 @@ def group_gradients_by_ready_time(
     if not whole:
         return EQUAL_LAYERS
     groups: list[Piece] = []
-    held, latest = 0, 0.0
+    held = 0
+    latest = 0.0
     for time, size in sorted(ready_times):
         held += size
         latest = max(latest, min(1.0, max(0.0, (time - forward_seconds) / (1 - forward_seconds))))

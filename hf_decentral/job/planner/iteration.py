@@ -26,7 +26,8 @@ from hf_decentral.sync.codecs.gradients.formats import count_hops_between_hosts
 from hf_decentral.topology.base import Topology
 
 MIB = 2.0**20
-DDP_FIRST, DDP_BUCKET = 1 * MIB, 25 * MIB
+DDP_FIRST = 1 * MIB
+DDP_BUCKET = 25 * MIB
 """Sizes at which DistributedDataParallel closes its first bucket and the others, by default."""
 
 _ROUNDING = 1e-9
@@ -94,7 +95,10 @@ class StepTimeSimulator:
     def __init__(
         self, cluster: Cluster, work: ModelWorkload, method: SyncMethodSpec, workers: int, seed: int = 0
     ) -> None:
-        self._cluster, self._work, self._method, self._seed = cluster, work, method, seed
+        self._cluster = cluster
+        self._work = work
+        self._method = method
+        self._seed = seed
         self._workers = workers
         self._clock = SimulatedClock(
             cluster, workers, method.order or "awc", seed, method.late_by, method.topology
@@ -148,7 +152,8 @@ class StepTimeSimulator:
 
         Its overhead also holds for an exchange of gradients.
         """
-        work, coding = self._work, self._method.coding
+        work = self._work
+        coding = self._method.coding
         phases = [[(costs, self._payload_bytes)]]
         chunks = max(1, round(work.parameter_bytes / self._method.bucket_bytes))
         overhead = self._estimate_overhead_seconds(costs)
@@ -173,7 +178,8 @@ class StepTimeSimulator:
 
     def _simulate_gradient_averaging(self, begin: Vector, computing: Vector, costs: RoundCosts) -> Vector:
         """Return when each worker has computed its gradients and averaged them during backward, ``[W]``."""
-        computed, backward = begin + computing, (1 - self._work.forward_share) * computing
+        computed = begin + computing
+        backward = (1 - self._work.forward_share) * computing
         # When each bucket is full, `[W, buckets]`.
         full = computed[:, None] - backward[:, None] * self._backward_fraction_after_bucket
         if self._method.topology is None:
@@ -221,7 +227,8 @@ class StepTimeSimulator:
         """For each gradient bucket, the share of backward after which it is full, and that of all bytes."""
         if self._method.chunks:
             return list(self._method.chunks)
-        work, size = self._work, self._method.bucket_bytes
+        work = self._work
+        size = self._method.bucket_bytes
         buckets = plan_ddp_buckets(work, size)
         return split_gradient_buckets(buckets, size / work.parameter_bytes) if self._method.owned else buckets
 
@@ -233,7 +240,8 @@ class StepTimeSimulator:
     @cached_property
     def _bucket_costs(self) -> list[tuple[float, float, float]]:
         """For each gradient bucket, the seconds to encode it, the bytes sent and the seconds to decode it."""
-        coding, size = self._method.coding, self._payload_bytes
+        coding = self._method.coding
+        size = self._payload_bytes
         before, after = (0.0, 0.0) if coding is None else (coding.before_seconds, coding.after_seconds)
         return [
             (share * before, share * size, share * after) for _, share in self._bucket_time_and_byte_fractions
@@ -241,7 +249,8 @@ class StepTimeSimulator:
 
     def _estimate_overhead_seconds(self, costs: RoundCosts) -> Vector:
         """Return the seconds by which one step's communication slows each worker's compute, ``[W]``."""
-        work, share = self._work, self._payload_bytes / self._work.parameter_bytes
+        work = self._work
+        share = self._payload_bytes / self._work.parameter_bytes
         if self._method.topology is None:
             messages = 1 + self._method.early_messages
             return np.full(self._workers, work.allreduce_overhead_seconds * share * messages)
@@ -313,12 +322,14 @@ def plan_ddp_buckets(workload: ModelWorkload, bucket_bytes: float = DDP_BUCKET) 
     of all bytes. The first bucket is full once it reaches 1 MiB, the others at ``bucket_bytes`` bytes.
     """
     full: list[tuple[float, float]] = []
-    held, limit = 0.0, min(DDP_FIRST, bucket_bytes)
+    held = 0.0
+    limit = min(DDP_FIRST, bucket_bytes)
     for time, share in workload.pieces:
         held += share
         if held * workload.parameter_bytes >= limit - _HALF_BYTE:
             full.append((time, held))
-            held, limit = 0.0, bucket_bytes
+            held = 0.0
+            limit = bucket_bytes
     return [*full, (workload.pieces[-1][0], held)] if held > 0 else full
 
 
@@ -350,7 +361,8 @@ def simulate_step_breakdown(
         steps: the minimum number of steps; it is rounded up to whole periods of the topology.
         seed: the seed of the compute times; with equal seeds, two methods see the same slow steps.
     """
-    cluster, local = measured.cluster, measured.work.local_seconds
+    cluster = measured.cluster
+    local = measured.work.local_seconds
     mean = cluster.distribution.mean
     compute = mean + local
     slowest = mean * max(cluster.slow.get(worker, 1.0) for worker in range(measured.workers)) + local

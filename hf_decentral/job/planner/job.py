@@ -111,7 +111,8 @@ class Job(ClusterProfile):
 
         The model is sharded if DDP would not fit, and offloaded if its shards would not fit either.
         """
-        size, gpus = self.work.parameter_bytes, min(count_workers_per_host(self))
+        size = self.work.parameter_bytes
+        gpus = min(count_workers_per_host(self))
         is_sharded = gpus > 1 and (self.is_sharded or STATE_COPIES * size > gpu_bytes)
         share = size / gpus if is_sharded else size
         if (STATE_COPIES - 1) * share > gpu_bytes:  # not even AdamW fits, so memory decides nothing
@@ -121,7 +122,8 @@ class Job(ClusterProfile):
 
     def merge_nodes(self) -> Job:
         """Return the job with each node as one worker, whose GPUs each encode and average a slice."""
-        gpus, cluster = max(count_workers_per_host(self)), self.cluster
+        gpus = max(count_workers_per_host(self))
+        cluster = self.cluster
         if gpus == 1:
             return self
         size = self.work.parameter_bytes

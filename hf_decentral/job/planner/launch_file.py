@@ -57,10 +57,8 @@ def format_launch_command(profile: ClusterProfile, file: Path, optim: str | None
     """Return the ``accelerate launch`` command for the config file ``file``, with a note on any placeholders
     in it. ``optim`` becomes a flag of the script.
     """
-    command, hosts = (
-        f"accelerate launch --config_file {shlex.quote(str(file))}",
-        len(count_workers_per_host(profile)),
-    )
+    command = f"accelerate launch --config_file {shlex.quote(str(file))}"
+    hosts = len(count_workers_per_host(profile))
     script = "train.py" if optim is None else f"train.py --optim {optim}"
     if hosts == 1:
         return f"{command} {script}  # your script"
@@ -98,15 +96,18 @@ def format_launch_file(profile: ClusterProfile, recommendation: Recommendation) 
     """
     sizes = count_workers_per_host(profile)
     check_equal_host_sizes(sizes)
-    several, known = len(sizes) > 1, profile.about.get("mixed_precision")
+    several = len(sizes) > 1
+    known = profile.about.get("mixed_precision")
     each = f"{sizes[0]} worker{'s' * (sizes[0] > 1)}"
     settings = format_setting_lines(profile, recommendation)
     if several:
         settings.append(f"  decentral_comm_timeout: {COMM_TIMEOUT:g}")
     # The launcher's name for one process per worker, on CPUs too. YAML reads a bare NO as false.
-    distributed, sharding = "MULTI_GPU" if profile.workers > 1 else "'NO'", ""
+    distributed = "MULTI_GPU" if profile.workers > 1 else "'NO'"
+    sharding = ""
     if (job := Job.from_profile(profile)).is_sharded:
-        distributed, sharding = "FSDP", _FSDP_LINES.format(offloads=str(job.is_offloaded).lower())
+        distributed = "FSDP"
+        sharding = _FSDP_LINES.format(offloads=str(job.is_offloaded).lower())
         if several and (recommendation.topology, recommendation.codec) == (ALLREDUCE, PLAIN):
             sharding += _REPLICA_LINES.format(hosts=len(sizes), gpus=sizes[0])  # or FSDP spans all machines
     is_automatic = recommendation.codec == AUTO_FORMAT

@@ -86,7 +86,8 @@ class RoundCosts:
         ``ready_times`` holds the time at which each worker can start communicating. The result is minus
         infinity for a worker that receives no message.
         """
-        m, g = self.messages, self.groups
+        m = self.messages
+        g = self.groups
         message_seconds, group_seconds = self._get_transfer_seconds(payload_bytes)
         arrived: Vector = np.empty(len(ready_times))
         arrived.fill(-np.inf)
@@ -192,12 +193,11 @@ class NetworkCostModel:
         senders = np.array([j for row in senders_by_worker for j in row], dtype=np.int64)
         receivers = np.repeat(np.arange(len(senders_by_worker)), counts)
         starts = (np.cumsum(counts) - counts)[targets]
-        out_of, into = self._host[senders], self._host[receivers]
+        out_of = self._host[senders]
+        into = self._host[receivers]
         crosses = out_of != into
-        own, shared = (
-            _count_messages_sharing_link(senders, receivers, crosses),
-            _count_messages_sharing_link(out_of, into, crosses),
-        )
+        own = _count_messages_sharing_link(senders, receivers, crosses)
+        shared = _count_messages_sharing_link(out_of, into, crosses)
         # A link that several workers share runs at the rate measured for all of them together.
         between = np.maximum(
             self._compute_contention_slowdown(own) / self._cluster.alone, np.where(shared > own, shared, 0)
@@ -233,14 +233,16 @@ class NetworkCostModel:
         """
         c = self._cluster
         hosts, members = np.unique(self._host[list(group)], return_counts=True)
-        chain, levels = int(members.max()) - 1, math.ceil(math.log2(len(hosts)))
+        chain = int(members.max()) - 1
+        levels = math.ceil(math.log2(len(hosts)))
         latencies = [c.latency] * (len(hosts) > 1) + [c.inside_latency] * (chain > 0)
         per_byte = self._inside if chain else 0.0
         if len(hosts) > 1:
             # Groups share the link, and pass through one worker a host, which may not reach the whole rate.
             sharing = 1.0 if groups_per_host is None else float(groups_per_host[hosts].max())
             per_byte = max(per_byte, max(sharing, 1 / c.alone) * self._between)
-        phases, bytes_alone = 2 * (len(group) - 1), c.collective * per_byte
+        phases = 2 * (len(group) - 1)
+        bytes_alone = c.collective * per_byte
         ring = phases * max(latencies, default=0.0), phases * bytes_alone / len(group)
         return ring, (2 * (chain * c.inside_latency + levels * c.latency), 2 * bytes_alone)
 
@@ -250,8 +252,10 @@ class NetworkCostModel:
         Each host reduce-scatters its parameters among its workers. Each worker exchanges its shard with the
         other host, and the host then all-gathers the result.
         """
-        size, c = len(shards.inside), self._cluster
-        latency, per_byte = 2 * (size - 1) * c.inside_latency, 2 * (size - 1) / size * self._inside
+        size = len(shards.inside)
+        c = self._cluster
+        latency = 2 * (size - 1) * c.inside_latency
+        per_byte = 2 * (size - 1) / size * self._inside
         return (latency + c.latency, per_byte + self._between) if shards.across else (latency, per_byte)
 
 

@@ -133,10 +133,12 @@ def estimate_all_reduce_slowdown(cluster: Cluster, workers: int, timings: Sequen
         cluster: the links, with ``collective=1``.
     """
     groups = NetworkCostModel(cluster, workers).estimate_all_reduce_costs().groups
-    ratios, heavy = [], []
+    ratios = []
+    heavy = []
     for row in timings:
         way = int(np.argmin(groups.latency[0] + row.bytes * groups.per_byte[0]))  # ring or tree
-        latency, bytes_alone = float(groups.latency[0, way]), row.bytes * float(groups.per_byte[0, way])
+        latency = float(groups.latency[0, way])
+        bytes_alone = row.bytes * float(groups.per_byte[0, way])
         ratios.append(max(_MIN_FACTOR, (row.seconds - latency) / bytes_alone) if bytes_alone else 1.0)
         if row.seconds > 2 * latency:  # otherwise the latency dominates, and the ratio is noise
             heavy.append(ratios[-1])

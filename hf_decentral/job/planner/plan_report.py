@@ -33,7 +33,8 @@ _TRIAL_STEPS = 1000  # of a short run, which takes at most a tenth of the job
 
 def format_cluster_summary(profile: ClusterProfile) -> str:
     """Describe the model and the cluster in one line."""
-    sizes, c = count_workers_per_host(profile), profile.cluster
+    sizes = count_workers_per_host(profile)
+    c = profile.cluster
     even = len(set(sizes)) == 1
     parts = [
         f"{len(sizes)} x {sizes[0]} workers" if even else f"{profile.workers} workers on {len(sizes)} hosts",
@@ -82,7 +83,8 @@ def suggest_uncompared_format(profile: ClusterProfile, plan: PlannerResult) -> l
     """Return a paragraph on a ``plan`` whose format is compared only on request, if it beats one machine."""
     if is_one_machine_faster(profile, plan):
         return []
-    codec, speedup = plan.recommendation.codec, predict_speedup_over_one_machine(profile, plan)
+    codec = plan.recommendation.codec
+    speedup = predict_speedup_over_one_machine(profile, plan)
     return [
         "",
         f"If you are fine-tuning, {codec} may make the machines {speedup:.2f} times as fast as one. Its loss "
@@ -155,7 +157,8 @@ def _list_row_problems(plan: PlannerResult, rows: Sequence[Prediction]) -> list[
 
 def describe_batch_balancing_gain(balanced: PlannerResult, equal: PlannerResult) -> str:
     """Say what the recommendation with balancing gains over the one with equal shares."""
-    after, before = balanced.recommended_row, equal.recommended_row
+    after = balanced.recommended_row
+    before = equal.recommended_row
     gain = before.loss_adjusted_step_seconds / after.loss_adjusted_step_seconds
     return (
         f"all rows assume --balance {after.balance}, which is {gain:.2f} times as fast as the best method "

@@ -302,7 +302,8 @@ class PlanSettings:
         seconds = self.step_seconds if self.step_ms is None else self.step_ms / 1e3
         if seconds is None:
             return None
-        least, most = max(1e-3, parameter_bytes / _MAX_MEMORY_BANDWIDTH), 3600.0
+        least = max(1e-3, parameter_bytes / _MAX_MEMORY_BANDWIDTH)
+        most = 3600.0
         question = "give the time of a forward, a backward and an optimizer's step of one worker"
         if 0 < seconds < least <= 1e3 * seconds:
             question = f"did you mean --step-seconds {1e3 * seconds:g}?"

@@ -313,7 +313,8 @@ def recommend_gossip(job: Job) -> Recommendation:
 
     The explanation also names an All-Reduce format, if one would reach the loss clearly sooner.
     """
-    row, conditions = choose_gossip(job), derive_conditions(job)
+    row = choose_gossip(job)
+    conditions = derive_conditions(job)
     why = (
         f"the weights would need {format_seconds(8 * conditions.model_bytes / conditions.bandwidth)} at "
         f"{format_with_unit(conditions.bandwidth, 'bit/s')}, and a step takes "

@@ -55,13 +55,20 @@ MAX_DRIFT = 10.0
 _MIN_BUCKET_GAIN = 1.01  # All-Reduce keeps DDP's default buckets unless small ones gain this much
 
 # (max workers, steps to simulate). Each is three times a power of two, so all candidates get the same steps.
-_STEPS_BY_WORKERS, _MIN_STEPS = ((8, 96), (32, 48)), 24
+_STEPS_BY_WORKERS = ((8, 96), (32, 48))
+_MIN_STEPS = 24
 _CONSENSUS_FACTOR = 1e6  # by which the consensus distance is to fall
 _MAX_EIGENVALUE_WORKERS = 128  # products of larger matrices are too slow
-_RANDOM_DIRECTIONS, _MAX_EXACT_WORKERS = 16, 64  # larger runs sample directions instead of using all
-_MAX_STEPS, _MAX_PERIOD = 400, 8  # the step limit grows with the period, up to this factor
+# Larger runs sample directions instead of using all.
+_RANDOM_DIRECTIONS = 16
+_MAX_EXACT_WORKERS = 64
+# The step limit grows with the period, up to this factor.
+_MAX_STEPS = 400
+_MAX_PERIOD = 8
 _CUTOFF_FACTOR = 10  # stop simulating at this multiple of the warning threshold
-_CHECK_EVERY, _STEADY_GROWTH = 16, 0.002  # the drift is steady if it grows less in that many steps
+# The drift is steady if it grows less in that many steps.
+_CHECK_EVERY = 16
+_STEADY_GROWTH = 0.002
 
 
 @dataclass(frozen=True)
@@ -137,14 +144,16 @@ def predict_candidate_performance(
     whole = Job.from_profile(profile)
     nodes = whole.merge_nodes()
     for candidate in candidates:
-        job, names = nodes if candidate.between_nodes else whole, (candidate.topology, candidate.averaging)
+        job = nodes if candidate.between_nodes else whole
+        names = (candidate.topology, candidate.averaging)
         method = build_sync_method(job, candidate)
         times = simulate_step_breakdown(
             _adapt_profile(job, candidate), method, _choose_steps_to_simulate(job)
         )
         tuned = candidate.rounds is None and method.coding is None and method.bucket_bytes != DDP_BUCKET
         bounds = [shift_profile_by_uncertainty(job, sign, sign) for sign in (-1, 1) if interval]
-        step, ends = times.step_seconds, [predict_step_time(bound, candidate) for bound in bounds]
+        step = times.step_seconds
+        ends = [predict_step_time(bound, candidate) for bound in bounds]
         hours = job.steps * step / 3600 if job.steps else None
         ratio = job.estimate_step_ratio(*names)
         needs_accumadam = ratio != replace(job, has_accumadam=False).estimate_step_ratio(*names)
@@ -245,7 +254,8 @@ def _build_quantized_all_reduce_method(profile: ClusterProfile, fmt: str) -> Syn
 
     If all hosts have equally many workers, the workers of a host share the work of encoding.
     """
-    once, sizes = estimate_quantizer_cost(profile, fmt), count_workers_per_host(profile)
+    once = estimate_quantizer_cost(profile, fmt)
+    sizes = count_workers_per_host(profile)
     inside = sizes[0] if len(set(sizes)) == 1 else 1
     # A worker decodes all sums, and the other hosts' gradients for its own shard.
     decoded = 1 + 1 / inside - 1 / profile.workers
@@ -344,7 +354,8 @@ def compute_mixing_rate(topology: Topology, hosts: tuple[int, ...]) -> MixingRat
     Results are cached. ``hosts`` is part of the cache key, because a topology of the same name can differ
     between host layouts.
     """
-    run, period = measure_mixing_speed(topology, _CONSENSUS_FACTOR), topology.period
+    run = measure_mixing_speed(topology, _CONSENSUS_FACTOR)
+    period = topology.period
     if run.exact_after is not None:
         return MixingRate(run.rounds, 1.0)
     if period is None:
@@ -389,7 +400,9 @@ def estimate_worker_drift(topology: Topology, hosts: tuple[int, ...], unmixed_fr
         return 0.0
     period = topology.period or 1
     average = lru_cache(maxsize=period)(lambda step: make_mixing_function(topology(step)))
-    differences, longest, before = np.zeros_like(step_noise), 0.0, 0.0
+    differences = np.zeros_like(step_noise)
+    longest = 0.0
+    before = 0.0
     block = period * -(-_CHECK_EVERY // period)
     for step in range(max(_MAX_STEPS * min(period, _MAX_PERIOD), 2 * block)):
         averaged = average(step % period if topology.period else step)(differences)

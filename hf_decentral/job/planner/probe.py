@@ -37,16 +37,19 @@ from hf_decentral.sync.transport.processes import get_backend, get_comm_device
 from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
 from hf_decentral.topology.base import group_by_host
 
-LARGE_BYTES, MAX_MESSAGE_BYTES = 4 * 2**20, 64 * 2**20
+LARGE_BYTES = 4 * 2**20
+MAX_MESSAGE_BYTES = 64 * 2**20
 """The lower and upper bounds on the largest message, whatever the size of the model."""
 
 MIN_RATE_BYTES = 2**20
 """Smaller messages show no rate: networks let the first tens of kilobytes pass in a burst."""
 
-MIN_REPEATS, MAX_REPEATS = 3, 25
+MIN_REPEATS = 3
+MAX_REPEATS = 25
 _TARGET_REPEATS = 5  # of the largest size within the time budget, and of a single-size measurement
 _HALF_DUPLEX_RATIO = 1.7  # half duplex if both directions take at least this much longer than one
-_SMALLEST_BYTES, _SIZES = 1024, 9
+_SMALLEST_BYTES = 1024
+_SIZES = 9
 _DEADLINE = timedelta(seconds=120)  # of one message
 _CPU = torch.device("cpu")
 
@@ -150,7 +153,8 @@ class TransferTimer:
     """
 
     def __init__(self, largest_bytes: int, device: torch.device) -> None:
-        self.workers, self.me = dist.get_world_size(), dist.get_rank()
+        self.workers = dist.get_world_size()
+        self.me = dist.get_rank()
         self.device = get_comm_device(device)
         self.backend = get_backend(self.device)
         self._outbox = torch.zeros(largest_bytes, dtype=torch.uint8, device=self.device)
@@ -255,9 +259,13 @@ class LinkProbe:
     """Measures the rate and latency of a cluster's network links by test transfers, within a time budget."""
 
     def __init__(self, hosts: Sequence[int], timer: TransferTimer, largest: int, progress: Progress) -> None:
-        self._hosts, self._timer, self._largest, self._progress = tuple(hosts), timer, largest, progress
+        self._hosts = tuple(hosts)
+        self._timer = timer
+        self._largest = largest
+        self._progress = progress
         self._firsts = get_first_worker_per_host(hosts)
-        self._between, self._inside = plan_pairwise_exchanges(self._firsts), plan_intra_host_exchanges(hosts)
+        self._between = plan_pairwise_exchanges(self._firsts)
+        self._inside = plan_intra_host_exchanges(hosts)
 
     def run(self, seconds: float) -> LinkProbeResult:
         """Measure all links in about ``seconds``. Collective."""
@@ -277,8 +285,10 @@ class LinkProbe:
         contention = self._measure_link_contention(across if len(self._firsts) > 2 else within, seconds * 0.1)
         alone = 1.0 if across is None else self._measure_one_worker_bandwidth_share(across, seconds * 0.1)
         if half:  # a direction that has the link for itself is twice as fast
-            across, within = _scale_link_rate(across, 2), _scale_link_rate(within, 2)
-        across, backend = _scale_link_rate(across, 1 / alone), self._timer.backend
+            across = _scale_link_rate(across, 2)
+            within = _scale_link_rate(within, 2)
+        across = _scale_link_rate(across, 1 / alone)
+        backend = self._timer.backend
         links = LinkProbeResult(
             self._hosts, across, within, half, contention=contention, alone=alone, backend=backend
         )

@@ -67,7 +67,8 @@ def predict_scaling(
     if len(sizes) == 1 and parse_bit_rate(profile.cluster.link) is None:
         raise missing_flag_error("--link with a bandwidth", "for step times on more than one host")
     alone = profile.cluster.distribution.mean + profile.work.local_seconds
-    points, hosts = [], 1
+    points = []
+    hosts = 1
     while hosts * sizes[0] <= max_hosts:
         grown = resize_cluster(profile, hosts, sizes[0])
         compared, _ = list_candidates(grown, topologies or SCALING_TOPOLOGIES, averagings or (PLAIN,))

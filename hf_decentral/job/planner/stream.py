@@ -87,7 +87,8 @@ def compute_least_period(conditions: StreamConditions) -> float:
 
 def fit_stream(conditions: StreamConditions) -> StreamSchedule:
     """Return the shortest period, delay and interval at which streamed gossip overlaps with compute."""
-    step, transfer = conditions.step_seconds, conditions.period_transfer_seconds
+    step = conditions.step_seconds
+    transfer = conditions.period_transfer_seconds
     period = ceil(compute_least_period(conditions))
     hops = 1 if conditions.machines <= 2 else 2  # to a part's owner, and back
     delay = 1 + hops * ceil((transfer / period + conditions.round_trip / hops) / step)

@@ -28,7 +28,8 @@ _SIMILAR_CODEC = "int4"  # stands in for streamed gossip's codec, which a calibr
 def derive_conditions(profile: ClusterProfile) -> StreamConditions:
     """Estimate the sizes, link and times from which a run on this cluster would schedule streamed gossip."""
     job = Job.from_profile(profile)
-    cluster, work = job.cluster, job.work
+    cluster = job.cluster
+    work = job.work
     numel = work.parameter_bytes / get_parameter_dtype(profile).itemsize
     shapes = work.shapes or guess_transformer_shapes(numel)
     passes = [cluster.distribution.mean * cluster.slow.get(worker, 1.0) for worker in range(profile.workers)]
@@ -49,7 +50,8 @@ def derive_conditions(profile: ClusterProfile) -> StreamConditions:
 
 def build_stream_method(profile: ClusterProfile, schedule: StreamSchedule) -> SyncMethodSpec:
     """Describe streamed gossip with this schedule as a method that the step simulation can time."""
-    conditions, workers = derive_conditions(profile), profile.workers
+    conditions = derive_conditions(profile)
+    workers = profile.workers
     # The simulation has a message from every worker to every other; a machine's link carries this many.
     messages = max(1, conditions.machines - 1) * (workers / conditions.machines) ** 2
     cost = CompressionCost(conditions.period_bytes / (schedule.period * messages * conditions.model_bytes))
@@ -61,7 +63,9 @@ def add_stream_waits(job: Job, schedule: StreamSchedule) -> Job:
 
     Those are encoding, averaging inside a machine, and a share of the catch-up at the run's end.
     """
-    work, cluster, conditions = job.work, job.cluster, derive_conditions(job)
+    work = job.work
+    cluster = job.cluster
+    conditions = derive_conditions(job)
     copies = compute_ring_traffic_factor(max(count_workers_per_host(job)))
     seconds = 8 * copies * work.parameter_bytes / (parse_bit_rate(cluster.inside) or math.inf)
     turn = conditions.factorizing_seconds if schedule.interval else conditions.quantizing_seconds

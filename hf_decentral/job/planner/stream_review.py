@@ -16,7 +16,8 @@ from hf_decentral.sync.gossip.averaging.base import StreamSchedule
 
 TIMED_STEPS = 32
 """How many of the latest steps retuning looks at, and how soon it checks a schedule that it has changed."""
-_EARLY_RETUNE_STEPS, _RETUNE_EVERY = (32, 64, 128), 256
+_EARLY_RETUNE_STEPS = (32, 64, 128)
+_RETUNE_EVERY = 256
 _BLOCK_STEPS = 4  # waits are summed over these, since they come in bursts
 _TOO_MUCH_WAITING = 0.1  # of a step
 _CLEARLY_LONGER = 1.4  # a period within this factor of the least one stays
@@ -62,7 +63,8 @@ def retune_schedule(
     shortest = compute_least_period(replace(conditions, bandwidth=float("inf")))
     if not is_waiting and schedule.period <= _CLEARLY_LONGER * shortest:
         return schedule  # encoding leaves no time for more, whatever the link
-    sends_less, sends_more = is_waiting, True  # steps may also wait for round trips on an idle link
+    sends_less = is_waiting
+    sends_more = True  # steps may also wait for round trips on an idle link
     proposals = []
     for fragments in _list_probe_fragments(conditions.step_seconds, waiting_share):
         measured = _measure_link(conditions, schedule.period, fragments, shortest, time_exchange)

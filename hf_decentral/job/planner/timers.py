@@ -195,7 +195,10 @@ class StepPhaseTimer:
                 _PendingStepTimestamps(self._started, self._forward, self._ready, self._began, ended)
             )
             self._ready = [None] * len(self._ready)
-        self._started, self._forward, self._began, self._evaluated = ended, None, None, False
+        self._started = ended
+        self._forward = None
+        self._began = None
+        self._evaluated = False
         while self._unread and self._timer.has_completed(self._unread[0].ended):
             self._store_step_record(self._unread.popleft())
 

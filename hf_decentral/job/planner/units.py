@@ -75,7 +75,8 @@ def normalize_bit_rate_flag(flag: str, text: str) -> str:
     match = _TYPED_RATE.fullmatch(typed)
     if match is None:
         raise _make_invalid_rate_error(f"{flag}={text!r} was given")
-    number, prefix = match[1], match[2].lower()
+    number = match[1]
+    prefix = match[2].lower()
     known = f"{number}{prefix}bit"
     bits = parse_bit_rate(known) or 0.0
     if not match[3] or match[3] == "Bps":

@@ -43,7 +43,10 @@ class MachineAdmitter:
         first: MachineInfo,
         report_refusal: Callable[[MachineInfo, DecentralizedError], None],
     ) -> None:
-        self._session, self._offer, self._first, self._report_refusal = session, offer, first, report_refusal
+        self._session = session
+        self._offer = offer
+        self._first = first
+        self._report_refusal = report_refusal
         self._waiting: dict[str, tuple[MachineInfo, float]] = {}
         self._decided: set[str] = set()  # already accepted or refused; the log may not show it yet
         self._lost: set[str] = set()
@@ -161,7 +164,8 @@ class MachineAdmitter:
 
     def _admit_during_training(self, request: JoinRequest) -> None:
         """Give a machine that joins during training a free node rank, preferably the one it had before."""
-        state, machine = self._session.state, request.machine
+        state = self._session.state
+        machine = request.machine
         asked_at = self._waiting.setdefault(request.sender, (machine, time.monotonic()))[1]
         waited = time.monotonic() - asked_at
         present = state.list_present_machines()

@@ -15,18 +15,24 @@ from hf_decentral.utils.network import PACKET_BYTES
 
 DISTANT_SECONDS = 0.01
 """The round trip above which TCP's window matters."""
-_RATE_SECONDS, _ALL_RATES_SECONDS = 0.2, 2.0  # for each direction
+_RATE_SECONDS = 0.2  # for each direction
+_ALL_RATES_SECONDS = 2.0  # for each direction
 # A traffic shaper lets a burst through at once, so a test of fewer packets overstates a slow link.
-_BURST_PACKETS, _SLOW_LINK_SECONDS = 128, 3.0
+_BURST_PACKETS = 128
+_SLOW_LINK_SECONDS = 3.0
 _RETEST_ROUND_TRIPS = 200
-_MIN_RETESTS_SECONDS, MAX_RETESTS_SECONDS = 10.0, 30.0
+_MIN_RETESTS_SECONDS = 10.0
+MAX_RETESTS_SECONDS = 30.0
 _SETTLE_SECONDS = 4.0  # a window reaches its lasting size only after several losses
 # After a pause TCP starts with ten packets a round trip. It soon doubles them, unless it has lost one.
-_CLEAN_WINDOW, _LOSSY_WINDOW = 30, 8
+_CLEAN_WINDOW = 30
+_LOSSY_WINDOW = 8
 # Jitter or one earlier loss can end the doubling early. A rate of fewer packets may then be only TCP's.
-_SLOW_START_WINDOW, _RETEST_CONNECTIONS = 256, 4
+_SLOW_START_WINDOW = 256
+_RETEST_CONNECTIONS = 4
 # With fewer cores, further ssh connections cost as much processor time as they save on the link.
-_FEW_CORES, _LOGINS_ON_FEW_CORES = 4, 32
+_FEW_CORES = 4
+_LOGINS_ON_FEW_CORES = 32
 _COMPRESSED_BELOW = 300e6  # bits per second; Zstandard needs about 4 ns to save a seventh of a byte
 
 
@@ -130,7 +136,8 @@ class BandwidthTest:
             # The longer test overfills the link's queue, so its lost packets say nothing of the link.
             pairs = zip(probe(_SLOW_LINK_SECONDS), tests, strict=True)
             tests = [long._replace(packets=short.packets, lost=short.lost) for long, short in pairs]
-        link, slower = _record(link, *tests), min(tests, key=lambda test: test.best)
+        link = _record(link, *tests)
+        slower = min(tests, key=lambda test: test.best)
         return replace(link, one_connection=link.bits_per_second), slower.is_full
 
     def _measure(
@@ -162,5 +169,6 @@ def _record(link: ConnectionTestResult, there: Throughput, back: Throughput) -> 
     # A test that overfills a queue loses more than the link does, and a short one may lose nothing.
     loss = min(filter(None, (loss, link.loss)), default=0.0)
     # Many connections can overfill a queue, and then read less than the link has already carried.
-    upload, download = max(link.upload, there.best), max(link.download, back.best)
+    upload = max(link.upload, there.best)
+    download = max(link.download, back.best)
     return replace(link, bits_per_second=min(upload, download), upload=upload, download=download, loss=loss)

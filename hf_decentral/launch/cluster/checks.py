@@ -35,10 +35,12 @@ def format_machine_table(test_request: ConnectionTestRequest, links: AllLinks) -
     the first machine.
     """
     rows = [("machine", "host", "address", "devices", "workers", "bandwidth", "round trip")]
-    from_first, notes = links.get(test_request.machines[0].id, {}), []
+    from_first = links.get(test_request.machines[0].id, {})
+    notes = []
     for machine in test_request.machines:
         link = from_first.get(machine.id, ConnectionTestResult())
-        rate, round_trip = _format_rates(link), f"{link.round_trip_seconds * 1000:.2f} ms"
+        rate = _format_rates(link)
+        round_trip = f"{link.round_trip_seconds * 1000:.2f} ms"
         address = ("ssh" if machine.rank else "-") if machine.tunnelled else machine.address
         cells = (str(machine.rank), machine.host, address, describe_devices(machine))
         rows.append((*cells, str(machine.processes), rate, round_trip if link.round_trip_seconds else "-"))
@@ -101,7 +103,8 @@ def describe_tolerated_differences(
     announcement: RunAnnouncement, first: MachineInfo, other: MachineInfo
 ) -> str:
     """Return a warning for each kind of difference that a run may have on purpose; "" if there is none."""
-    ours, theirs = first.program, other.program
+    ours = first.program
+    theirs = other.program
     versions = [
         f"{name} {theirs.libraries[name]} instead of {version}"
         for name, version in ours.libraries.items()
@@ -121,7 +124,8 @@ def describe_tolerated_differences(
 
 def list_other_files(first: MachineInfo, other: MachineInfo) -> list[str]:
     """Return a phrase for each data file among the arguments that differs on a machine, or is missing."""
-    ours, theirs = first.program, other.program
+    ours = first.program
+    theirs = other.program
     # A folder, such as the output's, often exists on one machine only.
     return [
         f"{'another' if name in theirs.data else 'no'} file {name}"
@@ -167,12 +171,14 @@ def _find_device_mismatches(
 def _find_script_and_version_mismatches(
     announcement: RunAnnouncement, first_machine: MachineInfo, other_machine: MachineInfo
 ) -> Iterator[MismatchError]:
-    ours, theirs = first_machine.program, other_machine.program
+    ours = first_machine.program
+    theirs = other_machine.program
     differences = []
     if names := [name for name, version in ours.versions.items() if theirs.versions.get(name) != version]:
         here, there = (", ".join(f"{n} {p.versions.get(n)}" for n in names) for p in (ours, theirs))
         differences.append(("versions", there, here, "install the same versions on every machine"))
-    here, there = first_machine.nccl, other_machine.nccl
+    here = first_machine.nccl
+    there = other_machine.nccl
     if here and there and here != there and announcement.joins_by_nccl(first_machine):
         advice = (
             "NCCL connects only equal versions: install the same build of torch, or use --ssh with --tunnel"
@@ -243,7 +249,8 @@ def _make_connection_error(source: MachineInfo, target: MachineInfo, links: AllL
     given = f"machine {source} cannot connect to {target} at port {target.probe_port} ({problem})"
     expected = "every machine connects to every other, at ports that gloo and NCCL choose freely"
     if target.tunnelled:
-        expected, advice = "ssh forwards that port", "start again; if it recurs, look at sshd's log there"
+        expected = "ssh forwards that port"
+        advice = "start again; if it recurs, look at sshd's log there"
     elif links[source.id][target.id].is_nccl:
         given += (
             f" of {escape_control_characters(target.nccl_address)}, to which its NCCL_SOCKET_IFNAME leads"

@@ -29,7 +29,8 @@ def find_nccl_version() -> str:
 
 def match_interfaces(pattern: str, names: list[str]) -> list[str]:
     """Return what ``NCCL_SOCKET_IFNAME`` selects: by prefix, exactly after ``=``, negated by ``^``."""
-    excludes, pattern = pattern.startswith("^"), pattern.removeprefix("^")
+    excludes = pattern.startswith("^")
+    pattern = pattern.removeprefix("^")
     listed = tuple(filter(None, (part.partition(":")[0] for part in pattern.removeprefix("=").split(","))))
     exact = pattern.startswith("=")
     return [name for name in names if (name in listed if exact else name.startswith(listed)) != excludes]

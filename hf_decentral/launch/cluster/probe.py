@@ -26,7 +26,9 @@ from hf_decentral.launch.messages import ConnectionTestResult
 from hf_decentral.utils.network import PACKET_BYTES, list_addresses, parse_ip
 
 STALLS = "small packets pass and large ones do not"
-_ECHO, _UPLOAD, _DOWNLOAD = b"e", b"u", b"d"
+_ECHO = b"e"
+_UPLOAD = b"u"
+_DOWNLOAD = b"d"
 _BLOCK = 8192  # bytes in the tested direction for each byte in the other
 _RATIOS = {_ECHO: (1, 1), _UPLOAD: (_BLOCK, 1), _DOWNLOAD: (1, _BLOCK)}  # bytes of a request and its answer
 _FIELD = 64  # bytes of an address
@@ -115,7 +117,9 @@ class ProbeServer:
             if request[:-1] != self._me or request[-1:] not in _RATIOS:
                 return
             _send_padded_text(connection, peer[0].removeprefix("::ffff:"))
-            lost, (asked, answered), unanswered = _count_lost_packets(), _RATIOS[request[-1:]], 0
+            lost = _count_lost_packets()
+            (asked, answered) = _RATIOS[request[-1:]]
+            unanswered = 0
             while data := connection.recv(len(_ZEROS) // answered):
                 requests, unanswered = divmod(unanswered + len(data), asked)
                 connection.sendall(_ZEROS[: requests * answered])
@@ -162,10 +166,13 @@ def _probe_link(target: ProbeTarget) -> ConnectionTestResult:
 
 def _measure_round_trip_seconds(connection: socket.socket, size: int) -> float:
     """Return the time from sending the first of ``size`` bytes to receiving the echo of the last."""
-    began, sent, received = time.perf_counter(), 0, 0
+    began = time.perf_counter()
+    sent = 0
+    received = 0
     while received < size:
         written, read = _send_and_receive(connection, size - sent)
-        sent, received = sent + written, received + read
+        sent = sent + written
+        received = received + read
     return time.perf_counter() - began
 
 
@@ -225,7 +232,8 @@ class _Stream:
 
     def __init__(self, connections: Sequence[socket.socket], test: bytes) -> None:
         self._asked, self._answered = _RATIOS[test]
-        self._sent, self._received = dict.fromkeys(connections, 0), dict.fromkeys(connections, 0)
+        self._sent = dict.fromkeys(connections, 0)
+        self._received = dict.fromkeys(connections, 0)
 
     @property
     def arrived(self) -> int:
@@ -267,7 +275,9 @@ def _measure_rates(stream: _Stream, seconds: float, round_trip: float, growth: i
 
     About ``growth`` times the bytes of the last round trip are in flight, or megabytes would wait in ssh.
     """
-    began, elapsed, span = time.perf_counter(), 0.0, round_trip + _JITTER_SECONDS
+    began = time.perf_counter()
+    elapsed = 0.0
+    span = round_trip + _JITTER_SECONDS
     recent = deque([(elapsed, 0)])  # the bytes that had arrived by each time, back to one round trip ago
     thirds = [recent[0]] * 3  # the last arrival in each
     while elapsed < seconds:

@@ -19,7 +19,8 @@ from hf_decentral.launch.ssh.master import SharedLogins
 from hf_decentral.launch.ssh.shell import NO_FOLDER, NO_PACKAGE
 from hf_decentral.launch.ssh.target import DISCONNECTED, REDIAL_SECONDS, SSH_FAILED, SshTarget, end_client
 
-_POLL_SECONDS, _LAST_OUTPUT_SECONDS = 0.1, 3.0
+_POLL_SECONDS = 0.1
+_LAST_OUTPUT_SECONDS = 3.0
 _REFUSED_SECONDS = 60.0
 _SILENT_SECONDS = 2.0
 _REFUSED = 2  # the exit status after an error of this package
@@ -42,11 +43,16 @@ class RemoteLauncher:
         standby: Standby,
         relay: OutputRelay,
     ) -> None:
-        self.target, self.may_lack_something = target, False
-        self._words, self._tunnel, self._logins, self._output = words, tunnel, logins, relay
+        self.target = target
+        self.may_lack_something = False
+        self._words = words
+        self._tunnel = tunnel
+        self._logins = logins
+        self._output = relay
         self._closing = threading.Event()
         self._former: set[str] = set()  # the ids of its earlier launchers
-        self._name, self._last_line = str(target), ""
+        self._name = str(target)
+        self._last_line = ""
         self._start(standby)
 
     def _start(self, standby: Standby | None = None) -> None:
@@ -113,7 +119,8 @@ class RemoteLauncher:
         return is_silent or last in state.lost
 
     def _is_cut_off(self, session: LauncherSession) -> bool:
-        machine, has_exited = self._find_machine(session), self._client.poll() is not None
+        machine = self._find_machine(session)
+        has_exited = self._client.poll() is not None
         if machine and machine.id in session.state.lost:
             return True
         if self._tunnel:

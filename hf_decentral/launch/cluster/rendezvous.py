@@ -40,7 +40,8 @@ def wait_for_first_machine(
         again: whether this is a reconnection. A missing answer then suggests an outage rather than a
             firewall.
     """
-    began, told = time.monotonic(), again
+    began = time.monotonic()
+    told = again
     while True:
         endpoint, problems = find_reachable_endpoint(endpoints)
         if endpoint is not None:
@@ -140,7 +141,8 @@ def wait_for_connection_tests(
     """Wait for the connection tests between the machines, print the table of machines, and raise if this
     machine cannot train.
     """
-    state, deadline = session.state, time.monotonic() + _CHECK_SECONDS
+    state = session.state
+    deadline = time.monotonic() + _CHECK_SECONDS
     while silent := [m for m in test_request.machines if m.id not in state.links.get(test_request.id, {})]:
         _raise_if_first_machine_lost(session, announcement, options)
         gone = [machine for machine in silent if machine.id in state.gone]

@@ -23,12 +23,14 @@ from hf_decentral.launch.cluster.probe import ProbeServer, ProbeTarget, probe_li
 from hf_decentral.launch.options import LaunchOptions
 from hf_decentral.launch.ssh.target import SshTarget, end_client, read_marked_line
 
-UNREACHABLE, PUBLIC = "the machines cannot connect directly", "the machines meet on public addresses"
+UNREACHABLE = "the machines cannot connect directly"
+PUBLIC = "the machines meet on public addresses"
 
 
 def crosses_public_network(own: str, other: str) -> bool:
     """Return whether ``own``, as ``ADDRESS/PREFIX``, and ``other`` are on different subnets, one public."""
-    here, there = ipaddress.ip_interface(own), ipaddress.ip_address(other)
+    here = ipaddress.ip_interface(own)
+    there = ipaddress.ip_address(other)
     return there not in here.network and (here.ip.is_global or there.is_global)
 
 

@@ -119,7 +119,8 @@ class LauncherSession:
     """
 
     def __init__(self, address: str, port: int, me: str) -> None:
-        self.me, self.port = me, port
+        self.me = me
+        self.port = port
         self.state = SharedRunState()
         self.log = SharedMessageLog(address, port, me)
         self.callbacks: list[Callable[[], None]] = []
@@ -161,7 +162,8 @@ class LauncherSession:
         ]
         links = self._probe(targets, "address")
         if self.bandwidth_test and not any(link.problem for link in links.values()):
-            is_start, joined = test_request is self.state.checks[0], self.state.applicants
+            is_start = test_request is self.state.checks[0]
+            joined = self.state.applicants
             links = {m: self.bandwidth_test.run(joined[m], link, is_start) for m, link in links.items()}
         offer = self.state.offer
         preset = [
@@ -174,7 +176,8 @@ class LauncherSession:
 
     def _probe(self, machines: list[MachineInfo], attribute: str) -> dict[str, ConnectionTestResult]:
         """Test the links to an address of each machine, as it gave that address when it joined."""
-        first, peers = self.state.checks[0].machines[0], list_peer_addresses(self.port)
+        first = self.state.checks[0].machines[0]
+        peers = list_peer_addresses(self.port)
         known = self.state.applicants | {first.id: first}
         joined = [known[machine.id] for machine in machines if machine.id in known]
         targets = [ProbeTarget(m.id, getattr(m, attribute), m.probe_port) for m in joined]

@@ -13,12 +13,14 @@ class SilenceReporter:
     """A session's callback that prints when a machine stops answering, and when it answers again."""
 
     def __init__(self, session: LauncherSession, offer: RunAnnouncement) -> None:
-        self._session, self._offer = session, offer
+        self._session = session
+        self._offer = offer
         self._silent: set[str] = set()
 
     def __call__(self) -> None:
         """Print the changes since the last call."""
-        session, offer = self._session, self._offer
+        session = self._session
+        offer = self._offer
         for machine in session.state.list_present_machines():
             if machine.id == session.me or session.log.broken:
                 continue

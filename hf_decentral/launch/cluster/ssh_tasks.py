@@ -54,7 +54,9 @@ def end_earlier_processes() -> None:
     Its workers hold the GPUs, and sshd keeps a dead connection's forwarded ports for up to two hours.
     """
     me = psutil.Process()
-    own, token, earlier = {me, *me.parents()}, SshRole.read().token, []
+    own = {me, *me.parents()}
+    token = SshRole.read().token
+    earlier = []
     for process in psutil.process_iter():
         with suppress(psutil.Error):
             if process in own or not token or token not in process.environ().get(ROLE_VARIABLE, ""):

@@ -17,7 +17,8 @@ from hf_decentral.launch.messages import Message, decode, encode
 _LOG, _LENGTH, _BEATS = (f"hf_decentral/launch/{name}" for name in ("log", "length", "beats"))
 _POLL_SECONDS = 0.2
 # A message is often answered, and the start is a chain of them. So polls are frequent for a while after each.
-_QUICK_POLL_SECONDS, _QUICK_SECONDS = 0.02, 4.0
+_QUICK_POLL_SECONDS = 0.02
+_QUICK_SECONDS = 4.0
 _LONGEST_TICK_SECONDS = 1.0
 CONNECT_SECONDS = 60.0
 """Both ends of a new connection to a TCPStore look up the other's name: 10 s for each silent DNS server."""
@@ -74,7 +75,8 @@ class SharedMessageLog:
         self._clock = self._answered_at = 0.0  # seconds, without those in which this process did not run
         self._ticked_at = self._received_at = time.monotonic()
         self._beats: dict[str, tuple[int, float]] = {}
-        self._wake, self._closing = threading.Event(), False
+        self._wake = threading.Event()
+        self._closing = False
         self._thread = threading.Thread(
             target=self._poll_store, args=(address, port), name="store", daemon=True
         )
@@ -92,7 +94,8 @@ class SharedMessageLog:
 
     def count_time_awake(self) -> None:
         """Count the time since the last call, but not a sleep of this machine, in which nobody was silent."""
-        previous, self._ticked_at = self._ticked_at, time.monotonic()
+        previous = self._ticked_at
+        self._ticked_at = time.monotonic()
         self._clock += min(self._ticked_at - previous, _LONGEST_TICK_SECONDS)
 
     def seconds_since_response(self) -> float:
@@ -132,10 +135,13 @@ class SharedMessageLog:
         if (length := store.add(_LENGTH, 0)) != self._length:
             log = store.get(_LOG)
             self._inbox.extend(filter(None, map(decode, log[self._bytes_read :].splitlines())))
-            self._length, self._bytes_read, self._received_at = length, len(log), time.monotonic()
+            self._length = length
+            self._bytes_read = len(log)
+            self._received_at = time.monotonic()
         elapsed = min(self.seconds_since_response(), _LONGEST_TICK_SECONDS)  # a stalled store stalls all
         for launcher in self.watched:
             beats = store.add(f"{_BEATS}/{launcher}", 0)
             previous, silence = self._beats.get(launcher, (-1, 0.0))
             self._beats[launcher] = beats, silence + elapsed if beats == previous else 0.0
-        self._answered_at, self.has_answered = self._clock, True
+        self._answered_at = self._clock
+        self.has_answered = True

@@ -39,7 +39,8 @@ class _Link:
     """
 
     def __init__(self, target: SshTarget, shared: MasterConnection | None) -> None:
-        self.control, self.data = shared or MasterConnection(target), [MasterConnection(target)]
+        self.control = shared or MasterConnection(target)
+        self.data = [MasterConnection(target)]
         self.wanted = 1  # data connections
         self.was_refused = self._is_closed = False
         self._target = target
@@ -50,7 +51,8 @@ class _Link:
 
     def grow(self, count: int) -> None:
         """Log in until there are ``count`` data connections, or one is refused when it tries alone."""
-        self.wanted, target = count, self._target.forbid_prompts()
+        self.wanted = count
+        target = self._target.forbid_prompts()
         size = 1  # the first goes alone, since several failed logins can get this machine banned
         while len(self.data) < count and not (self.was_refused or self._is_closed):
             batch = [MasterConnection(target) for _ in range(min(size, count - len(self.data)))]
@@ -99,7 +101,8 @@ class Tunnel:
         self._shared = logins
         self._links: dict[int, _Link] = {}
         self._ports: list[_Port] = []
-        self._lock, self._closed = threading.Lock(), threading.Event()
+        self._lock = threading.Lock()
+        self._closed = threading.Event()
         self._server: threading.Thread | None = None
         # One lasting thread: a client ends with the thread that started it, and machines may share a gateway.
         self._dialler = ThreadPoolExecutor(1)

@@ -41,7 +41,8 @@ def clean_machines(targets: Sequence[SshTarget], is_confirmed: bool) -> int:
 
 class _Removal:
     def __init__(self, machine: RemoteMachine) -> None:
-        self._machine, self._target = machine, machine.target
+        self._machine = machine
+        self._target = machine.target
         self._found = machine.call(survey_leftovers, machine.folder)
         self._check_machine_is_free()
         if self._found.is_unknown:

@@ -38,12 +38,14 @@ class Collector:
     """
 
     def __init__(self, folder: LaunchFolder, max_copy_mb: float | None) -> None:
-        self._folder, self._launch = folder, folder.launch
+        self._folder = folder
+        self._launch = folder.launch
         self._most_bytes = math.inf if max_copy_mb is None else max_copy_mb * 1e6
 
     def collect(self, machines: Sequence[RemoteMachine], has_ended: bool) -> Problems:
         """Download all results of an ended run; of a running one, checkpoints and TensorBoard's files."""
-        launch, problems = self._launch, Problems()
+        launch = self._launch
+        problems = Problems()
         outputs = OutputFolders([*self._folder.list_outputs(), launch.output_dir], launch.protected)
         downloads: list[tuple[RemoteMachine, RunStatus, Placement]] = []
         for machine in machines:

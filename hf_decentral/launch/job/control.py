@@ -184,7 +184,9 @@ def _fetch_runs(group: MachineGroup, way: Launch) -> dict[int, str]:
 
 
 def _fetch_paths(machines: Sequence[RemoteMachine], paths: Sequence[str], way: Launch) -> dict[int, str]:
-    folder, problems, absent = LaunchFolder(), {}, set(paths)
+    folder = LaunchFolder()
+    problems = {}
+    absent = set(paths)
     for machine in machines:
         position = machine.target.role.index
         absent &= set(machine.list_absent(paths))

@@ -34,7 +34,9 @@ class DetachedTraining:
     """The ``Training`` of a run in which the local machine does not train."""
 
     def __init__(self, options: LaunchOptions, group: MachineGroup, run_id: str) -> None:
-        self._options, self._group, self._id = options, group, run_id
+        self._options = options
+        self._group = group
+        self._id = run_id
         self._uses_gpus = False
         if options.config_file:  # its errors come before the installation
             settings.merge_settings_sources(options.settings, options.config_file)

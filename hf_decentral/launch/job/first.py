@@ -53,7 +53,8 @@ class FirstLauncher(MachineLauncher):
         standbys: Sequence[Standby],
     ) -> None:
         super().__init__(options, machine, signals)
-        self._logins, self._standbys = logins, standbys
+        self._logins = logins
+        self._standbys = standbys
         self._relay = OutputRelay()
         self._settings = add_hash_seed(machine.program.settings)
         if options.elastic and options.join_timeout != JOIN_SECONDS:
@@ -77,11 +78,13 @@ class FirstLauncher(MachineLauncher):
             return self._train(reason_to_tunnel)
 
     def _train(self, reason_to_tunnel: Future[str]) -> tuple[int, dict[int, str]]:
-        options, resources = self._options, self._resources
+        options = self._options
+        resources = self._resources
         with self._signals.exit_at_once():
             targets = self._choose_route(reason_to_tunnel)
             listener, training = map(resources.enter_context, self._open_listeners())
-        local, port = (LOOPBACK if self._tunnel else options.address or LOOPBACK), listener.getsockname()[1]
+        local = LOOPBACK if self._tunnel else options.address or LOOPBACK
+        port = listener.getsockname()[1]
         self._invite_machines(targets, port)
         resources.enter_context(serve_tcp_store(listener, local))
         if self._tunnel:
@@ -121,7 +124,8 @@ class FirstLauncher(MachineLauncher):
             print_message(f"Warning: {reason}, and train without encryption or authentication. {error}")
             return direct
         print_message(f"All traffic goes through ssh, since {reason}.")
-        self._tunnel, self._addresses = tunnel, [LOOPBACK]
+        self._tunnel = tunnel
+        self._addresses = [LOOPBACK]
         self._me = replace(self._me, tunnelled=True)
         return tunnelled
 

@@ -33,9 +33,11 @@ class OutputReader:
     """Copies what a detached run prints to standard output, piece by piece."""
 
     def __init__(self, run: LaunchFolder) -> None:
-        self._id, self._line = run.id, run.launch.line or HOME_COMMAND
+        self._id = run.id
+        self._line = run.launch.line or HOME_COMMAND
         self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
-        self.offset, self.is_pipe_closed = 0, False
+        self.offset = 0
+        self.is_pipe_closed = False
 
     def show_more(self, machine: RemoteMachine) -> RunStatus:
         """Show the next piece, after a short wait if there is none; return the status from before it."""
@@ -64,11 +66,15 @@ class RunFollower:
     """
 
     def __init__(self, group: MachineGroup, run: LaunchFolder, patience: float = JOIN_SECONDS) -> None:
-        self._group, self._run, self._patience = group, run, patience
-        self._reader, self._collector = OutputReader(run), Collector(run, run.launch.max_copy_mb)
+        self._group = group
+        self._run = run
+        self._patience = patience
+        self._reader = OutputReader(run)
+        self._collector = Collector(run, run.launch.max_copy_mb)
         self._interrupts: list[float] = []  # the times at which they were passed on
         self._is_stopping = False
-        self._has_ended, self._is_downloading = threading.Event(), threading.Lock()
+        self._has_ended = threading.Event()
+        self._is_downloading = threading.Lock()
 
     def stop_run(self) -> None:
         """Have the run save and stop, and skip what it has printed so far."""
@@ -168,7 +174,8 @@ class RunFollower:
                 # Only at the second time in a row, since the run may delete a checkpoint during its download.
                 for problem in (problems & last_problems) - reported:
                     print_message(f"\nWarning: checkpoints are not being fetched from {problem}.")
-                reported, last_problems = problems & last_problems, problems
+                reported = problems & last_problems
+                last_problems = problems
         _close_all(machines)
 
     def _collect(self, status: RunStatus) -> tuple[int, Problems]:

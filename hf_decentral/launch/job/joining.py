@@ -32,7 +32,8 @@ class MachineLauncher:
     """One attempt of this machine to take part in a run."""
 
     def __init__(self, options: LaunchOptions, machine: MachineInfo, signals: StopSignalRecorder) -> None:
-        self._options, self._signals = options, signals
+        self._options = options
+        self._signals = signals
         self._me = replace(machine, id=secrets.token_hex(8))
         self._join_line = ""
 
@@ -55,7 +56,8 @@ class MachineLauncher:
         """
         with closing(self._open_probe_server(port)) as server:
             self._me = replace(self._me, probe_port=server.port)
-            session, reason = LauncherSession(address, port, self._me.id), LAUNCHER_ENDED
+            session = LauncherSession(address, port, self._me.id)
+            reason = LAUNCHER_ENDED
             try:
                 yield session
             except DecentralizedError as error:
@@ -71,8 +73,10 @@ class MachineLauncher:
                 session.leave(reason)
 
     def _run_workers(self, session: LauncherSession, offer: RunAnnouncement) -> int:
-        options, machines = self._options, session.state.machines
-        first, given = machines[offer.sender], machines[session.me]
+        options = self._options
+        machines = session.state.machines
+        first = machines[offer.sender]
+        given = machines[session.me]
         me = replace(self._me, rank=given.rank, address=given.address)
         endpoint = (LOOPBACK if me.tunnelled else first.address, offer.training_port)
         chosen = settings.combine_settings(offer.settings, me.program.settings)
@@ -112,7 +116,8 @@ class JoiningLauncher(MachineLauncher):
 
     def run(self, endpoints: list[addresses.Endpoint], *, again: bool) -> int:
         """Join the first machine's run, train, and return the exit status."""
-        options, signals = self._options, self._signals
+        options = self._options
+        signals = self._signals
         endpoint = rendezvous.wait_for_first_machine(endpoints, options, signals, again=again)
         source = get_local_address_for_host(endpoint[0])
         address = LOOPBACK if self._me.tunnelled else addresses.choose_training_address(source)

@@ -42,7 +42,10 @@ class LocalTraining:
     def __init__(
         self, options: LaunchOptions, program: ScriptDescription, group: MachineGroup, resources: ExitStack
     ) -> None:
-        self._options, self._program, self._group, self._resources = options, program, group, resources
+        self._options = options
+        self._program = program
+        self._group = group
+        self._resources = resources
         self._standbys: list[Standby] = []
 
     def prepare(self) -> None:
@@ -79,7 +82,9 @@ class LocalTraining:
     def follow(self, run: LaunchFolder) -> tuple[int, Problems]:
         """Train, and download what only the other machines have."""
         gc.freeze()  # at the exit, collecting torch's objects would take each launcher half a second
-        signals, began, status = self._resources.enter_context(StopSignalRecorder()), time.monotonic(), FAILED
+        signals = self._resources.enter_context(StopSignalRecorder())
+        began = time.monotonic()
+        status = FAILED
         try:
             with signals.limit_time(self._options.time_limit):
                 status, unasked = self._train(signals)
@@ -148,7 +153,8 @@ def _apply_config_file(options: LaunchOptions, program: ScriptDescription) -> di
 
 
 def _describe_machine(options: LaunchOptions, program: ScriptDescription) -> MachineInfo:
-    gpus, role = devices.find_gpus(), SshRole.read() if options.attached else SshRole()
+    gpus = devices.find_gpus()
+    role = SshRole.read() if options.attached else SshRole()
     return MachineInfo(
         id="",
         host=socket.gethostname(),

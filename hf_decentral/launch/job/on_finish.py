@@ -47,7 +47,8 @@ def _run_quietly(*arguments: str) -> int:
 
 def list_edited_files(machine: RemoteMachine, run: LaunchFolder) -> list[str]:
     """Return the uploaded files that were changed locally since, and that the run has therefore not seen."""
-    launch, uploaded = run.launch, run.read_stamps("uploaded")
+    launch = run.launch
+    uploaded = run.read_stamps("uploaded")
     if not uploaded:
         known = {name: checksum for name, checksum in launch.checksums.items() if os.path.isfile(name)}
         return [name for name, checksum in known.items() if compute_files_checksum(Path(name)) != checksum]
@@ -66,7 +67,8 @@ def list_edited_files(machine: RemoteMachine, run: LaunchFolder) -> list[str]:
         return may_be_rewritten or is_downloaded or any(map(path.is_relative_to, outputs))
 
     changed = [name for name in changed if not (is_result(name) or CHECKPOINT_NAME.search(name))]
-    local, remote = hash_files(os.curdir, changed), machine.hash_files(changed)
+    local = hash_files(os.curdir, changed)
+    remote = machine.hash_files(changed)
     return [name for name in changed if local.get(name) != remote.get(name)]
 
 

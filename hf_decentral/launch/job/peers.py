@@ -22,7 +22,8 @@ from hf_decentral.launch.remote.machine import RemoteMachine
 from hf_decentral.launch.ssh import shell
 from hf_decentral.launch.ssh.target import SshTarget
 
-_DEFAULT_PORT, _MOST_ADDRESSES = "22", 8
+_DEFAULT_PORT = "22"
+_MOST_ADDRESSES = 8
 _CLEAN_UP_OPTIONS = "-oBatchMode=yes", "-oConnectTimeout=10", "-oServerAliveInterval=10"
 
 
@@ -43,7 +44,9 @@ class RunKey:
     """
 
     def __init__(self, machines: Sequence[RemoteMachine], addresses: Sequence[str] = ()) -> None:
-        self._machines, self._first, self._addresses = machines, machines[0], addresses
+        self._machines = machines
+        self._first = machines[0]
+        self._addresses = addresses
         self._peers = [machine.target for machine in machines[1:]]
         self._stack = ExitStack()
         self._revocations: dict[str, list[str]] = {}  # the command for each of the other machines
@@ -58,8 +61,10 @@ class RunKey:
         if not self._peers:
             return
         first = self._first
-        key, of_first = first.call(keys.create_key, first.folder), first.call(keys.describe_server)
-        self.comment, self._config = key.comment, key.config
+        key = first.call(keys.create_key, first.folder)
+        of_first = first.call(keys.describe_server)
+        self.comment = key.comment
+        self._config = key.config
         self._stack.callback(remove_key, self._machines, self.comment)
         for peer, name, named in zip_longest(self._machines[1:], name_peers(self._peers), self._addresses):
             peer.call(keys.revoke_key, self.comment)
@@ -130,7 +135,8 @@ def _describe_peer(peer: SshTarget, private_addresses: list[tuple[str, str]]) ->
     """Return how this machine logs in to another, with further addresses to try."""
     lines = peer.run_client("-G").stdout.decode(errors="replace").splitlines()
     settings = {name: value for name, _, value in (line.partition(" ") for line in lines)}
-    host, port = settings.get("hostname", str(peer)), settings.get("port", _DEFAULT_PORT)
+    host = settings.get("hostname", str(peer))
+    port = settings.get("port", _DEFAULT_PORT)
     name = settings.get("hostkeyalias") or (host if port == _DEFAULT_PORT else f"[{host}]:{port}")
     # ssh prints these without quotes, so a space may be part of a path.
     lists = [settings.get(f"{kind}knownhostsfile", "") for kind in ("user", "global")]

@@ -71,7 +71,10 @@ class Job:
     def __init__(
         self, options: LaunchOptions, program: ScriptDescription, group: MachineGroup, folder: LaunchFolder
     ) -> None:
-        self._options, self._program, self._group, self._folder = options, program, group, folder
+        self._options = options
+        self._program = program
+        self._group = group
+        self._folder = folder
 
     def run(self, training: Training) -> int:
         """Start the run, or attach to it if the same command has; return its exit status."""
@@ -112,7 +115,8 @@ class Job:
         return folder
 
     def _make_record(self, machine: RemoteMachine) -> RunRecord:
-        options, program = self._options, self._program
+        options = self._options
+        program = self._program
         idle_time = f"--idle-time={options.idle_seconds:g}s"
         idle_flags = ["--on-idle", options.on_idle, idle_time] if options.on_idle else []
         return RunRecord(
@@ -155,7 +159,8 @@ class Job:
     # ---- plan, upload, start ----
 
     def _start(self, training: Training) -> None:
-        options, machines = self._options, self._machines
+        options = self._options
+        machines = self._machines
         if options.is_typed_by_user and not options.dry_run:
             self._folder.save(replace(self._describe_launch(), is_preparing=True))
         planning = closing(MachineSetup(options, self._program, machines)) if options.setup else nullcontext()
@@ -211,7 +216,8 @@ class Job:
 
 
 def _make_refusal(machine: RemoteMachine, run: RunStatus, changes_packages: bool) -> LaunchError:
-    target, run_id = machine.target, escape_control_characters(run.record.id)
+    target = machine.target
+    run_id = escape_control_characters(run.record.id)
     if not run.is_active:
         command = format_fetch_command(target, run.record.folder)
         advice = f"download them with `{command}`, or delete them there"
@@ -263,7 +269,8 @@ def release(machines: Sequence[RemoteMachine], run: LaunchFolder, status: int, p
     """Say whether a collected run's machines may be stopped, and run ``--on-finish``; return ``status``."""
     if not machines:
         return status
-    verdicts, command = judge_machines(machines, problems), run.launch.on_finish
+    verdicts = judge_machines(machines, problems)
+    command = run.launch.on_finish
     is_safe = all(verdict.is_safe for verdict in verdicts)
     edited = [] if verdicts[0].problem else list_edited_files(machines[0], run)
     held_back = explain_held_back(status, is_safe, edited)

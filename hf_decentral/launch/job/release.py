@@ -120,7 +120,8 @@ def _look_for_records(
 ) -> tuple[list[LaunchedRun], list[LaunchedRun]]:
     """Return the runs that a machine has, and those that it should have but lacks."""
     found = machine.select_recorded([(run.remote_folder, run.folder.id) for run in launched])
-    recorded, missing = [], []
+    recorded = []
+    missing = []
     for run in launched:
         if (run.remote_folder, run.folder.id) in found:
             recorded.append(run)

@@ -25,8 +25,10 @@ from hf_decentral.launch.ssh.target import SshTarget
 from hf_decentral.utils.log import format_with_unit
 
 UNKNOWN = "unknown"
-_RECENT_RUNS, _COMMAND_WIDTH = 10, 40
-_CONNECT_SECONDS, _ANSWER_SECONDS = 2, 20.0
+_RECENT_RUNS = 10
+_COMMAND_WIDTH = 40
+_CONNECT_SECONDS = 2
+_ANSWER_SECONDS = 20.0
 _ENDINGS = {0: "finished", None: "lost", 128 + signal.SIGINT: "stopped", 128 + signal.SIGTERM: "stopped"}
 
 

@@ -84,12 +84,14 @@ class AgentConnection:
         self._client = target.start_shell(shell.READ_LOGIN_VARIABLES + start, [_BOOTSTRAP], ["-C"])
         self._unsent = f"{json.dumps(_read_sources())}\n"
         self._beside: subprocess.Popen[bytes] | None = None
-        self._sending, self._is_closed = threading.Lock(), threading.Event()
+        self._sending = threading.Lock()
+        self._is_closed = threading.Event()
         threading.Thread(target=self._send_heartbeats, daemon=True).start()
 
     def _send(self, line: str) -> None:
         with self._sending, suppress(OSError):  # the output says why
-            message, self._unsent = f"{self._unsent}{line}\n", ""
+            message = f"{self._unsent}{line}\n"
+            self._unsent = ""
             if stream := self._client.stdin:
                 stream.write(message.encode())
                 stream.flush()

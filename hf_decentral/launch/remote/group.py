@@ -18,7 +18,8 @@ class MachineGroup:
     """
 
     def __init__(self, targets: Sequence[SshTarget], silence_seconds: float = 0.0) -> None:
-        self._given, self._silence_seconds = targets, silence_seconds
+        self._given = targets
+        self._silence_seconds = silence_seconds
         self.logins = SharedLogins(targets, silence_seconds)
 
     @cached_property

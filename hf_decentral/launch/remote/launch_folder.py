@@ -99,7 +99,8 @@ class LaunchFolder:
 
     def __init__(self, path: Path | None = None) -> None:
         self.path = path or _make_path(secrets.token_hex(ID_DIGITS // 2))
-        self.id, self.log = self.path.name.rpartition("-")[2], self.path / LOG_NAME
+        self.id = self.path.name.rpartition("-")[2]
+        self.log = self.path / LOG_NAME
         self.remote_log = self.path / "remote.log"
         self._unsaved: Launch | None = None
 

@@ -29,8 +29,10 @@ class RemoteMachine:
     """
 
     def __init__(self, target: SshTarget) -> None:
-        self.target, self.folder = target, target.folder
-        self._turn, self._is_closed = threading.Lock(), False
+        self.target = target
+        self.folder = target.folder
+        self._turn = threading.Lock()
+        self._is_closed = False
         self._thread = ThreadPoolExecutor(1)  # waits for the login, and lasts as long as the client must
         self._connection = self._thread.submit(AgentConnection, target)
         self._is_used = False

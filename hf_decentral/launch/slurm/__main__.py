@@ -30,7 +30,8 @@ def train(arguments: Sequence[str]) -> None:
     """Run ``accelerate launch`` with these arguments on each node of the job."""
     from hf_decentral.job.checkpoint.rescue import CALL_VARIABLE, RESUME_VARIABLE
 
-    job, limit = SlurmJob.from_environment(), _read_requeue_limit()
+    job = SlurmJob.from_environment()
+    limit = _read_requeue_limit()
     restarts = int(os.environ.get("SLURM_RESTART_COUNT", "0"))
     if restarts:  # a checkpoint that was named at submission is outdated by now
         os.environ[RESUME_VARIABLE] = "auto"

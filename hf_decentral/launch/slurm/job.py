@@ -27,7 +27,8 @@ from hf_decentral.utils.launched import SAVED_VARIABLE
 
 _NOTICES = (signal.SIGUSR1, signal.SIGTERM)
 _POLL_SECONDS = 1.0
-_FIRST_PORT, _PORTS = 20_000, 10_000  # below the range that Linux assigns by itself
+_FIRST_PORT = 20_000  # below the range that Linux assigns by itself
+_PORTS = 10_000
 _GPU_COUNT = re.compile(r"(?:^|[:=])(\d+)(?=,|$)")  # as in 4, a100:4, or a100:2,v100:2
 
 

@@ -20,7 +20,8 @@ from hf_decentral.utils.launched import FORWARD_ATTEMPTS
 from hf_decentral.utils.network import LOOPBACK
 
 _READY = "hf-decentral is connected"
-_PROBE_SECONDS, _SILENCE_SECONDS = 15.0, 60.0
+_PROBE_SECONDS = 15.0
+_SILENCE_SECONDS = 60.0
 _OPTIONS = ("ControlMaster=yes", "ControlPersist=no", "Compression=no")
 
 

@@ -7,7 +7,8 @@ import shlex
 import sys
 from collections.abc import Mapping
 
-NO_FOLDER, NO_PACKAGE = 96, 127  # exit statuses
+NO_FOLDER = 96  # exit statuses
+NO_PACKAGE = 127  # exit statuses
 IMAGE_PYTHONS = ("/opt/conda/bin/python", "/venv/main/bin/python")
 """Those of PyTorch's and vast.ai's images, which are not on ssh's PATH."""
 

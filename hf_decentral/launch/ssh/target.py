@@ -23,13 +23,15 @@ from hf_decentral.launch.output import escape_control_characters
 from hf_decentral.launch.ssh import shell
 from hf_decentral.launch.versions import TORCH_FAMILY, compute_text_checksum, find_version
 
-SSH_FAILED, DISCONNECTED = 255, 75  # exit statuses
+SSH_FAILED = 255  # exit statuses
+DISCONNECTED = 75  # exit statuses
 REDIAL_SECONDS = 8.0  # firewalls commonly allow six logins in 30 s
 ROLE_VARIABLE = "HF_DECENTRAL_SSH"
 ENVIRONMENT_VARIABLE = "HF_DECENTRAL_ENVIRONMENT"
 """For a launcher that another machine has started: the name of the environments that it has set up."""
 _TARGET = re.compile(r"(?P<host>[^\s:\[-][^\s:\[]*|([^\s:\[-][^\s:\[]*@)?\[[^\s\]]+\])(:(?P<folder>.+))?")
-_ALIVE_SECONDS, _SPARE_SECONDS = 15, 60
+_ALIVE_SECONDS = 15
+_SPARE_SECONDS = 60
 _PR_SET_PDEATHSIG = 1
 _OPTIONS = (
     "BatchMode=yes",  # no prompt can be answered
@@ -175,7 +177,8 @@ class SshTarget:
 
     def make_login_error(self, output: str) -> LaunchError:
         """Return the error for an ssh that has failed with this output."""
-        by_hand, kind = shlex.join([*self.client, self.destination]), LaunchError
+        by_hand = shlex.join([*self.client, self.destination])
+        kind = LaunchError
         if "Host key verification failed" in output:
             advice = f"log in by hand once, and check and accept its host key: `{by_hand}`"
         elif "Permission denied" in output:
@@ -198,7 +201,8 @@ def parse_ssh_targets(
     ssh: str, targets: Sequence[str], python: str = "", variables: Mapping[str, str] | None = None
 ) -> list[SshTarget]:
     """Parse each ``[USER@]HOST[:FOLDER]``. FOLDER defaults to the path of the working directory."""
-    client, parsed = [], []
+    client = []
+    parsed = []
     with suppress(ValueError):
         client = shlex.split(ssh)
     for index, target in enumerate(targets, 1):

@@ -69,7 +69,8 @@ def run_rsync(
     machine: RemoteMachine, folders: Folders, names: Iterable[str], flags: Sequence[str] = ()
 ) -> str:
     """Copy the named files with their progress shown, and return why that has failed, or ""."""
-    local, remote = find_rsync(), machine.rsync
+    local = find_rsync()
+    remote = machine.rsync
     if not (local and remote):
         return describe_missing_rsync(machine)
     if folders.is_upload:
@@ -81,13 +82,15 @@ def run_rsync(
     # Not as the working folder, from which the user's ssh command may name its key.
     ends = [os.path.join(os.path.abspath(folders.here), ""), "remote:."]
     with tempfile.TemporaryDirectory() as scratch:
-        listed, script = Path(scratch, "files"), Path(scratch, "connect")
+        listed = Path(scratch, "files")
+        script = Path(scratch, "connect")
         listed.write_bytes(b"".join(b"./%b\0" % os.fsencode(name) for name in names))  # "#a" is a comment
         script.write_text(_make_remote_shell(machine.target, folders, remote.path))
         client = f'"{sys.executable}" -IS "{script}"'
         command = ["rsync", *_FLAGS, *flags, f"--files-from={listed}", "-e", client]
         command += ends if folders.is_upload else ends[::-1]
-        process, errors = machine.start_beside(command), []
+        process = machine.start_beside(command)
+        errors = []
         title = f"Copying to {machine.target}" if folders.is_upload else f"Fetching from {machine.target}"
         print_progress(title)
         with io.TextIOWrapper(process.stdout or io.BytesIO(), errors="replace") as lines:

@@ -54,8 +54,12 @@ class ElasticSupervisor:
         signals: StopSignalRecorder,
         join_line: str = "",
     ) -> None:
-        self._session, self._offer, self._options, self._signals = session, offer, options, signals
-        self._state, self._join_line = session.state, join_line
+        self._session = session
+        self._offer = offer
+        self._options = options
+        self._signals = signals
+        self._state = session.state
+        self._join_line = join_line
         self._is_first = session.me == offer.sender
         self._reported_failures = len(self._state.failures)
         self._reported_machines = {*self._state.machines}
@@ -70,7 +74,8 @@ class ElasticSupervisor:
         """
         if not self._options.attached:
             self._session.callbacks.append(self._report_machine_changes)
-        status, limit = FAILED, self._options.max_restarts
+        status = FAILED
+        limit = self._options.max_restarts
         for restart in range(limit + 1):
             if restart:
                 print_message(f"Restarting this machine's workers ({restart} of {limit}).")
@@ -161,7 +166,8 @@ class ElasticSupervisor:
         """Keep the first machine's torchft lighthouse (coordination server) running until the other machines
         have left.
         """
-        session, stopping = self._session, bool(self._signals.received)
+        session = self._session
+        stopping = bool(self._signals.received)
         if status and not stopping and len(self._state.list_present_machines()) > 1:
             print_message("This launcher stays while the other machines train. Ctrl-C stops them.")
         # The slot of the first machine cannot be taken, and the second of two never trains alone.
@@ -175,7 +181,8 @@ class ElasticSupervisor:
 
     def _report_machine_changes(self) -> None:
         """Print the failures, joins and departures of other machines since the last call."""
-        state, me = self._state, self._session.me
+        state = self._state
+        me = self._session.me
         for failure in state.failures[self._reported_failures :]:
             if failure.sender != me:
                 print_message(describe_failure(self._session, failure))
@@ -190,4 +197,5 @@ class ElasticSupervisor:
                 print_message(
                     f"To bring it back, or another in its place, run there:\n\n    {self._join_line}\n"
                 )
-        self._reported_machines, self._reported_gone = {*state.machines}, {*state.gone}
+        self._reported_machines = {*state.machines}
+        self._reported_gone = {*state.gone}

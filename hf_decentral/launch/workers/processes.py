@@ -27,7 +27,9 @@ from hf_decentral.script_patches.failure import CONSEQUENCE_FILE, PERMANENT_FILE
 from hf_decentral.utils.launched import FOLDER_VARIABLE
 
 _RELEASE_SECONDS = 2.0  # for killed workers to release their GPU memory
-_TRACEBACK_LINES, _OTHER_LINES, _LINE_LENGTH = 30, 6, 500
+_TRACEBACK_LINES = 30
+_OTHER_LINES = 6
+_LINE_LENGTH = 500
 _RANK_PREFIX = re.compile(r"^\[rank\d+\]: ?")
 _ERROR_START = re.compile(r"Traceback \(most recent call last\):$|^\w+ \(worker \d+\): ")
 _RUNNER_FRAME = re.compile(
@@ -107,7 +109,8 @@ class LocalWorkerProcesses:
     def poll(self) -> list[ProcessExitInfo]:
         """Return the exit records of the workers that have ended so far, in order."""
         for index in set(range(len(self._guards))) - self._exits.keys():
-            status, name = self._guards[index].poll(), self._names[index]
+            status = self._guards[index].poll()
+            name = self._names[index]
             try:
                 report = json.loads(Path(self.folder, f"{index}.json").read_text())
                 marks = (Path(self.folder, file.format(index)) for file in (CONSEQUENCE_FILE, PERMANENT_FILE))

@@ -28,7 +28,8 @@ from hf_decentral.utils.log import format_seconds
 
 HOME_COMMAND = "<the launch command>"
 """What a detached launcher prints for the user's command, which may hold secrets and so is not sent to it."""
-_POLL_SECONDS, _EXIT_SECONDS = 0.05, 10.0
+_POLL_SECONDS = 0.05
+_EXIT_SECONDS = 10.0
 _MIN_GAIN_SECONDS = 10.0  # for less, no finished step is given up
 _REPEATED_VARIABLES = ("DECENTRAL_", "CUDA_VISIBLE_DEVICES", "GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME")
 
@@ -37,7 +38,8 @@ class LocalRescue:
     """The launcher's side of :mod:`hf_decentral.job.checkpoint.rescue`, for newly started workers."""
 
     def __init__(self, folder: str, kill_workers: Callable[[], None], machine_id: str = "") -> None:
-        self._kill_workers, self._machine_id = kill_workers, machine_id
+        self._kill_workers = kill_workers
+        self._machine_id = machine_id
         self._folder = RescueFolder(folder)
         self._folder.path.mkdir(exist_ok=True)
         self._notice: CheckpointNotice | None = None
@@ -62,7 +64,8 @@ class LocalRescue:
         if self._notice is not None:
             return self._notice
         try:
-            was_pending, statuses = self.is_pending(), list(self._folder.read_statuses().values())
+            was_pending = self.is_pending()
+            statuses = list(self._folder.read_statuses().values())
         finally:
             self._kill_workers()
         best = max(
@@ -175,12 +178,14 @@ def _finish_for_killed_launcher(folder: str, save_timeout: str) -> None:
     """Have the workers save, and name their checkpoint. A guard runs this as the launcher's successor."""
 
     def kill_workers() -> None:
-        pids, limit = list(RescueFolder(folder).read_statuses()), time.monotonic() + _EXIT_SECONDS
+        pids = list(RescueFolder(folder).read_statuses())
+        limit = time.monotonic() + _EXIT_SECONDS
         os.write(1, b"\n")  # the guards wait for this
         while any(map(is_running, pids)) and time.monotonic() < limit:
             time.sleep(_POLL_SECONDS)
 
-    rescue, deadline = LocalRescue(folder, kill_workers), time.monotonic() + float(save_timeout)
+    rescue = LocalRescue(folder, kill_workers)
+    deadline = time.monotonic() + float(save_timeout)
     rescue.request()
     while rescue.is_pending() and time.monotonic() < deadline:
         time.sleep(_POLL_SECONDS)

@@ -46,7 +46,8 @@ def find_root_failure(failures: list[WorkerFailureNotice]) -> WorkerFailureNotic
 
 def describe_failure(session: LauncherSession, failure: WorkerFailureNotice) -> str:
     """Return which worker failed where, and its last output, without the frames if this terminal has them."""
-    where, text = session.state.machines[failure.sender], failure.output
+    where = session.state.machines[failure.sender]
+    text = failure.output
     if failure.sender == session.me or (where.ssh_index and session.state.machines[session.me].rank == 0):
         text = _FRAMES.sub("", text)
     output = indent(f":\n{text}", "    ").lstrip() if text else "."
@@ -94,7 +95,10 @@ class WorkerSupervisor:
         options: LaunchOptions,
         signals: StopSignalRecorder,
     ) -> None:
-        self._session, self._offer, self._options, self._signals = session, offer, options, signals
+        self._session = session
+        self._offer = offer
+        self._options = options
+        self._signals = signals
         self._state = session.state
         self._own: list[WorkerFailureNotice] = []
         self._stop: StopSignalNotice | None = None
@@ -153,16 +157,19 @@ class WorkerSupervisor:
             stops = [StopSignalNotice(self._session.me, number, False)]
             self._session.log.post(stops[0])
         if stops:
-            self._stop, self._deadline = stops[0], time.monotonic() + self._options.save_timeout
+            self._stop = stops[0]
+            self._deadline = time.monotonic() + self._options.save_timeout
             workers.send_signal(self._stop.signal)
-            name, where = signal.Signals(self._stop.signal).name, self._state.machines[self._stop.sender]
+            name = signal.Signals(self._stop.signal).name
+            where = self._state.machines[self._stop.sender]
             if not self._options.attached:
                 print_message(
                     f"\n{name} on {where}: waiting for the workers to save. A second Ctrl-C kills them."
                 )
 
     def _announce_worker_exits(self, workers: LocalWorkerProcesses) -> None:
-        ended, exits = workers.have_ended(), workers.poll()
+        ended = workers.have_ended()
+        exits = workers.poll()
         for end in exits[self._seen :]:
             by_signal = get_signal_from_exit_status(end) or -end.status in STOP_SIGNALS or end.is_consequence
             if end.status and not (self._stop and by_signal):
@@ -200,7 +207,9 @@ class WorkerSupervisor:
 
     def _find_lost_machines(self, patience: float) -> dict[str, str]:
         """Return the reason for each machine that is gone, or has been silent for ``patience`` seconds."""
-        state, session, log = self._state, self._session, self._session.log
+        state = self._state
+        session = self._session
+        log = self._session.log
         if reason := session.get_disconnect_reason(min(patience, self._offer.silence_seconds)):
             return {self._offer.sender: reason}
         silent = [key for key in log.watched if log.seconds_since_heartbeat(key) > patience]
@@ -221,7 +230,8 @@ class WorkerSupervisor:
 
     def _abort_run(self, workers: LocalWorkerProcesses) -> str:
         """Stop this machine's workers after a failure, and return a message with its most likely cause."""
-        state, session = self._state, self._session
+        state = self._state
+        session = self._session
 
         def cause_is_known() -> bool:
             self._announce_worker_exits(workers)
@@ -238,7 +248,8 @@ class WorkerSupervisor:
         self._rescue.request()
         poll_until(session, cause_is_known, _CAUSE_SECONDS)
         failures = state.failures or self._own
-        cause, loss = find_root_failure(failures), self._describe_lost_machine()
+        cause = find_root_failure(failures)
+        loss = self._describe_lost_machine()
         # A launcher that was killed takes its workers along, long before its silence reaches the limit.
         verdict = describe_failure(session, cause or failures[0]) if cause or not loss else loss
         if state.successes and not cause and not loss:
@@ -265,7 +276,9 @@ class WorkerSupervisor:
 
     def _save_and_end_workers(self, workers: LocalWorkerProcesses) -> str:
         """Wait for the last complete step to be saved, end the workers, and return how to resume."""
-        state, session, rescue = self._state, self._session, self._rescue
+        state = self._state
+        session = self._session
+        rescue = self._rescue
         deadline = time.monotonic() + self._options.save_timeout
 
         def wait_while(is_saving: Callable[[], bool], where: str) -> None:

@@ -57,7 +57,8 @@ class ZeroBackend(NodeBackend):
             configs.avoid_device_waits(
                 config, accelerator.gradient_accumulation_steps if steps == "auto" else steps
             )
-        models, optimizers = len(accelerator._models), len(accelerator._optimizers)
+        models = len(accelerator._models)
+        optimizers = len(accelerator._optimizers)
         prepared = original(*args, **kwargs)
         del accelerator._optimizers[optimizers:]
         for engine in accelerator._models[models:]:
@@ -78,7 +79,8 @@ class ZeroBackend(NodeBackend):
         copies = node_memory.count_state_copies(optimizer, self._settings)
         for model in (item for item in items if isinstance(item, nn.Module)):
             footprint = memory.compute_footprint(model, config, copies)
-            gpus, capacity = self._groups.inside.size(), node_memory.Capacity.read(self._accelerator.device)
+            gpus = self._groups.inside.size()
+            capacity = node_memory.Capacity.read(self._accelerator.device)
             node_memory.warn_of_one_thread(footprint, gpus)
             node_memory.check_model_fits_node(
                 footprint, gpus, capacity, self._handler.gather, memory.OFFLOAD_LINE
@@ -107,7 +109,8 @@ class ZeroBackend(NodeBackend):
 
 
 def _describe_stock_job(engine: Any, processes: int, nodes: int) -> StockJob:
-    stage, passes = int(engine.zero_optimization_stage()), engine.gradient_accumulation_steps()
+    stage = int(engine.zero_optimization_stage())
+    passes = engine.gradient_accumulation_steps()
     # A gather or a reduce-scatter is half an All-Reduce. Stages 1 and 2 all-reduce, and gather once a step.
     all_reduces = {3: 1.5 * passes, 2: passes + 0.5}.get(stage, 1.5)
     ring = compute_ring_traffic_factor(processes) / compute_ring_traffic_factor(nodes)

@@ -53,8 +53,10 @@ class EngineFiles:
         self._is_writer = groups.inside.rank() == 0
         self._subfolder = f"node{groups.between.rank()}" if groups.between.rank() else ""
         self._layout = f"{groups.between.size()} nodes of {groups.inside.size()} processes\n"
-        self._save, engine.save_checkpoint = engine.save_checkpoint, self._save_by_node
-        self._load, engine.load_checkpoint = engine.load_checkpoint, self._load_by_node
+        self._save = engine.save_checkpoint
+        engine.save_checkpoint = self._save_by_node
+        self._load = engine.load_checkpoint
+        engine.load_checkpoint = self._load_by_node
 
     def _save_by_node(
         self,
@@ -86,10 +88,8 @@ class EngineFiles:
         if (handle := self._find_gossip()) is None or not is_stream(handle.plan.averaging):
             return {"residuals": self._handler.state_dict()}
         model = self._engine.module
-        frozen, weights = (
-            snapshot.list_frozen_parameter_keys(model),
-            snapshot.ModelWeights.find(model).get_local_state(),
-        )
+        frozen = snapshot.list_frozen_parameter_keys(model)
+        weights = snapshot.ModelWeights.find(model).get_local_state()
         return {
             "weights": {n: x for n, x in weights.items() if n not in frozen},
             "gossip": handle.state_dict(),
@@ -99,7 +99,8 @@ class EngineFiles:
         """Restore this process's own state. Older checkpoints have none. Collective."""
         if not all(self._handler.gather(path.is_file())):
             return
-        state, handle = read_state(path, mmap=True), self._find_gossip()
+        state = read_state(path, mmap=True)
+        handle = self._find_gossip()
         self._handler.load_state_dict(state.get("residuals", ()))
         if handle is not None and "gossip" in state:
             snapshot.load_weights_non_strict(self._engine.module, state["weights"])
@@ -112,10 +113,8 @@ class EngineFiles:
                 handle.load_state_dict(state["gossip"])
 
     def _load_stock(self, folder: Path, given: dict[str, Any]) -> tuple[str, Any]:
-        stock, handle = (
-            StockCheckpoint(folder, self._engine.module, self._handler.gather),
-            self._find_gossip(),
-        )
+        stock = StockCheckpoint(folder, self._engine.module, self._handler.gather)
+        handle = self._find_gossip()
         stock.load_weights()
         saved = stock.reader.engine
         if not given.get("load_lr_scheduler_states", True):

@@ -28,7 +28,8 @@ _OPTIMIZER, _SCHEDULER = OPTIMIZER_FILES[:2]
 class ZeroFiles(StockFiles):
     """Loads stock DeepSpeed's files, or those of an unsharded Trainer, which the nodes write instead."""
 
-    follows_edits, has_master_weights = False, True
+    follows_edits = False
+    has_master_weights = True
 
     @property
     def replaces_optimizer_files(self) -> bool:

@@ -181,7 +181,8 @@ def _send_first_nodes_values(groups: NodeGroups, params: list[Any], before: list
     """
     size = groups.inside.size()
     gathered = messages.gather(list(zip(before, _compute_checksums(params), strict=True)))
-    sent, was_read = {}, False
+    sent = {}
+    was_read = False
     for p, *by_rank in zip(params, *gathered, strict=True):
         old, new = zip(*by_rank, strict=True)
         if new[size:] == new[:-size]:  # each rank has what the same one of the node before has
@@ -203,7 +204,8 @@ def _send_first_nodes_values(groups: NodeGroups, params: list[Any], before: list
 
 def _initialize_inside_node(groups: NodeGroups, original: Method, *args: Any, **kwargs: Any) -> Any:
     """Create an engine on this node's processes, with the first node's weights. Collective."""
-    config, model = kwargs.pop("config_params", None) or kwargs.get("config"), kwargs.get("model")
+    config = kwargs.pop("config_params", None) or kwargs.get("config")
+    model = kwargs.get("model")
     if args or model is None or not isinstance(config, dict) or kwargs.get("mpu") or kwargs.get("mesh_param"):
         raise make_zero_refusal(
             "a custom deepspeed.initialize()",

@@ -52,7 +52,8 @@ class ZeroOptimizer(Optimizer):
         self.flat_optimizer.register_load_state_dict_post_hook(lambda _: self._follow_param_groups())
         self.local_slices = slices.list_slices(get_params(self))
         slices.attach(self)
-        self._update, self._zero.step = self._zero.step, self._step_with_hooks
+        self._update = self._zero.step
+        self._zero.step = self._step_with_hooks
 
     def _list_buffers(self, group: int) -> list[FlatBuffer]:
         return [buffer for buffer in self._buffers if buffer.group == group]
@@ -120,7 +121,8 @@ class ZeroOptimizer(Optimizer):
         shards = [shard for buffer in self._buffers for shard in buffer.shards]
         for index, entry in state["state"].items():
             for name in [name for name, value in entry.items() if isinstance(value, dict)]:
-                values, shard = entry[name][SHARD], shards[index]
+                values = entry[name][SHARD]
+                shard = shards[index]
                 full = values.new_zeros(entry[name]["shape"], device=self._engine.device)
                 full.view(-1)[shard.start : shard.start + shard.size] = values
                 dist.all_reduce(full, group=group)
@@ -180,7 +182,8 @@ class ZeroOptimizer(Optimizer):
         ]
 
     def _read_engine_state(self) -> State:
-        engine, scaler = self._engine, vars(self._zero.loss_scaler)
+        engine = self._engine
+        scaler = vars(self._zero.loss_scaler)
         return {
             "counters": {name: getattr(engine, name) for name in COUNTERS},
             "loss_scale": {name: scaler[name] for name in LOSS_SCALE} if scaler["dynamic"] else {},

@@ -81,7 +81,8 @@ def _find_overlap(param: Tensor, owned: Tensor) -> Shard:
     ZeRO's own table of these shards has the wrong order with ``round_robin_gradients``.
     """
     position = (param.data_ptr() - owned.data_ptr()) // param.itemsize
-    first, end = max(position, 0), min(position + param.numel(), len(owned))
+    first = max(position, 0)
+    end = min(position + param.numel(), len(owned))
     return Shard(param, first - position, end - first, first) if first < end else Shard(param, 0, 0)
 
 
@@ -136,7 +137,8 @@ class Partition:
         for p in filterfalse(is_gathered, self._persistent):
             by_dtype[p.ds_tensor.dtype].append(p)
         for params in by_dtype.values():
-            group, shards = params[0].ds_process_group, [p.ds_tensor.data.to(self._device) for p in params]
+            group = params[0].ds_process_group
+            shards = [p.ds_tensor.data.to(self._device) for p in params]
             local = torch.cat(shards)
             gathered = local.new_empty(group.size(), len(local))
             comm.allgather_fn(gathered.view(-1), local, group=group)
@@ -189,7 +191,8 @@ class Partition:
     def _restore_partitioned_model(self, gathered: list[tuple[Any, Tensor, Any]]) -> None:
         self._copy_masters_to_stored_shards()
         for p, values, status in gathered:  # a model may read these small parameters outside their layers
-            p.data, p.ds_status = values, status
+            p.data = values
+            p.ds_status = status
 
     def _restore_full_model(self, kept: list[Tensor]) -> None:
         for flat, values in zip(self._zero.bit16_groups_flat, kept, strict=True):

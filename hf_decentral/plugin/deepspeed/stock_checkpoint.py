@@ -25,7 +25,9 @@ class StockCheckpoint:
     """The files of one tag. Opening and loading them is collective, and a process reads only its shards."""
 
     def __init__(self, folder: Path, model: Any, gather: Gather) -> None:
-        self._folder, self._model, self._gather = folder, model, gather
+        self._folder = folder
+        self._model = model
+        self._gather = gather
         self._trained = {name: p for name, p in model.named_parameters() if hasattr(p, LOCAL_RANGE)}
         self._error = (
             f"DeepSpeed's checkpoint {folder} cannot be loaded",
@@ -69,7 +71,8 @@ class StockCheckpoint:
         ]
 
         def load() -> None:
-            state, sources = self.reader.read_optimizer(groups), self.reader.match_groups(groups)
+            state = self.reader.read_optimizer(groups)
+            sources = self.reader.match_groups(groups)
             if scheduler is not None:
                 scheduler.load_state_dict(self._read_schedule(scheduler.state_dict(), sources))
                 state[ENGINE_KEY]["scheduler"] = None  # if the engine has one, it is the Trainer's

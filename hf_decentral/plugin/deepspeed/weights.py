@@ -67,7 +67,8 @@ class MasterSlices(WeightSlices):
     @contextmanager
     def watch_step(self) -> Iterator[None]:
         """Return the context of ZeRO's step, which overwrites whatever the script has put in the model."""
-        self._is_in_step, self._model_checksums = True, None
+        self._is_in_step = True
+        self._model_checksums = None
         try:
             self.refresh()
             with self._partition.gather_after_step():
@@ -91,7 +92,8 @@ class MasterSlices(WeightSlices):
 
     def _take_up_edits(self) -> None:
         """Copy the script's edits of the model to the master weights, or :meth:`publish` would undo them."""
-        before, self._model_checksums = self._model_checksums, self._compute_model_checksums()
+        before = self._model_checksums
+        self._model_checksums = self._compute_model_checksums()
         for k, (shard, master) in enumerate(self._partition.list_masters()):
             if before is None or before[k] != self._model_checksums[k]:
                 in_model = shard.view_in_model().to(master.device)
@@ -193,7 +195,8 @@ class ZeroWeights(ModelWeights):
 
     def select_local_state(self, items: Iterable[tuple[str, Any]]) -> State:
         """Return a state with only this process's shards of the sharded parameters."""
-        stored, state = self._find_stored(), {}
+        stored = self._find_stored()
+        state = {}
         for name, full in items:
             values = find_saved_shard(stored[name][0], full) if name in stored else None
             state[name] = full if values is None else values.clone()

@@ -43,7 +43,8 @@ class FsdpBackend(NodeBackend):
     def check_settings(self, settings: Settings) -> None:
         """Refuse settings that need full models."""
         super().check_settings(settings)
-        strategy, averaging = settings.strategy, settings.averaging
+        strategy = settings.strategy
+        averaging = settings.averaging
         if self.axis is not None and (
             settings.cluster or settings.write_cluster or strategy.switch_step is not None
         ):
@@ -66,7 +67,8 @@ class FsdpBackend(NodeBackend):
     @_disable_dynamo
     def _check_usage(self, original: Method, loss: Tensor, **kwargs: Any) -> None:
         """Check that the processes which exchange gradients use the same parameters. Collective."""
-        accelerator, handler = self._accelerator, self._handler
+        accelerator = self._accelerator
+        handler = self._handler
         gather = (
             partial(messages.gather, group=self.get_worker_group())
             if handler.replicas_differ
@@ -91,14 +93,16 @@ class FsdpBackend(NodeBackend):
     @contextmanager
     def shard_inside_replica(self) -> Iterator[None]:
         """Return a context that hides other replicas from FSDP2, if the handler joins them. Collective."""
-        accelerator, config = self._accelerator, self._accelerator.parallelism_config
+        accelerator = self._accelerator
+        config = self._accelerator.parallelism_config
         policy = getattr(accelerator.state.fsdp_plugin, "mixed_precision_policy", None)
         if self.axis is None or not self._handler.replaces_fsdp_all_reduce(
             getattr(policy, "reduce_dtype", None)
         ):
             yield
             return
-        kind, known = type(config), len(accelerator._models)
+        kind = type(config)
+        known = len(accelerator._models)
         config.__class__ = type(kind.__name__, (kind,), {"fsdp_dim_names": (INSIDE,)})
         try:
             yield

@@ -76,7 +76,8 @@ def convert_wrap_policy(fsdp: Any, model: nn.Module) -> None:
             f"FSDP2 cannot follow this job's wrap policy, so a GPU gathers {units}. To choose layers, set "
             "fsdp_auto_wrap_policy to TRANSFORMER_BASED_WRAP, with fsdp_transformer_layer_cls_to_wrap."
         )
-    fsdp.auto_wrap_policy, fsdp.transformer_cls_names_to_wrap = transformer_auto_wrap_policy, sorted(names)
+    fsdp.auto_wrap_policy = transformer_auto_wrap_policy
+    fsdp.transformer_cls_names_to_wrap = sorted(names)
 
 
 def _list_repeated_layers(model: nn.Module) -> set[str]:

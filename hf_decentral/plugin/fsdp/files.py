@@ -42,14 +42,16 @@ from hf_decentral.utils.shard_reads import keep_state_dict_sharded
 _OPTIONAL_KEYS = (DECOUPLED, *PAPERS_RULE)  # of AccumAdam's param groups
 _INDEXED_GROUP_KEY = re.compile(rb"param_groups\.\d+\.(\w+)")
 _MODEL_FILE = f"{FSDP_MODEL}.bin"
-_FULL, _SHARDED = "FULL_STATE_DICT", "SHARDED_STATE_DICT"
+_FULL = "FULL_STATE_DICT"
+_SHARDED = "SHARDED_STATE_DICT"
 
 
 class FsdpFiles(StockFiles):
     """Loads FSDP's full or sharded state dicts."""
 
     optimizer_names = FSDP_OPTIMIZER, "optimizer_0/"
-    follows_edits, is_scattered = False, True
+    follows_edits = False
+    is_scattered = True
 
     def __init__(self, accelerator: Accelerator, handler: SyncHandler) -> None:
         super().__init__(accelerator, handler)
@@ -174,7 +176,8 @@ class FsdpFiles(StockFiles):
 
     def _check_same_moments(self, folder: Path) -> None:
         """Refuse to leave gossip with other moments on each disk, as replicas would diverge. Collective."""
-        manifest, name = read_manifest(folder), OPTIMIZER_FILES[0]
+        manifest = read_manifest(folder)
+        name = OPTIMIZER_FILES[0]
         if self._handler.replicas_differ or not has_differing_replicas(manifest):
             return
         checksum = (manifest.get("crc32", {}) | find_edited_files(folder)).get(name)
@@ -228,7 +231,8 @@ def _find_obstacle(folder: Path, kind: str) -> tuple[str, str, str] | None:
     """Return the three parts of the error for this disk's copy, if there is one."""
     has_shards = (folder / f"{FSDP_MODEL}_0").is_dir()
     saved = _SHARDED if has_shards else _FULL if (folder / _MODEL_FILE).is_file() else ""
-    expected, restart = REFUSED[FSDP2]["an unsharded optimizer's checkpoint"].reason, describe_restart(folder)
+    expected = REFUSED[FSDP2]["an unsharded optimizer's checkpoint"].reason
+    restart = describe_restart(folder)
     if any(folder.glob("*/*_model_states.pt")) or any(folder.glob("*/*_optim_states.pt")):
         return f"{folder} was saved by DeepSpeed", expected, f"resume with DeepSpeed; or {restart}"
     if not saved and any((folder / name).is_file() for name in ("optimizer.pt", FSDP_OPTIMIZER)):

@@ -24,7 +24,8 @@ class NodeParallelism(ParallelismConfig):  # type: ignore[misc]
     """A mesh that was taken from the hosts, and not declared by the job."""
 
     # The Trainer reads these of any mesh, but Accelerate 1.11 lacks them.
-    sp_backend, sp_size = None, 1
+    sp_backend = None
+    sp_size = 1
 
 
 def is_flat(config: ParallelismConfig | None) -> bool:

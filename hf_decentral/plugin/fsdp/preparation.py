@@ -42,7 +42,8 @@ class Fsdp1Preparation:
     """
 
     def __init__(self, accelerator: Accelerator, handler: SyncHandler) -> None:
-        self._accelerator, self._handler = accelerator, handler
+        self._accelerator = accelerator
+        self._handler = handler
         # Maps each original parameter to its shard, for as long as an optimizer holds the original.
         self._shards: MutableMapping[Tensor, Tensor] = WeakIdKeyDictionary()
         add_step_listener(self)
@@ -147,7 +148,8 @@ def _keep_weights_tied(model: nn.Module, slots: _Slots) -> AbstractContextManage
     getters = [name for name in ("get_input_embeddings", "get_output_embeddings") if hasattr(model, name)]
     try:
         embeddings = nn.ModuleList(getattr(model, name)() for name in getters)
-        layers, params = set(embeddings.modules()), set(embeddings.parameters())
+        layers = set(embeddings.modules())
+        params = set(embeddings.parameters())
         stay_in_root = any(param in params and layer not in layers for layer, _, param in slots)
     except (NotImplementedError, AttributeError, TypeError):  # it has no such layers, as in speech models
         stay_in_root = True

@@ -38,7 +38,8 @@ class UnusedParameters:
     """Takes part in each backward pass of an Accelerator's sharded models."""
 
     def __init__(self, accelerator: Accelerator, handler: SyncHandler) -> None:
-        self._accelerator, self._handler = accelerator, handler
+        self._accelerator = accelerator
+        self._handler = handler
         self._was_fsdp1 = was_fsdp1(accelerator)
         self._node = accelerator.torch_device_mesh[INSIDE].get_group()
         # FSDP2's parameters that began this step without a gradient, and whether this process has used them.

@@ -38,7 +38,9 @@ class WholeWeights:
     """
 
     def __init__(self, model: nn.Module, handler: SyncHandler, layers: Collection[str]) -> None:
-        self._model, self._handler, self._layers = model, handler, layers
+        self._model = model
+        self._handler = handler
+        self._layers = layers
         self._settings: tuple[Any, Any, Any] = StateDictType.FULL_STATE_DICT, None, None
         self._summoned: set[nn.Module] = set()
         # Not single layers, whose state_dict() PEFT calls on the one rank that saves.
@@ -89,7 +91,8 @@ class WholeWeights:
         optim_state_dict_config: Any = None,
     ) -> StateDictSettings:
         """Set what the model's ``state_dict()`` returns, and return the former settings."""
-        former, self._settings = self._settings, (state_dict_type, state_dict_config, optim_state_dict_config)
+        former = self._settings
+        self._settings = (state_dict_type, state_dict_config, optim_state_dict_config)
         return StateDictSettings(*former)
 
     @contextmanager

@@ -27,7 +27,9 @@ class ShardedWorker:
     """Adapts an Accelerator whose workers FSDP2 shards, under gossip or compression."""
 
     def __init__(self, accelerator: Accelerator, handler: SyncHandler, settings: Settings) -> None:
-        self._accelerator, self._handler, self._settings = accelerator, handler, settings
+        self._accelerator = accelerator
+        self._handler = handler
+        self._settings = settings
         self._fsdp1 = Fsdp1Preparation(accelerator, handler) if was_fsdp1(accelerator) else None
         # Whole gradients let a step's passes use different parameters. same_batch promises that, and
         # a job with a declared mesh accumulates as it does under stock Accelerate.

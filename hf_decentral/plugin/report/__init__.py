@@ -47,7 +47,9 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 Figures = dict[str, float]
 _PATIENCE_SECONDS = 5.0
-_EARLY_STEP, _EARLY_SAMPLES = 15, 6  # by that step the format is chosen, and the shares have settled
+# By that step the format is chosen, and the shares have settled.
+_EARLY_STEP = 15
+_EARLY_SAMPLES = 6
 _unfinished: dict[RunReport, None] = {}
 
 
@@ -73,23 +75,30 @@ class RunReport:
     _has_estimated_steps = False
 
     def __init__(self, handler: SyncHandler, settings: Settings, trackers: Iterable[Any] = ()) -> None:
-        self._handler, self._tally = weakref.ref(handler), handler.tally
+        self._handler = weakref.ref(handler)
+        self._tally = handler.tally
         self._state = handler.state
         self.on_end: Callable[[], None] = lambda: None
-        self._settings, self._trackers, self._is_ddp = settings, trackers, handler.uses_stock_all_reduce
+        self._settings = settings
+        self._trackers = trackers
+        self._is_ddp = handler.uses_stock_all_reduce
         self._replicas_differ = handler.replicas_differ
-        self._pid, self._round = os.getpid(), 0
+        self._pid = os.getpid()
+        self._round = 0
         self._units: list[int] = []  # of each process: its host, or its worker if there is one host
         self._unit = "machine"
         self._names: dict[int, str] = {}
         self._store: Any = None
         self._result: tuple[Figures, str] | None = None
-        self._steps, self._format, self._has_compared = 0, "", False
+        self._steps = 0
+        self._format = ""
+        self._has_compared = False
         self._waited = 0.0
         self._pass_shares: deque[float] = deque(maxlen=_EARLY_SAMPLES)
         self._offer: GossipOffer | None = None
         self._gossip: tuple[Job, str, str] | None = None  # with its topology and averaging
-        self._period, self._late_seconds = 0, 0.0  # of a stream
+        self._period = 0  # of a stream
+        self._late_seconds = 0.0  # of a stream
         self._has_warned = False
         self._weight_width = 4
         self._bits: FormatBits | None = None
@@ -106,7 +115,8 @@ class RunReport:
                 Its traffic cannot be counted, so such a run gets no final report.
         """
         machines = self._state.machines
-        workers, hosts = len(machines.hosts), machines.num_hosts
+        workers = len(machines.hosts)
+        hosts = machines.num_hosts
         if self._is_reporter:
             line = self._describe_run(
                 len(self._state.nodes) or workers, len(machines.places), hosts, sharding
@@ -191,7 +201,9 @@ class RunReport:
     def _start_comparison(self, began: float, device: torch.device) -> None:
         from hf_decentral.sync.handlers.job_clock import JobClock
 
-        self._steps, self._has_compared, self._tally.on_step = 0, False, self._end_step
+        self._steps = 0
+        self._has_compared = False
+        self._tally.on_step = self._end_step
         if self._is_reporter and device.type in ("cpu", "cuda"):
             self._tally.clock = JobClock(began, device, self._read_waits)
 
@@ -221,7 +233,8 @@ class RunReport:
 
     def _end_step(self) -> None:
         """Estimate the step on this machine alone, and print the comparison once. It waits for no worker."""
-        tally, handler = self._tally, self._handler()
+        tally = self._tally
+        handler = self._handler()
         self._steps += 1
         # A choice of topology resets the totals, so they are published again a few steps after it.
         if not self._is_reporter and tally.get_steps() in (_EARLY_SAMPLES - 2, _EARLY_STEP - 3):
@@ -231,7 +244,8 @@ class RunReport:
             return
         machine_workers, workers = self._count_workers(handler)
         sizes = self._state.shares.pass_sizes if self._state.shares.is_balanced else ()
-        before, self._format = self._format, "".join(self._state.chosen_formats)
+        before = self._format
+        self._format = "".join(self._state.chosen_formats)
         has_chosen = before != self._format or tally.get_steps() == 1  # a new topology resets them
         scale = (1 / sum(sizes) if any(sizes) else workers) / machine_workers
         clock.end_step(scale, sizes, has_chosen, tally.tokens.latest)
@@ -261,7 +275,8 @@ class RunReport:
 
                 self._offer = find_gossip_offer(handler, self._settings) if self.can_gossip else None
                 if handler.handles and self._settings.strategy.switch_step is None:
-                    handle, state = handler.handles[0], self._state
+                    handle = handler.handles[0]
+                    state = self._state
                     hosts = range(len(state.nodes)) or state.machines.hosts
                     job = read_job(state, handler.optimizers, hosts)
                     self._gossip = job, handle.topology.name, handle.plan.averaging
@@ -285,7 +300,8 @@ class RunReport:
 
     def _warn_of_slow_link(self, step: JobTimes, scale: float) -> None:
         """Say at once if the bytes alone make the run slower than one machine: a step may take minutes."""
-        totals, averaging = self._tally.get_totals(), self._get_format()
+        totals = self._tally.get_totals()
+        averaging = self._get_format()
         if self._offer is None or totals.waited_seconds is None:
             return
         if self._bits is not None and not self._settings.strategy.uses_gossip and is_quantized(averaging):
@@ -319,8 +335,10 @@ class RunReport:
 
     def _start_traffic_accounting(self, device: torch.device, count_traffic: bool) -> None:
         machines = self._state.machines
-        places, hosts = machines.places, machines.hosts
-        workers, devices = len(hosts), len(places) // len(hosts)
+        places = machines.places
+        hosts = machines.hosts
+        workers = len(hosts)
+        devices = len(places) // len(hosts)
         self._unit, units = ("machine", hosts) if len(set(hosts)) > 1 else ("worker", list(range(workers)))
         self._units = [unit for unit in units for _ in range(devices)]
         if not count_traffic:
@@ -352,9 +370,12 @@ class RunReport:
     def discard_statistics(self) -> None:
         """Drop the steps counted so far without reporting them, as after an error."""
         if self._tally.get_totals().steps:  # else they belong to the steps to come
-            transfer_totals.nbytes, transfer_totals.seconds = 0, 0.0
+            transfer_totals.nbytes = 0
+            transfer_totals.seconds = 0.0
         self._tally.reset()
-        self._result, self._tally.clock, self._tally.on_step = None, None, lambda: None
+        self._result = None
+        self._tally.clock = None
+        self._tally.on_step = lambda: None
         _unfinished.pop(self, None)
         if not _unfinished:
             atexit.unregister(_finish_reports_at_exit)
@@ -424,7 +445,8 @@ class RunReport:
 
     def _is_one_computer(self) -> bool:
         """Return whether the run's machines seem to share one computer, with no measurable link between."""
-        machines, link = self._state.machines, self._state.link
+        machines = self._state.machines
+        link = self._state.link
         # Our launcher reaches its machines by ssh, and rented ones often have the same host name.
         if machines.num_hosts == 1 or is_under_our_launcher():
             return False

@@ -71,11 +71,13 @@ class Baselines:
         if not self.faster_name:
             return ""
         from_machines = self.compute_gain_over_fastest(times) / self.compute_padding_gain(times)
-        gain, total = round(from_machines / step_ratio, 2), sum(self.speeds.values())
+        gain = round(from_machines / step_ratio, 2)
+        total = sum(self.speeds.values())
         whom = "it"
         if gain < WORTHWHILE and len(self.speeds) > 2:
             effect = "slow the job" if gain < 1 else "add little"
-            finding, whom = f"the machines beside {self.faster_name} {effect}", "them"
+            finding = f"the machines beside {self.faster_name} {effect}"
+            whom = "them"
         elif gain < 1:
             finding = f"{self.own_name} slows the job"
         elif gain < WORTHWHILE or (

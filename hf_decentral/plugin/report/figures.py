@@ -238,7 +238,8 @@ def _estimate_ddp_step_time(
         busy: the seconds of a step without waiting, on the slowest process.
         traffic: a factor on DDP's bytes, for another stock job.
     """
-    info, one = read_launch_info(), get_one_connection_bandwidth(link)
+    info = read_launch_info()
+    one = get_one_connection_bandwidth(link)
     tcp_bandwidth = min(one.bits_per_second, estimate_tcp_rate(info.round_trip, info.loss))
     if summary.faults or summary.shares:  # the totals are only this host's, or not those of equal shares
         busy = max([busy, *summary.compute_seconds.values()])
@@ -268,7 +269,8 @@ def _estimate_stock_steps(
         return {}
     if summary.is_one_computer:
         return {}
-    job, local = summary.stock_job, summary.totals[0][0]
+    job = summary.stock_job
+    local = summary.totals[0][0]
     usual = JobTimes.add_up(*(summary.recent or [summary.times]))
     fastest = summary.baselines.compute_gain_over_fastest(usual) * sum(usual.spent.values())
     growth = fastest / (usual.spent["computing"] + usual.spent["exchange"])
@@ -346,7 +348,8 @@ def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
     head = pace = f"{steps} steps, {format_seconds(known['step_seconds'])} each{summary.note}"
     rows = {}
     advice = ""
-    faster, choices = "", _estimate_stock_steps(summary, known)
+    faster = ""
+    choices = _estimate_stock_steps(summary, known)
     if (times := summary.times) is not None:
         faster = _describe_faster_method(summary, times)
         head = f"{'train()' if summary.is_trainer else 'training'} took "
@@ -362,7 +365,8 @@ def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
         advice = _advise(summary, times, [*_list_waits(summary, steps, bool(faster)), pause])
     elif "wait_share" in known:
         rows = {"waiting": f"{known['wait_share']:.0%} of the time"}
-    shares, slowest = _describe_batch_shares(summary), _describe_slowest_host(summary, known)
+    shares = _describe_batch_shares(summary)
+    slowest = _describe_slowest_host(summary, known)
     rows |= _describe_comparison(summary, known, choices)
     rows |= {
         "of which": _describe_model_averaging_traffic(summary, known),
@@ -413,7 +417,8 @@ def _describe_comparison(
 def _describe_sent_bytes(summary: RunSummary, metrics: Mapping[str, float]) -> str:
     if "bytes_per_step" not in metrics:
         return ""
-    sent, ddp = metrics["bytes_per_step"], metrics["ddp_bytes_per_step"]
+    sent = metrics["bytes_per_step"]
+    ddp = metrics["ddp_bytes_per_step"]
     text = f"{format_with_unit(sent, 'B')} per {summary.unit} and step"
     text += f" in {summary.chosen_format}" * bool(summary.chosen_format)
     if summary.is_ddp:
@@ -500,7 +505,8 @@ def _describe_ddp_step(metrics: Mapping[str, float]) -> str:
     """Return a clause on DDP's step, unless its range includes this run's step and so tells nothing."""
     if "ddp_step_seconds_min" not in metrics:
         return ""
-    shortest, longest = metrics["ddp_step_seconds_min"], metrics["ddp_step_seconds_max"]
+    shortest = metrics["ddp_step_seconds_min"]
+    longest = metrics["ddp_step_seconds_max"]
     if shortest / NOTICEABLE <= metrics["step_seconds"] <= longest * NOTICEABLE:
         return ""
     return f", and would take {stock.format_seconds_range(shortest, longest)} a step"
@@ -508,11 +514,13 @@ def _describe_ddp_step(metrics: Mapping[str, float]) -> str:
 
 def _describe_faster_method(summary: RunSummary, times: JobTimes) -> str:
     """Return the advice to take another method, if the steps wait for their link and that would help."""
-    link, local = summary.link, summary.totals[0]
+    link = summary.link
+    local = summary.totals[0]
     if link is None or link.is_lower_bound or local[0].steps < 2 or not times.spent["computing"]:
         return ""
     sent = sum((t.sent_bytes - t.averaged_bytes) / (t.steps - 1) for t in local if t.steps > 1)
-    transfer, computing = 8 * sent / link.bits_per_second, local[0].compute_seconds
+    transfer = 8 * sent / link.bits_per_second
+    computing = local[0].compute_seconds
     # In units of this machine's computing, since the times may be those of some steps or of the job.
     unit = computing / (times.spent["computing"] + times.spent["exchange"])
     # The totals include the waits of evaluations, and the job's times those of the first step.
@@ -537,7 +545,8 @@ def _get_compute_seconds(summary: RunSummary) -> dict[int, float]:
 
 def _list_waits(summary: RunSummary, steps: int, has_faster_method: bool) -> list[tuple[float, str]]:
     """Return how long the slowest host and the link can have held up so many steps, each with its advice."""
-    waits, local_totals = [], summary.totals[0]
+    waits = []
+    local_totals = summary.totals[0]
     computing = _get_compute_seconds(summary)
     slowest = max(computing, key=computing.__getitem__)
     behind = computing[slowest] - local_totals[0].compute_seconds

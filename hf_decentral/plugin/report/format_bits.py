@@ -11,7 +11,8 @@ from hf_decentral.sync.codecs.gradients.adapters import find_adapter_rank, is_me
 from hf_decentral.sync.codecs.gradients.tiles import Shapes, choose_chunk_size, split_gradients_into_chunks
 from hf_decentral.sync.transport.processes import compute_ring_traffic_factor
 
-_FIRST, _SMALLEST = formats.AUTO_CHOICES[-1], formats.AUTO_SUGGESTIONS[-1]
+_FIRST = formats.AUTO_CHOICES[-1]
+_SMALLEST = formats.AUTO_SUGGESTIONS[-1]
 
 
 @dataclass(frozen=True)
@@ -25,7 +26,8 @@ class FormatBits:
 
     def count_bits(self, averaging: str) -> float:
         """Return the bits a parameter of a step's messages, including scales, factors and vectors."""
-        fmt, numel = formats.build_format(averaging), sum(map(math.prod, self.shapes.values()))
+        fmt = formats.build_format(averaging)
+        numel = sum(map(math.prod, self.shapes.values()))
         chunks = split_gradients_into_chunks(
             self.shapes, choose_chunk_size(numel, self.on_cpu), self.workers, fmt
         )
@@ -50,7 +52,8 @@ class FormatBits:
 
     def get_step_ratio(self, averaging: str, steps: int = 0) -> float:
         """Return the steps that a run of ``steps`` needs in this format, over All-Reduce's."""
-        rank, is_known = find_adapter_rank(self.shapes), is_measured_adapter(self.shapes)
+        rank = find_adapter_rank(self.shapes)
+        is_known = is_measured_adapter(self.shapes)
         training = Training(self.hosts, steps=steps, rank=rank, is_known_adapter=is_known)
         return estimate_format_ratio(training, averaging)
 

@@ -76,7 +76,8 @@ class GossipOffer:
 
 def find_gossip_offer(handler: SyncHandler, settings: Settings) -> GossipOffer | None:
     """Return the gossip to suggest; None if the run cannot take it, has it, or runs a named algorithm."""
-    link, state = handler.state.link, handler.state
+    link = handler.state.link
+    state = handler.state
     is_fault_tolerant = handler.tally.faults is not None
     if is_fault_tolerant or settings.algorithm or link is None or link.is_lower_bound:
         return None
@@ -85,7 +86,8 @@ def find_gossip_offer(handler: SyncHandler, settings: Settings) -> GossipOffer |
         return None
     if settings.has_auto_topology and not settings.is_explicitly_set("averaging"):
         return None
-    can_convert, chosen = are_known_optimizers(state.optimizer_types), list_gossip_choices(settings)
+    can_convert = are_known_optimizers(state.optimizer_types)
+    chosen = list_gossip_choices(settings)
     flags = ["--optim accumadam"] * can_convert
     if not can_convert or "topology" in chosen or len(read_launch_info().workers) < 2:
         flags.append("--topology auto")
@@ -103,7 +105,8 @@ def is_link_the_cause(transfer: float, busy: float, waited: float) -> bool:
 
 def describe_bf16_saving(transfer: float, busy: float, waited: float) -> str:
     """Return the advice to halve the bytes of fault-tolerant gossip, which has no stream, if that pays."""
-    step, saved = busy + waited, min(waited, transfer / 2)
+    step = busy + waited
+    saved = min(waited, transfer / 2)
     if transfer < _PASSES_SHARE * busy or saved < _WORTH_SUGGESTING * step:
         return ""
     return (

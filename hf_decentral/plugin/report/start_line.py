@@ -97,7 +97,8 @@ def describe_strategy(strategy: SyncStrategy, several_hosts: bool) -> str:
 
 
 def _describe_all_reduce(strategy: SyncStrategy, several_hosts: bool) -> str:
-    plain, name = "average gradients by plain All-Reduce", strategy.gradient_format
+    plain = "average gradients by plain All-Reduce"
+    name = strategy.gradient_format
     if name == AUTO_FORMAT:
         chosen = f"average gradients by All-Reduce, in the format that {name} chooses"
         return chosen if several_hosts else plain

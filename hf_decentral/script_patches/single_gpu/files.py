@@ -33,7 +33,9 @@ from hf_decentral.utils.patching import temporarily_set_attributes
 
 _APPEND_BUFFER = 1 << 20
 _SIGNAL_BYTES = 1 << 16  # the longest file for whose content a worker may wait
-_MOST_SIGNAL_BYTES, _SHORT_SIGNAL_BYTES = 1 << 20, 256  # beyond that total, only files this short count
+# Beyond that total, only files this short count.
+_MOST_SIGNAL_BYTES = 1 << 20
+_SHORT_SIGNAL_BYTES = 256
 
 
 class FilePatches:

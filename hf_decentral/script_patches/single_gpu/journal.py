@@ -125,7 +125,8 @@ class Journal:
             case "poll", _:
                 worker.polled_in = worker.stage
             case "turn", [turn, pause]:
-                worker.turn, worker.pause = turn, pause
+                worker.turn = turn
+                worker.pause = pause
             case "change", str(path):
                 worker.changed[path] = worker.stage
                 worker.changed_below |= dict.fromkeys(list_folders(path), worker.stage)

@@ -44,7 +44,9 @@ class WorkerRole:
         replace_method(DecentralizedTrainerMixin, "train", self._train)
 
     def _train(self, original: Method, trainer: Any, *args: Any, **kwargs: Any) -> Any:
-        outer, self._running, self._has_trained = self._running, trainer, False
+        outer = self._running
+        self._running = trainer
+        self._has_trained = False
         try:
             with ExitStack() as stack:
                 for make_context in self.around_training:

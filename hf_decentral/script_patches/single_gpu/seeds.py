@@ -47,7 +47,8 @@ def _seed_numpy(seed: int) -> None:
     """Seed the global generator, and each ``default_rng()``, with which datasets shuffles a stream."""
     module = sys.modules["numpy.random"]
     module.seed(seed)
-    sequence, caller = module.SeedSequence(seed), (os.getpid(), threading.get_ident())
+    sequence = module.SeedSequence(seed)
+    caller = (os.getpid(), threading.get_ident())
 
     def default_rng(original: Method, seed: Any = None) -> Any:
         # A loader's forks would repeat their augmentations in every epoch, and threads have no fixed order.

@@ -38,7 +38,8 @@ class HubPatches:
 
     def __init__(self, role: WorkerRole) -> None:
         self._role = role
-        hub, hf_api = import_module("huggingface_hub"), import_module("huggingface_hub.hf_api")
+        hub = import_module("huggingface_hub")
+        hf_api = import_module("huggingface_hub.hf_api")
         for name in _HUB_WRITES:
             replace_method(hub.HfApi, name, self._upload)
             for module in (hub, hf_api):  # their functions are methods that were bound at the import

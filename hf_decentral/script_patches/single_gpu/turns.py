@@ -20,7 +20,9 @@ from hf_decentral.script_patches.single_gpu.journal import Journal, Progress, Sk
 
 HEAD_START_SECONDS = 60.0
 _POLL_SECONDS = 0.002
-_POLLING_LOOKS, _POLLING_SECONDS = 5, 1.0  # looks in a row at one path that count as waiting for it
+# Looks in a row at one path that count as waiting for it.
+_POLLING_LOOKS = 5
+_POLLING_SECONDS = 1.0
 _MOST_POLLED_PATHS = 16  # a loop that looks at more is at work
 _Looks = tuple[int, float]  # how many, and since when
 
@@ -31,7 +33,8 @@ class FileTurns:
     def __init__(self, journal: Journal, workers: int) -> None:
         self._journal = journal
         self._workers = [journal.workers[rank] for rank in range(workers)]
-        self._first, self._own = self._workers[0], self._workers[journal.local_rank]
+        self._first = self._workers[0]
+        self._own = self._workers[journal.local_rank]
         self._others = [worker for worker in self._workers if worker is not self._own]
         self._earlier = self._workers[: journal.local_rank]
         self._waited = defaultdict[tuple[int, str], float](float)  # seconds, by stage and purpose
@@ -63,7 +66,8 @@ class FileTurns:
             removed: that path if it is deleted, or a move's source.
             mode: that of ``open``, if the script writes to the path.
         """
-        stage, first = self._journal.read_stage(), self._first
+        stage = self._journal.read_stage()
+        first = self._first
         call = _identify_call("delete" if removed == path else "write", path)
         if removed != path:
             self._drafts.add(removed)
@@ -118,7 +122,8 @@ class FileTurns:
     def wait_to_read(self, path: str, opens: bool) -> None:
         """Wait for each worker that is ahead and has changed the path, so that its work is complete."""
         self._seen.append(path)
-        stage, first = self._journal.read_stage(), self._first
+        stage = self._journal.read_stage()
+        first = self._first
 
         def is_coming() -> bool:  # as a file that only the first writes, like that of save_metrics()
             folders = (first.pause[0], dirname(first.pause[0])) if opens and first.pause else ()
@@ -182,7 +187,8 @@ class FileTurns:
     def is_taken(self, path: str) -> bool:
         """Return whether the path holds an earlier worker's result, which must stay."""
         is_result = self.was_changed_earlier(path) and os.path.lexists(path)
-        stage, first = self._own.stage, self._first
+        stage = self._own.stage
+        first = self._first
         # The first worker may be waiting for this very change, as when a deleted file is the answer.
         is_awaited = first.polled_in == stage and not first.has_finished(stage) and os.path.isfile(path)
         return is_result and (stage, first.turn, path) not in self._scratch and not is_awaited

@@ -111,7 +111,8 @@ class FormatChooser:
                 self.conditions.planned_steps,
             ]
         )
-        bandwidth, names = bandwidth or self._measure_bandwidth(), formats.list_choices(averaging)
+        bandwidth = bandwidth or self._measure_bandwidth()
+        names = formats.list_choices(averaging)
         may_go_lower = self.rank and not is_unknown
         if may_go_lower:
             names += formats.ADAPTER_CHOICES
@@ -198,7 +199,8 @@ class FormatChooser:
         return seconds
 
     def _can_use(self, name: str, current: str) -> bool:
-        fmt, device = step_model.build_wire_format(name)[0], self._like.device
+        fmt = step_model.build_wire_format(name)[0]
+        device = self._like.device
         if name == formats.PLAIN and self.timer.dtypes == {torch.bfloat16}:
             return False  # bf16 is as exact as DDP for them, in half the bytes
         if formats.count_messages(name) > 1 and not self.conditions.can_use_idle_link:
@@ -222,7 +224,8 @@ class FormatChooser:
         )
 
     def _has_memory_for_residuals(self) -> bool:
-        numel, device = sum(sum(reducer.sizes.values()) for reducer in self.reducers), self._like.device
+        numel = sum(sum(reducer.sizes.values()) for reducer in self.reducers)
+        device = self._like.device
         if device.type != "cuda" or self.reducers[0].offloads:
             return fits_host_memory(numel, self.position.workers_per_host)
         copies = 1 + 1 / self.position.workers_per_host  # one is for a checkpoint
@@ -257,13 +260,15 @@ def choose_first_format(
     """Return the format of an adapter's timed steps under ``auto``, and say why if it is below 4 bits.
     Collective.
     """
-    usual, smallest = formats.AUTO_CHOICES[-1], formats.ADAPTER_CHOICES[-1]
+    usual = formats.AUTO_CHOICES[-1]
+    smallest = formats.ADAPTER_CHOICES[-1]
     is_allowed = conditions.has_known_optimizer and formats.build_format(smallest).runs_on(like.device)
     local = like.new_tensor([[conditions.link_rate, is_allowed]], dtype=torch.float32)
     bandwidths, allowed = gather_rows(local, position, run).T.tolist()
     if not max(bandwidths) or not all(allowed):
         return formats.AUTO_FORMAT
-    workers, numel = position.hosts * position.workers_per_host, sum(map(math.prod, shapes.values()))
+    workers = position.hosts * position.workers_per_host
+    numel = sum(map(math.prod, shapes.values()))
     bits = numel * compute_bits_per_element(shapes, workers, formats.build_format(usual))
     if (seconds := bits * compute_ring_traffic_factor(position.hosts) / max(bandwidths)) < _SLOW_TRANSFER:
         return formats.AUTO_FORMAT

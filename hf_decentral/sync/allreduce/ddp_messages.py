@@ -37,7 +37,9 @@ class UsedParametersGroup(ProcessGroup):  # type: ignore[misc]
 
     def __init__(self, model: DistributedDataParallel, pipeline: CollectivePipeline) -> None:
         super().__init__(model.process_group.rank(), model.process_group.size())
-        self._model, self._group, self._pipeline = weakref.ref(model), model.process_group, pipeline
+        self._model = weakref.ref(model)
+        self._group = model.process_group
+        self._pipeline = pipeline
         self._finish: Callable[[], None] | None = None
         model.reducer._update_process_group(self)
 
@@ -53,7 +55,8 @@ class UsedParametersGroup(ProcessGroup):  # type: ignore[misc]
         return Variable._execution_engine.queue_callback(self._run_postponed)  # if DDP got another group
 
     def _run_postponed(self) -> None:
-        finish, self._finish = self._finish, None
+        finish = self._finish
+        self._finish = None
         if finish is not None:
             finish()
 
@@ -95,7 +98,9 @@ def broadcast_buffers_early(model: DistributedDataParallel) -> None:
 
 class _BufferBroadcast:
     def __init__(self, model: DistributedDataParallel, channel: Channel) -> None:
-        self._model, self._group, self._channel = weakref.ref(model), model.process_group, channel
+        self._model = weakref.ref(model)
+        self._group = model.process_group
+        self._channel = channel
         self._original: Callable[..., None] = type(model)._distributed_broadcast_coalesced
 
     @_disable_dynamo
@@ -113,7 +118,8 @@ class _BufferBroadcast:
 
     @torch.no_grad()
     def _broadcast(self, tensors: list[Tensor]) -> None:
-        sizes, is_root = [x.nbytes for x in tensors], self._group.rank() == 0
+        sizes = [x.nbytes for x in tensors]
+        is_root = self._group.rank() == 0
         flat = torch.empty(sum(sizes), dtype=torch.uint8, device=tensors[0].device if is_root else "cpu")
         if not is_root:
             self._channel.start(receives=[(0, flat)], recurs=True).wait()

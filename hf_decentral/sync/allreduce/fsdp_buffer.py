@@ -30,7 +30,8 @@ class FsdpBuffer:
     """
 
     def __init__(self, buffer: Tensor, variables: Mapping[str, Any], prefixes: Mapping[int, str]) -> None:
-        self.dtype, self._numel = buffer.dtype, len(buffer)
+        self.dtype = buffer.dtype
+        self._numel = len(buffer)
         self._stream = torch.cuda.current_stream() if buffer.is_cuda else None
         try:
             params = variables["fsdp_params"]

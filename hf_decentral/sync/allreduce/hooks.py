@@ -92,8 +92,11 @@ class QuantizedAllReduce:
         _check_hosts_has_entry_per_worker(hosts, len(layout.ranks_by_worker))
         self._shard_group = next(worker for worker in layout.ranks_by_worker if dist.get_rank() in worker)
         self._pipeline = CollectivePipeline.open(layout, hosts, timeout)
-        self._mesh, self._closed = mesh, False
-        self._workers, self._numel, self._bytes_offset = len(layout.ranks_by_worker), 0, 0
+        self._mesh = mesh
+        self._closed = False
+        self._workers = len(layout.ranks_by_worker)
+        self._numel = 0
+        self._bytes_offset = 0
         self._shapes: Shapes = {}
         self._names: dict[int, str] = {}  # by the id of a parameter, or under FSDP2 of a module
         self._mean = HostMean(code, self._pipeline)
@@ -392,7 +395,8 @@ class QuantizedAllReduce:
 
     @torch.no_grad()
     def _average_postponed(self) -> None:
-        postponed, self._postponed = self._postponed, {}
+        postponed = self._postponed
+        self._postponed = {}
         if not postponed:
             return
         flat = {module: contents.view_gradients() for module, contents in postponed.items()}

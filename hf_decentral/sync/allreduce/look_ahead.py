@@ -88,12 +88,15 @@ class LookAhead:
         optimizer = _unwrap_optimizer(optimizer)
         if earlier := vars(optimizer).get(_ATTACHED):
             earlier.remove()
-        self._share, self._is_active = share, is_active
-        self._optimizer, self._cleaner = weakref.ref(optimizer), _OffsetCleaner()
+        self._share = share
+        self._is_active = is_active
+        self._optimizer = weakref.ref(optimizer)
+        self._cleaner = _OffsetCleaner()
         self._frame: FrameType | None = None
         self._buffers: dict[Tensor, Tensor] = {}  # during a step, each parameter's value before it
         self._taken: Tensor | None = None
-        self._resets, self._is_dummy_step = _MomentumResets(), False
+        self._resets = _MomentumResets()
+        self._is_dummy_step = False
         self._dummy_keys: list[str] = []
         before = optimizer.register_step_pre_hook(self._undo_look_ahead_before_step)
         after = optimizer.register_step_post_hook(self._apply_look_ahead_after_step)
@@ -122,7 +125,9 @@ class LookAhead:
         frame = find_optimizer_step_frame()
         if any(outer._is_outer_optimizer_step(frame, optimizer) for outer in _stepping):
             return None
-        self._frame, self._buffers = None, {}  # left over if the last step raised
+        # Left over if the last step raised.
+        self._frame = None
+        self._buffers = {}
         if not self._is_active(optimizer):
             if self._sees_passes and self._cleaner.is_due:
                 _shift_weights(optimizer, _list_params_with(optimizer, OFFSET), ahead=False)
@@ -177,7 +182,8 @@ class LookAhead:
             ahead = [p for p in get_params(optimizer) if OFFSET in optimizer.state.get(p, ())]
             _shift_weights(optimizer, ahead, ahead=False)
         self._resets.record(optimizer)
-        self._frame, self._buffers = None, {}
+        self._frame = None
+        self._buffers = {}
         _stepping.discard(self)
 
     def _fit_share(self, group: dict[str, Any]) -> float:
@@ -324,7 +330,8 @@ def attach_look_ahead(optimizer: Optimizer, step_fraction: float, handler: _Sync
     """
     if not handler.reduces_gradients:
         raise make_refusal(GOSSIP, "look_ahead", f"look_ahead={step_fraction} was given with gossip")
-    given, active = handler.config.look_ahead is not None, False
+    given = handler.config.look_ahead is not None
+    active = False
     held = weakref.ref(handler)  # an optimizer may outlive its handler, and then goes on as it did
 
     has_flat_weights = get_script_optimizer(optimizer) is not optimizer
@@ -370,13 +377,15 @@ def move_weights(optimizer: Optimizer, model: nn.Module, ahead: bool, handler: _
     if not can_move_weights(optimizer):  # the script has attached its own since
         return
     inner = _unwrap_optimizer(optimizer)
-    look_ahead, params = vars(inner)[_ATTACHED], _list_params_with(inner, PENDING if ahead else OFFSET)
+    look_ahead = vars(inner)[_ATTACHED]
+    params = _list_params_with(inner, PENDING if ahead else OFFSET)
     if params:
         reshard_fsdp_modules(find_fsdp_modules(model))  # an evaluation leaves some gathered
     if not (params or ahead) or not find_trained_models(optimizer, [model]):
         return
     if ahead:
-        look_ahead._sees_passes, look_ahead._returns = True, not handler.stays_ahead
+        look_ahead._sees_passes = True
+        look_ahead._returns = not handler.stays_ahead
     if params:
         with handler.while_moving_weights(), getattr(optimizer, "edit_master_weights", nullcontext)():
             look_ahead._resets.apply_to_offsets(inner)

@@ -47,7 +47,9 @@ _WITHOUT_RESIDUALS = "bf16"
 _CHOICES_BELOW_4_BITS = formats.SPLIT, *formats.ADAPTER_CHOICES
 _COPY_ELEMENTS = 1 << 20  # elements of a kept residual that are brought to the device at a time
 # Checkpoint keys: before the configured format, before a unit's name, and after a parameter's name.
-_FORMAT, _TURN, _CARRIED = ":format after ", ":turn of ", ":0:carried"
+_FORMAT = ":format after "
+_TURN = ":turn of "
+_CARRIED = ":0:carried"
 
 
 class HostMean:
@@ -73,9 +75,13 @@ class HostMean:
     def __init__(
         self, averaging: str, runner: CollectivePipeline, in_order: bool = False, compiles: bool = True
     ) -> None:
-        self._runner, self._in_order, self._compiles = runner, in_order, compiles
+        self._runner = runner
+        self._in_order = in_order
+        self._compiles = compiles
         self._configured = self._initial = averaging
-        self._offloads, self._rank, self._is_measured = False, 0, False
+        self._offloads = False
+        self._rank = 0
+        self._is_measured = False
         self._unstarted: Shapes = {}  # an adapter's shapes, until choose_first_format has run
         self.get_conditions: Callable[[], RunConditions] = RunConditions
         self._select_format(None)
@@ -89,7 +95,8 @@ class HostMean:
         self._carried: dict[str, Tensor] = {}  # an earlier format's residuals, sent with the next gradient
         self._accumulated: dict[str, Tensor] = {}
         self._has_averaged = self._warned_of_optimizer = False
-        self._guard, self.passes = SplitGuard(), 0
+        self._guard = SplitGuard()
+        self.passes = 0
         self._sent_residuals: set[str] = set()  # the units that have, since their last mean began
         # Of the unit in progress:
         self._unit = ""
@@ -99,7 +106,8 @@ class HostMean:
 
     def set_model_shapes(self, shapes: Shapes) -> None:
         """Take the full model's shapes, which are the same on all processes, before the first plan."""
-        self._rank, self._is_measured = find_adapter_rank(shapes), is_measured_adapter(shapes)
+        self._rank = find_adapter_rank(shapes)
+        self._is_measured = is_measured_adapter(shapes)
         self._unstarted = shapes if self._rank and self._runner.position.hosts > 1 else {}
         self._select_format(self.chosen or None)
 
@@ -107,8 +115,10 @@ class HostMean:
         """Plan a full model again, whose trained parameters have changed. If their number has more than
         doubled, ``auto`` chooses again, since a format that suits a head may take minutes for all layers.
         """
-        (_, device, numel_before), before = self._plans[""], self._format
-        self._rank, self._is_measured = find_adapter_rank(shapes), is_measured_adapter(shapes)
+        (_, device, numel_before) = self._plans[""]
+        before = self._format
+        self._rank = find_adapter_rank(shapes)
+        self._is_measured = is_measured_adapter(shapes)
         self._unstarted = shapes if self._unstarted and self._rank else {}
         # Before the first mean, a chosen format is that of a checkpoint, which had these parameters.
         if self._configured == formats.AUTO_FORMAT and numel > 2 * numel_before and self._has_averaged:
@@ -167,7 +177,8 @@ class HostMean:
             self._stored = reducer.load_residuals(self._stored)
 
     def _build_reducer(self, unit: str) -> QuantizedReducer:
-        (shapes, device, numel), position = self._plans[unit], self._runner.position
+        (shapes, device, numel) = self._plans[unit]
+        position = self._runner.position
         splits = not self._in_order and not unit  # FSDP2 hands over all of a unit at once
         self.cache.reset()
         self.reducers.pop(unit, None)  # frees its residuals first
@@ -215,7 +226,10 @@ class HostMean:
         reducer = self.reducers[unit]
         reducer.turn = self._turns[unit]
         self._turns[unit] += 1
-        self._unit, self._gradients, self._unsent, self._preparations = unit, {}, reducer.chunks, []
+        self._unit = unit
+        self._gradients = {}
+        self._unsent = reducer.chunks
+        self._preparations = []
 
     def submit(self, gradients: Mapping[str, Tensor], fill: Callable[[], object] | None = None) -> None:
         """Take some gradients, and start to average every chunk that they complete.
@@ -230,7 +244,9 @@ class HostMean:
         else:
             self._preparations += [fill, partial(self._add_backlog, gradients)]
         self._gradients.update(gradients)
-        reducer, chunks, self._unsent = self.reducers[self._unit], iter(self._unsent), []
+        reducer = self.reducers[self._unit]
+        chunks = iter(self._unsent)
+        self._unsent = []
         for chunk in chunks:
             if all(part.name in self._gradients for part in reversed(chunk.parts)):
                 collectives = reducer.iter_all_reduce_collectives(chunk, self._gradients)
@@ -261,7 +277,8 @@ class HostMean:
     def wait(self) -> dict[str, Tensor]:
         """Wait for the chunks in flight, and return the gradients submitted since :meth:`begin`."""
         self._runner.wait()
-        gradients, self._gradients = self._gradients, {}
+        gradients = self._gradients
+        self._gradients = {}
         return gradients
 
     def finish_step(
@@ -315,7 +332,8 @@ class HostMean:
             self._guard.check_optimizers(optimizers, look_ahead)
         if self.averaging != formats.SPLIT or not self._guard.has_several_means:
             return
-        fallback, is_chosen = formats.AUTO_CHOICES[-1], self._configured == formats.AUTO_FORMAT
+        fallback = formats.AUTO_CHOICES[-1]
+        is_chosen = self._configured == formats.AUTO_FORMAT
         advice = f"auto continues in {fallback}." if is_chosen else f"If this one does, choose {fallback}."
         warn_once(
             f"Gradients are averaged several times in a step. {formats.SPLIT} adds most of each mean to the "
@@ -343,7 +361,9 @@ class HostMean:
         """
         if not self.needs_first_format:
             return
-        position, before, run = self._runner.position, self._format, partial(self._run, like)
+        position = self._runner.position
+        before = self._format
+        run = partial(self._run, like)
         self._initial = choose_first_format(self._unstarted, self.get_conditions(), position, run, like)
         self._unstarted = {}
         self._select_format(None)
@@ -362,7 +382,8 @@ class HostMean:
             for unit in filter(self._should_compile, self._plans):
                 self.reducers[unit].compile_quantizers()
             return
-        rest, self._stored = self._stored, {}
+        rest = self._stored
+        self._stored = {}
         for unit in self._plans:
             if before is not None:
                 _add_by_name(rest, self.reducers.pop(unit).copy_residuals())
@@ -378,15 +399,19 @@ class HostMean:
         name = self._configured if chosen is None else chosen
         formats.check_all_reduce_averaging(name)
         self._format, self._dtype = build_wire_format(self._initial if name == self._configured else name)
-        self.averaging, self.chosen, runner = name, chosen or "", self._runner
+        self.averaging = name
+        self.chosen = chosen or ""
+        runner = self._runner
         is_settled = formats.uses_adapter_format(name, self._rank)  # its choices send an adapter alike
         measures = formats.list_choices(name) and runner.position.hosts > 1 and not is_settled
         self._timer = StepTimer(lambda: runner.waited_seconds) if measures else None
 
     def _choose_format(self, timer: StepTimer, gather_shards: Callable[[Tensor], Tensor]) -> str:
-        reducers, compiles = list(self.reducers.values()), self._should_compile(self._unit)
+        reducers = list(self.reducers.values())
+        compiles = self._should_compile(self._unit)
         run = partial(self._run, reducers[0].checksum)
-        position, conditions = self._runner.position, self.get_conditions()
+        position = self._runner.position
+        conditions = self.get_conditions()
         conditions = conditions._replace(suits_split=self._guard.is_suitable)
         chooser = FormatChooser(
             timer, reducers, position, run, gather_shards, conditions, compiles, self._rank, self._is_measured
@@ -423,7 +448,8 @@ class HostMean:
         for unit in self._plans:
             reducer = self.reducers[unit] if self.averaging == before else self._build_reducer(unit)
             rest = reducer.load_residuals(rest)
-        self._stored, self._accumulated = rest, {}
+        self._stored = rest
+        self._accumulated = {}
         self._carried = {key.removesuffix(_CARRIED): x for key, x in state.items() if key.endswith(_CARRIED)}
         turns = {key.removeprefix(_TURN): int(x) for key, x in state.items() if key.startswith(_TURN)}
         self._turns = Counter(turns)
@@ -435,7 +461,9 @@ class HostMean:
 
     def clear(self) -> None:
         """Free all plans and residuals."""
-        self.reducers, self._plans, self._sent_residuals = {}, {}, set()
+        self.reducers = {}
+        self._plans = {}
+        self._sent_residuals = set()
         self.load_state_dict({})
 
 

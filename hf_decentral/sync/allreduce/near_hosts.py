@@ -25,11 +25,14 @@ class ChosenFormatHook:
         run_ring: Callable[[str, Any], torch.futures.Future[Tensor]],
         count_bytes: Callable[[int], None],
     ) -> None:
-        self._reducer, self._run_ring, self._count_bytes = reducer, run_ring, weakref.WeakMethod(count_bytes)
+        self._reducer = reducer
+        self._run_ring = run_ring
+        self._count_bytes = weakref.WeakMethod(count_bytes)
 
     def __call__(self, bucket: Any) -> torch.futures.Future[Tensor]:
         """Start averaging a bucket, and return a future for the result."""
-        mean, buffer = self._reducer._mean, bucket.buffer()
+        mean = self._reducer._mean
+        buffer = bucket.buffer()
         if is_quantized(mean.averaging):
             return self._reducer.reduce(bucket)
         mean.flush_into(buffer, self._reducer.get_gradient_sizes(bucket).items())

@@ -12,7 +12,8 @@ import torch
 from torch import Tensor
 
 # Elements. A GPU's foreach kernel takes about as many in one launch; a CPU's copy should stay in its cache.
-_PACK, _CPU_PACK = 2**24, 2**14
+_PACK = 2**24
+_CPU_PACK = 2**14
 
 
 def subtract_offsets(params: list[Tensor], buffers: list[Tensor], is_step_taken: Tensor | None) -> None:
@@ -71,10 +72,13 @@ def _concatenate_and_write_back(*lists: list[Tensor]) -> Iterator[list[Tensor]]:
 
 
 def _split_into_packs(tensors: list[Tensor]) -> Iterator[slice]:
-    limit, start, size = _CPU_PACK if tensors[0].is_cpu else _PACK, 0, 0
+    limit = _CPU_PACK if tensors[0].is_cpu else _PACK
+    start = 0
+    size = 0
     for index, tensor in enumerate(tensors):
         if size and size + tensor.numel() > limit:
             yield slice(start, index)
-            start, size = index, 0
+            start = index
+            size = 0
         size += tensor.numel()
     yield slice(start, None)

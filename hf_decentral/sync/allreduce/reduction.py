@@ -127,9 +127,11 @@ class QuantizedReducer:
                 "these formats compute in float64, which Apple's GPUs lack",
                 "choose averaging='int4', or train on the CPU",
             )
-        self._position, self._workers = position, position.hosts * position.workers_per_host
+        self._position = position
+        self._workers = position.hosts * position.workers_per_host
         self._one_hop = count_hops_between_hosts(position.hosts) == 1
-        self._shapes, self._dtype = shapes, dtype
+        self._shapes = shapes
+        self._dtype = dtype
         self._chunk_size = tiling.choose_chunk_size(numel or sum(self.sizes.values()), device.type == "cpu")
         self._splits = splits_last_chunks and position.hosts > 1 and self._chunk_size <= tiling.SMALLEST_CHUNK
         self.chunks = self.plan_chunks(fmt if position.hosts > 1 else None)
@@ -244,7 +246,8 @@ class QuantizedReducer:
         return message
 
     def _sum_inside_host(self, chunk: GradientChunk, gradients: Mapping[str, Tensor]) -> _Hops:
-        tiles, inside = chunk.pack_into_tiles(gradients, torch.float32), self._position.workers_per_host
+        tiles = chunk.pack_into_tiles(gradients, torch.float32)
+        inside = self._position.workers_per_host
         if inside == 1:
             return tiles
         return _sum_over_senders((yield CollectiveRequest(CollectiveKind.SCATTER_INSIDE, tiles)), inside)
@@ -295,7 +298,8 @@ class QuantizedReducer:
         """Prepare a gradient chunk for the reduce-scatter between hosts: return the shard that this host
         sums, unquantized, and the message with a quantized shard for each other host.
         """
-        host, residual = self._position.host, self._residuals[chunk]
+        host = self._position.host
+        residual = self._residuals[chunk]
         shards = tiles.view(residual.shape)
         own = shards[host].clone()
         shards[host] = shards[-1]
@@ -423,7 +427,8 @@ class QuantizedReducer:
     def _swap_own_and_last_shard(self, shards: Tensor) -> Tensor:
         if self._one_hop:
             return shards
-        order, host = list(range(len(shards))), self._position.host
+        order = list(range(len(shards)))
+        host = self._position.host
         order[host], order[-1] = order[-1], order[host]
         return shards[order]
 
@@ -478,7 +483,8 @@ class SimulatedAllReduce:
 
     def __init__(self, code: str, parameters: Iterable[tuple[str, Tensor]]) -> None:
         named = list(parameters)[::-1]
-        shapes, like = {name: tensor.shape[1:] for name, tensor in named}, named[0][1]
+        shapes = {name: tensor.shape[1:] for name, tensor in named}
+        like = named[0][1]
         self._sends_residuals = count_messages(code) > 1
         self.workers = [
             QuantizedReducer(shapes, build_format(code), WorkerPosition(w, len(like)), like.device)

@@ -29,9 +29,12 @@ class ResidualCache:
     """
 
     def __init__(self) -> None:
-        self._cache, self._device = GpuCache(), torch.device("cpu")
+        self._cache = GpuCache()
+        self._device = torch.device("cpu")
         self._largest_input = 0  # elements of the tensors that a training pass was given
-        self._steps, self._is_new_step = 0, True  # since the residuals last had to leave
+        # Since the residuals last had to leave.
+        self._steps = 0
+        self._is_new_step = True
 
     def watch(self, model: nn.Module, device: torch.device) -> None:
         """Observe the forward passes of a model that trains on a GPU, and the optimizer's steps."""
@@ -58,7 +61,8 @@ class ResidualCache:
         """Decide every few steps where the residuals stay. Call it after a mean, with no chunk in flight."""
         if not (self._is_new_step and self._largest_input):
             return
-        self._steps, self._is_new_step = self._steps + 1, False
+        self._steps = self._steps + 1
+        self._is_new_step = False
         if self._steps % PLACEMENT_STEPS == 0:
             slots = [slot for reducer in reducers for slot in reducer.list_offloaded_slots()]
             if slots:

@@ -35,8 +35,10 @@ class ResidualSigns:
     _gathered: Tensor
 
     def __init__(self, quantizer: SplitQuantizer, position: WorkerPosition, has_one_hop: bool) -> None:
-        self._quantizer, self._codec = quantizer, quantizer.signs
-        self._position, self._has_one_hop = position, has_one_hop
+        self._quantizer = quantizer
+        self._codec = quantizer.signs
+        self._position = position
+        self._has_one_hop = has_one_hop
         self._received: tuple[Tensor, ...] = ()  # from each other host, for the shard that this one sums
 
     def iter_collectives(self, residual: Residual, like: Tensor) -> Steps:

@@ -24,7 +24,8 @@ from hf_decentral.sync.transport.pinned import PinnedTensor, has_free_host_memor
 SPIKE = 16
 """A residual's message is not applied after a gradient so many times as large as the next."""
 # Where shards are scattered, this host's and the last one swap places, so that those to send form one tensor.
-OTHER_SHARDS, OWN_SHARD = slice(-1), slice(-1, None)
+OTHER_SHARDS = slice(-1)
+OWN_SHARD = slice(-1, None)
 # Side streams that copy residuals, apart from the pipeline's and gloo's. Chunks take the pairs in turn, so
 # that one is read while the last is written. The second of a pair is for OWN_SHARD, which waits for the link.
 _COPY_LANES = (-2, -3), (-4, -5)
@@ -35,7 +36,8 @@ class Residual:
     """A tensor ``[hosts, tiles, height, width]`` of the dtype and device of ``like``, zero at first."""
 
     def __init__(self, shape: tuple[int, ...], like: Tensor) -> None:
-        self.shape, self._values = shape, like.new_zeros(shape)
+        self.shape = shape
+        self._values = like.new_zeros(shape)
 
     def read(self, shards: slice = slice(None)) -> Tensor:
         """Return some hosts' shards on the device, not to be changed."""
@@ -63,7 +65,8 @@ class OffloadedResidual(Residual):
     """A residual in pinned memory. Only the GPU's streams touch it, so the host never waits for a copy."""
 
     def __init__(self, shape: tuple[int, ...], like: Tensor) -> None:
-        self.shape, self._like = shape, like
+        self.shape = shape
+        self._like = like
         self._shards = [PinnedTensor(shape[1:], like) for _ in range(shape[0])]
         self._is_zero = like.new_ones(shape[0], 1, 1, 1, dtype=torch.bool)  # whatever a shard holds
         self._lanes = next(_lane_pairs)

@@ -55,7 +55,9 @@ class StepTimer:
         self.steps: list[TimedStep] = []
         self.dtypes: set[torch.dtype] = set()
         self._get_waited_seconds = get_waited_seconds
-        self._began, self._numel, self._last_numel = 0.0, 0, 0
+        self._began = 0.0
+        self._numel = 0
+        self._last_numel = 0
         self._unmarked: Counter[str] = Counter()  # elements by gradient
         self._ready: dict[str, float] = {}
 
@@ -72,7 +74,9 @@ class StepTimer:
         if self._last_numel:
             self.steps.append(TimedStep(seconds, self._ready))
         self._began += seconds
-        self._last_numel, self._numel, self._ready = max(1, self._numel), 0, {}
+        self._last_numel = max(1, self._numel)
+        self._numel = 0
+        self._ready = {}
 
     def estimate_average_step(self, costs: Sequence[float]) -> TimedStep:
         """Return the least disturbed step, scaled to an average one by relative costs, the latest first."""
@@ -108,7 +112,8 @@ def predict_step_seconds(
     link_free = busy
     for last, share in step.list_arrivals(chunks):
         ready = max(ready, max(0.0, last - sent * timed_work) + sent * work)
-        link_free, device_free = max(link_free, ready) + share * transfer, ready + share * work
+        link_free = max(link_free, ready) + share * transfer
+        device_free = ready + share * work
         sent += share
     return max(link_free, device_free) + step.seconds - last
 
@@ -144,9 +149,11 @@ def measure_work_seconds(
     """Return the device's time to average these reducers' gradients in a format, with eager kernels and no
     wire. Only random gradients of the largest chunk's shapes are timed.
     """
-    device, numel = reducers[0].checksum.device, sum(sum(own.sizes.values()) for own in reducers)
+    device = reducers[0].checksum.device
+    numel = sum(sum(own.sizes.values()) for own in reducers)
     shapes = _sample_shapes([chunk for own in reducers for chunk in own.chunks], is_adapter)
-    (fmt, dtype), draw = build_wire_format(averaging), torch.Generator(device).manual_seed(0)
+    (fmt, dtype) = build_wire_format(averaging)
+    draw = torch.Generator(device).manual_seed(0)
     sample = type(reducers[0])(shapes, fmt, position, device, numel, dtype)
     gradients = {
         name: torch.randn(size, generator=draw, dtype=torch.float32, device=device)

@@ -72,7 +72,8 @@ def estimate_gossip_ratio(training: Training, topology: str = "aer", averaging: 
 
 def estimate_stream_ratio(training: Training, period: int) -> float:
     """Return the step ratio of streamed gossip. A run of unknown length counts as one of many periods."""
-    rows, machines = _list_rows(table.STREAM), training.machines
+    rows = _list_rows(table.STREAM)
+    machines = training.machines
     by_machines: dict[float, float] = {1: 1.0}
     for count in {row.optimizers for row in rows}:
         by_period = {row.setting: row.ratio for row in rows if row.optimizers == count}

@@ -155,7 +155,8 @@ def _tile_parameter_with_blocks(
     """Tile a parameter with 64 x 64 blocks, and yield each block shape with the region that it covers.
     Vectors and thin matrices get longer blocks, and edges smaller ones.
     """
-    rows, columns = prod(shape[:1]), prod(shape[1:])
+    rows = prod(shape[:1])
+    columns = prod(shape[1:])
     if not rows * columns:
         return
     vertical = _split_axis_into_blocks(rows, BLOCK // min(columns, SIDE))

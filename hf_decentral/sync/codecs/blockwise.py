@@ -91,7 +91,8 @@ class Blockwise(Codec):
         In the message, all scales come first.
         """
         blocks = -(-numel // BLOCK)
-        first, last = span.start // BLOCK, -(-span.stop // BLOCK)
+        first = span.start // BLOCK
+        last = -(-span.stop // BLOCK)
         block_bytes = BLOCK * self._bits // 8
         words = message[4 * blocks : (4 + block_bytes) * blocks].view(blocks, block_bytes)
         return message[: 4 * blocks].view(torch.float32)[first:last], words[first:last]

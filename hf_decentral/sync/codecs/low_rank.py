@@ -87,7 +87,8 @@ class LowRank(Codec):
         """Yield, for each parameter, its matrix view of ``x`` and the views of its left and right factors in
         ``message``. For an uncompressed parameter those are its copy and None.
         """
-        words, at = message.view(torch.float32), 0
+        words = message.view(torch.float32)
+        at = 0
         for offset, rows, columns in self._list_matrix_offsets_and_shapes(x.numel()):
             matrix = x[offset : offset + rows * columns].view(rows, columns)
             length = min(self._rank * (rows + columns), rows * columns)

@@ -85,7 +85,8 @@ class Modulo(Codec):
         from ``own``, the message that this worker sent.
         """
         bound = copy(self)
-        bound._own, bound._row = own, row
+        bound._own = own
+        bound._row = row
         return bound
 
     def add_(self, out: Tensor, code: Tensor, weight: float) -> Tensor:
@@ -119,7 +120,8 @@ class Modulo(Codec):
         """Return the bytes of a message that encode the elements in the slice ``span``, rounded up to whole
         blocks.
         """
-        begin, end = span.start, span.start + -(-(span.stop - span.start) // BLOCK) * BLOCK
+        begin = span.start
+        end = span.start + -(-(span.stop - span.start) // BLOCK) * BLOCK
         return message[begin * self._bits // 8 : end * self._bits // 8]
 
     def _unpack_indices(self, message: Tensor, span: slice, like: Tensor, scratch_name: str) -> Tensor:
@@ -131,7 +133,8 @@ class Modulo(Codec):
         if self._bits == 8:
             digits.copy_(words)
         else:
-            halves, packed = digits.view(-1, 2, BLOCK // 2), words.view(-1, BLOCK // 2)
+            halves = digits.view(-1, 2, BLOCK // 2)
+            packed = words.view(-1, BLOCK // 2)
             halves[:, 0].copy_(packed).bitwise_and_(15)
             halves[:, 1].copy_(packed).bitwise_right_shift_(4)
         return digits[: span.stop - span.start]

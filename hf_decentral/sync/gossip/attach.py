@@ -142,7 +142,8 @@ def switch_topology(
         PeerLost: a neighbour sent nothing within the deadline.
     """
     handle = optimizer if isinstance(optimizer, Gossip) else gossip(optimizer)
-    old, transport = handle.plan, handle.transport
+    old = handle.plan
+    transport = handle.transport
     found = hosts or find_host_of_each_worker(transport)
 
     def build() -> GossipPlan:

@@ -66,8 +66,12 @@ class BucketTransfer:
         background: bool,
         held: bool = False,
     ) -> None:
-        self._exchange, self._x, self._transport = exchange, x, transport
-        self.step, self._index, self._background = step, index, background
+        self._exchange = exchange
+        self._x = x
+        self._transport = transport
+        self.step = step
+        self._index = index
+        self._background = background
         self._join: Callable[..., None] | None = None
         self._pending: PendingExchange | None = None
         self.held = True
@@ -157,7 +161,8 @@ class Bucket:
         self._stack = stack
         params = self._params
         rows = stack or 1
-        offsets, total = [], 0
+        offsets = []
+        total = 0
         for p in params:
             offsets.append(total)
             total += count_padded_elements(p, rows)
@@ -171,7 +176,8 @@ class Bucket:
             for p, shape in zip(params, shapes, strict=True)
         ]
         self._shape = rows, total
-        self.dtype, self.device = params[0].dtype, params[0].device
+        self.dtype = params[0].dtype
+        self.device = params[0].device
         self._has_infinities = not all_finite([p.detach() for p in params])
         self.transfer: BucketTransfer | None = None
         # The optimizer's step can apply the average unless a parameter is tied or infinite.
@@ -273,7 +279,8 @@ class Bucket:
                 if update_params_fn is None:
                     self._add_averaging_delta_to_params(transfer)
                 else:
-                    average, current = transfer.result(), self.flatten_params()
+                    average = transfer.result()
+                    current = self.flatten_params()
                     update_params_fn(current, average, state)
                     self.copy_to_params(current)
         except ParameterError:  # the method refused what arrived, so the next step starts a new round

@@ -67,7 +67,8 @@ class BucketExchange(WeightExchange):
         self.writes_after_update = plan.order is Order.ATC or not rounds_keep_mean(plan)
         self._phase: _Phase = _Phase.READY
         if isinstance(previous, BucketExchange):  # a change of topology does not repeat the step's round
-            self._rates, self._phase = previous._rates, previous._phase
+            self._rates = previous._rates
+            self._phase = previous._phase
         self._to_resend: dict[int, dict[str, Any]] = {}  # in flight in a loaded checkpoint, by bucket
         self._means: MeanCache | None = None  # kept between two steps
         self._schedule = (
@@ -149,7 +150,9 @@ class BucketExchange(WeightExchange):
         """
         if self._phase is not _Phase.IN_FLIGHT:
             return
-        plan, buckets, states = self._plan, self._gossip.buckets or (), self._states.states
+        plan = self._plan
+        buckets = self._gossip.buckets or ()
+        states = self._states.states
         with torch.inference_mode(False), torch.no_grad():
             if plan.method.informed and plan.order is Order.AWC:  # the round began with an older rate
                 for index, bucket in enumerate(buckets):
@@ -191,7 +194,8 @@ class BucketExchange(WeightExchange):
                 self._schedule.start_distance_estimate(
                     [b.x for b in buckets], step, [b.copies for b in buckets]
                 )
-        self._gossip.step, self._phase = step, _Phase.IN_FLIGHT
+        self._gossip.step = step
+        self._phase = _Phase.IN_FLIGHT
 
     def _get_gossip_round(self, rule: int, step: int) -> Round:
         """Return who averages with whom in a step, for the parameters under the averaging rule with the
@@ -210,10 +214,8 @@ class BucketExchange(WeightExchange):
         """Start sending a parameter bucket to the neighbours, unless its exchange from an earlier step is
         still in flight.
         """
-        plan, round = (
-            self._plan.get_plan_for_parameter_override(bucket.rule),
-            self._get_gossip_round(bucket.rule, step),
-        )
+        plan = self._plan.get_plan_for_parameter_override(bucket.rule)
+        round = self._get_gossip_round(bucket.rule, step)
         if bucket.transfer is not None:
             if not round.is_idle:  # make_gossip_plan cannot foresee this for a topology without a period
                 raise make_delay_too_long_error(plan.topology.name, plan.delay or 0)
@@ -236,10 +238,8 @@ class BucketExchange(WeightExchange):
             bucket.copy_from_params()
         state = self._states.states[index]
         if plan.method.informed:
-            state.local.loss, state.local.rate = (
-                self._gossip.loss,
-                self._rates.get_learning_rate(bucket, index, step),
-            )
+            state.local.loss = self._gossip.loss
+            state.local.rate = self._rates.get_learning_rate(bucket, index, step)
         exchange = copies.exchange_copies(bucket, round) if copies else plan.method(bucket.x, round, state)
         # After a signal the round may never be used, and the resumed run sends it again.
         is_stopping = stopping.probe is not None and stopping.probe()
@@ -375,7 +375,8 @@ class BucketExchange(WeightExchange):
         """Resume gossip after a checkpoint or weights were loaded: resend the exchanges that were pending at
         the save, and restart the averaging method for buckets whose weights were replaced.
         """
-        replaced, self._loads = [] if self._loads is None else self._loads.find_replaced_buckets(), None
+        replaced = [] if self._loads is None else self._loads.find_replaced_buckets()
+        self._loads = None
         if not replaced and not self._to_resend:
             return
         method = self._plan.method
@@ -384,7 +385,8 @@ class BucketExchange(WeightExchange):
                 if index in self._to_resend and self._plan.order is Order.ATC:
                     self._send_bucket(bucket, index, self._gossip.step)
                 if index in replaced and method.restart is not None:
-                    loaded, state = bucket.flatten_params(), self._states.states[index]
+                    loaded = bucket.flatten_params()
+                    state = self._states.states[index]
                     if bucket.transfer is not None:  # complete it, so that all workers count the same rounds
                         bucket.apply_average(bucket.transfer, state, method.land)
                         bucket.copy_to_params(loaded)
@@ -419,14 +421,16 @@ class BucketExchange(WeightExchange):
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore a saved state. The next step resends the buckets that were in flight."""
-        plan, states = self._plan, state.get("states") or ()
+        plan = self._plan
+        states = state.get("states") or ()
         in_flight = state.get("under_way", {})
         for name, matters in (
             ("averaging", True),
             ("bucket_mb", any(states) or in_flight),  # both are stored by bucket
             ("delay", in_flight),
         ):
-            before, now = state.get(name, getattr(plan, name)), getattr(plan, name)
+            before = state.get(name, getattr(plan, name))
+            now = getattr(plan, name)
             if matters and before != now and str(before).replace(" ", "") != str(now).replace(" ", ""):
                 raise checkpoint_mismatch_error(f"{name} {before!r}", f"{name} {now!r}")
         self._gossip.discard_exchange()

@@ -42,7 +42,8 @@ def compute_consensus_distance(buckets: Iterable[Bucket], transport: Transport) 
     """Return the consensus distance: the root mean square of the Euclidean distances between each worker's
     parameters and the mean of all workers. Collective.
     """
-    total, device = 0.0, None
+    total = 0.0
+    device = None
     for bucket in buckets:
         own = bucket.flatten_params()
         own, device = own.float() if own.dtype in HALF_DTYPES else own, own.device

@@ -60,7 +60,9 @@ class FragmentQueue:
 
     def __init__(self, gossip: GossipStep, machines: MachineGroups, delay: int) -> None:
         self.stopwatch = Stopwatch()
-        self._gossip, self._machines, self._delay = gossip, machines, delay
+        self._gossip = gossip
+        self._machines = machines
+        self._delay = delay
         self._transport = gossip.transport
         self._shares = gossip.slices.worker_shares or machines.shares
         self._messages: dict[int, _Message] = {}
@@ -148,7 +150,8 @@ class FragmentQueue:
         self, model: SharedModel, fragment: Fragment, payload: Tensor, step: int
     ) -> _Message:
         """Return a fragment's message, whose first hop has not started."""
-        machines, reply_step = self._machines, None
+        machines = self._machines
+        reply_step = None
         if machines.owners:
             sizes = list(map(owners.count_part_bytes, self._split(fragment)))
             largest = max((sizes[owner] for _, owner in self._list_local_owners()), default=0)
@@ -189,12 +192,14 @@ class FragmentQueue:
         received = collected.new_empty((len(collected), sum(sizes)))
         exchange = self._machines.send_from_owners(replies, sizes, received)
         message.transfer = self._prepare_transfer(exchange, received, message.reply_step, REPLY_BUCKET)
-        message.reply_step, message.collected = None, collected
+        message.reply_step = None
+        message.collected = collected
         self._start(message.transfer, can_postpone)
 
     def _apply(self, message: _Message) -> None:
         """Wait for a message's last hop, and update the shared model, the weights and the residuals."""
-        model, received = message.model, message.transfer.result()[0]
+        model = message.model
+        received = message.transfer.result()[0]
         with defer_interrupt():
             if message.collected is None:
                 local = self._machines.list_local_machines(self._transport)

@@ -169,7 +169,8 @@ class Gossip(GossipStep):
         """Return a context in which gossip is paused and ``optimizer.step()`` raises, for use while the model
         temporarily holds other weights, such as the mean of all workers.
         """
-        before, self.is_suspended = self.is_suspended, True
+        before = self.is_suspended
+        self.is_suspended = True
         try:
             yield
         finally:

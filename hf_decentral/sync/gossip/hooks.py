@@ -102,7 +102,8 @@ class GossipHooks:
                 "each process with torch.save, and then pass it to gossip(optimizer).load_state_dict().",
                 STATE_KEY,
             )
-        saved, plan = state.get(STATE_KEY, {}), self._gossip.plan
+        saved = state.get(STATE_KEY, {})
+        plan = self._gossip.plan
         is_one_machine = len(group_by_host(self._gossip.workers, plan.hosts)) == 1
         leaves_stream = plan.method.stream is None and is_stream(saved.get("averaging", ""))
         leaves_bf16 = (saved.get("averaging"), plan.averaging) == ("bf16", "plain")

@@ -107,7 +107,8 @@ class MachineGroups:
         message, reply = noise[None].split_with_sizes([owners * part, part], 1)
         if self.owners:
             sizes = [part * (machine < owners) for machine in range(len(self))]
-            collected, received = message.new_empty((1, len(self) * part)), torch.empty_like(message)
+            collected = message.new_empty((1, len(self) * part))
+            received = torch.empty_like(message)
             hops = {
                 _PROBE_REPLY_BUCKET: (self.send_from_owners(reply, sizes, received), received),
                 _PROBE_BUCKET: (self.send_to_owners(message, sizes, collected), collected),
@@ -133,7 +134,8 @@ class MachineGroups:
             elements += chunk.rows * chunk.columns
             if elements >= _AVERAGE_ELEMENTS:
                 self._average_chunks(params, batch, transport, step)
-                batch, elements = [], 0
+                batch = []
+                elements = 0
         if batch:
             self._average_chunks(params, batch, transport, step)
 

@@ -87,7 +87,8 @@ class PerBucketAveragingStates:
                 continue
             state.local.workers = self._workers
             bucket.copy_from_params()
-            x, known = bucket.x, set(state)
+            x = bucket.x
+            known = set(state)
             state.update(
                 {
                     name: _move_state_to_bucket_device(x, item)
@@ -111,7 +112,8 @@ class PerBucketAveragingStates:
 
         A simulation's states stay on the GPU.
         """
-        chosen, nbytes = [], 0
+        chosen = []
+        nbytes = 0
         for plan, bucket, state in zip(plans, buckets, self.states, strict=True):
             if plan.method.offloads and bucket.x.device.type == "cuda" and len(self._workers) == 1:
                 chosen.append(state)
@@ -137,7 +139,8 @@ class PerBucketAveragingStates:
         """Restore each parameter bucket's averaging state from a checkpoint; pass None if the checkpoint has
         none.
         """
-        self._missing, states = states is None, states or []
+        self._missing = states is None
+        states = states or []
         self.states = [
             State({name: item.clone() if isinstance(item, Tensor) else item for name, item in items.items()})
             for items in states
@@ -161,7 +164,8 @@ def _check_memory_for_offloading(nbytes: int) -> bool:
 
 def _warn_if_compression_sends_more(plan: GossipPlan, buckets: Sequence[tuple[Bucket, State]]) -> None:
     """Warn if compressed gossip would send more bytes per round than uncompressed averaging."""
-    message, parameter_bytes = plan.method.message, sum(bucket.x[0].nbytes for bucket, _ in buckets)
+    message = plan.method.message
+    parameter_bytes = sum(bucket.x[0].nbytes for bucket, _ in buckets)
     active = plan.topology.list_active_rounds()
     if message is None or parameter_bytes < SMALL_BUCKET_BYTES or not active:
         return

@@ -114,7 +114,8 @@ class ModelSwap:
     @contextmanager
     def use_local_weights(self, get_model: Callable[[], SharedModel | None]) -> Iterator[None]:
         """Return a context that interrupts :meth:`swap_in_until_step`, for good if the model is rebuilt."""
-        model, local = get_model(), self._local if self.is_swapped_in else None
+        model = get_model()
+        local = self._local if self.is_swapped_in else None
         if local is not None:
             self._gossip.reshard()
             local.restore()

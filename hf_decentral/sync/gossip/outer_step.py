@@ -58,7 +58,8 @@ class OuterStep:
 
     def restart(self) -> None:
         """Reset the pause in scaling and the count of periods, since gossip has a new shared model."""
-        self._paused_until, self._periods = 0, 0.0
+        self._paused_until = 0
+        self._periods = 0.0
 
     def get_outer_lr(self, step: int) -> float:
         """Return the factor on this machine's differences from the shared model after step ``step``."""

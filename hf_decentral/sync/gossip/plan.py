@@ -108,8 +108,10 @@ def _check_delay(plan: GossipPlan, delay: int) -> None:
     """Check that an exchange may stay in flight for ``delay`` steps: the plan's step order and averaging
     method must allow it, and each exchange must end before the next begins.
     """
-    order, topology = plan.order, plan.topology
-    least, most = order.min_delay_steps, " and no more" if plan.order is Order.CTA else " or more"
+    order = plan.order
+    topology = plan.topology
+    least = order.min_delay_steps
+    most = " and no more" if plan.order is Order.CTA else " or more"
     if not isinstance(delay, int) or delay < least or (order is Order.CTA and delay):
         raise SettingsError(
             f"delay={delay!r} was given with order={order.value!r}",

@@ -27,7 +27,8 @@ class Residuals:
         self.tensors: dict[str, Tensor] = {}
         self._by_parameter: dict[int, list[Chunk]] = {}
         for chunk in chunks:
-            like, name = values[chunk.parameter], _name(chunk)
+            like = values[chunk.parameter]
+            name = _name(chunk)
             known = earlier.get(name)
             self.tensors[name] = (
                 like.new_zeros(chunk.rows, chunk.columns) if known is None else known.to(like)

@@ -146,7 +146,8 @@ class RandomProjection:
         the random signs.
         """
         x = _to_real(x)
-        rows, whole = x.shape[1] // SKETCH_WIDTH, x.shape[1] // SKETCH_WIDTH * SKETCH_WIDTH
+        rows = x.shape[1] // SKETCH_WIDTH
+        whole = x.shape[1] // SKETCH_WIDTH * SKETCH_WIDTH
         signs = self._signs.get(tensor_index)
         if signs is None or len(signs) != rows + 1 or signs.device != x.device or signs.dtype != x.dtype:
             drawn = torch.randint(0, 2, (rows + 1,), generator=torch.Generator().manual_seed(tensor_index))

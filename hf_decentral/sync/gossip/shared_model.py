@@ -107,7 +107,8 @@ class SharedModel:
     def inherit_from(self, old: SharedModel) -> dict[str, Tensor]:
         """Continue an earlier model, and return its residuals unless the rows change their owners."""
         self.progress.copy_(old.progress)
-        self.cache, self.chunk_elements = old.cache, old.chunk_elements
+        self.cache = old.cache
+        self.chunk_elements = old.chunk_elements
         return old.residuals.tensors if list(map(id, old.params)) == list(map(id, self.params)) else {}
 
     def accept_preview(self, outer_lr: float) -> None:

@@ -68,7 +68,9 @@ class GossipStep:
     exchange: WeightExchange
 
     def __init__(self, optimizer: Optimizer, name: Describe, transport: Transport, plan: GossipPlan) -> None:
-        self.optimizer, self.transport, self.describe_parameter = optimizer, transport, name
+        self.optimizer = optimizer
+        self.transport = transport
+        self.describe_parameter = name
         self.plan = plan
         self.slices = find_slices(optimizer) or WeightSlices()
         self.step = self.skipped = 0
@@ -172,7 +174,8 @@ class GossipStep:
         Rebuilding is collective.
         """
         current = self.slices.list_slices([p for p in get_params(self.optimizer) if p.requires_grad])
-        buckets, checked = self.buckets, self._checked
+        buckets = self.buckets
+        checked = self._checked
         unchanged = checked is not None and list(map(id, current)) == list(map(id, checked))
         if buckets is None or not buckets.matches_param_layout(
             buckets.params if unchanged else self.list_trainable_slices()
@@ -195,7 +198,8 @@ class GossipStep:
         Raises:
             ParameterError, MismatchError: a parameter cannot be exchanged, or the workers disagree.
         """
-        transport, old = self.transport, self.buckets
+        transport = self.transport
+        old = self.buckets
         stack = len(transport.local) if len(transport.local) > 1 else 0
         build_and_check_ranks_agree(
             transport,

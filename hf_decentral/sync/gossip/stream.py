@@ -426,7 +426,8 @@ class Stream(WeightExchange):
 
     def _restore(self, params: Sequence[Tensor]) -> None:
         """Build the shared model from a loaded checkpoint, if any, and resend its fragments in flight."""
-        state, self._loaded = self._loaded, {}
+        state = self._loaded
+        self._loaded = {}
         if not state or len(self.machines) == 1:
             return
         model = SharedModel.from_state_dict(params, self._transport, state)

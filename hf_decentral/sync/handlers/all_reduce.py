@@ -73,7 +73,8 @@ class AllReduceHandler(SyncHandler):
     def __init__(self, config: SyncConfig) -> None:
         super().__init__(config)
         self._wire_dtype = torch.bfloat16 if config.averaging == "bf16" else None
-        self.traffic, self.messages = _GradientTraffic(self), _AlwaysOpenMessages(self)
+        self.traffic = _GradientTraffic(self)
+        self.messages = _AlwaysOpenMessages(self)
         self._counters: list[RemovableHandle] = []
         self._warned_of_local_steps = False
         self._is_pass_training = self._steps_in_training_mode = False
@@ -207,7 +208,8 @@ class AllReduceHandler(SyncHandler):
 
         free_earlier_trainings([model])
         destroy_unused_groups(self.gather)
-        config, timeout = self.config, timedelta(seconds=self.config.comm_timeout)
+        config = self.config
+        timeout = timedelta(seconds=self.config.comm_timeout)
         hosts = self.messages.find_worker_hosts()
         reducer = create_and_track_process_groups(
             partial(QuantizedAllReduce, config.averaging, hosts, timeout, config.mesh)
@@ -438,7 +440,8 @@ class _GradientTraffic(Traffic):
 
     def read_counters(self) -> TrafficCounters:
         sent, waited, share, averaged = super().read_counters()
-        reducers, remote = self.handler.quantized_all_reduces, self.handler.tally.remote or ()
+        reducers = self.handler.quantized_all_reduces
+        remote = self.handler.tally.remote or ()
         sent += share * self.ring_bytes + sum(reducer.count_bytes_sent_to(remote) for reducer in reducers)
         return TrafficCounters(sent, waited, share, averaged)
 
@@ -486,7 +489,9 @@ class _CommHookState:
     def __init__(
         self, hook: Hook, should_reduce: Callable[[], bool], on_reduction: Callable[[], None]
     ) -> None:
-        self._hook, self._should_reduce, self._on_reduction = hook, should_reduce, on_reduction
+        self._hook = hook
+        self._should_reduce = should_reduce
+        self._on_reduction = on_reduction
         self._reduces = False
 
     @_disable_dynamo

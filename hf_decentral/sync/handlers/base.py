@@ -172,7 +172,9 @@ class SyncHandler:
             self._step_hooks.pop().remove()
         if self.models:
             record_end_of_training()
-        self.models, self.optimizers, self._looking_ahead = [], [], []
+        self.models = []
+        self.optimizers = []
+        self._looking_ahead = []
 
     def close(self) -> None:
         """Stop synchronizing the current models, and free the threads and process groups. New models may be
@@ -345,7 +347,8 @@ class Traffic(_Part):
     def __init__(self, handler: SyncHandler) -> None:
         super().__init__(handler)
         self.stopwatch = Stopwatch()
-        self._sent, self._waited = _Total("sent_bytes"), _Total("waited_seconds")
+        self._sent = _Total("sent_bytes")
+        self._waited = _Total("waited_seconds")
 
     @property
     def sent_bytes(self) -> float:
@@ -359,7 +362,9 @@ class Traffic(_Part):
 
     def read_counters(self) -> TrafficCounters:
         """Return the bytes that this process has sent to remote workers, and the seconds it has waited."""
-        tally, workers, small = self.handler.tally, self.handler.config.workers, self.handler.messages.opened
+        tally = self.handler.tally
+        workers = self.handler.config.workers
+        small = self.handler.messages.opened
         sent = averaged = 0.0
         for transport in (small, *(handle.transport for handle in self.handler.handles)):
             if isinstance(transport, ProcessTransport):
@@ -406,7 +411,8 @@ class _Total:
     """The sum of one attribute, such as ``sent_bytes``, over a changing set of senders."""
 
     def __init__(self, counter: str) -> None:
-        self._counter, self._kept = counter, 0.0
+        self._counter = counter
+        self._kept = 0.0
         self._included: weakref.WeakKeyDictionary[object, float] = weakref.WeakKeyDictionary()
 
     def get_total(self, senders: Sequence[object]) -> float:
@@ -497,7 +503,8 @@ class CheckpointSupport(_Part):
         It only detects drift, so that it is quick even after a stop signal. The next training step repairs
         the weights.
         """
-        handler, mesh = self.handler, self.handler.config.mesh
+        handler = self.handler
+        mesh = self.handler.config.mesh
         optimizers = filter(handler.keeps_replicas_equal, handler.optimizers)
         trained = (p for optimizer in optimizers for p in get_trainable_shards(optimizer))
         shard = 0 if mesh is None else int(mesh.mesh.min())

@@ -69,10 +69,13 @@ class JobClock:
     """
 
     def __init__(self, began: float, device: torch.device, read_waits: Callable[[], Sequence[float]]) -> None:
-        self._device, self._read_waits = device, read_waits
+        self._device = device
+        self._read_waits = read_waits
         self._last = (began, 0.0, *read_waits())
-        self._part, self._laps = "forward", list[Lap]()
-        self._job, self._step = JobTimes.add_up(), JobTimes.add_up()
+        self._part = "forward"
+        self._laps = list[Lap]()
+        self._job = JobTimes.add_up()
+        self._step = JobTimes.add_up()
         self._passes: deque[float] = deque(maxlen=_RECENT_STEPS)
         self._unit_seconds = 0.0  # of this machine's passes alone, for one unit of a step's size
         self._first_taken_over = self._last_share = 0.0  # in those units
@@ -90,7 +93,8 @@ class JobClock:
     def time_part(self, part: str) -> Iterator[None]:
         """Count the time inside the context as ``part``."""
         self.end_lap()
-        outer, self._part = self._part, self._part if self._part in OUTSIDE_STEPS else part
+        outer = self._part
+        self._part = self._part if self._part in OUTSIDE_STEPS else part
         try:
             yield
             self.end_lap()  # not after an error, when a GPU may never finish
@@ -102,7 +106,9 @@ class JobClock:
         clock = read_clock_after_device_sync(self._device) if self._is_sampling else time.perf_counter()
         now = (clock, _read_preempted_seconds() if self._device.type == "cpu" else 0.0, *self._read_waits())
         seconds, preempted, waited, collectives = map(sub, now, self._last)
-        self._last, part, busy = now, part or self._part, seconds - waited - collectives
+        self._last = now
+        part = part or self._part
+        busy = seconds - waited - collectives
         if part in OUTSIDE_STEPS:
             self._job.spent[part] += seconds
             self._job.alone[part] += 0.0 if part == "start" else max(0.0, busy)
@@ -127,10 +133,13 @@ class JobClock:
             has_chosen: whether the run chose its format or topology in this step.
             tokens: the padded tokens of the script's micro-batches; 0 if all steps have one size.
         """
-        (spent, alone), size = self._step, tokens or 1
+        (spent, alone) = self._step
+        size = tokens or 1
         if bool(tokens) != self._has_tokens:  # the unit changes
-            self._has_tokens, self._unit_seconds = bool(tokens), self._unit_seconds / size
-            self._first_taken_over, self._last_share = size * self._first_taken_over, size * self._last_share
+            self._has_tokens = bool(tokens)
+            self._unit_seconds = self._unit_seconds / size
+            self._first_taken_over = size * self._first_taken_over
+            self._last_share = size * self._last_share
             self._passes.clear()
         share = size / scale
         if has_chosen and self.recent:  # it has measured, and perhaps compiled a quantizer
@@ -142,7 +151,8 @@ class JobClock:
             measured, undisturbed = estimate_pass_seconds(self._laps, sizes)
             self._passes.append(undisturbed / share)
             if self._passes[-1] <= _PAUSE * median(self._passes):
-                self._unit_seconds, self._slowed_seconds = self._passes[-1], measured - undisturbed
+                self._unit_seconds = self._passes[-1]
+                self._slowed_seconds = measured - undisturbed
         spent["computing"] -= self._slowed_seconds
         spent["exchange"] += self._slowed_seconds
         if self.steps == 0:  # it warms up, and so is no sample
@@ -155,7 +165,9 @@ class JobClock:
         self.recent.append(self._step)
         if has_chosen:
             self.recent.clear()
-        self._job, self._step, self._laps = JobTimes.add_up(self._job, self._step), JobTimes.add_up(), []
+        self._job = JobTimes.add_up(self._job, self._step)
+        self._step = JobTimes.add_up()
+        self._laps = []
         self.steps += 1
         self.end_lap("optimizer")  # a sampled step begins with an idle GPU
 

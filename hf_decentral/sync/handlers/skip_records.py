@@ -83,7 +83,8 @@ def find_call_site() -> str:
 
 def classify_pass(losses: Sequence[Tensor], flags: Sequence[bool]) -> int:
     """Return the kind of a backward pass, from its call site, its loss's last operations and the modes."""
-    node, names = losses[0].grad_fn if losses else None, list[str]()
+    node = losses[0].grad_fn if losses else None
+    names = list[str]()
     while node is not None and len(names) < _KIND_DEPTH:
         names.append(node.name())
         node = next((child for child, _ in node.next_functions if child is not None), None)
@@ -124,14 +125,17 @@ class Attempts:
     """
 
     def __init__(self, handle: Gossip, model: nn.Module) -> None:
-        self._handle, self.find_model = weakref.ref(handle), weakref.ref(model)
+        self._handle = weakref.ref(handle)
+        self.find_model = weakref.ref(model)
         self.turns = self.missed = 0
         self.pending: PassKey | None = None
         self.follows: set[int] = set()
         self.stepped_at = -1
         self.skipped_step = self._latest_missed_step = 0
         # The passes that a step has followed, that another attempt has followed, and only the latter.
-        self._stepped, self._unstepped, self._never_stepped = set[PassKey](), set[PassKey](), set[PassKey]()
+        self._stepped = set[PassKey]()
+        self._unstepped = set[PassKey]()
+        self._never_stepped = set[PassKey]()
         self._collectives = 0  # of the script, since the last pass
         self._early: int | None = None  # the fewest of them between a pass and its step
 

@@ -81,7 +81,8 @@ class SkippedSteps:
     """
 
     def __init__(self) -> None:
-        self.is_local, self.empty_turns = False, 0
+        self.is_local = False
+        self.empty_turns = 0
         self._optimizers: dict[int, Attempts] = {}  # by a number that is equal on all processes
         self._world = WeakSet[Any]()
         self._progress = Progress(0, [0, 0], 0, "", [], {})
@@ -97,14 +98,18 @@ class SkippedSteps:
         self, handle: Gossip, model: nn.Module, gather: Callable[[Any], list[Any]], timeout: float
     ) -> None:
         """Follow a decentralized optimizer too, and wait up to ``timeout`` seconds for others. Collective."""
-        self._timeout, self._has_warned = timeout, False
+        self._timeout = timeout
+        self._has_warned = False
         # Before the gather, which would otherwise meet an earlier model's node.
-        self._node, self._thread = handle.transport.shard_group, threading.get_ident()
+        self._node = handle.transport.shard_group
+        self._thread = threading.get_ident()
         # The store may outlive a restart of the workers.
         self._name = f"hf_decentral/steps/{gather(uuid.uuid4().hex)[0]}"
         self._is_sharded = len(self._node) > 1 and handle.slices.replica_transport is None
         self._world.add(dist.group.WORLD)
-        self._progress, self._counts, self._timed_out = Progress(0, [0, 0], 0, "", [], {}), Counter(), set()
+        self._progress = Progress(0, [0, 0], 0, "", [], {})
+        self._counts = Counter()
+        self._timed_out = set()
         self._steps.clear()
         self._world_collectives = 0
         number = max(self._optimizers, default=0) + 1
@@ -144,10 +149,8 @@ class SkippedSteps:
             yield
             return
         model = self._optimizers[max(self._optimizers)].find_model()
-        kind, before = (
-            classify_pass(losses, [self.is_local, model is None or model.training]),
-            self._list_gradient_versions(),
-        )
+        kind = classify_pass(losses, [self.is_local, model is None or model.training])
+        before = self._list_gradient_versions()
         is_new = bool(self._stepped) or kind != self._progress.position[0]
         is_new |= before != self._versions or not any(before.values())
         self._counts[kind] += is_new
@@ -216,7 +219,8 @@ class SkippedSteps:
         """
         if not self._is_in_script:
             return
-        meetings, all_attempts = self._progress.meetings, self._optimizers.values()
+        meetings = self._progress.meetings
+        all_attempts = self._optimizers.values()
         self._publish(meetings=meetings + 1)
         if len(self._node) > 1:  # its other processes may need this one for further passes
             announce_collective("meeting")
@@ -271,7 +275,9 @@ class SkippedSteps:
         """Take the turns that precede a call which the others may not make, such as a save."""
         if not self._is_in_script:
             return
-        site, sites, deadline = f"{call} {find_call_site()}", self._progress.sites, time.monotonic() + seconds
+        site = f"{call} {find_call_site()}"
+        sites = self._progress.sites
+        deadline = time.monotonic() + seconds
         count = sites.get(site, 0) + 1
         self._publish(calls=self._progress.calls + 1, call=call, sites=sites | {site: count})
 
@@ -333,7 +339,8 @@ class SkippedSteps:
 
     def _precedes(self, step: Step, other: Progress) -> bool:
         """Return whether another's step came before this process's present call."""
-        progress, own = self._progress, self._optimizers.get(step.optimizer)
+        progress = self._progress
+        own = self._optimizers.get(step.optimizer)
         if own is None or step.number <= own.turns or not self._has_reached(step.position):
             return False
         if step.position != progress.position or progress.call == END:

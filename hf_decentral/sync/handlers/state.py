@@ -155,10 +155,8 @@ class RunState:
         from hf_decentral.sync.allreduce.choice import RunConditions, are_known_optimizers
         from hf_decentral.sync.allreduce.look_ahead import is_adam
 
-        betas, names = (
-            self.find_unproven_betas(),
-            " and ".join(kind.__name__ for kind in self.optimizer_types),
-        )
+        betas = self.find_unproven_betas()
+        names = " and ".join(kind.__name__ for kind in self.optimizer_types)
         return RunConditions(
             self.get_link_rate() / link_users,
             self.shares.is_balanced,

@@ -54,7 +54,9 @@ class GossipThenAllReduceHandler(GossipHandler, AllReduceHandler):
         return self._has_switched[module]()
 
     def _make_should_reduce_callback(self, model: DistributedDataParallel) -> Callable[[], bool]:
-        begins, active, params = self._switch_step, self._active, {id(p) for p in model.parameters()}
+        begins = self._switch_step
+        active = self._active
+        params = {id(p) for p in model.parameters()}
         return lambda: any(
             h.step >= begins and (h in active or h.averages_any_of(params))
             for h in registry.list_gossip_handles()
@@ -131,7 +133,8 @@ def schedule_global_average(step: int, optimizer: Optimizer, model: nn.Module) -
     """Register hooks that average a decentralized optimizer's weights and state over all workers once, when
     it has taken ``step`` steps.
     """
-    handle, due = gossip(optimizer), False
+    handle = gossip(optimizer)
+    due = False
 
     @_disable_dynamo
     def before_step(*_: Any) -> None:

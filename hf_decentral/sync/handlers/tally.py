@@ -106,7 +106,9 @@ class StepStatistics:
 
     def reset(self) -> None:
         """Reset the step count, times and traffic to zero."""
-        self._totals, self._ddp_bytes, self._stepping = TrainingTotals(), 0.0, False
+        self._totals = TrainingTotals()
+        self._ddp_bytes = 0.0
+        self._stepping = False
         self._first_optimizer_id = 0
         self._trial_totals: TrainingTotals | None = None
         self._last: tuple[float, TrafficCounters] | None = None
@@ -138,7 +140,8 @@ class StepStatistics:
         @_disable_dynamo
         def after_step(optimizer: Optimizer, *_: Any) -> None:
             if self._stepping and (alive := reader()):  # only once if step() calls that of a base class
-                self._stepping, counters = False, alive()
+                self._stepping = False
+                counters = alive()
                 if counters.waited_seconds is not None:
                     waited = counters.waited_seconds + script_collectives.seconds
                     counters = counters._replace(waited_seconds=waited)
@@ -170,12 +173,16 @@ class StepStatistics:
         return before + after
 
     def _record_step_statistics(self, now: float, counters: TrafficCounters) -> None:
-        last, self._last = self._last, (now, counters)
-        ddp_bytes, self._ddp_bytes, totals = self._ddp_bytes, 0.0, self._totals
+        last = self._last
+        self._last = (now, counters)
+        ddp_bytes = self._ddp_bytes
+        self._ddp_bytes = 0.0
+        totals = self._totals
         totals.steps += 1
         if last is None:
             return
-        seconds, before = now - last[0], last[1]
+        seconds = now - last[0]
+        before = last[1]
         totals.seconds += seconds
         totals.sent_bytes += counters.sent_bytes - before.sent_bytes
         totals.averaged_bytes += counters.averaged_bytes - before.averaged_bytes

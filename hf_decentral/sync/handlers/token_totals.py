@@ -20,7 +20,9 @@ class TokenTotals:
         self, stock_tokens: int, stock_passes: int, tokens: int, passes: int, overhead: float
     ) -> None:
         """Record a step, given this worker's overhead of a pass in tokens."""
-        self.steps, self.latest, self._overhead = self.steps + 1, stock_tokens, overhead
+        self.steps = self.steps + 1
+        self.latest = stock_tokens
+        self._overhead = overhead
         self._stock_tokens += stock_tokens
         self._stock_passes += stock_passes
         self._tokens += tokens

@@ -168,7 +168,8 @@ def list_differences(first: Description, other: Description) -> list[Difference]
 
 def _compare(label: str, first: Any, other: Any) -> Iterator[Difference]:
     if all(value is None or isinstance(value, dict) for value in (first, other)):
-        first, other = first or {}, other or {}
+        first = first or {}
+        other = other or {}
         for name in first | other:
             yield from _compare(f"{label}[{json.dumps(name)}]", first.get(name), other.get(name))
     elif not _are_equal(first, other):

@@ -45,7 +45,8 @@ class _PreForwardWrapper:
 
     def __init__(self, model: DistributedDataParallel, make_context: MakeContext) -> None:
         # Weak, so that DDP's buckets are freed with its last reference.
-        self._model, self._make_context = weakref.ref(model), make_context
+        self._model = weakref.ref(model)
+        self._make_context = make_context
         self._original: Callable[..., Any] = type(model)._pre_forward
         self._warned = False
 

@@ -71,7 +71,8 @@ def replace_ddp_broadcast() -> Iterator[None]:
     ``init_sync=False`` would also drop its check of shapes, and its rules for what stays a rank's own.
     """
     ddp = vars(torch.nn.parallel.distributed)
-    original, ddp["_sync_module_states"] = ddp["_sync_module_states"], _synchronize_ddp_module
+    original = ddp["_sync_module_states"]
+    ddp["_sync_module_states"] = _synchronize_ddp_module
     try:
         yield
     finally:

@@ -10,7 +10,8 @@ from hf_decentral.utils.launched import read_launch_info
 
 def get_machine() -> Place:
     """Return this machine's name (the launcher's for it, or else the host name) and node rank."""
-    info, (hostname, node) = read_launch_info(), get_hostname_and_node_rank()
+    info = read_launch_info()
+    (hostname, node) = get_hostname_and_node_rank()
     return info.names[info.machine] if info.machine < len(info.names) else hostname, node
 
 
@@ -22,7 +23,8 @@ def name_machines(machines: Sequence[Place]) -> list[str]:
 
 def name_ranks(ranks: Iterable[int], machines: Sequence[Place]) -> str:
     """Return a phrase such as "beta and worker 4 on gamma", where beta stands for all its ranks."""
-    chosen, names = set(ranks), name_machines(machines)
+    chosen = set(ranks)
+    names = name_machines(machines)
     partial = {name for rank, name in enumerate(names) if rank not in chosen}
     parts = (f"worker {k} on {names[k]}" if names[k] in partial else names[k] for k in sorted(chosen))
     *first, last = dict.fromkeys(parts)

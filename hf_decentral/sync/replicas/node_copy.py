@@ -23,7 +23,8 @@ def copy_to_host(tensors: list[Tensor], group: Any) -> list[Tensor]:
     it. A process that cannot, or that has other values, makes a private copy.
     """
     keys = [(compute_tensor_checksum(x), x.shape, x.dtype) for x in tensors]
-    pairs, shared = list(zip(keys, tensors, strict=True)), dict[_Key, Tensor]()
+    pairs = list(zip(keys, tensors, strict=True))
+    shared = dict[_Key, Tensor]()
     with ExitStack() as stack:
         offer: tuple[str, int, list[_Key]] = "", 0, []
         if group.rank() == 0 and hasattr(os, "memfd_create") and os.path.isdir(f"/proc/{os.getpid()}"):

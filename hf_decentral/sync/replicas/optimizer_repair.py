@@ -61,7 +61,8 @@ def _summarize(state: dict[str, Any]) -> _Summary | None:
     summary = _Summary({}, {})
     for key, value in state.items():
         if isinstance(value, int | float | None):
-            summary.layout[key], summary.values[key] = type(value).__name__, value
+            summary.layout[key] = type(value).__name__
+            summary.values[key] = value
         elif isinstance(value, Tensor) and type(local := to_local(value)) is Tensor and not local.is_sparse:
             floats = local.to(torch.promote_types(local.dtype, torch.float32))
             summary.layout[key] = str(local.dtype), tuple(local.shape)

@@ -143,7 +143,8 @@ def unscale_gradients(optimizer: Optimizer) -> bool | None:
 
     Return whether it found one, or None if it has not looked. Only that makes the host wait for the device.
     """
-    found_inf, scale = getattr(optimizer, "found_inf", None), getattr(optimizer, "grad_scale", None)
+    found_inf = getattr(optimizer, "found_inf", None)
+    scale = getattr(optimizer, "grad_scale", None)
     overflowed = None if found_inf is None else bool(found_inf)
     if overflowed:
         drop_gradients(optimizer)

@@ -32,7 +32,8 @@ def edit_stored_part(param: Any) -> Iterator[Tensor]:
     """Yield this process's padded part, and then update the gathered values. Collective inside the node."""
     yield param.ds_tensor.data
     if is_gathered(param):
-        local, group = param.ds_tensor.data.to(param.device), param.ds_process_group
+        local = param.ds_tensor.data.to(param.device)
+        group = param.ds_process_group
         parts = [torch.empty_like(local) for _ in range(group.size())]
         dist.all_gather(parts, local, group=group)
         param.data.copy_(torch.cat(parts)[: param.ds_numel].view(param.ds_shape))

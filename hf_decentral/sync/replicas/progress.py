@@ -8,7 +8,8 @@ from dataclasses import dataclass
 
 from hf_decentral.utils.log import PREFIX, format_seconds, format_with_unit, print_status
 
-_FIRST_LINE_SECONDS, _LINE_SECONDS = 3.0, 10.0
+_FIRST_LINE_SECONDS = 3.0
+_LINE_SECONDS = 10.0
 
 
 @dataclass
@@ -33,7 +34,10 @@ class TransferProgress:
 
     def __init__(self, action: str, total_bytes: int, shown: bool = True) -> None:
         self.total_bytes = total_bytes
-        self._action, self._shown, self._done_bytes, self._has_printed = action, shown, 0, False
+        self._action = action
+        self._shown = shown
+        self._done_bytes = 0
+        self._has_printed = False
         self._began = self._advanced = time.monotonic()
         self._ended = threading.Event()
         # A thread, since on a slow link a single message can block the caller for long.

@@ -30,7 +30,8 @@ class CallRendezvous:
         """Return whether every process arrives at this call site at this step in time."""
         call = f"{self._name}/{call_site_id}/{step}"
         self._calls[call] += 1
-        key, previous = f"{call}/{self._calls[call]}", self._previous.get(call_site_id)
+        key = f"{call}/{self._calls[call]}"
+        previous = self._previous.get(call_site_id)
         self._previous[call_site_id] = key
         # Wait only once at a site that some processes never reach.
         deadline = time.monotonic() + (

@@ -18,7 +18,8 @@ from torch import Tensor
 from hf_decentral.sync.replicas.parameters import to_local
 
 logger = logging.getLogger(__name__)
-_EARLY_CHECKS, _CHECK_EVERY = (10, 50, 100), 200
+_EARLY_CHECKS = (10, 50, 100)
+_CHECK_EVERY = 200
 _PARTS = 8
 # Unequal hardware rounds differently. Up to this share of a tensor's norm, replicas count as equal.
 _TOLERANCE = 1e-5

@@ -67,7 +67,8 @@ def can_load_state_entry(name: str) -> bool:
         CheckpointError: Accelerate does not show which checkpoint it loads.
     """
     for frame in _walk_stack():
-        module, function = _get_module(frame), frame.f_code.co_name
+        module = _get_module(frame)
+        function = frame.f_code.co_name
         if module == _CHECKPOINTING and function in _SETTERS:  # they accept missing entries
             return True
         if module.startswith("accelerate.") and function == "load_fsdp_optimizer":

@@ -79,7 +79,9 @@ class BackgroundThread:
         a new thread.
         """
         self._queue.put(None)
-        thread, self._thread, self._queue = self._thread, None, SimpleQueue()
+        thread = self._thread
+        self._thread = None
+        self._queue = SimpleQueue()
         if thread is not None and thread is not threading.current_thread():
             thread.join(_CLOSE_SECONDS)  # it may be waiting for a lost worker
 

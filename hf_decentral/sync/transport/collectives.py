@@ -130,7 +130,10 @@ class CollectivePipeline:
         channels: Mapping[CollectiveKind, Channel],
         encodes_in_caller: bool = False,
     ) -> None:
-        self._groups, self._waiter, self._peers, self._channels = dict(groups), waiter, peers, channels
+        self._groups = dict(groups)
+        self._waiter = waiter
+        self._peers = peers
+        self._channels = channels
         self._staged = not groups or bool(get_staged_backend())
         self.partners = peers
         # Each member's place and their number, by hop.
@@ -151,7 +154,8 @@ class CollectivePipeline:
         """Create the process groups within and between hosts, and return a pipeline that uses them.
         Collective.
         """
-        workers, me = len(layout.ranks_by_worker), layout.ranks[layout.shard].index(dist.get_rank())
+        workers = len(layout.ranks_by_worker)
+        me = layout.ranks[layout.shard].index(dist.get_rank())
         machines = group_by_host(workers, hosts)
         if len(set(map(len, machines))) > 1:
             machines = group_by_host(workers, None)
@@ -169,7 +173,8 @@ class CollectivePipeline:
         seconds = (timeout or dist.constants.default_pg_timeout).total_seconds()
         waiter = DeadlineWaiter(notes, seconds, timed=False)  # the groups have the deadline
         link = Link.open(groups[CollectiveKind.GATHER])
-        hops, compresses = (CollectiveKind.SCATTER, CollectiveKind.GATHER), read_launch_info().compresses
+        hops = (CollectiveKind.SCATTER, CollectiveKind.GATHER)
+        compresses = read_launch_info().compresses
         channels = {hop: Channel(link, get_first_channel_tag(hop.value), compresses) for hop in hops if link}
         peers = tuple(worker for worker in range(workers) if worker != me)
         # Only over a channel: in the calling thread, a group's collective would pass for the script's.
@@ -229,7 +234,8 @@ class CollectivePipeline:
 
     def _make_room(self, nbytes: int) -> None:
         """Wait for the oldest chunks. This runs inside backward, so it leaves all errors to :meth:`wait`."""
-        flights, room = self._in_flight, _MAX_BYTES_IN_FLIGHT - nbytes
+        flights = self._in_flight
+        room = _MAX_BYTES_IN_FLIGHT - nbytes
         if not nbytes or self._stop is not None:
             return
         while len(flights) >= _MIN_CHUNKS_IN_FLIGHT and sum(size for size, _ in flights) > room:
@@ -252,7 +258,8 @@ class CollectivePipeline:
         Raises:
             PeerLost: a worker did not answer.
         """
-        pending, self._pending = self._pending, []
+        pending = self._pending
+        self._pending = []
         self._in_flight.clear()
         if self._stop is not None:
             raise self._stop

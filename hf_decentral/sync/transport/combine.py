@@ -127,7 +127,9 @@ def get_own_decoded_payload(request: Send) -> Tensor:
     """Return the result of a :class:`Send` for a worker without neighbours in this round: its own payload,
     decoded if it was compressed.
     """
-    payload, into, codec = request.payload, request.into, request.codec
+    payload = request.payload
+    into = request.into
+    codec = request.codec
     if codec is not None and into is not None:
         sum_decoded_messages([payload[0]], [1.0], codec.against(payload[0], 0), into[0])
         return into
@@ -163,8 +165,11 @@ def sum_received_payloads(
     """Return the result of a :class:`Send`: the weighted sum of ``terms``, the ``(vector, weight)`` pairs of
     this worker and its neighbours.
     """
-    payload, into, codec = request.payload, request.into, request.codec
-    vectors, weights = [vector for vector, _ in terms], [weight for _, weight in terms]
+    payload = request.payload
+    into = request.into
+    codec = request.codec
+    vectors = [vector for vector, _ in terms]
+    weights = [weight for _, weight in terms]
     if codec is not None and into is not None:
         sum_decoded_messages(vectors, weights, codec.against(payload[0], 0), into[0])
         return into

@@ -64,7 +64,9 @@ class PendingExchange:
         answer: Callable[[], Tensor],
         unscaled: Callable[[], UnscaledSum | None] = lambda: None,
     ) -> None:
-        self.round, self._arrive, self._answer = round, arrive, answer
+        self.round = round
+        self._arrive = arrive
+        self._answer = answer
         self._unscaled = unscaled
 
     def wait_for_transfer(self) -> None:

@@ -34,8 +34,10 @@ class FrameExchange:
 
     def __init__(self, gloo: Any) -> None:
         self._channel = Channel(Link(gloo, gloo.options._timeout), tags.FRAMES.start)
-        self.rank, self.ranks = gloo.rank(), gloo.size()
-        self.max_bytes, self._is_closed = _BYTES_TO_ALL // self.ranks, False
+        self.rank = gloo.rank()
+        self.ranks = gloo.size()
+        self.max_bytes = _BYTES_TO_ALL // self.ranks
+        self._is_closed = False
         # Kept after closing too: a message for a freed buffer would block its connection.
         self._unread: deque[tuple[bytes, _Receives, list[Handle]]] = deque()
 
@@ -45,7 +47,8 @@ class FrameExchange:
         Without payloads, or with too long ones, decline the call and do not wait for the others.
         """
         if payloads is None or max(map(len, payloads)) > self.max_bytes:
-            size, payloads = _DECLINED, [b""] * self.ranks
+            size = _DECLINED
+            payloads = [b""] * self.ranks
         if not self._is_closed:
             self._start(kind.encode(), size, payloads)
         frames = {}
@@ -66,8 +69,10 @@ class FrameExchange:
         self._is_closed = True
 
     def _start(self, kind: bytes, size: int, payloads: Sequence[bytes]) -> None:
-        channel, capacity = self._channel, _HEADER.size + self.max_bytes
-        receives, sends = {}, []
+        channel = self._channel
+        capacity = _HEADER.size + self.max_bytes
+        receives = {}
+        sends = []
         for peer in channel.link.peers:
             frame = bytearray(_HEADER.pack(kind, size, len(payloads[peer])) + payloads[peer])
             try:
@@ -83,7 +88,9 @@ class FrameExchange:
         self._unread.append((kind, receives, sends))
 
     def _read_oldest(self) -> dict[int, tuple[int, bytes]]:
-        (own_kind, receives, sends), frames, kinds = self._unread[0], {}, set()
+        (own_kind, receives, sends) = self._unread[0]
+        frames = {}
+        kinds = set()
         for peer, (buffer, work) in receives.items():
             work.wait()
             frame = buffer.numpy().data

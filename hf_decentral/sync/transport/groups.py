@@ -92,7 +92,8 @@ class TransportGroups:
         """
         backend = get_staged_backend() or get_backend_string_with_gloo()
         all_workers = range(len(layout.ranks_by_worker))
-        config, sharded = backend or dist.get_backend_config(), len(layout.ranks) > 1 or bool(layout.spare)
+        config = backend or dist.get_backend_config()
+        sharded = len(layout.ranks) > 1 or bool(layout.spare)
         shared = None
         if "cpu:gloo" in config and "nccl" in config:
             shared = dist.group.WORLD if not sharded else None if mesh is None else mesh.get_group()
@@ -160,7 +161,8 @@ def remove_nccl(backend: str | None) -> str | None:
 
 def _find_gloo_connection_error() -> str:
     """Return why gloo cannot connect all processes, or an empty string if it can. Collective."""
-    trial, problem = None, ""
+    trial = None
+    problem = ""
     try:
         trial = dist.new_group(backend="gloo", timeout=_CONNECT_TIMEOUT)
     except RuntimeError as error:  # NCCL finds an interface by itself, gloo often does not

@@ -35,7 +35,8 @@ runners: WeakKeyDictionary[Any, Callable[[str, partial[Any]], Any]] = WeakKeyDic
 @contextmanager
 def leave_collectives_to_torch() -> Iterator[None]:
     """Hide this thread's collectives inside the context. All ranks must hide the same ones."""
-    before, _thread.is_hidden = getattr(_thread, "is_hidden", False), True
+    before = getattr(_thread, "is_hidden", False)
+    _thread.is_hidden = True
     try:
         yield
     finally:

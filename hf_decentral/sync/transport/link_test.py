@@ -14,7 +14,9 @@ from hf_decentral.sync.transport.processes import compute_ring_traffic_factor
 from hf_decentral.utils.launched import read_launch_info
 
 # Links pass the first tens of kB in a burst, so smaller messages would overstate the rate.
-_MIN_BYTES, _SMALL_MODEL_BYTES, _MAX_BYTES = 2**17, 2**20, 2**25
+_MIN_BYTES = 2**17
+_SMALL_MODEL_BYTES = 2**20
+_MAX_BYTES = 2**25
 _TARGET_SECONDS = 0.25
 _SLOW_SECONDS = 0.5
 _RELIABLE_SECONDS = 0.05  # a shorter transfer shows the overheads of the hosts more than the link
@@ -50,7 +52,8 @@ def measure_link_bandwidth(
 
     def time_all_reduce(size: int) -> float:
         # Zeros would be compressed to nothing. A generator of its own leaves the script's random state.
-        values, times = torch.randn(size // 4, generator=torch.Generator(), device="cpu"), []
+        values = torch.randn(size // 4, generator=torch.Generator(), device="cpu")
+        times = []
         values = values.to(device, torch.float32)
         for _ in range(2):
             began = time.perf_counter()
@@ -63,7 +66,8 @@ def measure_link_bandwidth(
         return float(seconds)
 
     latency = time_all_reduce(64 * group_size)
-    size, largest = _MIN_BYTES, min(max(model_bytes, _SMALL_MODEL_BYTES), _MAX_BYTES)
+    size = _MIN_BYTES
+    largest = min(max(model_bytes, _SMALL_MODEL_BYTES), _MAX_BYTES)
     while (total := time_all_reduce(size)) - latency < _TARGET_SECONDS * 0.6 and size < largest:
         size = min(largest, int(size * min(16, _TARGET_SECONDS / max(total - latency, 1e-6))))
     reliable = total - latency >= max(_RELIABLE_SECONDS, latency)

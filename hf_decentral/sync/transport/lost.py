@@ -25,7 +25,9 @@ from hf_decentral.sync.transport.link.errors import LINK_FAILED, LinkError
 
 NOTE_SECONDS = 0.5  # a worker posts its note once it has waited so long, and renews it as often
 _PATIENCE_SECONDS = 6 * NOTE_SECONDS  # twice what a worker that begins to wait needs to post and renew it
-_FAILED, _WAITING, _ENDED = "witness", "waits", "ended"
+_FAILED = "witness"
+_WAITING = "waits"
+_ENDED = "ended"
 # Cut from gloo's messages: its source location, and its guess at the reason, which the notes replace.
 _GLOO_SOURCE = re.compile(r"^(?:Got the following error when running the callback: \w+: )*\[[^\]]*\] ")
 _GLOO_GUESS = re.compile(r"\. This is typically caused by .*$")
@@ -124,7 +126,8 @@ class WorkerStatusStore:
         until = time.monotonic() + _PATIENCE_SECONDS
         first: dict[int, str] = {}
         while True:
-            seen, lost = {self._me}, []
+            seen = {self._me}
+            lost = []
             queue = list(suspects)
             while queue:
                 worker = queue.pop(0)

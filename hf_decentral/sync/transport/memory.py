@@ -44,7 +44,8 @@ class InMemoryTransport:
         """Begin a simulated exchange, whose weighted sums are computed when its result is requested; ``lane``
         is the former name of ``bucket``.
         """
-        payload, bucket = request.payload, bucket if lane is None else lane
+        payload = request.payload
+        bucket = bucket if lane is None else lane
         if request.get_range is not None:
             self.sent_bytes += _count_range_bytes(request) / self.workers
             return PendingExchange(request.round, lambda: None, partial(_gather_payloads, request))
@@ -95,7 +96,9 @@ class InMemoryTransport:
 
     def _compute_weighted_sums(self, request: Send, buffer: Tensor | None) -> Tensor:
         """Return each worker's weighted sum of its own and neighbours' payloads, ``[workers, elements]``."""
-        payload, into, rows = request.payload, request.into, request.round.rows
+        payload = request.payload
+        into = request.into
+        rows = request.round.rows
         payloads = payload.unbind()  # once: indexing a small tensor costs as much as adding it
         if request.codec is not None and into is not None:
             decoded: dict[int, int] = {}  # a group that shares row and codec decodes once
@@ -109,7 +112,8 @@ class InMemoryTransport:
             return into
         if buffer is None:
             return payload if into is None or into is payload else into.copy_(payload)
-        sums, (*outs, scratch) = buffer[:-1], buffer.unbind()
+        sums = buffer[:-1]
+        (*outs, scratch) = buffer.unbind()
         done: dict[int, int] = {}  # a row object shared by a group is summed once
         for i, row in enumerate(rows):
             if id(row) in done:

@@ -204,11 +204,15 @@ def gather(
     """
     device = device or get_group_device(group)
     try:
-        own, failed = encode(value), False
+        own = encode(value)
+        failed = False
     except Exception as error:  # the others must not wait for this process
-        own, failed = str(error).encode(errors="replace")[:_INLINE_BYTES], True
+        own = str(error).encode(errors="replace")[:_INLINE_BYTES]
+        failed = True
     first = _HEADER.pack(len(own), failed) + own[:_INLINE_BYTES]
-    messages, sizes, problems = [], [], {}
+    messages = []
+    sizes = []
+    problems = {}
     for rank, frame in enumerate(_gather_bytes(first, _HEADER.size + _INLINE_BYTES, group, device, mailbox)):
         size, failed = _HEADER.unpack_from(frame)
         sizes.append(size)

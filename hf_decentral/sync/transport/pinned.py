@@ -30,7 +30,8 @@ class PinnedTensor:
     """
 
     def __init__(self, shape: tuple[int, ...], like: Tensor) -> None:
-        self._shape, self._device = shape, like.device
+        self._shape = shape
+        self._device = like.device
         # torch rounds each pinned allocation up to a power of two, so all parts but the last are one.
         pages, rest = divmod(math.prod(shape), _PAGE)
         self._sizes = [_PAGE << bit for bit in range(pages.bit_length()) if pages >> bit & 1] + [rest]
@@ -78,7 +79,8 @@ class PinnedPool:
             length = 1 << max((size - 1).bit_length(), unplaced.bit_length() - 1)
             # Zeros, since torch.save writes the whole block.
             self._free.append(allocate_on_host([length], tensor.dtype, for_gpu=True).zero_())
-        taken, self._free[place] = self._free[place][:size], self._free[place][size:]
+        taken = self._free[place][:size]
+        self._free[place] = self._free[place][size:]
         self._remaining -= tensor.nbytes
         return taken.view(tensor.shape).copy_(tensor)
 

@@ -151,7 +151,8 @@ class ProcessTransport:
         self._buffers: dict[tuple[int, int, torch.dtype], Tensor] = {}
         self._counter_lock = Lock()
         self.sent_bytes = 0.0
-        self.sent_to, self.averaged_to = [0.0] * self.workers, [0.0] * self.workers
+        self.sent_to = [0.0] * self.workers
+        self.averaged_to = [0.0] * self.workers
 
     @property
     def waited_seconds(self) -> float:
@@ -217,7 +218,8 @@ class ProcessTransport:
         """Start sending a payload to this worker's neighbours, and return a handle to wait for; ``lane`` is
         the former name of ``bucket``.
         """
-        round, bucket = request.round, bucket if lane is None else lane
+        round = request.round
+        bucket = bucket if lane is None else lane
         peers = (self._peers and self._peers.get(round.fingerprint)) or self._find_round_peers(round)
         if self._link is None and (peers.senders or peers.receivers):
             check_can_send(request.payload, self._process_groups.rounds)
@@ -236,7 +238,9 @@ class ProcessTransport:
 
     def _start_gather(self, request: Send, peers: _RoundPeers, step: int, bucket: int) -> PendingExchange:
         """Start point-to-point messages that arrive side by side in ``request.into``."""
-        me, payload, into = self.local[0], request.payload, cast(Tensor, request.into)
+        me = self.local[0]
+        payload = request.payload
+        into = cast(Tensor, request.into)
         inbox = request.view_received(0, me)
         if me in inbox:
             inbox.pop(me).copy_(request.view_sent(0, me, me))
@@ -273,7 +277,9 @@ class ProcessTransport:
         self, request: Send, peers: _RoundPeers, step: int, bucket: int
     ) -> PendingExchange:
         """Start point-to-point messages to and from the neighbours."""
-        me, round, payload = self.local[0], request.round, request.payload
+        me = self.local[0]
+        round = request.round
+        payload = request.payload
         senders, receivers, _ = peers
         inbox = [self._get_receive_buffer(bucket, k, payload, payload.dtype) for k in range(len(senders))]
         self._add_sent_bytes(len(receivers) * payload.numel() * payload.element_size())
@@ -297,8 +303,10 @@ class ProcessTransport:
         """Start a hierarchical average over two hosts, in which each worker sends only its own slice of the
         payload to the other host.
         """
-        payload, count = request.payload, len(shards.inside)
-        size, place = compute_shard_length(payload.numel(), count), shards.inside.index(self.local[0])
+        payload = request.payload
+        count = len(shards.inside)
+        size = compute_shard_length(payload.numel(), count)
+        place = shards.inside.index(self.local[0])
         mine = min(size, max(0, payload.numel() - place * size))
         sent = payload.numel() - mine + (count - 1 + bool(shards.across)) * mine
         self._add_sent_bytes(sent * payload.element_size())
@@ -347,7 +355,8 @@ class ProcessTransport:
         with self._counter_lock:
             for j, box in outbox:
                 self.sent_to[j] += box.nbytes
-        group, on_gpu = self._process_groups.rounds, calls[0][1].is_cuda
+        group = self._process_groups.rounds
+        on_gpu = calls[0][1].is_cuda
         if on_gpu and get_backend(torch.device("cuda"), group) == _CPU_BACKEND:
             raise LaunchError(
                 "the parameters are on a GPU, and the backend is gloo",
@@ -494,13 +503,17 @@ class ProcessTransport:
 
     def release(self) -> None:
         """Free threads, process groups and buffers permanently, once nothing is in flight. Collective."""
-        groups, self._owned_groups = self._owned_groups, None
+        groups = self._owned_groups
+        self._owned_groups = None
         if groups is not None:
             self._background.close()
             self._waiter.close()
             for group in (*self._groups.values(), groups.calls, groups.shards, groups.relay):
                 destroy_group(group)
-            self._groups, self._buffers, self._combine, self._link = {}, {}, WeightedSumCalculator(), None
+            self._groups = {}
+            self._buffers = {}
+            self._combine = WeightedSumCalculator()
+            self._link = None
 
     def _list_other_workers(self) -> tuple[int, ...]:
         return tuple(j for j in range(self.workers) if j != self.local[0])

@@ -58,7 +58,8 @@ def run_sharded_two_host_average(
     send_and_receive(1, [(inside[k], received[k]) for k in others], [(inside[k], parts[k]) for k in others])
     combine(received[:-1], [1 / len(inside)] * len(inside), own)
     if shards.across:
-        partner, weight = shards.across[local_rank], shards.weight
+        partner = shards.across[local_rank]
+        weight = shards.weight
         send_and_receive(2, [(partner, received[-1])], [(partner, own)])
         combine([own, received[-1]], [1 - weight, weight], own)
     send_and_receive(

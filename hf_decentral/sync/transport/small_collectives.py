@@ -57,11 +57,13 @@ def shorten_small_collectives() -> None:
 
 class _SmallCollectives:
     def __init__(self, frames: FrameExchange) -> None:
-        self._frames, self._lock = frames, threading.Lock()
+        self._frames = frames
+        self._lock = threading.Lock()
         self._has_async_calls = False  # since the last barrier, which must wait for them
 
     def __call__(self, name: str, call: partial[Any]) -> Any:
-        began, blocks = time.perf_counter(), name in _OBJECT_KINDS or is_blocking(call)
+        began = time.perf_counter()
+        blocks = name in _OBJECT_KINDS or is_blocking(call)
         if name in _KINDS:
             with self._lock:  # so that frames and torch's calls have one order
                 work = make_completed_work() if self._run(_KINDS[name], call) else call()
@@ -112,13 +114,15 @@ class _SmallCollectives:
         if not is_blocking(call) or call.keywords.keys() - {"opts"}:
             return None
         group, *args, options = *call.args, *call.keywords.values()
-        is_staged, ranks = isinstance(group, StagedGroup), self._frames.ranks
+        is_staged = isinstance(group, StagedGroup)
+        ranks = self._frames.ranks
         if options.timeout.total_seconds() >= 0 or (is_staged and group.stager.list_running_works()):
             return None
         if kind == "barrier":
             token = torch.zeros(1, device="cpu")
             return None if self._has_async_calls else (token, [token] * ranks, options)
-        targets, (own, *more) = _list_tensors(args[0]), _list_tensors(args[:2][-1])
+        targets = _list_tensors(args[0])
+        (own, *more) = _list_tensors(args[:2][-1])
         if more or not all(_is_plain(tensor, own) for tensor in (own, *targets)):
             return None
         shapes = [target.shape for target in targets]
@@ -138,7 +142,9 @@ class _SmallCollectives:
 
     def _run_on_objects(self, name: str, given: dict[str, Any]) -> bool:
         """Send pickled objects in one message, where torch first sends their sizes."""
-        frames, objects, gathers = self._frames, given["object_list"], "obj" in given
+        frames = self._frames
+        objects = given["object_list"]
+        gathers = "obj" in given
         root = given.get("src") or given.get("group_src") or 0
         if given.keys() - _OBJECT_ARGUMENTS or root not in range(frames.ranks):
             return bool(frames.exchange(_OBJECT_KINDS[name], 0, None))

@@ -61,7 +61,8 @@ class Send:
 
     def view_received(self, row: int, receiver: int) -> dict[int, Tensor]:
         """Return where a gather puts each sender's message, given the receiver's row in ``into``."""
-        senders, into = [sender for sender, _ in self.round.rows[receiver]], cast(Tensor, self.into)[row]
+        senders = [sender for sender, _ in self.round.rows[receiver]]
+        into = cast(Tensor, self.into)[row]
         if self.get_range is None:
             return dict(zip(senders, into, strict=False))
         sizes = [len(self.get_range(sender, receiver)) for sender in senders]

@@ -6,8 +6,10 @@ import ctypes
 from contextlib import suppress
 
 # Options of mallopt(3); the large value is the highest to which glibc raises the threshold by itself.
-_TRIM_THRESHOLD, _MMAP_THRESHOLD = -1, -3
-_SMALL, _LARGE = 64 * 1024, 32 * 1024 * 1024
+_TRIM_THRESHOLD = -1
+_MMAP_THRESHOLD = -3
+_SMALL = 64 * 1024
+_LARGE = 32 * 1024 * 1024
 
 
 def keep_freed_memory(limit: int = 2 * _LARGE) -> None:

@@ -52,7 +52,8 @@ def _run_worker(settings: BenchmarkSettings | CalibrationSettings) -> None:
     """
     from hf_decentral.tools.bench import calibrate, measure
 
-    first, file = os.environ["RANK"] == "0", os.environ.get(RESULT_FILE_VARIABLE)
+    first = os.environ["RANK"] == "0"
+    file = os.environ.get(RESULT_FILE_VARIABLE)
 
     def save(raw: dict[str, Any]) -> None:
         if first and file is not None:
@@ -92,7 +93,8 @@ def _check_settings_and_memory(settings: BenchmarkSettings | CalibrationSettings
     size = count_parameter_bytes(settings)
     if isinstance(settings, BenchmarkSettings) and settings.memory and settings.shapes != "real":
         size = settings.memory_mb * 2**20
-    needed, free = workers * (_PROCESS_BYTES + MEMORY_FACTOR * size), psutil.virtual_memory().available
+    needed = workers * (_PROCESS_BYTES + MEMORY_FACTOR * size)
+    free = psutil.virtual_memory().available
     if needed > free:
         raise LaunchError(
             f"{workers} workers need about {needed / 1e9:.1f} GB of memory, and {free / 1e9:.1f} GB are free",

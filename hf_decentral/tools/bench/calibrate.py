@@ -53,16 +53,24 @@ from hf_decentral.tools.bench.models import (
 from hf_decentral.tools.bench.settings import CalibrationSettings
 from hf_decentral.tools.bench.variants import BenchmarkVariant, parse_variant
 
-STEPS_SHARE, LINKS_SHARE, CODECS_SHARE, OVERHEADS_SHARE = 0.25, 0.25, 0.1, 0.4
+STEPS_SHARE = 0.25
+LINKS_SHARE = 0.25
+CODECS_SHARE = 0.1
+OVERHEADS_SHARE = 0.4
 """Each phase's share of the time budget."""
 
-WARMUP_STEPS, MIN_STEPS, MAX_STEPS = 3, 10, 400
+WARMUP_STEPS = 3
+MIN_STEPS = 10
+MAX_STEPS = 400
 """Steps without communication. The warm-up steps allocate memory and choose kernels, and are not timed."""
 
-MIN_SLOW_STEPS, _MAX_OVERRUN = 3, 3
+MIN_SLOW_STEPS = 3
+_MAX_OVERRUN = 3
 """Fewer steps are timed if the usual minimum would exceed the time budget by this factor."""
 
-_WARMUP, _MIN_OVERHEAD_STEPS, _MAX_OVERHEAD_STEPS = 3, 6, 24  # steps with communication, per variant
+_WARMUP = 3  # steps with communication, per variant
+_MIN_OVERHEAD_STEPS = 6  # steps with communication, per variant
+_MAX_OVERHEAD_STEPS = 24  # steps with communication, per variant
 _MAX_OVERHEAD_OVERRUN = 1.5  # beyond this multiple of its budget, the last phase uses a smaller model
 _SOLO_STEPS = 20  # steps without communication, to time that smaller model
 
@@ -163,7 +171,8 @@ def _measure_links_and_codecs(
     progress: Progress,
 ) -> RawClusterMeasurements:
     """Measure the links and codecs, and gather the results of all workers. Collective."""
-    device, places = worker_context.device, worker_context.gather(get_hostname_and_node_rank())
+    device = worker_context.device
+    places = worker_context.gather(get_hostname_and_node_rank())
     # A launch file may name the hosts, but it does not apply to workers that this command started itself.
     counts = None if RESULT_FILE_VARIABLE in os.environ else resolve_settings({}).hosts
     hosts = resolve_hosts_setting_for_training(counts, worker_context.workers) or assign_host_numbers(places)
@@ -215,10 +224,8 @@ def _measure_and_record_overheads(
     settings = replace(settings, apart=len(set(profile.hosts)) == profile.workers)
     try:
         with translate_connection_errors():
-            workload, names = (
-                profile,
-                [name for _, name in _list_topologies_for_overhead_measurement(profile)],
-            )
+            workload = profile
+            names = [name for _, name in _list_topologies_for_overhead_measurement(profile)]
             least = sum(predict_step_time_without_overhead(profile, name)[0] for name in names)
             least *= _WARMUP + _MIN_OVERHEAD_STEPS
             if least > _MAX_OVERHEAD_OVERRUN * seconds:

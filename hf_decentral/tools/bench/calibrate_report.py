@@ -119,7 +119,8 @@ def report_result(settings: CalibrationSettings, raw_results: Mapping[str, Any])
 
 def format_calibration_rows(profile: ClusterProfile) -> Iterator[tuple[str, str, str]]:
     """Yield the rows of the calibration's table: quantity, measured value and uncertainty."""
-    cluster, work = profile.cluster, profile.work
+    cluster = profile.cluster
+    work = profile.work
     uncertainty = {name: f"{value:.1%}" for name, value in profile.uncertainty.items()}
     mean = cluster.distribution.mean
     yield "forward and backward", f"{_format_ms(mean)}, {cluster.distribution.kind}", uncertainty["compute"]

@@ -43,7 +43,8 @@ def _skip_state_saving(*args: Any, **kwargs: Any) -> None:
 
 def _run_script_until_measured(argv: Sequence[str], cluster_file: Path) -> None:
     plugins: list[DecentralizedPlugin] = []
-    attach, init_stops = DecentralizedPlugin.attach, TrainerStops.__init__
+    attach = DecentralizedPlugin.attach
+    init_stops = TrainerStops.__init__
 
     def attach_measuring(plugin: DecentralizedPlugin, accelerator: Accelerator) -> DecentralizedPlugin:
         plugin._configure_calibration_run(str(cluster_file))

@@ -15,11 +15,14 @@ from contextlib import ExitStack, contextmanager, suppress
 from hf_decentral.errors import LaunchError
 
 # From linux/if_tun.h. With offloads a frame holds up to 64 KiB, so that Python keeps up.
-_TUNSETIFF, _TUNSETOFFLOAD = 0x400454CA, 0x400454D0
+_TUNSETIFF = 0x400454CA
+_TUNSETOFFLOAD = 0x400454D0
 _TAP_FLAGS = 0x0002 | 0x1000 | 0x4000  # IFF_TAP, IFF_NO_PI, IFF_VNET_HDR
 _CHECKSUMS = 0x01  # TUN_F_CSUM
 _OFFLOADS = _CHECKSUMS | 0x02  # TUN_F_TSO4
-_FRAME_BYTES, _BATCH_FRAMES, _IDLE_SECONDS = 70_000, 256, 0.1
+_FRAME_BYTES = 70_000
+_BATCH_FRAMES = 256
+_IDLE_SECONDS = 0.1
 _TICK_SHARE = 0.04  # of the delay, between batches of frames; to wake up for each would take a whole core
 
 
@@ -68,7 +71,8 @@ def _relay(near: int, far: int, delay_seconds: float, loss: float, stop: threadi
     draw = random.Random()
     while not stop.is_set():
         timeout = max(0.0, delayed[0][0] - time.monotonic()) if delayed else _IDLE_SECONDS
-        ready, now = select.select([near, far], [], [], timeout)[0], time.monotonic()
+        ready = select.select([near, far], [], [], timeout)[0]
+        now = time.monotonic()
         if near in ready:
             delayed.extend((now + delay_seconds, x) for x in _read_frames(near) if draw.random() >= loss)
         with suppress(OSError):  # one end is not up yet

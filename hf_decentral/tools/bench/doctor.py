@@ -143,7 +143,8 @@ def check_loopback(environment: Mapping[str, str]) -> Iterator[CheckResult]:
 
 def check_host_name(environment: Mapping[str, str]) -> Iterator[CheckResult]:
     """Check the interface or host name by which gloo advertises this machine to other workers."""
-    interface, name = environment.get("GLOO_SOCKET_IFNAME", ""), socket.gethostname()
+    interface = environment.get("GLOO_SOCKET_IFNAME", "")
+    name = socket.gethostname()
     known = ", ".join(sorted(psutil.net_if_addrs()))
     if interface:
         there = {*interface.split(",")} <= {*known.split(", ")}
@@ -196,7 +197,8 @@ def check_settings(environment: Mapping[str, str]) -> Iterator[CheckResult]:
 
 def _config_has_sharded_workers(launch_config: Mapping[str, Any]) -> bool:
     """Return whether a launch file describes several workers, each sharded over several devices."""
-    fsdp, sizes = launch_config.get("fsdp_config") or {}, launch_config.get("parallelism_config") or {}
+    fsdp = launch_config.get("fsdp_config") or {}
+    sizes = launch_config.get("parallelism_config") or {}
     if launch_config.get("distributed_type") in ("FSDP", "DEEPSPEED") and not sizes:  # one for each machine
         machines, processes = (launch_config.get(name) for name in ("num_machines", "num_processes"))
         return isinstance(machines, int) and isinstance(processes, int) and 1 < machines < processes
@@ -225,8 +227,10 @@ def check_launch_file(environment: Mapping[str, str], path: Path | None = None) 
             "launch file", str(error), "fix it, or write it again with `accelerate config`"
         )
         return
-    kind, workers = str(content.get("distributed_type", "NO")), content.get("num_processes", 1)
-    state, fix = f"{file}: {kind}, {workers} processes", ""
+    kind = str(content.get("distributed_type", "NO"))
+    workers = content.get("num_processes", 1)
+    state = f"{file}: {kind}, {workers} processes"
+    fix = ""
     several = isinstance(workers, int) and workers > 1
     if several and kind in ("NO", "MULTI_CPU"):
         state += ", of which accelerate starts one"

@@ -26,7 +26,8 @@ RESULT_FILE_VARIABLE = "HF_DECENTRAL_BENCH"
 it.
 """
 
-_POLL_SECONDS, _GRACE_SECONDS = 0.05, 35.0  # time to save; torchrun ends its workers after 30 s by default
+_POLL_SECONDS = 0.05
+_GRACE_SECONDS = 35.0  # time to save; torchrun ends its workers after 30 s by default
 _LAST_LINES = 40
 _PR_SET_PDEATHSIG = 1  # from linux/prctl.h
 

@@ -45,7 +45,8 @@ class _SleepFunction(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, weight: Tensor, gradient: Tensor, seconds: float) -> Tensor:
-        ctx.gradient, ctx.seconds = gradient, seconds
+        ctx.gradient = gradient
+        ctx.seconds = seconds
         if seconds:
             time.sleep(seconds)
         return x + 0
@@ -152,7 +153,8 @@ def _build_emulated_gpt2(settings: WorkloadSettings) -> EmulatedGPT2:
         numel = settings.parameter_bytes / 4
         scale = math.sqrt(numel / (width * (12 * layers * width + vocabulary + positions)))
         unit = 16 if scale * width >= 128 else 1  # real widths are round numbers
-        width, positions = max(1, round(scale * width / unit)) * unit, math.ceil(scale * positions)
+        width = max(1, round(scale * width / unit)) * unit
+        positions = math.ceil(scale * positions)
         vocabulary = max(1, round(numel / width) - layers * (12 * width + 13) - positions - 2)
     torch.manual_seed(settings.seed)
     return EmulatedGPT2(settings.step_seconds, layers, width, vocabulary, positions)
@@ -239,10 +241,12 @@ def init_worker_context(settings: WorkloadSettings) -> WorkerContext:
     """Initialize the process group from torchrun's variables, and return this worker's rank and device.
     Collective.
     """
-    worker, workers = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+    worker = int(os.environ["RANK"])
+    workers = int(os.environ["WORLD_SIZE"])
     local = int(os.environ.get("LOCAL_WORLD_SIZE", workers))
     started = RESULT_FILE_VARIABLE in os.environ
-    hosts, workers_per_host = settings.hosts or 1, settings.workers_per_host or 1
+    hosts = settings.hosts or 1
+    workers_per_host = settings.workers_per_host or 1
     if not started and (settings.hosts or settings.workers_per_host) and hosts * workers_per_host != workers:
         raise LaunchError(
             f"--hosts {hosts} --workers-per-host {workers_per_host} were given to a run of {workers} workers",
@@ -279,7 +283,8 @@ class BenchmarkTrainingRun:
                 return torch.optim.SGD(params, lr=0.0, foreach=True)
             return torch.optim.AdamW(params, lr=LEARNING_RATE, fused=True)
 
-        self._settings, self._world = settings, world
+        self._settings = settings
+        self._world = world
         self._model = build_model(settings).to(world.device)
         self._inputs = make_batch(settings, world.worker, world.device)
         self.loop: WrappedModelAndOptimizer = variant.entry.make(
@@ -318,7 +323,8 @@ class BenchmarkTrainingRun:
         for number in range(first_step, first_step + warmup):
             self.step(number)
         self.loop.clock.seconds = 0.0
-        began, waited = read_clock_after_device_sync(self._world.device), self._waited_seconds
+        began = read_clock_after_device_sync(self._world.device)
+        waited = self._waited_seconds
         for number in range(first_step + warmup, first_step + warmup + count):
             self.step(number)
         seconds = read_clock_after_device_sync(self._world.device) - began

@@ -58,7 +58,10 @@ class NamespaceHosts:
         uploads: Sequence[str] = (),
         queue_seconds: float = QUEUE_SECONDS,
     ) -> None:
-        self.rates, self.latency, self.loss, self.uploads = tuple(rates), latency, loss, tuple(uploads)
+        self.rates = tuple(rates)
+        self.latency = latency
+        self.loss = loss
+        self.uploads = tuple(uploads)
         self.queue_seconds = queue_seconds
         self._delay_lines = ExitStack()
         self.hosts = len(self.rates)
@@ -152,7 +155,9 @@ class NamespaceHosts:
         return f"{self._name}n{host}"
 
     def _add_host(self, host: int) -> None:
-        space, port, rate = self._create_namespace(host), f"{self._name}p{host}", self.rates[host]
+        space = self._create_namespace(host)
+        port = f"{self._name}p{host}"
+        rate = self.rates[host]
         # netem would drop whole batches of packets.
         netem = self.latency > 0 and not self.loss and _has_netem(f"{self._name}b")
         if (self.latency or self.loss) and not netem:

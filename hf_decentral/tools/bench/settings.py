@@ -84,9 +84,11 @@ class WorkloadSettings:
 
     def __post_init__(self) -> None:
         if self.emulate_ms is not None:
-            self.step_seconds, self.emulate_ms = self.emulate_ms / 1e3, None
+            self.step_seconds = self.emulate_ms / 1e3
+            self.emulate_ms = None
         if self.emulate_mb is not None:
-            self.parameter_bytes, self.emulate_mb = self.emulate_mb * 1e6, None
+            self.parameter_bytes = self.emulate_mb * 1e6
+            self.emulate_mb = None
 
     def check(self) -> None:
         """Raise for settings that can be found invalid without starting workers."""

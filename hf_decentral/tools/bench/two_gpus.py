@@ -73,7 +73,8 @@ class _WorkerPair:
     """Two workers that do the given runs of one route, in order."""
 
     def __init__(self, folder: Path, runs: Sequence[Run]) -> None:
-        self._folder, self._runs = folder, runs
+        self._folder = folder
+        self._runs = runs
         self._logs = [folder / f"{runs[0].name}.{rank}.log" for rank in range(2)]
         self._workers: list[subprocess.Popen[bytes]] = []
 
@@ -125,7 +126,8 @@ def train_all(runs: Sequence[Run], model: str, seconds: float, folder: Path) -> 
         yield from ((run, Outcome("not run: pip install peft")) for run in runs if run.trains_adapter)
         runs = [run for run in runs if not run.trains_adapter]
     for route, share in _DEADLINES.items():
-        pending, deadline = [run for run in runs if run.route == route], began + share * seconds
+        pending = [run for run in runs if run.route == route]
+        deadline = began + share * seconds
         while pending and time.monotonic() < deadline:
             pair = _WorkerPair(folder, tuple(pending))
             with pair.start(model):

@@ -54,7 +54,8 @@ class Run(NamedTuple):
         return folder / f"{self.name}.{rank}.json"
 
 
-_JOBS, _METHODS = ("full", "lora"), ("plain", "int4", _COARSEST, "gossip", "stream")
+_JOBS = ("full", "lora")
+_METHODS = ("plain", "int4", _COARSEST, "gossip", "stream")
 _ADAPTER_JOBS = "lora", "lora_bf16"
 RUNS = (
     *(Run("direct", job, method) for method in ("stock", *_METHODS) for job in _JOBS),

@@ -27,7 +27,8 @@ from hf_decentral.trainer.arguments import DecentralizedTrainingArguments
 from hf_decentral.trainer.trainers import DecentralizedTrainer
 from hf_decentral.utils.files import write_json
 
-_SAVED_STEP, _BATCH_SIZE = STEPS // 2, 2
+_SAVED_STEP = STEPS // 2
+_BATCH_SIZE = 2
 _TOKENS = (torch.arange(64)[:, None] + torch.arange(16)) % 32  # [rows, length]; counting is learnt quickly
 
 
@@ -35,7 +36,8 @@ class _StepWatcher(TrainerCallback):
     """Times the steps, and kills worker 1 of the run ``killed`` two steps after its checkpoint."""
 
     def __init__(self, run: Run, folder: Path) -> None:
-        self._run, self._folder = run, folder
+        self._run = run
+        self._folder = folder
         self.times: list[float] = []
 
     def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
@@ -93,7 +95,8 @@ def train(run: Run, model_name: str, folder: Path) -> dict[str, Any]:
     """Do one run, and return this worker's figures. Collective."""
     gc.collect()
     leftover = torch.cuda.memory_allocated()
-    trainer, watcher = _build_trainer(run, model_name, folder), _StepWatcher(run, folder)
+    trainer = _build_trainer(run, model_name, folder)
+    watcher = _StepWatcher(run, folder)
     trainer.add_callback(watcher)
     first_loss, initial = _read_loss_and_weights(trainer.model)
     torch.cuda.reset_peak_memory_stats()

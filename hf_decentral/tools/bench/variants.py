@@ -47,7 +47,9 @@ DECENT_TOPOLOGIES = {
 }
 """Decent-DP's name of each topology, by our name and by its own."""
 
-WHOLE, SHARDED, EARLY = "whole", "fsdp", "early"
+WHOLE = "whole"
+SHARDED = "fsdp"
+EARLY = "early"
 UNFUSED = "unfused"
 """Switches after a plus sign. ``whole``: use a single bucket. ``fsdp``: each host is one sharded worker.
 ``unfused``: do not compile AccumAdam.
@@ -122,7 +124,8 @@ def _build_half_precision_ddp(hook_name: str, inputs: VariantBuilderInputs) -> W
     """Wrap the model in DDP with torch's fp16 or bf16 gradient compression hook, for benchmarking."""
     from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 
-    hook, wrapped = getattr(default_hooks, hook_name), inputs.wrap_in_ddp(inputs.argument or "1mb")
+    hook = getattr(default_hooks, hook_name)
+    wrapped = inputs.wrap_in_ddp(inputs.argument or "1mb")
     # The lambda hides the hook's name: DDP refuses the bf16 hook without NCCL, though gloo supports it.
     wrapped.register_comm_hook(None, lambda state, bucket: hook(state, bucket))
     return WrappedModelAndOptimizer(wrapped, inputs.build_optimizer())
@@ -154,7 +157,8 @@ def _build_powersgd(inputs: VariantBuilderInputs) -> WrappedModelAndOptimizer:
     # Its state cannot outlast DDP's change of buckets after the first step. torch would send whole gradients
     # until then, which can take minutes on a slow link, so that step compresses without state.
     make_state = partial(powerSGD_hook.PowerSGDState, None, int(inputs.argument or 1))
-    first, later = make_state(0, use_error_feedback=False, warm_start=False), make_state(2)
+    first = make_state(0, use_error_feedback=False, warm_start=False)
+    later = make_state(2)
     later.iter = later.start_powerSGD_iter
     wrapped.register_comm_hook(
         None, lambda _, bucket: powerSGD_hook.powerSGD_hook(later if first.iter else first, bucket)
@@ -180,7 +184,8 @@ def _build_post_local_sgd(inputs: VariantBuilderInputs) -> WrappedModelAndOptimi
     from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
     from torch.distributed.optim import PostLocalSGDOptimizer
 
-    wrapped, group = inputs.wrap_in_ddp(), _get_host_process_group(inputs.workers_per_host)
+    wrapped = inputs.wrap_in_ddp()
+    group = _get_host_process_group(inputs.workers_per_host)
     state = hook.PostLocalSGDState(None, group, 0)  # type: ignore[no-untyped-call]
     wrapped.register_comm_hook(state, hook.post_localSGD_hook)
     averager = PeriodicModelAverager(int(inputs.argument or 4), warmup_steps=0)

@@ -28,7 +28,9 @@ from hf_decentral.tools.bench.models import WorkerContext, init_worker_context
 from hf_decentral.tools.bench.settings import WorkloadSettings
 from hf_decentral.utils.log import logger
 
-_WIDTH, _RANK, _STEPS = 256, 16, 8
+_WIDTH = 256
+_RANK = 16
+_STEPS = 8
 _IDLE = next(name for name in ADAPTER_CHOICES if parse_format(name).is_idle)
 _DELAY_CYCLES = 2 * 10**8  # about 0.1 s, much longer than the model's backward pass
 NO_COMPILER = "torch.compile failed, so the quantizer stays eager"
@@ -117,7 +119,9 @@ def _measure_all_reduce_error(
     if compiled and not all(worker_context.gather(handler.compile())):
         handler.close()
         return None
-    reference, means, dtype = deepcopy(model), [], next(model.parameters()).dtype
+    reference = deepcopy(model)
+    means = []
+    dtype = next(model.parameters()).dtype
     for x in torch.randn(_STEPS, 32, _WIDTH, device=worker_context.device, dtype=dtype):
         handler.send_residuals()
         model.zero_grad()
@@ -201,7 +205,8 @@ def run_accuracy_checks(worker_context: WorkerContext, cases: Cases = CASES) -> 
     """Run the accuracy checks ``cases`` on all workers; return whether all pass, and a one-line report.
     Collective.
     """
-    passed, parts = True, []
+    passed = True
+    parts = []
     for name, (case, limit) in cases.items():
         if None in (errors := worker_context.gather(case(worker_context))):
             parts.append(f"{name}: {NO_COMPILER}")

@@ -16,7 +16,8 @@ def build_brief_table(methods: Sequence[MethodRuns], verdict: Verdict, estimated
     """Return a table with a row for each method, one machine first. It measures against the verdict's
     reference, and has speedups only if the verdict allows them.
     """
-    reference, one_machine = verdict.reference or methods[0], find_one_machine(methods)
+    reference = verdict.reference or methods[0]
+    one_machine = find_one_machine(methods)
     target = compute_mean_time_to_loss(reference, reference) if verdict.allows_speedups else None
     rows = []
     for method in sorted(methods, key=lambda method: method is not one_machine):

@@ -130,7 +130,9 @@ class TaskDefinition:
     sizes: Mapping[str, ModelSizePreset]
 
 
-QUICK, TINY, UNTUNED = "quick", "tiny", "tiny-untuned"
+QUICK = "quick"
+TINY = "tiny"
+UNTUNED = "tiny-untuned"
 TASKS = {
     "gpt2": TaskDefinition(
         "pretrain_gpt2.py",
@@ -207,7 +209,8 @@ def find_bundled_file(folder: str, name: str) -> Path:
     Raises:
         LaunchError: it is in neither place.
     """
-    installed, cloned = PACKAGE / f"_{folder}" / name, PACKAGE.parent / folder / name
+    installed = PACKAGE / f"_{folder}" / name
+    cloned = PACKAGE.parent / folder / name
     for path in (installed, cloned):
         if path.is_file():
             return path

@@ -78,7 +78,8 @@ def _add_time_to_loss(method: MethodRuns, reference: MethodRuns, key: str) -> No
 
 def compute_time_to_final_loss(run: FinishedRun, reference: FinishedRun) -> float | None:
     """Return the seconds after which a run reached the reference's final loss; None if it never did."""
-    target, curve = get_final_validation_loss(reference), run.get_metric_curve("seconds", "val_loss")
+    target = get_final_validation_loss(reference)
+    curve = run.get_metric_curve("seconds", "val_loss")
     return None if target is None else time_to_loss(*curve, target)
 
 
@@ -91,7 +92,8 @@ def compute_mean_time_to_loss(method: MethodRuns, reference: MethodRuns) -> floa
 
 def compute_loss_gap(method_runs: MethodRuns, baseline: MethodRuns) -> float | None:
     """Return ``method's final loss / baseline's final loss - 1``; None if a loss is missing or not finite."""
-    loss, target = method_runs.mean("val_loss"), baseline.mean("val_loss")
+    loss = method_runs.mean("val_loss")
+    target = baseline.mean("val_loss")
     return None if loss is None or not target else loss / target - 1
 
 
@@ -99,7 +101,8 @@ def is_loss_tied_with_baseline(method_runs: MethodRuns, baseline: MethodRuns) ->
     """Return whether a method's final loss matches the baseline's: the two differ by at most 0.5 % (`LEVEL`),
     or the method wins with some seeds and loses with others.
     """
-    gap, gaps = compute_loss_gap(method_runs, baseline), _compute_loss_gaps_by_seed(method_runs, baseline)
+    gap = compute_loss_gap(method_runs, baseline)
+    gaps = _compute_loss_gaps_by_seed(method_runs, baseline)
     return gap is not None and (abs(gap) <= LEVEL or min(gaps) < 0 < max(gaps))
 
 
@@ -147,7 +150,8 @@ def format_durations(seconds: float, instead: float) -> str:
 
 def describe_result(method_runs: MethodRuns, baseline: MethodRuns, with_time: bool = True) -> str:
     """Describe a method's final loss and time relative to the baseline's, and its steps if they differ."""
-    name, gap = baseline.label, compute_loss_gap(method_runs, baseline)
+    name = baseline.label
+    gap = compute_loss_gap(method_runs, baseline)
     if gap is None:
         return f"cannot be compared with {name}: a loss is not finite, or was not measured"
     if is_loss_tied_with_baseline(method_runs, baseline):
@@ -155,11 +159,13 @@ def describe_result(method_runs: MethodRuns, baseline: MethodRuns, with_time: bo
     else:
         loss = f"the loss of {name}" if " " in name else f"{name}'s loss"
         text = f"ends {100 * abs(gap):.1f} % {'above' if gap > 0 else 'below'} {loss}"
-    seconds, base_seconds = method_runs.mean("seconds"), baseline.mean("seconds")
+    seconds = method_runs.mean("seconds")
+    base_seconds = baseline.mean("seconds")
     if with_time and seconds and base_seconds:
         is_same = math.isclose(seconds, base_seconds, rel_tol=SAME_TIME)
         text += " in the same time" if is_same else f" in {format_durations(seconds, base_seconds)}"
-    steps, base_steps = method_runs.mean("steps"), baseline.mean("steps")
+    steps = method_runs.mean("steps")
+    base_steps = baseline.mean("steps")
     if steps and base_steps and steps != base_steps:
         text += f", with {steps:,.0f} steps instead of {base_steps:,.0f}"
     return text

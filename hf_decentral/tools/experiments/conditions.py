@@ -82,12 +82,16 @@ class Conditions:
 
     def describe_wait(self, ddp: MethodRuns) -> str | None:
         """Return the share of its time that plain DDP loses to the network; None if that is unknown."""
-        rate, seconds, sent = parse_bit_rate(self.link), ddp.mean("seconds"), ddp.mean("sent_bytes")
+        rate = parse_bit_rate(self.link)
+        seconds = ddp.mean("seconds")
+        sent = ddp.mean("sent_bytes")
         waited = ddp.mean("idle_seconds") or ddp.mean("waited_seconds")
         if seconds and waited:
-            share, start = waited / seconds, f"{ddp.label} waits for the network for"
+            share = waited / seconds
+            start = f"{ddp.label} waits for the network for"
         elif seconds and sent and rate:  # more than the wait, since DDP sends during its backward pass
-            share, start = 8 * sent / rate / seconds, f"{ddp.label}'s transfers take"
+            share = 8 * sent / rate / seconds
+            start = f"{ddp.label}'s transfers take"
         else:
             return None
         scale = _describe_similar_cluster(share, ddp.runs[0].get("workers")) if rate else ""

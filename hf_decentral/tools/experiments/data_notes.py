@@ -58,10 +58,8 @@ def _check_local_data(experiment: Experiment, values: Values, name: str) -> Iter
         if "train" not in splits:
             yield from [f"{name!r} has no training pairs."] * bool(splits)
             return
-        texts, step_tokens = (
-            (max(pair, key=len) for pair in splits["train"]),
-            _get_count(values, "max_tokens"),
-        )
+        texts = (max(pair, key=len) for pair in splits["train"])
+        step_tokens = _get_count(values, "max_tokens")
     steps = 1 if experiment.seconds else _get_count(values, "max_steps", 1)
     yield from _check_size(name, texts, steps * step_tokens)
 

@@ -24,7 +24,9 @@ _TEXT_BYTES = {
 }
 # Multiples of that size. A token of GPT-2 has 4.4 bytes of text, and is stored in 2. Pairs are assumed to
 # have 4.5 a token, half in each language; a token of the source is stored in 5, and one of the target in 8.
-_DOWNLOAD, _TOKENS, _PAIR_TOKENS = 0.6, 2 / 4.4, (5 + 8) / 2 / 4.5
+_DOWNLOAD = 0.6
+_TOKENS = 2 / 4.4
+_PAIR_TOKENS = (5 + 8) / 2 / 4.5
 
 NO_SPACE = "NOT ENOUGH SPACE"
 

@@ -36,12 +36,16 @@ _PUBLISHED_WORKERS = 16
 _WMT14_PAIRS = {"de-en": 4.5e6, "fr-en": 40.8e6}
 _GPT2_VOCABULARY = 50_257
 # Bytes for each parameter in a checkpoint.
-_WEIGHTS, _ADAM, _ACCUM_ADAM = 4, 8, 12
+_WEIGHTS = 4
+_ADAM = 8
+_ACCUM_ADAM = 12
 _DISK_SPEED = 1e9  # bytes a second, assumed for a cluster's shared file system
 # On a GPU, also the gradient, and gossip's messages in and out.
-_GRADIENT, _MESSAGES = 4, 8
+_GRADIENT = 4
+_MESSAGES = 8
 # Values that a layer of GPT-2 keeps for the backward pass, in widths a token. Compiling fuses GELU's steps.
-_KEPT_EAGER, _KEPT_COMPILED = 28, 16
+_KEPT_EAGER = 28
+_KEPT_COMPILED = 16
 _KEPT_TRANSLATION = 27  # for a layer of the encoder and one of the decoder, without their feed-forward parts
 _LOGIT_COPIES = 3  # the log-probabilities, their gradient, and that of the logits
 _TIMING_ON_CPUS = (
@@ -161,7 +165,8 @@ def _estimate_seconds(experiment: Experiment, state: RunFolderState) -> tuple[fl
     line = read_last_metrics(state.job.folder) if done else {}
     if left and line.get("step") and line.get("seconds"):
         return left * line["seconds"] / line["step"], "the steps that are left, at the run's speed so far"
-    work, published = _PUBLISHED[experiment.task], paper.PUBLISHED[experiment.task]
+    work = _PUBLISHED[experiment.task]
+    published = paper.PUBLISHED[experiment.task]
     step_tokens = flags.get_number("max_tokens")
     step_tokens = step_tokens or flags.get_number("global_batch_size") * flags.get_number("block_size")
     share = _count_parameters(experiment.task, flags) / work.parameters * left / work.steps
@@ -202,7 +207,8 @@ def _count_gpt2_vocabulary(flags: _RunFlags) -> float:
 def _count_parameters(task: str, flags: _RunFlags) -> float:
     """Return the parameters of a model's matrices, or 0 for a pretrained model."""
     if task == "gpt2":
-        width, words = flags.get_number("n_embd"), _count_gpt2_vocabulary(flags)
+        width = flags.get_number("n_embd")
+        words = _count_gpt2_vocabulary(flags)
         return width * (words + flags.get_number("block_size") + 12 * width * flags.get_number("n_layer"))
     size = SIZES.get(str(flags.values.get("size")))
     if size is None or flags.values.get("model"):
@@ -248,7 +254,8 @@ def _estimate_bytes(experiment: Experiment, job: TrainingJob) -> float:
 
 def _estimate_gpu_bytes(experiment: Experiment, job: TrainingJob) -> float:
     """Return the peak memory of one worker's tensors, or 0 if that is unknown."""
-    flags, workers = _RunFlags(experiment, job), experiment.count_workers(job)
+    flags = _RunFlags(experiment, job)
+    workers = experiment.count_workers(job)
     if not (parameters := _count_parameters(experiment.task, flags)):
         return 0
     if job.flags["topology"] == "allreduce":

@@ -58,6 +58,7 @@ def describe_pretraining_data(data: Any) -> str:
     """
     if data.packed is None:
         return f"stream ({hash_json(list(islice(data.corpus.train(data.fraction, 0), 16)))})"
-    train, valid = data.packed.train, data.packed.valid
+    train = data.packed.train
+    valid = data.packed.valid
     sample = [tokens[:: len(tokens) // _SAMPLE + 1].tolist() for tokens in (train, valid)]
     return f"{len(train):,} train, {len(valid):,} validation tokens ({hash_json(sample)})"

@@ -94,7 +94,8 @@ def pin_dataset_revision(settings: Any, dataset_flag: str, record: Path | None) 
         record: as for :func:`restore_kept_flags`.
     """
     saved = _gather_saved_flags(record) or {}
-    name, asked = hub.get_hub_id(getattr(settings, dataset_flag)), settings.dataset_revision
+    name = hub.get_hub_id(getattr(settings, dataset_flag))
+    asked = settings.dataset_revision
     kept = saved.get("dataset_revision") if name and name == hub.get_hub_id(saved.get(dataset_flag)) else None
     if hub.is_commit(kept) and not hub.is_commit(asked):
         if asked:

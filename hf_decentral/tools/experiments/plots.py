@@ -82,7 +82,8 @@ def write_above(figure: Any, findings: Sequence[str], caveats: Sequence[str]) ->
         (findings[1:], {"fontsize": 10.5}),
         (caveats, {"fontsize": 10.5, "color": "firebrick"}),
     ]
-    texts, inches = [], _MARGIN
+    texts = []
+    inches = _MARGIN
     for sentences, style in blocks:
         em = style["fontsize"] / 72
         columns = int((width - 2 * _MARGIN) / (em * (0.62 if "fontweight" in style else 0.55)))
@@ -203,7 +204,8 @@ def _draw_curves(
 
 def _format_curve_label(method_runs: MethodRuns) -> str:
     """Return a curve's label: the method with its final loss and time."""
-    loss, seconds = method_runs.mean("val_loss"), method_runs.mean("seconds")
+    loss = method_runs.mean("val_loss")
+    seconds = method_runs.mean("seconds")
     if loss is None:
         return method_runs.label
     time = f" in {format_duration(seconds)}" if seconds and method_runs.runs[0].was_trained else ""

@@ -120,7 +120,8 @@ def _explain_refusal(script: ModuleType, run: RunCheck) -> str:
 def main(path: Path, runs: Sequence[RunCheck]) -> None:
     """Check every run, and only then prepare data, which may take hours."""
     sys.argv = [str(path)]
-    script, preparations = _import_script(path), []
+    script = _import_script(path)
+    preparations = []
     try:
         for run in runs:
             preparations.append((run, _check_run(script, run)))

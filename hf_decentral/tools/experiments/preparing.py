@@ -21,7 +21,8 @@ from hf_decentral.errors import PeerLost
 
 logger = logging.getLogger(__name__)
 
-_READY, _FAILED = "ready", "failed: "
+_READY = "ready"
+_FAILED = "failed: "
 _REPORT_SECONDS = 60.0
 
 
@@ -39,7 +40,9 @@ def wait_for_data_preparation(timeout: float) -> Iterator[None]:
     if not dist.is_available() or not dist.is_initialized():
         yield
         return
-    store, rank, done = _create_status_store(), str(dist.get_rank()), threading.Event()
+    store = _create_status_store()
+    rank = str(dist.get_rank())
+    done = threading.Event()
 
     def send_heartbeats() -> None:
         with suppress(RuntimeError):  # a lost store is reported by the wait below

@@ -34,13 +34,15 @@ class ExperimentProgress(ProgressColumn):
 
     def __init__(self, console: Console, runs: int) -> None:
         super().__init__()
-        self._console, self._runs = console, runs
+        self._console = console
+        self._runs = runs
         self._durations: list[float] = []  # of the finished runs, in seconds
 
     @contextmanager
     def follow(self, run_state: RunFolderState, title: str) -> Iterator[None]:
         """Show the next run's bar, which follows its metrics.jsonl."""
-        folder, steps = run_state.job.folder, run_state.settings.get("max_steps", "")
+        folder = run_state.job.folder
+        steps = run_state.settings.get("max_steps", "")
         name = TextColumn(
             f"run {len(self._durations) + 1} of {self._runs}: {{task.description:<22}}", markup=False
         )

@@ -67,7 +67,8 @@ class MethodComparison:
         if self._step_times:
             self._step_times.print_tables(console)
             return
-        verdict, computed = self.verdict, self.conditions.computed_link is not None
+        verdict = self.verdict
+        computed = self.conditions.computed_link is not None
         if samples := significance.list_samples(self.methods):
             console.print(tables.build_samples_table(samples))
         for line in self._describe_translations():
@@ -159,7 +160,8 @@ def compare_run_folders(
         for run in (run for method in methods for run in method.runs):
             add_estimated_transfer_time(run, rate)
     add_time_to_baseline_loss(methods)
-    different, notes = [], significance.add_intervals_and_p_values(methods)
+    different = []
+    notes = significance.add_intervals_and_p_values(methods)
     for method in methods[1:]:
         for run, baseline in pair_by_seed(method, methods[0]):
             different += list_setup_mismatches(baseline, run)
@@ -240,7 +242,8 @@ def _read_index(folder: Path) -> tuple[Conditions, bool, list[Group]]:
     """Return an experiment's conditions, whether it shows the paper's results, and its run folders."""
     try:
         index = json.loads((folder / INDEX).read_text(encoding="utf-8"))
-        methods, computed_link = index["methods"], index["computed_link"]
+        methods = index["methods"]
+        computed_link = index["computed_link"]
         link = index.get("link", computed_link or "none")  # earlier releases recorded only a computed link
         groups: list[Group] = [(each["label"], [folder / run for run in each["runs"]]) for each in methods]
         return Conditions(index["about"], link, computed_link), index["with_paper"], groups

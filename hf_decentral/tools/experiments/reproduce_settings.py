@@ -115,7 +115,8 @@ class ReproduceSettings:
         """Return the task and the flags that give these settings on a command line."""
         words = [self.task]
         for field in fields(ReproduceSettings):
-            flag, value = f"--{field.name.replace('_', '-')}", getattr(self, field.name)
+            flag = f"--{field.name.replace('_', '-')}"
+            value = getattr(self, field.name)
             if isinstance(value, bool):
                 words += [flag] * value
             elif value is not None and not field.metadata.get("positional"):

@@ -65,7 +65,8 @@ class FinishedRun(NamedTuple):
     @property
     def topology_and_averaging(self) -> str:
         """The run's topology and averaging method as ``TOPOLOGY[+AVERAGING]``, such as ``allreduce+int4``."""
-        topology, averaging = str(self.get("topology")), self.get("averaging") or "plain"
+        topology = str(self.get("topology"))
+        averaging = self.get("averaging") or "plain"
         return topology if averaging == "plain" else f"{topology}+{averaging}"
 
 

@@ -153,7 +153,9 @@ def _describe_files(path: Path, experiment: Experiment, recorded: str | None) ->
 
 def _hash_files(path: Path, output_dir: Path, with_caches: bool = False) -> str:
     """Hash a file, or the visible files of a folder other than the experiment's own output."""
-    path, output_dir, digest = path.resolve(), output_dir.resolve(), hashlib.sha256()
+    path = path.resolve()
+    output_dir = output_dir.resolve()
+    digest = hashlib.sha256()
     for file in sorted(path.rglob("*")) if path.is_dir() else [path]:
         relative = file.relative_to(path)
         is_output = output_dir.is_relative_to(path) and file.is_relative_to(output_dir)

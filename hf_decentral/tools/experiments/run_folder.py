@@ -59,7 +59,9 @@ class RunFolder:
         resume: bool,
         fixed: Iterable[str] = (),
     ) -> None:
-        self.plugin, self.accelerator, self.output = plugin, plugin.accelerator, Path(output)
+        self.plugin = plugin
+        self.accelerator = plugin.accelerator
+        self.output = Path(output)
         self._directory = CheckpointDir(output, RUN_FOLDER_PREFIX)
         self._directory.restore_backups(self.accelerator.process_index, plugin.handler.gather)
         error_parts = (

@@ -39,7 +39,9 @@ class TrainingDuration:
     """
 
     def __init__(self, steps: int, eval_every: int, seconds: float | None = None, link: str = "none") -> None:
-        self._template, self._eval_every, self._seconds = steps, eval_every, seconds
+        self._template = steps
+        self._eval_every = eval_every
+        self._seconds = seconds
         self._rate = parse_bit_rate(link)
         self.total = steps
         self._next_estimate = 1
@@ -108,7 +110,8 @@ class TrainingDuration:
             return step == self.total
         if self._seconds is None:
             return step % self._eval_every == 0
-        before, due = self._validations, step * self._template // (self.total * self._eval_every)
+        before = self._validations
+        due = step * self._template // (self.total * self._eval_every)
         self._validations = max(before, due)
         return due > before
 
@@ -148,7 +151,9 @@ class TrainingDuration:
         if self._seconds is None:
             return
         if state.get("seconds") == self._seconds:
-            self.total, self._next_estimate = state["total"], state["next_estimate"]
-            self._first, self._validations = state["first"], state["validations"]
+            self.total = state["total"]
+            self._next_estimate = state["next_estimate"]
+            self._first = state["first"]
+            self._validations = state["validations"]
         else:
             self.total = max(state.get("total", self.total), step + 1)

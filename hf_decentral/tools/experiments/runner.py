@@ -72,10 +72,8 @@ class ExperimentRunner:
             if self.slurm is not None:
                 stack.enter_context(self.slurm.job.catch_notice())
             launcher = self._create_launcher(stack)
-            platform, computed = (
-                self._describe_platform(launcher),
-                self._must_estimate_transfer_times(launcher),
-            )
+            platform = self._describe_platform(launcher)
+            computed = self._must_estimate_transfer_times(launcher)
             about = self._describe_setup(platform) + f", times computed for {self.experiment.link}" * computed
             self._print(about)
             pending = self._claim_pending_runs(stack, platform, computed)
@@ -256,7 +254,8 @@ class ExperimentRunner:
 
     def _create_launcher(self, stack: ExitStack) -> LocalLauncher:
         """Return a launcher on GPUs, on CPUs or on emulated hosts, whichever the link and machine allow."""
-        workers, link = self.experiment.workers, self.experiment.link
+        workers = self.experiment.workers
+        link = self.experiment.link
         if self.experiment.hosts > 1:
             return LocalLauncher(workers)  # unused: the hosts have launchers of their own
         if link == "none":
@@ -370,10 +369,8 @@ class ExperimentRunner:
         self, run_state: RunFolderState, launcher: LocalLauncher, progress: ExperimentProgress
     ) -> None:
         self._prepare_run_folder(run_state)
-        launcher, script = (
-            launcher.adapt_to_variant(run_state.job.variant),
-            self._build_script_command(run_state),
-        )
+        launcher = launcher.adapt_to_variant(run_state.job.variant)
+        script = self._build_script_command(run_state)
         if self.slurm is not None:
             self._print(f"# Training {run_state.job.folder}")
             self.slurm.train(run_state, script, launcher)
@@ -400,7 +397,8 @@ class ExperimentRunner:
         )
 
     def _write_cluster_script(self) -> None:
-        platform, path = self._cluster_description, self.experiment.output_dir / COMMANDS
+        platform = self._cluster_description
+        path = self.experiment.output_dir / COMMANDS
         with exit_on_signals(), ExitStack() as stack:
             pending = self._claim_pending_runs(stack, platform)
             self._check_flags(pending)
@@ -429,7 +427,9 @@ class ExperimentRunner:
 
     def _write_report(self, setup_text: str, estimated_times: bool) -> None:
         """Print the comparison of the finished runs, and write its index, JSON and plot."""
-        output, jobs, link = self.experiment.output_dir, self._list_jobs(), self.experiment.link
+        output = self.experiment.output_dir
+        jobs = self._list_jobs()
+        link = self.experiment.link
         groups = []
         for name in self.experiment.variants:
             folders = [job.folder for job in jobs if job.variant == name]

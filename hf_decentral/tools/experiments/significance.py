@@ -33,7 +33,8 @@ def add_intervals_and_p_values(methods: Sequence[MethodRuns]) -> list[str]:
 
     All runs are scored on the same resamples of the test sentences, so the tests are paired.
     """
-    baseline, notes = methods[0], []
+    baseline = methods[0]
+    notes = []
     resampled: dict[int, dict[str, Any]] = {}  # by the id of a run, and by metric
     for method in methods:
         if method.mean("bleu") is None:
@@ -50,7 +51,8 @@ def add_intervals_and_p_values(methods: Sequence[MethodRuns]) -> list[str]:
             notes.append(f"METEOR's intervals and tests need WordNet: {metrics.advise_downloading_wordnet()}")
         if method is not baseline and (has_learned(method) or has_learned(baseline)):
             for run, other in pair_by_seed(method, baseline):
-                ours, theirs = resampled[id(run)], resampled.get(id(other), {})
+                ours = resampled[id(run)]
+                theirs = resampled.get(id(other), {})
                 for metric in (metric for metric in ours if metric in theirs):
                     run.summary[f"{metric}_p_value"] = _compute_p_value(abs(ours[metric] - theirs[metric]))
     return notes
@@ -106,7 +108,8 @@ def _score_bleu(lines: list[str], references: list[str], tokenize: str, rows: Se
 
 def _compute_p_value(gaps: Any) -> float:
     """Return the paired bootstrap's p-value, given the gap on all sentences and then on each resample."""
-    observed, resamples = gaps[0], gaps[1:]
+    observed = gaps[0]
+    resamples = gaps[1:]
     if observed == 0:
         return 1.0  # sacrebleu counts only larger differences, and so calls identical systems different
     return float(((resamples - resamples.mean() > observed).sum() + 1) / (RESAMPLES + 1))
@@ -118,7 +121,8 @@ def list_samples(methods: Sequence[MethodRuns]) -> list[list[tuple[str, str]]]:
     """
     if methods[0].mean("bleu") is None or not methods[0].folders:
         return []
-    first, columns = methods[0].folders[0], []
+    first = methods[0].folders[0]
+    columns = []
     try:
         if (first / "sources.txt").is_file():  # earlier releases wrote none
             columns.append(("source", _read_sentences(first / "sources.txt")))

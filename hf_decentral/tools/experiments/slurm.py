@@ -55,7 +55,8 @@ class SlurmTrainer:
 
     def train(self, state: RunFolderState, script: Sequence[str], local: launchers.LocalLauncher) -> None:
         """Train a run to its end, with ``local`` if there is one host. Exit once the job is requeued."""
-        saved_before, result = state.saved_step, StepResult(0, is_saved=False)
+        saved_before = state.saved_step
+        result = StepResult(0, is_saved=False)
         if not self.job.has_notice:
             command = self._build_command(script, local)
             result = self.job.run_step(command, self.experiment.hosts, state.job.folder / LOG)
@@ -93,7 +94,8 @@ class Submission:
     def list_commands(self, runs: Sequence[str], preparation: str = "PREPARATION") -> list[list[str]]:
         """Return the commands that submit the preparation, and then the runs that wait for that job."""
         task, *flags = self.arguments
-        hosts, workers = self.experiment.hosts, self.experiment.workers
+        hosts = self.experiment.hosts
+        workers = self.experiment.workers
         prepare = shlex.join(["hf-decentral", "reproduce", task, "--prepare-only", *flags])
         cpu_job = [*self._begin_command("prepare"), *_PREPARATION_RESOURCES, *self.cpu_flags]
         resources = [f"--nodes={hosts}", f"--gpus-per-node={workers // hosts}", *self.gpu_flags]

@@ -56,7 +56,8 @@ class StepTimes:
 
     def list_results(self) -> list[dict[str, Any]]:
         """Return each method's milliseconds a step, with the paper's if it used such GPUs."""
-        row, results = self.find_published_row(), []
+        row = self.find_published_row()
+        results = []
         allows_speedups = not self.conditions.list_objections(self.methods)
         for method in self.methods:
             name = _find_published_method(method.runs[0])
@@ -74,7 +75,8 @@ class StepTimes:
 
     def list_notes(self) -> list[str]:
         """Return what was timed, and how far the published times compare with it."""
-        run, row = self._baseline, self.find_published_row()
+        run = self._baseline
+        row = self.find_published_row()
         notes = [f"Setup: {self.conditions.about}."] if self.conditions.about else []
         notes += [
             f"Timed here: {run.get('steps'):,} steps of {run.get('max_tokens'):,} tokens, "
@@ -109,7 +111,8 @@ class StepTimes:
         headings = ["method", "ms a step", "range", "speedup", *(["published ms"] if row else [])]
         cells = []
         for result in self.list_results():
-            intervals, published = result["interval_milliseconds"], result["published_milliseconds"]
+            intervals = result["interval_milliseconds"]
+            published = result["published_milliseconds"]
             cells.append([
                 result["label"],
                 f"{result['milliseconds']:,.1f}",
@@ -121,8 +124,10 @@ class StepTimes:
 
     def plot(self, path: Path) -> None:
         """Draw a bar for each method, with a mark at the published time if the paper used such GPUs."""
-        results, figure = self.list_results(), pictures.create_figure(8, 1.5 + 0.45 * len(self.methods))
-        axes, places = figure.subplots(), range(len(results))
+        results = self.list_results()
+        figure = pictures.create_figure(8, 1.5 + 0.45 * len(self.methods))
+        axes = figure.subplots()
+        places = range(len(results))
         colours = pictures.assign_colours(result["method"] for result in results)
         times = [result["milliseconds"] for result in results]
         bars = axes.barh(places, times, color=[colours[result["method"]] for result in results])

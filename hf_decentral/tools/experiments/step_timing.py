@@ -35,7 +35,8 @@ def adjust_settings(args: Any) -> None:
             "--max_steps", args.max_steps, "2 or more with --time_only, since the first warm up", "give 288"
         )
     args.eval_strategy = args.save_strategy = "no"
-    args.logging_strategy, args.logging_first_step = "steps", False
+    args.logging_strategy = "steps"
+    args.logging_first_step = False
     args.logging_steps = max(1, args.max_steps // _INTERVALS)
 
 
@@ -55,7 +56,8 @@ def enlarge_workload(model: Any, encoded: Any, args: Any) -> Any:
 
 def save_summary(trainer: Any, summary: dict[str, Any]) -> None:
     """Write summary.json with the run's hardware, in place of a model and its scores. Collective."""
-    device, plugin = trainer.args.device, trainer.plugin
+    device = trainer.args.device
+    plugin = trainer.plugin
     name = torch.cuda.get_device_name(device) if device.type == "cuda" else device.type.upper()
     # By name, so that emulated hosts count as the one machine that they are.
     names, machines = zip(*plugin.handler.gather((name, get_machine()[0])), strict=True)

@@ -75,7 +75,9 @@ _TIMES = ("seconds", "step_seconds", *_TIMES_TO_LOSS)
 
 def format_metric_cell(method_runs: MethodRuns, metric: str) -> str:
     """Format a method's ``metric`` as a table cell: mean ± standard deviation if its seeds differ."""
-    row, values, first = ROWS[metric], method_runs.get_values_per_seed(metric), method_runs.runs[0]
+    row = ROWS[metric]
+    values = method_runs.get_values_per_seed(metric)
+    first = method_runs.runs[0]
     if not values or (not first.was_trained and metric not in _WITHOUT_TRAINING):
         return MISSING_CELL
     if not row.averaged:
@@ -137,7 +139,9 @@ def build_comparison_table(runs: Sequence[FinishedRun | MethodRuns], estimated_t
     """
     methods = wrap_as_method_runs(runs)
     trained = [method for method in methods if method.runs[0].was_trained]
-    rows, shared, hidden = [], [], _list_hidden_rows(methods)
+    rows = []
+    shared = []
+    hidden = _list_hidden_rows(methods)
     for key in ROWS:
         cells = [format_metric_cell(method, key) for method in methods]
         if key in hidden or set(cells) == {MISSING_CELL}:

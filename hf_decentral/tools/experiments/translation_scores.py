@@ -103,7 +103,8 @@ class TranslationScorer:
 
     def log_scores(self) -> None:
         """Translate, and put the scores into the Trainer's log as ``test_bleu`` and so on. Collective."""
-        trainer, device = self._trainer, self._trainer.args.device
+        trainer = self._trainer
+        device = self._trainer.args.device
         # A loader draws a seed, which would change the dropout of the steps that follow.
         with torch.random.fork_rng([device] if device.type == "cuda" else []):
             predictions = self.translate()

@@ -150,7 +150,8 @@ def reach_verdict(
     if contest is None:
         return Verdict([], caveats)
     allows_speedups = not conditions.list_objections(methods)
-    best, baseline = contest.find_best_rival(), contest.baseline
+    best = contest.find_best_rival()
+    baseline = contest.baseline
     speedup = contest.compute_speedup(best)
     # Computed times leave out gossip's overlap, so they can show a gain but not the lack of one.
     shows_no_gain = speedup is None or speedup < 1 + compare.SAME_TIME
@@ -158,7 +159,8 @@ def reach_verdict(
         findings = _describe_gains(contest, best, bool(conditions.computed_link))
     else:
         # After equal time, beating only the slowest stock choice's loss would read as a gain.
-        best, speedup = best if contest.has_equal_time else baseline, None
+        best = best if contest.has_equal_time else baseline
+        speedup = None
         findings = [f"{contest.name} {_describe_quality(contest, best)}{_name_lowest_loss(contest, best)}"]
     wait = conditions.describe_wait(baseline) if allows_speedups and _is_plain_ddp(baseline) else None
     findings = _add_scores([*findings, *filter(None, [wait])], contest, methods)
@@ -167,7 +169,9 @@ def reach_verdict(
 
 def _describe_gains(contest: _Contest, best: MethodRuns, is_computed: bool) -> list[str]:
     """Compare the subject with the best stock choice, and then with plain DDP."""
-    subject, baseline, name = contest.subject, contest.baseline, best.label
+    subject = contest.subject
+    baseline = contest.baseline
+    name = best.label
     if _is_stock(best) and not _is_stock(subject):
         kind = "best stock choice here" if len(contest.rivals) > 1 else "only stock choice that ran"
         name = f"the {kind} ({name})"
@@ -185,7 +189,8 @@ def _describe_gains(contest: _Contest, best: MethodRuns, is_computed: bool) -> l
 
 def _describe_gain(contest: _Contest, rival: MethodRuns, name: str) -> str:
     """Describe the subject's speed and loss against a rival, which the sentence calls ``name``."""
-    subject, times = contest.subject, contest.compute_times(rival)
+    subject = contest.subject
+    times = contest.compute_times(rival)
     if times is None:
         result = compare.describe_result(subject, rival)
         return result if name == rival.label else f"shows no speedup over {name}: it {result}"
@@ -294,7 +299,8 @@ def _describe_tuning(contest: _Contest, untouched: MethodRuns, metrics: Sequence
             if (before := untouched.mean(key)) is not None
         )
 
-    subject, baseline = contest.subject, contest.baseline
+    subject = contest.subject
+    baseline = contest.baseline
     return (
         f"Against the untouched model, fine-tuning gives {describe_gains(subject)} with "
         f"{'gossip' if gossips(subject) else subject.label}, and {describe_gains(baseline)} with "

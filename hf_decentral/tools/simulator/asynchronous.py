@@ -67,7 +67,9 @@ class AsyncSimulation:
         self, setup: SimulationSettings, chunk: int | None = None, cluster: Cluster | None = None
     ) -> None:
         self.setup = setup
-        problem, workers, optimizer = setup.problem, setup.workers, make_optimizer_factory(setup.algorithm)
+        problem = setup.problem
+        workers = setup.workers
+        optimizer = make_optimizer_factory(setup.algorithm)
         arguments = make_decentralize_arguments(setup)
         self.topology = arguments["topology"]
         averaging = arguments["averaging"]
@@ -183,7 +185,9 @@ class AsyncSimulation:
         self._replicas.copies.copy_(state["copies"])
         self._optimizer.load_state_dict(state["optimizer"])
         self._pairs.load_state_dict(state["pairs"])
-        self.done, self.skipped, self._loss = state["done"], state["skipped"], state["loss"]
+        self.done = state["done"]
+        self.skipped = state["skipped"]
+        self._loss = state["loss"]
 
     def _get_live_worker_parameters(self) -> Tensor:
         """Return the flat parameters of the live workers, ``[workers, parameters]``."""

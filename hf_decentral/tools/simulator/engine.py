@@ -90,7 +90,8 @@ def simulate(
     _check_simulate_arguments({"workers": workers, "steps": steps, "batch": size, "record": every}, seed, nan)
     algorithm = _build_algorithm_with_overrides(algorithm, changes)
     members = _build_membership_schedule(deaths, joins, workers, steps, algorithm)
-    hosts, skip = None if cluster is None else cluster.hosts, nan == "skip"
+    hosts = None if cluster is None else cluster.hosts
+    skip = nan == "skip"
     setup = SimulationSettings(
         problem, algorithm, topology, workers, size, seed, skew, skip, hosts, members, diagnostics
     )
@@ -163,7 +164,8 @@ def _run_steps(
         if checkpoint is not None:
             checkpoint.write({"simulation": simulation.state_dict(), "points": [*map(asdict, points)]})
 
-    seconds, immediate = [], nullcontext[Callable[[], None]](lambda: None)
+    seconds = []
+    immediate = nullcontext[Callable[[], None]](lambda: None)
     try:
         with immediate if checkpoint is None else defer_interrupt() as raise_if_interrupted:
             for duration in step_iterator:
@@ -200,7 +202,8 @@ def _step_and_yield_durations(
             loss, accuracy = simulation.evaluate()
             # The distance first: it waits for the messages in flight, whose bytes are then known.
             distance = simulation.measure_consensus_distance()
-            sent, clock = simulation.sent_bytes, simulation.seconds
+            sent = simulation.sent_bytes
+            clock = simulation.seconds
             extra = _compute_live_worker_diagnostics(simulation) if simulation.setup.diagnostics else {}
             points.append(MetricsPoint(step, train_loss, loss, accuracy, distance, sent, clock, **extra))
         if step == steps:
@@ -213,7 +216,8 @@ def _step_and_yield_durations(
 def _compute_live_worker_diagnostics(
     simulation: LockstepSimulation | AsyncSimulation,
 ) -> dict[str, float | None]:
-    setup, gradients = simulation.setup, simulation.gradients
+    setup = simulation.setup
+    gradients = simulation.gradients
     present = sorted(set(range(setup.workers)) - simulation.absent_workers)
     x = {name: p.detach()[present] for name, p in simulation.params.items()}
     return measure_consensus_error_effects(
@@ -269,7 +273,9 @@ def _collect_run_identity(
     settings: SimulationSettings, steps: int, record_every: int, cluster: Cluster | None
 ) -> dict[str, Any]:
     """Return all settings that affect a run's result, to check that a checkpoint belongs to the same run."""
-    problem, algorithm, topology = settings.problem, settings.algorithm, settings.topology
+    problem = settings.problem
+    algorithm = settings.algorithm
+    topology = settings.topology
     return {
         "problem": problem.name,
         "parameters": sum(p.numel() for p in problem.model.parameters()),

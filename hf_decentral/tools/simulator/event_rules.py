@@ -45,8 +45,11 @@ class AsyncMessagingAlgorithm(PairwiseGossipSimulator):
 
         ``layers`` are each layer's slice of the flat parameters, in forward order.
         """
-        self._replicas, self._x = replicas, replicas.x
-        self._topology, self._period, self._layers = topology, period, layers
+        self._replicas = replicas
+        self._x = replicas.x
+        self._topology = topology
+        self._period = period
+        self._layers = layers
         hosts = list(self._cluster.hosts or range(len(self._x)))
         self._hosts = (*hosts, max(hosts) + 1)  # node W is a server on its own host
         self._links = NetworkCostModel(replace(self._cluster, hosts=self._hosts), len(self._hosts))
@@ -90,7 +93,8 @@ class AsyncMessagingAlgorithm(PairwiseGossipSimulator):
         latency = self._links.estimate_pair_exchange_seconds(sender, receiver, 0)
         seconds = self._links.estimate_pair_exchange_seconds(sender, receiver, values.nbytes) - latency
         remote = self._hosts[sender] != self._hosts[receiver]
-        occupied, done = seconds * (self._cluster.alone if remote else 1), self.seconds + seconds
+        occupied = seconds * (self._cluster.alone if remote else 1)
+        done = self.seconds + seconds
         for direction, node in (("up", sender), ("down", receiver)):
             link = direction, remote, self._hosts[node] if remote else node
             self._busy[link] = max(self.seconds, self._busy.get(link, 0.0)) + occupied
@@ -116,7 +120,8 @@ class AsyncMessagingAlgorithm(PairwiseGossipSimulator):
         """Run the worker's optimizer step from ``start_params``, and return the resulting parameter change
         without applying it to the worker.
         """
-        kept, start_params = self._x[worker].clone(), start_params.clone()
+        kept = self._x[worker].clone()
+        start_params = start_params.clone()
         self._x[worker] = start_params
         self._replicas.step(worker)
         update = self._x[worker] - start_params
@@ -142,10 +147,12 @@ class SwarmSGD(AsyncMessagingAlgorithm):
         """Snapshot each worker's initial parameters, and zero the buffer in which it accumulates its
         optimizer updates between averages.
         """
-        self._start, self._delta = self._x.clone(), torch.zeros_like(self._x)
+        self._start = self._x.clone()
+        self._delta = torch.zeros_like(self._x)
 
     def _reset_worker(self, worker: int) -> None:
-        self._start[worker], self._delta[worker] = self._x[worker], 0
+        self._start[worker] = self._x[worker]
+        self._delta[worker] = 0
 
     def _schedule_step(self, worker: int, gradient_ready_at: float) -> float:
         self._replicas.copies[worker] = self._start[worker] + self._delta[worker]
@@ -183,7 +190,8 @@ class LatestNeighbourModelGossip(AsyncMessagingAlgorithm):
         """
         rounds = self._topology.rounds()
         total = torch.as_tensor(sum(round.matrix(torch.float64) for round in rounds))
-        self._weights, start = (total / len(rounds)).tolist(), self._x.clone().unbind()
+        self._weights = (total / len(rounds)).tolist()
+        start = self._x.clone().unbind()
         self._newest = [{j: start[j] for j in near} for near in self._partners]
 
     def _reset_worker(self, worker: int) -> None:
@@ -229,10 +237,8 @@ class LayerwisePushGossip(AsyncMessagingAlgorithm):
         self._weights = [[1.0] * len(self._layers) for _ in self._x]
 
     def _schedule_step(self, worker: int, gradient_ready_at: float) -> float:
-        ends, backward = (
-            super()._schedule_step(worker, gradient_ready_at),
-            BACKWARD_SHARE * (gradient_ready_at - self.seconds),
-        )
+        ends = super()._schedule_step(worker, gradient_ready_at)
+        backward = BACKWARD_SHARE * (gradient_ready_at - self.seconds)
         for layer in range(len(self._layers) - 1, 0, -1):  # timers, as messages to itself
             remaining = backward * self._layers[layer].start / self._x.shape[1]
             self._schedule_message_delivery(ends - remaining, worker, worker, None, layer, 0.0)
@@ -243,7 +249,8 @@ class LayerwisePushGossip(AsyncMessagingAlgorithm):
         return True
 
     def _update_and_send_layer(self, worker: int, layer: int) -> None:
-        columns, update = self._layers[layer], self._replicas.copies[worker]
+        columns = self._layers[layer]
+        update = self._replicas.copies[worker]
         if layer == len(self._layers) - 1:
             self._compute_gradient(worker, self._replicas)
             update.copy_(self._compute_optimizer_update(worker, self._x[worker]))
@@ -287,13 +294,16 @@ class ParameterServer(AsyncMessagingAlgorithm):
             raise out_of_range_error(
                 "quorum", self._quorum, f"at most {workers}, the workers", "try 'server(1)'"
             )
-        self.model, self._version = self._x[0].clone(), 0
+        self.model = self._x[0].clone()
+        self._version = 0
         self._fetched = [self.model] * workers
         self._recent = [[self.model] for _ in range(workers)]
         self._waiting: list[tuple[Any, ...]] = []
 
     def _set_worker_parameters(self, worker: int, flat_params: Tensor) -> None:
-        self._x[worker], self._fetched[worker], self._recent[worker] = flat_params, flat_params, [flat_params]
+        self._x[worker] = flat_params
+        self._fetched[worker] = flat_params
+        self._recent[worker] = [flat_params]
 
     def _reset_worker(self, worker: int) -> None:
         self._set_worker_parameters(worker, self.model)
@@ -352,7 +362,8 @@ class DecayingLRParameterServer(ParameterServer):
         schedule's time.
         """
         super().init_state(1, 1.0, 1)
-        self._logarithms, self._unit = DELAYS.index(arguments[0]), arguments[1]
+        self._logarithms = DELAYS.index(arguments[0])
+        self._unit = arguments[1]
 
     def _compute_lr_decay_factor(self) -> float:
         factors = [1 + self._version / self._unit]

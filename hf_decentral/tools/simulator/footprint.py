@@ -29,7 +29,8 @@ def estimate_and_check_memory(model: nn.Module, make_optimizer: OptimizerFactory
     is not free.
     """
     params = [p for p in model.parameters() if p.requires_grad]
-    elements, size = sum(p.numel() for p in params), sum(p.nbytes for p in params)
+    elements = sum(p.numel() for p in params)
+    size = sum(p.nbytes for p in params)
     per_worker = int(
         (_BASE_MULTIPLE + _estimate_averaging_memory_factor(plan)) * size
     ) + _measure_optimizer_state_bytes(model, make_optimizer)
@@ -50,7 +51,8 @@ def _check_fits_in_memory(
     workers: int, num_parameters: int, bytes_per_worker: int, shared_bytes: int
 ) -> None:
     """Raise SettingsError if ``workers * bytes_per_worker + shared_bytes`` exceeds the free memory."""
-    needed, free = workers * bytes_per_worker + shared_bytes, psutil.virtual_memory().available
+    needed = workers * bytes_per_worker + shared_bytes
+    free = psutil.virtual_memory().available
     if needed > free:
         room = max(0, free - shared_bytes)
         fitting = room // bytes_per_worker  # workers

@@ -18,7 +18,8 @@ class Bilinear(nn.Module):
 
     def __init__(self, start: Tensor) -> None:
         super().__init__()
-        self.u, self.v = nn.Parameter(start[0].clone()), nn.Parameter(start[1].clone())
+        self.u = nn.Parameter(start[0].clone())
+        self.v = nn.Parameter(start[1].clone())
 
     def forward(self, samples: Tensor) -> Tensor:
         """Return a surrogate loss for each sample, whose gradient is that of the game's payoff.

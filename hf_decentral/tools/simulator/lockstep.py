@@ -53,9 +53,11 @@ class ByteCountingTransport(InMemoryTransport):
         """Start an in-memory exchange between the simulated workers, record the bytes that it sends, and
         return a handle to wait on.
         """
-        before, bucket = self.sent_bytes, bucket if lane is None else lane
+        before = self.sent_bytes
+        bucket = bucket if lane is None else lane
         if step > self.latest:
-            self.closed, self.latest = before, step
+            self.closed = before
+            self.latest = step
             self._rounds = {k: v for k, v in self._rounds.items() if k >= step - self.history}
             self._turns = {k: v for k, v in self._turns.items() if k[0] in self._rounds}
         pending = super().start(request, step, bucket)
@@ -96,8 +98,10 @@ class LockstepSimulation:
     def __init__(
         self, setup: SimulationSettings, chunk: int | None = None, cluster: Cluster | None = None
     ) -> None:
-        self.setup, self._cluster = setup, cluster
-        problem, optimizer = setup.problem, make_optimizer_factory(setup.algorithm)
+        self.setup = setup
+        self._cluster = cluster
+        problem = setup.problem
+        optimizer = make_optimizer_factory(setup.algorithm)
         arguments = make_decentralize_arguments(setup)
         plan = build_gossip_plan(arguments)
         self._members = setup.members or Members(setup.workers)
@@ -125,7 +129,8 @@ class LockstepSimulation:
         self.transport.history = plan.extra_delay_steps + 1
         self._clock: SimulatedClock | None = None
         if cluster is not None:
-            order, late_by = plan.order.value, plan.extra_delay_steps
+            order = plan.order.value
+            late_by = plan.extra_delay_steps
             self._clock = SimulatedClock(cluster, setup.workers, order, setup.seed, late_by, self.topology)
         self.between_steps = True  # `state_dict` is valid only then
         self._sent = 0.0
@@ -144,7 +149,8 @@ class LockstepSimulation:
                 self.handle.average_with_neighbours()
                 self.between_steps = True
             losses = self.gradients(self.done, self.absent_workers)
-            bad, present = self.gradients.bad, self.setup.workers - len(self.absent_workers)
+            bad = self.gradients.bad
+            present = self.setup.workers - len(self.absent_workers)
             if bad and (not self.setup.skip or len(bad) == present):
                 raise make_non_finite_error(bad, present, self.done)
             if isinstance(self._cluster, DeadlineCluster):
@@ -248,7 +254,8 @@ class LockstepSimulation:
         self.optimizer.load_state_dict(state["optimizer"])
         for name, p in self.params.items():
             p.copy_(state["params"][name])
-        self.done, self.skipped = state["done"], state["skipped"]
+        self.done = state["done"]
+        self.skipped = state["skipped"]
         self.transport.reset_counters(state["closed_bytes"])
         self._sent = state["sent_bytes"]
         self._losses = None
@@ -258,7 +265,8 @@ class LockstepSimulation:
 
 def make_decentralize_arguments(settings: SimulationSettings) -> dict[str, Any]:
     """Return the arguments of ``decentralize()`` for a run, with the topology built."""
-    algorithm, topology = settings.algorithm, settings.topology
+    algorithm = settings.algorithm
+    topology = settings.topology
     if isinstance(topology, str):
         arguments = algorithm.to_decentralize_kwargs(topology)
         rounds = topologies.build(arguments["topology"], settings.workers, settings.hosts, settings.seed)

@@ -133,7 +133,8 @@ class Members:
         )
 
     def _is_alive(self, worker: int, time: float) -> bool:
-        dies, joins = self.deaths.get(worker, math.inf), self.joins.get(worker, -math.inf)
+        dies = self.deaths.get(worker, math.inf)
+        joins = self.joins.get(worker, -math.inf)
         if -math.inf < joins <= dies:  # it is absent from the start
             return joins <= time < dies
         return time < dies or time >= joins > -math.inf

@@ -88,7 +88,8 @@ def load_mnist(data: str | Path | None = None) -> tuple[Data, Data]:
         if images.ndim != 3 or images.shape[1:] != (28, 28):
             raise _make_mnist_error(path, f"its images have shape {list(images.shape)}")
     own = x.float() / 255
-    mean, deviation = own.mean(), own.std()
+    mean = own.mean()
+    deviation = own.std()
 
     def normalize(images: Tensor) -> Tensor:
         return ((images.float() / 255 - mean) / deviation)[:, None]
@@ -198,7 +199,8 @@ def build_char_gpt(
             f"expected {2 * held_out} or more",
             "give a longer text, or lower length",
         )
-    train, valid = tokens[:-held_out], tokens[-held_out:]
+    train = tokens[:-held_out]
+    valid = tokens[-held_out:]
     with seed_torch(seed):
         model = CharGPT(len(vocabulary), length, dim, layers, heads)
     # Every position begins a context: views of one text, not copies.

@@ -51,8 +51,11 @@ class Replicas:
     def __init__(
         self, x: Tensor, gradient: Gradient, step: Step, renew: Callable[[int], None] = lambda worker: None
     ) -> None:
-        self.x, self.copies = x, x.detach().clone()
-        self._gradient, self._step, self._renew = gradient, step, renew
+        self.x = x
+        self.copies = x.detach().clone()
+        self._gradient = gradient
+        self._step = step
+        self._renew = renew
 
     @torch.no_grad()
     def read(self, worker: int) -> None:
@@ -153,9 +156,14 @@ class PairwiseGossipSimulator:
         cluster.check(workers)
         members = Members(workers, deaths or {}, joins or {})
         self._partners = find_partners(neighbours)
-        self._cluster, self._neighbours, self._seed, self._bytes = cluster, neighbours, seed, message_bytes
+        self._cluster = cluster
+        self._neighbours = neighbours
+        self._seed = seed
+        self._bytes = message_bytes
         self._links = NetworkCostModel(cluster, workers)
-        self.seconds, self.updates, self.averages = 0.0, 0, 0
+        self.seconds = 0.0
+        self.updates = 0
+        self.averages = 0
         self.steps = [0] * workers
         self._stale_sum = self._stale_max = 0
         self._absent = set(members.get_absent_workers(-1))
@@ -236,7 +244,8 @@ class PairwiseGossipSimulator:
         """Start a worker's next step: snapshot its parameters, and queue the event for the end of the
         step.
         """
-        now, step = self.seconds, self.steps[worker]
+        now = self.seconds
+        step = self.steps[worker]
         replicas.read(worker)
         self._unknown.add(worker)
         self._read_at[worker] = self.updates

@@ -148,7 +148,8 @@ class VectorizedOptimizer(StackedOptimizer):
         optimizer.__class__ = type(kind.__name__, (VectorizedOptimizer, kind), {})
         optimizer._patch_step_function()  # torch's hooks belong around the step of the new class
         together = cast(VectorizedOptimizer, optimizer)
-        together._make, together._own = make_worker_optimizer, {}
+        together._make = make_worker_optimizer
+        together._own = {}
         return together
 
     def step(self, closure: Callable[[], Any] | None = None) -> None:  # type: ignore[override]

@@ -42,7 +42,9 @@ Y_AXES = (
     PlotAxis("effective_lr", "effective_lr", "effective learning rate", 100.0),
 )
 _LINE_STYLES: tuple[Any, ...] = ("-", "--", ":", "-.", (0, (6, 1, 1, 1, 1, 1)), (0, (8, 3)))
-_MAX_LABELS, _LABELS_IF_CROWDED = 10, 6  # with more than 10 curves, only 6 get a colour and a label
+# With more than 10 curves, only 6 get a colour and a label.
+_MAX_LABELS = 10
+_LABELS_IF_CROWDED = 6
 _MAX_SEED_COUNT_NOTES = 3  # curves with diverged seeds that a panel's title lists
 _LOG_Y_RATIO = 8  # the y axis is logarithmic if largest / smallest value exceeds this
 _LOG_X_RATIO = 5  # the same for the total bytes of the curves, on the x axis
@@ -239,13 +241,15 @@ def _set_axis_scales(axes: Any, curves: Sequence[PlotCurve], x_axis: PlotAxis, y
     if x_axis.key == "sent_bytes":
         axes.xaxis.set_major_formatter(lambda x, _: f"{x / 1e6:g}")
     values = [known for curve in curves if (known := curve.median[np.isfinite(curve.median)]).size]
-    least, most = min(map(np.min, values)), max(map(np.max, values))
+    least = min(map(np.min, values))
+    most = max(map(np.max, values))
     top = min(most, y_axis.headroom * float(np.median([*map(np.max, values)])))
     positive = np.concatenate(values)
     positive = positive[(positive > 0) & (positive <= top)]
     if least >= -_NEGATIVE_TOLERANCE * top and positive.size and top > _LOG_Y_RATIO * positive.min():
         axes.set_yscale("log", nonpositive="mask")  # a curve that reaches zero ends there
-        low, high = 0.7 * max(positive.min(), top * 10**-_MAX_DECADES), 1.4 * top
+        low = 0.7 * max(positive.min(), top * 10**-_MAX_DECADES)
+        high = 1.4 * top
         if top < _MINOR_TICKS_RATIO * positive.min():  # powers of ten would be one tick or two
             ticks = [digit * 10.0**power for power in range(-9, 10) for digit in (1, 2, 5)]
             axes.set_yticks([tick for tick in ticks if low < tick < high])

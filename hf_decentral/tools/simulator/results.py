@@ -70,7 +70,9 @@ def compute_valid_loss_and_accuracy(
 ) -> tuple[float, float | None]:
     """Return the validation loss of ``params``, and their accuracy for classification."""
     model = copy.deepcopy(problem.model).eval()
-    loss, correct, total = 0.0, 0, 0
+    loss = 0.0
+    correct = 0
+    total = 0
     parts = (torch.split(part, _EVAL_BATCH_SIZE) for part in problem.valid)
     for inputs, targets in zip(*parts, strict=True):
         outputs = functional_call(model, params, (inputs,))

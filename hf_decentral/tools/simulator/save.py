@@ -42,7 +42,8 @@ class SimulationCheckpoint:
         try:
             # With mmap, tensors are read only when they are used.
             content = torch.load(self._path, weights_only=True, mmap=True)
-            about, state = content["about"], content["state"]
+            about = content["about"]
+            state = content["state"]
         except _UNREADABLE as error:
             foreign = isinstance(error, pickle.UnpicklingError)
             why = (

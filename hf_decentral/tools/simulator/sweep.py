@@ -188,7 +188,8 @@ class SweepRunner:
 
     def _load_or_simulate(self, combination: SweepCombination) -> dict[str, Any]:
         """Return the stored run if ``--resume`` finds one; otherwise simulate and store it."""
-        settings, seed = self._settings, combination.seed
+        settings = self._settings
+        seed = combination.seed
         # Check first: building an oversized problem would itself take minutes and much memory.
         footprint.check_parameters_fit_in_memory(combination.workers, settings.dim or 1)
         if self._problem is None or self._problem[0] != seed:

@@ -32,7 +32,8 @@ from hf_decentral.utils.names import split_outside_parentheses
 if TYPE_CHECKING:
     from hf_decentral.job.planner.cluster import Cluster
 
-ORDERS, NAN = ("awc", "atc", "cta"), ("stop", "skip")
+ORDERS = ("awc", "atc", "cta")
+NAN = ("stop", "skip")
 _training_option = partial(option, rich_help_panel="How each run trains")
 _clock_option = partial(option, rich_help_panel="Virtual time, and workers that fail or join")
 _output_option = partial(option, rich_help_panel="Output")
@@ -274,7 +275,8 @@ class SweepSettings:
         """
         text = getattr(self, flag)
         numbers: dict[str, float] = {}
-        expected, advice = "numbers above 0", "write for example 0.1 or dpsgd=0.1,dadam=0.003"
+        expected = "numbers above 0"
+        advice = "write for example 0.1 or dpsgd=0.1,dadam=0.003"
         for part in split_outside_parentheses(text or ""):
             name, _, number = part.rpartition("=")
             if name and name not in self.algorithm_names:

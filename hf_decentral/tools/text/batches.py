@@ -76,7 +76,10 @@ class PackedSequenceBatches(Iterator[torch.Tensor]):
         if contexts < cycle_contexts:
             raise _make_too_little_text_error("training", contexts, cycle_contexts, block_size, workers)
         self.contexts: Tokens = tokens[: contexts * block_size].reshape(contexts, block_size)
-        self.batch_size, self.worker, self.workers, self.seed = batch_size, worker, workers, seed
+        self.batch_size = batch_size
+        self.worker = worker
+        self.workers = workers
+        self.seed = seed
         self.per_epoch = contexts // cycle_contexts * cycle_batches
         self.epoch = self.taken = 0
         self._order = self._shuffle_sequence_order()
@@ -87,7 +90,8 @@ class PackedSequenceBatches(Iterator[torch.Tensor]):
 
     def __next__(self) -> torch.Tensor:
         if self.taken == self.per_epoch:
-            self.epoch, self.taken = self.epoch + 1, 0
+            self.epoch = self.epoch + 1
+            self.taken = 0
             self._order = self._shuffle_sequence_order()
         upcoming = range(self.taken, min(self.taken + 1 + DEPTH, self.per_epoch))
         self.taken += 1
@@ -150,8 +154,12 @@ class StreamBatches(Iterator[torch.Tensor]):
 
         ``shape`` is ``(batch_size, block_size)``. ``fraction`` is the share of documents kept for validation.
         """
-        self.corpus, self.tokenizer, self.fraction, self.shape = corpus, tokenizer, fraction, shape
-        self.worker, self.workers = worker, workers
+        self.corpus = corpus
+        self.tokenizer = tokenizer
+        self.fraction = fraction
+        self.shape = shape
+        self.worker = worker
+        self.workers = workers
         self.epoch = self.documents = self.taken = 0
         self.rest: list[int] = []
         self._reader = self._iter_tokenized_documents()
@@ -170,15 +178,18 @@ class StreamBatches(Iterator[torch.Tensor]):
                 raise _make_too_little_text_error(
                     "training", 0, math.ceil(batch_size * self.workers), block_size, self.workers
                 )
-            self.epoch, self.documents = self.epoch + 1, 0
+            self.epoch = self.epoch + 1
+            self.documents = 0
 
     def __next__(self) -> torch.Tensor:
         first, end = _get_batch_index_range(self.taken * self.workers + self.worker, self.shape[0])
-        batch_size, block_size = end - first, self.shape[1]
+        batch_size = end - first
+        block_size = self.shape[1]
         self.taken += 1
         while len(self.rest) < batch_size * block_size:
             self.rest.extend(next(self._reader))
-        taken, self.rest = self.rest[: batch_size * block_size], self.rest[batch_size * block_size :]
+        taken = self.rest[: batch_size * block_size]
+        self.rest = self.rest[batch_size * block_size :]
         return torch.tensor(taken, dtype=torch.int64).view(batch_size, block_size)
 
     def state_dict(self) -> dict[str, Any]:
@@ -193,7 +204,8 @@ class StreamBatches(Iterator[torch.Tensor]):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Resume at the next document. If the number of workers changed, drop the buffered tokens."""
-        self.epoch, self.documents = int(state["epoch"]), int(state["documents"])
+        self.epoch = int(state["epoch"])
+        self.documents = int(state["documents"])
         self.taken = int(state.get("taken", 0))
         self.rest = list(state["rest"]) if state["workers"] == self.workers else []
         self._reader = self._iter_tokenized_documents()
@@ -295,7 +307,10 @@ class TokenBudgetBatchSampler(Sampler[list[int]]):
                 f"each of {workers} workers needs at least one pair in every step",
                 "give more pairs, or start fewer workers",
             )
-        self.worker, self.workers, self.seed, self.shuffle = worker, workers, seed, shuffle
+        self.worker = worker
+        self.workers = workers
+        self.seed = seed
+        self.shuffle = shuffle
         self.epoch = 0
         self._rows: IntArray = rows
         self._lengths: IntArray = longest[rows]

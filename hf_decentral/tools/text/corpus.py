@@ -227,7 +227,8 @@ def _split_text_file_into_documents(path: Path) -> Iterator[str]:
         length += len(line)
         if length >= DOCUMENT_CHARACTERS and (not line.strip() or length >= 8 * DOCUMENT_CHARACTERS):
             yield "".join(lines).strip("\n")
-            lines, length = [], 0
+            lines = []
+            length = 0
     yield "".join(lines).strip("\n")
 
 

@@ -65,7 +65,8 @@ class _DelimitedFile:
                 consumed.append(line)
                 yield line + "\n"
 
-        number, padded = self.header_line + 1, f"{self.separator} " in self.header
+        number = self.header_line + 1
+        padded = f"{self.separator} " in self.header
         try:
             for cells in csv.reader(feed(), delimiter=self.separator, skipinitialspace=padded, strict=True):
                 yield number, cells, consumed.copy()
@@ -187,7 +188,8 @@ def _detect_headerless_layout(
     """
     first = first_lines[0][1]
     if "\t" in first:
-        separator, width = "\t", first.count("\t") + 1
+        separator = "\t"
+        width = first.count("\t") + 1
     else:
         widths = {mark: [len(_split_cells(line, mark)) for _, line in first_lines] for mark in SEPARATORS}
         separator = max(widths, key=lambda mark: (widths[mark][0] > 1, widths[mark].count(widths[mark][0])))
@@ -215,7 +217,9 @@ def _uses_csv_quoting(table: _DelimitedFile, warn: Warn) -> bool:
     separator = re.escape(table.separator)
     cell = f'(?: ?{_QUOTED}|[^"{separator}]*)'
     well_formed = re.compile(f"{cell}(?:{separator}{cell})*")
-    first, necessary, like_excel = 0, False, True
+    first = 0
+    necessary = False
+    like_excel = True
     try:
         for number, cells, lines in table.read_rows_with_quoting():
             text = "\n".join(lines)

@@ -108,7 +108,9 @@ def assign_text_splits(
         splits[split if split and certain else "train"].append(file)
     train, valid, test = splits.values()
     if not train:  # a lone valid.jsonl is a dataset like any other
-        train, valid, test = files, [], []
+        train = files
+        valid = []
+        test = []
     train, valid, test = ([file for file in part if file not in blank_files] for part in (train, valid, test))
     doubtful = [file for file in train if named[file][0] in ("validation", "test")]
     warn_about_files(

@@ -198,7 +198,9 @@ def read_attention_ffn_dropout(checkpoint: Path) -> float | None:
 
 
 def _get_special_token_ids(tokenizer: Any) -> dict[str, int]:
-    bos, pad, eos = tokenizer.bos_token_id, tokenizer.pad_token_id, tokenizer.eos_token_id
+    bos = tokenizer.bos_token_id
+    pad = tokenizer.pad_token_id
+    eos = tokenizer.eos_token_id
     return {
         "pad_token_id": pad,
         "eos_token_id": eos,
@@ -292,7 +294,8 @@ def _open_weight_files(folder: Path, stack: contextlib.ExitStack) -> dict[str, A
     """Open a checkpoint's safetensors files, and map each weight's name to the file that holds it."""
     import safetensors
 
-    whole, index = folder / "model.safetensors", folder / "model.safetensors.index.json"
+    whole = folder / "model.safetensors"
+    index = folder / "model.safetensors.index.json"
     try:
         parts = {whole.name}
         if index.exists():

@@ -183,7 +183,8 @@ def _batch_texts_by_characters(texts: Iterable[str]) -> Iterator[list[str]]:
         characters += len(text)
         if characters >= TASK_CHARACTERS:
             yield task
-            task, characters = [], 0
+            task = []
+            characters = 0
     if task:
         yield task
 
@@ -283,13 +284,15 @@ def _append_tokens(
     texts: Mapping[str, Iterable[str]], tokenizer: Any, kind: np.dtype[Any], folder: Path, bar: Any
 ) -> dict[str, int]:
     """Write the token file of each part, from where its recorded progress ends; return their token counts."""
-    recorded, recorded_at = _read_progress(folder), time.monotonic()
+    recorded = _read_progress(folder)
+    recorded_at = time.monotonic()
     progress: dict[str, list[int]] = {}
     for part, documents in texts.items():
         with (folder / f"{part}.bin").open("ab") as file:
             done, count = recorded.get(part, (0, 0))
             if file.tell() < count * kind.itemsize:  # the copy of another machine's build was incomplete
-                done, count = 0, 0
+                done = 0
+                count = 0
             file.truncate(count * kind.itemsize)
             if done:
                 logger.info("Tokenizing resumes after %d documents of the split %s", done, part)

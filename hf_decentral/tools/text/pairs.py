@@ -164,7 +164,8 @@ def _validate_split_paths(
 
 def _check_file_is_supported(path: Path, columns: ColumnSelection) -> None:
     if not path.is_file():
-        given, advice = f"there is no file {str(path)!r}", "check the path; give a folder as --dataset_name"
+        given = f"there is no file {str(path)!r}"
+        advice = "check the path; give a folder as --dataset_name"
     elif (
         decoding.get_extension(path) in SUFFIXES
         or len(parallel.find_source_and_target_files(path, columns)) == 2
@@ -239,7 +240,8 @@ def _write_pairs_cache(
 
     warnings: list[str] = []
     paths = [path for files in file_groups for path in files]
-    rows, count = itertools.islice(_read_sentence_pairs(file_groups, columns, warnings), limit), 0
+    rows = itertools.islice(_read_sentence_pairs(file_groups, columns, warnings), limit)
+    count = 0
     schema = pyarrow.schema({"source": pyarrow.string(), "target": pyarrow.string()})
     with (
         (folder / "pairs.arrow").open("wb") as file,

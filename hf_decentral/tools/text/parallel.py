@@ -84,7 +84,8 @@ def read_pairs(source: Path, target: Path) -> Iterator[list[str]]:
         DataError: a file is unreadable, or their numbers of lines differ.
     """
     # Counted first: a caller that reads only the first rows must not get misaligned ones.
-    (source_lines, source_end), (target_lines, target_end) = _count_lines(source), _count_lines(target)
+    (source_lines, source_end) = _count_lines(source)
+    (target_lines, target_end) = _count_lines(target)
     if source_lines != target_lines and source_end != target_end:
         raise DataError(
             f"{str(source)!r} has {source_lines:,} lines and {str(target)!r} has {target_lines:,}",

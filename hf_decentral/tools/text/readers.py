@@ -30,7 +30,8 @@ EXTENSIONS = (".parquet", *JSON, ".tsv", ".csv")
 # Characters of a JSON array that are read at a time.
 BLOCK = 1 << 16
 # The longest JSON line or array item, and the longest object of a .json file, which may be a whole table.
-ROW_CHARACTERS, TABLE_CHARACTERS = 1 << 26, 1 << 30
+ROW_CHARACTERS = 1 << 26
+TABLE_CHARACTERS = 1 << 30
 # A column with numbers but no text in this many rows is taken for the wrong column.
 SAMPLE_ROWS = 1_000
 
@@ -146,12 +147,16 @@ def _stream_json_values(path: Path) -> Iterator[tuple[int, Any]]:
     loading the whole file.
     """
     chunks = (chunk for _, chunk in decoding.read_lines(path, BLOCK))
-    text, position, number, in_array = "", 0, 1, False
+    text = ""
+    position = 0
+    number = 1
+    in_array = False
     while True:
         start = next(_NEXT_VALUE.finditer(text, position)).start()
         number += text.count("\n", position, start)
         if text.startswith("]" if in_array else "[", start):
-            position, in_array = start + 1, not in_array
+            position = start + 1
+            in_array = not in_array
             continue
         try:
             value, position = _DECODER.raw_decode(text, start)
@@ -164,7 +169,8 @@ def _stream_json_values(path: Path) -> Iterator[tuple[int, Any]]:
                 raise decoding.make_too_long_error(path, part, longest) from error
             # The value may only be incomplete. Doubling keeps the retries linear in its length.
             if more := _join_next_chunks(chunks, max(BLOCK, len(text) - start)):
-                text, position = text[start:] + more, 0
+                text = text[start:] + more
+                position = 0
                 continue
             if start < len(text):
                 raise _make_invalid_json_error(path, number, _describe_json_error(error)) from error

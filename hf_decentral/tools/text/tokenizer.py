@@ -19,7 +19,8 @@ logger = logging.getLogger(__name__)
 
 END_OF_TEXT = "<|endoftext|>"
 # At least the 256 bytes and end-of-text; at most what fits the uint16 of a token file.
-MIN_TEXT_VOCABULARY, MAX_TEXT_VOCABULARY = 257, 65_536
+MIN_TEXT_VOCABULARY = 257
+MAX_TEXT_VOCABULARY = 65_536
 # A BPE of some thousand merges no longer changes after this much text.
 TRAINING_CHARACTERS = 50_000_000
 

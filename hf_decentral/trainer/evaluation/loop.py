@@ -65,7 +65,8 @@ def _evaluate_as_ddp(
 
     It communicates only if the stock loop does, since a script may run its own loop on one worker alone.
     """
-    plugin, accelerator = trainer.plugin, trainer.accelerator
+    plugin = trainer.plugin
+    accelerator = trainer.accelerator
     if not _has_stock_gather(trainer):
         return loop(dataloader, *args, **kwargs)
     # Seq2SeqTrainer counts the rows that pad the last batch, so metrics would depend on the world size.
@@ -85,7 +86,8 @@ def _evaluate_as_ddp(
     if (rounds := loader.rounds) is None:
         return output
     if (costs := rounds.costs).batches:
-        batches, metrics_seconds = rounds.count / rounds.host_share, time.perf_counter() - rounds.ended_at
+        batches = rounds.count / rounds.host_share
+        metrics_seconds = time.perf_counter() - rounds.ended_at
         plugin.report.record_evaluation(batches * costs.seconds / costs.batches + metrics_seconds)
     if rounds.has_recomputed:
         agree_on_metrics(trainer, output.metrics)
@@ -112,7 +114,8 @@ def _create_rounds(trainer: PluginTrainer, loader: Any) -> SharedRounds | None:
         if not trainer._is_plain_ddp:
             data.gather_and_compare_eval_data(trainer, loader, None)
         return None
-    trl_metrics, gather = trainer._deferred_metrics, trainer._make_desync_detecting_gather("an evaluation")
+    trl_metrics = trainer._deferred_metrics
+    gather = trainer._make_desync_detecting_gather("an evaluation")
     local_limit = find_limit(trainer, loader, trl_metrics is not None and trl_metrics.is_local_in_evaluation)
     replica = describe_replica(trainer) if local_limit.freedom is Freedom.ANYWHERE else None
     report = get_machine(), tuple(local_limit), replica, _describe_unchecked_samples(trainer, loader)
@@ -143,7 +146,8 @@ def _create_rounds(trainer: PluginTrainer, loader: Any) -> SharedRounds | None:
 
 def _describe_unchecked_samples(trainer: PluginTrainer, loader: object) -> object:
     """Return the data's fingerprint; None on one machine, or inside ``train()``, which has compared it."""
-    processes, hosts = trainer.plugin.processes, trainer.plugin.handler.config.hosts or ()
+    processes = trainer.plugin.processes
+    hosts = trainer.plugin.handler.config.hosts or ()
     spans_machines = len(set(hosts)) > 1 or int(os.environ.get("LOCAL_WORLD_SIZE", processes)) < processes
     if trainer.is_in_train or not spans_machines:
         return None
@@ -161,7 +165,10 @@ class _ReplayingLoader:
     def __init__(
         self, trainer: PluginTrainer, loader: Any, patches: ExitStack, rounds: SharedRounds | None = None
     ) -> None:
-        self._trainer, self._loader, self._patches, self.rounds = trainer, loader, patches, rounds
+        self._trainer = trainer
+        self._loader = loader
+        self._patches = patches
+        self.rounds = rounds
         self._results: list[Result] = []
         self._gathered: list[object] = []  # what already holds all workers' rows
         self._first_round = 0
@@ -181,7 +188,8 @@ class _ReplayingLoader:
             yield from self._replay_rounds(self.rounds, iterator)
 
     def _iterate_until_gathered(self, iterator: Iterator[Any]) -> Iterator[Any]:
-        gather, has_gathered = self._trainer.gather_function, False
+        gather = self._trainer.gather_function
+        has_gathered = False
 
         def record_gather(value: object) -> object:
             nonlocal has_gathered
@@ -198,7 +206,8 @@ class _ReplayingLoader:
                 return
 
     def _replay_rounds(self, rounds: SharedRounds, iterator: Iterator[Any]) -> Iterator[Any]:
-        self._rounds, batches = rounds, rounds.read_batches(iterator, self._first_round)
+        self._rounds = rounds
+        batches = rounds.read_batches(iterator, self._first_round)
         if (first := next(batches, None)) is None:
             return
         self._computed = self._rounds.compute_rounds(first, batches)
@@ -214,7 +223,8 @@ class _ReplayingLoader:
         next(iterator, None)  # lets the loader finish
 
     def _patch(self) -> None:
-        trainer, accelerator = self._trainer, self._trainer.accelerator
+        trainer = self._trainer
+        accelerator = self._trainer.accelerator
         pad = partial(self._pad, accelerator.pad_across_processes)
         self._patches.enter_context(temporarily_set_attributes(accelerator, pad_across_processes=pad))
         gather = trainer.gather_function

@@ -15,7 +15,9 @@ class Pacer:
     def __init__(self, trainer: PluginTrainer) -> None:
         self._gather = trainer._make_desync_detecting_gather("the next batches of an evaluation")
         self._interval = get_max_seconds_between_exchanges(trainer)
-        self._began, self._calls, self._due = time.perf_counter(), 0, 1
+        self._began = time.perf_counter()
+        self._calls = 0
+        self._due = 1
 
     def advance(self) -> None:
         """Count a piece of finished work, and wait if that is due. Collective."""

@@ -10,7 +10,8 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 # What may wait in a worker's host memory for the next exchange.
-_MAX_INPUT_BYTES, _MAX_RESULT_BYTES = 2**26, 2**24
+_MAX_INPUT_BYTES = 2**26
+_MAX_RESULT_BYTES = 2**24
 _MARGIN = 1.5  # times are noisy, so sending results or handing over batches must be clearly quicker
 _ROUND_TRIPS = 5  # of one exchange of large results
 
@@ -50,7 +51,8 @@ class Plan:
 
     def reassign_batches(self, rounds: Sequence[int]) -> dict[tuple[int, int], int]:
         """Return the worker for each ``(round, rank)`` that this rank is too slow to compute."""
-        ranks, shares = range(len(self.seconds)), [0] * len(self.seconds)
+        ranks = range(len(self.seconds))
+        shares = [0] * len(self.seconds)
         for _ in range(len(rounds) * len(ranks)):
             shares[min(ranks, key=lambda k: (shares[k] + 1) * self.seconds[k])] += 1
         given = [(index, k) for k in ranks for index in rounds[shares[k] :]]
@@ -70,7 +72,8 @@ def make_plan(
     results = max(own.result_bytes / own.batches for own in costs)
     # For batches of one size, or a worker that has drawn long rows would seem slow.
     seconds = [own.seconds / own.input_bytes * inputs for own in costs]
-    slowest, per_byte = max(seconds), 8 / bits_per_second
+    slowest = max(seconds)
+    per_byte = 8 / bits_per_second
     rounds = max(1, int(min(max_seconds / slowest, _MAX_INPUT_BYTES / (workers * inputs))))
     kept = int(_MAX_RESULT_BYTES / (workers * results))
     sending = results * per_byte + _ROUND_TRIPS * round_trip / max(1, kept) / (workers - 1)

@@ -29,7 +29,9 @@ from hf_decentral.utils.patching import temporarily_set_attributes
 
 PADDING = -100
 _MAX_SECONDS = 20.0  # between exchanges, so that the progress bar moves
-_SMALL_BYTES, _ASSUMED_RATE = 2**16, 1e8  # results of this size are not worth a link test
+# Results of this size are not worth a link test.
+_SMALL_BYTES = 2**16
+_ASSUMED_RATE = 1e8
 Result = tuple[Any, ...]
 """A batch's loss, logits, labels and main input."""
 
@@ -98,18 +100,28 @@ class SharedRounds:
     host_share = 1.0
 
     def __init__(self, trainer: PluginTrainer, loader: Any, gather: Gather, is_movable: bool) -> None:
-        self._trainer, self._loader, self._gather, self._is_movable = trainer, loader, gather, is_movable
-        self._rank, self._device = trainer.accelerator.process_index, trainer.args.device
-        self._preprocess, self._keeps_labels = trainer.preprocess_logits_for_metrics, keeps_labels(trainer)
-        self._has_ended, self._needs_labels, self._is_sendable = False, True, True
+        self._trainer = trainer
+        self._loader = loader
+        self._gather = gather
+        self._is_movable = is_movable
+        self._rank = trainer.accelerator.process_index
+        self._device = trainer.args.device
+        self._preprocess = trainer.preprocess_logits_for_metrics
+        self._keeps_labels = keeps_labels(trainer)
+        self._has_ended = False
+        self._needs_labels = True
+        self._is_sendable = True
         self._obstacle = ""  # what this worker has seen that keeps batches from moving
-        self.costs, self.has_recomputed = Costs(), False
-        self.count, self.ended_at = 0, 0.0
+        self.costs = Costs()
+        self.has_recomputed = False
+        self.count = 0
+        self.ended_at = 0.0
 
     def read_batches(self, iterator: Iterator[Any], first_round: int) -> Iterator[Batch]:
         """Yield this worker's batches, and leave the loader active, since Accelerate asks it for the end."""
         for index, inputs in enumerate(iterator, first_round):
-            self.count, self._has_ended = index + 1, self._loader.end_of_dataloader
+            self.count = index + 1
+            self._has_ended = self._loader.end_of_dataloader
             yield Batch(index, self._rank, inputs, self._has_ended)
             if self._has_ended:
                 break
@@ -122,7 +134,8 @@ class SharedRounds:
         self._compute_first(first)
         while waiting or not self._has_ended:
             plan = self._agree_on_plan()
-            batches, waiting = self._exchange_inputs(chain(waiting, islice(rest, plan.rounds)), plan), []
+            batches = self._exchange_inputs(chain(waiting, islice(rest, plan.rounds)), plan)
+            waiting = []
             if plan.delivery is Delivery.TOGETHER:
                 yield from self._exchange_results(batches)
                 continue
@@ -133,7 +146,8 @@ class SharedRounds:
 
     def _compute_first(self, first: Batch) -> None:
         """Compute the first batch as the stock loop does, to see its costs and whether batches can move."""
-        random_state, calls = get_random_state(self._device), count_backend_calls(self._device)
+        random_state = get_random_state(self._device)
+        calls = count_backend_calls(self._device)
         first.result = self._compute(first)
         self._is_sendable = all(isinstance(leaf, Tensor) for leaf in list_leaves(first.result))
         if not self._obstacle and calls != count_backend_calls(self._device):
@@ -177,7 +191,8 @@ class SharedRounds:
 
     def _describe_labels(self, inputs: Any) -> tuple[float | None, int]:
         """Return the number and the width of a batch's labels, where the rest of its round needs them."""
-        trainer, items = self._trainer, None
+        trainer = self._trainer
+        items = None
         if not self._keeps_labels or not isinstance(inputs, Mapping):
             return None, 0
         if trainer.args.average_tokens_across_devices:
@@ -200,7 +215,8 @@ class SharedRounds:
         ]
         for batch, parts in zip(ahead, self._gather_by_round(own), strict=True):
             items, widths, inputs = zip(*parts, strict=True)
-            batch.items, batch.width = None if None in items else sum(items), max(widths)
+            batch.items = None if None in items else sum(items)
+            batch.width = max(widths)
             batch.may_communicate = not (to_all or takers)
             batch.others = [
                 replace(batch, rank=k, inputs=given, result=None, is_copy=to_all)
@@ -212,11 +228,13 @@ class SharedRounds:
             yield batch
 
     def _exchange_results(self, batches: Iterable[Batch]) -> Iterator[tuple[Batch, list[Result]]]:
-        done, own = [], []
+        done = []
+        own = []
         for batch in batches:
             own.append(self._compute_by_rank((batch, *batch.others)))
             done.append(_offload_inputs(batch))
-        rounds, workers = self._gather_results(own), self._trainer.accelerator.num_processes
+        rounds = self._gather_results(own)
+        workers = self._trainer.accelerator.num_processes
         if unfinished := [pair for pair in zip(done, rounds, strict=True) if len(pair[1]) < workers]:
             own = [self._compute_by_rank(self._list_missing(batch, found)) for batch, found in unfinished]
             for (_, found), late in zip(unfinished, self._gather_results(own), strict=True):
@@ -247,7 +265,8 @@ class SharedRounds:
         return [] if batch.rank in results else [replace(batch, may_communicate=True)]
 
     def _compute_round(self, batch: Batch) -> list[Result]:
-        args, batches = self._trainer.args, sorted((batch, *batch.others), key=lambda b: b.rank)
+        args = self._trainer.args
+        batches = sorted((batch, *batch.others), key=lambda b: b.rank)
         # Otherwise the Trainer keeps all results on the device anyway.
         offloads = bool(batch.others and (args.batch_eval_metrics or args.eval_accumulation_steps))
         results = self._compute_by_rank(batches, offloads)
@@ -260,9 +279,11 @@ class SharedRounds:
     def _compute(self, batch: Batch) -> Result:
         """Return a batch's result as its rank would compute it in the stock loop."""
         if batch.result is not None:
-            result, batch.result = batch.result, None
+            result = batch.result
+            batch.result = None
             return result
-        trainer, began = self._trainer, time.perf_counter()
+        trainer = self._trainer
+        began = time.perf_counter()
         self._loader.end_of_dataloader = batch.is_last
         inputs = batch.copy_inputs_to(self._device)
         input_bytes = count_bytes(inputs)

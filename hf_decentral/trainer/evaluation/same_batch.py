@@ -96,7 +96,9 @@ class _LocalCollectives:
     """Answers an Accelerator's collectives as it does in a single process."""
 
     def __init__(self, accelerator: Accelerator, pacer: Pacer | None) -> None:
-        self._state, self._pacer, self.was_called = accelerator.gradient_state, pacer, False
+        self._state = accelerator.gradient_state
+        self._pacer = pacer
+        self.was_called = False
 
     def gather(self, tensor: Any, *_: object, **__: object) -> Any:
         """Return the argument."""
@@ -107,7 +109,8 @@ class _LocalCollectives:
 
     def gather_for_metrics(self, input_data: Any, use_gather_object: bool = False) -> Any:
         """Return the argument, trimmed to the size of a loader's last batch."""
-        input_data, size = self.gather(input_data), self._state.remainder
+        input_data = self.gather(input_data)
+        size = self._state.remainder
         if not self._state.end_of_dataloader or size <= 0:
             return input_data
         return recursively_apply(lambda tensor: tensor[:size] if tensor.ndim else tensor, input_data)

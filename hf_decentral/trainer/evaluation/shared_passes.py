@@ -65,13 +65,19 @@ class SharedPasses:
     """
 
     def __init__(self, trainer: PluginTrainer, loader: UnshardedLoader, local_workers: int) -> None:
-        self._trainer, self._loader, self._local_workers = trainer, loader, local_workers
-        self._rank, self._workers = trainer.accelerator.process_index, trainer.accelerator.num_processes
-        self._device, self._preprocess = trainer.args.device, trainer.preprocess_logits_for_metrics
+        self._trainer = trainer
+        self._loader = loader
+        self._local_workers = local_workers
+        self._rank = trainer.accelerator.process_index
+        self._workers = trainer.accelerator.num_processes
+        self._device = trainer.args.device
+        self._preprocess = trainer.preprocess_logits_for_metrics
         self._is_sharded = bool(trainer.plugin.backend.sharding)
-        self._patches, self._costs = ExitStack(), Costs()
+        self._patches = ExitStack()
+        self._costs = Costs()
         self._obstacle = ""  # what this worker has seen that ends the sharing
-        self._shared_batches, self._sharing_seconds = 0, 0.0
+        self._shared_batches = 0
+        self._sharing_seconds = 0.0
         self.dataset = loader.dataset
 
     def run(self, loop: Callable[[Any], Any]) -> Any:
@@ -215,7 +221,8 @@ class SharedPasses:
         return outputs
 
     def _compute_first(self, inputs: Any) -> _Result:
-        random_state, calls = rounds.get_random_state(self._device), count_backend_calls(self._device)
+        random_state = rounds.get_random_state(self._device)
+        calls = count_backend_calls(self._device)
         result = self._compute(inputs)
         if not self._is_sharded and calls != count_backend_calls(self._device):
             self._obstacle = _COMMUNICATES
@@ -226,12 +233,16 @@ class SharedPasses:
         return result
 
     def _compute(self, inputs: Any) -> _Result:
-        began, input_bytes, by_mode = time.perf_counter(), rounds.count_bytes(inputs), self._get_trl_metrics()
-        earlier, by_mode["eval"] = by_mode["eval"], defaultdict(list)
+        began = time.perf_counter()
+        input_bytes = rounds.count_bytes(inputs)
+        by_mode = self._get_trl_metrics()
+        earlier = by_mode["eval"]
+        by_mode["eval"] = defaultdict(list)
         try:
             loss, logits, labels = self._predict(inputs)
         finally:
-            metrics, by_mode["eval"] = by_mode["eval"], earlier
+            metrics = by_mode["eval"]
+            by_mode["eval"] = earlier
         if logits is not None and self._preprocess is not None:
             logits = self._preprocess(logits, labels)
         seconds = read_clock_after_device_sync(self._device) - began
@@ -245,7 +256,8 @@ class SharedPasses:
 
 def _assign_batches(count: int, seconds: Sequence[float]) -> list[int]:
     """Return the worker of each batch: the one that would finish it first."""
-    owners, finishes = [], list(seconds)
+    owners = []
+    finishes = list(seconds)
     for _ in range(count):
         owners.append(owner := finishes.index(min(finishes)))
         finishes[owner] += seconds[owner]

@@ -49,7 +49,8 @@ def explain_reader(reader: Reader) -> str:
 
 def warn_of_cost(plugin: DecentralizedPlugin, cost: str, cause: str) -> None:
     """Warn once, on the first worker, unless all workers share a machine, where exchanges cost little."""
-    processes, hosts = plugin.processes, plugin.handler.config.hosts
+    processes = plugin.processes
+    hosts = plugin.handler.config.hosts
     spans_hosts = len(set(hosts)) > 1 if hosts else int(os.getenv("LOCAL_WORLD_SIZE", processes)) < processes
     if spans_hosts and plugin.accelerator.process_index == 0:
         warn_once(f"{cost}, because {cause} ({get_docs_page_path('guides/your_script.md#trl')}).")

@@ -60,7 +60,9 @@ class _LocalCall:
     """Answers the collectives of one call with this worker's own tensors, and weights what the call logs."""
 
     def __init__(self, trainer: TrlTrainer, row: table.KnownTrainer, rank: int) -> None:
-        self._trainer, self._row, self._rank = trainer, row, rank
+        self._trainer = trainer
+        self._row = row
+        self._rank = rank
         self.logged = defaultdict[str, list[float]](list)
         self._gathered: list[Tensor] = []
         self._weights: dict[str, float | None] = {}
@@ -69,7 +71,8 @@ class _LocalCall:
     def answer(self, collective: str, tensor: Tensor, **options: object) -> Any:
         """Stand in for the Accelerator's method of that name."""
         self._weigh_new_metrics()
-        accelerator, position = self._trainer.accelerator, len(self._gathered)
+        accelerator = self._trainer.accelerator
+        position = len(self._gathered)
         self._gathered.append(tensor)
         # Accelerate cuts a loader's last round to its real rows, even if each rank gave a single number.
         state = accelerator.gradient_state
@@ -99,7 +102,8 @@ class DeferredMetrics:
     """Patches one of TRL's trainers to keep each pass's metrics on its worker until they are exchanged."""
 
     def __init__(self, trainer: TrlTrainer, row: table.KnownTrainer) -> None:
-        self._trainer, self.row = trainer, row
+        self._trainer = trainer
+        self.row = row
         self._trl_class = next(kind for kind in type(trainer).__mro__ if kind.__module__ == row.module)
         self._gather: Gather = trainer._make_desync_detecting_gather("the metrics of TRL")
         self._passes: list[tuple[_Round, _Values]] = []
@@ -194,7 +198,8 @@ class DeferredMetrics:
     @contextmanager
     def defer_in_evaluation(self) -> Iterator[None]:
         """Defer the metrics of one ``evaluation_loop``, and exchange them before it ends."""
-        trainer, compute_metrics = self._trainer, self._trainer.compute_metrics
+        trainer = self._trainer
+        compute_metrics = self._trainer.compute_metrics
         # Such code may gather nothing and run on one worker alone, unless it calls TRL's loss.
         is_own = any(list_overrides(trainer, ("evaluation_loop", "prediction_step")))
         plan = None if is_own else self._agree(is_training=False)
@@ -273,7 +278,8 @@ class DeferredMetrics:
         """Return ``gather(value)``, and flush in the same message."""
         # Compressed, a step's metrics fit the first packet of a gather.
         gathered = gather((value, self._has_early_reader, zlib.compress(json.dumps(self._passes).encode())))
-        self._passes, rounds = [], defaultdict[_Round, list[_Values]](list)
+        self._passes = []
+        rounds = defaultdict[_Round, list[_Values]](list)
         for _, has_early_reader, packed in gathered:
             self._has_any_early_reader |= has_early_reader
             for (step, mode, number, call), values in json.loads(zlib.decompress(packed)):
@@ -318,7 +324,8 @@ class DeferredMetrics:
 
     def _call(self, name: str, original: Method, /, *args: object, **kwargs: object) -> object:
         """Run TRL's method. The code that it calls, such as the user's, keeps the real Accelerator."""
-        trainer, method = self._trainer, getattr(type(self._trainer), name)
+        trainer = self._trainer
+        method = getattr(type(self._trainer), name)
         place = self._place or _Place(next(self._rounds), trainer.accelerator.process_index)
         if self._is_evaluating and self._plan is None:
             with watch_collectives(lambda _: None):  # this one is not the script's
@@ -347,7 +354,8 @@ class DeferredMetrics:
     @contextmanager
     def _defer_base_method(self, name: str, place: _Place) -> Iterator[None]:
         """Defer TRL's method in its class, where ``super()`` finds it. An override may call it repeatedly."""
-        method, calls = getattr(self._trl_class, name), itertools.count()
+        method = getattr(self._trl_class, name)
+        calls = itertools.count()
 
         def deferred(trainer: object, *args: object, **kwargs: object) -> object:
             if trainer is not self._trainer:

@@ -23,7 +23,8 @@ from hf_decentral.utils.log import format_with_unit, warn_once
 from hf_decentral.utils.method_wrappers import Method, TrainerLayer, install_wrappers, wraps_method
 from hf_decentral.utils.patching import Overlay, temporarily_set_attributes
 
-_PRECOMPUTE, _SCORE = "_precompute_ref_logps", "_generate_and_score_completions"
+_PRECOMPUTE = "_precompute_ref_logps"
+_SCORE = "_generate_and_score_completions"
 
 
 def patch_before_init(trainer: TrlTrainer) -> None:
@@ -98,12 +99,14 @@ def _score_with_one_gather_of_texts(
     trainer: TrlTrainer, metrics: DeferredMetrics, original: Method, *args: Any, **kwargs: Any
 ) -> Any:
     """Generate and score GRPO's completions, and answer the four gathers for its tables from one message."""
-    score, module = getattr(type(trainer), _SCORE), sys.modules[metrics.row.module]
+    score = getattr(type(trainer), _SCORE)
+    module = sys.modules[metrics.row.module]
     if not (metrics.is_unchanged(_SCORE) and metrics.is_tested):
         return original(*args, **kwargs)
 
     def calculate_rewards(inputs: object, prompts: object, completions: object, ids: object) -> object:
-        rewards, gather = trainer._calculate_rewards(inputs, prompts, completions, ids), module.gather_object
+        rewards = trainer._calculate_rewards(inputs, prompts, completions, ids)
+        gather = module.gather_object
         texts = map(module.redact_secrets, (prompts, completions))
         gathered = gather([(*texts, list(trainer._pending_extra_logs), list(trainer._pending_metrics))])
         *first, columns, names = (
@@ -128,7 +131,8 @@ def _precompute_on_each_disk(
     """Compute the reference model's log-probabilities, which TRL would cache on rank 0's disk alone."""
     from datasets.fingerprint import generate_random_fingerprint, get_temporary_cache_files_directory
 
-    gather, rank = trainer.plugin.handler.gather, trainer.accelerator.process_index
+    gather = trainer.plugin.handler.gather
+    rank = trainer.accelerator.process_index
     precompute = getattr(type(trainer), _PRECOMPUTE)
     if not all(gather(table.is_version_tested())):  # it may ask for the file on only one rank
         return original(dataset, *args, **kwargs)

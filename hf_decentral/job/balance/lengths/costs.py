@@ -11,7 +11,8 @@ import numpy as np
 ASSUMED_OVERHEAD = 64.0
 _OVERHEADS = np.geomspace(4, 65536, 43)
 _ASSUMPTION_WEIGHT = 0.05  # against the relative error of one pass; it decides where all passes are alike
-_OVERHEAD_STEPS, _SPEED_STEPS = 32, 7
+_OVERHEAD_STEPS = 32
+_SPEED_STEPS = 7
 
 
 class TokenCost(NamedTuple):

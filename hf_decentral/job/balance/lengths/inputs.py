@@ -18,7 +18,9 @@ from hf_decentral.job.balance.losses import IGNORED_LABEL
 from hf_decentral.job.balance.shares import LossReduction
 from hf_decentral.utils.log import warn_for_all_machines
 
-_IDS, _MASK, _LABELS = "input_ids", "attention_mask", "labels"
+_IDS = "input_ids"
+_MASK = "attention_mask"
+_LABELS = "labels"
 _TOKEN_COLUMNS = {_IDS, _MASK, "token_type_ids", "completion_mask"}
 _PAIR_COLUMNS = {"ref_chosen_logps", "ref_rejected_logps", "margin"}
 _SHORTEST = 2  # a causal loss drops one position
@@ -125,11 +127,14 @@ def build_inputs(
     group: SampleGroup, collated: Sequence[Any], batches: Sequence[BatchLengths], rule: PaddingRule
 ) -> Any:
     """Return the inputs of a pass; the collator's own object if the pass is one of its micro-batches."""
-    first, stock, length = collated[group.batch], batches[group.batch], group.samples[0].length
+    first = collated[group.batch]
+    stock = batches[group.batch]
+    length = group.samples[0].length
     is_resized = any(batches[batch].padded_length != length for batch in group.batch_indices)
     if not is_resized and group.batch_indices == [group.batch] * len(stock.lengths):
         return first
-    inputs, fillers = copy.copy(first), {_IDS: rule.pad_id or 0, _LABELS: IGNORED_LABEL}
+    inputs = copy.copy(first)
+    fillers = {_IDS: rule.pad_id or 0, _LABELS: IGNORED_LABEL}
     for name in first:
         # Each part is a sample's entry, or the two of a pair.
         parts = [collated[k][name][place :: len(batches[k].lengths)] for _, k, place in group.samples]

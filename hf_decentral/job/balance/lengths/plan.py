@@ -124,7 +124,8 @@ def group_without_more_passes(batches: Sequence[BatchLengths]) -> list[SampleGro
 
 def group_by_length(batches: Sequence[BatchLengths], overhead: float) -> list[SampleGroup]:
     """Return the groups with the fewest padded tokens, if each pass counts as ``overhead`` further ones."""
-    groups, pools = [], defaultdict[Hashable, list[Sample]](list)
+    groups = []
+    pools = defaultdict[Hashable, list[Sample]](list)
     for batch, stock in zip(batches, _list_stock_groups(batches), strict=True):
         if batch.is_divisible:
             pools[batch.pool, stock.batch if batch.pool is None else None] += stock.samples
@@ -151,7 +152,8 @@ def _find_largest_groups(batches: Sequence[BatchLengths]) -> dict[int, int]:
     nor the attention matrices need more memory than they do there.
     """
     shapes = sorted((batch.padded_length, batch.tokens) for batch in batches)
-    limits, tokens = {}, 0
+    limits = {}
+    tokens = 0
     for length in sorted({length for batch in batches for length in batch.lengths}, reverse=True):
         while shapes and shapes[-1][0] >= length:
             tokens = max(tokens, shapes.pop()[1])
@@ -164,13 +166,16 @@ def _cut_sorted_samples(
 ) -> Iterator[SampleGroup]:
     """Yield the cheapest groups of neighbours, by dynamic programming from the shortest sample up."""
     count = len(samples)
-    cost_from, best_size, sizes = np.zeros(count + 1), [0] * count, np.arange(1.0, count + 1)
+    cost_from = np.zeros(count + 1)
+    best_size = [0] * count
+    sizes = np.arange(1.0, count + 1)
     for first in reversed(range(count)):
         length = samples[first].length
         rests = cost_from[first + 1 : first + 1 + limits[length]]
         totals = rests + length * sizes[: len(rests)]
         best = int(totals.argmin())
-        cost_from[first], best_size[first] = totals[best] + overhead, best + 1
+        cost_from[first] = totals[best] + overhead
+        best_size[first] = best + 1
     first = 0
     while first < count:
         yield SampleGroup(tuple(samples[first : first + best_size[first]]))
@@ -194,7 +199,8 @@ def _assign_largest_first(
         finishes = (loads + group.tokens) * per_token
         chosen = int(finishes.argmin())
         if finishes[chosen] > deadline and group.size > 1 and batches[group.batch].is_divisible:
-            length, rooms = group.samples[0].length, deadline / per_token - loads
+            length = group.samples[0].length
+            rooms = deadline / per_token - loads
             size = min(group.size - 1, max(1, int(rooms.max() / length)))
             group, rest = SampleGroup(group.samples[:size]), SampleGroup(group.samples[size:])
             heapq.heappush(queue, (-rest.tokens, rest))

@@ -185,7 +185,8 @@ def _write_model(folder: Path, staged: Path, mean: WorkerMean) -> list[str]:
         return ["Its model is the checkpoint's."]
     if missing := [name for name in manifest[layout.REPLICAS] if not (folder / name).is_file()]:
         raise UnusableCheckpointError(f"the mean of all workers needs {', '.join(missing)}")
-    means, first = replicas.average_local_weights(folder), read_state(folder / WORKER.format(0), mmap=True)
+    means = replicas.average_local_weights(folder)
+    first = read_state(folder / WORKER.format(0), mmap=True)
     # Averaging has untied the tensors.
     means = [
         {name: untied[name] for name in _drop_tied(saved)}
@@ -215,7 +216,8 @@ def _tell_if_weights_look_ahead(folder: Path, worker: State) -> list[str]:
 def _widen_model(folder: Path, staged: Path, mean: WorkerMean) -> list[str]:
     """Rewrite the first model's files in float32, with the workers' master weights where there are any."""
     is_trainer = (folder / TRAINER_STATE).is_file()
-    number, files = -is_trainer, sharded_export.list_model_files(staged, 0, is_trainer)
+    number = -is_trainer
+    files = sharded_export.list_model_files(staged, 0, is_trainer)
     models = read_manifest(folder).get(layout.LAYOUT, {}).get("models")
     saved = {name: x for path in files for name, x in read_weights_file(path).items()}
     keys = models[number]["keys"] if models else {name: name for name in saved}
@@ -301,7 +303,8 @@ def _write_training_state(
 
 def _read_training_state(folder: Path, scratch: Path) -> tuple[State, str]:
     """Return a worker's saved state with the mean moments, and a sentence that says whose they are."""
-    manifest, one = read_manifest(folder), "Its optimizer state is the checkpoint's"
+    manifest = read_manifest(folder)
+    one = "Its optimizer state is the checkpoint's"
     if layout.SHARDS in manifest:
         shards = _read_rescued_shards(folder)
         optimizer = place_shards([], *(shard["optimizer"] for shard in shards))

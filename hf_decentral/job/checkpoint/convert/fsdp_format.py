@@ -22,7 +22,8 @@ from hf_decentral.job.checkpoint.stock_files import FSDP_MODEL
 from hf_decentral.job.checkpoint.torch_files import load_on_cpu
 from hf_decentral.optimizers.export_guard import is_placeholder
 
-MODEL, OPTIMIZER = "model", "optimizer"
+MODEL = "model"
+OPTIMIZER = "optimizer"
 _STEMS = {MODEL: FSDP_MODEL, OPTIMIZER: "optimizer"}
 
 
@@ -62,14 +63,16 @@ def _check_shards(folder: Path) -> None:
     except (OSError, EOFError, pickle.UnpicklingError) as error:
         raise UnusableCheckpointError(f"{folder.name}/.metadata is missing or damaged") from error
     for stored in metadata.storage_data.values():
-        path, name = folder / stored.relative_path, f"{folder.name}/{stored.relative_path}"
+        path = folder / stored.relative_path
+        name = f"{folder.name}/{stored.relative_path}"
         if not path.is_file():
             raise UnusableCheckpointError(f"{name} is missing; {folder.name} needs the files of all nodes")
         if path.stat().st_size < stored.offset + stored.length:
             raise UnusableCheckpointError(f"{name} is cut short, at {path.stat().st_size} bytes")
     for name, tensor in metadata.state_dict_metadata.items():
         if isinstance(tensor, TensorStorageMetadata):
-            found, expected = sum(math.prod(chunk.sizes) for chunk in tensor.chunks), math.prod(tensor.size)
+            found = sum(math.prod(chunk.sizes) for chunk in tensor.chunks)
+            expected = math.prod(tensor.size)
             if found < expected:
                 raise UnusableCheckpointError(
                     f"{folder.name} has {found} of the {expected} elements of {name}"

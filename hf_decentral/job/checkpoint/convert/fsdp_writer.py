@@ -26,7 +26,8 @@ from hf_decentral.optimizers.export_guard import is_placeholder
 
 def write_fsdp_files(folder: Path, staged: Path, optimizers: list[State], mean: WorkerMean) -> list[str]:
     """Add FSDP's files to the unsharded export of ``folder``, if FSDP saved it; return what to tell."""
-    manifest, is_trainer = read_manifest(folder), (folder / TRAINER_STATE).is_file()
+    manifest = read_manifest(folder)
+    is_trainer = (folder / TRAINER_STATE).is_file()
     layout = manifest.get(LAYOUT) or (_infer_fsdp_layout(folder, staged) if is_trainer else {})
     notes = []
     for number, model in enumerate(layout.get("models", ())):
@@ -54,7 +55,8 @@ def _merge_groups(optimizer: State) -> None:
     """Move all parameters into the first param group."""
     first, *others = optimizer["param_groups"]
     for group in others:
-        first["params"], group["params"] = first["params"] + group["params"], []
+        first["params"] = first["params"] + group["params"]
+        group["params"] = []
 
 
 def join_model_shards(folder: Path, staged: Path) -> None:

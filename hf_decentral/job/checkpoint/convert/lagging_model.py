@@ -58,7 +58,8 @@ class WorkerMean:
     def compute(self, number: int, name: str) -> Tensor:
         """Return the mean of one tensor of a model, in at least float32. The caller must not change it."""
         models = self.workers[0][0]["models"]
-        key, first = (number % len(models), name), models[number][name]
+        key = (number % len(models), name)
+        first = models[number][name]
         if key not in self._means:
             workers = self.workers[: self._distinct_workers]
             total = torch.zeros(first.shape, dtype=torch.float64)

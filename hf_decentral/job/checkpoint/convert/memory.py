@@ -22,7 +22,8 @@ from hf_decentral.utils.log import warn_once
 
 # Bytes per parameter, at most. The weights take a sum in float64 and a mean in float32. A full export holds
 # two copies of the weights and two of the moments, from before and after their conversion.
-_MODEL_BYTES, _FULL_BYTES = 12, 24
+_MODEL_BYTES = 12
+_FULL_BYTES = 24
 
 
 def check_memory(folder: Path, worker: State, model_only: bool) -> None:

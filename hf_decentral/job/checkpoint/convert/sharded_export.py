@@ -69,7 +69,8 @@ def list_trained(model: State) -> set[str]:
 
 def name_parameters(state: State, model: State, weights: State) -> State:
     """Return an optimizer's state by parameter name, with all entries that FSDP's loader demands of Adam."""
-    entries, groups = {}, []
+    entries = {}
+    groups = []
     for group, names in zip(state["param_groups"], model["groups"], strict=True):
         defaults = torch.optim.AdamW([torch.zeros(1)]).defaults if "amsgrad" in group else {}
         groups.append(defaults | group | {"params": names})

@@ -24,7 +24,9 @@ from hf_decentral.job.checkpoint.torch_files import load_on_cpu
 LATEST = "latest"
 COUNTERS = ("global_steps", "global_samples", "skipped_steps")
 LOSS_SCALE = ("cur_scale", "cur_iter", "last_overflow_iter", "cur_hysteresis")
-_MODEL, _OPTIMIZER, _RANK = "mp_rank_00_model_states.pt", "mp_rank_00_optim_states.pt", "zero_pp_rank_{}_"
+_MODEL = "mp_rank_00_model_states.pt"
+_OPTIMIZER = "mp_rank_00_optim_states.pt"
+_RANK = "zero_pp_rank_{}_"
 _ZERO = "optimizer_state_dict"
 # The keys of the master weights and of the inner optimizer, by whether the stage is 3.
 _KEYS = {
@@ -93,7 +95,8 @@ class ZeroReader:
         for buffer, shapes in enumerate(self.engine["param_shapes"]):
             offset = 0
             for k, (name, shape) in enumerate(shapes.items()):
-                self.shapes[name], self._locations[name] = shape, (buffer, offset)
+                self.shapes[name] = shape
+                self._locations[name] = (buffer, offset)
                 self._buffer_sizes[buffer] = offset + self._count_elements_in_buffer(name)
                 offset = self._buffer_sizes[buffer] + (paddings[buffer][k] if paddings else 0)
 
@@ -116,7 +119,8 @@ class ZeroReader:
         size = self._buffer_sizes[buffer]
         shards = _get_shards(by_rank, key, size * len(by_rank) if self.is_stage_3 else size)
         if self.is_stage_3:
-            shards, offset = [shard[offset:][: self._count_elements_in_buffer(name)] for shard in shards], 0
+            shards = [shard[offset:][: self._count_elements_in_buffer(name)] for shard in shards]
+            offset = 0
         return _copy_range(shards, offset + elements.start, elements.stop - elements.start)
 
     def read_master(self, name: str, elements: slice) -> Tensor:
@@ -126,7 +130,8 @@ class ZeroReader:
 
     def iter_frozen_weights(self, model_keys: Container[str]) -> Iterator[tuple[str, Tensor]]:
         """Yield the saved buffers and frozen parameters that a model with these keys has."""
-        module, shapes = self.engine.open("module"), self.engine.get("frozen_param_shapes") or {}
+        module = self.engine.open("module")
+        shapes = self.engine.get("frozen_param_shapes") or {}
         aliases = self.engine.get("shared_params", {})
         names = [name for name in self.engine["buffer_names"] if name in module or not self._is_export]
         if not self.is_stage_3:
@@ -240,8 +245,12 @@ class ZeroWriter:
     """
 
     def __init__(self, layout: State, weights: State, optimizer: State, processes: int) -> None:
-        self._layout, self._weights, self._optimizer, self._processes = layout, weights, optimizer, processes
-        self._is_stage_3, self._dtype = layout["stage"] == 3, getattr(torch, layout["dtype"])
+        self._layout = layout
+        self._weights = weights
+        self._optimizer = optimizer
+        self._processes = processes
+        self._is_stage_3 = layout["stage"] == 3
+        self._dtype = getattr(torch, layout["dtype"])
         self._groups = [list(self._iter_buffers(g["params"])) for g in optimizer["param_groups"]]
         self._buffers = [names for group in self._groups for names in group]
 
@@ -251,13 +260,15 @@ class ZeroWriter:
             turns = self._processes if self._layout["round_robin_gradients"] else 1
             yield [name for turn in range(turns) for name in names[turn::turns]]
             return
-        buffer, size = [], 0
+        buffer = []
+        size = 0
         for name in names:
             buffer.append(name)
             size += math.ceil(self._weights[name].numel() / self._processes)
             if size >= self._layout["sub_group_size"] or name == names[-1]:
                 yield buffer
-                buffer, size = [], 0
+                buffer = []
+                size = 0
 
     def _build_shard(self, tensors: list[Tensor], rank: int) -> Tensor:
         """Return a rank's shard of the flat buffer that holds these full tensors."""
@@ -287,7 +298,9 @@ class ZeroWriter:
         return scaler
 
     def _build_model_file(self, rank: int) -> State:
-        layout, weights, engine = self._layout, self._weights, self._optimizer[ENGINE_KEY]
+        layout = self._layout
+        weights = self._weights
+        engine = self._optimizer[ENGINE_KEY]
         module = dict(weights)
         for name in weights.keys() - set(layout["buffers"]):
             if self._is_stage_3 or name not in layout["frozen"]:
@@ -310,7 +323,8 @@ class ZeroWriter:
         }
 
     def _build_optimizer_file(self, rank: int, scaler: Any) -> State:
-        entries, indices = {}, count()
+        entries = {}
+        indices = count()
         for index, names in enumerate(self._buffers):
             if saved := [entry for name in names if (entry := self._optimizer["state"].get(name))]:
                 # DeepSpeed's Adams need an integer step and bias_correction, which torch's accept.

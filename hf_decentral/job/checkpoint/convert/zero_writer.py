@@ -30,13 +30,15 @@ def write_zero_files(
     folder: Path, staged: Path, optimizers: list[State], mean: WorkerMean, processes: int | None
 ) -> list[str]:
     """Add ZeRO's files to the unsharded export of ``folder``; return what to tell."""
-    manifest, is_trainer = read_manifest(folder), (folder / TRAINER_STATE).is_file()
+    manifest = read_manifest(folder)
+    is_trainer = (folder / TRAINER_STATE).is_file()
     layout = manifest.get(LAYOUT)
     if not layout:
         return _tell_of_no_zero_files("it is too old to record ZeRO's layout", "resume it and save again")
     if not find_spec("deepspeed"):
         return _tell_of_no_zero_files("DeepSpeed is not installed here", "export where it is")
-    count, notes = processes or manifest["processes"], []
+    count = processes or manifest["processes"]
+    notes = []
     for number, model in enumerate(layout.get("models", ())):
         if "optimizer" not in model:
             continue

@@ -53,7 +53,9 @@ class Resolver:
     """Adds packages to one environment, whose ``added.json`` lists them."""
 
     def __init__(self, installer: Installer, python: Path, mirrored: set[str], scratch: Path) -> None:
-        self._installer, self._python, self._scratch = installer, python, scratch
+        self._installer = installer
+        self._python = python
+        self._scratch = scratch
         self._record = python.parents[1] / "added.json"
         self._added = set(read_record(self._record).get("names", ())) - mirrored
         self._needed: set[str] = set()

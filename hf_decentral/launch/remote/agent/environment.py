@@ -118,10 +118,8 @@ def survey_machine(key: str, pythons: list[str], versions: dict[str, str]) -> Su
     Args:
         versions: those of the first machine's packages, by name.
     """
-    folder, found = (
-        _get_folder(key),
-        filter(None, (shutil.which(os.path.expanduser(name)) for name in pythons)),
-    )
+    folder = _get_folder(key)
+    found = filter(None, (shutil.which(os.path.expanduser(name)) for name in pythons))
     paths = [str(folder / "python"), *dict.fromkeys(map(os.path.abspath, found))]
     with ThreadPoolExecutor() as pool:
         gpus = pool.submit(_list_gpus)
@@ -153,7 +151,8 @@ def _list_gpus() -> str:
 
 def _read_skipped(folder: Path, versions: dict[str, str]) -> dict[str, str]:
     """Return the packages that have failed in their present version, with the reasons."""
-    ordered, skipped = read_record(folder / "ordered.json"), read_record(folder / "skipped.json")
+    ordered = read_record(folder / "ordered.json")
+    skipped = read_record(folder / "skipped.json")
     return {name: reason for name, reason in skipped.items() if ordered.get(name) == versions.get(name)}
 
 
@@ -204,7 +203,8 @@ def prepare_environment(**fields: Any) -> dict[str, str]:
         (folder / "ordered.json").write_text(json.dumps(builder.versions))
         (folder / "checked.json").write_text(json.dumps({"gpus": order.gpus}))
         write_record(folder / "additions.json", {"requirements": order.additions.requirements})
-        program, tools = shlex.quote(str(python)), shlex.quote(str(python.parent))
+        program = shlex.quote(str(python))
+        tools = shlex.quote(str(python.parent))
         starter = Path(scratch, "python")
         starter.write_text(f'#!/bin/sh\nPATH={tools}:$PATH exec {program} "$@"\n')
         starter.chmod(0o755)
@@ -229,8 +229,11 @@ def _make_import_failure(problem: str) -> SetupFailure:
 
 class _Builder:
     def __init__(self, order: Order, folder: Path, scratch: Path) -> None:
-        self._order, self._folder, self._venv = order, folder, folder / "venv"
-        self._python, self._packages = self._venv / "bin/python", [Package(*own) for own in order.packages]
+        self._order = order
+        self._folder = folder
+        self._venv = folder / "venv"
+        self._python = self._venv / "bin/python"
+        self._packages = [Package(*own) for own in order.packages]
         self._wheels = {name: scratch / file for name, (file, _) in order.wheels.items()}
         for name, path in self._wheels.items():
             path.write_bytes(base64.b64decode(order.wheels[name][1]))
@@ -244,7 +247,8 @@ class _Builder:
         return Installer(self._wheels.get("pip"))
 
     def prepare(self) -> Path:
-        chosen, base = _describe_python(self._folder / "python"), self._order.base
+        chosen = _describe_python(self._folder / "python")
+        base = self._order.base
         lacks_torch = "torch" in [own.name for own in list_missing(self._packages, chosen, {})]
         if chosen.get("path") == str(self._python) and not lacks_torch and self._still_runs():
             self._update()

@@ -107,7 +107,9 @@ def compare_files(
         deleted_outputs: output folders that the first machine no longer has.
         held_back: the stamps of its credentials. A script must not read an earlier copy of one.
     """
-    record, base, changed = read_copies(folder), os.path.realpath(folder), []
+    record = read_copies(folder)
+    base = os.path.realpath(folder)
+    changed = []
     for name, stamp in stamps.items():
         own = read_stamp(locate(base, name))
         if name in optional and name not in record and (own or not _is_writable(locate(base, name).parent)):
@@ -157,10 +159,12 @@ def _choose_root(base: str, name: str) -> str:
 
 def hash_files(folder: str, names: list[str], sizes: dict[str, int] | None = None) -> dict[str, str]:
     """Return the checksums of those files that can be read; for some, of their first ``sizes`` bytes."""
-    checksums, base = {}, os.path.realpath(folder)
+    checksums = {}
+    base = os.path.realpath(folder)
     for name in names:
         with suppress(OSError), open(locate(base, name), "rb") as file:
-            digest, size = hashlib.sha256(), (sizes or {}).get(name, sys.maxsize)
+            digest = hashlib.sha256()
+            size = (sizes or {}).get(name, sys.maxsize)
             while chunk := file.read(min(1 << 20, size - file.tell())):
                 digest.update(chunk)
             checksums[name] = digest.hexdigest()
@@ -180,8 +184,10 @@ def finish_copy(folder: str, stamps: dict[str, list[int]], root: str, replaced: 
 
     The other replaced ones are dropped.
     """
-    base, kept = os.path.realpath(folder), []
-    record, backups = read_copies(folder), locate(base, root) / replaced
+    base = os.path.realpath(folder)
+    kept = []
+    record = read_copies(folder)
+    backups = locate(base, root) / replaced
     for backup in sorted(backups.rglob("*"), reverse=True):  # a folder after its content
         name = str(root / backup.relative_to(backups))
         if backup.is_dir() and not backup.is_symlink():

@@ -31,7 +31,8 @@ from hf_decentral.launch.remote.agent.results import list_pending
 LOGIN_VARIABLE = "HF_DECENTRAL_LOGIN_VARIABLES"
 """Holds what ``env`` prints in a terminal of this machine."""
 _login_lines = os.environ.pop(LOGIN_VARIABLE, "").splitlines()  # so that no worker inherits the keys in it
-_IN_MEMORY, _OF_CONTAINERS = ("tmpfs", "ramfs"), ("overlay", "fuse.fuse-overlayfs")
+_IN_MEMORY = ("tmpfs", "ramfs")
+_OF_CONTAINERS = ("overlay", "fuse.fuse-overlayfs")
 _VAST_VARIABLES = "CONTAINER_API_KEY", "VAST_CONTAINERLABEL"  # that provider keeps a stopped container's disk
 _LOGIND = "org.freedesktop.login1"
 _ASK_LOGIND = "busctl", "get-property", _LOGIND, "/org/freedesktop/login1", f"{_LOGIND}.Manager"
@@ -60,7 +61,8 @@ def list_temporary_paths(folder: str, paths: list[str]) -> list[str]:
     """Return the paths that lie on a disk which stopping this machine is likely to erase."""
     keeps_container = not read_provider_variables().keys().isdisjoint(_VAST_VARIABLES)
     erased = _IN_MEMORY if keeps_container else (*_IN_MEMORY, *_OF_CONTAINERS)
-    kinds, temporary = _read_mounts(), []
+    kinds = _read_mounts()
+    temporary = []
     for name in paths:
         path = Path(os.path.realpath(locate(os.path.realpath(folder), os.path.expanduser(name))))
         if next((kinds[step] for step in (path, *path.parents) if step in kinds), "") in erased:
@@ -139,12 +141,15 @@ def watch(request: IdleRequest) -> None:
 
     The command's exit status proves nothing: ``vastai`` exits with 0 when it is refused.
     """
-    idle_since, pause, attempts = time.monotonic(), request.seconds, 0
+    idle_since = time.monotonic()
+    pause = request.seconds
+    attempts = 0
     with ExitStack() as locks:
         while read_record(_get_owner_path()).get("run") == request.run_id:
             runs = StoredRun.list_all([request.folder])
             if any(run.is_active for run in runs) or is_locked(_get_owner_path().with_name("busy")):
-                idle_since, pause = time.monotonic(), request.seconds
+                idle_since = time.monotonic()
+                pause = request.seconds
             elif time.monotonic() - idle_since >= pause:
                 ended = (run for run in runs if run.state == ENDED)
                 if endangered := [path for run in ended for path in _list_endangered(run)]:

@@ -109,7 +109,8 @@ def delete_key(folder: str) -> None:
 
 def add_peer(folder: str, name: str, peer: Peer) -> list[str]:
     """Configure the first address at which the key logs in; else return the problem of each."""
-    keys, problems = _get_key_folder(folder), []
+    keys = _get_key_folder(folder)
+    problems = []
     known_hosts = keys / f"known_hosts-{name}"
     earlier = (keys / "config").read_text() if (keys / "config").exists() else ""
     for address, port in peer.addresses:

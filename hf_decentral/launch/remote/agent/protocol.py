@@ -18,9 +18,12 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import IO, Any
 
-ANSWER, PROGRESS, NOTICE = "hf-decentral answers:", "hf-decentral reports:", "hf-decentral warns:"
+ANSWER = "hf-decentral answers:"
+PROGRESS = "hf-decentral reports:"
+NOTICE = "hf-decentral warns:"
 RECORDS = ".hf-decentral"
-HEARTBEAT_SECONDS, _SILENCE_SECONDS = 10.0, 60.0
+HEARTBEAT_SECONDS = 10.0
+_SILENCE_SECONDS = 60.0
 CLASS_KEY = "hf-decentral class"
 _held: list[IO[str]] = []
 

@@ -38,8 +38,12 @@ from hf_decentral.launch.remote.agent.protocol import (
 
 VERSION = 2
 ID_DIGITS = 6
-PREPARING, RUNNING, ENDED, COLLECTED = "preparing", "running", "ended", "collected"
-_LOCK_ATTEMPTS, _LOCK_PAUSE_SECONDS = 3, 0.003
+PREPARING = "preparing"
+RUNNING = "running"
+ENDED = "ended"
+COLLECTED = "collected"
+_LOCK_ATTEMPTS = 3
+_LOCK_PAUSE_SECONDS = 0.003
 
 
 @dataclass(frozen=True)
@@ -95,9 +99,13 @@ class StoredRun:
     """The files of one run on this machine. No other code reads or writes its state."""
 
     def __init__(self, path: Path, record: RunRecord) -> None:
-        self.path, self.record = path, record
-        self.output, self.outputs = path / "output", path / "outputs"
-        self.lock, self.claim, self.status = path / "lock", path / "claim", path / "status"
+        self.path = path
+        self.record = record
+        self.output = path / "output"
+        self.outputs = path / "outputs"
+        self.lock = path / "lock"
+        self.claim = path / "claim"
+        self.status = path / "status"
 
     @classmethod
     def create(cls, record: RunRecord) -> StoredRun:
@@ -123,7 +131,8 @@ class StoredRun:
     @classmethod
     def list_all(cls, folders: list[str]) -> list[StoredRun]:
         """Return the runs of these working folders, and of all others that can be found."""
-        cache, bases = get_cache_folder(), list(map(os.path.realpath, folders))
+        cache = get_cache_folder()
+        bases = list(map(os.path.realpath, folders))
         indexed = [read_record(path).get("folder", "") for path in cache.glob("folders/*")]
         # A restart may have erased the index. Another user's folders do not count.
         beside = [path for base in bases for path in _find_working_folders(Path(base).parent)]

@@ -46,7 +46,9 @@ class Leftovers:
 
 def survey_leftovers(folder: str) -> Leftovers:
     """Return what the set-up has made, and what else may hold the user's data."""
-    cache, base, copies = get_cache_folder(), os.path.realpath(folder), read_copies(folder)
+    cache = get_cache_folder()
+    base = os.path.realpath(folder)
+    copies = read_copies(folder)
     others = [os.environ.get("HF_HOME") or cache.parent / "huggingface", Path(base, REPLACED)]
     others += [os.environ.get("UV_CACHE_DIR") or cache.parent / "uv"]
     has_other_folder = any(cache.glob("folders/*")) or any(cache.glob("copies/*"))
@@ -87,7 +89,9 @@ def _runs_from(folder: Path) -> bool:
 
 def remove_setup(folder: str, copies: list[str]) -> None:
     """Remove the environments, the runs' records and keys, and those copies that are still unchanged."""
-    cache, base, record = get_cache_folder(), os.path.realpath(folder), read_copies(folder)
+    cache = get_cache_folder()
+    base = os.path.realpath(folder)
+    record = read_copies(folder)
     records = Path(base, RECORDS)
     removed = [run.path for run in StoredRun.list_in(folder)]
     removed += [cache / name for name in _INSTALLED] + [records / name for name in _BESIDE_RECORDS]

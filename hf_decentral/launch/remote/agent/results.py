@@ -29,7 +29,8 @@ from hf_decentral.launch.remote.agent.protocol import (
 from hf_decentral.launch.remote.agent.records import RUNNING, StoredRun
 
 # The names of job/checkpoint/folder.py, which is not installed here.
-MANIFEST, TRAINER_STATE = "decentral.json", "trainer_state.json"
+MANIFEST = "decentral.json"
+TRAINER_STATE = "trainer_state.json"
 CHECKPOINT_NAME = re.compile(r"checkpoint[-_]\d+")
 SLOT_NAME = re.compile(r"slot-\d+")  # under --elastic, a machine's own part of the output folder
 ENVIRONMENT_FILES = {"pyvenv.cfg", "conda-meta"}
@@ -37,7 +38,8 @@ _CACHE_NAME = re.compile(r"__pycache__|(models|datasets)--.+")
 _CACHE_VARIABLES = "UV_CACHE_DIR", "PIP_CACHE_DIR"
 _CACHE_TAG = "CACHEDIR.TAG"  # a script may save a model beside it
 _CLOCK_SECONDS = 2.0  # some disks round their times
-_RESERVE, _RESERVED_BYTES = "reserve", 1 << 17
+_RESERVE = "reserve"
+_RESERVED_BYTES = 1 << 17
 
 
 @dataclass(frozen=True)
@@ -151,7 +153,8 @@ def list_results(folder: str, run_id: str, outputs: list[str]) -> Listing:
 
 def list_pending(run: StoredRun) -> list[RemoteFile]:
     """Return the results of a run that exist only on this machine."""
-    downloaded, copies = read_folder_record(run.record.folder, "downloaded"), read_copies(run.record.folder)
+    downloaded = read_folder_record(run.record.folder, "downloaded")
+    copies = read_copies(run.record.folder)
     return [
         file
         for file in _search_results(run).files
@@ -163,7 +166,8 @@ def mark_downloaded(folder: str, stamps: dict[str, list[int]]) -> None:
     """Record that the local machine has these versions of some files, or has no use for them."""
     if not os.path.isdir(folder):
         return
-    base, known = os.path.realpath(folder), read_folder_record(folder, "downloaded")
+    base = os.path.realpath(folder)
+    known = read_folder_record(folder, "downloaded")
     known.update({make_relative(folder, name): stamp for name, stamp in stamps.items()})
     present = {name: stamp for name, stamp in known.items() if os.path.exists(locate(base, name))}
     _free_room(folder)
@@ -212,7 +216,8 @@ class _Search:
     """
 
     def __init__(self, folder: str, roots: list[str], since: float) -> None:
-        self._base, self._since = os.path.realpath(folder), since
+        self._base = os.path.realpath(folder)
+        self._since = since
         self._roots = list(dict.fromkeys(map(os.path.normpath, roots)))
         caches = [get_cache_folder(), *filter(None, map(os.environ.get, _CACHE_VARIABLES))]
         # Each root has its own turn.
@@ -227,7 +232,8 @@ class _Search:
             path = locate(self._base, root)
             found = list(self._walk(path, root, ""))
             if os.path.isfile(path) and self._is_result(root, path.stat()):
-                found, root = [(root, path.stat(), "")], os.path.dirname(root) or os.curdir
+                found = [(root, path.stat(), "")]
+                root = os.path.dirname(root) or os.curdir
             for name, status, checkpoint in found:
                 file = RemoteFile(root, os.path.relpath(name, root), *_get_stamp(status), checkpoint)
                 files.setdefault(file.path, file)

@@ -37,7 +37,9 @@ status=$?
 {clean_up}
 printf %-8s $status 1<>{status}
 """
-_LARGEST_READ, _WAIT_SECONDS, _POLL_SECONDS = 1 << 20, 0.5, 0.02
+_LARGEST_READ = 1 << 20
+_WAIT_SECONDS = 0.5
+_POLL_SECONDS = 0.02
 _FULL_DISK_BYTES = 1 << 22
 
 
@@ -91,7 +93,9 @@ class RunStatus:
 
 
 def _describe(run: StoredRun, finds_pending: bool) -> RunStatus:
-    state, now = run.state, time.time()  # the state first: a run changes nothing after its end
+    # The state first: a run changes nothing after its end.
+    state = run.state
+    now = time.time()
     pending: dict[str, int] | None = {} if state in (PREPARING, COLLECTED) else None
     if pending is None and finds_pending and run.record.folder:
         pending = {}
@@ -148,7 +152,9 @@ def read_output(folder: str, run_id: str, offset: int) -> tuple[RunStatus | None
     """Return a run's status and, in base64, what it has printed after ``offset``. Wait briefly for that."""
     if (run := StoredRun.find(folder, run_id)) is None:
         return None, ""
-    status, output, deadline = _describe(run, False), b"", time.monotonic() + _WAIT_SECONDS
+    status = _describe(run, False)
+    output = b""
+    deadline = time.monotonic() + _WAIT_SECONDS
     while True:
         with suppress(FileNotFoundError), run.output.open("rb") as file:
             file.seek(offset)
@@ -182,7 +188,8 @@ def claim_folder(
 
 
 def _would_harm(new: RunRecord, other: StoredRun, paths: set[str], changes_packages: bool) -> bool:
-    record, shares_folder = other.record, other.record.folder == new.folder
+    record = other.record
+    shares_folder = other.record.folder == new.folder
     if not new.has_setup and (other.is_active or not record.has_first_worker):
         return False  # it copies nothing, and its user manages the folder
     if not other.is_active:  # the new run might overwrite its results

@@ -34,7 +34,9 @@ class Download:
     """
 
     def __init__(self, machine: RemoteMachine, placement: Placement, folder: LaunchFolder) -> None:
-        self._machine, self._placement, self._folder = machine, placement, folder
+        self._machine = machine
+        self._placement = placement
+        self._folder = folder
 
     def run(self, listing: Listing, most_bytes: float = math.inf) -> str:
         """Download what is not here, and tell the machine what no longer exists only there.
@@ -81,7 +83,8 @@ class Download:
 
     def _apply_limit(self, transfers: list[Transfer], left: float) -> list[Transfer]:
         """Return the transfers that fit in ``left`` bytes, which the smallest get first."""
-        fitting, split = set(), set()
+        fitting = set()
+        split = set()
         for transfer in sorted(transfers, key=lambda transfer: transfer.size):
             is_free = self._placement.is_whole and self._placement.outputs.contains(transfer.files[0].path)
             if is_free or (left := left - transfer.size) >= 0:

@@ -19,14 +19,16 @@ from hf_decentral.launch.sync.download.outputs import EVENTS_NAME
 from hf_decentral.launch.sync.download.placement import Placement, Transfer, nest
 
 INCOMING = ".hf-decentral-incoming"
-_LARGEST_COPIED, _LARGEST_LINKED = 1 << 24, 500_000_000
+_LARGEST_COPIED = 1 << 24
+_LARGEST_LINKED = 500_000_000
 
 
 class FileInstaller:
     """Places a run's files inside a ``with`` block. It deletes no file but that run's earlier downloads."""
 
     def __init__(self, folder: LaunchFolder, placement: Placement) -> None:
-        self._folder, self._placement = folder, placement
+        self._folder = folder
+        self._placement = placement
         self._earlier = folder.read_stamps("downloaded")
         self._new: dict[str, list[int]] = {}
 
@@ -39,7 +41,8 @@ class FileInstaller:
 
     def install(self, transfer: Transfer, incoming: Path) -> Transfer:
         """Move a transfer's files to their place, and return it with the place that it got."""
-        placement, destination = self._placement, transfer.destination
+        placement = self._placement
+        destination = transfer.destination
         if not transfer.is_checkpoint:
             self._install_file(transfer.files[0], incoming, destination)
             return transfer
@@ -108,7 +111,9 @@ def _append_rest(file: RemoteFile, incoming: Path, destination: Path) -> bool:
     """Extend a file that is the beginning of the new one, since TensorBoard keeps it open."""
     if not destination.is_file():
         return False
-    old, new, size = str(destination), str(incoming / file.name), destination.stat().st_size
+    old = str(destination)
+    new = str(incoming / file.name)
+    size = destination.stat().st_size
     checksums = hash_files(os.curdir, [old, new], {new: size})
     if checksums.get(old) != checksums.get(new):
         return False

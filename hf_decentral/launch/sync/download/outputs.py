@@ -104,7 +104,8 @@ def is_data_file(path: Path) -> bool:
 
 def _stays_inside(path: Path, folder: Path) -> bool:
     """Return whether a path lies visibly in a folder, and no local link leads it elsewhere."""
-    real, base = Path(os.path.realpath(path)), Path(os.path.realpath(folder))
+    real = Path(os.path.realpath(path))
+    base = Path(os.path.realpath(folder))
     if not (path.is_relative_to(folder) and real.is_relative_to(base)):
         return False
     parts = (*path.relative_to(folder).parts, *real.relative_to(base).parts)

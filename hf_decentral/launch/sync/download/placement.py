@@ -113,7 +113,8 @@ class Placement:
         copies = set() if self.is_first else find_model_copies(single, self._is_of_run)
         yield from self._list_single_files([file for file in single if file not in copies])
         for name, files in by_checkpoint.items():
-            here, save = self.locate(Path(name)), listing.saves[name]
+            here = self.locate(Path(name))
+            save = listing.saves[name]
             if self.is_first and identify_save(here) == save:
                 yield from self._list_single_files(files)
             elif self.is_first:

@@ -23,7 +23,8 @@ _FLAGS = (
 
 def check_copy(plan: SetupPlan, most_megabytes: float) -> None:
     """Raise a LaunchError if the copy cannot succeed, or is large and not confirmed."""
-    target, size = plan.machine.target, format_with_unit(plan.copied_bytes, "B")
+    target = plan.machine.target
+    size = format_with_unit(plan.copied_bytes, "B")
     if problem := describe_missing_rsync(plan.machine):
         raise LaunchError(
             problem,
@@ -67,7 +68,8 @@ def copy_files(plan: SetupPlan) -> None:
 
 def _copy_below(plan: SetupPlan, root: str, names: list[str], replaced: str) -> None:
     """Copy the files below one folder, and say which replaced ones were edited there and are kept."""
-    machine, target = plan.machine, plan.machine.target
+    machine = plan.machine
+    target = plan.machine.target
     folders = Folders(root, os.path.join(target.folder, root), is_upload=True)
     relative = [str(PurePath(name).relative_to(root)) for name in names]
     if problem := run_rsync(machine, folders, relative, [*_FLAGS, f"--backup-dir={replaced}"]):

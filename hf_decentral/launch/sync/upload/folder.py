@@ -17,7 +17,9 @@ from hf_decentral.launch.remote.agent.protocol import RECORDS
 from hf_decentral.launch.remote.agent.results import CHECKPOINT_NAME, ENVIRONMENT_FILES
 from hf_decentral.launch.remote.launch_folder import LOG_NAME, LOG_NOTICE
 
-CREDENTIALS, EARLIER_RUNS, _LOGS = "credentials", "earlier runs", "output of launches"
+CREDENTIALS = "credentials"
+EARLIER_RUNS = "earlier runs"
+_LOGS = "output of launches"
 USUAL_REASONS = ("dot files", "environments", EARLIER_RUNS, "--exclude", _LOGS)
 """The reasons to leave out a path that nearly every launch has."""
 _START_BYTES = 256
@@ -83,11 +85,13 @@ class WorkingFolder:
 
     def add(self, path: str) -> dict[str, list[int]]:
         """Return the stamps that including a further path would add."""
-        common, name = self.stamps, make_relative(os.curdir, path)
+        common = self.stamps
+        name = make_relative(os.curdir, path)
         self.stamps = {}
         self._included.add(name)
         self._visit(name, (self._root,))
-        added, self.stamps = self.stamps, common
+        added = self.stamps
+        self.stamps = common
         return added
 
     def _visit(self, path: str, parents: tuple[Path, ...]) -> None:
@@ -100,7 +104,8 @@ class WorkingFolder:
                 reason = "" if path in self._included else self._find_reason(path)
             names = [] if reason or not os.path.isdir(path) else sorted(os.listdir(path))
         except OSError:
-            reason, names = "unreadable", []
+            reason = "unreadable"
+            names = []
         if names and (real := Path(path).resolve()) in parents:
             reason = "links to a folder above them"
         if reason:
@@ -158,7 +163,8 @@ def _is_output_of_launch(path: str) -> bool:
 
 def classify_folder(folder: Path) -> str:
     """Return the reason to leave out a folder for what it holds, or ""."""
-    name, content = folder.name, set(os.listdir(folder))
+    name = folder.name
+    content = set(os.listdir(folder))
     if content & ENVIRONMENT_FILES:
         return "environments"
     has_code = any(own.endswith(".py") for own in content)  # a script may have saved beside itself

@@ -88,7 +88,8 @@ class InstalledPackages:
                     yield needed
 
     def _add_dependencies(self, names: Iterable[str]) -> set[str]:
-        seen, waiting = set(), [(name, "") for name in names]
+        seen = set()
+        waiting = [(name, "") for name in names]
         while waiting:
             name, extra = entry = waiting.pop()
             if entry in seen or name not in self._found:
@@ -123,8 +124,10 @@ class InstalledPackages:
         )
 
     def _describe(self, name: str) -> Package:
-        found, is_required = self._found[name], name in self._required
-        version, origin = found.version.partition("+")[0], wheels.read_origin(found)
+        found = self._found[name]
+        is_required = name in self._required
+        version = found.version.partition("+")[0]
+        origin = wheels.read_origin(found)
         if name == PACKAGE:
             self._local[name] = wheels.LocalPackage(found, self._folder)
             return Package(name, self._versions[name], "", True)

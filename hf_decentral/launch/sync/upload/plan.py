@@ -124,7 +124,8 @@ class SetupPlan:
             amount = format_files([size for size, _ in self.files.values()])
             lines.append(f"copy {amount} to {self.machine.folder}: {copied}")
         if self.missing:
-            names, is_new = [own.name for own in self.missing], self.base is not self.survey.chosen
+            names = [own.name for own in self.missing]
+            is_new = self.base is not self.survey.chosen
             main = [name for name in names if name in main_packages]
             shown = f"{', '.join(main)}, ..." if main and len(names) > MOST_NAMES else format_names(names)
             where = f" on top of {self.base['path']}" if self.base and is_new else ""

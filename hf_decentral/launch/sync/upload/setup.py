@@ -40,8 +40,11 @@ class MachineSetup:
     def __init__(
         self, options: LaunchOptions, program: ScriptDescription, machines: Sequence[RemoteMachine]
     ) -> None:
-        self._options, self._program, self._machines = options, program, machines
-        self._script, self._pool = program.script, ThreadPoolExecutor(len(machines))
+        self._options = options
+        self._program = program
+        self._machines = machines
+        self._script = program.script
+        self._pool = ThreadPoolExecutor(len(machines))
         self.plan_again()
 
     def plan_again(self) -> None:
@@ -111,7 +114,8 @@ class MachineSetup:
             )
         plans = self.wait_for_plans()
         for plan in plans:
-            target, lines = plan.machine.target, self.describe(plan)
+            target = plan.machine.target
+            lines = self.describe(plan)
             heading = f"Setting up {target}:" if lines else f"{target} is up to date."
             print_message("\n  ".join([heading, *lines, *plan.describe_reused_python()]))
             kept = (name for name in plan.disk.stale if name not in plan.disk.outdated)
@@ -125,7 +129,8 @@ class MachineSetup:
     def _print_uncopied_inputs(self, absent: list[str]) -> None:
         """Name the paths in the command that a remote machine will lack, wholly or in part."""
         checkpoints = list(map(Path, self._list_sent_checkpoints()))
-        uncopied, partly_sent = [], []
+        uncopied = []
+        partly_sent = []
         for path in filter(self._folder.leaves_out, self._named):
             relative = Path(make_relative(os.curdir, path))
             if not any(checkpoint.is_relative_to(relative) for checkpoint in checkpoints):
@@ -198,7 +203,8 @@ class MachineSetup:
         return any(orders) or not all(plan.disk.has_folder for plan in plans)
 
     def _make_order(self, plan: SetupPlan, uses_gpus: bool) -> Order:
-        target, home = plan.machine.target, self._home
+        target = plan.machine.target
+        home = self._home
         gpus = plan.survey.gpus if uses_gpus else None
         try:
             builds = torch_builds.choose_builds(str(target), metadata.version("torch"), gpus)
@@ -222,7 +228,8 @@ class MachineSetup:
 
     def _choose_pythons(self, plan: SetupPlan) -> list[str]:
         """Return the Pythons for a new environment: this machine's version, then any that would work."""
-        target, found = plan.machine.target, plan.survey.others
+        target = plan.machine.target
+        found = plan.survey.others
         same = [own["path"] for own in found if own["version"] == PYTHON_VERSION]
         usable = same or [own["path"] for own in found if self._home.supports_python(own["version"])]
         if target.python and not usable:

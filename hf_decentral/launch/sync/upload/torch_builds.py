@@ -27,7 +27,8 @@ _CUDA_BUILDS = {
     "cu128": _Needs(525, 7.5, math.inf, range(9, 12)),
     "cu126": _Needs(525, 5.0, 9.0, range(9, 15)),
 }
-DEFAULT, CPU = "", "cpu"
+DEFAULT = ""
+CPU = "cpu"
 
 
 def choose_builds(machine: str, torch_version: str, gpus: str | None) -> list[str]:
@@ -52,7 +53,8 @@ def choose_builds(machine: str, torch_version: str, gpus: str | None) -> list[st
             "all machines train on GPUs, or all on CPUs",
             "start that container with its GPUs, or put CUDA_VISIBLE_DEVICES= before the command",
         )
-    driver, cards = int(drivers[0]), sorted({float(own) for own in re.findall(r", *(\d+\.\d+)", gpus)})
+    driver = int(drivers[0])
+    cards = sorted({float(own) for own in re.findall(r", *(\d+\.\d+)", gpus)})
     builds = {DEFAULT: _CUDA_BUILDS["cu130" if version.minor >= 11 else "cu128"]}  # CUDA 13 or 12
     builds |= {name: needs for name, needs in _CUDA_BUILDS.items() if version.minor in needs.releases}
     drivers_needed = {

@@ -69,7 +69,8 @@ class LocalPackage:
         folder: WorkingFolder | None = None,
         may_stay_in_folder: bool = False,
     ) -> None:
-        self._package, self._folder = package, folder
+        self._package = package
+        self._folder = folder
         self.held_back: list[str] = []
         self._files: dict[str, Path] = {}
         self._texts: dict[str, str] = {}
@@ -138,7 +139,9 @@ class LocalPackage:
 
     def pack(self, digest: str) -> tuple[str, bytes]:
         """Return the file name and the content of the package's wheel."""
-        content, record, names = io.BytesIO(), io.StringIO(), [*self._files, *self._texts]
+        content = io.BytesIO()
+        record = io.StringIO()
+        names = [*self._files, *self._texts]
         stem = next(found[1] for name in names if (found := re.fullmatch(r"([^/]+)\.dist-info/WHEEL", name)))
         with zipfile.ZipFile(content, "w", zipfile.ZIP_DEFLATED, strict_timestamps=False) as wheel:
             for name, path in self._files.items():

@@ -53,7 +53,9 @@ class BucketAverager:
     """
 
     def __init__(self, model: DistributedDataParallel, run: Run) -> None:
-        self._run, self._hooks, self.group = run, model._comm_hooks, model.process_group
+        self._run = run
+        self._hooks = model._comm_hooks
+        self.group = model.process_group
         self._layout = BucketLayout.from_ddp(model)
         self._usage = UsageExchange(model.process_group, run.gather, run.timeout)
         self._nested: Counter[int] = Counter()

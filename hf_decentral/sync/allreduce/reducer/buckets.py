@@ -25,7 +25,9 @@ class Bucket:
     def __init__(
         self, params: list[Tensor], device: torch.device, index: int, is_last: bool, shares_memory: bool
     ) -> None:
-        self._params, self._index, self._is_last = params, index, is_last
+        self._params = params
+        self._index = index
+        self._is_last = is_last
         self.shares_memory = shares_memory and params[0].device == device
         self._device = device
         self._replaced: Tensor | None = None
@@ -87,7 +89,8 @@ class Bucket:
     def fill(self) -> None:
         """Copy the gradients into the buffer; a parameter without one counts as zeros."""
         self._replaced = None
-        views, gradients = [], []
+        views = []
+        gradients = []
         for param, view in zip(self._params, self._view_of.values(), strict=True):
             if (gradient := param.grad) is None:
                 view.zero_()
@@ -108,7 +111,8 @@ class Bucket:
         if mean.data_ptr() != self._flat.data_ptr():
             self._flat.copy_(mean)
         self._replaced = None
-        views, gradients = [], []
+        views = []
+        gradients = []
         for param, view in zip(self._params, self._view_of.values(), strict=True):
             if id(param) in unused:
                 continue

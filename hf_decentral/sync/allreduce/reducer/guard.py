@@ -57,9 +57,11 @@ class ReducerGuard:
 
     def _make_error(self, name: str) -> ParameterError:
         if self.is_wrapper_used:
-            cause, advice = "it was frozen when the model was wrapped", "wrap it again after unfreezing"
+            cause = "it was frozen when the model was wrapped"
+            advice = "wrap it again after unfreezing"
         else:
-            cause, advice = "the script calls the model inside the wrapper", "call the wrapper"
+            cause = "the script calls the model inside the wrapper"
+            advice = "call the wrapper"
         return ParameterError(
             f"the gradient of {name!r} was not averaged between the workers, because {cause}",
             "torch's DDP averages only what passes its forward(), if it was trainable at first",

@@ -61,7 +61,8 @@ class NodeJoin:
         self._numbers = count(CLIPPING + 1)
         self._joined: set[int] = set()  # the models whose last exchange followed no pass of this process
         self._is_closed = False
-        self._node, self._thread = node, threading.get_ident()
+        self._node = node
+        self._thread = threading.get_ident()
 
     def close(self) -> None:
         """Ignore further announcements, since each process frees a finished model at another time."""

@@ -72,7 +72,8 @@ class NodeSynchronizer(GradientSynchronizer):
 
     def broadcast_gradients(self, source: int) -> None:
         """Give all processes the gradients of the one at place ``source`` in the node. Collective."""
-        params, group = self.averager.parameters.list_trainable(), self.averager.group
+        params = self.averager.parameters.list_trainable()
+        group = self.averager.group
         used = self._run.gather([p.grad is not None for p in params])[source]
         for p, is_used in zip(params, used, strict=True):
             if not is_used:

@@ -20,7 +20,9 @@ class AveragedParameters:
     """
 
     def __init__(self, model: DistributedDataParallel, run: Run) -> None:
-        self._module, self._ignored, self._run = model.module, model.parameters_to_ignore, run
+        self._module = model.module
+        self._ignored = model.parameters_to_ignore
+        self._run = run
         self.candidates = self._list_model_parameters()
         self.agreed = {name: p for name, p in self.candidates.items() if p.requires_grad}
         self._optimized: list[Tensor] = []

@@ -34,7 +34,8 @@ class ShardedUsageCheck:
 
         The parameters are collected over a step's passes, and compared in the pass that ends the step.
         """
-        reached, names = find_parameters_in_graph([loss]), []
+        reached = find_parameters_in_graph([loss])
+        names = []
         self._used |= reached
         if ends_step:
             names = [name for name, param in list_gathered_parameters(models) if param in self._used]

@@ -66,7 +66,9 @@ class GradientSynchronizer:
     """
 
     def __init__(self, model: DistributedDataParallel, run: Run) -> None:
-        self.module, self._run, self.averager = model.module, run, BucketAverager(model, run)
+        self.module = model.module
+        self._run = run
+        self.averager = BucketAverager(model, run)
         self._roll_call = RollCall(model.process_group, run.timeout)
         self.runs = WeakSet([run])
         self.later_sharers: WeakSet[GradientSynchronizer] = WeakSet()
@@ -132,7 +134,8 @@ class GradientSynchronizer:
         Args:
             is_only_model: whether the loss must be this model's, even if it reaches no parameter here.
         """
-        self._ends_step, self._is_only_model = ends_step, is_only_model
+        self._ends_step = ends_step
+        self._is_only_model = is_only_model
         self._uses_accelerator = True
         try:
             yield
@@ -286,7 +289,8 @@ class GradientSynchronizer:
             self._check_step(optimizer)
         # Any later gradients are new.
         self.has_local_gradients |= self._may_assign_gradients
-        self._is_new_step, self._has_forward_in_step = True, False
+        self._is_new_step = True
+        self._has_forward_in_step = False
 
     def _check_step(self, optimizer: Optimizer) -> None:
         if self._is_in_backward:

@@ -34,7 +34,8 @@ class UsageExchange:
     def __init__(
         self, group: dist.ProcessGroup, gather: Callable[[Any], list[Any]], timeout: timedelta | None
     ) -> None:
-        self._gather, self._timeout = gather, timeout
+        self._gather = gather
+        self._timeout = timeout
         gloo = find_gloo_backend(group) or _open_gloo_beside(group)
         self._channel = Channel(Link(gloo, gloo.options._timeout), next(_first_tags)) if gloo else None
 

@@ -28,7 +28,8 @@ def list_matrices(shapes: Shapes) -> dict[str, tuple[int, int]]:
     """
     matrices = {}
     for name, shape in shapes.items():
-        sides, numel = [side for side in shape if side != 1], math.prod(shape)
+        sides = [side for side in shape if side != 1]
+        numel = math.prod(shape)
         if len(sides) > 1 and numel >= SMALLEST_MATRIX:
             width = sides[-1] if sides[-1] >= WIDE else numel // sides[0]
             matrices[name] = numel // width, width

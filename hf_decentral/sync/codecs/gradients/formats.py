@@ -18,7 +18,8 @@ from hf_decentral.utils.names import import_object, parse_call_expression
 if TYPE_CHECKING:
     from hf_decentral.sync.codecs.gradients.tiles import TileFormat
 
-PLAIN, AUTO_FORMAT = "plain", "auto"
+PLAIN = "plain"
+AUTO_FORMAT = "auto"
 SPLIT = "split"
 """The format that sends most of a gradient during the next step. ``auto`` may choose it too."""
 SPLIT_BYTES = 6  # of memory for each element: the look-ahead's offset, the signs in flight, and a margin
@@ -26,7 +27,8 @@ AUTO_CHOICES = PLAIN, "bf16", "int8", "int4"
 """The formats among which ``auto`` chooses, the most exact first."""
 AUTO_SUGGESTIONS = "int1", "subbit"
 """The formats that ``auto`` names if they would be faster, where it may not take them."""
-PROVEN_BETA1, PROVEN_BETA2 = (0.8, 0.95), (0.95, 0.999)
+PROVEN_BETA1 = (0.8, 0.95)
+PROVEN_BETA2 = (0.95, 0.999)
 """The ranges of Adam's betas in which ``auto`` may go below 4 bits, by benchmarks/late_gradients.py."""
 PROVEN_OPTIMIZERS = "Adam or AdamW with beta1 {}-{} and beta2 {}-{}".format(*PROVEN_BETA1, *PROVEN_BETA2)
 _LEAST_BETA1 = 0.6  # up to which no look-ahead is best
@@ -170,7 +172,8 @@ class FormatSpec:
 @lru_cache
 def parse_format(averaging: str) -> FormatSpec:
     """Return the parts of a name. It refuses none, since gossip's methods are looked up here too."""
-    is_dense, is_idle = averaging.endswith(DENSE), averaging.endswith(IDLE)
+    is_dense = averaging.endswith(DENSE)
+    is_idle = averaging.endswith(IDLE)
     call = averaging.removesuffix(IDLE if is_idle else DENSE)
     has_rules = ";" in averaging  # for some parameters, which only gossip has
     family = averaging if has_rules else call.partition("(")[0].strip()
@@ -235,7 +238,8 @@ def get_caution(averaging: str) -> str:
 
 def _parse_arguments(averaging: str) -> tuple[int, ...]:
     spec = parse_format(averaging)
-    name, names = spec.family, spec.row.arguments
+    name = spec.family
+    names = spec.row.arguments
     with suppress(ValueError, TypeError):
         given = parse_call_expression(spec.call).arguments or ()
         if len(given) <= len(names) and all(type(number) is int and number > 0 for number in given):

@@ -17,9 +17,12 @@ from torch import Tensor
 
 _STEP = {1: 2.0, 2: 1.25}  # between levels, over the mean magnitude: least squares for a normal distribution
 _LARGEST_FACTOR = 127
-_MANTISSA, _EXPONENT = 23, 0x7F800000  # of a float32
+_MANTISSA = 23  # of a float32
+_EXPONENT = 0x7F800000  # of a float32
 # Lower bounds of scales, whose products are then never subnormal: some devices would flush those to zero.
-SMALLEST_ROW, SMALLEST_COLUMN, _SMALLEST_UNIT = 2.0**-70, 2.0**-30, 2.0**-24
+SMALLEST_ROW = 2.0**-70
+SMALLEST_COLUMN = 2.0**-30
+_SMALLEST_UNIT = 2.0**-24
 _SPIKE = 5.0  # a gradient this many times as large as the next one
 _HARMLESS = 0.25  # a residual up to this share of the gradient's norm
 
@@ -33,7 +36,9 @@ class LowBitQuantizer:
     """
 
     def __init__(self, bits: int, rank: int, height: int, width: int, device: torch.device) -> None:
-        self._bits, self._rank, self._sides = bits, rank, [height, width]
+        self._bits = bits
+        self._rank = rank
+        self._sides = [height, width]
         places = 2 ** torch.arange(0, 8, bits, device=device)
         self._places = (2 ** torch.arange(0, 16, bits, device=device)).float()  # packs two bytes at once
         self._top = (2**bits - 1) / 2  # the levels are -top, -top + 1, ..., top
@@ -67,7 +72,8 @@ class LowBitQuantizer:
 
     def decode_mean(self, first: Tensor, second: Tensor) -> Tensor:
         """Return the mean of the tiles in two messages, bitwise equal on every device."""
-        fields, count = self._unpack(torch.cat([first, second]), 0.5), len(first)
+        fields = self._unpack(torch.cat([first, second]), 0.5)
+        count = len(first)
         mean = self._decode(*(field[:count] for field in fields))
         # In halves, so that the second message needs no more memory than the first.
         for half, *others in zip(mean.chunk(2), *(field[count:].chunk(2) for field in fields), strict=True):
@@ -158,7 +164,8 @@ def add_gradients_to_residual(tiles: Tensor, residual: Tensor, previous_norms: T
     is dropped if both it and the previous gradient are far larger than the new gradient. A large residual
     alone is normal: with 1 or 2 bits, sparse gradients accumulate for several steps before being sent.
     """
-    norm, left_over = compute_tile_norms(tiles), compute_tile_norms(residual)
+    norm = compute_tile_norms(tiles)
+    left_over = compute_tile_norms(residual)
     # An unused parameter sends zeros and keeps its residual, which DDP would otherwise discard.
     used: Tensor = norm != 0
     limit = torch.minimum(previous_norms / _SPIKE, left_over.div_(_HARMLESS))

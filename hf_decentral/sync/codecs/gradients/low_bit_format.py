@@ -20,7 +20,8 @@ from hf_decentral.sync.codecs.gradients.tiles import (
 _FACTOR_BITS = 8
 _LARGEST_TILE = 1 << 20  # elements; factors weigh less in large tiles
 _GPU_CHUNK = 1 << 25  # elements; a chunk takes over 100 kernels, whatever its size
-_LOWEST_RANK, _HIGHEST_RANK = 4, 32
+_LOWEST_RANK = 4
+_HIGHEST_RANK = 32
 _OVERHEAD = 0.55  # bits per element for factors, scales and padding, which set the rank
 WORTHWHILE = 0.8  # of the bytes in 4 bits; matrices that would need more are sent in 4 bits
 

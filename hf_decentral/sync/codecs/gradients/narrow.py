@@ -31,10 +31,13 @@ _SIZES = {
 }
 _OCTAVES = 14  # smaller columns than this below the largest do not count for the sizes
 _GAIN_MANTISSA = 20  # bits cut from a float32, which leaves four significant ones
-_ITERATIONS, _RIDGE = 2, 1e-4  # on the squared Gram matrix; the ridge keeps weak directions independent
+_ITERATIONS = 2
+_RIDGE = 1e-4  # on the squared Gram matrix; the ridge keeps weak directions independent
 _LARGEST_FACTOR = 127
 # Lower bounds of scales, whose products are then never subnormal: some devices would flush those to zero.
-_SMALLEST_GAIN, _SMALLEST_ROW, _SMALLEST_UNIT = 2.0**-70, 2.0**-20, 2.0**-40
+_SMALLEST_GAIN = 2.0**-70
+_SMALLEST_ROW = 2.0**-20
+_SMALLEST_UNIT = 2.0**-40
 _LOW_BITS = 0x0101010101010101  # the lowest bit of each byte of an int64
 _GATHER_BITS = 0x0102040810204080  # a product with this has those eight bits in its highest byte
 
@@ -60,7 +63,8 @@ class NarrowQuantizer:
     def __init__(
         self, widths: tuple[int, ...], rank: int, columns: int, is_tall: bool, device: torch.device
     ) -> None:
-        self._rank, self._is_tall = rank, is_tall
+        self._rank = rank
+        self._is_tall = is_tall
         self._fields = count_field_bytes(widths, rank, columns)
         gain_bits, *directions = widths
         floats = partial(torch.tensor, dtype=torch.float32, device=device)
@@ -142,7 +146,8 @@ class NarrowQuantizer:
         rows = exact_rows.clamp(min=_SMALLEST_ROW)  # Adam weighs them equally too
         gram.div_(rows).div_(rows.mT)
         gram.diagonal(dim1=1, dim2=2).add_(_RIDGE * self._rank)
-        basis, squared = self._start.double(), gram.double() @ gram.double()
+        basis = self._start.double()
+        squared = gram.double() @ gram.double()
         for _ in range(_ITERATIONS):
             basis = low_bit.orthonormalize(basis.double() @ squared).float()
         # Halfway to equal strengths, so that a column's gain suits its weaker directions too.
@@ -188,7 +193,8 @@ class NarrowQuantizer:
     def _unpack(self, message: Tensor, power_of_two: float) -> tuple[Tensor, Tensor]:
         """Return the two factors of a multiple of a message."""
         _, exponents, integers, planes, _ = torch.split(message, self._fields, 1)
-        count, rows = len(message), 1 + len(self._tops)
+        count = len(message)
+        rows = 1 + len(self._tops)
         bits = self._spread.index_select(0, planes.int().flatten()).view(count, len(self._plane_bits), -1)
         words = bits.new_zeros(count, rows, bits.shape[2])
         digits = words.index_add_(1, self._plane_rows, bits << self._plane_bits[:, None]).view(torch.uint8)

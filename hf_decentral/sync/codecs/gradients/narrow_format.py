@@ -53,7 +53,8 @@ class NarrowFormat(TileFormat):
     def plan_chunk(self, parts: tuple[GradientRowRange, ...], workers: int) -> GradientChunk:
         """Choose the most directions' bits that fit the budget, in the tiles that send the fewest bytes."""
         _, _, height, width = parts[0]
-        fmt, limit = replace(self, is_tall=height > width), self.budget * len(parts) * height * width
+        fmt = replace(self, is_tall=height > width)
+        limit = self.budget * len(parts) * height * width
         shapes = fmt._list_chunk_shapes(len(parts), min(height, width), max(height, width), workers)
 
         def find_smallest(widths: tuple[int, ...]) -> GradientChunk:
@@ -63,14 +64,16 @@ class NarrowFormat(TileFormat):
         choices = _list_widths(fmt._orient(*shapes[0][1:])[0])
         if fitting := bisect_right(choices, limit, key=lambda widths: find_smallest(widths).message_bits):
             return find_smallest(choices[fitting - 1])
-        fewest, fallback = find_smallest(choices[0]), IntegerFormat(4).plan_chunk(parts, workers)
+        fewest = find_smallest(choices[0])
+        fallback = IntegerFormat(4).plan_chunk(parts, workers)
         return fewest if fewest.message_bits <= WORTHWHILE * fallback.message_bits else fallback
 
     def _list_chunk_shapes(
         self, count: int, rank: int, columns: int, workers: int
     ) -> list[tuple[int, int, int]]:
         """Return shapes with ever more tiles along the long side; one of them needs no tile of padding."""
-        across, fewest = math.ceil(rank / WIDE), math.ceil(columns / _LONGEST_TILE)
+        across = math.ceil(rank / WIDE)
+        fewest = math.ceil(columns / _LONGEST_TILE)
         shapes = []
         for along in range(fewest, fewest + workers):
             long = 8 * math.ceil(columns / along / 8)  # a byte holds a bit of eight columns

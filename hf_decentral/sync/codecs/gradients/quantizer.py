@@ -27,7 +27,9 @@ logger = logging.getLogger(__name__)
 
 # The largest integer by the bits; not 127, which scales that were rounded down could turn into 128.
 _LEVELS = {8: 126, 4: 7}
-_SMALLEST_ROW, _SMALLEST_COLUMN = 1e-25, 1e-12  # scales; their product is still a normal float32
+# Scales; their product is still a normal float32.
+_SMALLEST_ROW = 1e-25
+_SMALLEST_COLUMN = 1e-12
 # A residual is at most half a quantization step. If it exceeds this many steps of the next gradient, that has
 # fallen to less than a fifth: there was a spike, and feeding its residual back would undo the clipping.
 _STALE_STEPS = 2.5
@@ -53,7 +55,8 @@ def _quantize(tiles: Tensor, scales: Tensor, packed: bool) -> Tensor:
     rounding error. Return the integers, two per byte value if ``packed``.
     """
     _, height, width = tiles.shape
-    rows, columns = scales[:, :height, None], scales[:, None, -width:]
+    rows = scales[:, :height, None]
+    columns = scales[:, None, -width:]
     step = rows * columns
     integers = torch.div(tiles, step, out=step).round_()
     # Packed, a byte holds an element of the tile's upper half and one of its lower half.
@@ -79,7 +82,8 @@ def _dequantize(messages: Sequence[tuple[Tensor, Tensor]], packed: bool) -> Tens
 def _dequantize_halves(integers: Tensor, scales: Tensor, packed: bool) -> list[Tensor]:
     """Return the upper and lower halves of dequantized tiles, or the whole tiles if not ``packed``."""
     _, half, width = integers.shape
-    rows, columns = scales[:, :-width, None], scales[:, None, -width:]
+    rows = scales[:, :-width, None]
+    columns = scales[:, None, -width:]
     if not packed:
         # The integers are a copy. Compiled code needs no temporary, and would have to write them back.
         scaled = integers.mul(columns) if torch.compiler.is_compiling() else integers.mul_(columns)
@@ -102,7 +106,9 @@ class Quantizer:
     """
 
     def __init__(self, bits: int, height: int, width: int) -> None:
-        self._bits, self._height, self._width = bits, height, width
+        self._bits = bits
+        self._height = height
+        self._width = width
         self._set_kernels(_EAGER)
 
     def encode(self, tiles: Tensor, residual: Tensor) -> Tensor:
@@ -111,7 +117,8 @@ class Quantizer:
         """
         levels = _LEVELS[self._bits]
         # Detached, or compiled code would be specific to the tensors that these are views of.
-        largest, residual = self._find_absmax(tiles.detach()), residual.detach()
+        largest = self._find_absmax(tiles.detach())
+        residual = residual.detach()
         # An unused parameter sends zeros and keeps its residual, which DDP would otherwise discard.
         unused = largest == 0
         keep = unused | (self._find_absmax(residual) <= largest * (_STALE_STEPS / levels))

@@ -26,15 +26,20 @@ from hf_decentral.sync.codecs.gradients.tiles import (
 PERIODS = 2, 8, 32
 """The values of k among which the link decides: those whose loss was measured."""
 
-_LARGEST_TILE, _SMALLEST_CHUNK = 1 << 25, 1 << 21  # elements; factors weigh less in large tiles
-_LOWEST_RANK, _HIGHEST_RANK = 4, 16
+# Elements; factors weigh less in large tiles.
+_LARGEST_TILE = 1 << 25
+_SMALLEST_CHUNK = 1 << 21
+_LOWEST_RANK = 4
+_HIGHEST_RANK = 16
 _BITS_PER_SIGN = 4  # the rank grows until a message is this many times as large as its signs
 _LARGEST_FACTOR = 7
 # The first of two iterations reads only every fourth row, if that leaves enough of them. On real gradients
 # this enlarges the residual by about 1 %, and leaving that iteration out by 10 %.
-_LARGEST_STRIDE, _ROWS_PER_RANK = 4, 16
+_LARGEST_STRIDE = 4
+_ROWS_PER_RANK = 16
 # Lower bounds of scales, whose products are then never subnormal: some devices would flush those to zero.
-_SMALLEST_ROW, _SMALLEST_COLUMN = 2.0**-80, 2.0**-40
+_SMALLEST_ROW = 2.0**-80
+_SMALLEST_COLUMN = 2.0**-40
 _RIDGE = 1e-3  # of the leading direction; rounding can make weaker ones linearly dependent
 
 
@@ -91,7 +96,8 @@ def _count_field_bytes(period: int, rank: int, height: int, width: int) -> list[
     """Return the sizes of a message's fields: the first row that sends signs (int32), the scales of these
     rows (bf16), their columns' exponents, the signs, the factors' exponents, the factors, and padding.
     """
-    rows, lines = -(-height // period), height + width
+    rows = -(-height // period)
+    lines = height + width
     sizes = [4, 2 * rows, width, rows * width // 8, lines, rank * lines // 2]
     return [*sizes, -sum(sizes) % 4]
 
@@ -103,11 +109,15 @@ class SubBitQuantizer:
     """
 
     def __init__(self, period: int, rank: int, height: int, width: int, device: torch.device) -> None:
-        self._period, self._rank, self._height, self._width = min(period, height), rank, height, width
+        self._period = min(period, height)
+        self._rank = rank
+        self._height = height
+        self._width = width
         self._fields = _count_field_bytes(period, rank, height, width)
         self._first_stride = min(max(height // (_ROWS_PER_RANK * rank), 1), _LARGEST_STRIDE)
         self._rows = torch.arange(0, height, self._period, device=device)
-        places, words = 2 ** torch.arange(8, device=device), torch.arange(256, device=device)[:, None]
+        places = 2 ** torch.arange(8, device=device)
+        words = torch.arange(256, device=device)[:, None]
         self._places = places.float()
         self._signs = (words // places % 2 * 2 - 1).float()
         self._integers = (words // places[::4] % 16 - 8).float()
@@ -167,7 +177,8 @@ class SubBitQuantizer:
         weights = used / rows.mT
         right = basis
         for stride in self._first_stride, 1:
-            sample, sample_weights = rest[:, ::stride], weights[:, :, ::stride]
+            sample = rest[:, ::stride]
+            sample_weights = weights[:, :, ::stride]
             left = right.add(self._noise).div_(columns) @ sample.mT
             left = low_bit.orthonormalize(left.mul_(sample_weights))
             right = (left.mul_(sample_weights) @ sample).div_(columns)
@@ -186,7 +197,8 @@ class SubBitQuantizer:
 
     def _take_signs(self, rest: Tensor, used: Tensor, first: Tensor) -> tuple[Tensor, ...]:
         """Subtract the scaled signs of this turn's rows from ``rest``; return scales, exponents and bits."""
-        index, all_rows = self._index_rows(first), rest.view(-1, self._width)
+        index = self._index_rows(first)
+        all_rows = rest.view(-1, self._width)
         chosen = all_rows.index_select(0, index).view(len(rest), -1, self._width)
         rows, columns = low_bit.fit_row_column_scales(chosen, signs := torch.empty_like(chosen))
         # No sign is zero, so rows and columns of zeros get a scale of zero.

@@ -24,7 +24,8 @@ from hf_decentral.sync.codecs.gradients.adapters import Shapes as Shapes
 
 SCALE_BITS = 16
 _CHUNKS_PER_MODEL = 11  # chunks per model: more would overlap better with backward, and launch more kernels
-SMALLEST_CHUNK, _LARGEST_CHUNK = 1 << 18, 1 << 25  # elements; the upper bound limits temporary memory
+SMALLEST_CHUNK = 1 << 18
+_LARGEST_CHUNK = 1 << 25  # elements; the upper bound limits temporary memory
 LARGEST_ON_CPU = 1 << 20  # no launches to save there, and large temporaries cause page faults
 _SHARE_OF_REST = 1 / 3  # of an adapter's unsent matrices; a larger chunk would hold up the last ones
 _SMALLEST_VECTOR_CHUNK = 1 << 13  # elements
@@ -157,7 +158,8 @@ class GradientChunk:
         _, height, width = self.shape
         end = 0
         for part in self.parts:
-            begin, end = end, end + _ceil_div(part.height, height) * _ceil_div(part.width, width)
+            begin = end
+            end = end + _ceil_div(part.height, height) * _ceil_div(part.width, width)
             yield part, slice(begin, end)
 
     def pack_into_tiles(self, flat: Mapping[str, Tensor], dtype: torch.dtype) -> Tensor:
@@ -179,7 +181,8 @@ class GradientChunk:
         """Copy this chunk's tensor ``[tiles, height, width]`` back into the flattened gradients; the inverse
         of :meth:`pack_into_tiles`.
         """
-        like, tiles = flat[self.parts[0].name], tiles.view(self.shape)
+        like = flat[self.parts[0].name]
+        tiles = tiles.view(self.shape)
         if self._stacks_parts(like):
             stacked = tiles.new_empty(len(self.parts), like.numel())
             for source, target in self._iter_stacked_views(tiles, stacked):
@@ -213,7 +216,8 @@ class GradientChunk:
 
 def _iter_matching_views(tiles: Tensor, matrices: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
     """Yield matching views of matrices ``[count, rows, columns]`` and of their tiles."""
-    (_, height, width), (count, *sides) = tiles.shape, matrices.shape
+    (_, height, width) = tiles.shape
+    (count, *sides) = matrices.shape
     grid = tiles.view(count, -1, _ceil_div(sides[1], width), height, width).transpose(2, 3)
     for rows, columns in product(*map(_split_axis_into_tiles, sides, (height, width))):
         tiled = grid[:, rows.tiles, : rows.used, columns.tiles, : columns.used]
@@ -340,7 +344,8 @@ def _group_row_ranges_by_size(
             part = GradientRowRange(name, first, min(step, height - first), width)
             if group and filled + part.height * width / 2 > group_numel:
                 yield tuple(group)
-                group, filled = [], 0
+                group = []
+                filled = 0
             group.append(part)
             filled += part.height * width
     yield tuple(group)

@@ -271,7 +271,8 @@ def _extract_codec_argument(
     """Separate the optional codec from the numeric arguments of a parsed expression such as
     ``diloco(int4, 0.7)``. Return the expression without it, and ``{"codec": ...}`` or ``{}``.
     """
-    given, allowed = call.arguments or (), OPTIONAL_CODECS.get(call.name)
+    given = call.arguments or ()
+    allowed = OPTIONAL_CODECS.get(call.name)
     named = [value for value in given if isinstance(value, ParsedCallExpression)]
     if not allowed or not named:
         return call, {}

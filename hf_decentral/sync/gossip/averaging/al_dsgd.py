@@ -60,7 +60,9 @@ def al_dsgd(best: float, degree: float) -> Averaging:
     strength = best + degree
 
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
-        before, sent, workers = state["before"], x, round.workers
+        before = state["before"]
+        sent = x
+        workers = round.workers
         if strength and not round.is_idle:
             if "everybody" not in state.scratch:
                 state.scratch["everybody"] = Round.from_averaging_groups([range(workers)], workers)
@@ -93,7 +95,8 @@ def _pack_losses_for_all_reduce(x: Tensor, num_workers: int, state: State) -> Te
     """Return the payload that shares all workers' losses in one All-Reduce: a row for each local worker, with
     its loss in the column of its index and zeros elsewhere.
     """
-    here, loss = state.local.workers, state.local.loss
+    here = state.local.workers
+    loss = state.local.loss
     payload: Tensor = state.scratch.setdefault(
         "losses", x.new_zeros((len(here), num_workers), dtype=torch.float32)
     )

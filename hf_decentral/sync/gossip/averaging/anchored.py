@@ -70,7 +70,8 @@ def pullback(alpha: float, beta: float) -> Averaging:
     check_decay_factors(beta=beta)
 
     def land(x: Tensor, arrived: Tensor, state: State) -> None:
-        anchor, velocity = state["anchor"], state["momentum"].mul_(beta)
+        anchor = state["anchor"]
+        velocity = state["momentum"].mul_(beta)
         moved = zero_non_finite_(arrived - anchor)  # a mask of infinities would give NaN
         torch.add(arrived, velocity, out=anchor)
         velocity.add_(moved)

@@ -345,7 +345,8 @@ def check_sgd_without_momentum(plan: GossipPlan) -> None:
     check_optimizer_is_sgd(plan)
     for group in plan.optimizer.param_groups if plan.optimizer is not None else ():
         if group["momentum"]:
-            momentum, name = float(group["momentum"]), plan.averaging.partition("(")[0]
+            momentum = float(group["momentum"])
+            name = plan.averaging.partition("(")[0]
             raise SettingsError(
                 f"averaging={plan.averaging!r} was given with SGD(momentum={momentum:g})",
                 "expected momentum=0: the method has a momentum of its own, and the two would compound",

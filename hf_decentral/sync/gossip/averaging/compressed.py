@@ -104,7 +104,8 @@ def choco(codec: Codec, gamma: float) -> Averaging:
         if state.is_offloaded:
             return (yield from _run_offloaded_choco_round(x, round, state, gamma))
         fitted = cast(Codec, state.scratch["codec"])
-        known, gap = state[f"known {round.fingerprint}"], state[f"gap {round.fingerprint}"]
+        known = state[f"known {round.fingerprint}"]
+        gap = state[f"gap {round.fingerprint}"]
         messages, moved = get_message_buffers(x, fitted, state)
         torch.sub(x, known, out=moved)
         compress_rows_into_messages(fitted, moved, messages, state)
@@ -137,11 +138,15 @@ def _run_offloaded_choco_round(x: Tensor, round: Round, state: State, gamma: flo
     All copies cross the bus in the background. The round may still be dropped then, so its new vectors go to
     the spare pair, which changes places with the old one when the round is applied.
     """
-    scratch, codec, dtype = state.scratch, cast(Codec, state.scratch["codec"]), get_state_dtype(x)
-    known, gap = f"known {round.fingerprint}", f"gap {round.fingerprint}"
+    scratch = state.scratch
+    codec = cast(Codec, state.scratch["codec"])
+    dtype = get_state_dtype(x)
+    known = f"known {round.fingerprint}"
+    gap = f"gap {round.fingerprint}"
     if "average" not in scratch:
         scratch["average"] = torch.empty_like(x)
-    messages, average = _get_messages(x, codec, state), scratch["average"]
+    messages = _get_messages(x, codec, state)
+    average = scratch["average"]
     new_known, new_gap = scratch["spares"]
     vector = state[known].read_into(torch.empty_like(x, dtype=dtype))
     moved = torch.sub(x, vector, out=average if x.dtype == dtype else None)
@@ -168,7 +173,9 @@ def _fit_and_validate_codec(x: Tensor, codec: Codec, layout: Sequence[Span], sta
     """Adapt the codec to a bucket's parameter shapes and store it in ``state``. Raise a SettingsError if its
     compression error can be as large as its input, or if its messages are larger than the raw parameters.
     """
-    fitted, numel, width = codec.fit(layout), x.shape[1], x.element_size()
+    fitted = codec.fit(layout)
+    numel = x.shape[1]
+    width = x.element_size()
     if numel and fitted.contraction(numel) <= 0:
         raise SettingsError(
             f"codec {type(codec).__name__} was given for {numel:,} parameters, of which it may keep nothing",

@@ -49,7 +49,9 @@ def decentlam(beta: float) -> Averaging:
 
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
         averaged: Tensor = yield Send(round, x, into=x)
-        m, before, rate = state["momentum"], state["before"], state.local.rate
+        m = state["momentum"]
+        before = state["before"]
+        rate = state.local.rate
         m.mul_(beta)
         gained = before.sub_(averaged).mul_(reciprocal_lr_or_zero(rate))  # g~
         add_scaled_(averaged, m, rate, -1.0)  # x - lr (beta m + g~) without a division where the rate is 0

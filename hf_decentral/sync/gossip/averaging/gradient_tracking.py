@@ -46,12 +46,15 @@ def gradient_tracking() -> Averaging:
 
 
 def _run_gradient_tracking_round(x: Tensor, round: Round, state: State) -> Exchange:
-    c, before, rate = state["correction"], state["before"], state.local.rate
+    c = state["correction"]
+    before = state["before"]
+    rate = state.local.rate
     if round.is_idle:  # c stays as it is
         yield Send(round, x, into=x)
         before.copy_(add_scaled_(x, c, rate))
         return x
-    size, per_rate = x.shape[1], reciprocal_lr_or_zero(rate)
+    size = x.shape[1]
+    per_rate = reciprocal_lr_or_zero(rate)
     payload = get_scratch_buffer(state, "payload", x, 2)
     payload[:, size:].copy_(x).sub_(before).mul_(per_rate).add_(c)
     add_scaled_(payload[:, :size].copy_(x), c, rate)

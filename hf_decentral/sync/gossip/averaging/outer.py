@@ -73,7 +73,9 @@ def slowmo(beta: float, alpha: float) -> Averaging:
     _check_outer_lr_and_momentum(alpha, beta)
 
     def step(x: Tensor, state: State, span: slice) -> None:
-        rate, anchor, momentum = state.local.rate, state["anchor"], state["momentum"]
+        rate = state.local.rate
+        anchor = state["anchor"]
+        momentum = state["momentum"]
         delta = _compute_pseudo_gradient(x, anchor, state)
         # alpha lr (beta u + delta / lr), rearranged to avoid dividing by a rate of zero.
         moved = momentum.mul(beta)
@@ -169,7 +171,8 @@ def noloco(rate: float, momentum: float) -> Averaging:
     _check_outer_lr_and_momentum(rate, momentum)
 
     def step(x: Tensor, state: State, span: slice) -> None:
-        anchor, velocity = state["anchor"], state["momentum"]
+        anchor = state["anchor"]
+        velocity = state["momentum"]
         velocity.mul_(momentum).sub_(_compute_pseudo_gradient(x, anchor, state), alpha=rate)
         x.copy_(anchor.add_(velocity))
 

@@ -58,7 +58,8 @@ def powergossip(rank: int) -> Averaging:
         for round in rounds:
             if round.is_idle:
                 continue
-            name, shape = f"directions {round.fingerprint}", (len(x), len(round.matchings), parts.right)
+            name = f"directions {round.fingerprint}"
+            shape = (len(x), len(round.matchings), parts.right)
             if name not in state:
                 state[name] = _draw_initial_factors(parts, x).expand(shape).clone()
             elif state[name].shape != shape:
@@ -87,7 +88,8 @@ def _run_powergossip_round(x: Tensor, round: Round, state: State) -> Exchange:
     parts: _FactorMessageLayout = state.scratch["parts"]
     first, their_first, second, their_second = state.scratch["messages"]
     name = f"directions {round.fingerprint}"
-    known, updated = state[name], state.scratch[name]  # [W, matchings, right]
+    known = state[name]  # [W, matchings, right]
+    updated = state.scratch[name]  # [W, matchings, right]
     values = x if x.dtype == known.dtype else get_scratch_buffer(state, "wide", x).copy_(x)
     moved = get_scratch_buffer(state, "moved", x).zero_()
     for k, swap in enumerate(round.pairwise_rounds):
@@ -118,7 +120,8 @@ def _run_powergossip_round(x: Tensor, round: Round, state: State) -> Exchange:
             for i, weight in enumerate(weights):
                 gap = _compute_message_difference(second[i], their_second[i], weight)
                 for part in parts.thin:
-                    right, left = part.view_right_factor(gap), part.view_left_factor(their_first[i])
+                    right = part.view_right_factor(gap)
+                    left = part.view_left_factor(their_first[i])
                     part.view_matrix(moved[i]).addmm_(left, right.T, alpha=weight)
                     # Warm-start the next round from the new Q; a zero column keeps its old direction.
                     new = torch.where((right != 0).any(0), right, part.view_right_factor(known[i, k]))
@@ -195,7 +198,8 @@ class _FactorMessageLayout:
         self.plain: list[tuple[slice, slice]] = []
         self.left = self.right = 0
         for offset, rows, columns in list_matrix_offsets_and_shapes(layout):
-            place, first = slice(offset, offset + rows * columns), self.left
+            place = slice(offset, offset + rows * columns)
+            first = self.left
             if is_worth_factorizing(rank, rows, columns):
                 self.left += rank * rows
                 second = slice(self.right, self.right + rank * columns)

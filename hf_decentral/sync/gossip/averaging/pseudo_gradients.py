@@ -91,7 +91,8 @@ def average_compressed_pseudo_gradients(
         residual_decay: the factor by which the residual is multiplied in each round.
     """
     codec: Codec = state.scratch["codec"]
-    own, residual = x[:, span], state["residual"][:, span]
+    own = x[:, span]
+    residual = state["residual"][:, span]
     if not own.numel():  # more fragments than elements
         yield ResumeOnMainThread()
         return torch.empty_like(residual)

@@ -59,7 +59,8 @@ def _run_push_sum_round(x: Tensor, round: Round, state: State) -> Exchange:
     numerators, with the normalizer as its last column.
     """
     mass: Tensor = state["mass"]
-    numerator, weight = mass[:, :-1], mass[:, -1:]
+    numerator = mass[:, :-1]
+    weight = mass[:, -1:]
     moved = get_scratch_buffer(state, "moved", x)
     torch.div(numerator, weight, out=moved)
     still = None if x.dtype == moved.dtype else moved.to(x.dtype) == x

@@ -57,7 +57,8 @@ def qg_dsgdm(beta: float) -> Averaging:
 
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
         averaged: Tensor = yield Send(round, x, into=x)
-        m, moved = state["momentum"], state["before"]
+        m = state["momentum"]
+        moved = state["before"]
         moved.sub_(averaged).mul_(reciprocal_lr_or_zero(state.local.rate))
         m.mul_(beta).add_(moved, alpha=1 - beta)
         moved.copy_(averaged)

@@ -66,7 +66,8 @@ def scalecom(fraction: float, beta: float) -> Averaging:
 
     @add_resync_to_exchange
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
-        anchor, lost = state["anchor"], state["lost"]
+        anchor = state["anchor"]
+        lost = state["lost"]
         turn = state.get("sent", 0)
         # The local update. Subtracting nearby values first keeps its precision.
         update = zero_non_finite_(torch.sub(x, anchor, out=get_scratch_buffer(state, "update", x)))
@@ -103,8 +104,10 @@ def _init_scalecom_state(
     the last synchronized model, and a zero error-feedback residual.
     """
     # An index takes four bytes, but is sent half as often as its value: a broadcast against an All-Reduce.
-    count, width = count_selected_elements(fraction, x.shape[1]), x.element_size()
-    sent, plain = count * (width + 2), x.shape[1] * width
+    count = count_selected_elements(fraction, x.shape[1])
+    width = x.element_size()
+    sent = count * (width + 2)
+    plain = x.shape[1] * width
     if count < x.shape[1] and plain > SMALL_BUCKET_BYTES and sent > plain:
         raise make_oversized_message_error("ScaleCom", sent, plain)
     state.setdefault("anchor", x.clone())

@@ -81,7 +81,8 @@ def anytime(power: float) -> Averaging:
         steps = state.get("steps", 0) + 1
         weight = float(steps) ** power
         total = state.get("total", 0.0) + weight
-        sent, update = get_scratch_buffer(state, "sent", x, 2), _compute_optimizer_update(x, state)
+        sent = get_scratch_buffer(state, "sent", x, 2)
+        update = _compute_optimizer_update(x, state)
         query, lead = sent.tensor_split(2, 1)
         torch.mul(update, weight, out=lead).add_(state["lead"])
         torch.mul(lead, weight / total, out=query).sub_(update).add_(x)
@@ -123,7 +124,9 @@ def dadam3(beta1: float, beta2: float, beta3: float) -> Averaging:
 
     def gradient(g: Tensor, x: Tensor, state: State) -> None:
         _save_parameters_before_step(g, x, state)
-        first, second, largest = state["first"], state["second"], state["largest"]
+        first = state["first"]
+        second = state["second"]
+        largest = state["largest"]
         first.mul_(beta1).add_(g, alpha=1 - beta1)
         second.mul_(beta2).addcmul_(g, g, value=1 - beta2)
         scratch = get_scratch_buffer(state, "update", x)

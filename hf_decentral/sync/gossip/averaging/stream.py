@@ -238,7 +238,8 @@ def split_into_fragments(chunks: Sequence[Chunk], count: int) -> list[Fragment]:
     fragments: list[Fragment] = [[] for _ in range(count)]
     before = 0  # the bytes of all earlier chunks
     for chunk in chunks:
-        size, row = chunk.payload_bytes, 0
+        size = chunk.payload_bytes
+        row = 0
         while row < chunk.rows:
             # A row belongs to the fragment in which its first byte falls. Integers round alike everywhere.
             index = (before * chunk.rows + row * size) * count // (total * chunk.rows)
@@ -277,7 +278,8 @@ def _iterate_chunks(shapes: Sequence[Sequence[int]], chunk_elements: int) -> Ite
     for parameter, shape in enumerate(shapes):
         if not prod(shape):
             continue  # such as a shard of FSDP2 that got no rows
-        rows, columns = prod(shape[:1]), prod(shape[1:])
+        rows = prod(shape[:1])
+        columns = prod(shape[1:])
         most = max(1, chunk_elements // columns)
         for first in range(0, rows, most):
             yield Chunk(parameter, first, min(most, rows - first), columns)

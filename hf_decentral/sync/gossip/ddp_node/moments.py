@@ -55,7 +55,10 @@ class SlicedMoments:
     """
 
     def __init__(self, optimizer: Optimizer, division: RowDivision, node: Node, peers: PeerMemory) -> None:
-        self._optimizer, self._division, self._node, self._peers = optimizer, division, node, peers
+        self._optimizer = optimizer
+        self._division = division
+        self._node = node
+        self._peers = peers
         self.is_sliced = True
         self._full: Moments | None = None
         self._is_saving = self._is_updating = self._has_moments = self._was_used = False
@@ -104,10 +107,12 @@ class SlicedMoments:
         """Return the optimizer's state for this process's rows, with what the script has changed in it."""
         if self._is_updating:  # after an error inside the step
             self._replace_params(attrgetter("full"))
-            self._optimizer.state, self._is_updating = self._visible, False
+            self._optimizer.state = self._visible
+            self._is_updating = False
         if not self._is_visible_full():
             return self._rows
-        params, state = get_params(self._optimizer), self._optimizer.state
+        params = get_params(self._optimizer)
+        state = self._optimizer.state
         sliced = self._slice_moments({k: state[p] for k, p in enumerate(params) if p in state})
         return defaultdict(dict, {params[k]: values for k, values in sliced.items()})
 
@@ -128,7 +133,8 @@ class SlicedMoments:
             return
         optimizer = self._optimizer
         self._replace_params(attrgetter("full"))
-        self._rows, self._is_updating = optimizer.state, False
+        self._rows = optimizer.state
+        self._is_updating = False
         if self._was_used:
             warn_once(
                 "The script uses the optimizer's state, so each GPU now keeps full moments, as under DDP."
@@ -136,7 +142,8 @@ class SlicedMoments:
             optimizer.state = self._visible
             self._keep_full_moments(self._rows)
             return
-        params, local = get_params(optimizer), self._number_moments(self._rows)
+        params = get_params(optimizer)
+        local = self._number_moments(self._rows)
         steps_on_device = [k for k, values in local.items() if not values[_STEP].is_cpu]
         self._peers.offer((local, steps_on_device), params[0].device)
         self._has_moments = any(self._node.gather(bool(local)))
@@ -170,9 +177,11 @@ class SlicedMoments:
     def _keep_full_moments(self, rows: dict[Tensor, Any]) -> None:
         """Stop slicing, and put all processes' rows into the optimizer's state. Collective in the node."""
         full = join_moments(self._gather_slices(self._number_moments(rows), receives=True))
-        self.is_sliced, self._lazy.fetch = False, None
+        self.is_sliced = False
+        self._lazy.fetch = None
         self._peers.close()
-        state, params = self._optimizer.state, get_params(self._optimizer)
+        state = self._optimizer.state
+        params = get_params(self._optimizer)
         unsliced = {p: values for p, values in rows.items() if self._division.find(p) is None}
         known = dict(state)
         for outdated in (state, rows, self._rows):
@@ -200,7 +209,8 @@ class SlicedMoments:
             return
         rows = self._read_rows()
         self._begin_change()
-        self._optimizer.state, self._is_updating = rows, True
+        self._optimizer.state = rows
+        self._is_updating = True
         self._division.slice_gradients()  # a hook may have replaced them
         self._replace_params(attrgetter("local"))
 
@@ -265,7 +275,8 @@ class SlicedMoments:
     def _begin_saved_state(self, optimizer: Optimizer) -> None:
         if self._is_saving:  # a checkpoint must not count as the script's use
             rows = self._read_rows()
-            self._visible, optimizer.state = optimizer.state, rows
+            self._visible = optimizer.state
+            optimizer.state = rows
 
     def _complete_saved_state(self, optimizer: Optimizer, saved: dict[str, Any]) -> dict[str, Any]:
         if not self._is_saving:

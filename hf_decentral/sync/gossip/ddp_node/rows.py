@@ -76,7 +76,9 @@ class RowDivision:
     """
 
     def __init__(self, senders: int, processes: int, local_rank: int) -> None:
-        self._senders, self._processes, self._local_rank = senders, processes, local_rank
+        self._senders = senders
+        self._processes = processes
+        self._local_rank = local_rank
         self._params: list[SlicedParameter] = []
         self._by_id: dict[int, SlicedParameter] = {}
 
@@ -121,7 +123,8 @@ def compute_cuts(params: Sequence[Tensor], parts: int) -> list[list[int]]:
     keys = [p.data_ptr() or id(p) for p in params]
     distinct = dict(zip(keys, params, strict=True))
     total = sum(p.numel() for p in distinct.values())
-    cuts, before = {}, 0
+    cuts = {}
+    before = 0
     for key, p in distinct.items():
         is_divisible = p.numel() and p.dim() and p.is_contiguous() and keys.count(key) == 1
         rows = len(p) if is_divisible else 1

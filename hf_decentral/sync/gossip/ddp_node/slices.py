@@ -42,7 +42,8 @@ class DDPSlices(WeightSlices):
         self.replica_transport = replica_transport
         self.worker_shares = [size / sum(sizes) for size in sizes]
         self.restores_slices = len(node.ranks) > 1
-        self._optimizer, self._node = optimizer, node
+        self._optimizer = optimizer
+        self._node = node
         self._division = RowDivision(min(sizes), len(node.ranks), node.local_rank)
         self._backup: list[Tensor] | None = None  # the local weights of the other processes' rows
         self._swap_checksums: list[int] = []
@@ -106,7 +107,8 @@ class DDPSlices(WeightSlices):
         """Return a context that keeps the weights in the host's memory, and puts them back at its end."""
         self.refresh()
         params = [entry.full for entry in self._division] if len(self._node.ranks) > 1 else []
-        kept, checksums = copy_to_host(params, self._node.group) if params else [], self._swap_checksums
+        kept = copy_to_host(params, self._node.group) if params else []
+        checksums = self._swap_checksums
         try:
             yield
         finally:
@@ -152,7 +154,8 @@ class DDPSlices(WeightSlices):
 
         It does not communicate.
         """
-        backup, self._backup = self._backup or [], None
+        backup = self._backup or []
+        self._backup = None
         self.refresh()
         for rows, kept, checksum in zip(
             self._list_foreign_rows(), backup, self._swap_checksums, strict=False

@@ -38,7 +38,9 @@ class Channel:
     """
 
     def __init__(self, link: Link, first_tag: int = ONLY_TAG, compresses: bool = False) -> None:
-        self.link, self._first_tag, self._compresses = link, first_tag, compresses
+        self.link = link
+        self._first_tag = first_tag
+        self._compresses = compresses
         self._posted: defaultdict[_Slot, deque[tuple[Tensor, Handle]]] = defaultdict(deque)
         self._used: Counter[_Slot] = Counter()
         self._stager = Stager()  # its own, so that no result waits behind another channel's
@@ -97,7 +99,9 @@ class Channel:
 
     def expect_again(self) -> None:
         """Post receives for messages like those since the last call, the latest first."""
-        used, self._used, room = self._used, Counter(), _MAX_EARLY_BYTES
+        used = self._used
+        self._used = Counter()
+        room = _MAX_EARLY_BYTES
         for (peer, size), count in reversed(used.items()):
             fitting = min(count, room // size) if size else 0
             self._post_early((peer, size), fitting)
@@ -107,7 +111,8 @@ class Channel:
         return self._first_tag + min(size, CHANNEL_TAGS - 1)
 
     def _post_early(self, slot: _Slot, count: int) -> None:
-        (peer, size), posted = slot, self._posted[slot]
+        (peer, size) = slot
+        posted = self._posted[slot]
         try:
             with hide_from_profiler():
                 while len(posted) < count:

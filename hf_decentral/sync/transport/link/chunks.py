@@ -31,14 +31,18 @@ def assign_chunks_to_buffers(tensors: Iterable[Tensor], buffers: Tensor) -> Iter
     pairs.
     """
     chunk: Chunk = []
-    number, end, room = 0, 0, buffers.shape[1]
+    number = 0
+    end = 0
+    room = buffers.shape[1]
     for part in (
         part for tensor in tensors if tensor.numel() for part in split_into_views(tensor.detach(), room)
     ):
         start = end + -end % ALIGNMENT
         if start + part.nbytes > room:
             yield buffers[number, :end], chunk
-            chunk, number, start = [], (number + 1) % len(buffers), 0
+            chunk = []
+            number = (number + 1) % len(buffers)
+            start = 0
         end = start + part.nbytes
         chunk.append((part, buffers[number, start:end].view(part.dtype).view(part.shape)))
     if chunk:

@@ -71,11 +71,15 @@ class Link:
         striping: Future[list[Any]] | None = None,
         near: Collection[int] = (),
     ) -> None:
-        self._gloo, self.timeout, self._striping, self._near = gloo, timeout, striping, near
+        self._gloo = gloo
+        self.timeout = timeout
+        self._striping = striping
+        self._near = near
         self.rank: int = gloo.rank()
         self.size: int = gloo.size()
         self.peers = [peer for peer in range(self.size) if peer != self.rank]
-        self.is_striped, self._stager = striping is not None, Stager()
+        self.is_striped = striping is not None
+        self._stager = Stager()
 
     @classmethod
     def open(cls, group: dist.ProcessGroup, is_striped: bool = True) -> Link | None:
@@ -135,7 +139,8 @@ class Link:
 
     def _choose_stripes(self, nbytes: int, peer: int, tag: int, compresses: bool) -> list[Any]:
         """Return the backend for each part of a message; none for one that is sent as it is."""
-        gloo, striping = self._get_gloo(), self._striping
+        gloo = self._get_gloo()
+        striping = self._striping
         if (most := nbytes // MIN_STRIPE_BYTES) < 2 or peer in self._near:
             return []
         backends = self._wait_for_stripes(striping) if striping else [gloo] * compresses
@@ -164,7 +169,10 @@ class Link:
 
         Any thread may call it. Gloo cannot cancel an operation, but a receive that times out closes them all.
         """
-        gloo, striping, self._gloo, self._striping = self._gloo, self._striping, None, None
+        gloo = self._gloo
+        striping = self._striping
+        self._gloo = None
+        self._striping = None
         is_connected = striping is not None and striping.done() and not striping.exception()
         backends = [*filter(None, [gloo]), *(striping.result() if striping and is_connected else ())]
         for backend in backends:

@@ -37,7 +37,8 @@ def broadcast_(tensor: Tensor, group: dist.ProcessGroup | None = None) -> None:
     if (channel := _find_channel(group, tensor.nbytes)) is None:
         dist.broadcast(tensor, group=group, group_src=0)
         return
-    values, link = tensor.cpu().contiguous(), channel.link
+    values = tensor.cpu().contiguous()
+    link = channel.link
     if link.rank > 0:
         channel.start(receives=[(link.rank - 1, values)]).wait()
         tensor.copy_(values)
@@ -59,7 +60,8 @@ def sum_(tensor: Tensor, group: dist.ProcessGroup | None = None) -> None:
     if (channel := _find_channel(group, tensor.nbytes)) is None:
         dist.all_reduce(tensor, group=group)
         return
-    values, link = tensor.cpu().contiguous(), channel.link
+    values = tensor.cpu().contiguous()
+    link = channel.link
     parts = values.view(-1).tensor_split(link.size)
     for hop in range(link.size - 1):
         total = parts[(link.rank - hop - 1) % link.size]
@@ -76,5 +78,6 @@ def _pass_around(channel: Channel, parts: Sequence[Tensor], own: int) -> None:
 
 
 def _swap(channel: Channel, from_previous: Tensor, to_next: Tensor) -> None:
-    rank, size = channel.link.rank, channel.link.size
+    rank = channel.link.rank
+    size = channel.link.size
     channel.start([((rank - 1) % size, from_previous)], [((rank + 1) % size, to_next)]).wait()

@@ -85,7 +85,8 @@ class StagedWork(Work):
 
     def __init__(self, buffers: HostBuffers) -> None:
         super().__init__()
-        self._targets, self._gpu = buffers.targets, buffers.gpu
+        self._targets = buffers.targets
+        self._gpu = buffers.gpu
         self._done: Future[None] = Future()
 
     def complete(self, buffers: HostBuffers, wait_for_gloo: Callable[[], object]) -> None:
@@ -136,7 +137,8 @@ class Stager:
     """
 
     def __init__(self) -> None:
-        self._starter, self._finisher = BackgroundThread(), BackgroundThread()
+        self._starter = BackgroundThread()
+        self._finisher = BackgroundThread()
         for thread in (self._finisher, self._starter):
             weakref.finalize(self, thread.close)  # also at exit, which a thread inside torch would abort
         self._works: list[weakref.ref[StagedWork]] = []

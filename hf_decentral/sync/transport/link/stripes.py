@@ -54,7 +54,9 @@ def connect_stripes(gloo: Any, get_store: Callable[[int], Any], name: str, timeo
     def connect(stripe: int) -> Any:
         backend: Any = ProcessGroupGloo
         options = backend._Options()
-        options._devices, options._threads, options._timeout = [devices[stripe]], 1, timeout
+        options._devices = [devices[stripe]]
+        options._threads = 1
+        options._timeout = timeout
         return backend(PrefixStore(f"{name}/{stripe}", get_store(stripe)), gloo.rank(), gloo.size(), options)
 
     # The usual limit of 1024 would leave too few for the script's data loaders.

@@ -24,7 +24,8 @@ UNANSWERED = range(_ALL_TAGS - 1, _ALL_TAGS)  # for receives that must never com
 
 # These have a group's sends and receives to themselves, and so need no range.
 ONLY_TAG = 0  # where the group carries one kind of message
-_ROUND_BUCKETS, _ROUND_PHASES = 256, 4  # gossip's rounds
+_ROUND_BUCKETS = 256  # gossip's rounds
+_ROUND_PHASES = 4  # gossip's rounds
 
 
 def get_first_channel_tag(number: int) -> int:

@@ -57,7 +57,8 @@ class EmulatedCluster:
     """
 
     def __init__(self, drill: FaultDrillSettings, folder: Path, stack: ExitStack) -> None:
-        self._drill, self._folder = drill, folder
+        self._drill = drill
+        self._folder = folder
         self._context = multiprocessing.get_context("forkserver")
         self._network: _PartitionableNetwork | None = None
         if drill.link or drill.latency or any(fault.kind == "cut" for fault in drill.faults):

@@ -8,7 +8,8 @@ from dataclasses import dataclass, field
 from hf_decentral.errors import out_of_range_error
 from hf_decentral.sync.codecs.gradients.formats import FORMATS
 
-LIGHTHOUSE, DONOR = "lighthouse", "donor"
+LIGHTHOUSE = "lighthouse"
+DONOR = "donor"
 KINDS = {
     "kill": "kill -9 a host, the 'lighthouse', or the next 'donor' as it starts to send its state",
     "term": "SIGTERM a host",
@@ -86,9 +87,12 @@ class FaultDrillSettings:
 
         The last host never fails, so that it runs long enough to reveal resource leaks.
         """
-        draw, gap, faults = random.Random(self.seed), self.steps // (self.random_faults + 1), []
+        draw = random.Random(self.seed)
+        gap = self.steps // (self.random_faults + 1)
+        faults = []
         for number in range(1, self.random_faults + 1):
-            kind, slot = draw.choice(["kill"] * 4 + ["stop", "hang"]), draw.randrange(self.hosts - 1)
+            kind = draw.choice(["kill"] * 4 + ["stop", "hang"])
+            slot = draw.randrange(self.hosts - 1)
             target = LIGHTHOUSE if kind == "kill" and draw.random() < 0.1 else slot
             fault = Fault(kind, target, number * gap, draw.uniform(0, self.sleep + 0.05))
             back = Fault("join", target, fault.step + draw.randint(2, max(2, gap // 3)))

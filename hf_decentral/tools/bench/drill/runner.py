@@ -47,10 +47,14 @@ class _FaultInjectionRunner:
         cluster: EmulatedCluster,
         show: Callable[[Event], None],
     ) -> None:
-        self._drill, self._faults, self._cluster, self._show = drill, faults, cluster, show
+        self._drill = drill
+        self._faults = faults
+        self._cluster = cluster
+        self._show = show
         self.events: list[Event] = []
         self._began = time.monotonic()
-        self._step, self._step_at = -1, 0.0
+        self._step = -1
+        self._step_at = 0.0
         first = {fault.target: fault.kind for fault in reversed(faults)}
         late = [slot for slot in range(drill.hosts) if first.get(slot) == "join"]
         self._down: dict[int | str, str] = dict.fromkeys(late, "kill")  # the kind of fault, by target
@@ -114,7 +118,8 @@ class _FaultInjectionRunner:
         if event.get("step", -2) >= self._step - 1 or event["event"] == "group":
             self._returning.discard(event["slot"])
         if event.get("step", -1) > self._step:
-            self._step, self._step_at = event["step"], self._elapsed_seconds()
+            self._step = event["step"]
+            self._step_at = self._elapsed_seconds()
         if event["event"] == "sending" and self._down.pop(DONOR, None):
             self._inject_fault(Fault("kill", event["slot"], self._step))
         return event
@@ -128,7 +133,8 @@ class _FaultInjectionRunner:
         return (self._step, idle) >= (fault.step, fault.delay)
 
     def _inject_fault(self, fault: Fault) -> None:
-        target, cluster = fault.target, self._cluster
+        target = fault.target
+        cluster = self._cluster
         self._record_event({"event": fault.kind, "slot": target, "step": self._step})
         if fault.kind != "join":
             self._down[target] = fault.kind

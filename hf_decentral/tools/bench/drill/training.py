@@ -16,7 +16,10 @@ import psutil
 import torch
 import transformers
 
-_VOCABULARY, _CONTEXT, _ROWS, _HELD_OUT = 256, 16, 20_000, 128
+_VOCABULARY = 256
+_CONTEXT = 16
+_ROWS = 20_000
+_HELD_OUT = 128
 
 
 class StepReporterCallback(transformers.TrainerCallback, logging.Handler):
@@ -27,7 +30,8 @@ class StepReporterCallback(transformers.TrainerCallback, logging.Handler):
 
     def __init__(self, folder: str, slot: int, sleep: float) -> None:
         logging.Handler.__init__(self)
-        self._slot, self._sleep = slot, sleep
+        self._slot = slot
+        self._sleep = sleep
         self._drill = Client(f"{folder}/socket") if os.environ.get("LOCAL_RANK", "0") == "0" else None
 
     def send_event(self, event: str, **details: Any) -> None:
@@ -84,7 +88,8 @@ def main(folder: str, slot: int, drill: dict[str, Any]) -> None:
         vocab_size=_VOCABULARY, n_positions=_CONTEXT, n_embd=drill["width"], n_layer=1, n_head=1,
         bos_token_id=0, eos_token_id=0,
     )  # fmt: skip
-    restarts, output = drill["mode"] == "torchrun", Path(folder, "output")
+    restarts = drill["mode"] == "torchrun"
+    output = Path(folder, "output")
     args = library.TrainingArguments(
         str(output), max_steps=drill["steps"], seed=drill["seed"], learning_rate=3e-3, use_cpu=True,
         per_device_train_batch_size=4, per_device_eval_batch_size=_HELD_OUT, disable_tqdm=True,

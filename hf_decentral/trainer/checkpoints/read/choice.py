@@ -80,7 +80,8 @@ def resolve_checkpoint(
         compares: whether this rank compares its disk's files with those of the first.
     """
     resume_from = _reconcile_found_checkpoints(plugin, Path(output_dir), resume_from)
-    auto, rank = resume_from == "auto", plugin.accelerator.process_index
+    auto = resume_from == "auto"
+    rank = plugin.accelerator.process_index
     latest = resume_from in RESUME_LATEST and not (auto and Path(resume_from).is_dir())
     named = Path(resume_from).expanduser() if resume_from and not latest else None
     # A resumed run may have been killed while it rewrote its checkpoint.
@@ -185,7 +186,8 @@ def _read_pickled_process_count(folder: Path) -> int:
 
 def warn_if_world_size_changed(plugin: DecentralizedPlugin, folder: Path) -> None:
     """Warn if another number of processes loads a checkpoint's stock files. Collective."""
-    saved, now = max(plugin.handler.gather(_count_saved_processes(folder))), plugin.accelerator.num_processes
+    saved = max(plugin.handler.gather(_count_saved_processes(folder)))
+    now = plugin.accelerator.num_processes
     if saved not in (0, now) and plugin.accelerator.is_main_process:
         batch = (
             "The global batch and the position in the data change with that, unless the batch size or "
@@ -254,7 +256,8 @@ def _has_checkpoint_to_resume(plugin: DecentralizedPlugin, output: Path) -> bool
 
 def _require_latest_checkpoint(plugin: DecentralizedPlugin, directory: CheckpointDir) -> Path:
     """Return the latest checkpoint that is complete on any disk; raise if there is none. Collective."""
-    output, chosen = directory.root, copies.find_latest_checkpoint(plugin, directory)
+    output = directory.root
+    chosen = copies.find_latest_checkpoint(plugin, directory)
     if chosen is None and any(plugin.handler.gather(bool(directory.list_complete_checkpoints()))):
         raise SettingsError(
             f"the machines have different saves under the same names in {output}",
@@ -282,7 +285,8 @@ def _warn_of_incomplete_checkpoint(
         for number, path in directory.list_all_checkpoints().items()
         if path.name not in deleted
     ]
-    found, step = set().union(*plugin.handler.gather(own)), directory.parse_checkpoint_number(chosen) or 0
+    found = set().union(*plugin.handler.gather(own))
+    step = directory.parse_checkpoint_number(chosen) or 0
     taken = max(recency for number, recency, _ in found if number == step)
     passed = [n for n, recency, is_complete in found if n > step and (recency > taken or not is_complete)]
     if passed and plugin.accelerator.is_main_process:

@@ -51,14 +51,16 @@ class CheckpointLoader:
     """Resumes one Trainer. A method with an argument ``original`` stands in for the Trainer's own."""
 
     def __init__(self, trainer: PluginTrainer, checkpoints: TrainerCheckpoints) -> None:
-        self._trainer, self._checkpoints = trainer, checkpoints
+        self._trainer = trainer
+        self._checkpoints = checkpoints
         self._localize: Callable[[Any], Any] = lambda request: request
         self.source = Source.STOCK_FILES  # of the latest resume
         allow_guarded_files()
 
     def restrict_to_host(self, localize: Callable[[Any], Any]) -> None:
         """Make checkpoints this host's own, where ``localize`` turns a request into one for this host."""
-        self._checkpoints.is_whole_run, self._localize = False, localize
+        self._checkpoints.is_whole_run = False
+        self._localize = localize
 
     @contextmanager
     def resume(self, request: Any) -> Iterator[train_calls.TrainCall]:
@@ -67,7 +69,9 @@ class CheckpointLoader:
         Args:
             request: the script's ``resume_from_checkpoint``, which the environment may override.
         """
-        trainer, checkpoints, plugin = self._trainer, self._checkpoints, self._trainer.plugin
+        trainer = self._trainer
+        checkpoints = self._checkpoints
+        plugin = self._trainer.plugin
         output = Path(str(trainer.args.output_dir))
         checkpoints.begin_training()
         with train_calls.begin_call(trainer, output, checkpoints.is_whole_run) as call, ExitStack() as stack:
@@ -110,7 +114,8 @@ class CheckpointLoader:
         from hf_decentral.job.checkpoint.convert.export import export_checkpoint
         from hf_decentral.job.checkpoint.slow_disks import DiskBarrier
 
-        args, gather = self._trainer.args, self._trainer.plugin.handler.gather
+        args = self._trainer.args
+        gather = self._trainer.plugin.handler.gather
         is_writer = args.process_index in elect_one_writer_per_disk(output, args.process_index, gather)
         copy = output / ".exported" / folder.name
 
@@ -196,11 +201,9 @@ class CheckpointLoader:
 
     def load_model(self, original: Method, checkpoint: str, model: Any) -> None:
         """Load the weights from a checkpoint's stock files."""
-        plugin, folder, has_several_disks = (
-            self._trainer.plugin,
-            Path(checkpoint),
-            self._checkpoints.has_several_disks,
-        )
+        plugin = self._trainer.plugin
+        folder = Path(checkpoint)
+        has_several_disks = self._checkpoints.has_several_disks
         is_exact = list_saved_ranks(folder) and can_resume_exactly(plugin, read_manifest(folder))
         is_partial = has_several_disks and plugin.stock_files.is_scattered
         if is_exact and is_partial and not any(folder.glob("model*.safetensors")):
@@ -212,7 +215,9 @@ class CheckpointLoader:
         """Load the optimizer and the schedule, converting the state of another method. Collective."""
         from hf_decentral.job.checkpoint import switch  # it loads AccumAdam
 
-        trainer, plugin, folder = self._trainer, self._trainer.plugin, Path(checkpoint)
+        trainer = self._trainer
+        plugin = self._trainer.plugin
+        folder = Path(checkpoint)
         optimizer = plugin.stock_files.get_saved_optimizer(trainer.optimizer)
         self.source = choose_source(plugin, folder, is_stock=self._checkpoints.is_stock)
         if self.source is not Source.WORKER_STATES:  # whose loading says more
@@ -241,7 +246,8 @@ class CheckpointLoader:
 
     def _load_common_optimizer(self, original: Method, folder: Path) -> None:
         """Load one optimizer state on all workers, or on none if a disk's copy was deleted. Collective."""
-        trainer, files = self._trainer, self._trainer.plugin.stock_files
+        trainer = self._trainer
+        files = self._trainer.plugin.stock_files
         has_files = all((folder / name).is_file() for name in OPTIMIZER_FILES[:2])
         if self.source is Source.RESCUED_SHARDS:
             self._load_shards(folder, "optimizer")

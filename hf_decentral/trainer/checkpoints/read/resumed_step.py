@@ -38,7 +38,10 @@ class ResumedStep:
     def __init__(
         self, trainer: PluginTrainer, checkpoints: TrainerCheckpoints, stops: TrainerStops, step_end: StepEnd
     ) -> None:
-        self._trainer, self._checkpoints, self._stops, self._step_end = trainer, checkpoints, stops, step_end
+        self._trainer = trainer
+        self._checkpoints = checkpoints
+        self._stops = stops
+        self._step_end = step_end
         self._unfinished: str | None = None
         self._ignore_keys: list[str] | None = None
         self._training = ExitStack()
@@ -47,7 +50,9 @@ class ResumedStep:
     @contextmanager
     def watch(self, checkpoint: str | None, ignore_keys_for_eval: list[str] | None) -> Iterator[None]:
         """Finish the step of ``checkpoint`` before the first epoch of the ``train()`` in this context."""
-        self._unfinished, self._ignore_keys, self.has_ended_training = checkpoint, ignore_keys_for_eval, False
+        self._unfinished = checkpoint
+        self._ignore_keys = ignore_keys_for_eval
+        self.has_ended_training = False
         callbacks = self._trainer.callback_handler
         begin = partial(self._begin_epoch, callbacks.on_epoch_begin)
         with self._training, temporarily_set_attributes(callbacks, on_epoch_begin=begin):
@@ -59,7 +64,8 @@ class ResumedStep:
 
     def finish(self) -> None:
         """Do what was due at the checkpoint, unless that is done. Collective."""
-        checkpoint, self._unfinished = self._unfinished, None
+        checkpoint = self._unfinished
+        self._unfinished = None
         if checkpoint and self._checkpoints.is_whole_run:
             self.restore_due_work(Path(checkpoint))
             if self._trainer.state.global_step <= self._trainer.state.max_steps:
@@ -68,12 +74,10 @@ class ResumedStep:
 
     def _finish_as_undisturbed(self, folder: Path) -> None:
         """Do the due work with the checkpoint's random state, and correct the best checkpoint."""
-        trainer, stops, state, manifest = (
-            self._trainer,
-            self._stops,
-            self._trainer.state,
-            read_manifest(folder),
-        )
+        trainer = self._trainer
+        stops = self._stops
+        state = self._trainer.state
+        manifest = read_manifest(folder)
         # Two disks may hold different stock saves of this step.
         stops.set_place_in_epoch(any(trainer.plugin.handler.gather(stops.position.is_before_epoch_end)))
         is_scheduled = read_position(folder).is_scheduled
@@ -101,13 +105,15 @@ class ResumedStep:
 
     def restore_due_work(self, folder: Path) -> None:
         """Set the Trainer's control and callbacks as they were at a checkpoint."""
-        state, control = self._trainer.state, self._trainer.control
+        state = self._trainer.state
+        control = self._trainer.control
         control.should_training_stop = state.global_step >= state.max_steps
         self._stops.set_place_in_epoch(False)
         if state.global_step > state.max_steps:  # the checkpoint is of a longer training
             return
         due = read_manifest(folder).get("postponed", ())
-        control.should_evaluate, control.should_save = "should_evaluate" in due, "should_save" in due
+        control.should_evaluate = "should_evaluate" in due
+        control.should_save = "should_save" in due
         if read_state_entry(folder, "max_steps") == state.max_steps:
             control.should_training_stop |= (
                 _restore_early_stopping(self._trainer) or "should_training_stop" in due
@@ -133,7 +139,8 @@ def _ends_epoch(trainer: PluginTrainer) -> bool:
 
 def _restore_early_stopping(trainer: PluginTrainer) -> bool:
     """Restore early stopping's count, unless its arguments have changed; return whether it had stopped."""
-    has_stopped, states = False, cast(dict[str, Any], trainer.state.stateful_callbacks)
+    has_stopped = False
+    states = cast(dict[str, Any], trainer.state.stateful_callbacks)
     for own in trainer.callback_handler.callbacks:
         saved = states.get(type(own).__name__)
         if isinstance(own, EarlyStoppingCallback) and isinstance(saved, dict):
@@ -152,7 +159,8 @@ def _borrow_lost_random_state(trainer: PluginTrainer, folder: Path, training: Ex
 
     The Trainer seeds all workers alike. Without a state, this one would repeat the first steps' dropout.
     """
-    file, seed = folder / f"rng_state_{trainer.args.process_index}.pth", torch.initial_seed()
+    file = folder / f"rng_state_{trainer.args.process_index}.pth"
+    seed = torch.initial_seed()
     gather = trainer.plugin.handler.gather
     if all(gather(file.is_file())):
         return None
@@ -166,7 +174,8 @@ def _borrow_lost_random_state(trainer: PluginTrainer, folder: Path, training: Ex
 
 def _keep_random_state(trainer: PluginTrainer, training: ExitStack) -> None:
     """Have the loop continue with the present random state, at the point where it loads the checkpoint's."""
-    folder, original = training.enter_context(tempfile.TemporaryDirectory()), trainer._load_rng_state
+    folder = training.enter_context(tempfile.TemporaryDirectory())
+    original = trainer._load_rng_state
     StockTrainer._save_rng_state(trainer, folder)
 
     def load(checkpoint: str) -> None:

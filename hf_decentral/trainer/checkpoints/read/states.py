@@ -53,10 +53,8 @@ def load_unaveraged_checkpoint(plugin: DecentralizedPlugin, folder: Path, model:
 
 def load_residuals(plugin: DecentralizedPlugin, folder: Path) -> None:
     """Load the saved quantization residuals, unless the number of workers has changed. Collective."""
-    path, manifest = (
-        folder / checkpoint.RESIDUALS.format(plugin.accelerator.process_index),
-        read_manifest(folder),
-    )
+    path = folder / checkpoint.RESIDUALS.format(plugin.accelerator.process_index)
+    manifest = read_manifest(folder)
     fits = path.is_file() and (not manifest or checkpoint.has_file_for_each_rank(plugin, manifest))
     checkpoint.check_ranks_see_same_checkpoint(plugin, folder, manifest.get("token"))
     formats = checkpoint.agree_on_saved_formats(plugin, folder)
@@ -116,7 +114,8 @@ def load_worker_weights(plugin: DecentralizedPlugin, folder: Path) -> None:
 
 def load_schedule(folder: Path, optimizer: Any, scheduler: Any) -> None:
     """Continue the saved schedule with a new optimizer, unless the run now has another kind of schedule."""
-    state, groups = torch.load(folder / SCHEDULER_NAME, "cpu", weights_only=True), optimizer.param_groups
+    state = torch.load(folder / SCHEDULER_NAME, "cpu", weights_only=True)
+    groups = optimizer.param_groups
     if scheduler.state_dict().keys() - state.keys() or len(state.get("_last_lr", groups)) != len(groups):
         warn_once(f"{folder} has the schedule of another scheduler or optimizer, so that restarts too.")
         return

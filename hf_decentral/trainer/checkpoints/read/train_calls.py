@@ -97,7 +97,8 @@ def begin_call(trainer: PluginTrainer, output: Path, follows_records: bool) -> I
     Args:
         follows_records: False ignores which call a checkpoint records, for hosts that each decide alone.
     """
-    gather, stages = trainer.plugin.handler.gather, history[str(output)]
+    gather = trainer.plugin.handler.gather
+    stages = history[str(output)]
     folders = CheckpointDir(output, TRAINER_PREFIX).list_complete_checkpoints()
     saved = {folder: read_position(folder) for folder in folders.values()}
     variables = os.environ.get(RESUME_VARIABLE, ""), os.environ.get(CALL_VARIABLE, "")
@@ -132,7 +133,8 @@ def begin_call(trainer: PluginTrainer, output: Path, follows_records: bool) -> I
 
 def _hash_stage(trainer: PluginTrainer) -> str:
     """Return a checksum of the settings in which the stages of a script tend to differ."""
-    args, rows = trainer.args, trainer.train_dataset
+    args = trainer.args
+    rows = trainer.train_dataset
     is_rebuilt = trainer.model_init is not None  # the model is an earlier call's, or gone
     trained = 0 if is_rebuilt else sum(p.requires_grad for p in trainer.model.parameters())
     settings = args.max_steps, args.num_train_epochs, args.learning_rate, args.seed, trained
@@ -157,10 +159,12 @@ def _read_request(
     view = next((view for view in views if view.checkpoint), None)
     if view is None:
         return None
-    path, number = view.checkpoint, view.call
+    path = view.checkpoint
+    number = view.call
     if number and not (number.isdecimal() and int(number)):
         raise SettingsError(f"{CALL_VARIABLE} is {number!r}", "expected 1 or more", "leave it out")
-    is_latest, wanted = path in RESUME_LATEST, int(number or 1)
+    is_latest = path in RESUME_LATEST
+    wanted = int(number or 1)
     if not is_latest and any(Path(path).parent == Path(other.output) for other in views):
         path = str(output / Path(path).name)
     directory = CheckpointDir(output, TRAINER_PREFIX, by_run=True)
@@ -171,7 +175,8 @@ def _read_request(
         if (is_latest and p.name not in deleted) or str(p) == path
     ]
     _, name, last, stages = max(set().union(*gather(meant)), default=((), "", 0, tuple[str, ...]()))
-    turn, stage = call.position.call, call.position.stages[-1]
+    turn = call.position.call
+    stage = call.position.stages[-1]
     if stages[turn:] and stage == stages[-1] and stage not in stages[turn - 1 : -1]:
         last = turn  # this run of the script has skipped the stages in between
     recorded = call.number + last - turn  # the call that saved it, as this run of the script counts

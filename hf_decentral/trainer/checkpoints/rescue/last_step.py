@@ -49,9 +49,12 @@ class StepProgress:
     """
 
     def __init__(self, trainer: PluginTrainer, control: TrainerControl, position: ScriptPosition) -> None:
-        self.due, self.position = [flag for flag in DUE_FLAGS if getattr(control, flag)], position
-        self._state, self._logged = copy.copy(trainer.state), len(trainer.state.log_history)
-        self._trainer, self._random_state = trainer, _get_random_state(trainer.args.device)
+        self.due = [flag for flag in DUE_FLAGS if getattr(control, flag)]
+        self.position = position
+        self._state = copy.copy(trainer.state)
+        self._logged = len(trainer.state.log_history)
+        self._trainer = trainer
+        self._random_state = _get_random_state(trainer.args.device)
         exported = {"TrainerControl": [position.add_to(control.state())]}
         for callback in trainer.callback_handler.callbacks:
             if isinstance(callback, ExportableState):
@@ -85,7 +88,8 @@ class WeightSample:
     """
 
     def __init__(self, trainer: PluginTrainer) -> None:
-        self._model, self._values = trainer.model, _sample_trained_weights(trainer)
+        self._model = trainer.model
+        self._values = _sample_trained_weights(trainer)
 
     def matches(self, trainer: PluginTrainer) -> bool:
         """Return whether the Trainer still has the sampled model and weights."""
@@ -97,7 +101,8 @@ def _sample_trained_weights(trainer: PluginTrainer) -> torch.Tensor:
     params = [p for group in trainer.optimizer.param_groups for p in group["params"] if p.requires_grad]
     if (handle := find_gossip_handle(trainer.optimizer)) is not None:
         params = handle.slices.list_slices(params)  # a process answers only for those
-    flats, device = (to_local(p).flatten() for p in params), trainer.args.device
+    flats = (to_local(p).flatten() for p in params)
+    device = trainer.args.device
     samples = [flat[:: len(flat) // _SAMPLES | 1].to(device) for flat in flats]
     return torch.cat(samples) if samples else torch.empty(0)
 
@@ -109,7 +114,8 @@ def write_model_and_optimizer(trainer: PluginTrainer, folder: Path) -> None:
     A subclass may have its own file format, so its methods are used, unless they need another worker.
     """
     alone: Any = copy.copy(trainer)  # the main thread may be using the original
-    alone.args, alone._decentral_checkpoints = copy.copy(trainer.args), TrainerCheckpoints(alone)
+    alone.args = copy.copy(trainer.args)
+    alone._decentral_checkpoints = TrainerCheckpoints(alone)
     alone.args.distributed_state = None
     alone.accelerator = Overlay(
         trainer.accelerator, wait_for_everyone=lambda: None, is_main_process=True, is_local_main_process=True

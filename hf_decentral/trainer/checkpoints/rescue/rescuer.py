@@ -80,8 +80,12 @@ class LastStepRescuer:
         call: TrainCall,
         get_position: Callable[[], ScriptPosition],
     ) -> None:
-        self._checkpoints, self._call, self._get_position = checkpoints, call, get_position
-        self._trainer, self._folder, self._device = trainer, folder, trainer.args.device
+        self._checkpoints = checkpoints
+        self._call = call
+        self._get_position = get_position
+        self._trainer = trainer
+        self._folder = folder
+        self._device = trainer.args.device
         gathered = trainer.plugin.handler.gather((uuid.uuid4().hex, torch.initial_seed(), os.getpid()))
         self._all_pids = [pid for _, _, pid in gathered]
         self._run_id = gathered[0][0]
@@ -193,7 +197,8 @@ class LastStepRescuer:
             self._sample_weights()
             if self._is_sharded:  # during a pass, the model holds gathered weights in their place
                 self._shards = fsdp_shards.list_weights(self._trainer)
-            self._is_updating, self._has_unsaved_step = False, True
+            self._is_updating = False
+            self._has_unsaved_step = True
             self._stepped_at = time.monotonic()
             self._lock.notify()
         return on_step_end(args, state, control)
@@ -255,7 +260,8 @@ class LastStepRescuer:
                 self._report_checkpoint()
 
     def _report_checkpoint(self, **changes: Any) -> None:
-        folder, step = self._checkpoints.get_folder(None), self._trainer.state.global_step
+        folder = self._checkpoints.get_folder(None)
+        step = self._trainer.state.global_step
         self._report(path=str(folder), step=step, call=self._call.number, **changes)
 
     def _save_on_request(self) -> None:
@@ -308,7 +314,8 @@ class LastStepRescuer:
             yield
 
     def _save_step(self, rank: int) -> None:
-        trainer, step = self._trainer, self._trainer.state.global_step
+        trainer = self._trainer
+        step = self._trainer.state.global_step
         if any(other.is_rescued and other.step >= step for other in self._folder.read_statuses().values()):
             return
         target = self._checkpoints.get_folder(None)
@@ -349,7 +356,8 @@ class LastStepRescuer:
 
     def _estimate_resume_costs(self, staged: Path) -> dict[str, Any]:
         """Return the status fields by which the launcher chooses between a rescue and the last checkpoint."""
-        plugin, last = self._trainer.plugin, self._status
+        plugin = self._trainer.plugin
+        last = self._status
         bandwidth = plugin.handler.state.upload if self._checkpoints.has_several_disks else 0.0
         is_earlier = last.call == self._call.number and last.step < self._trainer.state.global_step
         if not (bandwidth and is_earlier and worker_files.has_optimizer_state(plugin, self._trainer.args)):
@@ -370,7 +378,9 @@ class LastStepRescuer:
         return is_own
 
     def _write(self, rank: int, writer: CheckpointWriter) -> dict[str, Any]:
-        trainer, progress, entries = self._trainer, self._progress, dict[str, Any]()
+        trainer = self._trainer
+        progress = self._progress
+        entries = dict[str, Any]()
         if rank == 0:
             progress.write(writer.path, self._ranks_seeded_alike)
         if self._is_sharded:

@@ -31,7 +31,8 @@ _FLOAT32 = 4
 
 def check_disk_space(trainer: PluginTrainer, disks: int) -> None:
     """Compare the planned checkpoints with this rank's disk, which is one of ``disks``."""
-    args, count = trainer.args, _count_new_checkpoints(trainer)
+    args = trainer.args
+    count = _count_new_checkpoints(trainer)
     if count <= 0:
         return
     size = estimate_checkpoint_bytes(trainer, disks) / 1e9
@@ -54,7 +55,8 @@ def check_disk_space(trainer: PluginTrainer, disks: int) -> None:
 
 def _count_new_checkpoints(trainer: PluginTrainer) -> int:
     """Return by how many checkpoints the disk will grow. An old one is deleted only after a save."""
-    args, state = trainer.args, trainer.state
+    args = trainer.args
+    state = trainer.state
     saves = int(args.save_strategy != "no")
     is_best = args.save_strategy == "best"  # every evaluation may find a better model
     strategy, period = (
@@ -73,7 +75,9 @@ def _count_new_checkpoints(trainer: PluginTrainer) -> int:
 
 def estimate_checkpoint_bytes(trainer: PluginTrainer, disks: int) -> float:
     """Return the size of a checkpoint on each of some equal disks. Only Adam's kind of state is known."""
-    plugin, args, files = trainer.plugin, trainer.args, trainer.plugin.stock_files
+    plugin = trainer.plugin
+    args = trainer.args
+    files = trainer.plugin.stock_files
     counts = {p: get_full_shape(p).numel() for p in trainer.model.parameters() if not is_lazy(p)}
     trained = sum(n * p.itemsize for p, n in counts.items() if p.requires_grad)
     wide = _FLOAT32 * sum(n for p, n in counts.items() if p.requires_grad)
@@ -85,7 +89,8 @@ def estimate_checkpoint_bytes(trainer: PluginTrainer, disks: int) -> float:
     weights = wide if files.has_master_weights else trained
     group = next(iter(getattr(trainer.optimizer, "param_groups", ())), dict[str, object]())
     moments = 0 if "betas" not in group else wide / 2 if "8bit" in str(args.optim).lower() else 2 * weights
-    keeps_workers, differ = worker_files.saves_workers(args), plugin.handler.replicas_differ
+    keeps_workers = worker_files.saves_workers(args)
+    differ = plugin.handler.replicas_differ
     moments += weights * (get_window(group) > 1 and (keeps_workers or not differ))
     total: float = model
     if not args.save_only_model and not (files.replaces_optimizer_files and keeps_workers):

@@ -43,7 +43,8 @@ _METHODS = "_save_optimizer_and_scheduler", "save_model", "_save", "_load_from_c
 
 def would_mislead_stock_job(trainer: PluginTrainer) -> bool:
     """Return whether a job without this package would misread the state that is being saved."""
-    plugin, groups = trainer.plugin, getattr(trainer.optimizer, "param_groups", ())
+    plugin = trainer.plugin
+    groups = getattr(trainer.optimizer, "param_groups", ())
     has_windows = any("horizon" in group and get_window(group) > 1 for group in groups)
     has_more_progress = is_stream(plugin.averaging) and worker_files.saves_workers(trainer.args)
     return has_windows or has_more_progress or plugin.stock_files.has_foreign_names(trainer.model)
@@ -80,7 +81,8 @@ def restore_horizon(trainer: PluginTrainer, folder: Path) -> None:
     Without the manifest's entries, the run took the horizon "steps" and the usual window. Those were the
     defaults up to 0.6.0 and 0.7.0.
     """
-    groups, settings = _list_short_groups(trainer), trainer.plugin.settings
+    groups = _list_short_groups(trainer)
+    settings = trainer.plugin.settings
     if not groups or settings.is_explicitly_set("horizon") or is_in_optim_args(trainer.args, "horizon"):
         return
     manifest = read_manifest(folder)
@@ -110,7 +112,9 @@ class TrainingStateFiles:
     """
 
     def __init__(self, trainer: PluginTrainer, writer: CheckpointWriter | None = None) -> None:
-        self._trainer, self._writer, self._files = trainer, writer, trainer.plugin.stock_files
+        self._trainer = trainer
+        self._writer = writer
+        self._files = trainer.plugin.stock_files
         # A script's own method may move or copy the folder before the workers' files are there.
         self._may_move = not writer or not is_method_defined_in(trainer, "_save_checkpoint", _KNOWN)
         self._is_customized = self._may_move or any(is_overridden(trainer, name, _KNOWN) for name in _METHODS)
@@ -120,7 +124,8 @@ class TrainingStateFiles:
 
     def write_stock_files(self, original: Method, folder: Path) -> None:
         """Stand in for the Trainer's ``_save_optimizer_and_scheduler``."""
-        trainer, files = self._trainer, self._files
+        trainer = self._trainer
+        files = self._files
         keeps_stock_files = self._may_move and files.is_scattered
         if self._writer and files.replaces_optimizer_files and not keeps_stock_files:
             self._replace_library_files(self._writer, folder)
@@ -137,7 +142,8 @@ class TrainingStateFiles:
                 original(str(folder))
 
     def _replace_library_files(self, writer: CheckpointWriter, folder: Path) -> None:
-        args, files = self._trainer.args, self._files
+        args = self._trainer.args
+        files = self._files
         self._is_optimizer_file_pending = not worker_files.saves_workers(args)
         if self._is_optimizer_file_pending and self._may_move:
             self._write_unsharded_optimizer(writer)
@@ -173,7 +179,8 @@ class TrainingStateFiles:
         warn_once(f"Checkpoints lack the optimizer's {lost}, so a resume restarts these. {EXACT_ADVICE}")
 
     def _write_worker_state(self, writer: CheckpointWriter, local_tensors: Sequence[torch.Tensor]) -> None:
-        trainer, plugin = self._trainer, self._trainer.plugin
+        trainer = self._trainer
+        plugin = self._trainer.plugin
         if self._files.needs_worker_files(writer.disks > 1):
             state = worker_files.collect_worker_state(plugin, trainer.lr_scheduler, local_tensors)
             deduplication.drop_shared_model(state, self._in_model_file)

@@ -47,11 +47,15 @@ class TrainerStops:
     """
 
     def __init__(self, trainer: PluginTrainer, checkpoints: TrainerCheckpoints) -> None:
-        self._trainer, self._checkpoints, self._call = trainer, checkpoints, TrainCall()
+        self._trainer = trainer
+        self._checkpoints = checkpoints
+        self._call = TrainCall()
         self._signals: StopSignalCoordinator | None = None
         self._is_stopping = False
         # The last step that has ended, that has ended an epoch, and that has a checkpoint.
-        self._seen_step, self._epoch_end_step, self._saved_step = -1, 0, -1
+        self._seen_step = -1
+        self._epoch_end_step = 0
+        self._saved_step = -1
         self._postponed: frozenset[str] = frozenset()  # flags of TrainerControl, left to the resume
         self._choose_reason: Callable[[], SaveReason | None] = lambda: SaveReason.SCHEDULE
         self._folder_to_compare: Path | None = None
@@ -67,9 +71,14 @@ class TrainerStops:
     @contextmanager
     def watch(self, call: TrainCall, trial: Any) -> Iterator[None]:
         """Watch for signals and lost machines during one ``train()``."""
-        trainer, self._call, self.trial = self._trainer, call, trial
-        self._seen_step, self._epoch_end_step, self._saved_step = -1, 0, -1
-        self._is_stopping, self._postponed = False, frozenset()
+        trainer = self._trainer
+        self._call = call
+        self.trial = trial
+        self._seen_step = -1
+        self._epoch_end_step = 0
+        self._saved_step = -1
+        self._is_stopping = False
+        self._postponed = frozenset()
         signals = StopSignalCoordinator([signal.SIGTERM] if trainer.args.enable_jit_checkpoint else [])
         with ExitStack() as stack:
             stack.callback(signals.close)
@@ -155,7 +164,8 @@ class TrainerStops:
         Args:
             due: the flags of TrainerControl whose work is left to the resume.
         """
-        trainer, args = self._trainer, self._trainer.args
+        trainer = self._trainer
+        args = self._trainer.args
         if awaited := self._call.awaited:  # that one is further on
             return Path(awaited.checkpoint)
         if self._saved_step != trainer.state.global_step or not has_optimizer_state(trainer.plugin, args):
@@ -178,7 +188,8 @@ class TrainerStops:
         Args:
             write: a call of ``_save_checkpoint``, which may be a script's own.
         """
-        checkpoints, folder = self._checkpoints, self._checkpoints.get_folder(trial)
+        checkpoints = self._checkpoints
+        folder = self._checkpoints.get_folder(trial)
         is_overridden = not is_method_defined_in(self._trainer, "_save_checkpoint", ())
         self.saves += 1
         if self.rescuer:
@@ -197,7 +208,8 @@ class TrainerStops:
 
     def compare_disks(self) -> None:
         """Find out what the last save has written where, once its callbacks have run too. Collective."""
-        folder, self._folder_to_compare = self._folder_to_compare, None
+        folder = self._folder_to_compare
+        self._folder_to_compare = None
         if folder and self._checkpoints.is_writer and not self._has_named_dispensable_files:
             self._has_named_dispensable_files = warn_of_dispensable_files(folder.parent)
         if folder and (self.rescuer or self._checkpoints.has_several_disks):

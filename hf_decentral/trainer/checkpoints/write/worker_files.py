@@ -74,10 +74,8 @@ def write_unaveraged_replica(
     local_tensors: Sequence[torch.Tensor],
 ) -> None:
     """Write this process's own weights and state to a checkpoint, without averaging between workers."""
-    models, state = (
-        snapshot.get_models(plugin.accelerator),
-        collect_worker_state(plugin, scheduler, local_tensors),
-    )
+    models = snapshot.get_models(plugin.accelerator)
+    state = collect_worker_state(plugin, scheduler, local_tensors)
     plain = plugin.accelerator.unwrap_model(model, keep_torch_compile=False)
     number = models.index(plain)  # a reference model may have been prepared first
     frozen = snapshot.get_full_state_dict(

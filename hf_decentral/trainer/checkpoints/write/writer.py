@@ -177,7 +177,9 @@ class TrainerCheckpoints:
     @contextmanager
     def begin_save(self, request: SaveRequest) -> Iterator[Save]:
         """Yield a save whose folder is ready to be written, and upload that folder afterwards. Collective."""
-        trainer, args, uploads = self._trainer, self._trainer.args, list[str]()
+        trainer = self._trainer
+        args = self._trainer.args
+        uploads = list[str]()
         gather = trainer._make_desync_detecting_gather("a checkpoint")
         writer = CheckpointWriter(
             request.folder, args.process_index, gather, in_place=True, is_stock=self.is_stock
@@ -203,7 +205,9 @@ class TrainerCheckpoints:
             CheckpointError: on every rank, if one could not write; earlier checkpoints are kept. In a stock
                 save, that rank raises its own error.
         """
-        trainer, writer, errors = self._trainer, save.writer, list[Exception]()
+        trainer = self._trainer
+        writer = save.writer
+        errors = list[Exception]()
         if self._name_writing_library():  # no error is caught, since the others may be in its collectives
             before = self._write_trainer_files(save, save_checkpoint)
             self._complete_unscheduled_save(save)
@@ -241,12 +245,14 @@ class TrainerCheckpoints:
 
     def rotate(self, save: Save, outcome: SaveOutcome) -> None:
         """Apply ``save_total_limit`` to each disk, once the new checkpoint is complete on all. Collective."""
-        trainer, folder = self._trainer, save.request.folder
+        trainer = self._trainer
+        folder = save.request.folder
         # The stock Trainer rotates only inside its own method.
         if outcome.has_files and outcome.has_called_stock and save.writer.is_writer:
             self._saved.append(folder)
             if save.request.reason.is_scheduled or not self._is_best_pending(folder):
-                limit, best = trainer.args.save_total_limit, trainer.state.best_model_checkpoint
+                limit = trainer.args.save_total_limit
+                best = trainer.state.best_model_checkpoint
                 rotate_checkpoints(str(folder.parent), limit, best, self._saved)
         if trainer.args.save_total_limit:
             save.writer.gather_after_writing(None)
@@ -254,7 +260,9 @@ class TrainerCheckpoints:
     @contextmanager
     def _prepare_trainer(self, request: SaveRequest) -> Iterator[None]:
         """Have the Trainer record the position, and write all that the reason for the save needs."""
-        trainer, args, reason = self._trainer, self._trainer.args, request.reason
+        trainer = self._trainer
+        args = self._trainer.args
+        reason = request.reason
         is_checked = self.is_stock and not self._name_writing_library()
         is_finite = not is_checked or workers.has_finite_weights(trainer.plugin)
         position = request.position._replace(is_scheduled=reason.is_scheduled, is_finite=is_finite)
@@ -278,7 +286,8 @@ class TrainerCheckpoints:
     def _keep_best_checkpoint(self) -> AbstractContextManager[None]:
         """Return a context in which a save does not change ``best_model_checkpoint``."""
         state = self._trainer.state
-        best, write_state = state.best_model_checkpoint, state.save_to_json
+        best = state.best_model_checkpoint
+        write_state = state.save_to_json
 
         def write_unchanged(json_path: str) -> None:
             state.best_model_checkpoint = best
@@ -300,7 +309,8 @@ class TrainerCheckpoints:
 
     def _complete_unscheduled_save(self, save: Save) -> None:
         """Run the stock save too, if an override has skipped the step or moved its folder. Collective."""
-        trainer, request = self._trainer, save.request
+        trainer = self._trainer
+        request = save.request
         if request.reason.is_scheduled or not request.is_overridden:
             return
         if not save.gather((save.writer.path / TRAINER_STATE).is_file())[0]:
@@ -312,7 +322,8 @@ class TrainerCheckpoints:
     def _gather_outcome(self, save: Save, before: set[Path]) -> SaveOutcome:
         """Return what the save has done on any disk, and give each disk rank 0's guard. Collective."""
         writer = save.writer
-        path, guard = writer.path / NUMBERED.format(0), b""
+        path = writer.path / NUMBERED.format(0)
+        guard = b""
         if (
             self._trainer.args.process_index == 0
             and self.has_several_disks
@@ -355,7 +366,9 @@ class TrainerCheckpoints:
         return temporarily_set_attributes(self._trainer, **skipped)
 
     def _write_worker_state(self, save: Save, diverged: list[Any], has_mean: bool) -> None:
-        trainer, plugin, scheduler = self._trainer, self._trainer.plugin, self._trainer.lr_scheduler
+        trainer = self._trainer
+        plugin = self._trainer.plugin
+        scheduler = self._trainer.lr_scheduler
         writer = save.writer
         if not has_mean:
             worker_files.write_unaveraged_replica(plugin, writer, trainer.model, scheduler, diverged)
@@ -370,7 +383,9 @@ class TrainerCheckpoints:
 
     def _build_manifest(self, save: Save, outcome: SaveOutcome) -> dict[str, Any]:
         """Return the manifest's entries. Collective."""
-        plugin, writer, entries = self._trainer.plugin, save.writer, {}
+        plugin = self._trainer.plugin
+        writer = save.writer
+        entries = {}
         if self.is_stock or outcome.is_moved:
             return {}
         if lacks_mean := replicas.must_save_without_averaging(plugin.handler):
@@ -398,7 +413,8 @@ class TrainerCheckpoints:
     def write_stock_files(self, original: Callable[[], None]) -> None:
         """Run the stock ``_save_checkpoint`` inside a save, which rotates later."""
         save = cast(Save, self._save)
-        writer, save.has_called_stock = save.writer, True
+        writer = save.writer
+        save.has_called_stock = True
         if writer.is_writer:  # a subclass's _save may make it on only the first rank's disk
             writer.path.mkdir(parents=True, exist_ok=True)
         with temporarily_set_attributes(self._trainer.args, save_total_limit=None):
@@ -409,7 +425,9 @@ class TrainerCheckpoints:
     @wraps_method(TrainerLayer.CHECKPOINTS, "save_model")
     def save_model(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         """Defer an error of ``save_model``, since the last collective of the Trainer's save follows it."""
-        trainer, save, self._has_written_model = self._trainer, self._save, False
+        trainer = self._trainer
+        save = self._save
+        self._has_written_model = False
         if save:
             save.has_reached_model = True
         with self._allow_save_pretrained(), self.defer_errors(), ExitStack() as stack:
@@ -442,7 +460,8 @@ class TrainerCheckpoints:
 
     def write_model(self, original: Method, folder: str | None, state_dict: dict[str, Any] | None) -> None:
         """Write the model on this worker's disk; in a checkpoint or if sharded, with ``args.should_save``."""
-        trainer, self._has_written_model = self._trainer, True
+        trainer = self._trainer
+        self._has_written_model = True
         target = folder or trainer.args.output_dir
 
         def write(staged: str) -> None:
@@ -457,7 +476,8 @@ class TrainerCheckpoints:
     def _write_model_files(
         self, original: Method, folder: str | None, state_dict: dict[str, Any] | None
     ) -> None:
-        trainer, args = self._trainer, self._trainer.args
+        trainer = self._trainer
+        args = self._trainer.args
         # The Trainer writes training_args.bin with the model.
         given = self._save.given_arguments if self._save else {}
         with temporarily_set_attributes(args, **given), ExitStack() as stack:
@@ -522,7 +542,8 @@ class TrainerCheckpoints:
             yield
             return
         # A property of the class, so that the pickled training_args.bin stays as the user wrote it.
-        stock, defines_it = args_class.should_save, "should_save" in vars(args_class)
+        stock = args_class.should_save
+        defines_it = "should_save" in vars(args_class)
         args_class.should_save = property(lambda held: writes if held is args else stock.__get__(held))
         try:
             yield
@@ -533,8 +554,10 @@ class TrainerCheckpoints:
 
     def _find_writer_ranks(self) -> None:
         """Find the ranks that write to ``output_dir``, one for each disk. Collective."""
-        args, handler = self._trainer.args, self._trainer.plugin.handler
-        folder, library = str(args.output_dir), self._name_writing_library()
+        args = self._trainer.args
+        handler = self._trainer.plugin.handler
+        folder = str(args.output_dir)
+        library = self._name_writing_library()
         writers = disks.elect_one_writer_per_disk(Path(folder), args.process_index, handler.gather)
         self._writers = None if library else writers
         model_saver.shares_disk = not self.is_writer
