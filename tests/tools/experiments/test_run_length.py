@@ -19,7 +19,9 @@ def train(length, step_seconds, start=0, spent=0.0, stop=None):
         update_totals=lambda step: None, get_time_and_byte_totals=lambda: {"seconds": run.seconds}
     )
     plugin = SimpleNamespace(
-        steps=lambda total, start, same: range(start, total), average_parameters=lambda: None
+        steps=lambda total, start, same: range(start, total),
+        average_parameters=lambda: None,
+        handler=SimpleNamespace(state=SimpleNamespace()),
     )
 
     def gather(value):
