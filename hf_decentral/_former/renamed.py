@@ -29,6 +29,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "sent_bytes": "read_sent_bytes",
     },
     "job.checkpoint.folder": {"is_complete": "is_checkpoint_complete"},
+    "trainer.checkpoints.write.triggers": {"TrainerStops": "SaveTriggers"},
     "sync.codecs": {"Row": "CodecEntry"},
     "sync.codecs.gradients.quantizer:Quantizer": {"fuse": "compile_kernels", "scales": "view_scales"},
     "job.config.settings": {"read_flags": "get_settings_from_flags"},

@@ -29,7 +29,7 @@ from hf_decentral.trainer.checkpoints.read.choice import RESUME_LATEST
 from hf_decentral.trainer.checkpoints.read.loader import CheckpointLoader
 from hf_decentral.trainer.checkpoints.read.resumed_step import ResumedStep
 from hf_decentral.trainer.checkpoints.rescue.last_step import DUE_FLAGS, WeightSample
-from hf_decentral.trainer.checkpoints.write.triggers import TrainerStops
+from hf_decentral.trainer.checkpoints.write.triggers import SaveTriggers
 from hf_decentral.trainer.checkpoints.write.writer import SaveReason
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.utils.combinations import ELASTIC, REFUSED, SAME_BATCH
@@ -74,12 +74,12 @@ class ElasticTrainerPatches:
         trainer: PluginTrainer,
         handler: ElasticHandler,
         loader: CheckpointLoader,
-        stops: TrainerStops,
+        save_triggers: SaveTriggers,
         resumed_step: ResumedStep,
     ) -> None:
         self._trainer = trainer
         self._handler = handler
-        self._stops = stops
+        self._save_triggers = save_triggers
         self._resumed_step = resumed_step
         for flag in REFUSED[ELASTIC]:
             if flag.startswith("--") and getattr(trainer.args, flag.removeprefix("--")):
@@ -269,7 +269,7 @@ class ElasticTrainerPatches:
             temporarily_set_attributes(control, should_save=False),  # a due save stays due
             temporarily_set_attributes(trainer.state, log_history=history),
         ):
-            return self._stops.save_unscheduled(reason, due)
+            return self._save_triggers.save_unscheduled(reason, due)
 
     def _find_last_saved_step(self) -> int:
         """Return the step of the last checkpoint that this host saved before it was restarted, or 0.
@@ -382,7 +382,7 @@ class ElasticTrainerPatches:
         rest = {
             "callbacks": callbacks,
             "due": due,
-            "in_epoch": self._stops.position.is_before_epoch_end,
+            "in_epoch": self._save_triggers.position.is_before_epoch_end,
         }
         return {name: getattr(self._trainer.state, name) for name in _PROGRESS} | rest
 
@@ -390,6 +390,6 @@ class ElasticTrainerPatches:
         """Load the progress and callback state that another host sent."""
         vars(self._trainer.state).update({name: state[name] for name in _PROGRESS})
         vars(self._trainer.control).update(state["due"])
-        self._stops.set_place_in_epoch(state["in_epoch"])
+        self._save_triggers.set_place_in_epoch(state["in_epoch"])
         for name, callback in self._get_stateful_callbacks().items():
             vars(callback).update(state["callbacks"].get(name, {}))

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from hf_decentral.job.balance.heads import STOCK, is_defined_in
 from hf_decentral.trainer import losses
-from hf_decentral.trainer.checkpoints.write.triggers import TrainerStops
+from hf_decentral.trainer.checkpoints.write.triggers import SaveTriggers
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.lockstep import SyncedCallbackHandler
 from hf_decentral.trainer.upstream import is_overridden
@@ -39,10 +39,10 @@ from hf_decentral.utils.progress_file import ProgressFile
 class StepEnd:
     """Wraps one Trainer's ``_maybe_log_save_evaluate``."""
 
-    def __init__(self, trainer: PluginTrainer, stops: TrainerStops) -> None:
+    def __init__(self, trainer: PluginTrainer, save_triggers: SaveTriggers) -> None:
         check_trainer_attributes(trainer, TRAINER_ATTRIBUTES)
         self._trainer = trainer
-        self._stops = stops
+        self._save_triggers = save_triggers
         self._progress = ProgressFile()
         install_wrappers(trainer, self._end_step)
         # Also for run_outside_loop(), which no wrapper calls.
@@ -53,10 +53,10 @@ class StepEnd:
         """Log, evaluate and save as due; then save and exit if a signal has arrived."""
         check_trainer_attributes(self._trainer, TRAINING_LOOP_ATTRIBUTES)
         with self._trainer.plugin.report.time_part("logging"):
-            self._stops.begin_step_end()
+            self._save_triggers.begin_step_end()
             self._log_save_evaluate(original, *args, **kwargs)
             self._report_progress()
-            self._stops.exit_if_signalled()
+            self._save_triggers.exit_if_signalled()
 
     def _report_progress(self) -> None:
         state = self._trainer.state
@@ -67,18 +67,18 @@ class StepEnd:
         """Do what the Trainer's control asks for, at a step that was resumed. Collective."""
         trainer = self._trainer
         check_trainer_attributes(trainer, TRAINING_LOOP_ATTRIBUTES)
-        place = self._stops.trial, trainer.state.epoch, ignore_keys_for_eval, time.time()
+        place = self._save_triggers.trial, trainer.state.epoch, ignore_keys_for_eval, time.time()
         self._log_save_evaluate(self._original, trainer._tr_loss, None, trainer.model_wrapped, *place)
 
     def _log_save_evaluate(self, original: Method, tr_loss: Tensor, *args: Any, **kwargs: Any) -> None:
         trainer = self._trainer
-        stops = self._stops
+        save_triggers = self._save_triggers
         control = self._trainer.control
         has_work = control.should_log or control.should_evaluate or control.should_save
-        saves = stops.saves
+        saves = save_triggers.saves
         is_stock = not is_overridden(trainer, "_maybe_log_save_evaluate") and is_defined_in(original, STOCK)
-        if stops.rescuer:
-            stops.rescuer.mark()  # after a machine fails, a resume repeats all that follows
+        if save_triggers.rescuer:
+            save_triggers.rescuer.mark()  # after a machine fails, a resume repeats all that follows
         if trainer._deferred_metrics is not None:
             trainer._deferred_metrics.flush_before_log()
         with self._gather_log_line(tr_loss):
@@ -90,13 +90,13 @@ class StepEnd:
                 type(trainer)._maybe_log_save_evaluate(view, tr_loss, *args, **kwargs)
             else:
                 original(tr_loss, *args, **kwargs)
-        if stops.saves > saves:
+        if save_triggers.saves > saves:
             self._agree_after("on_save")
         if has_work and not is_stock:
             self._agree_after("on_log", "on_evaluate")
-        stops.compare_disks()
-        if stops.rescuer:
-            stops.rescuer.mark()
+        save_triggers.compare_disks()
+        if save_triggers.rescuer:
+            save_triggers.rescuer.mark()
 
     def _evaluate(self, *args: Any, **kwargs: Any) -> Any:
         metrics = self._trainer._evaluate(*args, **kwargs)
@@ -105,7 +105,7 @@ class StepEnd:
         return metrics
 
     def _save_on_all_workers(self, model: Any, trial: Any) -> None:
-        self._stops.save_scheduled(partial(self._trainer._save_checkpoint, model, trial), trial)
+        self._save_triggers.save_scheduled(partial(self._trainer._save_checkpoint, model, trial), trial)
 
     @contextmanager
     def _gather_log_line(self, tr_loss: Tensor) -> Iterator[None]:

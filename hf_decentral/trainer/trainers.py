@@ -28,7 +28,7 @@ from hf_decentral.trainer.checkpoints.read import states
 from hf_decentral.trainer.checkpoints.read.loader import CheckpointLoader
 from hf_decentral.trainer.checkpoints.read.resumed_step import ResumedStep
 from hf_decentral.trainer.checkpoints.read.train_calls import TrainCall
-from hf_decentral.trainer.checkpoints.write.triggers import TrainerStops
+from hf_decentral.trainer.checkpoints.write.triggers import SaveTriggers
 from hf_decentral.trainer.checkpoints.write.writer import TrainerCheckpoints
 from hf_decentral.trainer.consensus import MODEL_SAVE, WeightAverager, WorkerMetrics
 from hf_decentral.trainer.console import hide_from_console, silence_if_relayed
@@ -103,8 +103,8 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         trainer = cast(PluginTrainer, self)
         checkpoints = self._decentral_checkpoints
         loader = self._decentral_loader = CheckpointLoader(trainer, checkpoints)
-        stops = self._decentral_stops = TrainerStops(trainer, checkpoints)
-        self._resumed_step = ResumedStep(trainer, checkpoints, stops, StepEnd(trainer, stops))
+        save_triggers = self._decentral_save_triggers = SaveTriggers(trainer, checkpoints)
+        self._resumed_step = ResumedStep(trainer, checkpoints, save_triggers, StepEnd(trainer, save_triggers))
         install_wrappers(self, checkpoints.save_model, loader.load_any_weights, loader.load_best_weights)
 
     def _keep_workers_in_lockstep(self) -> None:
@@ -136,7 +136,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         if self.plugin.elastic is not None:
             from hf_decentral.trainer.elastic import ElasticTrainerPatches  # only such a run loads elastic/
 
-            parts = self._decentral_loader, self._decentral_stops, self._resumed_step
+            parts = self._decentral_loader, self._decentral_save_triggers, self._resumed_step
             ElasticTrainerPatches(cast(PluginTrainer, self), self.plugin.elastic, *parts)
         if shares_batch:
             from hf_decentral.trainer.same_batch import SameBatchPatches
@@ -445,7 +445,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         with (
             self._streamed_steps.watch_training() if self._streamed_steps else nullcontext(),
             self._resumed_step.watch(call.checkpoint, ignore_keys_for_eval),
-            self._decentral_stops.watch(call, trial),
+            self._decentral_save_triggers.watch(call, trial),
         ):
             yield
 
@@ -481,7 +481,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         if self._decentral_checkpoints.is_saving:
             write()
         else:  # all workers call the stock method, but maybe not an override that skips it
-            self._decentral_stops.save_scheduled(write, trial)
+            self._decentral_save_triggers.save_scheduled(write, trial)
 
     @wraps_method(TrainerLayer.AVERAGED_WEIGHTS, "_save_checkpoint")
     def _run_override_inside_save(
@@ -492,7 +492,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         if self._decentral_checkpoints.is_saving:
             write()
         else:
-            self._decentral_stops.save_scheduled(write, trial)
+            self._decentral_save_triggers.save_scheduled(write, trial)
 
     def _save_stock_checkpoint(self, *args: Any, **kwargs: Any) -> None:
         self._decentral_checkpoints.write_stock_files(partial(super()._save_checkpoint, *args, **kwargs))

@@ -17,7 +17,7 @@ from hf_decentral.errors import LaunchError
 from hf_decentral.job.config.strategy import AUTO
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.plugin.trial import TRIAL_STEPS
-from hf_decentral.trainer.checkpoints.write.triggers import TrainerStops
+from hf_decentral.trainer.checkpoints.write.triggers import SaveTriggers
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.utils.method_wrappers import (
     AcceleratorLayer,
@@ -44,7 +44,7 @@ def _skip_state_saving(*args: Any, **kwargs: Any) -> None:
 def _run_script_until_measured(argv: Sequence[str], cluster_file: Path) -> None:
     plugins: list[DecentralizedPlugin] = []
     attach = DecentralizedPlugin.attach
-    init_stops = TrainerStops.__init__
+    init_save_triggers = SaveTriggers.__init__
 
     def attach_measuring(plugin: DecentralizedPlugin, accelerator: Accelerator) -> DecentralizedPlugin:
         plugin._configure_calibration_run(str(cluster_file))
@@ -52,8 +52,8 @@ def _run_script_until_measured(argv: Sequence[str], cluster_file: Path) -> None:
         install_wrappers(accelerator, _skip_state_saving)
         return plugin
 
-    def init_without_saving(stops: TrainerStops, trainer: PluginTrainer, *args: Any) -> None:
-        init_stops(stops, trainer, *args)
+    def init_without_saving(save_triggers: SaveTriggers, trainer: PluginTrainer, *args: Any) -> None:
+        init_save_triggers(save_triggers, trainer, *args)
         install_wrappers(trainer, _skip_checkpoint_saving)  # a subclass's may write by itself
 
     def stop_when_measured(*_: Any) -> None:
@@ -69,7 +69,7 @@ def _run_script_until_measured(argv: Sequence[str], cluster_file: Path) -> None:
     with (
         patch.dict(os.environ, DECENTRAL_TOPOLOGY=AUTO),  # so that `run` attaches a plugin to a stock loop
         patch.object(DecentralizedPlugin, "attach", attach_measuring),
-        patch.multiple(TrainerStops, __init__=init_without_saving, save=_skip_checkpoint_saving),
+        patch.multiple(SaveTriggers, __init__=init_without_saving, save=_skip_checkpoint_saving),
         register_optimizer_step_post_hook(stop_when_measured),
         suppress(_MeasurementFinished),
     ):

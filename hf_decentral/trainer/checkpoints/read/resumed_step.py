@@ -19,7 +19,7 @@ from transformers.trainer_callback import EarlyStoppingCallback
 from hf_decentral.job.checkpoint.folder import SHARDS, read_manifest
 from hf_decentral.job.checkpoint.position import read_position, read_state_entry
 from hf_decentral.job.checkpoint.workers import can_resume_exactly
-from hf_decentral.trainer.checkpoints.write.triggers import TrainerStops
+from hf_decentral.trainer.checkpoints.write.triggers import SaveTriggers
 from hf_decentral.trainer.checkpoints.write.writer import SaveReason, TrainerCheckpoints
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.step_end import StepEnd
@@ -36,11 +36,15 @@ class ResumedStep:
     """
 
     def __init__(
-        self, trainer: PluginTrainer, checkpoints: TrainerCheckpoints, stops: TrainerStops, step_end: StepEnd
+        self,
+        trainer: PluginTrainer,
+        checkpoints: TrainerCheckpoints,
+        save_triggers: SaveTriggers,
+        step_end: StepEnd,
     ) -> None:
         self._trainer = trainer
         self._checkpoints = checkpoints
-        self._stops = stops
+        self._save_triggers = save_triggers
         self._step_end = step_end
         self._unfinished: str | None = None
         self._ignore_keys: list[str] | None = None
@@ -75,11 +79,13 @@ class ResumedStep:
     def _finish_as_undisturbed(self, folder: Path) -> None:
         """Do the due work with the checkpoint's random state, and correct the best checkpoint."""
         trainer = self._trainer
-        stops = self._stops
+        save_triggers = self._save_triggers
         state = self._trainer.state
         manifest = read_manifest(folder)
         # Two disks may hold different stock saves of this step.
-        stops.set_place_in_epoch(any(trainer.plugin.handler.gather(stops.position.is_before_epoch_end)))
+        save_triggers.set_place_in_epoch(
+            any(trainer.plugin.handler.gather(save_triggers.position.is_before_epoch_end))
+        )
         is_scheduled = read_position(folder).is_scheduled
 
         def choose_reason() -> SaveReason | None:
@@ -97,18 +103,18 @@ class ResumedStep:
         borrowed = _borrow_lost_random_state(trainer, folder, self._training)
         if borrowed or manifest.get("postponed") or _ends_epoch(trainer):
             StockTrainer._load_rng_state(trainer, borrowed or str(folder))
-            with stops.redirect_saves(choose_reason):
+            with save_triggers.redirect_saves(choose_reason):
                 self.do_due_work()
             _keep_random_state(trainer, self._training)
         if not is_scheduled:
-            stops.exclude_step_from_best(read_state_entry(folder, "best_model_checkpoint"))
+            save_triggers.exclude_step_from_best(read_state_entry(folder, "best_model_checkpoint"))
 
     def restore_due_work(self, folder: Path) -> None:
         """Set the Trainer's control and callbacks as they were at a checkpoint."""
         state = self._trainer.state
         control = self._trainer.control
         control.should_training_stop = state.global_step >= state.max_steps
-        self._stops.set_place_in_epoch(False)
+        self._save_triggers.set_place_in_epoch(False)
         if state.global_step > state.max_steps:  # the checkpoint is of a longer training
             return
         due = read_manifest(folder).get("postponed", ())
@@ -118,15 +124,15 @@ class ResumedStep:
             control.should_training_stop |= (
                 _restore_early_stopping(self._trainer) or "should_training_stop" in due
             )
-        self._stops.set_place_in_epoch(read_position(folder).is_before_epoch_end)
+        self._save_triggers.set_place_in_epoch(read_position(folder).is_before_epoch_end)
 
     def do_due_work(self) -> None:
         """Evaluate, save and end the epoch, as far as that is due. Collective."""
         trainer = self._trainer
         if trainer.control.should_evaluate or trainer.control.should_save:
             self._step_end.run_outside_loop(self._ignore_keys)
-        if self._stops.position.is_before_epoch_end and _ends_epoch(trainer):
-            self._stops.set_place_in_epoch(False)
+        if self._save_triggers.position.is_before_epoch_end and _ends_epoch(trainer):
+            self._save_triggers.set_place_in_epoch(False)
             trainer.control = trainer.callback_handler.on_epoch_end(
                 trainer.args, trainer.state, trainer.control
             )

@@ -37,7 +37,7 @@ logger = logging.getLogger(__name__)
 _NEED_MEAN = ("should_evaluate", "should_save")
 
 
-class TrainerStops:
+class SaveTriggers:
     """Knows where a Trainer is, and has it save there: on schedule, after a signal, or when machines fail.
 
     Attributes:

@@ -1,6 +1,6 @@
 """Write a Trainer's checkpoints, whatever a subclass or script makes of ``_save_checkpoint``.
 
-``TrainerStops.save`` calls the stages in order. The Trainer's own save runs inside ``write``, and comes
+``SaveTriggers.save`` calls the stages in order. The Trainer's own save runs inside ``write``, and comes
 back here for the model, the optimizer and the random state.
 """
 
