@@ -86,7 +86,7 @@ TESTS ?= tests/trainer tests/plugin tests/sync/handlers tests/sync/transport tes
 	tests/compat/test_old_states.py tests/optimizers/test_accum_kernel.py tests/optimizers/check_triton_kernel.py
 SITE  := -c 'import sysconfig; print(sysconfig.get_path("purelib"))'
 oldest: WANTED = $(subst >=,==,$(RANGES))
-# A new TRL fails tests/trainer/test_trl.py until trainer/trl/table.py has been checked against it.
+# A new TRL fails tests/trainer/trl/test_trainers.py until trainer/trl/table.py has been checked against it.
 newest: WANTED = $(RANGES) trl
 oldest-deepspeed: WANTED = $(subst >=,==,$(shell grep -oE '"deepspeed>=[^"]+"' pyproject.toml))
 oldest-deepspeed: TESTS = tests/plugin/deepspeed
@@ -96,7 +96,7 @@ libraries: WANTED = transformers accelerate peft trl sentence-transformers scipy
 # Not side by side: the tests of a file share their launches.
 libraries oldest-deepspeed: LANES = 0
 libraries: TESTS = tests/clients/compare_trainers.py tests/clients/compare_tasks.py tests/clients/compare_habits.py \
-	tests/trainer/compare_sentence_transformers.py tests/plugin/deepspeed/compare_features.py tests/plugin/fsdp/compare_jobs.py \
+	tests/trainer/data/compare_sentence_transformers.py tests/plugin/deepspeed/compare_features.py tests/plugin/fsdp/compare_jobs.py \
 	tests/job/balance/compare_heads.py
 
 versions:

@@ -26,7 +26,7 @@ pytest.register_assert_rewrite(
     "tests.launch.listeners",
     "tests.launch.rescue",
     "tests.plugin.report.loops",
-    "tests.trainer.evaluation_cases",
+    "tests.trainer.evaluation.evaluation_cases",
     "tests.trainer.sharded_runs",
     "tests.trainer.signals",
 )

@@ -50,7 +50,7 @@ ARCHIVES = sorted(
 
 
 def resume(rank, name, folder):
-    if name == "stream_2x2":  # tests/trainer/test_nodes.py migrates it to a worker on each node
+    if name == "stream_2x2":  # tests/trainer/workers/test_ddp_nodes.py migrates it to a worker on each node
         os.environ["DECENTRAL_GOSSIP_BETWEEN"] = "gpus"
     # The released weights are those of 0.7.0's rule for short runs, which had no floor.
     with patch.object(accum_rule, "compute_moment_bound", lambda *_: math.inf):

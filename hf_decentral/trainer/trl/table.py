@@ -8,7 +8,8 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
-# tests/trainer/test_trl.py compares every row with stock DDP. The extra "trl" in pyproject.toml pins these.
+# tests/trainer/trl/test_trainers.py compares every row with stock DDP.
+# The extra "trl" in pyproject.toml pins these.
 TESTED_VERSIONS = ("1.20.", "1.21.")
 TOKENS = "num_tokens"
 Weight = Callable[[Sequence[Tensor]], Tensor | float]

@@ -194,7 +194,7 @@ EVALUATED = {
     "ZeRO-2": {},
     "ZeRO-3": {"callbacks": [ScriptCallback]},
 }
-LOOPS = "FSDP2", "ZeRO-2"  # tests/plugin/test_split_loops.py has DDP's
+LOOPS = "FSDP2", "ZeRO-2"  # tests/plugin/formats/test_split_loops.py has DDP's
 CASES = {
     **{f"evaluated {name}": (evaluate_and_save, how | {"library": name}) for name, how in EVALUATED.items()},
     **{f"loop {library}": (evaluate_and_resume_loop, {"library": library}) for library in LOOPS},

@@ -18,7 +18,7 @@ from tests.scripts.launches import accelerate, environment
 from tests.warm import PYTHON
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
-EXAMPLES = Path(__file__).parent / "examples"
+EXAMPLES = Path(__file__).parents[1] / "examples"
 SHORT = [
     "--max_steps=4",
     "--per_device_train_batch_size=2",

@@ -19,9 +19,9 @@ from hf_decentral.job.checkpoint.preemption import Preempted
 from tests.cells import select_cases
 from tests.processes import run_cases
 from tests.trainer import runs
-from tests.trainer.custom_saves import SAVES, WORST, after_save, check, log, train, was_logged
+from tests.trainer.checkpoints.custom_saves import SAVES, WORST, after_save, check, log, train, was_logged
+from tests.trainer.checkpoints.saved_steps import list_steps
 from tests.trainer.runs import weights
-from tests.trainer.saved_steps import list_steps
 
 pytestmark = pytest.mark.processes
 

@@ -15,8 +15,8 @@ from hf_decentral.job.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
 from hf_decentral.job.checkpoint.folder import is_checkpoint_complete
 from hf_decentral.trainer.checkpoints.write.disk_space import rotate_checkpoints
 from tests.processes import outcomes, run_cases
+from tests.trainer.checkpoints.saved_steps import list_steps
 from tests.trainer.runs import shallow_trainer
-from tests.trainer.saved_steps import list_steps
 
 EACH_STEP = {"topology": "allreduce", "save_strategy": "steps", "save_steps": 1, "max_steps": 2}
 

@@ -295,7 +295,7 @@ def check_other_nodes(folder):
 def check_released_stream(folder):
     """Migrate a stream of 0.4.0, which has an optimizer and a whole shared model on each process."""
     if dist.get_rank() == 0:
-        shutil.unpack_archive(Path(__file__).parents[1] / "fixtures/released_0.4.0/stream_2x2.zip", folder)
+        shutil.unpack_archive(Path(__file__).parents[2] / "fixtures/released_0.4.0/stream_2x2.zip", folder)
     dist.barrier()
     with record_warnings() as warnings:
         taken, final = run_script(dist.get_rank(), "stream_2x2", folder, True)

@@ -24,8 +24,8 @@ from tests.cells import mark_exhaustive, select_cases
 from tests.job.balance.fallbacks import record_fallback_warnings
 from tests.job.balance.tiny_models import build
 from tests.sharding import take_processors_for_accelerators
-from tests.trainer import evaluation_cases as ddp
 from tests.trainer import runs, trl_trainers
+from tests.trainer.evaluation import evaluation_cases as ddp
 from tests.versions import needs_fsdp_on_cpus
 
 pytestmark = pytest.mark.processes

@@ -18,7 +18,7 @@ from tests.cells import select_cases
 from tests.job.checkpoint.numbered_folders import make_numbered_run
 from tests.plugin.loops import same
 from tests.processes import run_cases
-from tests.trainer.custom_saves import WORST, after_save, check, train, was_logged
+from tests.trainer.checkpoints.custom_saves import WORST, after_save, check, train, was_logged
 from tests.trainer.runs import weights
 
 pytestmark = pytest.mark.processes

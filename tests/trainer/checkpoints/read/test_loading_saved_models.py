@@ -18,7 +18,7 @@ from hf_decentral.job.checkpoint import model_files
 from tests.plugin.loops import Run
 from tests.processes import run_cases
 from tests.trainer import runs
-from tests.trainer.custom_saves import build, log, train, was_logged
+from tests.trainer.checkpoints.custom_saves import build, log, train, was_logged
 from tests.trainer.runs import weights
 
 pytestmark = pytest.mark.processes

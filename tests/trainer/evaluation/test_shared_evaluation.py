@@ -20,7 +20,7 @@ from hf_decentral.trainer.trainers import DecentralizedTrainerMixin
 from tests.cells import mark_exhaustive, select_cases
 from tests.job.balance.tiny_models import build, make_tokenizer, trl
 from tests.processes import run, run_cases
-from tests.trainer.evaluation_cases import (
+from tests.trainer.evaluation.evaluation_cases import (
     CASES,
     CONDITIONS,
     MOVABLE,
