@@ -64,8 +64,11 @@ class CommonModel:
         self.is_evaluating = False
         self._hook: RemovableHandle | None = None
         self._missed_passes = 0  # in a row
-        handler.has_training_ended = self._has_loop_ended
-        install_wrappers(accelerator, self._wait_for_everyone, self._check_backward_pass, self._no_sync)
+
+    def install(self) -> None:
+        """Wrap the Accelerator's methods, and listen to the optimizers' steps."""
+        self._handler.has_training_ended = self._has_loop_ended
+        install_wrappers(self._accelerator, self._wait_for_everyone, self._check_backward_pass, self._no_sync)
         add_step_listener(self)
 
     def swap_in_after_epoch(self) -> None:

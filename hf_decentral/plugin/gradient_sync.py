@@ -68,8 +68,11 @@ class GradientSyncPatches:
         self._is_sharded = bool(backend.sharding)
         self._outside = OutsideWeights(handler, self._shares_batch)
         self._join: NodeJoin | None = None
+
+    def install(self) -> None:
+        """Wrap the Accelerator's methods, and listen to the optimizers' steps."""
         install_wrappers(
-            accelerator,
+            self._accelerator,
             self._prepare,
             self._prepare_model,
             self._backward,

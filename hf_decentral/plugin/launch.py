@@ -24,8 +24,9 @@ def describe_gpu_oversubscription() -> str:
     if not 0 < gpus < processes or os.environ.get(GPU_VARIABLE):
         return ""
     total = gpus * max(int(os.environ.get("WORLD_SIZE") or 1) // processes, 1)
+    noun = "GPUs" if gpus > 1 else "GPU"
     return (
-        f"this host runs {processes} processes but has {gpus} GPU{'s' * (gpus > 1)}. To train with one "
+        f"this host runs {processes} processes but has {gpus} {noun}. To train with one "
         f"process per GPU, use `accelerate launch --num_processes {total}` or "
         f"`torchrun --nproc-per-node {gpus}`."
     )
@@ -53,6 +54,27 @@ def warn_of_ineffective_settings(accelerator: Accelerator, topology: str | None)
         )
 
 
+def check_is_accelerator(candidate: object) -> None:
+    """Raise a LaunchError unless ``attach`` was given an Accelerator."""
+    if not isinstance(candidate, Accelerator):
+        raise LaunchError(
+            f"attach() was given a {type(candidate).__name__}",
+            "expected an accelerate.Accelerator",
+            "this plugin works with Accelerate only: make an Accelerator and call plugin.attach(accelerator)",
+        )
+
+
+def check_nothing_is_prepared(accelerator: Accelerator) -> None:
+    """Raise a LaunchError if the Accelerator has already prepared a model or an optimizer."""
+    num_prepared = len(accelerator._models) + len(accelerator._optimizers)
+    if num_prepared:
+        raise LaunchError(
+            f"this Accelerator has prepared {num_prepared} models and optimizers already",
+            "the plugin is attached before anything is prepared, since prepare() wraps models for All-Reduce",
+            "call attach(accelerator) right after Accelerator(...)",
+        )
+
+
 def check_world_size(accelerator: Accelerator) -> None:
     """Check that Accelerate sees all the processes that the launcher started."""
     world = os.environ.get("WORLD_SIZE", "")
@@ -63,9 +85,11 @@ def check_world_size(accelerator: Accelerator) -> None:
             "on a machine without accelerator make it Accelerator(cpu=True), or set ACCELERATE_USE_CPU=true "
             "in the environment before the script starts",
         )
-    # Not an error: each process may have been given its own CUDA_VISIBLE_DEVICES.
-    if accelerator.device.type != "cpu" and (shortage := describe_gpu_oversubscription()):
-        warn_once(f"NCCL fails if processes share a GPU, and {shortage}")
+    if accelerator.device.type != "cpu":
+        # Too few GPUs only get a warning, since each process may have its own CUDA_VISIBLE_DEVICES.
+        shortage = describe_gpu_oversubscription()
+        if shortage:
+            warn_once(f"NCCL fails if processes share a GPU, and {shortage}")
 
 
 def check_device_type_supported(accelerator: Accelerator) -> None:

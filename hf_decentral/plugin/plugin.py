@@ -4,7 +4,7 @@ Example::
 
     accelerator = Accelerator()
     plugin = DecentralizedPlugin(topology="aer").attach(accelerator)
-    optimizer = plugin.optimizer(model, lr=6e-4, weight_decay=0.1)
+    optimizer = plugin.optimizer(model, lr=6e-4, weight_decay=0.1, horizon="short")
     model, optimizer, loader, scheduler = accelerator.prepare(model, optimizer, loader, scheduler)
     ...  # the training loop is unchanged
     with plugin.averaged(model):
@@ -36,16 +36,15 @@ from hf_decentral.optimizers import table
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.backend_choice import choose_backend
 from hf_decentral.plugin.gradient_sync import GradientSyncPatches
+from hf_decentral.plugin.handler_choice import make_handler
 from hf_decentral.plugin.lifecycle import RunLifecycle
 from hf_decentral.plugin.loop_mixin import TrainingLoopHelpersMixin
 from hf_decentral.plugin.objects import gather_objects
-from hf_decentral.plugin.sync_config import build_sync_config, check_workers_agree, gossips_between_nodes
-from hf_decentral.plugin.wrapping import AcceleratorPatches
+from hf_decentral.plugin.sync_config import build_sync_config, check_workers_agree
+from hf_decentral.plugin.wrapping import AcceleratorPatches, HandlerPatches
 from hf_decentral.sync.codecs.gradients.formats import PLAIN
 from hf_decentral.sync.gossip.registry import STATE_KEY
-from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 from hf_decentral.sync.handlers.base import SyncHandler
-from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.replicas.presence import announce_worker
 from hf_decentral.sync.transport import messages
 from hf_decentral.topology.base import Topology
@@ -62,6 +61,7 @@ if TYPE_CHECKING:
     from hf_decentral.sync.gossip import Gossip
     from hf_decentral.sync.handlers.gossip import GossipHandler
 
+# The attribute in which an Accelerator holds its plugin.
 _PLUGIN = "_hf_decentral_plugin"
 
 
@@ -82,7 +82,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         auto: the chooser for ``topology="auto"``, set by :meth:`attach`; None for other topologies.
         axis: the device mesh dimension across model replicas; None unless FSDP or ZeRO shards each.
         progress: the counter of steps completed in :meth:`steps`, which is saved in checkpoints.
-        lifecycle: what fills in ``handler.state`` and checks the run, set by :meth:`attach`.
+        lifecycle: starts the run and compares its machines, set by :meth:`attach`.
         report: the printer of the run's startup message and final report, set by :meth:`attach`.
 
     Raises:
@@ -106,6 +106,8 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         self.auto: TopologyChooser | None = None
         self.progress = CompletedStepCounter()
 
+    # ---- attaching to an Accelerator ----
+
     def attach(self, accelerator: Accelerator) -> DecentralizedPlugin:
         """Attach the plugin to an Accelerator, and return the plugin. Call it right after ``Accelerator()``.
 
@@ -114,13 +116,30 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
                 FSDP or ZeRO inside equal nodes, or sees only one of several processes.
             SettingsError: ``hosts`` does not match the number of workers.
         """
-        if not isinstance(accelerator, Accelerator):
-            raise LaunchError(
-                f"attach() was given a {type(accelerator).__name__}",
-                "expected an accelerate.Accelerator",
-                "this plugin works with Accelerate only: make an Accelerator and call "
-                "plugin.attach(accelerator)",
-            )
+        settings = replace(self.settings, topology=self.topology)  # a Topology object counts by its name
+
+        # 1. Check the Accelerator.
+        self._check_can_attach(accelerator)
+        announce_worker()
+
+        # 2. Choose the backend: DDP, FSDP or DeepSpeed.
+        self.backend = choose_backend(accelerator, settings, self.check_agreement)
+        self.backend.check_settings(settings)
+        self.axis = self.backend.axis
+
+        # 3. Make the handler, which synchronizes the workers by gossip or All-Reduce.
+        self.lifecycle = self._make_handler_and_lifecycle(accelerator, settings)
+        self._handler = self.lifecycle.handler
+        self.report = self.lifecycle.report
+        if not self._handler.uses_stock_all_reduce:
+            launch.check_device_type_supported(accelerator)
+
+        # 4. Install the wrappers through which the Accelerator calls the handler.
+        self._install(accelerator)
+        return self
+
+    def _check_can_attach(self, accelerator: Accelerator) -> None:
+        launch.check_is_accelerator(accelerator)
         if self._accelerator is not None or hasattr(accelerator, _PLUGIN):
             raise LaunchError(
                 f"this {'Accelerator' if self._accelerator is None else 'plugin'} is attached already",
@@ -129,45 +148,41 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
             )
         check_patched_names()
         check_accelerator_attributes(accelerator)
-        prepared = len(accelerator._models) + len(accelerator._optimizers)
-        if prepared:
-            raise LaunchError(
-                f"this Accelerator has prepared {prepared} models and optimizers already",
-                "the plugin is attached before anything is prepared, since prepare() wraps models for "
-                "All-Reduce",
-                "call attach(accelerator) right after Accelerator(...)",
-            )
+        launch.check_nothing_is_prepared(accelerator)
         launch.check_world_size(accelerator)
-        announce_worker()
-        run = replace(self.settings, topology=self.topology)
-        self.backend = choose_backend(accelerator, run, self.check_agreement)
-        self.backend.check_settings(run)
-        self.axis = self.backend.axis
-        self.lifecycle = self._make_lifecycle(accelerator, run)
-        self._handler = self.lifecycle.handler
-        if not self._handler.uses_stock_all_reduce:
-            launch.check_device_type_supported(accelerator)
+
+    def _make_handler_and_lifecycle(self, accelerator: Accelerator, settings: Settings) -> RunLifecycle:
+        """Make the run's handler, and return the lifecycle that holds it and will start the run."""
+        config = build_sync_config(self.settings, accelerator.num_processes, self.backend.workers, self.axis)
+        has_topology_object = self._topology_object is not None
+        if settings.lighthouse:
+            from hf_decentral.plugin import elastic  # other runs do not load elastic/
+
+            if settings.gossip_between == NODES:
+                raise make_refusal(BETWEEN_NODES, ELASTIC)
+            if has_topology_object:
+                raise elastic.make_elastic_refusal("a Topology object")
+            return elastic.ElasticRunLifecycle(
+                elastic.make_elastic_handler(settings, config), settings, accelerator
+            )
+        handler = make_handler(
+            self.settings, self._strategy, config, self._get_gossip_options, has_topology_object
+        )
+        return RunLifecycle(handler, settings, accelerator)
+
+    def _install(self, accelerator: Accelerator) -> None:
+        """Wrap the Accelerator's methods, one feature after the other."""
         self.stock_files = self.backend.files_class(accelerator, self._handler)
         self._accelerator = accelerator
         setattr(accelerator, _PLUGIN, self)
-        self._patch_accelerator(accelerator)
-        return self
 
-    def _patch_accelerator(self, accelerator: Accelerator) -> None:
-        self.report = self.lifecycle.report
         if self.settings.has_auto_topology:
-            from hf_decentral.plugin.auto import TopologyChooser  # only such a run loads the planner
-
-            self.auto = TopologyChooser(
-                self.settings, self.workers, accelerator.is_main_process, self._handler.state
-            )
-            self.auto.on_choice = self._handler.tally.end_trial
-            self.auto.read_waited_seconds = self._handler.traffic.read_all_waited_seconds
-            cast("GossipHandler", self._handler).around_mean = self.auto.avoid_slow_mean
-        GradientSyncPatches(accelerator, self._handler, self.settings, self.backend)
+            self._install_topology_chooser(accelerator)
+        GradientSyncPatches(accelerator, self._handler, self.settings, self.backend).install()
         model_saver.attach(accelerator)
-        # First, since it may repair optimizers before they gossip.
+        # The backend comes before the next wrappers, since it may repair optimizers before they gossip.
         self.backend.connect(self._handler, self.settings)
+        HandlerPatches(accelerator, self.lifecycle).install()
         patches = AcceleratorPatches(
             accelerator,
             self.lifecycle,
@@ -176,51 +191,37 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
             self.auto,
             self.backend,
         )
+        patches.install()
         self._common_model = patches.common_model
         if not self.backend.stock_sharding:
             install_wrappers(
                 accelerator, self._save_loop_state, self._load_loop_state, self._clip_and_record_norm
             )
         self._preemption = AccelerateLoopSignalHandler(accelerator)
-        if accelerator.is_main_process and self.handler.replicas_differ:
-            asked_for = self._topology_object is not None or self.settings.is_explicitly_set("topology")
-            launch.warn_of_ineffective_settings(accelerator, self.topology if asked_for else None)
 
-    def _make_lifecycle(self, accelerator: Accelerator, run: Settings) -> RunLifecycle:
-        """Return what starts this run, with the handler that synchronizes its workers."""
-        config = build_sync_config(self.settings, accelerator.num_processes, self.backend.workers, self.axis)
-        if run.lighthouse:
-            from hf_decentral.plugin import elastic
+        if accelerator.is_main_process and self._handler.replicas_differ:
+            launch.warn_of_ineffective_settings(accelerator, self.topology if self._is_topology_set else None)
 
-            if run.gossip_between == NODES:
-                raise make_refusal(BETWEEN_NODES, ELASTIC)
-            if self._topology_object:
-                raise elastic.make_elastic_refusal("a Topology object")
-            return elastic.ElasticRunLifecycle(elastic.make_elastic_handler(run, config), run, accelerator)
-        return RunLifecycle(self._make_handler(config, self._strategy), run, accelerator)
+    def _install_topology_chooser(self, accelerator: Accelerator) -> None:
+        from hf_decentral.plugin.auto import TopologyChooser  # other runs do not load the planner
 
-    def _make_handler(self, config: SyncConfig, strategy: SyncStrategy) -> SyncHandler:
-        if not strategy.uses_gossip:
-            return AllReduceHandler(config)
-        if gossips_between_nodes(self.settings, is_named=self._topology_object is not None, config=config):
-            from hf_decentral.sync.handlers.node import NodeGossipHandler
-
-            return NodeGossipHandler(config, self._get_gossip_options, bool(self.settings.gossip_between))
-        if strategy.switch_step is None:
-            from hf_decentral.sync.handlers.gossip import GossipHandler
-
-            return GossipHandler(config, self._get_gossip_options)
-        from hf_decentral.sync.handlers.switch import GossipThenAllReduceHandler
-
-        return GossipThenAllReduceHandler(config, self._get_gossip_options, strategy.switch_step)
+        self.auto = TopologyChooser(
+            self.settings, self.workers, accelerator.is_main_process, self._handler.state
+        )
+        self.auto.on_choice = self._handler.tally.end_trial
+        self.auto.read_waited_seconds = self._handler.traffic.read_all_waited_seconds
+        cast("GossipHandler", self._handler).around_mean = self.auto.avoid_slow_mean
 
     @property
     def _strategy(self) -> SyncStrategy:
-        return (
-            SyncStrategy(self._topology_object.name, self.settings.averaging)
-            if self._topology_object
-            else self.settings.strategy
-        )
+        if self._topology_object:
+            return SyncStrategy(self._topology_object.name, self.settings.averaging)
+        return self.settings.strategy
+
+    @property
+    def _is_topology_set(self) -> bool:
+        """Whether the user has chosen the topology, so that it is not the default."""
+        return self._topology_object is not None or self.settings.is_explicitly_set("topology")
 
     def check_agreement(self) -> None:
         """Raise a MismatchError on all workers unless they synchronize in the same way. Collective."""
@@ -246,15 +247,21 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         self._topology_object = None
 
     def _get_gossip_options(self) -> dict[str, Any]:
-        run = self.settings
-        topology = self._topology_object or run.strategy.gossip_topology
-        chosen = self.auto.get_decentralize_kwargs() if self.auto is not None else {}
-        return {"topology": topology, "order": run.order, "delay": run.delay, **chosen}
+        options: dict[str, Any] = {
+            "topology": self._topology_object or self.settings.strategy.gossip_topology,
+            "order": self.settings.order,
+            "delay": self.settings.delay,
+        }
+        if self.auto is not None:
+            options.update(self.auto.get_decentralize_kwargs())
+        return options
+
+    # ---- the run's handler, method and workers ----
 
     @property
     def handler(self) -> SyncHandler:
         """The handler that synchronizes the workers: by gossip, All-Reduce, or one after the other."""
-        _ = self.accelerator  # raises before attach()
+        _ = self.accelerator  # this raises an error if the plugin is not attached
         return self._handler
 
     @property
@@ -289,10 +296,11 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         """Return whether this run can resume from a checkpoint that was saved with this topology."""
         if self.auto is not None:
             return self.auto.accepts_topology(topology)
-        # On several machines, the same command of the launcher would have taken auto.
-        is_named = self._topology_object is not None or self.settings.is_explicitly_set("topology")
-        continues_auto = len(read_launch_info().workers) == 1 and topology in (AUTO, "complete")
-        return topology == self.topology or (continues_auto and not is_named)
+        if topology == self.topology:
+            return True
+        # A run that defaulted to "auto" on several machines may resume on one, with the same command.
+        is_one_machine = len(read_launch_info().workers) == 1
+        return is_one_machine and topology in (AUTO, "complete") and not self._is_topology_set
 
     def restore_auto_topology(self, optimizers: Sequence[dict[str, Any]], same: bool) -> None:
         """Restore the topology that ``"auto"`` chose, before optimizer states are loaded. Collective.
@@ -303,9 +311,8 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         """
         if self.auto is not None:
             prepared_optimizers = [prepared.optimizer for prepared in self.accelerator._optimizers]
-            self.auto.restore_auto_topology(
-                prepared_optimizers, [state.get(STATE_KEY, {}) for state in optimizers], same
-            )
+            gossip_states = [state.get(STATE_KEY, {}) for state in optimizers]
+            self.auto.restore_auto_topology(prepared_optimizers, gossip_states, same)
 
     @property
     def gossips(self) -> bool:
@@ -333,6 +340,8 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         prepared = [optimizer.optimizer for optimizer in self.accelerator._optimizers]
         return [optimizer for optimizer in self.handler.optimizers if optimizer not in prepared]
 
+    # ---- the optimizer factory ----
+
     @property
     def default_optimizer(self) -> str:
         """The optimizer name that the ``algorithm`` setting implies, or ``"accumadamw"`` without one."""
@@ -356,11 +365,13 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         algorithm = self.settings.build_algorithm()
         if algorithm is not None and name == algorithm.optimizer:
             settings = {"lr": algorithm.lr, **algorithm.settings, **settings}
-        known = table.get_optimizer_argument_names(name)
+        argument_names = table.get_optimizer_argument_names(name)
         for setting in table.WINDOW:
-            if setting in known and settings.get(setting) is None:
+            if setting in argument_names and settings.get(setting) is None:
                 settings[setting] = getattr(self.settings, setting)
         return table.build(name, model_or_params, **settings)
+
+    # ---- the mean of the workers' models ----
 
     @contextmanager
     def averaged(self, model: nn.Module) -> Iterator[nn.Module]:
@@ -373,8 +384,8 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         Raises:
             ParameterError: this model was not prepared.
         """
-        prepared = self.exchanges_parameters(model) or model in self.accelerator._models
-        if self.handler.replicas_differ and self.workers > 1 and not prepared:
+        is_prepared = self.exchanges_parameters(model) or model in self.accelerator._models
+        if self.handler.replicas_differ and self.workers > 1 and not is_prepared:
             raise ParameterError(
                 "this model was not prepared",
                 "only prepared models can be averaged over the workers",
@@ -408,10 +419,13 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
             return float("nan")
         return float(sum(handle.distance() ** 2 for handle in self.handles) ** 0.5)
 
+    # ---- traffic ----
+
     @property
     def sent_bytes(self) -> float:
-        """The bytes that this process has sent; an All-Reduce on n workers counts as ``2 (n-1)/n`` times its
-        size.
+        """The bytes that this process has sent.
+
+        An All-Reduce on n workers counts as ``2 (n-1)/n`` times its size.
         """
         return self.handler.traffic.sent_bytes
 
@@ -419,6 +433,8 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
     def waited_seconds(self) -> float:
         """The seconds that this worker has waited for others; not measured under plain or bf16 All-Reduce."""
         return self.handler.traffic.waited_seconds
+
+    # ---- machine failures and signals ----
 
     @property
     def elastic(self) -> ElasticHandler | None:
@@ -447,6 +463,8 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         with self.translate_errors():
             self._preemption.exit_if_preempted(save)
         self.handler.save_on_signal = self._preemption.make_save_function(save)
+
+    # ---- collectives for the script ----
 
     def gather(self, value: Any) -> list[Any]:
         """Return the value of every process, by pickle; tensors arrive on the CPU. Collective.

@@ -42,8 +42,11 @@ class HandlerPatches:
         self._accelerator = accelerator
         self._handler = lifecycle.handler
         self._lifecycle = lifecycle
-        install_wrappers(accelerator, self._backward, self._release_handler, self._finish_report)
-        install_wrappers(accelerator, _no_sync_in_compiled_model)
+
+    def install(self) -> None:
+        """Wrap the Accelerator's methods. The Accelerator then keeps this object alive."""
+        install_wrappers(self._accelerator, self._backward, self._release_handler, self._finish_report)
+        install_wrappers(self._accelerator, _no_sync_in_compiled_model)
 
     @wraps_method(AcceleratorLayer.HANDLER, "backward")
     @_disable_dynamo
@@ -98,9 +101,8 @@ class AcceleratorPatches:
         auto: TopologyChooser | None,
         backend: NodeBackend,
     ) -> None:
-        handler = lifecycle.handler
         self._accelerator = accelerator
-        self._handler = handler
+        self._handler = lifecycle.handler
         self._average_parameters = average_parameters
         self._check_agreement = check_agreement
         self._auto = auto
@@ -109,16 +111,20 @@ class AcceleratorPatches:
         self._depth = 0
         self._new_models: list[nn.Module] = []
         self._average = True
-        HandlerPatches(accelerator, lifecycle)
+        self.common_model: CommonModel | None = None
+
+    def install(self) -> None:
+        """Wrap the Accelerator's methods. The Accelerator then keeps this object alive."""
+        accelerator = self._accelerator
         install_wrappers(accelerator, self._prepare, self._prepare_model, self._prepare_optimizer)
         install_wrappers(accelerator, self._free_memory, self._end_training)
-        if not backend.stock_sharding:
+        if not self._backend.stock_sharding:
             install_wrappers(accelerator, self._get_state_dict, self._save_model)
-        self.common_model: CommonModel | None = None
-        if handler.replicas_differ:
+        if self._handler.replicas_differ:
             from hf_decentral.plugin import common_model
 
-            self.common_model = common_model.CommonModel(accelerator, handler, average_parameters)
+            self.common_model = common_model.CommonModel(accelerator, self._handler, self._average_parameters)
+            self.common_model.install()
             install_wrappers(accelerator, self._join_uneven_inputs)
             add_step_listener(self)
 

@@ -50,8 +50,8 @@ class PlainDDPLoopPatches:
         self._unsharded = not self._backend.sharding
         if settings.look_ahead and not self._unsharded:
             warn_once("look_ahead is not used: a sharded model in plain All-Reduce is left to Accelerate.")
-        GradientSyncPatches(accelerator, self._handler, settings, self._backend)
-        HandlerPatches(accelerator, self._lifecycle)
+        GradientSyncPatches(accelerator, self._handler, settings, self._backend).install()
+        HandlerPatches(accelerator, self._lifecycle).install()
         self._rendezvous: AllRanksCallDetector | None = None
         if processes > 1 and self._unsharded:
             grace = min(GRACE_SECONDS, settings.comm_timeout / 4)
