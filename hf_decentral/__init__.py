@@ -1,11 +1,41 @@
 """Data-parallel training on slow networks, with gradient compression or gossip, for Accelerate and PyTorch.
 
-    from hf_decentral import AccumAdamW, decentralize, gossip
+1. Launch an unchanged Accelerate or Trainer script with a decentralized config file::
 
-    optimizer = decentralize(AccumAdamW(model.parameters(), lr=1e-3), topology="aer", model=model)
-    ...                                        # your training loop
-    with gossip(optimizer).averaged(model):    # the mean of all workers
-        evaluate(model)
+    accelerate launch --config_file accelerate_configs/decentralized_aer.yaml train.py
+
+   Or attach the plugin in your own loop::
+
+    from accelerate import Accelerator
+    from hf_decentral import DecentralizedPlugin
+
+    accelerator = Accelerator()
+    plugin = DecentralizedPlugin(topology="aer").attach(accelerator)
+    # horizon="short" suits runs below 10,000 steps. Leave it out in longer ones.
+    optimizer = plugin.optimizer(model, "accumadamw", lr=1e-3, horizon="short")
+    model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
+    for batch in loader:
+        accelerator.backward(model(**batch).loss)
+        optimizer.step()
+        optimizer.zero_grad()
+    accelerator.save_model(model, "out/model")  # saves the mean of all workers
+
+2. Switch a Trainer script to AccumAdam, which is Adam adapted to gossip::
+
+    accelerate launch train.py --optim accumadam
+
+   Or use the subclass. In both cases, a run below 10,000 steps gets ``horizon="short"``::
+
+    from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
+
+    args = DecentralizedTrainingArguments("out", optim="accumadam", topology="aer")
+    trainer = DecentralizedTrainer(model, args, train_dataset=dataset)
+    trainer.train()
+    trainer.save_model("out/model")
+
+3. Reproduce the GPT-2 comparison of "From Promise to Practice", here at a size for two CPU cores::
+
+    hf-decentral reproduce gpt2 --size quick
 
 Names are imported when they are first used, so that ``import hf_decentral`` is quick.
 """
@@ -36,7 +66,7 @@ if TYPE_CHECKING:
 
     CodedAllReduce = QuantizedAllReduce
 
-# pyproject.toml reads this. The metadata of an editable install keeps the number of its installation.
+# pyproject.toml reads this. An editable install's metadata would keep the version that was installed.
 __version__ = "0.7.0"
 
 __all__ = [
@@ -63,7 +93,7 @@ __getattr__ = make_lazy_getattr(
     {
         "AccumAdam": "optimizers.accum_adam",
         "AccumAdamW": "optimizers.accum_adam",
-        "CodedAllReduce": "sync.allreduce.hooks",  # the released name of the next
+        "CodedAllReduce": "sync.allreduce.hooks",  # the former name of QuantizedAllReduce
         "QuantizedAllReduce": "sync.allreduce.hooks",
         "DecentralizedError": "errors",
         "DecentralizedPlugin": "plugin.plugin",
@@ -80,15 +110,15 @@ __getattr__ = make_lazy_getattr(
     },
 )
 
-install()
+install()  # this import hook keeps the names of earlier releases working
 
-# At import, because a script creates its process group before it calls anything of this package.
+# NCCL is configured at import, since a script creates its process group before it calls this package.
 if "WORLD_SIZE" in os.environ:
     from hf_decentral.utils import nccl_errors, network
 
     network.configure_socket_ifname()
     nccl_errors.configure_nccl_error_handling()
-    # Read when CUDA starts. With its default of 8 queues, backward may share one with a stream that waits.
+    # CUDA reads this at startup. With its default of 8 queues, backward may be stuck behind a waiting stream.
     os.environ.setdefault("CUDA_DEVICE_MAX_CONNECTIONS", "32")
 
 
