@@ -42,7 +42,7 @@ class AllReduced:
     @property
     def coded(self) -> list[QuantizedAllReduce]:
         """The quantized All-Reduce reducers, one for each prepared model."""
-        return list(self._sync._reducers.values())
+        return list(self._sync.quantized_reducers.values())
 
     def handler(self, own: Any, model: Any, hosts: Hosts, how: Mapping[str, Any]) -> Any:
         """Return the DDP keyword arguments with which an Accelerator should wrap the model."""

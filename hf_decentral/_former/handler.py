@@ -15,6 +15,8 @@ MOVED_PROPERTIES = {
     "stopwatch": "traffic.stopwatch",
     "transport": "messages.transport",
     "wraps_in_ddp": "ddp.is_used",
+    "stays_ahead": "look_ahead.keeps_offsets_between_steps",
+    "while_moving_weights": "look_ahead.weight_edit_context",
 }
 MOVED_METHODS = {
     "read_traffic_counters": "traffic.read_counters",
@@ -29,8 +31,11 @@ MOVED_METHODS = {
     "gather_moments": "checkpoints.gather_moments",
     "use_local_weights": "checkpoints.use_local_weights",
     "find_drifted_processes": "checkpoints.find_drifted_processes",
+    "move_weights": "look_ahead._shift_weights",
 }
 _MOVED = MOVED_PROPERTIES | MOVED_METHODS
+# These were plain attributes, so a script may assign to them.
+_WRITABLE = ("stopwatch", "stays_ahead", "while_moving_weights")
 
 
 def _make_alias(old_name: str) -> Any:
@@ -46,8 +51,11 @@ def _make_alias(old_name: str) -> Any:
     def call(handler: Any, /, *args: Any, **kwargs: Any) -> Any:
         return get(handler)(*args, **kwargs)
 
-    if old_name == "stopwatch":  # it was a plain attribute
-        return property(get, lambda handler, value: setattr(handler.traffic, name, value))
+    def assign(handler: Any, value: Any) -> None:
+        setattr(getattr(handler, owner), name, value)
+
+    if old_name in _WRITABLE:
+        return property(get, assign)
     return call if old_name in MOVED_METHODS else property(get)
 
 
@@ -63,7 +71,13 @@ def _redirect_to_overrides(handler: Any, old_names: list[str]) -> None:
 
 
 def _make_redirect(old_name: str) -> property:
-    return property(lambda part: getattr(part.handler, old_name))
+    def get(part: Any) -> Any:
+        return getattr(part.handler, old_name)
+
+    def assign(part: Any, value: Any) -> None:
+        setattr(part.handler, old_name, value)
+
+    return property(get, assign)
 
 
 def _keep_moved_members(module: ModuleType) -> None:

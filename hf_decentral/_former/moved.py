@@ -514,6 +514,10 @@ NAMES: dict[str, str] = {
     "sync.allreduce.near_hosts.create_ring_group": "sync.transport.groups.create_ring_group",
     "sync.gossip.averaging.rules.is_worker_local": "sync.replicas.local_tensors.is_worker_local",
     "sync.gossip.step.HANDLE": "sync.gossip.registry.HANDLE",
+    "sync.handlers.base.describe_workers": "utils.log.describe_workers",
+    "sync.handlers.base.make_loop_not_fault_tolerant_error": (
+        "utils.combinations.make_loop_not_fault_tolerant_error"
+    ),
     "sync.transport.processes.Place": "sync.transport.places.Place",
     "sync.transport.processes.assign_host_numbers": "sync.transport.places.assign_host_numbers",
     "sync.transport.processes.get_hostname_and_node_rank": "sync.transport.places.get_hostname_and_node_rank",

@@ -30,12 +30,11 @@ from hf_decentral.plugin.lifecycle import RunLifecycle
 from hf_decentral.plugin.report import RunReport
 from hf_decentral.plugin.report.figures import RunSummary
 from hf_decentral.plugin.report.start_line import describe_strategy, format_start_line
-from hf_decentral.sync.handlers.base import describe_workers
 from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.replicas.hyperparameters import describe_training
 from hf_decentral.utils.combinations import ELASTIC, GOSSIP, make_refusal
 from hf_decentral.utils.launched import read_launch_info
-from hf_decentral.utils.log import join_lines
+from hf_decentral.utils.log import describe_workers, join_lines
 from hf_decentral.utils.network import JOIN_TIMEOUT
 
 

@@ -30,13 +30,12 @@ from hf_decentral.script_patches.flags import DecentralFlagExtractor
 from hf_decentral.script_patches.methods import Method, replace_method
 from hf_decentral.sync.allreduce.reducer.owners import retire_owners
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
-from hf_decentral.sync.handlers.base import make_loop_not_fault_tolerant_error
 from hf_decentral.sync.replicas.ddp import comm_hook
 from hf_decentral.sync.replicas.initial_weights import replace_ddp_broadcast
 from hf_decentral.sync.replicas.managed_ddp import IS_DDP_MANAGED, manage_ddp
 from hf_decentral.sync.replicas.parameters import find_trained_models
 from hf_decentral.sync.transport import messages
-from hf_decentral.utils.combinations import GOSSIP, make_refusal
+from hf_decentral.utils.combinations import GOSSIP, make_loop_not_fault_tolerant_error, make_refusal
 from hf_decentral.utils.log import warn_once
 
 

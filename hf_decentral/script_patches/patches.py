@@ -48,8 +48,8 @@ from hf_decentral.script_patches.zero import EarlyZeroGroups, keep_accumadam
 from hf_decentral.startup import mark_as_training_process
 from hf_decentral.sync.codecs.gradients.formats import PLAIN
 from hf_decentral.sync.gossip.registry import list_gossip_handles
-from hf_decentral.sync.handlers.base import make_loop_not_fault_tolerant_error
 from hf_decentral.sync.replicas.parameters import get_params
+from hf_decentral.utils.combinations import make_loop_not_fault_tolerant_error
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.patch_list import is_trainer_supported
 from hf_decentral.utils.progress_file import ProgressFile

@@ -209,3 +209,9 @@ def make_refusal(feature: str, other: str, given: str = "") -> DecentralizedErro
     """Return the error for a row of ``REFUSED``. ``given`` replaces its first sentence, to name values."""
     reason, advice, error = REFUSED[feature][other]
     return error(given or f"{other} was given with {feature}", reason, advice)
+
+
+def make_loop_not_fault_tolerant_error() -> DecentralizedError:
+    """Return the error for a fault-tolerant run whose loop does not take its steps from the plugin."""
+    other = "a loop that counts its own steps"
+    return make_refusal(ELASTIC, other, f"a lighthouse was given to {other}")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import sys
+from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import cache
 
@@ -85,6 +86,19 @@ def format_with_unit(value: float, unit: str) -> str:
     scales = ((1e9, "G"), (1e6, "M"), (1e3, "k"))
     scale, prefix = next(((scale, prefix) for scale, prefix in scales if value >= scale), (1, ""))
     return f"{_format_number(value / scale)} {prefix}{unit}"
+
+
+def describe_workers(workers: int, processes: int, nodes: Sequence[Sequence[int]] = ()) -> str:
+    """Return a phrase such as "4 workers of 2 processes". ``nodes`` has the ranks of each worker."""
+    phrase = "1 worker" if workers == 1 else f"{workers} workers"
+    node_sizes = [str(len(ranks)) for ranks in nodes]
+    if len(set(node_sizes)) > 1:
+        return f"{phrase} of {' + '.join(node_sizes)} processes"
+    if workers and processes % workers:
+        return f"{phrase} with {processes} processes in all"
+    if processes > workers:
+        return f"{phrase} of {processes // workers} processes"
+    return phrase
 
 
 def _format_number(value: float) -> str:

@@ -44,9 +44,9 @@ from hf_decentral.sync.codecs.gradients.formats import (
     parse_format,
 )
 from hf_decentral.sync.gossip.averaging import is_stream
-from hf_decentral.sync.handlers.base import SyncHandler, describe_workers
+from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.replicas.parameters import all_finite, to_local
-from hf_decentral.utils.log import warn_once
+from hf_decentral.utils.log import describe_workers, warn_once
 
 CUSTOM_OBJECTS = "decentral_custom_{}.pkl"
 RESIDUALS = "decentral_owed_{}.pt"  # the Trainer's, in place of a worker's file where replicas are equal

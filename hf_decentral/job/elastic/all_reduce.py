@@ -28,7 +28,7 @@ from hf_decentral.job.elastic.group import GroupBrokenError, MessageTag
 from hf_decentral.job.elastic.handler import ElasticHandler
 from hf_decentral.job.elastic.names import describe_host, describe_hosts, get_elastic_flag
 from hf_decentral.sync.allreduce.mean import decode_choice
-from hf_decentral.sync.handlers.base import CheckpointSupport
+from hf_decentral.sync.handlers.parts.checkpoints import CheckpointSupport
 from hf_decentral.sync.replicas import replicas
 from hf_decentral.sync.replicas.backward import call_after_gradients_are_averaged
 from hf_decentral.sync.replicas.ddp import comm_hook
@@ -103,7 +103,7 @@ class ElasticAllReduce(ElasticHandler):
         """Admit hosts that wait to join, and reset the record of losses and gradients for a new step."""
         super().begin_step(step)
         for model in () if self.state.has_trainer else self.models:  # a Trainer does so after its callbacks
-            self.move_weights(model, ahead=True)
+            self.look_ahead.apply_offsets(model)
         self._reduced = self._queued = False
         self._step = step
         self._losses = []
@@ -267,7 +267,7 @@ class ElasticAllReduce(ElasticHandler):
             )
         between = self._run_on_first_process(partial(self._resync_weights_between_hosts, own))
         names = {*between, *(inside.names if inside else ())}
-        if self._clear_offsets(self.optimizers, [self._params[name] for name in names]):
+        if self.look_ahead.zero_offsets([self._params[name] for name in names]):
             self._wants_check |= len(names) > len(between)  # the other hosts have kept those offsets
         self._local_group.broadcast_([p.data for name, p in self._params.items() if name in names])
 

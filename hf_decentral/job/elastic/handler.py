@@ -27,12 +27,14 @@ from hf_decentral.job.elastic.notices import announce
 from hf_decentral.job.elastic.quorum import NextGroupPlan
 from hf_decentral.job.elastic.state import TrainingState
 from hf_decentral.sync.codecs.gradients.formats import is_quantized
-from hf_decentral.sync.handlers.base import SyncHandler, Traffic, make_loop_not_fault_tolerant_error
+from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.handlers.config import SyncConfig
+from hf_decentral.sync.handlers.parts.traffic import Traffic
 from hf_decentral.sync.handlers.tally import HostFaultCounts, TrafficCounters
 from hf_decentral.sync.replicas.local_tensors import is_worker_local
 from hf_decentral.sync.replicas.parameters import get_params
 from hf_decentral.sync.transport.processes import compute_ring_traffic_factor
+from hf_decentral.utils.combinations import make_loop_not_fault_tolerant_error
 from hf_decentral.utils.wrappers import unwrap_compiled
 
 logger = logging.getLogger(__name__)

@@ -11,9 +11,8 @@ from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.strategy import ALLREDUCE, AUTO, SyncStrategy
 from hf_decentral.optimizers import SHORT, describe_rule, describe_window
 from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT, PLAIN
-from hf_decentral.sync.handlers.base import describe_workers
 from hf_decentral.sync.replicas.parameters import get_script_optimizer
-from hf_decentral.utils.log import PREFIX, join_lines
+from hf_decentral.utils.log import PREFIX, describe_workers, join_lines
 
 _IN_THE_SENTENCE = ("topology", "averaging", "lighthouse", "slot", "slots")
 

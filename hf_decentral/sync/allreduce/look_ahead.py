@@ -1,12 +1,12 @@
-"""Keep the weights a fraction of a step ahead of the optimizer, which offsets the lag of one-bit gradients.
+"""Keep the weights a fraction of a step ahead of the optimizer, to make up for the lag of 1-bit gradients.
 
-Error feedback delivers a part of each gradient about a step late. So with ``x`` the optimizer's own iterate,
-the next gradient is taken at ``x + share * (x - x_before)``. A run moves the weights there when a training
-pass begins, so evaluations and saves between two steps see ``x``. If nothing reports the passes, as with a
-script's own ``LookAhead``, each step ends at the point ahead.
+Error feedback delivers a part of each gradient about a step late. So with ``x`` the optimizer's real weights,
+the next gradient is computed at the extrapolated weights ``x + share * (x - x_before)``. The second term is
+a parameter's *offset*. A run adds the offsets when a training pass begins, so evaluations and saves between
+two steps see ``x``. If nothing reports the forward passes, as with a script's own ``LookAhead``, each step
+ends with the offsets added.
 
-The offset from ``x`` is kept in ``optimizer.state``, so that checkpoints and joining hosts get it with the
-moments. This module is loaded with a run's first optimizer.
+The offsets are kept in ``optimizer.state``, so that checkpoints and joining hosts get them with the moments.
 """
 
 from __future__ import annotations
@@ -49,21 +49,22 @@ from hf_decentral.utils.combinations import GOSSIP, make_refusal
 from hf_decentral.utils.log import print_status, warn_once
 
 OFFSET = "look_ahead_offset"
-"""The key in ``optimizer.state[p]`` of the weights minus the optimizer's iterate."""
+"""The key of a parameter's offset in ``optimizer.state``, while the weights include the offset."""
 PENDING = "look_ahead_pending"
-"""The key of the same offset while the weights are the iterate, until the next training pass adds it."""
+"""The key of the same offset while the weights do not include it, until the next training pass adds it."""
 OFFSET_KEYS = OFFSET, PENDING
 
-_ATTACHED = "_look_ahead"  # the attribute of an optimizer that holds its LookAhead
-_Call = tuple[tuple[Any, ...], dict[str, Any]]
-# The optimizers of these packages call a closure once, before they change a weight, and constrain none.
+# An optimizer holds its LookAhead in this attribute.
+_LOOK_AHEAD_ATTRIBUTE = "_look_ahead"
+_StepArguments = tuple[tuple[Any, ...], dict[str, Any]]
+# The optimizers of these packages call a closure once, before they change a weight, and clamp no weight.
 _KNOWN_PACKAGES = ("torch.", "transformers.", "hf_decentral.", "deepspeed.ops.adam.")
 _ADAM_OF_DEEPSPEED = "deepspeed.ops.adam.fused_adam.FusedAdam", "deepspeed.ops.adam.cpu_adam.DeepSpeedCPUAdam"
-_stepping: weakref.WeakSet[LookAhead] = weakref.WeakSet()
+_look_aheads_in_step: weakref.WeakSet[LookAhead] = weakref.WeakSet()
 
 
 class LookAhead:
-    """Step hooks that move an optimizer's parameters back to its iterate before a step, and ahead after it.
+    """Step hooks that subtract the offsets from the weights before a step, and add new ones after it.
 
     Parameters without a gradient, and all parameters in a step that GradScaler skips, stay as they are.
     An optimizer has one look-ahead, so a new one replaces the old.
@@ -76,9 +77,12 @@ class LookAhead:
         SettingsError: ``share`` is not between 0 and 1.
     """
 
-    _fits_beta1 = False
-    _sees_passes = False  # whether move_weights() is called before them
-    _returns = False  # whether a step then ends at the iterate
+    # A default share is reduced for parameter groups with a low beta1.
+    _fits_share_to_beta1 = False
+    # This is set once a run calls shift_model_weights() before its forward passes.
+    _sees_forward_passes = False
+    # In such a run, a step may end with the real weights, and leave the offsets to the next forward pass.
+    _ends_step_at_real_weights = False
 
     def __init__(
         self, optimizer: Optimizer, share: float, is_active: Callable[[Optimizer], bool] = lambda _: True
@@ -86,108 +90,138 @@ class LookAhead:
         if not 0 <= share <= 1:
             raise out_of_range_error("share", share, "a number from 0 to 1", "start with 0.5")
         optimizer = _unwrap_optimizer(optimizer)
-        if earlier := vars(optimizer).get(_ATTACHED):
-            earlier.remove()
+        earlier_look_ahead = vars(optimizer).get(_LOOK_AHEAD_ATTRIBUTE)
+        if earlier_look_ahead:
+            earlier_look_ahead.remove()
+
         self._share = share
         self._is_active = is_active
-        self._optimizer = weakref.ref(optimizer)
-        self._cleaner = _OffsetCleaner()
-        self._frame: FrameType | None = None
-        self._buffers: dict[Tensor, Tensor] = {}  # during a step, each parameter's value before it
-        self._taken: Tensor | None = None
-        self._resets = _MomentumResets()
+        self._optimizer_ref = weakref.ref(optimizer)
+        self._offset_cleaner = _OffsetCleaner()
+        self._momentum_resets = _MomentumResets()
+        self._step_frame: FrameType | None = None
+        # During a step, each buffer holds its parameter's value from before the step.
+        self._buffers: dict[Tensor, Tensor] = {}
+        self._is_step_taken: Tensor | None = None
         self._is_dummy_step = False
         self._dummy_keys: list[str] = []
-        before = optimizer.register_step_pre_hook(self._undo_look_ahead_before_step)
-        after = optimizer.register_step_post_hook(self._apply_look_ahead_after_step)
-        # Innermost, so that the user's hooks read and write the weights that the model keeps.
-        vars(optimizer)["register_step_pre_hook"] = partial(_register_hook_before, before.id, self._optimizer)
-        optimizer._optimizer_step_post_hooks.move_to_end(after.id, last=False)  # type: ignore[attr-defined]
-        self._handles = [
-            before,
-            after,
-            optimizer.register_state_dict_pre_hook(self._resets.apply_to_offsets),
-            optimizer.register_load_state_dict_post_hook(self._finish_loading),
+
+        pre_hook = optimizer.register_step_pre_hook(self._undo_look_ahead_before_step)
+        post_hook = optimizer.register_step_post_hook(self._apply_look_ahead_after_step)
+        # Both hooks stay next to the step, so that the user's hooks see the weights that the model keeps.
+        register_earlier = partial(_register_hook_before, pre_hook.id, self._optimizer_ref)
+        vars(optimizer)["register_step_pre_hook"] = register_earlier
+        optimizer._optimizer_step_post_hooks.move_to_end(post_hook.id, last=False)  # type: ignore[attr-defined]
+        self._hook_handles = [
+            pre_hook,
+            post_hook,
+            optimizer.register_state_dict_pre_hook(self._momentum_resets.apply_to_offsets),
+            optimizer.register_load_state_dict_post_hook(self._drop_unloaded_dummy_offsets),
         ]
-        vars(optimizer)[_ATTACHED] = self
+        vars(optimizer)[_LOOK_AHEAD_ATTRIBUTE] = self
 
     def remove(self) -> None:
         """Remove the hooks, and leave the weights where they are."""
-        for handle in self._handles:
+        for handle in self._hook_handles:
             handle.remove()
-        if (optimizer := self._optimizer()) is not None and vars(optimizer).get(_ATTACHED) is self:
-            del vars(optimizer)[_ATTACHED], vars(optimizer)["register_step_pre_hook"]
+        optimizer = self._optimizer_ref()
+        if optimizer is not None and vars(optimizer).get(_LOOK_AHEAD_ATTRIBUTE) is self:
+            del vars(optimizer)[_LOOK_AHEAD_ATTRIBUTE]
+            del vars(optimizer)["register_step_pre_hook"]
 
     @_disable_dynamo
     def _undo_look_ahead_before_step(
         self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> _Call | None:
+    ) -> _StepArguments | None:
         frame = find_optimizer_step_frame()
-        if any(outer._is_outer_optimizer_step(frame, optimizer) for outer in _stepping):
+        if any(outer._is_outer_optimizer_step(frame, optimizer) for outer in _look_aheads_in_step):
             return None
-        # Left over if the last step raised.
-        self._frame = None
+
+        # These two are left over if the last step raised.
+        self._step_frame = None
         self._buffers = {}
         if not self._is_active(optimizer):
-            if self._sees_passes and self._cleaner.is_due:
-                _shift_weights(optimizer, _list_params_with(optimizer, OFFSET), ahead=False)
-            self._cleaner.drop_offsets(optimizer)
+            if self._sees_forward_passes and self._offset_cleaner.is_due:
+                _shift_weights(optimizer, _list_params_with_state_key(optimizer, OFFSET), ahead=False)
+            self._offset_cleaner.drop_offsets(optimizer)
             return None
+
+        # Before torch loads a checkpoint, it takes a dummy step to create the state entries to load into.
         self._is_dummy_step = not optimizer.state and is_dummy_step()
         self._dummy_keys = [key for key in OFFSET_KEYS if self._is_dummy_step and can_load_state_entry(key)]
         if self._is_dummy_step and not self._dummy_keys:
             return None
-        self._cleaner.is_due = True
-        self._frame = frame
-        _stepping.add(self)
-        closure = kwargs.get("closure") or next(filter(callable, args[1:2]), None)
-        if reason := _find_unsupported_reason(optimizer, closure is not None):
+
+        self._offset_cleaner.is_due = True
+        self._step_frame = frame
+        _look_aheads_in_step.add(self)
+        closure = _find_closure(args, kwargs)
+        reason = _find_unsupported_reason(optimizer, closure is not None)
+        if reason:
             warn_once(f"look_ahead is not used with {type(optimizer).__name__}: {reason}.")
             return None
         if not self._is_dummy_step:
-            _print_look_ahead_notice(
-                self._share, any(self._fit_share(g) < self._share for g in optimizer.param_groups)
+            is_reduced = any(
+                self._get_share_for_group(group) < self._share for group in optimizer.param_groups
             )
-            _warn_if_step_unknown(optimizer)
-        call = None if closure is None else _evaluate_closure(closure, args, kwargs)
-        self._resets.apply_to_offsets(optimizer)
-        stepped = dict.fromkeys(p for p in get_params(optimizer) if p.grad is not None)  # tied ones once
-        if [optimizer.state[p].pop(PENDING) for p in stepped if PENDING in optimizer.state.get(p, ())]:
-            self._sees_passes = False  # the script has bypassed the prepared model's forward()
+            _print_look_ahead_notice(self._share, is_reduced)
+            _warn_if_custom_step_method(optimizer)
+
+        step_arguments = None if closure is None else _evaluate_closure(closure, args, kwargs)
+        self._restore_real_weights(optimizer)
+        return step_arguments
+
+    def _restore_real_weights(self, optimizer: Optimizer) -> None:
+        """Subtract the offsets of the parameters that have a gradient, and remember the resulting weights."""
+        self._momentum_resets.apply_to_offsets(optimizer)
+        # The dict lists a tied parameter only once.
+        stepped = dict.fromkeys(p for p in get_params(optimizer) if p.grad is not None)
+        for p in stepped:
+            if PENDING in optimizer.state.get(p, ()):
+                # Nothing added this offset, so the script has bypassed the prepared model's forward().
+                del optimizer.state[p][PENDING]
+                self._sees_forward_passes = False
         self._buffers = {p: _pop_look_ahead_offset(optimizer, p) for p in stepped}
-        if not self._sees_passes:
+        if not self._sees_forward_passes:
             self._zero_offsets_at_zero_lr(optimizer)
+
         # A fused optimizer learns of an overflow on the device, and the host must not wait for that.
         found_inf = getattr(optimizer, "found_inf", None)
-        self._taken = to_local(found_inf).reshape(()) == 0 if isinstance(found_inf, Tensor) else None
+        self._is_step_taken = to_local(found_inf).reshape(()) == 0 if isinstance(found_inf, Tensor) else None
         for params, buffers in _group_by_device_and_dtype(self._buffers):
-            subtract_offsets(params, buffers, self._taken)
-        return call
+            subtract_offsets(params, buffers, self._is_step_taken)
 
     @_disable_dynamo
     def _apply_look_ahead_after_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
-        if find_optimizer_step_frame() is not self._frame:
+        if find_optimizer_step_frame() is not self._step_frame:
             return
-        returns = self._sees_passes and self._returns and not self._is_dummy_step
-        adds = not returns or self._taken is not None
+
+        ends_at_real_weights = (
+            self._sees_forward_passes and self._ends_step_at_real_weights and not self._is_dummy_step
+        )
+        adds_offsets = not ends_at_real_weights or self._is_step_taken is not None
         for share, buffers_by_param in self._group_by_share(optimizer).items():
             for params, buffers in _group_by_device_and_dtype(buffers_by_param):
-                extrapolate(params, buffers, self._taken, share, adds)
+                extrapolate(params, buffers, self._is_step_taken, share, adds_offsets)
+
         for p, offset in self._buffers.items():
-            if self._is_dummy_step:  # -0 marks it as not loaded, and does no harm if it stays
+            if self._is_dummy_step:
+                # Negative zeros mark an offset that no checkpoint has filled, and do no harm if they stay.
                 optimizer.state[p].update({key: offset.zero_().neg() for key in self._dummy_keys})
             else:
-                optimizer.state[p][OFFSET if adds else PENDING] = offset
-        if returns:  # those without a gradient too
-            ahead = [p for p in get_params(optimizer) if OFFSET in optimizer.state.get(p, ())]
-            _shift_weights(optimizer, ahead, ahead=False)
-        self._resets.record(optimizer)
-        self._frame = None
-        self._buffers = {}
-        _stepping.discard(self)
+                optimizer.state[p][OFFSET if adds_offsets else PENDING] = offset
+        if ends_at_real_weights:
+            # Parameters without a gradient still include their offsets, and must move back too.
+            params_ahead = [p for p in get_params(optimizer) if OFFSET in optimizer.state.get(p, ())]
+            _shift_weights(optimizer, params_ahead, ahead=False)
 
-    def _fit_share(self, group: dict[str, Any]) -> float:
-        if not self._fits_beta1 or "betas" not in group:
+        self._momentum_resets.record_versions(optimizer)
+        self._step_frame = None
+        self._buffers = {}
+        _look_aheads_in_step.discard(self)
+
+    def _get_share_for_group(self, group: dict[str, Any]) -> float:
+        if not self._fits_share_to_beta1 or "betas" not in group:
             return self._share
         return formats.fit_look_ahead(self._share, float(group["betas"][0]))
 
@@ -195,23 +229,27 @@ class LookAhead:
         groups: dict[float, dict[Tensor, Tensor]] = {}
         for group in optimizer.param_groups:
             stepped = {p: self._buffers[p] for p in group["params"] if p in self._buffers}
-            groups.setdefault(self._fit_share(group), {}).update(stepped)
+            groups.setdefault(self._get_share_for_group(group), {}).update(stepped)
         return groups
 
     def _zero_offsets_at_zero_lr(self, optimizer: Optimizer) -> None:
-        """Make the weights the iterate in groups whose learning rate is 0, so that they do not move."""
+        """Zero the offsets in groups whose learning rate is 0, so that their weights do not move."""
         for group in optimizer.param_groups:
             lr = group.get("lr")
-            on_device = isinstance(lr, Tensor) and not lr.is_cpu  # the host must not wait for it
-            if (on_device or lr == 0) and (stepped := [p for p in group["params"] if p in self._buffers]):
+            # Comparing a learning rate on the GPU with 0 would make the host wait for it.
+            is_lr_on_device = isinstance(lr, Tensor) and not lr.is_cpu
+            if not is_lr_on_device and lr != 0:
+                continue
+            stepped = [p for p in group["params"] if p in self._buffers]
+            if stepped:
                 offsets = [to_local(self._buffers[p]) for p in stepped]
                 torch._foreach_mul_(offsets, torch.as_tensor(lr != 0).reshape(()).to(offsets[0]))
 
-    def _finish_loading(self, optimizer: Optimizer) -> None:
+    def _drop_unloaded_dummy_offsets(self, optimizer: Optimizer) -> None:
         """Drop a dummy step's offsets if the checkpoint had none, since offsets turn the default on."""
-        self._resets.record(optimizer)
+        self._momentum_resets.record_versions(optimizer)
         for key in self._dummy_keys:
-            states = [optimizer.state[p] for p in _list_params_with(optimizer, key)]
+            states = [optimizer.state[p] for p in _list_params_with_state_key(optimizer, key)]
             offsets = (to_local(state[key]).real for state in states)
             if all(not offset.any() and offset.signbit().all() for offset in offsets):
                 for state in states:
@@ -219,12 +257,12 @@ class LookAhead:
 
     def _is_outer_optimizer_step(self, frame: FrameType, optimizer: Optimizer) -> bool:
         """Return whether a step on the same parameters runs inside this one's, as ``super().step()`` does."""
-        if self._frame is None or not is_called_from(frame, self._frame):
+        if self._step_frame is None or not is_called_from(frame, self._step_frame):
             return False
         return not self._buffers or any(p in self._buffers for p in get_params(optimizer))
 
 
-class _RunLookAhead(LookAhead):
+class _LookAheadFromSettings(LookAhead):
     """A look-ahead that comes from a run's settings, and not from the script."""
 
 
@@ -235,21 +273,22 @@ class _MomentumResets:
     """
 
     def __init__(self) -> None:
-        self._seen: list[tuple[Tensor, weakref.ref[Tensor], int]] = []
+        self._momentum_versions: list[tuple[Tensor, weakref.ref[Tensor], int]] = []
 
-    def record(self, optimizer: Optimizer) -> None:
+    def record_versions(self, optimizer: Optimizer) -> None:
         """Record autograd's count of the writes to each momentum."""
-        self._seen = []
+        self._momentum_versions = []
         for p, state in optimizer.state.items():
             momentum = state.get("exp_avg", state.get("momentum_buffer")) if isinstance(state, dict) else None
             is_plain = isinstance(momentum, Tensor) and (type(momentum) is Tensor or is_dtensor(momentum))
             if momentum is not None and is_plain and not (momentum.is_inference() or momentum.is_sparse):
-                self._seen.append((p, weakref.ref(momentum), momentum._version))
+                self._momentum_versions.append((p, weakref.ref(momentum), momentum._version))
 
     def apply_to_offsets(self, optimizer: Optimizer) -> None:
         """Zero the offsets wherever the script has zeroed the momentum since the last step."""
-        for p, held, version in self._seen:
-            if (momentum := held()) is not None and momentum._version != version:
+        for p, momentum_ref, version in self._momentum_versions:
+            momentum = momentum_ref()
+            if momentum is not None and momentum._version != version:
                 state = optimizer.state.get(p, {})
                 offset = state.get(OFFSET, state.get(PENDING))
                 if offset is not None and offset.shape == momentum.shape:
@@ -274,27 +313,28 @@ class _OffsetCleaner:
 
     @_disable_dynamo
     def __call__(self, optimizer: Optimizer, *_: Any) -> None:
-        if _ATTACHED not in vars(inner := _unwrap_optimizer(optimizer)):
+        inner = _unwrap_optimizer(optimizer)
+        if _LOOK_AHEAD_ATTRIBUTE not in vars(inner):
             self.drop_offsets(inner)
 
 
-class _SyncHandlerProtocol(Protocol):
+class SyncHandlerProtocol(Protocol):
     """The part of a ``SyncHandler`` that decides in which steps an optimizer looks ahead."""
 
     config: Any
     models: list[nn.Module]
     reduces_gradients: bool
     state: Any
-    stays_ahead: bool
-    while_moving_weights: Callable[[], AbstractContextManager[object]]
 
-    def keeps_replicas_equal(self, optimizer: Optimizer) -> bool: ...
+    def keeps_replicas_equal(self, optimizer: Optimizer) -> bool:
+        """Return whether this optimizer's parameters should be equal on all workers."""
 
-    def quantizes_gradients_of(self, optimizer: Optimizer) -> bool: ...
+    def quantizes_gradients_of(self, optimizer: Optimizer) -> bool:
+        """Return whether this optimizer's gradients are quantized between hosts."""
 
 
 def configure_look_ahead(
-    optimizer: Optimizer, models: Iterable[nn.Module], handler: _SyncHandlerProtocol
+    optimizer: Optimizer, models: Iterable[nn.Module], handler: SyncHandlerProtocol
 ) -> RemovableHandle:
     """Replace an earlier run's look-ahead by this run's, unless the script has attached its own.
 
@@ -309,8 +349,8 @@ def configure_look_ahead(
         elif is_adam(type(_unwrap_optimizer(optimizer))):
             averaging = formats.SPLIT
     share = formats.resolve_look_ahead_setting(averaging, handler.config.look_ahead)
-    attached = vars(_unwrap_optimizer(optimizer)).get(_ATTACHED)
-    if attached is None or isinstance(attached, _RunLookAhead):
+    attached = vars(_unwrap_optimizer(optimizer)).get(_LOOK_AHEAD_ATTRIBUTE)
+    if attached is None or isinstance(attached, _LookAheadFromSettings):
         if share:
             attach_look_ahead(optimizer, share, handler)
         elif attached is not None:
@@ -320,7 +360,7 @@ def configure_look_ahead(
     return optimizer.register_step_pre_hook(_OffsetCleaner())
 
 
-def attach_look_ahead(optimizer: Optimizer, step_fraction: float, handler: _SyncHandlerProtocol) -> LookAhead:
+def attach_look_ahead(optimizer: Optimizer, step_fraction: float, handler: SyncHandlerProtocol) -> LookAhead:
     """Make an optimizer look ahead in the steps in which ``handler`` averages its gradients.
 
     A format's default applies only where gradients are really quantized, and only to some optimizers.
@@ -330,77 +370,93 @@ def attach_look_ahead(optimizer: Optimizer, step_fraction: float, handler: _Sync
     """
     if not handler.reduces_gradients:
         raise make_refusal(GOSSIP, "look_ahead", f"look_ahead={step_fraction} was given with gossip")
-    given = handler.config.look_ahead is not None
-    active = False
-    held = weakref.ref(handler)  # an optimizer may outlive its handler, and then goes on as it did
-
+    is_share_given = handler.config.look_ahead is not None
     has_flat_weights = get_script_optimizer(optimizer) is not optimizer
+    # An optimizer may outlive its handler, and then keeps the last decision.
+    handler_ref = weakref.ref(handler)
+    active = False
 
-    def is_default(optimizer: Optimizer, handler: _SyncHandlerProtocol) -> bool:
-        if has_flat_weights:  # ZeRO's jobs in the other formats may have no memory for the offsets
+    def is_active_by_default(optimizer: Optimizer, handler: SyncHandlerProtocol) -> bool:
+        if has_flat_weights:
+            # A ZeRO job in any other format may have no memory for the offsets.
             return is_adam(type(optimizer)) and formats.SPLIT in _list_formats(handler)
         return (
             handler.quantizes_gradients_of(optimizer)
-            and _has_format_with_default(optimizer, handler)
-            and _looks_ahead_by_default(optimizer, handler.models)
+            and _format_looks_ahead_by_default(optimizer, handler)
+            and _optimizer_looks_ahead_by_default(optimizer, handler.models)
             and not _is_stepping_in_no_sync(optimizer, handler.models)
         )
 
     def is_active(optimizer: Optimizer) -> bool:
         nonlocal active
-        if (alive := held()) is not None:
-            active = alive.keeps_replicas_equal(optimizer) and (given or is_default(optimizer, alive))
+        live_handler = handler_ref()
+        if live_handler is not None:
+            has_equal_replicas = live_handler.keeps_replicas_equal(optimizer)
+            active = has_equal_replicas and (is_share_given or is_active_by_default(optimizer, live_handler))
         return active
 
-    look_ahead = _RunLookAhead(optimizer, step_fraction, is_active)
-    look_ahead._fits_beta1 = not given
+    look_ahead = _LookAheadFromSettings(optimizer, step_fraction, is_active)
+    look_ahead._fits_share_to_beta1 = not is_share_given
     return look_ahead
 
 
-def can_move_weights(optimizer: Optimizer) -> bool:
+def can_shift_weights_between_steps(optimizer: Optimizer) -> bool:
     """Return whether a run looks ahead with this optimizer, and may move its weights between two steps."""
-    is_run = isinstance(vars(_unwrap_optimizer(optimizer)).get(_ATTACHED), _RunLookAhead)
-    return is_run and not hasattr(optimizer, "consolidate_state_dict")  # that one knows only its own shard
+    is_from_settings = isinstance(
+        vars(_unwrap_optimizer(optimizer)).get(_LOOK_AHEAD_ATTRIBUTE), _LookAheadFromSettings
+    )
+    # A ZeroRedundancyOptimizer, which has this method, knows only the offsets of its own shard.
+    return is_from_settings and not hasattr(optimizer, "consolidate_state_dict")
 
 
 def has_pending_offsets(optimizer: Optimizer) -> bool:
     """Return whether the next training pass moves this optimizer's weights ahead."""
-    return bool(_list_params_with(_unwrap_optimizer(optimizer), PENDING))
+    return bool(_list_params_with_state_key(_unwrap_optimizer(optimizer), PENDING))
 
 
 @_disable_dynamo
-def move_weights(optimizer: Optimizer, model: nn.Module, ahead: bool, handler: _SyncHandlerProtocol) -> None:
-    """Move the weights ahead or back to the iterate, if the optimizer trains ``model``.
+def shift_model_weights(
+    optimizer: Optimizer,
+    model: nn.Module,
+    ahead: bool,
+    keeps_offsets_between_steps: bool,
+    weight_edit_context: Callable[[], AbstractContextManager[object]],
+) -> None:
+    """Add the offsets to the weights if ``ahead``, or else subtract them, if the optimizer trains ``model``.
 
     Neither direction changes the training. Under ZeRO, a move is collective inside the node.
     """
-    if not can_move_weights(optimizer):  # the script has attached its own since
+    # The script may have attached its own LookAhead since the optimizer was prepared.
+    if not can_shift_weights_between_steps(optimizer):
         return
+
     inner = _unwrap_optimizer(optimizer)
-    look_ahead = vars(inner)[_ATTACHED]
-    params = _list_params_with(inner, PENDING if ahead else OFFSET)
+    look_ahead = vars(inner)[_LOOK_AHEAD_ATTRIBUTE]
+    params = _list_params_with_state_key(inner, PENDING if ahead else OFFSET)
     if params:
-        reshard_fsdp_modules(find_fsdp_modules(model))  # an evaluation leaves some gathered
+        # An evaluation leaves some FSDP modules gathered, and those would keep their old weights.
+        reshard_fsdp_modules(find_fsdp_modules(model))
     if not (params or ahead) or not find_trained_models(optimizer, [model]):
         return
+
     if ahead:
-        look_ahead._sees_passes = True
-        look_ahead._returns = not handler.stays_ahead
+        look_ahead._sees_forward_passes = True
+        look_ahead._ends_step_at_real_weights = not keeps_offsets_between_steps
     if params:
-        with handler.while_moving_weights(), getattr(optimizer, "edit_master_weights", nullcontext)():
-            look_ahead._resets.apply_to_offsets(inner)
+        with weight_edit_context(), getattr(optimizer, "edit_master_weights", nullcontext)():
+            look_ahead._momentum_resets.apply_to_offsets(inner)
             _shift_weights(inner, params, ahead)
 
 
 def _shift_weights(optimizer: Optimizer, params: list[Tensor], ahead: bool) -> None:
-    """Add or subtract these parameters' offsets, and note that in their keys."""
-    old, new = (PENDING, OFFSET) if ahead else (OFFSET, PENDING)
-    offsets = {p: _pop_look_ahead_offset(optimizer, p, old) for p in dict.fromkeys(params)}
+    """Add or subtract these parameters' offsets, and store each under the key of its new state."""
+    old_key, new_key = (PENDING, OFFSET) if ahead else (OFFSET, PENDING)
+    offsets = {p: _pop_look_ahead_offset(optimizer, p, old_key) for p in dict.fromkeys(params)}
     for weights, values in _group_by_device_and_dtype(offsets):
-        # Through .data, since the script may have used a weight before the model's forward().
+        # Autograd must not see this write, since the script may have used a weight before forward().
         torch._foreach_add_([weight.data for weight in weights], values, alpha=1 if ahead else -1)
     for p, offset in offsets.items():
-        optimizer.state[p][new] = offset
+        optimizer.state[p][new_key] = offset
 
 
 def _group_by_device_and_dtype(by_param: dict[Tensor, Tensor]) -> list[tuple[list[Tensor], list[Tensor]]]:
@@ -414,43 +470,47 @@ def _group_by_device_and_dtype(by_param: dict[Tensor, Tensor]) -> list[tuple[lis
 
 
 def _trains_adapter(optimizer: Optimizer, models: Iterable[nn.Module]) -> bool:
-    from hf_decentral.sync.codecs.gradients.adapters import find_adapter_rank  # only quantized runs load it
+    # The import is local, since only runs that quantize need this module.
+    from hf_decentral.sync.codecs.gradients.adapters import find_adapter_rank
 
     names = {id(p): name for model in models for name, p in model.named_parameters()}
     trained = (p for p in get_params(optimizer) if p.requires_grad and not is_lazy(p))
     return find_adapter_rank({names.get(id(p), str(id(p))): get_full_shape(p) for p in trained}) > 0
 
 
-def _list_formats(handler: _SyncHandlerProtocol) -> list[str]:
+def _list_formats(handler: SyncHandlerProtocol) -> list[str]:
     return [handler.config.averaging, *handler.state.chosen_formats]
 
 
-def _has_format_with_default(optimizer: Optimizer, handler: _SyncHandlerProtocol) -> bool:
+def _format_looks_ahead_by_default(optimizer: Optimizer, handler: SyncHandlerProtocol) -> bool:
     """Return whether the current format looks ahead by default, or a checkpoint may be about to bring one."""
     has_default = any(formats.resolve_look_ahead_setting(name, None) for name in _list_formats(handler))
     return has_default or (not optimizer.state and is_dummy_step())
 
 
-def _looks_ahead_by_default(optimizer: Optimizer, models: Iterable[nn.Module]) -> bool:
+def _optimizer_looks_ahead_by_default(optimizer: Optimizer, models: Iterable[nn.Module]) -> bool:
     """Return whether an optimizer is known to gain, or continues a run that looked ahead."""
     if is_adam(type(optimizer)) or _list_states_with_offsets(optimizer):
         return True
-    # For all weights, the offsets would take the memory that an 8-bit optimizer is chosen to save.
-    if _is_measured_adam(optimizer) and _trains_adapter(optimizer, models):
+    # Only an adapter's offsets are small; a full model's would take the memory that 8-bit Adam saves.
+    if _is_benchmarked_adam_variant(optimizer) and _trains_adapter(optimizer, models):
         return True
     return not optimizer.state and is_dummy_step()
 
 
-def is_adam(kind: type) -> bool:
+def is_adam(optimizer_class: type) -> bool:
     """Return whether a class is torch's or DeepSpeed's Adam or AdamW. A subclass may take another step.
 
     Those of torch gain from looking ahead in every seed of benchmarks/look_ahead_gain.py.
     """
-    return kind in (Adam, AdamW) or f"{kind.__module__}.{kind.__name__}" in _ADAM_OF_DEEPSPEED
+    if optimizer_class in (Adam, AdamW):
+        return True
+    return f"{optimizer_class.__module__}.{optimizer_class.__name__}" in _ADAM_OF_DEEPSPEED
 
 
-def _is_measured_adam(optimizer: Optimizer) -> bool:
-    from hf_decentral.sync.allreduce.choice import are_known_optimizers  # only quantized runs load it
+def _is_benchmarked_adam_variant(optimizer: Optimizer) -> bool:
+    # The import is local, since only runs that quantize need this module.
+    from hf_decentral.sync.allreduce.choice import are_known_optimizers
 
     return are_known_optimizers([type(optimizer)])
 
@@ -463,10 +523,10 @@ def _list_states_with_offsets(optimizer: Optimizer) -> list[dict[str, Tensor]]:
     ]
 
 
-def _list_params_with(optimizer: Optimizer, key: str) -> list[Tensor]:
+def _list_params_with_state_key(optimizer: Optimizer, key: str) -> list[Tensor]:
     if not any(key in state for state in _list_states_with_offsets(optimizer)):
         return []
-    # Not from the groups, which ZeRO-3 leaves empty between two steps.
+    # The parameters come from the state, since ZeRO-3 leaves the groups empty between two steps.
     return [p for p, state in optimizer.state.items() if isinstance(state, dict) and key in state]
 
 
@@ -475,8 +535,15 @@ def zero_look_ahead_offsets(optimizers: list[Optimizer], params: list[Tensor]) -
 
     Replicas whose weights were made equal would otherwise diverge again in the next step.
     """
-    states = (held.state.get(p, {}) for held in map(_unwrap_optimizer, optimizers) for p in params)
-    return bool([to_local(state[key]).zero_() for state in states for key in OFFSET_KEYS if key in state])
+    had_offsets = False
+    for optimizer in map(_unwrap_optimizer, optimizers):
+        for p in params:
+            state = optimizer.state.get(p, {})
+            for key in OFFSET_KEYS:
+                if key in state:
+                    to_local(state[key]).zero_()
+                    had_offsets = True
+    return had_offsets
 
 
 def _unwrap_optimizer(optimizer: Any) -> Optimizer:
@@ -487,12 +554,14 @@ def _unwrap_optimizer(optimizer: Any) -> Optimizer:
     return local if isinstance(local, Optimizer) else get_script_optimizer(optimizer)
 
 
-def _register_hook_before(last: int, held: weakref.ref[Any], hook: Callable[..., Any]) -> RemovableHandle:
-    """Register a step pre-hook that runs before the one with the id ``last``."""
-    optimizer: Any = held()
+def _register_hook_before(
+    last_hook_id: int, optimizer_ref: weakref.ref[Any], hook: Callable[..., Any]
+) -> RemovableHandle:
+    """Register a step pre-hook that runs before the one with the id ``last_hook_id``."""
+    optimizer: Any = optimizer_ref()
     handle: RemovableHandle = type(optimizer).register_step_pre_hook(optimizer, hook)
-    if last in optimizer._optimizer_step_pre_hooks:
-        optimizer._optimizer_step_pre_hooks.move_to_end(last)
+    if last_hook_id in optimizer._optimizer_step_pre_hooks:
+        optimizer._optimizer_step_pre_hooks.move_to_end(last_hook_id)
     return handle
 
 
@@ -505,14 +574,16 @@ def _is_stepping_in_no_sync(optimizer: Optimizer, models: list[nn.Module]) -> bo
 @cache
 def _print_look_ahead_notice(step_fraction: float, is_reduced: bool) -> None:
     if os.environ.get("RANK", "0") == "0":
-        exception = ", or less with a low beta1" * is_reduced
+        exception = ", or less with a low beta1" if is_reduced else ""
         print_status(
             f"hf-decentral: gradients are taken {step_fraction:g} of a step ahead{exception} (look_ahead)."
         )
 
 
-def _warn_if_step_unknown(optimizer: Optimizer) -> None:
-    if not (type(optimizer).step.__module__.startswith(_KNOWN_PACKAGES) or _is_measured_adam(optimizer)):
+def _warn_if_custom_step_method(optimizer: Optimizer) -> None:
+    if not (
+        type(optimizer).step.__module__.startswith(_KNOWN_PACKAGES) or _is_benchmarked_adam_variant(optimizer)
+    ):
         warn_once(
             f"look_ahead moves the weights after {type(optimizer).__name__}.step(). If that method clamps or "
             "normalizes them, do so after the step instead, or set look_ahead to 0."
@@ -530,7 +601,17 @@ def _find_unsupported_reason(optimizer: Optimizer, has_closure: bool) -> str | N
     return None
 
 
-def _evaluate_closure(closure: Callable[[], Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> _Call:
+def _find_closure(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[], Any] | None:
+    """Return the closure among the arguments of ``step()``, of which the first is the optimizer."""
+    closure: Callable[[], Any] | None = kwargs.get("closure")
+    if closure:
+        return closure
+    return args[1] if len(args) > 1 and callable(args[1]) else None
+
+
+def _evaluate_closure(
+    closure: Callable[[], Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> _StepArguments:
     """Call a closure while the weights are ahead; return arguments for ``step()`` that replay its loss."""
     with torch.enable_grad():
         loss = closure()

@@ -23,12 +23,12 @@ class PassesWithoutGradients:
     """Moves one optimizer's weights ahead for such a pass, and back after it.
 
     Args:
-        move_weights: moves a model's weights ahead, or back if it is given False.
+        shift_weights: moves a model's weights ahead, or back if it is given False.
     """
 
-    def __init__(self, optimizer: Optimizer, move_weights: Callable[[nn.Module, bool], None]) -> None:
+    def __init__(self, optimizer: Optimizer, shift_weights: Callable[[nn.Module, bool], None]) -> None:
         self._optimizer = optimizer
-        self._move_weights = move_weights
+        self._shift_weights = shift_weights
         self._has_moved = False
 
     def watch(self, model: nn.Module) -> list[RemovableHandle]:
@@ -43,17 +43,18 @@ class PassesWithoutGradients:
             return
         if not has_pending_offsets(self._optimizer):
             return
-        if getattr(self._optimizer, "can_run_pass_alone", False):  # a move would wait for the whole node
+        # One process may run this pass alone, but moving its weights would wait for the whole node.
+        if getattr(self._optimizer, "can_run_pass_alone", False):
             warn_once(
                 "Under ZeRO 1 and 2, a forward pass under no_grad does not look ahead, so it sees other "
                 "weights than the training pass. If the loss compares the two, as in PPO, set look_ahead "
                 "to 0. If it is an evaluation, call model.eval() first."
             )
             return
-        self._move_weights(model, True)
+        self._shift_weights(model, True)
         self._has_moved = True
 
     def _move_back(self, model: nn.Module, *_: Any) -> None:
         if self._has_moved:
             self._has_moved = False
-            self._move_weights(model, False)
+            self._shift_weights(model, False)

@@ -2,7 +2,8 @@
 
 The main modules::
 
-    base.py         ``SyncHandler``, the interface, and its parts (config.py has its settings)
+    base.py         ``SyncHandler``, the interface (config.py has its settings)
+    parts/          the objects that do its side jobs, such as counting traffic
     all_reduce.py   its implementation for All-Reduce
     gossip.py       for gossip (gathered_loss.py)
     switch.py       for gossip first and All-Reduce afterwards

@@ -23,9 +23,12 @@ from torch.utils.hooks import RemovableHandle
 from hf_decentral.sync.allreduce.reducer.guard import ReducerGuard
 from hf_decentral.sync.allreduce.reducer.owners import find_synchronizer
 from hf_decentral.sync.codecs.gradients.formats import SPLIT, is_quantized
-from hf_decentral.sync.handlers.base import SmallMessages, SyncHandler, Traffic
+from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.handlers.earlier_trainings import free_earlier_trainings
+from hf_decentral.sync.handlers.parts.look_ahead import LookAheadOffsets
+from hf_decentral.sync.handlers.parts.messages import SmallMessages
+from hf_decentral.sync.handlers.parts.traffic import Traffic
 from hf_decentral.sync.handlers.tally import TrafficCounters
 from hf_decentral.sync.replicas import replicas
 from hf_decentral.sync.replicas.backward import call_after_gradients_are_averaged
@@ -69,20 +72,21 @@ class AllReduceHandler(SyncHandler):
 
     reduces_gradients = True
     traffic: _GradientTraffic
+    look_ahead: _ForwardPassLookAhead
 
     def __init__(self, config: SyncConfig) -> None:
         super().__init__(config)
         self._wire_dtype = torch.bfloat16 if config.averaging == "bf16" else None
         self.traffic = _GradientTraffic(self)
         self.messages = _AlwaysOpenMessages(self)
-        self._counters: list[RemovableHandle] = []
+        self.look_ahead = _ForwardPassLookAhead(self)
+        self._hook_handles: list[RemovableHandle] = []
         self._warned_of_local_steps = False
-        self._is_pass_training = self._steps_in_training_mode = False
         self.on_forward: Callable[[], None] = lambda: None
-        self._reductions: weakref.WeakKeyDictionary[nn.Module, int] = weakref.WeakKeyDictionary()
-        self._counted_passes: weakref.WeakKeyDictionary[Optimizer, int] = weakref.WeakKeyDictionary()
-        self._unchecked: weakref.WeakSet[nn.Module] = weakref.WeakSet()
-        self._guards: weakref.WeakKeyDictionary[nn.Module, ReducerGuard] = weakref.WeakKeyDictionary()
+        self._all_reduce_counts: weakref.WeakKeyDictionary[nn.Module, int] = weakref.WeakKeyDictionary()
+        self._passes_at_last_step: weakref.WeakKeyDictionary[Optimizer, int] = weakref.WeakKeyDictionary()
+        self._models_to_check: weakref.WeakSet[nn.Module] = weakref.WeakSet()
+        self._reducer_guards: weakref.WeakKeyDictionary[nn.Module, ReducerGuard] = weakref.WeakKeyDictionary()
 
     @property
     def uses_stock_all_reduce(self) -> bool:
@@ -106,11 +110,11 @@ class AllReduceHandler(SyncHandler):
                 with self.translate_errors():
                     ring = partial(_run_torch_hook, create_ring_group(model, self.config.comm_timeout))
                 hook = ChosenFormatHook(reducer, ring, self.traffic.add_ring_bytes)
-        check = weakref.WeakMethod(self._schedule_replica_check)
-        reduced = partial(_call_weak_method, check, weakref.ref(model))
-        model.register_comm_hook(
-            _CommHookState(hook, self._make_should_reduce_callback(model), reduced), comm_hook
-        )
+
+        schedule_check = weakref.WeakMethod(self._schedule_replica_check)
+        on_reduction = partial(_call_weak_method, schedule_check, weakref.ref(model))
+        hook_state = _CommHookState(hook, self._make_should_reduce_callback(model), on_reduction)
+        model.register_comm_hook(hook_state, comm_hook)
 
     def _schedule_replica_check(self, model: DistributedDataParallel) -> None:
         """If a periodic or requested check is due, compare the workers' weights at the end of this backward
@@ -124,47 +128,58 @@ class AllReduceHandler(SyncHandler):
         """Count one gradient All-Reduce of a model, and return whether to compare the workers' weights after
         it.
         """
-        # Not optimizer steps: a worker that skipped a step must still check with the others.
-        count = self._reductions[model] = self._reductions.get(model, 0) + 1
-        requested = model in self._unchecked
-        self._unchecked.discard(model)
+        # All-Reduces are counted, since a worker that skipped an optimizer step must still join the check.
+        count = self._all_reduce_counts.get(model, 0) + 1
+        self._all_reduce_counts[model] = count
+        requested = model in self._models_to_check
+        self._models_to_check.discard(model)
         return self.config.workers > 1 and (requested or replicas.is_replica_check_due(count))
 
     def request_replica_check(self) -> None:
         """Make the workers compare their weights after the next gradient All-Reduce, and repair any
         difference. All workers must call it in the same step.
         """
-        self._unchecked.update(map(unwrap_compiled, self.models))
+        self._models_to_check.update(map(unwrap_compiled, self.models))
 
     def _repair_replicas(self, model: nn.Module) -> None:
         """Compare the parameters that All-Reduce should keep equal, and overwrite those that have drifted
         with worker 0's, and their optimizer states too. Collective.
         """
-        gossiping = {
-            id(p)
-            for held in self.optimizers
-            if not self.keeps_replicas_equal(held)
-            for p in get_trainable_params(held)
-        }
-        ignored = getattr(model, "parameters_to_ignore", ())
-        named = (model.module if isinstance(model, DistributedDataParallel) else model).named_parameters()
-        params = {n: p for n, p in named if p.requires_grad and n not in ignored and id(p) not in gossiping}
+        params = self._find_replicated_params(model)
         transport = self.messages.transport
         fingerprints = transport.gather(replicas.compute_param_fingerprints(params.values()))
-        if drift := replicas.find_replica_drift(params, fingerprints):
-            from hf_decentral.sync.replicas.optimizer_repair import (
-                repair_optimizer_states,  # few runs need it
+        drift = replicas.find_replica_drift(params, fingerprints)
+        if not drift:
+            return
+
+        # The import is local, since few runs ever drift.
+        from hf_decentral.sync.replicas.optimizer_repair import repair_optimizer_states
+
+        drifted = [params[name] for name in drift.names]
+        broadcast_from_first_worker(transport, [p.data for p in drifted])
+        self.look_ahead.zero_offsets(drifted)
+        has_equal_states = repair_optimizer_states(transport, self.optimizers, drifted)
+        if transport.local == (0,):
+            step = self._all_reduce_counts[model]
+            replicas.warn_replicas_resynchronized(
+                drift, step, f"workers {drift.replicas}", "worker 0", has_equal_states
             )
 
-            drifted = [params[name] for name in drift.names]
-            broadcast_from_first_worker(transport, [p.data for p in drifted])
-            self._clear_offsets(self.optimizers, drifted)
-            has_equal_states = repair_optimizer_states(transport, self.optimizers, drifted)
-            if transport.local == (0,):
-                step = self._reductions[model]
-                replicas.warn_replicas_resynchronized(
-                    drift, step, f"workers {drift.replicas}", "worker 0", has_equal_states
-                )
+    def _find_replicated_params(self, model: nn.Module) -> dict[str, nn.Parameter]:
+        """Return the trained parameters that should be equal on all workers, by name."""
+        gossiped_ids = {
+            id(p)
+            for optimizer in self.optimizers
+            if not self.keeps_replicas_equal(optimizer)
+            for p in get_trainable_params(optimizer)
+        }
+        ignored_names = getattr(model, "parameters_to_ignore", ())
+        module = model.module if isinstance(model, DistributedDataParallel) else model
+        return {
+            name: p
+            for name, p in module.named_parameters()
+            if p.requires_grad and name not in ignored_names and id(p) not in gossiped_ids
+        }
 
     @contextmanager
     def backward_context(self, sync_gradients: bool) -> Iterator[None]:
@@ -175,7 +190,7 @@ class AllReduceHandler(SyncHandler):
             yield
             if sync_gradients and self.config.mesh is not None:
                 for model in map(unwrap_compiled, self.models):
-                    if model in self._reducers and self._advance_replica_check_schedule(model):
+                    if model in self.quantized_reducers and self._advance_replica_check_schedule(model):
                         self._repair_replicas(model)
 
     def _make_should_reduce_callback(self, model: DistributedDataParallel) -> Callable[[], bool]:
@@ -190,7 +205,7 @@ class AllReduceHandler(SyncHandler):
 
     def prepare_fsdp(self, model: nn.Module) -> None:
         """Attach a quantized All-Reduce to an FSDP2 model, to average its gradients between workers."""
-        if unwrap_compiled(model) not in self._reducers:
+        if unwrap_compiled(model) not in self.quantized_reducers:
             self._create_quantized_all_reduce(model).attach(model)
         self.models.append(model)
 
@@ -204,7 +219,8 @@ class AllReduceHandler(SyncHandler):
         return is_quantized(self.config.averaging) and may_span_multiple_hosts(hosts)
 
     def _create_quantized_all_reduce(self, model: nn.Module) -> QuantizedAllReduce:
-        from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce  # only quantized runs load them
+        # The import is local, since only runs that quantize need this module.
+        from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
 
         free_earlier_trainings([model])
         destroy_unused_groups(self.gather)
@@ -217,7 +233,7 @@ class AllReduceHandler(SyncHandler):
         reducer._mean.get_conditions = partial(
             self.state.get_run_conditions, _count_link_users(hosts), can_use_idle_link=True
         )
-        self._reducers[unwrap_compiled(model)] = reducer
+        self.quantized_reducers[unwrap_compiled(model)] = reducer
         return reducer
 
     def prepare_model(self, model: nn.Module) -> None:
@@ -226,70 +242,63 @@ class AllReduceHandler(SyncHandler):
         """
         super().prepare_model(model)
         wrap_ddp_pre_forward(model, partial(self._wrap_ddp_pre_forward, weakref.ref(unwrap_compiled(model))))
-        if isinstance(wrapper := unwrap_compiled(model), DistributedDataParallel):
-            self._guards[wrapper] = ReducerGuard(wrapper)
+        wrapper = unwrap_compiled(model)
+        if isinstance(wrapper, DistributedDataParallel):
+            self._reducer_guards[wrapper] = ReducerGuard(wrapper)
             if self.state.machines.is_reporter and self.state.machines.num_hosts > 1:
                 _warn_if_ddp_sends_large_buffers(wrapper)
 
     @contextmanager
-    def _wrap_ddp_pre_forward(self, held: weakref.ref[nn.Module]) -> Iterator[None]:
+    def _wrap_ddp_pre_forward(self, model_ref: weakref.ref[nn.Module]) -> Iterator[None]:
         self.on_forward()
         with self.translate_errors(), self.traffic.time_wait():  # DDP broadcasts buffers here
             yield
-        model = held()
+        model = model_ref()
         if model is None or not torch.is_grad_enabled():
             return
-        self._guards[model].is_wrapper_used = True
-        self._look_ahead_if_training(model)
-        if not self._defers_residuals:
-            self._send_residuals(model)  # only now, or the buffers would queue behind them
-
-    @_disable_dynamo
-    def _look_ahead_if_training(self, model: nn.Module) -> None:
-        """Move the weights ahead before a forward pass that trains. Some loops never call ``train()``."""
-        if torch.is_grad_enabled():
-            self._is_pass_training = getattr(model, "module", model).training
-            if self._is_pass_training or not self._steps_in_training_mode:
-                self.move_weights(model, ahead=True)
-
-    def move_weights(self, model: nn.Module, ahead: bool) -> None:
-        """Move the look-ahead's weights. An evaluation or a save follows unless they move ahead."""
-        if not ahead:
-            self._free_gpu_of_residuals()
-        super().move_weights(model, ahead)
+        self._reducer_guards[model].is_wrapper_used = True
+        self.look_ahead.apply_offsets_if_training(model)
+        if not self._sends_residuals_at_backward:
+            # The residuals are sent after DDP's buffers, which would otherwise queue behind them.
+            self._send_residuals(model)
 
     def averaged(self, model: nn.Module) -> AbstractContextManager[nn.Module]:
         """Return a context for an evaluation or a save. The model already holds the mean."""
-        self._free_gpu_of_residuals()
+        self._offload_residuals()
         return super().averaged(model)
 
-    def _free_gpu_of_residuals(self) -> None:
+    def _offload_residuals(self) -> None:
         for reducer in self.quantized_all_reduces:
             reducer._mean.cache.write_back()
 
     @property
-    def _defers_residuals(self) -> bool:
+    def _sends_residuals_at_backward(self) -> bool:
         """Whether ``auto`` has chosen ``split`` for a loop, which may run a forward pass on one worker."""
         return SPLIT in self.state.chosen_formats and not self.state.has_trainer
 
     def _send_residuals(self, model: nn.Module) -> None:
-        """Use the idle link, except before the first pass, which may change what is sent."""
+        """Send the residuals while the link is idle, but not before the first pass has fixed their layout."""
         synchronizer = find_synchronizer(model)
         is_settled = synchronizer is None or synchronizer.averager.has_averaged
-        if is_settled and model in self._reducers and model.training:
-            self._reducers[model].send_residuals()
+        if is_settled and model in self.quantized_reducers and model.training:
+            self.quantized_reducers[model].send_residuals()
 
     def before_backward(self, loss: Tensor, scaler: GradScaler | None) -> None:
         """Time how long torch's reducer waits at the end of backward; a synchronizer times itself."""
         super().before_backward(loss, scaler)
-        wrappers = [model for model in map(unwrap_compiled, self.models) if model in self._guards]
-        if len(wrappers) == 1 and (self._defers_residuals or not self._guards[wrappers[0]].is_wrapper_used):
-            self._send_residuals(wrappers[0])
-        if len(wrappers) == 1 and self.uses_stock_all_reduce and wrappers[0].require_backward_grad_sync:
-            self._reductions[wrappers[0]] = self._reductions.get(wrappers[0], 0) + 1  # no hook counts it
+        wrappers = [model for model in map(unwrap_compiled, self.models) if model in self._reducer_guards]
+        if len(wrappers) == 1:
+            wrapper = wrappers[0]
+            if self._sends_residuals_at_backward or not self._reducer_guards[wrapper].is_wrapper_used:
+                self._send_residuals(wrapper)
+            if self.uses_stock_all_reduce and wrapper.require_backward_grad_sync:
+                # The stock All-Reduce has no communication hook that would count it.
+                self._all_reduce_counts[wrapper] = self._all_reduce_counts.get(wrapper, 0) + 1
+
         if wrappers and self.tally.remote is not None and loss.device.type in ("cpu", "cuda"):
             times_itself = all(map(find_synchronizer, wrappers))
-            self.traffic.times_ddp |= times_itself or time_ddp_all_reduce_wait(loss, self.traffic.stopwatch)
+            if times_itself or time_ddp_all_reduce_wait(loss, self.traffic.stopwatch):
+                self.traffic.times_ddp = True
 
     @_disable_dynamo
     def _check_gradients_are_averaged(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
@@ -297,33 +306,24 @@ class AllReduceHandler(SyncHandler):
         if self.config.workers == 1 or not self.keeps_replicas_equal(optimizer):
             return
         # A script wraps its model again after unfreezing, so only the latest wrapper counts.
-        wrappers: list[Any] = [model for model in map(unwrap_compiled, self.models) if model in self._guards]
+        wrappers: list[Any] = [
+            model for model in map(unwrap_compiled, self.models) if model in self._reducer_guards
+        ]
         for model in {model.module: model for model in wrappers}.values():
             has_all_workers = model.process_group.size() == self.config.workers
             if has_all_workers and model.require_backward_grad_sync and not find_synchronizer(model):
-                self._guards[model].check_step(optimizer, self.gather)
+                self._reducer_guards[model].check_step(optimizer, self.gather)
 
     def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
         """Register an optimizer, and count the gradient bytes that are all-reduced for each of its steps."""
         super().prepare_optimizer(optimizer, models)
-        self._counted_passes[optimizer] = self._count_passes_for(optimizer)
-        self._counters.append(optimizer.register_step_pre_hook(self._check_gradients_are_averaged))
-        self._counters.append(optimizer.register_step_pre_hook(self._record_optimizer_step))
-        self._counters.append(optimizer.register_step_post_hook(self._count_gradient_bytes))
-        if self._looking_ahead and self.config.workers > 1:
-            self._watch_forward_passes(optimizer, find_trained_models(optimizer, models))
-
-    def _watch_forward_passes(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
-        """Make the models' passes in training mode look ahead, with and without gradients."""
-        from hf_decentral.sync.allreduce.passes_without_gradients import PassesWithoutGradients
-
-        before_forward = CopySafeModuleHook(lambda module, _: self._look_ahead_if_training(module))
-        for model in map(unwrap_compiled, models):
-            if not isinstance(model, DistributedDataParallel):  # that wrapper reports its passes already
-                self._counters.append(model.register_forward_pre_hook(before_forward, prepend=True))
-            if not getattr(model, "_use_python_reducer", False):  # a hook would break its compiled graph
-                # The base class's move leaves the residuals on the GPU, where the next pass needs them.
-                self._counters += PassesWithoutGradients(optimizer, super().move_weights).watch(model)
+        self._passes_at_last_step[optimizer] = self._count_passes_for(optimizer)
+        self._hook_handles.append(optimizer.register_step_pre_hook(self._check_gradients_are_averaged))
+        self._hook_handles.append(optimizer.register_step_pre_hook(self._record_optimizer_step))
+        self._hook_handles.append(optimizer.register_step_post_hook(self._count_gradient_bytes))
+        if self.look_ahead.is_used and self.config.workers > 1:
+            trained_models = find_trained_models(optimizer, models)
+            self._hook_handles += self.look_ahead.watch_forward_passes(optimizer, trained_models)
 
     def _warn_if_step_in_no_sync(self, optimizer: Optimizer) -> None:
         """Warn that the configured gradient compression is unused if the optimizer steps inside DDP's
@@ -353,7 +353,7 @@ class AllReduceHandler(SyncHandler):
     def _count_gradient_bytes(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         self._warn_if_step_in_no_sync(optimizer)
         if self.quantized_all_reduces:
-            return  # it counts its own bytes
+            return  # a quantized All-Reduce counts its own bytes
         for p in get_trainable_shards(optimizer):
             width = min(p.itemsize, (self._wire_dtype or p.dtype).itemsize)
             self.traffic.ring_bytes += self.tally.passes * p.numel() * width
@@ -362,8 +362,8 @@ class AllReduceHandler(SyncHandler):
         """Drop the references to the prepared models and optimizers, and stop counting their gradient
         traffic.
         """
-        while self._counters:
-            self._counters.pop().remove()
+        while self._hook_handles:
+            self._hook_handles.pop().remove()
         super().release_models_and_optimizers()
 
     def close(self) -> None:
@@ -374,14 +374,16 @@ class AllReduceHandler(SyncHandler):
         for reducer in self.quantized_all_reduces:
             reducer.close()
         for model in self.models:
-            self._reducers.pop(unwrap_compiled(model), None)
+            self.quantized_reducers.pop(unwrap_compiled(model), None)
         super().close()
 
     @property
     def quantized_all_reduces(self) -> list[QuantizedAllReduce]:
         """The quantized All-Reduce of each model that has one."""
         return [
-            self._reducers[model] for model in map(unwrap_compiled, self.models) if model in self._reducers
+            self.quantized_reducers[model]
+            for model in map(unwrap_compiled, self.models)
+            if model in self.quantized_reducers
         ]
 
     def state_dict(self) -> list[dict[str, Tensor]]:
@@ -402,9 +404,9 @@ class AllReduceHandler(SyncHandler):
     @_disable_dynamo
     def _record_optimizer_step(self, optimizer: Optimizer, *_: object) -> None:
         passes = self._count_passes_for(optimizer)
-        self.tally.passes = max(1, passes - self._counted_passes.get(optimizer, passes))
-        self._counted_passes[optimizer] = passes
-        self._steps_in_training_mode = self._is_pass_training
+        self.tally.passes = max(1, passes - self._passes_at_last_step.get(optimizer, passes))
+        self._passes_at_last_step[optimizer] = passes
+        self.look_ahead.record_optimizer_step()
         for reducer in self.quantized_all_reduces:
             reducer._mean.record_optimizer_step(self.optimizers, self.config.look_ahead)
         self._record_chosen_formats()
@@ -414,10 +416,10 @@ class AllReduceHandler(SyncHandler):
         return max(map(self._count_averaged_passes, map(unwrap_compiled, models)), default=0)
 
     def _count_averaged_passes(self, model: nn.Module) -> int:
-        if model not in self._guards:  # it is sharded
-            return self._reducers[model]._mean.passes if model in self._reducers else 0
+        if model not in self._reducer_guards:  # the model is sharded, and has no DDP wrapper
+            return self.quantized_reducers[model]._mean.passes if model in self.quantized_reducers else 0
         synchronizer = find_synchronizer(model)
-        return synchronizer.averager.passes if synchronizer else self._reductions.get(model, 0)
+        return synchronizer.averager.passes if synchronizer else self._all_reduce_counts.get(model, 0)
 
     def _record_chosen_formats(self) -> None:
         self.state.chosen_formats = [reducer._mean.chosen for reducer in self.quantized_all_reduces]
@@ -453,13 +455,57 @@ class _GradientTraffic(Traffic):
         return [*self.handler.handles, *self.handler.quantized_all_reduces]
 
 
+class _ForwardPassLookAhead(LookAheadOffsets):
+    """Applies the look-ahead's offsets whenever a forward pass that trains begins."""
+
+    handler: AllReduceHandler
+    _is_pass_in_train_mode = False
+    _was_last_step_in_train_mode = False
+
+    def watch_forward_passes(
+        self, optimizer: Optimizer, models: Sequence[nn.Module]
+    ) -> list[RemovableHandle]:
+        """Make the models' passes in training mode look ahead, with and without gradients."""
+        from hf_decentral.sync.allreduce.passes_without_gradients import PassesWithoutGradients
+
+        before_forward = CopySafeModuleHook(lambda module, _: self.apply_offsets_if_training(module))
+        hooks = []
+        for model in map(unwrap_compiled, models):
+            # The handler already sees the forward passes of a DDP wrapper.
+            if not isinstance(model, DistributedDataParallel):
+                hooks.append(model.register_forward_pre_hook(before_forward, prepend=True))
+            # These hooks would break the compiled graph of DDP's Python reducer.
+            if not getattr(model, "_use_python_reducer", False):
+                # The base class's method leaves the residuals on the GPU, where the next pass needs them.
+                hooks += PassesWithoutGradients(optimizer, super()._shift_weights).watch(model)
+        return hooks
+
+    @_disable_dynamo
+    def apply_offsets_if_training(self, model: nn.Module) -> None:
+        """Apply the offsets before a forward pass that trains. Some loops never call ``train()``."""
+        if torch.is_grad_enabled():
+            self._is_pass_in_train_mode = getattr(model, "module", model).training
+            if self._is_pass_in_train_mode or not self._was_last_step_in_train_mode:
+                self.apply_offsets(model)
+
+    def record_optimizer_step(self) -> None:
+        """Note in which mode this loop runs the passes that train."""
+        self._was_last_step_in_train_mode = self._is_pass_in_train_mode
+
+    def _shift_weights(self, model: nn.Module, ahead: bool) -> None:
+        if not ahead:
+            # An evaluation or a save follows, and may need the memory.
+            self.handler._offload_residuals()
+        super()._shift_weights(model, ahead)
+
+
 class _AlwaysOpenMessages(SmallMessages):
     """Opens the transport even if the hosts are given, so that small collectives time out and use no GPU."""
 
     _found_hosts: Hosts = None
 
     def find_worker_hosts(self) -> Hosts:
-        if self.handler.config.workers > 1 and (self.opened is None or self._found_hosts is None):
+        if self.handler.config.workers > 1 and (self.transport_if_open is None or self._found_hosts is None):
             self._found_hosts = find_host_of_each_worker(self.transport)
         return self.handler.config.hosts or self._found_hosts
 
@@ -476,7 +522,8 @@ def _warn_if_ddp_sends_large_buffers(ddp: DistributedDataParallel) -> None:
 
 
 def _run_torch_hook(group: Any, averaging: str, bucket: Any) -> torch.futures.Future[Tensor]:
-    return (bf16_compress_hook if averaging == "bf16" else allreduce_hook)(group, bucket)
+    hook = bf16_compress_hook if averaging == "bf16" else allreduce_hook
+    return hook(group, bucket)
 
 
 class _CommHookState:
@@ -511,8 +558,9 @@ class _CommHookState:
 
 
 def _call_weak_method(method_ref: Callable[[], Any], model_ref: Callable[[], Any]) -> None:
-    if (alive := method_ref()) is not None:
-        alive(model_ref())
+    method = method_ref()
+    if method is not None:
+        method(model_ref())
 
 
 def _count_link_users(hosts: Hosts) -> float:

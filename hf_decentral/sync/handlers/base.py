@@ -1,11 +1,10 @@
-"""The interface through which the plugin, the Trainer and checkpoints keep workers synchronized."""
+"""``SyncHandler``: the interface through which the plugin, the Trainer and checkpoints sync the workers."""
 
 from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from functools import partial
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from statistics import fmean
 from typing import TYPE_CHECKING, Any
 
@@ -17,36 +16,29 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from hf_decentral.errors import DecentralizedError
-from hf_decentral.sync.allreduce.reducer.join import NodeJoin
 from hf_decentral.sync.gossip import registry
 from hf_decentral.sync.gossip.averaging.rules import mark_ddp_ignored_tensors
 from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.handlers.earlier_trainings import record_end_of_training
+from hf_decentral.sync.handlers.parts.checkpoints import CheckpointSupport
+from hf_decentral.sync.handlers.parts.ddp_group import DDPGroup
+from hf_decentral.sync.handlers.parts.look_ahead import LookAheadOffsets
+from hf_decentral.sync.handlers.parts.messages import SmallMessages
+from hf_decentral.sync.handlers.parts.traffic import Traffic
 from hf_decentral.sync.handlers.state import RunState
-from hf_decentral.sync.handlers.tally import StepStatistics, TrafficCounters
-from hf_decentral.sync.replicas import replicas
+from hf_decentral.sync.handlers.tally import StepStatistics
 from hf_decentral.sync.replicas.parameters import (
+    expose_inner_step_hooks,
     find_trained_models,
     get_script_optimizer,
-    get_trainable_shards,
 )
-from hf_decentral.sync.transport import ProcessTransport, find_host_of_each_worker, messages
-from hf_decentral.sync.transport.groups import create_ring_group
+from hf_decentral.sync.transport import ProcessTransport, messages
 from hf_decentral.sync.transport.lost import (
     WorkerStatusStore,
     is_connection_error,
     summarize_distributed_error,
 )
-from hf_decentral.sync.transport.processes import (
-    compute_ring_traffic_factor,
-    gather_from_all_processes,
-    open_transport,
-)
-from hf_decentral.sync.transport.script_totals import script_collectives
-from hf_decentral.sync.transport.stopwatch import Stopwatch
-from hf_decentral.topology.base import Hosts
-from hf_decentral.utils.combinations import ELASTIC, make_refusal
+from hf_decentral.sync.transport.processes import gather_from_all_processes
 
 if TYPE_CHECKING:
     from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
@@ -55,49 +47,46 @@ if TYPE_CHECKING:
 
 
 class SyncHandler:
-    """Base class for keeping workers' models in sync, by gossip or All-Reduce. The default methods assume
-    that all workers hold equal weights.
+    """The gradient-sync handler, which keeps the workers' models in sync in place of DDP's All-Reduce.
 
-    Attributes:
-        replicas_differ: whether each worker has its own weights, loss and optimizer state.
-        reduces_gradients: whether gradients are averaged between the workers.
-        node: the processes with which this one averages its gradients by DDP, to gossip as one; or None.
-        models: the prepared models that are being trained.
-        optimizers: the prepared optimizers.
-        state: the machines, link, chosen formats and shares of the run.
-        tally: the step times and traffic for the report at the end of a run.
-        traffic, messages, ddp, checkpoints: the parts that serve the report, small messages, DDP and saves.
-        measures_distance: whether the distance between the workers' parameters can be computed.
-        save_on_signal: a callback that saves the last complete step if a stop signal arrives during a long
-            wait for other hosts.
-        has_training_ended: returns whether this worker has taken its last step; None if that is unknown.
-        stays_ahead: whether steps end at the look-ahead's point, since only a Trainer reads the weights.
-        while_moving_weights: returns the context in which the look-ahead moves them outside a step.
+    ``DecentralizedPlugin.attach`` creates one from the settings, and ``plugin.handler`` returns it. Its
+    subclasses implement gossip, All-Reduce with or without compression, and fault-tolerant training. The
+    Accelerator calls the handler in ``prepare`` and ``backward``, so a script needs it only to exchange small
+    values, such as a validation loss, through :meth:`gather` and :meth:`mean`.
     """
 
+    # The defaults of this class suit workers that all hold equal weights.
     replicas_differ = False
+    """Whether each worker has its own weights, loss and optimizer state."""
     reduces_gradients = False
+    """Whether gradients are averaged between the workers."""
     measures_distance = True
-    stays_ahead = False
+    """Whether the distance between the workers' parameters can be computed."""
     node: Node | None = None
+    """The processes that average their gradients with this one by DDP, and gossip as one worker."""
 
     def __init__(self, config: SyncConfig) -> None:
         self.config = config
-        self.models: list[nn.Module] = []
-        self.optimizers: list[Optimizer] = []
         self.state = RunState()
         self.tally = StepStatistics()
-        self.save_on_signal: Callable[[], object] | None = None
-        self.has_training_ended: Callable[[], bool | None] = lambda: None
-        self.while_moving_weights: Callable[[], AbstractContextManager[object]] = nullcontext
-        self._looking_ahead: list[Callable[[nn.Module, bool, Any], None]] = []
-        self._clear_offsets: Callable[[list[Optimizer], list[Tensor]], bool] = lambda *_: False
+        self.models: list[nn.Module] = []
+        self.optimizers: list[Optimizer] = []
+        self.quantized_reducers: weakref.WeakKeyDictionary[nn.Module, QuantizedAllReduce] = (
+            weakref.WeakKeyDictionary()
+        )
         self._step_hooks: list[RemovableHandle] = []
-        self._reducers: weakref.WeakKeyDictionary[nn.Module, QuantizedAllReduce] = weakref.WeakKeyDictionary()
+
+        # This callback saves the last complete step if a stop signal arrives in a long wait for other hosts.
+        self.save_on_signal: Callable[[], object] | None = None
+        # This callback returns whether this worker has taken its last step, or None if that is unknown.
+        self.has_training_ended: Callable[[], bool | None] = lambda: None
+
+        # Each of these objects does one side job, and has a file in parts/.
         self.traffic = Traffic(self)
         self.messages = SmallMessages(self)
         self.ddp = DDPGroup(self)
         self.checkpoints = CheckpointSupport(self)
+        self.look_ahead = LookAheadOffsets(self)
 
     @property
     def uses_stock_all_reduce(self) -> bool:
@@ -135,29 +124,17 @@ class SyncHandler:
 
     def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
         """Register a new optimizer for synchronization; ``models`` are all models prepared so far."""
-        from hf_decentral.sync.allreduce import look_ahead
-
-        _expose_inner_step_hooks(optimizer)
+        expose_inner_step_hooks(optimizer)
         self._step_hooks += self.tally.watch_optimizer(optimizer, self.traffic.read_counters)
         self.optimizers.append(optimizer)
-        self.state.optimizer_types = [type(get_script_optimizer(o)) for o in self.optimizers]
-        self.state.optimizer_refs = list(map(weakref.ref, self.optimizers))
-        self._step_hooks.append(look_ahead.configure_look_ahead(optimizer, models, self))
-        self._clear_offsets = look_ahead.zero_look_ahead_offsets
-        if look_ahead.can_move_weights(optimizer):
-            self._looking_ahead.append(partial(look_ahead.move_weights, optimizer))
-
-    def move_weights(self, model: nn.Module, ahead: bool) -> None:
-        """Give a model the look-ahead's point for a training pass, or else its optimizer's own weights.
-
-        Collective inside a node of ZeRO, if they have to move.
-        """
-        for move in self._looking_ahead:
-            move(model, ahead, self)
+        self.state.optimizer_types = [type(get_script_optimizer(prepared)) for prepared in self.optimizers]
+        self.state.optimizer_refs = [weakref.ref(prepared) for prepared in self.optimizers]
+        self._step_hooks.append(self.look_ahead.prepare_optimizer(optimizer, models))
 
     def quantizes_gradients_of(self, optimizer: Optimizer) -> bool:
         """Return whether this optimizer's gradients are quantized between hosts."""
-        return bool(find_trained_models(optimizer, list(self._reducers))) and self.config.workers > 1
+        quantized_models = find_trained_models(optimizer, list(self.quantized_reducers))
+        return bool(quantized_models) and self.config.workers > 1
 
     def prepare_model(self, model: nn.Module) -> None:
         """Register a new model for synchronization; call it after preparing the model's optimizers."""
@@ -174,7 +151,7 @@ class SyncHandler:
             record_end_of_training()
         self.models = []
         self.optimizers = []
-        self._looking_ahead = []
+        self.look_ahead.release_optimizers()
 
     def close(self) -> None:
         """Stop synchronizing the current models, and free the threads and process groups. New models may be
@@ -234,31 +211,38 @@ class SyncHandler:
         return nullcontext(model)
 
     def try_swap_in_common_model(self, may_be_last: bool) -> bool:
-        """Give the trained models equal weights until the next step, without sending them. Collective.
+        """Give the trained models the weights that all workers share, until the next step. Collective.
 
-        Returns False if that needs :meth:`average_parameters`, as it always does at the end of a training.
+        Only streamed gossip keeps such a shared model, so nothing has to be sent.
+
+        Returns:
+            False if equal weights need :meth:`average_parameters`, as they do at the end of a training.
         """
         return False
 
     def catch_up_if_ended(self, may_be_last: bool = False) -> bool:
-        """Bring a lagging common model close to the workers' mean, if no step is left. Collective.
+        """If no step is left, bring streamed gossip's lagging shared model close to the mean. Collective.
 
         Args:
             may_be_last: whether to catch up a copy of it, if the end of training is unknown.
 
         Returns:
-            Whether training may continue with a lagging common model, so that no full model should be sent.
+            Whether training may continue with a lagging shared model, so that no full model should be sent.
         """
         return False
 
     def average_parameters(self, model: nn.Module) -> None:
         """Give every worker the mean of all workers' values of a model, permanently. Collective."""
-        self.move_weights(model, ahead=False)
+        self.look_ahead.remove_offsets(model)
         for handle in self.handles:
             if handle.exchange.is_swapped_in:
                 handle.exchange.restore_local_weights()
-        are_hidden = (handle.slices.has_hidden_differences(handle.transport) for handle in self.handles)
-        if self.find_diverged_tensors(model, whole=True) or any(are_hidden):
+
+        # Weights that look equal may still hide differences, such as those of higher-precision copies.
+        is_averaging_needed = self.find_diverged_tensors(model, whole=True) or any(
+            handle.slices.has_hidden_differences(handle.transport) for handle in self.handles
+        )
+        if is_averaging_needed:
             for handle in self.handles:
                 handle.average_parameters(model)
 
@@ -269,9 +253,14 @@ class SyncHandler:
         Args:
             whole: also check the parameters that gossip averages.
         """
-        if self.config.workers == 1 or not (handles := self.handles):
+        if self.config.workers == 1:
             return []
-        from hf_decentral.sync.gossip import consensus  # only gossip loads it
+        handles = self.handles
+        if not handles:
+            return []
+
+        # The import is local, since only runs that gossip need this module.
+        from hf_decentral.sync.gossip import consensus
 
         return consensus.find_diverged_tensors(model, handles[0].replica_transport, whole)
 
@@ -282,8 +271,8 @@ class SyncHandler:
 
     def exchanges_parameters(self, model: nn.Module) -> bool:
         """Return whether a decentralized optimizer averages any of this model's parameters by gossip."""
-        params = {id(p) for p in model.parameters()}
-        return any(handle.averages_any_of(params) for handle in self.handles)
+        param_ids = {id(p) for p in model.parameters()}
+        return any(handle.averages_any_of(param_ids) for handle in self.handles)
 
     # ---- state ----
 
@@ -297,10 +286,17 @@ class SyncHandler:
     # ---- collectives ----
 
     def gather(self, value: Any) -> list[Any]:
-        """Gather a Python value from every process; raise :class:`PeerLost` if one does not answer.
-        Collective.
+        """Return a list of every process's value, in the order of their ranks. Collective.
+
+        The value may be a number, text, tensor or array, or a container or dataclass of them. Unlike
+        ``plugin.gather``, this method does not pickle, so it runs no code that another machine sends.
+
+        Raises:
+            MismatchError: a value of another type.
+            PeerLost: a worker did not answer within the deadline.
         """
-        if (transport := self._find_open_transport()) is not None:
+        transport = self._find_open_transport()
+        if transport is not None:
             return gather_from_all_processes(transport, value)
         with self.translate_errors():
             return messages.gather(value) if self.config.workers > 1 else [value]
@@ -310,7 +306,7 @@ class SyncHandler:
         return fmean(self.gather(value))
 
     def gather_between_hosts(self, rows: list[list[float]]) -> list[list[float]]:
-        """Add to this launch's equally long ``rows`` those of a lighthouse's other hosts. Collective."""
+        """Return ``rows`` of equal length, with those of a fault-tolerant run's other hosts. Collective."""
         return rows
 
     @contextmanager
@@ -321,220 +317,18 @@ class SyncHandler:
         except RuntimeError as error:
             if self.config.workers == 1 or not is_connection_error(error) or not dist.is_initialized():
                 raise
-            if (transport := self._find_open_transport()) is not None:
+            transport = self._find_open_transport()
+            if transport is not None:
                 raise transport.translate_error(error) from error
-            others = [rank for rank in range(dist.get_world_size()) if rank != dist.get_rank()]
-            raise WorkerStatusStore(dist.get_rank(), "before").make_peer_lost_error(
-                others, -1, summarize_distributed_error(error)
-            ) from error
+
+            other_ranks = [rank for rank in range(dist.get_world_size()) if rank != dist.get_rank()]
+            status_store = WorkerStatusStore(dist.get_rank(), "before")
+            cause = summarize_distributed_error(error)
+            raise status_store.make_peer_lost_error(other_ranks, -1, cause) from error
 
     def _find_open_transport(self) -> ProcessTransport | None:
-        # An optimizer's comes first: it knows in which round the others wait.
-        transports = (handle.transport for handle in self.handles)
-        return next((t for t in transports if isinstance(t, ProcessTransport)), self.messages.opened)
-
-
-class _Part:
-    """An object that does one job for the handler that owns it."""
-
-    def __init__(self, handler: SyncHandler) -> None:
-        self.handler = handler
-
-
-class Traffic(_Part):
-    """The traffic and waits of one process. ``stopwatch`` times torch's and the Trainer's collectives."""
-
-    def __init__(self, handler: SyncHandler) -> None:
-        super().__init__(handler)
-        self.stopwatch = Stopwatch()
-        self._sent = _Total("sent_bytes")
-        self._waited = _Total("waited_seconds")
-
-    @property
-    def sent_bytes(self) -> float:
-        """Bytes that this process has sent."""
-        return self._sent.get_total(self._list_senders())
-
-    @property
-    def waited_seconds(self) -> float:
-        """Seconds that this process has waited for others."""
-        return self._waited.get_total(self._list_senders())
-
-    def read_counters(self) -> TrafficCounters:
-        """Return the bytes that this process has sent to remote workers, and the seconds it has waited."""
-        tally = self.handler.tally
-        workers = self.handler.config.workers
-        small = self.handler.messages.opened
-        sent = averaged = 0.0
-        for transport in (small, *(handle.transport for handle in self.handler.handles)):
-            if isinstance(transport, ProcessTransport):
-                # On a transport between nodes, every peer is remote.
-                peers = (tally.remote or ()) if transport.workers == workers else range(transport.workers)
-                sent += sum(transport.sent_to[peer] for peer in peers)
-                averaged += sum(transport.averaged_to[peer] for peer in peers)
-        share = compute_ring_traffic_factor(workers) if tally.ring_leaves else 0.0
-        return TrafficCounters(sent + averaged, self.read_waited_seconds(), share, averaged)
-
-    def read_waited_seconds(self) -> float | None:
-        """Return the seconds that this process has waited for communication; None if that is unknown."""
-        small = self.handler.messages.opened
-        waited = self.waited_seconds + self.stopwatch.seconds
-        return waited if small is None else waited + small.waited_seconds
-
-    def read_all_waited_seconds(self) -> float:
-        """Return this process's waits in exchanges, and in the Trainer's or script's collectives."""
-        return (self.read_waited_seconds() or 0.0) + script_collectives.seconds
-
-    @contextmanager
-    def time_wait(self) -> Iterator[None]:
-        """Return a context whose duration counts as a wait for communication."""
-        before = script_collectives.seconds
-        with nullcontext() if self.handler.tally.remote is None else self.stopwatch.time_block():
-            yield
-        script_collectives.seconds = before  # or this wait would count twice
-
-    def time_backward(self, sync_gradients: bool) -> AbstractContextManager[None]:
-        """Return a context that times a backward pass. Gossip may overlap any pass of a step."""
-        communicates = sync_gradients or self.handler.replicas_differ
-        return self.handler.tally.time_part("backward" if communicates else "local backward")
-
-    def keep_totals(self) -> None:
-        """Keep what the current optimizers and reducers have counted, before they are dropped."""
-        self._sent.keep(self._list_senders())
-        self._waited.keep(self._list_senders())
-
-    def _list_senders(self) -> Sequence[object]:
-        return self.handler.handles
-
-
-class _Total:
-    """The sum of one attribute, such as ``sent_bytes``, over a changing set of senders."""
-
-    def __init__(self, counter: str) -> None:
-        self._counter = counter
-        self._kept = 0.0
-        self._included: weakref.WeakKeyDictionary[object, float] = weakref.WeakKeyDictionary()
-
-    def get_total(self, senders: Sequence[object]) -> float:
-        """Return the total of these senders and of all removed ones."""
-        return self._kept + float(sum(getattr(s, self._counter) - self._included.get(s, 0) for s in senders))
-
-    def keep(self, senders: Sequence[object]) -> None:
-        """Keep what these senders have counted, before any of them is dropped."""
-        self._kept = self.get_total(senders)
-        self._included.update({sender: getattr(sender, self._counter) for sender in senders})
-
-
-class SmallMessages(_Part):
-    """The handler's transport for small collectives outside optimizer steps."""
-
-    opened: ProcessTransport | None = None
-
-    @property
-    def transport(self) -> ProcessTransport:
-        """The transport. The first use opens it, and is collective."""
-        if self.opened is None:
-            self.opened = open_transport(self.handler.config.comm_timeout, self.handler.config.mesh)
-        return self.opened
-
-    def find_worker_hosts(self) -> Hosts:
-        """Return the number of the host (machine) that each worker runs on. Collective."""
-        config = self.handler.config
-        return config.hosts or (find_host_of_each_worker(self.transport) if config.workers > 1 else None)
-
-    def close(self) -> None:
-        """Free the transport's threads and process groups, if it is open."""
-        if self.opened is not None:
-            self.opened.release()
-            self.opened = None
-
-
-class DDPGroup(_Part):
-    """The processes with which DDP averages this one's gradients: all, unless a node is one worker."""
-
-    @property
-    def is_used(self) -> bool:
-        """Whether models are wrapped in DistributedDataParallel."""
-        return self.handler.reduces_gradients
-
-    def open_join(self) -> NodeJoin | None:
-        """Return what lets a node's processes run unequal backward passes in a new training. Collective."""
-        return None
-
-    def release(self) -> None:
-        """Free a node's group, once the handler is closed and trains no further model. Collective."""
-
-    def create_process_group(self, model: DistributedDataParallel) -> Any:
-        """Return a new group of these processes, for a model's gradients. Collective."""
-        return create_ring_group(model, self.handler.config.comm_timeout)
-
-    def gather(self, value: Any) -> list[Any]:
-        """Return a value of each of these processes. Collective among them."""
-        return self.handler.gather(value)
-
-    def set_averaged_parameters(self, module: nn.Module, params: Mapping[str, Tensor]) -> None:
-        """Expect other parameters from the model inside a DDP wrapper, as after unfreezing. Collective."""
-        for model, reducer in self.handler._reducers.items():
-            if model.module is module:
-                reducer.set_parameters(params)
-
-
-class CheckpointSupport(_Part):
-    """Makes a worker's weights and optimizer state ready for a checkpoint, and checks them."""
-
-    def gather_moments(self) -> AbstractContextManager[None]:
-        """Return the context of a checkpoint, in which sliced moments can be saved in full. Collective."""
-        return nullcontext()
-
-    @contextmanager
-    def use_local_weights(self) -> Iterator[None]:
-        """Return a context that swaps out the common model, to save this worker's state.
-
-        Collective inside the worker.
-        """
-        with ExitStack() as stack:
-            for handle in self.handler.handles:
-                stack.enter_context(handle.use_local_weights())
-            yield
-
-    def find_drifted_processes(self) -> list[int]:
-        """Return the ranks whose weights have drifted from the first worker's under All-Reduce. Collective.
-
-        It only detects drift, so that it is quick even after a stop signal. The next training step repairs
-        the weights.
-        """
-        handler = self.handler
-        mesh = self.handler.config.mesh
-        optimizers = filter(handler.keeps_replicas_equal, handler.optimizers)
-        trained = (p for optimizer in optimizers for p in get_trainable_shards(optimizer))
-        shard = 0 if mesh is None else int(mesh.mesh.min())
-        if found := replicas.find_drifted_ranks(trained, shard, handler.gather):
-            handler.request_replica_check()
-        return found
-
-
-def _expose_inner_step_hooks(optimizer: Any) -> None:
-    """Let a wrapper without step hooks, as DeepSpeed's optimizers are, register them on the one inside."""
-    inner = optimizer
-    while not hasattr(inner, "_optimizer_step_pre_hooks") and hasattr(inner, "optimizer"):
-        inner = inner.optimizer
-    if inner is not optimizer:
-        for when in ("pre", "post"):
-            for name in (f"register_step_{when}_hook", f"_optimizer_step_{when}_hooks"):
-                setattr(optimizer, name, getattr(inner, name))
-
-
-def describe_workers(workers: int, processes: int, nodes: Sequence[Sequence[int]] = ()) -> str:
-    """Return a phrase such as "4 workers of 2 processes". ``nodes`` has the ranks of each worker."""
-    shared = f" of {processes // workers} processes" if processes > workers else ""
-    if len(set(sizes := [str(len(ranks)) for ranks in nodes])) > 1:
-        shared = f" of {' + '.join(sizes)} processes"
-    elif workers and processes % workers:
-        shared = f" with {processes} processes in all"
-    return f"{workers} worker{'s' * (workers != 1)}{shared}"
-
-
-def make_loop_not_fault_tolerant_error() -> DecentralizedError:
-    """Return the error for a fault-tolerant run whose loop does not take its steps from the plugin."""
-    other = "a loop that counts its own steps"
-    return make_refusal(ELASTIC, other, f"a lighthouse was given to {other}")
+        # A gossiping optimizer's transport is preferred, since it knows in which round the others wait.
+        for handle in self.handles:
+            if isinstance(handle.transport, ProcessTransport):
+                return handle.transport
+        return self.messages.transport_if_open

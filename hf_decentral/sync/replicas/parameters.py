@@ -192,3 +192,14 @@ def view_with_worker_axis(tensor: Tensor, transport: Transport) -> Tensor:
     """
     tensor = to_local(tensor)
     return tensor.detach() if len(transport.local) > 1 else tensor.detach().unsqueeze(0)
+
+
+def expose_inner_step_hooks(optimizer: Any) -> None:
+    """Let a wrapper without step hooks, as DeepSpeed's optimizers are, register them on the one inside."""
+    inner = optimizer
+    while not hasattr(inner, "_optimizer_step_pre_hooks") and hasattr(inner, "optimizer"):
+        inner = inner.optimizer
+    if inner is not optimizer:
+        for when in ("pre", "post"):
+            for name in (f"register_step_{when}_hook", f"_optimizer_step_{when}_hooks"):
+                setattr(optimizer, name, getattr(inner, name))

@@ -181,7 +181,7 @@ def use_weights_between_steps(folder):
     def move_back_on_one_worker(loop):
         loop.compute_loss(0)
         if runs.get_node():
-            loop.plugin.handler.move_weights(loop.model, ahead=False)
+            loop.plugin.handler.look_ahead.remove_offsets(loop.model)
 
     def stay_in_eval_mode(loop):
         loop.model.eval()

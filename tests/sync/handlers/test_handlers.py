@@ -82,7 +82,7 @@ def skipped_steps(rank, how):
         before = loop.train(range(4), overflows)
         assert not loop.accelerator.optimizer_step_was_skipped
         loop.train([4], overflows=[4])
-        loop.plugin.handler.move_weights(loop.model, ahead=False)  # a skipped step ends at the point ahead
+        loop.plugin.handler.look_ahead.remove_offsets(loop.model)  # a skipped step ends at the point ahead
         skipped = torch.equal(weights(loop.model), before)
         if "slot" in how and gossips(how):  # only the host that overflowed skips, and it still averages
             assert loop.accelerator.optimizer_step_was_skipped == (rank == 1)
@@ -350,7 +350,7 @@ def a_host_without_a_checkpoint_resumes_from_the_others(rank, how):
         loop.accelerator.load_state("last")
     steps = loop.plugin.steps(9)
     assert next(steps) == 3
-    loop.plugin.handler.move_weights(loop.model, ahead=False)  # an elastic step begins at the point ahead
+    loop.plugin.handler.look_ahead.remove_offsets(loop.model)  # an elastic step begins at the point ahead
     assert torch.equal(weights(loop.model), saved)
 
 

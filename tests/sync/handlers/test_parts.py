@@ -54,3 +54,23 @@ def test_overrides_are_called_in_a_step_and_can_extend_the_released_members():
     assert calls == [True] and handler.traffic.read_counters()[:2] == (5.0, 2.0)
     assert handler.traffic.read_all_waited_seconds() >= 2.0 and handler.sent_bytes == 0
     assert AllReduceHandler(SyncConfig(1)).waited_seconds == 0
+
+
+def test_the_released_members_of_the_look_ahead_reach_its_part():
+    moves = []
+
+    class Custom(AllReduceHandler):
+        def move_weights(self, model, ahead):
+            moves.append(ahead)
+            super().move_weights(model, ahead=ahead)
+
+    handler = Custom(SyncConfig(1))
+    model = torch.nn.Linear(1, 1)
+    handler.look_ahead.apply_offsets(model)
+    handler.average_parameters(model)
+    assert moves == [True, False]
+
+    handler.stays_ahead = True
+    handler.while_moving_weights = torch.no_grad
+    assert handler.look_ahead.keeps_offsets_between_steps
+    assert handler.look_ahead.weight_edit_context is torch.no_grad

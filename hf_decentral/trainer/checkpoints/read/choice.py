@@ -37,10 +37,9 @@ from hf_decentral.job.checkpoint.random_states import WORLD_SIZE_FILE
 from hf_decentral.job.checkpoint.rescue import RESUME_VARIABLE
 from hf_decentral.job.checkpoint.rollback import find_deleted_checkpoints
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.sync.handlers.base import describe_workers
 from hf_decentral.sync.replicas.machines import get_machine, name_ranks
 from hf_decentral.utils.combinations import SAME_BATCH
-from hf_decentral.utils.log import print_status, warn_once
+from hf_decentral.utils.log import describe_workers, print_status, warn_once
 
 logger = logging.getLogger(__name__)
 # Values of resume_from_checkpoint that ask for the latest checkpoint; scripts pass the flag's text.

@@ -150,7 +150,7 @@ class LastStepRescuer:
                 stack.enter_context(temporarily_set_attributes(state, saves_after_failure=True))
                 handler = trainer.plugin.handler
                 stack.enter_context(
-                    temporarily_set_attributes(handler, while_moving_weights=self._follow_move)
+                    temporarily_set_attributes(handler.look_ahead, weight_edit_context=self._follow_move)
                 )
                 threading.Thread(target=self._save_on_request, name="rescue", daemon=True).start()
                 stack.callback(self._stop_watching)

@@ -1,0 +1,132 @@
+"""Count the bytes that one process has sent, and the seconds that it has waited for others."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import TYPE_CHECKING, Protocol
+
+from hf_decentral.sync.handlers.config import SyncConfig
+from hf_decentral.sync.handlers.parts.messages import SmallMessages
+from hf_decentral.sync.handlers.tally import StepStatistics, TrafficCounters
+from hf_decentral.sync.transport import ProcessTransport
+from hf_decentral.sync.transport.processes import compute_ring_traffic_factor
+from hf_decentral.sync.transport.script_totals import script_collectives
+from hf_decentral.sync.transport.stopwatch import Stopwatch
+
+if TYPE_CHECKING:
+    from hf_decentral.sync.gossip.handle import Gossip
+
+
+class _Handler(Protocol):
+    config: SyncConfig
+    messages: SmallMessages
+    replicas_differ: bool
+    tally: StepStatistics
+
+    @property
+    def handles(self) -> list[Gossip]: ...
+
+
+class Traffic:
+    """The traffic and waits of one process.
+
+    Attributes:
+        stopwatch: times the collectives that torch and the Trainer run.
+    """
+
+    def __init__(self, handler: _Handler) -> None:
+        self.handler = handler
+        self.stopwatch = Stopwatch()
+        self._total_sent = _RunningTotal("sent_bytes")
+        self._total_waited = _RunningTotal("waited_seconds")
+
+    @property
+    def sent_bytes(self) -> float:
+        """Bytes that this process has sent."""
+        return self._total_sent.get_total(self._list_senders())
+
+    @property
+    def waited_seconds(self) -> float:
+        """Seconds that this process has waited for others."""
+        return self._total_waited.get_total(self._list_senders())
+
+    def read_counters(self) -> TrafficCounters:
+        """Return the bytes that this process has sent to remote workers, and the seconds it has waited."""
+        tally = self.handler.tally
+        workers = self.handler.config.workers
+        gossip_transports = [handle.transport for handle in self.handler.handles]
+
+        direct_bytes = 0.0
+        averaging_bytes = 0.0
+        for transport in (self.handler.messages.transport_if_open, *gossip_transports):
+            if not isinstance(transport, ProcessTransport):
+                continue
+            remote_peers: Iterable[int] = tally.remote or ()
+            if transport.workers != workers:
+                # This transport connects whole nodes, so every peer is remote.
+                remote_peers = range(transport.workers)
+            direct_bytes += sum(transport.sent_to[peer] for peer in remote_peers)
+            averaging_bytes += sum(transport.averaged_to[peer] for peer in remote_peers)
+
+        ring_factor = compute_ring_traffic_factor(workers) if tally.ring_leaves else 0.0
+        sent_bytes = direct_bytes + averaging_bytes
+        return TrafficCounters(sent_bytes, self.read_waited_seconds(), ring_factor, averaging_bytes)
+
+    def read_waited_seconds(self) -> float | None:
+        """Return the seconds that this process has waited for communication; None if that is unknown."""
+        seconds = self.waited_seconds + self.stopwatch.seconds
+        message_transport = self.handler.messages.transport_if_open
+        if message_transport is not None:
+            seconds += message_transport.waited_seconds
+        return seconds
+
+    def read_all_waited_seconds(self) -> float:
+        """Return this process's waits in exchanges, and in the Trainer's or script's collectives."""
+        return (self.read_waited_seconds() or 0.0) + script_collectives.seconds
+
+    @contextmanager
+    def time_wait(self) -> Iterator[None]:
+        """Return a context whose duration counts as a wait for communication."""
+        script_seconds = script_collectives.seconds
+        with nullcontext() if self.handler.tally.remote is None else self.stopwatch.time_block():
+            yield
+        # Collectives inside the block are also timed as the script's, and must not count twice.
+        script_collectives.seconds = script_seconds
+
+    def time_backward(self, sync_gradients: bool) -> AbstractContextManager[None]:
+        """Return a context that times a backward pass. Gossip may overlap any pass of a step."""
+        communicates = sync_gradients or self.handler.replicas_differ
+        return self.handler.tally.time_part("backward" if communicates else "local backward")
+
+    def keep_totals(self) -> None:
+        """Keep what the current optimizers and reducers have counted, before they are dropped."""
+        self._total_sent.store_counts(self._list_senders())
+        self._total_waited.store_counts(self._list_senders())
+
+    def _list_senders(self) -> Sequence[object]:
+        """Return the objects that count their own ``sent_bytes`` and ``waited_seconds``."""
+        return self.handler.handles
+
+
+class _RunningTotal:
+    """The sum of one attribute, such as ``sent_bytes``, over a changing set of senders."""
+
+    def __init__(self, attribute: str) -> None:
+        self._attribute = attribute
+        self._stored_total = 0.0
+        self._stored_by_sender: weakref.WeakKeyDictionary[object, float] = weakref.WeakKeyDictionary()
+
+    def get_total(self, senders: Sequence[object]) -> float:
+        """Return the total of these senders and of all removed ones."""
+        new_counts = (
+            getattr(sender, self._attribute) - self._stored_by_sender.get(sender, 0) for sender in senders
+        )
+        return self._stored_total + float(sum(new_counts))
+
+    def store_counts(self, senders: Sequence[object]) -> None:
+        """Store what these senders have counted, before any of them is dropped."""
+        self._stored_total = self.get_total(senders)
+        for sender in senders:
+            self._stored_by_sender[sender] = getattr(sender, self._attribute)
