@@ -69,9 +69,11 @@ class BalancedTrainerPatches:
         self._started: tuple[BatchBalancer, GlobalBatchReader] | None = None
         self._steps: Iterator[GlobalBatch] | None = None
         self._alone: OneWorkerRegrouping | None = None
-        install_wrappers(
-            trainer, self._run_epoch, self._get_batch_samples, self._training_step, self._finalize_training
-        )
+
+    def install(self) -> None:
+        """Wrap the methods that read a step's batches and compute them."""
+        install_wrappers(self._trainer, self._run_epoch, self._get_batch_samples)
+        install_wrappers(self._trainer, self._training_step, self._finalize_training)
 
     @wraps_method(TrainerLayer.BALANCE, "_run_epoch")
     def _run_epoch(self, run_epoch: Callable[..., None], **loop: Any) -> None:

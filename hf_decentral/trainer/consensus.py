@@ -98,6 +98,12 @@ class WorkerMetrics:
             metrics |= {"topology": plugin.topology, "averaging": plugin.averaging}
         self.entry = metrics
 
+    def pop_entry(self) -> dict[str, Any]:
+        """Return the collected metrics, and clear them so that they are logged once."""
+        entry = self.entry
+        self.entry = {}
+        return entry
+
 
 class WeightAverager:
     """Replaces a model's weights by their average over all workers, unless they are known to be equal."""
@@ -140,7 +146,7 @@ class WeightAverager:
         return self._inside or any(handle.is_suspended for handle in self._plugin.handler.handles)
 
     @contextmanager
-    def warn_if_read(self, model: nn.Module, event: str) -> Iterator[None]:
+    def warn_if_weights_are_read(self, model: nn.Module, event: str) -> Iterator[None]:
         """Warn if a callback in this context takes the model's weights while the workers' differ."""
         handler = self._plugin.handler
 

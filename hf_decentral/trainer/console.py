@@ -12,7 +12,7 @@ from transformers.utils.logging import disable_progress_bar
 from hf_decentral.utils.launched import read_launch_info
 
 
-def silence_if_relayed(callbacks: list[object]) -> None:
+def remove_printers_on_ssh_machine(callbacks: list[object]) -> None:
     """Remove the printing callbacks on an ``--ssh`` machine, since the first one shows the same."""
     if read_launch_info().attached:
         disable_progress_bar()  # such as that of saving

@@ -4,17 +4,13 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Iterator
 from functools import partial
-from itertools import islice
-from pathlib import Path
 from typing import Any, cast
 
 import torch
 import torch.distributed as dist
-from torch.utils.data import IterableDataset
 from transformers import TrainerState
-from transformers.trainer import TRAINER_STATE_NAME, Trainer
+from transformers.trainer import Trainer
 from transformers.trainer_utils import has_length
 
 from hf_decentral.errors import DataError
@@ -30,9 +26,8 @@ from hf_decentral.sync.replicas.handshake import check_same_on_all_workers
 from hf_decentral.sync.replicas.hyperparameters import describe_training
 from hf_decentral.trainer.compared_arguments import describe_arguments
 from hf_decentral.trainer.interface import PluginTrainer
-from hf_decentral.trainer.upstream import TAKES_INCOMPLETE_STEP, is_overridden
+from hf_decentral.trainer.upstream import is_overridden
 from hf_decentral.utils.combinations import SAME_BATCH
-from hf_decentral.utils.log import warn_once
 
 logger = logging.getLogger(__name__)
 TRAINING_DATA = "the training data"
@@ -173,108 +168,6 @@ def sync_step_counts_to_shortest_loader(gather: Gather, step_counts: tuple[Any, 
     logger.warning("workers have %s batches; each epoch ends for all after %d", batches, fewest[0])
     count, epochs, updates, steps = fewest
     return (epochs, updates, *step_counts[2:5], count, steps)
-
-
-class EndOfDataSynchronizer:
-    """Ends data of unknown length on all workers at the same step, as soon as one runs out.
-
-    ``trained`` is True once a step was taken, in this run or in the one that it resumes.
-    """
-
-    def __init__(self, gather: Gather, args: Any) -> None:
-        self._gather = gather
-        schedule = args.eval_strategy if args.save_strategy == "best" else args.save_strategy
-        self._would_save_inside_step = schedule == "epoch" and not TAKES_INCOMPLETE_STEP
-        self._exhausted: Any = None
-        self._warned = False
-        self.trained = False
-
-    def take_batches(self, iterator: Iterator[Any], num_batches: int) -> list[Any]:
-        """Return the batches of one step, or an empty list once any worker has run out. Collective.
-
-        An incomplete last step that all workers share is kept. The exception is a Trainer that would add its
-        gradients to the next step's, if a checkpoint comes between the two.
-
-        Raises:
-            DataError: on every worker, if one has too few batches for the run's first step.
-        """
-        if iterator is self._exhausted:
-            return []
-        batches = list(islice(iterator, num_batches))
-        counts = self._gather(len(batches))
-        is_shared = (self.trained or TAKES_INCOMPLETE_STEP) and min(counts) == max(counts) > 0
-        if min(counts) == num_batches or (is_shared and not self._would_save_inside_step):
-            self.trained = True
-            return batches
-        if not self.trained and max(counts) > 0:
-            workers = [worker for worker, count in enumerate(counts) if count < num_batches]
-            raise DataError(
-                f"the data of workers {', '.join(map(str, workers))} ended after {min(counts)} batches",
-                f"one step takes {num_batches} of each worker (gradient_accumulation_steps)",
-                "give each more data, or lower gradient_accumulation_steps or per_device_train_batch_size",
-            )
-        if is_shared:
-            warn_once(
-                f"An epoch's last step has only {len(batches)} of {num_batches} batches. They are left out, "
-                "since a checkpoint in the middle of a step could not resume exactly. To train on them, as "
-                "the stock Trainer does, set save_strategy=steps, or install transformers 5.27.1 or newer."
-            )
-        if len(batches) > min(counts) and not self._warned:
-            self._warned = True
-            logger.warning(
-                "worker %d has no more data, which ends the epoch for all; samples of this one are left "
-                "out. Shards of equal length avoid that",
-                counts.index(min(counts)),
-            )
-        self._exhausted = iterator
-        return []
-
-
-def find_stream_resume_position(checkpoint: str, accumulation_steps: int, max_steps: int) -> tuple[int, int]:
-    """Return the epoch at which a run on a stream resumes, and how many of its batches to skip.
-
-    On data of unknown length the stock Trainer counts all steps as part of the first epoch, so a run that
-    stopped in a later one would resume at the wrong rows.
-
-    Returns:
-        The epoch, from 0, and this worker's batches to skip: the whole epoch if no step is left.
-    """
-    state = TrainerState.load_from_json(str(Path(checkpoint) / TRAINER_STATE_NAME))
-    if state.global_step >= max_steps:
-        return 0, max_steps * accumulation_steps
-    # Trainer._run_epoch: epoch + batches / (max_steps * accumulation), of the run that was saved.
-    epoch, part = divmod(state.epoch or 0, 1)
-    if epoch and not part:  # the saved run took all of its steps before the stream ended
-        epoch = epoch - 1
-        part = 1
-    return int(epoch), round(part * state.max_steps * accumulation_steps)
-
-
-class RowShardedStream(IterableDataset[Any]):
-    """Wraps a streaming data set so that Accelerate splits it among workers by row, not by file shard.
-
-    Splitting by shard can lose data. With 3 shards and 2 workers, one worker gets 2 shards. The epoch ends
-    when the other runs out, so the same third of the rows is never read.
-    """
-
-    def __init__(self, stream: Any) -> None:
-        self._stream = stream
-
-    def __iter__(self) -> Iterator[Any]:
-        return iter(self._stream)
-
-    def set_epoch(self, epoch: int) -> None:
-        """Set the epoch, which seeds the stream's shuffling."""
-        self._stream.set_epoch(epoch)
-
-
-def make_dataset_evenly_shardable(data: Any, workers: int) -> Any:
-    """Return a data set that Accelerate will split evenly among the workers.
-
-    A stream whose file shards do not divide evenly is wrapped, so that it is split by row.
-    """
-    uneven = isinstance(data, IterableDataset) and getattr(data, "n_shards", workers) % workers
-    return RowShardedStream(data) if uneven else data
 
 
 def warn_if_epoch_length_changed(state: Any, steps_per_epoch: int) -> None:

@@ -79,6 +79,7 @@ class ElasticTrainerPatches:
     ) -> None:
         self._trainer = trainer
         self._handler = handler
+        self._checkpoint_loader = loader
         self._save_triggers = save_triggers
         self._resumed_step = resumed_step
         for flag in REFUSED[ELASTIC]:
@@ -93,10 +94,13 @@ class ElasticTrainerPatches:
         self._rows: dict[str, str] = {}
         # During a due evaluation: the log and a sample of the weights, as they were before.
         self._before_evaluation: tuple[list[Any], WeightSample] | None = None
-        trainer.callback_handler.callbacks.insert(
-            0, _HostSyncCallback(handler, self._is_evaluation_scheduled)
-        )
-        loader.restrict_to_host(self._localize_request)
+
+    def install(self) -> None:
+        """Keep this host's checkpoints apart, and wrap the methods that depend on the other hosts."""
+        trainer = self._trainer
+        callback = _HostSyncCallback(self._handler, self._is_evaluation_scheduled)
+        trainer.callback_handler.callbacks.insert(0, callback)
+        self._checkpoint_loader.restrict_to_host(self._localize_request)
         install_wrappers(trainer, self._train, self._init_training_state, self._finalize_training)
         install_wrappers(trainer, self._run_epoch, self._training_step, self._load_rng_state)
         install_wrappers(trainer, self._get_train_dataloader, self._get_batch_samples)

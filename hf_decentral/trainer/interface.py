@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from torch import nn
 from torch.optim import Optimizer
@@ -12,7 +12,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.trainer.consensus import WorkerMetrics
+from hf_decentral.trainer.consensus import WeightAverager, WorkerMetrics
 from hf_decentral.trainer.upstream import TrainerMixin
 
 if TYPE_CHECKING:
@@ -31,5 +31,7 @@ class PluginTrainer(TrainerMixin):
     _use_averaged_weights: Callable[[str], AbstractContextManager[None]]
     _save_stock_checkpoint: Callable[..., None]
     _deferred_metrics: DeferredMetrics | None
+    _state_global_batch: Callable[[Any], None]
+    _weight_averager: WeightAverager
     _worker_metrics: WorkerMetrics
     _make_desync_detecting_gather: Callable[[str], Gather]

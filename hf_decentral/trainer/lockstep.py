@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any
 
-from transformers import EarlyStoppingCallback, TrainerCallback
+from transformers import EarlyStoppingCallback, Trainer, TrainerCallback
 from transformers.trainer_callback import CallbackHandler, TrainerControl, TrainerState
 
 from hf_decentral.errors import MismatchError, PeerLost
@@ -161,6 +161,12 @@ class SyncedCallbackHandler(CallbackHandler):
                 getattr(kind, e) is not getattr(TrainerCallback, e) for kind in independent for e in events
             )
         }
+
+
+def sync_control_flags_after(trainer: Trainer, *events: str) -> None:
+    """Make all workers follow what a callback has decided in these events. Collective, unless plain DDP."""
+    if isinstance(trainer.callback_handler, SyncedCallbackHandler):
+        trainer.callback_handler.agree_after(trainer.control, *events)
 
 
 def _acts_same_on_all_workers(callback_class: type) -> bool:

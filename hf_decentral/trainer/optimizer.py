@@ -167,7 +167,7 @@ def _list_differences_from_adamw(args: Any, name: str) -> list[str]:
 
 
 @contextmanager
-def warn_of_saved_decay(optimizer: Any, folder: Path) -> Iterator[None]:
+def warn_if_loaded_decay_differs(optimizer: Any, folder: Path) -> Iterator[None]:
     """Load an optimizer's state in this context, and warn if it brings another kind of weight decay."""
     if type(list_wrapped(optimizer)[-1]) not in (Adam, AccumAdam, TrainerAccumAdam):
         yield  # the others have only one kind

@@ -47,8 +47,14 @@ class SameBatchPatches:
 
     def __init__(self, trainer: PluginTrainer) -> None:
         self._trainer = trainer
+
+    def install(self) -> None:
+        """Wrap the methods that build the training loader and count a step's samples."""
         install_wrappers(
-            trainer, self._get_train_dataloader, self._get_train_sampler, self._get_total_train_batch_size
+            self._trainer,
+            self._get_train_dataloader,
+            self._get_train_sampler,
+            self._get_total_train_batch_size,
         )
 
     @wraps_method(TrainerLayer.SAME_BATCH, "get_train_dataloader")

@@ -18,7 +18,7 @@ from hf_decentral.job.balance.heads import STOCK, is_defined_in
 from hf_decentral.trainer import losses
 from hf_decentral.trainer.checkpoints.write.triggers import SaveTriggers
 from hf_decentral.trainer.interface import PluginTrainer
-from hf_decentral.trainer.lockstep import SyncedCallbackHandler
+from hf_decentral.trainer.lockstep import sync_control_flags_after
 from hf_decentral.trainer.upstream import is_overridden
 from hf_decentral.utils.method_wrappers import (
     Method,
@@ -44,9 +44,12 @@ class StepEnd:
         self._trainer = trainer
         self._save_triggers = save_triggers
         self._progress = ProgressFile()
-        install_wrappers(trainer, self._end_step)
-        # Also for run_outside_loop(), which no wrapper calls.
-        self._original = cast(WrappedMethod, trainer._maybe_log_save_evaluate).original
+
+    def install(self) -> None:
+        """Wrap ``_maybe_log_save_evaluate``."""
+        install_wrappers(self._trainer, self._end_step)
+        # run_outside_loop() needs the method without its wrappers.
+        self._original = cast(WrappedMethod, self._trainer._maybe_log_save_evaluate).original
 
     @wraps_method(TrainerLayer.CHECKPOINTS, "_maybe_log_save_evaluate")
     def _end_step(self, original: Method, *args: Any, **kwargs: Any) -> None:
@@ -136,5 +139,4 @@ class StepEnd:
             yield
 
     def _agree_after(self, *events: str) -> None:
-        if isinstance(handler := self._trainer.callback_handler, SyncedCallbackHandler):
-            handler.agree_after(self._trainer.control, *events)
+        sync_control_flags_after(self._trainer, *events)

@@ -24,26 +24,29 @@ if TYPE_CHECKING:
 _PATIENT_PERIODS = 2  # until the shared model shows most of a step's effect
 
 
-class StreamedSteps:
+class StreamedGossipPatches:
     """Times the messages of one Trainer's streamed gossip. Under any other method it does nothing."""
 
     def __init__(self, trainer: PluginTrainer) -> None:
         self._trainer = trainer
-        self._postponed = ExitStack()
-        install_wrappers(trainer, self._send_postponed, self._catch_up_after_last_step)
+        self._postponed_exchanges = ExitStack()
+
+    def install(self) -> None:
+        """Wrap the methods that begin and end a step."""
+        install_wrappers(self._trainer, self._send_postponed_fragments, self._catch_up_after_last_step)
 
     def _list_streaming_handles(self) -> list[Gossip]:
         return [handle for handle in self._trainer.plugin.handles if handle.exchange.waits_before_step]
 
-    def prepare_update(self) -> None:
+    def before_optimizer_step(self) -> None:
         """Wait for the fragments that the optimizer's step applies, and hold back the one that it makes."""
         for handle in self._list_streaming_handles():
             handle.exchange.wait_until_step_can_run()
-            self._postponed.enter_context(handle.postpone_exchange())
+            self._postponed_exchanges.enter_context(handle.postpone_exchange())
 
     @wraps_method(TrainerLayer.STREAM_START, "training_step", "_finalize_training")
-    def _send_postponed(self, original: Method, /, *args: Any, **kwargs: Any) -> Any:
-        self._postponed.close()
+    def _send_postponed_fragments(self, original: Method, /, *args: Any, **kwargs: Any) -> Any:
+        self._postponed_exchanges.close()
         return original(*args, **kwargs)
 
     @wraps_method(TrainerLayer.STREAM_END, "_maybe_log_save_evaluate")

@@ -12,6 +12,7 @@ from typing import Any
 import transformers.trainer
 
 from hf_decentral.job.checkpoint import snapshot
+from hf_decentral.trainer.checkpoints.read.loader import CheckpointLoader
 from hf_decentral.utils.method_wrappers import Method, TrainerLayer, install_wrappers, wraps_method
 from hf_decentral.utils.patching import temporarily_set_attributes
 
@@ -29,7 +30,11 @@ class ZeroTrainerPatches:
     def __init__(self, trainer: Any, prepare_update: Callable[[], None]) -> None:
         self._trainer = trainer
         self._prepare_update = prepare_update
-        install_wrappers(trainer, self._prepare_for_training, self._load_best_model, self._save_model)
+
+    def install(self, loader: CheckpointLoader) -> None:
+        """Wrap the methods that save and load weights; ``loader`` takes the place of DeepSpeed's loading."""
+        self._loader = loader
+        install_wrappers(self._trainer, self._prepare_for_training, self._load_best_model, self._save_model)
 
     @wraps_method(_LAYER, "_prepare_for_training")
     def _prepare_for_training(self, original: Method, *args: Any, **kwargs: Any) -> Any:
@@ -51,7 +56,7 @@ class ZeroTrainerPatches:
 
     def _load_weights(self, engine: Any, checkpoint: str, **_: Any) -> None:
         """Load the weights as the Trainer does without DeepSpeed."""
-        loader = self._trainer._decentral_loader
+        loader = self._loader
         loader.load_any_weights(partial(loader.load_model, engine.load_checkpoint), checkpoint, engine.module)
 
     @wraps_method(_LAYER, "save_model")

@@ -41,10 +41,10 @@ def patch_after_init(trainer: TrlTrainer) -> DeferredMetrics | None:
     if trainer.plugin.settings.has_one_worker(trainer.plugin.processes):
         return None
     if row is None:
-        _GatherWarning(trainer, partial(causes.explain_unknown_class, trainer))
+        _GatherWarning(trainer, partial(causes.explain_unknown_class, trainer)).install()
         return None
     metrics = DeferredMetrics(trainer, row)
-    _GatherWarning(trainer, metrics.explain_gathers)
+    _GatherWarning(trainer, metrics.explain_gathers).install()
     for wrapper in (_defer_in_evaluation, _defer_in_epoch, _flush_and_finalize):
         install_wrappers(trainer, partial(wrapper, metrics))
     if row is table.GRPO:
@@ -77,7 +77,9 @@ class _GatherWarning:
         self._trainer = trainer
         self._explain = explain
         self._has_warned = False
-        install_wrappers(trainer, self._compute_loss)
+
+    def install(self) -> None:
+        install_wrappers(self._trainer, self._compute_loss)
 
     @wraps_method(TrainerLayer.TRL_METRICS, "compute_loss")
     def _compute_loss(self, original: Method, *args: object, **kwargs: object) -> object:

@@ -1,7 +1,7 @@
-"""Resume a stream at the sample where it stopped, even if the global batch has changed.
+"""Resume an iterable dataset at the sample where it stopped, even if the global batch has changed.
 
 The Trainer skips the finished steps at the present batch size. So a checkpoint records the size that they
-had, and the resumed stream is shifted by the difference.
+had, and the resumed dataset is shifted by the difference.
 """
 
 from __future__ import annotations
@@ -29,6 +29,8 @@ _ADVICE = f"To keep the position, keep the global batch, with {SAME_BATCH} or gr
 class StreamPosition(TrainerCallback, ExportableState):
     """Records in a checkpoint how to turn an epoch's steps into samples.
 
+    The class belongs to iterable datasets. It keeps this name because ``trainer_state.json`` stores it.
+
     Args:
         offset: the samples to add in ``epoch``, whose first steps had another global batch.
     """
@@ -48,17 +50,17 @@ class StreamPosition(TrainerCallback, ExportableState):
         return {"args": args, "attributes": {}}
 
 
-class _ShiftedStream(IterableDataset[Any]):
-    """Drops a stream's first samples in one epoch; for a negative offset, it adds some to be skipped."""
+class _ShiftedDataset(IterableDataset[Any]):
+    """Drops a dataset's first samples in one epoch; for a negative offset, it adds some to be skipped."""
 
-    def __init__(self, stream: Any, epoch: int, offset: int) -> None:
-        self._stream = stream
+    def __init__(self, dataset: Any, epoch: int, offset: int) -> None:
+        self._dataset = dataset
         self._shifted_epoch = epoch
         self._epoch = epoch
         self._offset = offset
 
     def __iter__(self) -> Iterator[Any]:
-        samples = iter(self._stream)
+        samples = iter(self._dataset)
         offset = self._offset if self._epoch == self._shifted_epoch else 0
         if offset >= 0:
             return islice(samples, offset, None)
@@ -66,58 +68,65 @@ class _ShiftedStream(IterableDataset[Any]):
         return chain((copy(sample) for sample in first for _ in range(1 - offset)), samples)
 
     def set_epoch(self, epoch: int) -> None:
-        """Set the epoch, which seeds the stream's shuffling."""
+        """Set the epoch, which seeds the dataset's shuffling."""
         self._epoch = epoch
-        if hasattr(self._stream, "set_epoch"):
-            self._stream.set_epoch(epoch)
+        if hasattr(self._dataset, "set_epoch"):
+            self._dataset.set_epoch(epoch)
 
 
-def keep_stream_position(
+def restore_and_record_position(
     trainer: PluginTrainer, loader: Any, checkpoint: str | None, start: tuple[int, int]
 ) -> None:
-    """Shift a resumed stream to its checkpoint's sample, and have later checkpoints record theirs.
+    """Shift a resumed iterable dataset to its checkpoint's sample, and have later checkpoints record theirs.
 
     Args:
         start: the Trainer's first epoch, and the micro-batches that it skips there.
     """
-    states = cast(dict[str, Any], trainer.state.stateful_callbacks)
-    saved = states.pop(StreamPosition.__name__, None)
+    callback_states = cast(dict[str, Any], trainer.state.stateful_callbacks)
+    saved = callback_states.pop(StreamPosition.__name__, None)
     trainer.pop_callback(StreamPosition)
-    if has_length(loader) or (factors := find_global_batch(trainer, loader)) is None:
+    if has_length(loader):
         return
+    factors = find_global_batch(trainer, loader)
+    if factors is None:
+        return
+
     global_batch = factors.samples
-    epoch = start[0]
-    steps = start[1] // trainer.args.gradient_accumulation_steps
+    epoch, skipped_batches = start
+    steps = skipped_batches // trainer.args.gradient_accumulation_steps
     position = StreamPosition(global_batch, epoch)
     if checkpoint and steps and trainer.state.global_step < trainer.args.max_steps:
-        if saved and read_position(Path(checkpoint)).run:  # a stock Trainer passes on an outdated record
-            _shift_stream(loader, StreamPosition(**saved["args"]), position, steps)
+        # A stock Trainer copies an outdated record into its checkpoints, so only one from our runs counts.
+        if saved and read_position(Path(checkpoint)).run:
+            _shift_dataset(loader, StreamPosition(**saved["args"]), position, steps)
         elif trainer.plugin.processes > 1 and not trainer.plugin.settings.same_batch:
             warn_for_all_machines(
                 f"The checkpoint does not record its global batch. The stream continues at sample "
                 f"{steps * global_batch:,}, which is right if that was {global_batch:,} too. {_ADVICE}."
             )
     trainer.add_callback(position)
-    states[StreamPosition.__name__] = position.state()
+    callback_states[StreamPosition.__name__] = position.state()
 
 
-def _shift_stream(loader: Any, saved: StreamPosition, position: StreamPosition, steps: int) -> None:
-    wanted, skipped = (each.count_samples(position.epoch, steps) for each in (saved, position))
+def _shift_dataset(loader: Any, saved: StreamPosition, position: StreamPosition, steps: int) -> None:
+    wanted = saved.count_samples(position.epoch, steps)
+    skipped = position.count_samples(position.epoch, steps)
     if wanted == skipped:
         return
     change = f"{steps:,} steps have read {wanted:,} samples, and a step now has {position.global_batch:,}"
-    if (holder := _find_holder_of_whole_stream(loader)) is None:
+    owner = _find_dataset_owner(loader)
+    if owner is None:
         warn_for_all_machines(
             f"{change}. This loader cannot follow, so the stream continues at sample {skipped:,}. {_ADVICE}."
         )
         return
     position.offset = wanted - skipped
-    vars(holder)["dataset"] = _ShiftedStream(holder.dataset, position.epoch, position.offset)
+    vars(owner)["dataset"] = _ShiftedDataset(owner.dataset, position.epoch, position.offset)
     warn_for_all_machines(f"{change}. The stream continues at sample {wanted:,}.")
 
 
-def _find_holder_of_whole_stream(loader: Any) -> Any:
-    """Return the object whose ``dataset`` is the stream, if one iterator in this process reads all of it."""
+def _find_dataset_owner(loader: Any) -> Any:
+    """Return the object that holds the unsplit ``dataset``, if one iterator in this process reads it."""
     if getattr(loader, "num_workers", 0):
         return None
     if isinstance(loader, DataLoaderDispatcher):

@@ -1,0 +1,126 @@
+"""Hand out a Trainer's batches so that all workers take the same steps, and count the tokens in them."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+from transformers.trainer_utils import has_length
+
+from hf_decentral.job.checkpoint.disks import Gather
+from hf_decentral.trainer import data
+from hf_decentral.trainer.interface import PluginTrainer
+from hf_decentral.trainer.iterable_datasets import (
+    EndOfDataSynchronizer,
+    SampleShardedDataset,
+    find_resume_position,
+    make_dataset_evenly_shardable,
+)
+from hf_decentral.trainer.iterable_position import restore_and_record_position
+from hf_decentral.utils.method_wrappers import Method, TrainerLayer, install_wrappers, wraps_method
+from hf_decentral.utils.patching import temporarily_set_attributes
+
+
+class BatchLockstep:
+    """Keeps the workers of one Trainer at the same place in the data. Under plain DDP it changes no batch."""
+
+    _end_of_data: EndOfDataSynchronizer  # Each train() creates a new one.
+
+    def __init__(self, trainer: PluginTrainer) -> None:
+        self._trainer = trainer
+        self._start = (0, 0)  # train() starts in this epoch, and skips so many of its batches.
+        self._tokens_by_worker: list[int] = []
+
+    def install(self) -> None:
+        """Wrap ``get_batch_samples``."""
+        # This is no override, since Unsloth and axolotl read the method's source and replace it in the class.
+        install_wrappers(self._trainer, self._get_batches_in_lockstep)
+
+    def begin_training(self) -> None:
+        """Forget where the data of an earlier ``train()`` has ended."""
+        self._end_of_data = EndOfDataSynchronizer(self._make_gather(), self._trainer.args)
+
+    def make_shardable(self, dataset: Any, is_training: bool) -> Any:
+        """Return the dataset, wrapped if Accelerate has to split it by sample instead of by file."""
+        plugin = self._trainer.plugin
+        if plugin.settings.same_batch and not is_training and hasattr(dataset, "n_shards"):
+            # To evaluate as one process does, the workers must restore the order of the samples.
+            return SampleShardedDataset(dataset)
+        if self._trainer._is_plain_ddp:
+            return dataset
+        return make_dataset_evenly_shardable(dataset, plugin.processes)
+
+    def choose_start(
+        self,
+        stock_start: tuple[int, int],
+        checkpoint: str | None,
+        max_steps: int,
+        epochs: int,
+        per_epoch: int,
+    ) -> tuple[int, int]:
+        """Return the epoch in which training starts, and the number of its batches to skip.
+
+        Args:
+            stock_start: the same pair, as the stock Trainer has computed it.
+            per_epoch: the number of steps in an epoch.
+        """
+        trainer = self._trainer
+        is_length_unknown = epochs == sys.maxsize
+        if trainer.args.max_steps <= 0:
+            data.warn_if_epoch_length_changed(trainer.state, per_epoch)
+        elif not is_length_unknown:
+            data.warn_if_position_changed(trainer.state, per_epoch)
+
+        self._start = stock_start
+        if is_length_unknown and stock_start != (0, 0) and not trainer._is_plain_ddp:
+            accumulation_steps = trainer.args.gradient_accumulation_steps
+            self._start = find_resume_position(str(checkpoint), accumulation_steps, max_steps)
+            self._end_of_data.has_taken_step = True
+        return self._start
+
+    def resume_iterable_dataset(self, loader: Any, checkpoint: str | None) -> None:
+        """Make an iterable dataset continue at the checkpoint's sample, even at another global batch."""
+        restore_and_record_position(self._trainer, loader, checkpoint, self._start)
+
+    def count_tokens(self, original: Callable[..., Any], batches: list[Any], device: torch.device) -> Any:
+        """Run the stock ``_get_num_items_in_batch``, whose gather gets a timeout unless this is plain DDP."""
+        trainer = self._trainer
+        if trainer._is_plain_ddp:
+            with trainer.plugin.handler.traffic.time_wait():
+                return original(batches, device)
+        gather = self._make_gather()
+
+        def gather_counts(count: torch.Tensor) -> torch.Tensor:
+            self._tokens_by_worker = gather(count.tolist())
+            return count.new_tensor(self._tokens_by_worker)
+
+        with temporarily_set_attributes(trainer.accelerator, gather=gather_counts):
+            return original(batches, device)
+
+    @wraps_method(TrainerLayer.LOCKSTEP, "get_batch_samples")
+    def _get_batches_in_lockstep(
+        self, original: Method, epoch_iterator: Iterator[Any], num_batches: int, *args: Any, **kwargs: Any
+    ) -> Any:
+        """Return one step's batches and their number of labelled items, such as tokens.
+
+        An iterable dataset ends on all workers at the same step. Under gossip, the number of items is
+        averaged over the processes of each worker.
+        """
+        trainer = self._trainer
+        if trainer._is_plain_ddp:
+            return original(epoch_iterator, num_batches, *args, **kwargs)
+        if not has_length(trainer.callback_handler.train_dataloader):
+            epoch_iterator = iter(self._end_of_data.take_batches(epoch_iterator, num_batches))
+
+        self._tokens_by_worker = []  # The stock method fills this through count_tokens(), if it gathers.
+        batches, num_items = original(epoch_iterator, num_batches, *args, **kwargs)
+        if self._tokens_by_worker:
+            trainer._worker_metrics.record_tokens(self._tokens_by_worker)
+        if trainer.plugin.handler.replicas_differ and isinstance(num_items, torch.Tensor):
+            num_items = data.average_token_count_in_worker(num_items, trainer.plugin)
+        return batches, num_items
+
+    def _make_gather(self) -> Gather:
+        return self._trainer._make_desync_detecting_gather("the next batches of the data")

@@ -1,0 +1,72 @@
+"""Connect the parts that save and resume to one Trainer."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from hf_decentral.job.checkpoint.source import Source
+from hf_decentral.trainer.checkpoints.read.loader import CheckpointLoader
+from hf_decentral.trainer.checkpoints.read.resumed_step import ResumedStep
+from hf_decentral.trainer.checkpoints.write.triggers import SaveTriggers
+from hf_decentral.trainer.checkpoints.write.writer import TrainerCheckpoints
+from hf_decentral.trainer.interface import PluginTrainer
+from hf_decentral.trainer.step_end import StepEnd
+from hf_decentral.utils.method_wrappers import Method, TrainerLayer, install_wrappers, wraps_method
+
+
+class CheckpointPatches:
+    """Holds the objects that save and resume one Trainer, and installs their wrappers.
+
+    Attributes:
+        writer: writes a checkpoint's files.
+        loader: chooses a checkpoint and loads it.
+        save_triggers: decides when to save.
+        resumed_step: does the evaluation or save that was still due at the loaded checkpoint.
+    """
+
+    def __init__(self, trainer: PluginTrainer, writer: TrainerCheckpoints) -> None:
+        self._trainer = trainer
+        self.writer = writer
+        self.loader = CheckpointLoader(trainer, writer)
+        self.save_triggers = SaveTriggers(trainer, writer)
+        self._step_end = StepEnd(trainer, self.save_triggers)
+        self.resumed_step = ResumedStep(trainer, writer, self.save_triggers, self._step_end)
+
+    def install(self) -> None:
+        """Wrap the end of a step, and the methods that save and load the model's weights."""
+        self._step_end.install()
+        install_wrappers(
+            self._trainer, self.writer.save_model, self.loader.load_any_weights, self.loader.load_best_weights
+        )
+
+    def install_around_override(self) -> None:
+        """Make a subclass's ``_save_checkpoint`` see the averaged weights, also if the script calls it."""
+        install_wrappers(self._trainer, self.run_inside_save)
+
+    @wraps_method(TrainerLayer.AVERAGED_WEIGHTS, "_save_checkpoint")
+    def run_inside_save(
+        self, original: Method, model: Any, trial: Any = None, *args: Any, **kwargs: Any
+    ) -> None:
+        """Run a ``_save_checkpoint``. If the script has called it directly, begin a save on all workers."""
+        write = partial(original, model, trial, *args, **kwargs)
+        if self.writer.is_saving:
+            write()
+        else:
+            self.save_triggers.save_scheduled(write, trial)
+
+    def load_optimizer(self, original: Callable[[str], None], checkpoint: str | None) -> None:
+        """Load the optimizer and scheduler, and warn if the checkpoint has another kind of weight decay."""
+        if checkpoint is None:
+            return
+        from hf_decentral.trainer.optimizer import warn_if_loaded_decay_differs  # It imports AccumAdam.
+
+        with warn_if_loaded_decay_differs(self._trainer.optimizer, Path(checkpoint)):
+            self.loader.load_optimizer(original, checkpoint)
+
+    def load_scaler(self, original: Callable[[str | None], None], checkpoint: str | None) -> None:
+        """Load the gradient scaler, unless each worker has loaded its own with its optimizer."""
+        if checkpoint is None or self.loader.source is not Source.WORKER_STATES:
+            original(checkpoint)

@@ -1,0 +1,130 @@
+"""The list of the features that a run adds to its Trainer.
+
+Most of them wrap methods of the Trainer instance. ``TrainerLayer`` in ``utils/method_wrappers.py`` says which
+wrapper surrounds which. Optional features are imported only by the runs that use them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple, cast
+
+from hf_decentral.job.config.values import EQUAL
+from hf_decentral.plugin.backend_choice import find_zero_groups
+from hf_decentral.trainer import averaged_weights, reporting
+from hf_decentral.trainer.batches import BatchLockstep
+from hf_decentral.trainer.checkpoints.patches import CheckpointPatches
+from hf_decentral.trainer.checkpoints.write.writer import TrainerCheckpoints
+from hf_decentral.trainer.console import remove_printers_on_ssh_machine
+from hf_decentral.trainer.evaluation.patches import install_evaluation_loop
+from hf_decentral.trainer.interface import PluginTrainer
+from hf_decentral.trainer.lockstep import SyncedCallbackHandler
+from hf_decentral.trainer.plugin_setup import install_plugin_fallback
+from hf_decentral.trainer.stream import StreamedGossipPatches
+
+if TYPE_CHECKING:
+    from hf_decentral.trainer.trl.interface import TrlTrainer
+
+
+class InstalledFeatures(NamedTuple):
+    """The features that the Trainer's overrides call."""
+
+    batches: BatchLockstep
+    checkpointing: CheckpointPatches
+    streamed_gossip: StreamedGossipPatches | None
+
+
+def install_before_init(trainer: PluginTrainer) -> None:
+    """Wrap the methods that the constructors of the Trainer's base classes call."""
+    if _is_trl_trainer(trainer):
+        from hf_decentral.trainer.trl import patches as trl_patches
+
+        trl_patches.patch_before_init(cast("TrlTrainer", trainer))
+    install_plugin_fallback(trainer)
+
+
+def install_features(
+    trainer: PluginTrainer, batches: BatchLockstep, checkpoints: TrainerCheckpoints
+) -> InstalledFeatures:
+    """Install each feature that this run needs, once the Trainer has its Accelerator and its plugin."""
+    plugin = trainer.plugin
+    settings = plugin.settings
+    replaces_ddp = not trainer._is_plain_ddp
+    replicas_differ = replaces_ddp and plugin.handler.replicas_differ
+    splits_one_batch = settings.same_batch and not settings.has_one_worker(plugin.processes)
+
+    # Every run has these features.
+    remove_printers_on_ssh_machine(trainer.callback_handler.callbacks)
+    batches.install()
+    install_evaluation_loop(trainer)
+    checkpointing = CheckpointPatches(trainer, checkpoints)
+    checkpointing.install()
+
+    # Gossip and gradient compression need these.
+    streamed_gossip = None
+    if replicas_differ:
+        streamed_gossip = StreamedGossipPatches(trainer)
+        streamed_gossip.install()
+    before_step = streamed_gossip.before_optimizer_step if streamed_gossip else _do_nothing
+    if replaces_ddp and find_zero_groups():
+        from hf_decentral.trainer.zero_nodes import ZeroTrainerPatches
+
+        ZeroTrainerPatches(trainer, before_step).install(checkpointing.loader)
+        before_step = _do_nothing  # DeepSpeed steps inside backward, before the callbacks could call it.
+    if replaces_ddp:
+        _install_synced_callbacks(trainer, before_step)
+        averaged_weights.install_for_evaluation_and_saving(trainer)
+    if replicas_differ:
+        checkpointing.install_around_override()
+    if plugin.handler.reduces_gradients and (replaces_ddp or plugin.elastic):
+        averaged_weights.install_look_ahead(trainer)
+
+    # The Trainer's class or a setting asks for these.
+    if _is_trl_trainer(trainer):
+        from hf_decentral.trainer.trl import patches as trl_patches
+
+        trainer._deferred_metrics = trl_patches.patch_after_init(cast("TrlTrainer", trainer))
+    if settings.balance != EQUAL or splits_one_batch:
+        from hf_decentral.trainer.balance import BalancedTrainerPatches
+
+        BalancedTrainerPatches(trainer).install()
+    if plugin.elastic is not None:
+        from hf_decentral.trainer.elastic import ElasticTrainerPatches
+
+        ElasticTrainerPatches(
+            trainer,
+            plugin.elastic,
+            checkpointing.loader,
+            checkpointing.save_triggers,
+            checkpointing.resumed_step,
+        ).install()
+    if splits_one_batch:
+        from hf_decentral.trainer.same_batch import SameBatchPatches
+
+        SameBatchPatches(trainer).install()
+
+    reporting.install_timers(trainer)
+    return InstalledFeatures(batches, checkpointing, streamed_gossip)
+
+
+def _install_synced_callbacks(trainer: PluginTrainer, before_optimizer_step: Callable[[], None]) -> None:
+    """Replace the Trainer's callback handler by one under which all workers follow a callback's decision."""
+    use_averaged_weights = None
+    if trainer.plugin.handler.replicas_differ:
+        use_averaged_weights = partial(trainer._use_averaged_weights, "a checkpoint")
+    trainer.callback_handler = SyncedCallbackHandler(
+        trainer.callback_handler,
+        trainer._make_desync_detecting_gather("a decision of a callback"),
+        use_averaged_weights,
+        partial(averaged_weights.warn_if_callback_reads_weights, trainer),
+        before_optimizer_step,
+    )
+
+
+def _is_trl_trainer(trainer: PluginTrainer) -> bool:
+    return any(base.__module__.startswith("trl.") for base in type(trainer).__mro__)
+
+
+def _do_nothing() -> None:
+    pass

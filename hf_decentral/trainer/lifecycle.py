@@ -1,0 +1,141 @@
+"""The work around the stock Trainer's loop: before ``train()``, before the first step and after the last."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any
+
+from hf_decentral.job.checkpoint.disks import Gather
+from hf_decentral.job.checkpoint.workers import warn_if_replicas_differ
+from hf_decentral.trainer import arguments, data, losses
+from hf_decentral.trainer.checkpoints.read import states
+from hf_decentral.trainer.checkpoints.read.train_calls import TrainCall
+from hf_decentral.trainer.features import InstalledFeatures
+from hf_decentral.trainer.interface import PluginTrainer
+from hf_decentral.trainer.residuals import QuantizationResidualCache
+from hf_decentral.utils.launched import declare_checkpoint_folder
+from hf_decentral.utils.method_wrappers import Method
+
+
+class TrainerLifecycle:
+    """Takes one Trainer through each of its ``train()`` calls. ``original`` is always the stock method.
+
+    It keeps no reference to the plugin, since each trial of a hyperparameter search attaches a new one.
+    """
+
+    def __init__(self, trainer: PluginTrainer, features: InstalledFeatures) -> None:
+        self._trainer = trainer
+        self._batches = features.batches
+        self._checkpointing = features.checkpointing
+        self._streamed_gossip = features.streamed_gossip
+        self._residuals = QuantizationResidualCache()
+        self._has_compared_settings = False
+
+    def train(self, original: Method, resume_from_checkpoint: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """Check the run, choose its checkpoint, train, and add the final report's figures to the metrics."""
+        trainer = self._trainer
+        if not self._has_compared_settings:  # This comes first, since the settings choose later collectives.
+            trainer.plugin.check_agreement()
+            self._has_compared_settings = True
+        if trainer._is_plain_ddp:
+            gather: Gather = trainer.plugin.handler.gather
+        else:
+            gather = trainer._make_desync_detecting_gather("train()")
+        data.check_data_and_output_dir(trainer.args, trainer.train_dataset, gather)
+        declare_checkpoint_folder(str(trainer.args.output_dir), trainer.args.save_total_limit)
+        if trainer.model_init is not None:
+            trainer.plugin.handler.close()  # The stock Trainer will replace the model and the optimizer.
+
+        try:
+            with self._checkpointing.loader.resume(resume_from_checkpoint) as call:
+                self._match_optimizer_to_checkpoint(call.checkpoint, gather)
+                self._reset_after_earlier_calls(call.checkpoint)
+                with trainer.plugin.translate_errors(), self._watch_training(call, *args, **kwargs):
+                    result = original(call.checkpoint, *args, **kwargs)
+            report_metrics = trainer.plugin.report.finish(log=False)
+        finally:
+            trainer.plugin.report.discard_statistics()
+
+        # Our log() has added these figures too, but a subclass may have given it a copy of the metrics.
+        getattr(result, "metrics", {}).update(report_metrics)
+        return result
+
+    def prepare_training(self, original: Method, max_steps: int, loader: Any, checkpoint: str | None) -> Any:
+        """Prepare the model and the optimizer, print the startup message, and compare the machines' data."""
+        from hf_decentral.trainer.optimizer import announce_optimizer, declare_steps  # It imports AccumAdam.
+
+        trainer = self._trainer
+        trainer._state_global_batch(loader)
+        self._batches.resume_iterable_dataset(loader, checkpoint)
+        if trainer.accelerator.device.type == "cuda" and not trainer._is_plain_ddp:
+            from hf_decentral.trainer.bucket_views import use_bucket_views_if_safe
+
+            use_bucket_views_if_safe(trainer)
+
+        with announce_optimizer(trainer, resumes=checkpoint is not None):
+            prepared = original(max_steps, loader, checkpoint)
+
+        plugin = trainer.plugin
+        plugin.handler.state.planned_steps = max_steps
+        declare_steps(trainer.optimizer, max_steps)
+        # accelerator.prepare() would start the run too, but a second train() does not call it.
+        plugin.lifecycle.start(trainer.model, trainer.accelerator.device)
+        data.compare_data_between_machines(trainer)
+        losses.warn_if_loss_scaled_by_world_size(trainer)
+        self._residuals.restore(plugin.handler, trainer.model)
+        trainer._worker_metrics.reset(plugin)
+        self._checkpointing.writer.prepare_saves()
+        return prepared
+
+    def finalize_training(self, original: Method, /, *args: Any, **kwargs: Any) -> Any:
+        """Finish training, leaving the averaged weights (or the best checkpoint) in every worker's model."""
+        trainer = self._trainer
+        # The first epoch finishes a resumed step, but a resumed run may have had no epoch left.
+        self._checkpointing.resumed_step.finish()
+        self._checkpointing.loader.share_best_checkpoint()
+        if not trainer._is_plain_ddp:
+            warn_if_replicas_differ(trainer.plugin, "At the end of training")
+            trainer._weight_averager.average_parameters(trainer.model)
+
+        # With save_total_limit=1 the stock method deletes a checkpoint, which has to happen on each disk.
+        with self._checkpointing.writer.enable_writer_ranks():
+            result = original(*args, **kwargs)
+        trainer._weight_averager.end_training(trainer.model)
+        return result
+
+    def _match_optimizer_to_checkpoint(self, checkpoint: str | None, gather: Gather) -> None:
+        """Use the default AdamW again if ``--algorithm`` replaced it, but the checkpoint has its state."""
+        args = self._trainer.args
+        if not checkpoint or self._trainer.optimizer is not None:
+            return
+        if not arguments.was_default_optimizer_replaced(args):
+            return
+        if any(gather(states.must_keep_adam(Path(checkpoint), args.optim))):
+            arguments.revert_to_default_optimizer(args)
+
+    def _reset_after_earlier_calls(self, checkpoint: str | None) -> None:
+        """Drop what an earlier training or evaluation has left, so that the model is wrapped again."""
+        trainer = self._trainer
+        if trainer._is_plain_ddp:
+            # The stock Trainer would train a model that an evaluation has compiled as it is, without DDP.
+            if getattr(trainer.model_wrapped, "_orig_mod", None) is trainer.model:
+                trainer.model_wrapped = trainer.model
+            return
+        self._residuals.store(trainer.plugin.handler, None if checkpoint else trainer.optimizer)
+        trainer._weight_averager.begin_training()
+        self._batches.begin_training()
+        trainer.model_wrapped = trainer.model
+
+    @contextmanager
+    def _watch_training(
+        self, call: TrainCall, trial: Any = None, ignore_keys_for_eval: Any = None, **_: Any
+    ) -> Iterator[None]:
+        """Tell the features that ``train()`` runs in this context. It passes its own arguments on."""
+        with ExitStack() as stack:
+            if self._streamed_gossip is not None:
+                stack.enter_context(self._streamed_gossip.watch_training())
+            stack.enter_context(self._checkpointing.resumed_step.watch(call.checkpoint, ignore_keys_for_eval))
+            stack.enter_context(self._checkpointing.save_triggers.watch(call, trial))
+            yield
