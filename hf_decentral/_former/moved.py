@@ -79,6 +79,7 @@ PATHS: dict[str, str] = {
     "trainer.checkpoints.training_state": "trainer.checkpoints.write.training_state",
     "trainer.checkpoints.unsaved_parameters": "trainer.checkpoints.rescue.unsaved_parameters",
     "trainer.checkpoints.writer": "trainer.checkpoints.write.writer",
+    "trainer.stream_position": "trainer.iterable_position",
     "transport": "sync.transport",
     "workers": "sync.replicas",
 }
@@ -552,6 +553,10 @@ NAMES: dict[str, str] = {
         "job.checkpoint.model_saves.allow_save_pretrained_on_any_rank"
     ),
     "trainer.checkpoints.saving.read_full_weights": "job.checkpoint.snapshot.read_full_weights",
+    "trainer.data.EndOfDataSynchronizer": "trainer.iterable_datasets.EndOfDataSynchronizer",
+    "trainer.data.RowShardedStream": "trainer.iterable_datasets.SampleShardedDataset",
+    "trainer.data.find_stream_resume_position": "trainer.iterable_datasets.find_resume_position",
+    "trainer.data.make_dataset_evenly_shardable": "trainer.iterable_datasets.make_dataset_evenly_shardable",
     "trainer.evaluation.run_evaluation_loop": "trainer.evaluation.loop.run_evaluation_loop",
     "trainer.saving.allow_save_pretrained_on_any_rank": (
         "job.checkpoint.model_saves.allow_save_pretrained_on_any_rank"
