@@ -26,7 +26,7 @@ embedding. Adam's own moments obey that bound; see ``sync/replicas/moment_floor.
 ``accum_sliced.py`` computes them with torch's fused Adam. ``accum_packs.py`` joins small tensors for either.
 
 Every operation is elementwise, so that one parameter ``[W, *shape]`` may hold the replicas of W workers.
-Gossip may leave its average to the step; see ``sync/replicas/deferred.py``.
+Gossip may leave its average to the step, through ``AveragingOptimizer`` in ``sync/replicas/deferred.py``.
 """
 
 from __future__ import annotations
@@ -71,13 +71,7 @@ from hf_decentral.optimizers.accum_rule import (
 from hf_decentral.optimizers.accum_sliced import step_any_tensor, step_in_slices
 from hf_decentral.optimizers.export_guard import allow_guarded_files
 from hf_decentral.sync.gossip.bucket import defer_interrupt
-from hf_decentral.sync.replicas.deferred import (
-    APPLIES_AVERAGES,
-    AVERAGES,
-    LR_FACTOR,
-    Averages,
-    apply_without_update,
-)
+from hf_decentral.sync.replicas.deferred import Averages, applies_deferred_averages, apply_without_update
 from hf_decentral.sync.replicas.parameters import get_params
 from hf_decentral.utils.log import warn_once
 
@@ -120,6 +114,9 @@ class AccumAdam(Optimizer):
     # Not in the param groups, where torch would take it for Adam's, and where old checkpoints lack it.
     fused: bool | None = None
     _declared_steps = 0
+    # Gossip sets these two for one step. A copy or an unpickled optimizer starts from these defaults.
+    _deferred_averages: Averages | None = None
+    _gossip_lr_factor = 1.0
 
     def __init__(
         self,
@@ -177,6 +174,14 @@ class AccumAdam(Optimizer):
         """
         self._declared_steps = steps
 
+    def set_deferred_averages(self, averages: Averages) -> None:
+        """Make the next step apply gossip's averages as it updates. Part of ``AveragingOptimizer``."""
+        self._deferred_averages = averages
+
+    def set_gossip_lr_factor(self, factor: float) -> None:
+        """Multiply all learning rates by ``factor`` until the next call. Part of ``AveragingOptimizer``."""
+        self._gossip_lr_factor = factor
+
     def _fit_warmup_to_period(self, period: int, step: int) -> None:
         """End the warm-up if streamed gossip has a long period, with which the longer steps help."""
         for group in self.param_groups:
@@ -193,6 +198,7 @@ class AccumAdam(Optimizer):
             self.param_groups.pop()  # a refused group leaves nothing behind
             raise
 
+    @applies_deferred_averages
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Update every parameter that has a gradient; return the closure's loss, if there is a closure."""
@@ -200,10 +206,11 @@ class AccumAdam(Optimizer):
         if closure is not None:
             with torch.enable_grad():
                 loss = closure()
-        self._update(vars(self).pop(AVERAGES, {}))
-        return loss
 
-    setattr(step, APPLIES_AVERAGES, True)
+        averages = self._deferred_averages or {}
+        self._deferred_averages = None
+        self._update(averages)
+        return loss
 
     @_disable_dynamo
     def _update(self, averages: Averages) -> None:
@@ -258,7 +265,7 @@ class AccumAdam(Optimizer):
     def _make_rule(self, group: dict[str, Any], step: int, dtype: torch.dtype) -> StepRule:
         decoupled = self._decoupled or group.get(DECOUPLED, False)
         rule = StepRule.for_step(step, group, decoupled, dtype.itemsize < 4)
-        return rule._replace(rate=rule.rate * vars(self).get(LR_FACTOR, 1.0))
+        return rule._replace(rate=rule.rate * self._gossip_lr_factor)
 
     def _find_first_fused_step(self) -> float:
         """Return when to compile. No clock decides it, so a resumed run rounds as the original does."""

@@ -14,7 +14,7 @@ import torch
 
 from hf_decentral import AccumAdamW
 from hf_decentral.optimizers import accum_kernel
-from hf_decentral.sync.replicas.deferred import AVERAGES, DeferredAverage
+from hf_decentral.sync.replicas.deferred import DeferredAverage
 from tests.processes import run
 
 triton = pytest.importorskip("triton")
@@ -120,7 +120,7 @@ def train(dtype, average, horizon, length, offset, fused):
         weight.grad, received = draw(), draw(torch.float32 if average == "sum" else dtype)
         if average:
             deferred = DeferredAverage(weight, sent, received, 0.5, average == "pair", fills_received)
-            vars(optimizer)[AVERAGES] = {id(weight): deferred}
+            optimizer.set_deferred_averages({id(weight): deferred})
         optimizer.step()
     return weight, sent, optimizer.state[weight], received if fills_received else None
 

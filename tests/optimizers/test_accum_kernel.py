@@ -15,7 +15,7 @@ from torch.overrides import TorchFunctionMode
 from hf_decentral import AccumAdam, AccumAdamW, decentralize, gossip
 from hf_decentral.errors import SettingsError
 from hf_decentral.optimizers import accum_adam, accum_kernel
-from hf_decentral.sync.replicas.deferred import AVERAGES, DeferredAverage
+from hf_decentral.sync.replicas.deferred import DeferredAverage
 from tests.processes import run
 from tests.trainer import runs
 
@@ -270,7 +270,8 @@ def test_the_kernel_only_reads_the_message_of_a_pair():
         p, sent, received = (x.data for x in make_params(shapes=[SHAPES[0]] * 3))
         message, optimizer = received.clone(), AccumAdamW([p], accum=2, fused=fused)
         for step in range(2):
-            vars(optimizer)[AVERAGES] = {id(p): DeferredAverage(p, sent, received.copy_(message), 0.5, True)}
+            average = DeferredAverage(p, sent, received.copy_(message), 0.5, True)
+            optimizer.set_deferred_averages({id(p): average})
             with compile_quickly():
                 train(optimizer, [step])
             assert not fused or torch.equal(received, message)

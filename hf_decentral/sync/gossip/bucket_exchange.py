@@ -1,16 +1,18 @@
 """Exchange all weights with the neighbours, in buckets. In the default order, adapt while combine::
 
-    worker i:  ... begin | forward, backward | finish | combine | local | begin | forward, backward ...
-    network:         <----- x_i(t), x_j(t) ----->                           <--- x_i(t+1), x_j(t+1) ---
-    worker j:  ... begin | forward, backward | finish | combine | local | begin | forward, backward ...
+                                        pre-hook      | optimizer.step()      | post-hook
+    AccumAdam:    forward, backward  |  wait          | average, update, copy | send        |  forward ...
+    others:       forward, backward  |  wait, average | update                | copy, send  |  forward ...
+    network:      ---- x_i(t), x_j(t) ---->                                       ---- x_i(t+1), x_j(t+1) ...
 
-1. finish: wait for the exchange that began one step ago.
-2. combine: replace the parameters by the weighted mean of this worker's and its neighbours'.
-3. local: run the optimizer's own step, with the gradients from before the mean.
-4. begin: copy the parameters into buckets, start sending them, and return at once.
+1. wait: the exchange that began one step ago ends.
+2. average: the parameters become the weighted mean of this worker's and its neighbours'.
+3. update: the optimizer applies the gradients, which are from before the average.
+4. copy: the parameters are written into flat buckets.
+5. send: the next exchange starts, and training continues without waiting for it.
 
-``hooks.py`` calls 1 and 2 before ``optimizer.step()``, and 4 after it. The orders ``"atc"`` and ``"cta"`` run
-4, 1 and 2 without a pause, after the local step or before the forward pass.
+``hooks.py`` has the two hooks, and ``deferral.py`` leaves 2 and 4 to AccumAdam where it can. The orders
+``"atc"`` and ``"cta"`` run 4, 5, 1 and 2 without a pause, after the update or before the forward pass.
 
 For each bucket, the averaging method's generator yields a ``Send``, ``bucket.py`` passes it to the
 transport, and the generator gets the weighted sum back. A worker sends one message per bucket and neighbour;
@@ -223,7 +225,7 @@ class BucketExchange(WeightExchange):
         saved = self._to_resend.pop(index, None)
         copies = (
             self._gossip.deferral
-            if self._gossip.deferral and self._gossip.deferral.has_copied(bucket)
+            if self._gossip.deferral and self._gossip.deferral.has_filled_send_buffer(bucket)
             else None
         )
         if saved is not None:  # send again what was in flight when the checkpoint was saved
@@ -240,7 +242,9 @@ class BucketExchange(WeightExchange):
         if plan.method.informed:
             state.local.loss = self._gossip.loss
             state.local.rate = self._rates.get_learning_rate(bucket, index, step)
-        exchange = copies.exchange_copies(bucket, round) if copies else plan.method(bucket.x, round, state)
+        exchange = (
+            copies.exchange_filled_buffer(bucket, round) if copies else plan.method(bucket.x, round, state)
+        )
         # After a signal the round may never be used, and the resumed run sends it again.
         is_stopping = stopping.probe is not None and stopping.probe()
         held = self._can_stop_early and (is_stopping or self._gossip.postponed is not None)

@@ -15,9 +15,9 @@ from torch.optim import Optimizer
 from hf_decentral.errors import ParameterError
 from hf_decentral.rounds import Order
 from hf_decentral.sync.gossip.averaging import is_stream
-from hf_decentral.sync.gossip.deferral import AverageDeferral, can_defer
+from hf_decentral.sync.gossip.deferral import AverageDeferral, plan_allows_deferral
 from hf_decentral.sync.gossip.registry import STATE_KEY
-from hf_decentral.sync.replicas.deferred import APPLIES_AVERAGES, AVERAGES
+from hf_decentral.sync.replicas.deferred import is_averaging_optimizer
 from hf_decentral.sync.replicas.module_hooks import CopySafeModuleHook
 from hf_decentral.sync.replicas.parameters import all_finite, drop_gradients, get_gradients, unscale_gradients
 from hf_decentral.sync.replicas.steps import find_optimizer_step_frame, is_called_from, is_dummy_step
@@ -132,9 +132,13 @@ class GossipHooks:
             self._gossip.transport.gather_in_shard_group(all_finite(get_gradients(optimizer)))
         ):
             self._skip_local_update()
-        vars(optimizer).pop(AVERAGES, None)  # left if a hook raised in the last step
-        deferral = self._gossip.deferral = AverageDeferral() if self._can_defer_average() else None
-        with torch.no_grad(), deferral.collect(optimizer) if deferral else nullcontext():
+
+        if self._gossip.deferral is not None:
+            self._gossip.deferral.cancel()  # The last step raised, so its averages are outdated.
+        deferral = self._create_deferral()
+        self._gossip.deferral = deferral
+        collecting = nullcontext() if deferral is None else deferral.collect()
+        with torch.no_grad(), collecting:
             self._gossip.before_step()
 
     @_disable_dynamo
@@ -149,13 +153,17 @@ class GossipHooks:
             finally:
                 self._gossip.deferral = None  # from now on a script may write to the parameters
 
-    def _can_defer_average(self) -> bool:
-        applies_averages = getattr(type(self._optimizer).step, APPLIES_AVERAGES, False)
-        applies_averages = applies_averages and self._gossip.slices.updates_slices
-        applies_averages = applies_averages and not self._gossip.is_turn_empty
-        return (
-            applies_averages and can_defer(self._gossip.plan) and not self._has_custom_hooks_around_update()
-        )
+    def _create_deferral(self) -> AverageDeferral | None:
+        """Return a collector of the averages that this step's update applies, or None if it cannot."""
+        gossip = self._gossip
+        optimizer = self._optimizer
+        if not is_averaging_optimizer(optimizer):
+            return None
+        if gossip.is_turn_empty or not gossip.slices.updates_slices:
+            return None
+        if not plan_allows_deferral(gossip.plan) or self._has_custom_hooks_around_update():
+            return None
+        return AverageDeferral(optimizer)
 
     def _has_custom_hooks_around_update(self) -> bool:
         """Return whether a script's hook runs between gossip's two. It must see averaged weights, and what it

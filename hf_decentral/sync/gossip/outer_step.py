@@ -26,7 +26,7 @@ import torch.distributed as dist
 from torch.optim import Optimizer
 
 from hf_decentral.sync.gossip.shared_model import SharedModel
-from hf_decentral.sync.replicas.deferred import APPLIES_AVERAGES, LR_FACTOR
+from hf_decentral.sync.replicas.deferred import AveragingOptimizer, is_averaging_optimizer
 from hf_decentral.sync.replicas.parameters import get_params, get_script_optimizer
 from hf_decentral.sync.transport import Transport
 from hf_decentral.sync.transport.combine import HALF_DTYPES
@@ -49,10 +49,11 @@ class OuterStep:
     def __init__(self, optimizer: Optimizer, transport: Transport, has_owners: bool) -> None:
         self._optimizer = get_script_optimizer(optimizer)
         self._transport = transport
-        # A subclass with a custom step may move the weights in further ways.
-        is_accumadam = getattr(type(self._optimizer).step, APPLIES_AVERAGES, False)
         has_half = any(p.requires_grad and p.dtype in HALF_DTYPES for p in get_params(self._optimizer))
-        self._applies = has_owners and is_accumadam and not has_half
+        self._scaled_optimizer: AveragingOptimizer | None = None  # None means that all steps stay unscaled.
+        # A subclass of AccumAdam with a custom step does not count, since it may move the weights further.
+        if has_owners and not has_half and is_averaging_optimizer(self._optimizer):
+            self._scaled_optimizer = self._optimizer
         self._paused_until = 0  # the outer learning rate is 1 up to this step
         self._periods = 0.0  # since the shared model was created
 
@@ -64,7 +65,9 @@ class OuterStep:
     def get_outer_lr(self, step: int) -> float:
         """Return the factor on this machine's differences from the shared model after step ``step``."""
         is_warmed_up = round(self._periods, 6) > _WARM_UP_PERIODS  # a sum of fractions has rounding errors
-        return OUTER_LR if self._applies and is_warmed_up and step > self._paused_until else 1.0
+        if self._scaled_optimizer is not None and is_warmed_up and step > self._paused_until:
+            return OUTER_LR
+        return 1.0
 
     def before_update(self, model: SharedModel | None, step: int, period: int) -> float:
         """Divide the learning rate of the optimizer's next update by the outer learning rate.
@@ -74,23 +77,27 @@ class OuterStep:
         Returns:
             The previous outer learning rate divided by the new one.
         """
-        if fit_warmup := getattr(self._optimizer, "_fit_warmup_to_period", None):
+        fit_warmup = getattr(self._optimizer, "_fit_warmup_to_period", None)
+        if fit_warmup is not None:
             fit_warmup(period, step)
-        if not self._applies:
+        if self._scaled_optimizer is None:
             return 1.0
         previous = self.get_outer_lr(step)
         self._periods += 1 / period
-        if (step + 1) % _CHECK_EVERY == 0 and (reason := self._find_reason_to_stop_scaling(model)):
+        is_check_due = (step + 1) % _CHECK_EVERY == 0
+        reason = self._find_reason_to_stop_scaling(model) if is_check_due else ""
+        if reason:
             self._paused_until = sys.maxsize
             if dist.is_initialized() and dist.get_rank() == 0:
                 print_notice_once(f"streamed gossip sets its outer learning rate to 1, since {reason}")
         outer_lr = self.get_outer_lr(step + 1)
-        vars(self._optimizer)[LR_FACTOR] = 1 / outer_lr
+        self._scaled_optimizer.set_gossip_lr_factor(1 / outer_lr)
         return previous / outer_lr
 
     def after_update(self) -> None:
         """Remove the learning rate's factor, since streamed gossip may end before the next step."""
-        vars(self._optimizer).pop(LR_FACTOR, None)
+        if self._scaled_optimizer is not None:
+            self._scaled_optimizer.set_gossip_lr_factor(1.0)
 
     def _find_reason_to_stop_scaling(self, model: SharedModel | None) -> str:
         local = 0, 0.0, 0.0
@@ -105,7 +112,7 @@ class OuterStep:
 
     def state_dict(self, model: SharedModel) -> dict[str, Any]:
         """Return the pause in scaling, the count of periods, and norms that identify the local weights."""
-        if not self._applies:
+        if self._scaled_optimizer is None:
             return {}
         norms = model.edits.copy_norms()
         return {"paused_until": self._paused_until, "periods": self._periods, "norms": norms}
@@ -115,7 +122,7 @@ class OuterStep:
 
         Collective inside the node.
         """
-        if not self._applies:
+        if self._scaled_optimizer is None:
             return
         model.edits.record_weights()
         until = state.get("paused_until", 0)

@@ -181,7 +181,7 @@ class GossipStep:
             buckets.params if unchanged else self.list_trainable_slices()
         ):
             if self.deferral is not None:
-                self.deferral.apply()
+                self.deferral.apply_now()
             self.match_params_to_averaging_rules()
             if buckets is not None:
                 self.discard_exchange()  # a delayed exchange belongs to the old buckets

@@ -1,35 +1,34 @@
-"""An average with the neighbours that an optimizer applies itself, while it updates the parameter.
+"""The interface through which gossip leaves its average to the optimizer's step, as it does with AccumAdam.
 
-Averaging, updating and copying for the next exchange then read a parameter from memory once.
+Averaging, updating and copying for the next exchange then read a parameter from memory only once.
+``sync/gossip/deferral.py`` calls :class:`AveragingOptimizer`, and ``optimizers/accum_adam.py`` implements it.
 """
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from collections.abc import Callable
+from typing import NamedTuple, Protocol, TypeGuard, TypeVar
 
 import torch
 from torch import Tensor
 
 Tensors = tuple[Tensor, ...] | list[Tensor]
+_Step = TypeVar("_Step", bound=Callable[..., object])
 
-APPLIES_AVERAGES = "applies_deferred_averages"
-"""The attribute that marks a ``step`` function which applies such averages."""
-AVERAGES = "_deferred_averages"
-"""The optimizer's attribute that holds them until that step, by the ``id`` of their parameters."""
-LR_FACTOR = "_gossip_rate_factor"
-"""The attribute by which streamed gossip multiplies such an optimizer's learning rates during a step."""
+_STEP_MARK = "applies_deferred_averages"
 
 
 class DeferredAverage(NamedTuple):
-    """What a parameter's exchange has delivered. The average is ``weight * received``, or with ``adds_sent``
-    it is ``weight * (received + sent)``.
+    """One parameter's average with the neighbours, which has arrived but is not applied yet.
+
+    The average is ``weight * received``, or with ``adds_sent`` it is ``weight * (received + sent)``.
 
     The parameter must change by ``average - sent`` before its update. After it, it is copied to ``sent``.
     With ``fills_received`` it is copied to ``received`` too, which the next All-Reduce then sums in place.
     Between the two, both buffers may serve as scratch space.
     """
 
-    parameter: Tensor  # the local shard
+    parameter: Tensor  # Of a sharded parameter, this is the local shard.
     sent: Tensor
     received: Tensor
     weight: float
@@ -47,6 +46,39 @@ class DeferredAverage(NamedTuple):
 
 Averages = dict[int, DeferredAverage]
 """The averages that a step has yet to apply, by the ``id`` of their parameters."""
+
+
+class AveragingOptimizer(Protocol):
+    """An optimizer whose ``step`` applies gossip's averages, and treats each element by itself.
+
+    Its ``step`` must be decorated with :func:`applies_deferred_averages`. Neither the averages nor the factor
+    may become part of its ``state_dict()``, or of a copy of the optimizer.
+    """
+
+    def set_deferred_averages(self, averages: Averages) -> None:
+        """Make the next step apply these averages, instead of any that were set earlier.
+
+        That step must apply every average and remove it from ``averages``, even if its parameter has no
+        gradient or the update raises.
+        """
+
+    def set_gossip_lr_factor(self, factor: float) -> None:
+        """Multiply all learning rates by ``factor`` until the next call, and leave the param groups alone."""
+
+
+def applies_deferred_averages(step: _Step) -> _Step:
+    """Mark the ``step`` method of an :class:`AveragingOptimizer`.
+
+    The mark is on the method and not on the class, because a subclass that overrides ``step`` may read or
+    write the weights around the update. Gossip then averages before that step, as for any other optimizer.
+    """
+    setattr(step, _STEP_MARK, True)
+    return step
+
+
+def is_averaging_optimizer(optimizer: torch.optim.Optimizer) -> TypeGuard[AveragingOptimizer]:
+    """Return whether an optimizer's ``step`` is decorated with :func:`applies_deferred_averages`."""
+    return getattr(type(optimizer).step, _STEP_MARK, False)
 
 
 def add_averages(params: Tensors, sent: Tensors, received: Tensors, weight: float, adds_sent: bool) -> None:

@@ -11,7 +11,7 @@ from torch import nn
 
 from hf_decentral.optimizers import accum_kernel
 from hf_decentral.optimizers.accum_adam import AccumAdamW
-from hf_decentral.sync.replicas.deferred import AVERAGES, DeferredAverage
+from hf_decentral.sync.replicas.deferred import DeferredAverage
 from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
 
 _TENSORS = 8
@@ -70,7 +70,7 @@ def _make_gossip_step(params: list[nn.Parameter], fused: bool) -> Callable[[], o
     averages = {id(p): DeferredAverage(p, p.detach().clone(), p.detach().clone(), 0.5, True) for p in params}
 
     def step() -> None:
-        vars(optimizer)[AVERAGES] = dict(averages)
+        optimizer.set_deferred_averages(dict(averages))
         optimizer.step()
 
     return step

@@ -1,6 +1,7 @@
 """AccumAdam applies gossip's average itself, and ends with the weights that the engine's averaging gives."""
 
-from copy import deepcopy
+import pickle
+from copy import copy, deepcopy
 from unittest.mock import Mock
 
 import pytest
@@ -8,8 +9,10 @@ import torch
 from torch import nn
 
 from hf_decentral import AccumAdamW, decentralize, gossip
+from hf_decentral.errors import ParameterError
 from hf_decentral.optimizers import accum_adam
 from hf_decentral.sync.gossip.bucket import Bucket
+from hf_decentral.sync.replicas.deferred import DeferredAverage, is_averaging_optimizer
 from tests.sync.launches import run_among
 
 pytestmark = pytest.mark.processes
@@ -101,3 +104,65 @@ def test_a_deferred_average_gives_the_same_bits(topology, dtype, habit):
     group = IN_CI if (topology, dtype, habit) in IN_CI else FURTHER
     results = run_among(group, 4, compare, topology, dtype, habit)
     assert results == [(True, share_of_engine, sums_in_place)] * 4
+
+
+def test_only_accumadams_own_step_takes_averages():
+    params = [nn.Parameter(torch.zeros(2))]
+    assert is_averaging_optimizer(AccumAdamW(params))
+    assert not is_averaging_optimizer(Subclass(params))
+    assert not is_averaging_optimizer(torch.optim.AdamW(params))
+
+
+def give_average(optimizer, value):
+    """Leave an average to the next step, for a parameter that was zero when it was sent."""
+    (p,) = optimizer.param_groups[0]["params"]
+    average = DeferredAverage(p, torch.zeros(2), torch.full((2,), value), weight=1.0, adds_sent=False)
+    optimizer.set_deferred_averages({id(p): average})
+
+
+@pytest.mark.parametrize("make_copy", [copy, deepcopy, lambda value: pickle.loads(pickle.dumps(value))])
+def test_a_copy_of_the_optimizer_has_neither_its_averages_nor_its_factor(make_copy):
+    optimizer = AccumAdamW([nn.Parameter(torch.zeros(2))], lr=1.0, weight_decay=0.0)
+    give_average(optimizer, 5.0)
+    optimizer.set_gossip_lr_factor(0.5)
+    twin = make_copy(optimizer)
+    (p,) = twin.param_groups[0]["params"]
+    p.grad = torch.ones(2)
+    twin.step()
+    assert p.tolist() == pytest.approx([-1.0, -1.0])
+
+
+def test_an_update_that_raises_still_applies_its_average_once():
+    p = nn.Parameter(torch.zeros(2))
+    optimizer = AccumAdamW([p])
+    give_average(optimizer, 5.0)
+    p.grad = torch.ones(2).to_sparse()
+    with pytest.raises(ParameterError, match="sparse"):
+        optimizer.step()
+    assert p.tolist() == [5.0, 5.0]
+    p.grad = None
+    optimizer.step()
+    assert p.tolist() == [5.0, 5.0]
+
+
+def step_after_a_hook_raised(rank, topology):
+    """Return the weight after a step whose hook raised before the update, and one with a script's hook."""
+    p = nn.Parameter(torch.zeros(()))
+    optimizer = decentralize(AccumAdamW([p]), topology)
+    p.data.fill_(rank)
+
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    interrupt.__module__ = "hf_decentral.timing"  # A script's own hook would turn the deferral off.
+    with optimizer.register_step_pre_hook(interrupt), pytest.raises(KeyboardInterrupt):
+        optimizer.step()
+    optimizer.register_step_pre_hook(lambda *_: None)
+    optimizer.step()
+    weight = p.item()
+    gossip(optimizer).remove()
+    return weight
+
+
+def test_a_later_step_does_not_apply_the_averages_of_an_interrupted_one():
+    assert run_among(["complete"], 2, step_after_a_hook_raised, "complete") == [0.0, 1.0]

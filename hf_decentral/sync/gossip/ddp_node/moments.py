@@ -26,7 +26,7 @@ from hf_decentral.errors import CheckpointError
 from hf_decentral.sync.gossip.ddp_node.lazy_state import LazyState
 from hf_decentral.sync.gossip.ddp_node.peer_memory import PeerMemory
 from hf_decentral.sync.gossip.ddp_node.rows import RowDivision, SlicedParameter
-from hf_decentral.sync.replicas.deferred import APPLIES_AVERAGES
+from hf_decentral.sync.replicas.deferred import is_averaging_optimizer
 from hf_decentral.sync.replicas.parameters import get_params, get_trainable_params
 from hf_decentral.sync.replicas.step_listeners import add_step_listener
 from hf_decentral.sync.transport.nodes import Node
@@ -44,7 +44,7 @@ Moments = dict[int, dict[str, Tensor]]
 
 def is_elementwise(optimizer: Optimizer) -> bool:
     """Return whether an optimizer is known to update each element by itself, as Adam and AccumAdam do."""
-    return type(optimizer) in (Adam, AdamW) or getattr(type(optimizer).step, APPLIES_AVERAGES, False)
+    return type(optimizer) in (Adam, AdamW) or is_averaging_optimizer(optimizer)
 
 
 class SlicedMoments:
