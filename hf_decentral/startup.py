@@ -1,7 +1,8 @@
 """Restart a script through ``hf_decentral.run`` if it has ``--optim accumadam``, or a launcher's settings.
 
-Python runs ``hf_decentral_startup`` from site-packages before the script. In what may be a worker, that
-executes this file by its path, and other packages may not be on the path yet: use only the standard library.
+Python runs ``hf_decentral_startup`` from site-packages before the script. If the process may be a worker,
+that module executes this file by its path. Other packages may not be importable yet, so use only the standard
+library. :func:`build_reexec_arguments` makes the decision.
 """
 
 from __future__ import annotations
@@ -20,26 +21,32 @@ from pathlib import Path
 from typing import NamedTuple
 
 SWITCH = "HF_DECENTRAL_AUTORUN"
-# Of the launcher's environment, DeepSpeed passes only a few prefixes on to other nodes. PYTHON is one.
-_FORWARDED = "PYTHON_HF_DECENTRAL_SETTINGS"
-_MARKER = "HF_DECENTRAL_RUNNING"
-# The settings that change a run by themselves; any other one alone gets a warning. The patterns are loose
-# on purpose: a misspelt name must reach the settings parser, which reports it.
-_VARIABLE = re.compile("DECENTRAL_(?:TOP|AV|ALG|BAL|LIGH|LOOK|OPTIM|SAME)")
-_SETTING = re.compile(
+# DeepSpeed's launcher forwards only variables with certain prefixes to other nodes. PYTHON is one of those.
+_FORWARDED_VARIABLE = "PYTHON_HF_DECENTRAL_SETTINGS"
+_MARKER_VARIABLE = "HF_DECENTRAL_RUNNING"
+
+# The next three patterns match the settings that change a run by themselves, and so cause a restart. They are
+# loose on purpose: a misspelt name must reach the settings parser, which reports it.
+_RESTART_VARIABLE_PATTERN = re.compile("DECENTRAL_(?:TOP|AV|ALG|BAL|LIGH|LOOK|OPTIM|SAME)")
+_RESTART_KEY_PATTERN = re.compile(
     r"^[^#\n]*?(?<![\w-])(?:(?:hf.?)?dece[a-z]*[-_. ]?)?(?:topo|aver|algo|bala|lighth|look.?a|same.?b)"
     r"[\w-]*[\"']?\s*:",
     re.I | re.M,
 )
-_OPTIM_SETTING = re.compile(r"^[^#\n]*?(?<![\w-])(?:decentral_optim\w*|optim)[\"']?\s*:", re.M)
-_ANY_SETTING = re.compile(r"^[^#\n]*\bdecentral_\w+[\"']?\s*:", re.M)
-_OWN_SETUP = re.compile(r"Decentralized(?:Plugin|\w*Trainer)|decentralize|(?:Coded|Quantized)AllReduce")
+_OPTIM_KEY_PATTERN = re.compile(r"^[^#\n]*?(?<![\w-])(?:decentral_optim\w*|optim)[\"']?\s*:", re.M)
+# Any other setting causes no restart, but a warning if the script never reads it.
+_ANY_KEY_PATTERN = re.compile(r"^[^#\n]*\bdecentral_\w+[\"']?\s*:", re.M)
+
+# A script that uses one of these names sets up decentralized training itself.
+_SETUP_NAME_PATTERN = re.compile(
+    r"Decentralized(?:Plugin|\w*Trainer)|decentralize|(?:Coded|Quantized)AllReduce"
+)
 _ACCUMADAM_NAMES = ("accumadam", "accumadamw")
-_OWN_OPTIMIZER = re.compile(r"hf_decentral|AccumAdam")
-_NOT_TRAINING = re.compile(
+_PACKAGE_OR_ACCUMADAM_PATTERN = re.compile(r"hf_decentral|AccumAdam")
+_LAUNCHER_OR_TOOL_PATTERN = re.compile(
     r"(?:hf.decentral|accelerate|deepspeed|torchrun|torch\.distributed|pip3?)(?:$|\.(?!py$))"
 )
-# The flags of `accelerate launch` that take no value. Its own parser would import torch.
+# These flags of `accelerate launch` take no value. They are listed here because its parser imports torch.
 ACCELERATE_SWITCHES = frozenset(
     "h help q quiet cpu multi_gpu tpu enable_cpu_affinity dynamo_use_fullgraph dynamo_use_dynamic "  # noqa: SIM905
     "dynamo_use_regional_compilation use_deepspeed use_fsdp use_parallelism_config use_megatron_lm "
@@ -56,31 +63,47 @@ class PythonCommand(NamedTuple):
     program: str
     arguments: list[str]
 
+    @property
+    def program_words(self) -> list[str]:
+        """The words that name the program on a command line: ``SCRIPT``, or ``-m MODULE``."""
+        return ["-m", self.program] if self.is_module else [self.program]
+
 
 def parse_python_command(argv: Sequence[str]) -> PythonCommand | None:
-    """Parse ``python``'s arguments into interpreter flags, script or module, and script arguments; return
-    None for ``-c`` and standard input.
+    """Split ``python``'s arguments into interpreter flags, the script or module, and its arguments.
+
+    Return None for ``-c`` and for standard input.
     """
     flags = []
-    rest = list(argv)
-    while rest and rest[0].startswith("-") and rest[0] != "-":
-        word = rest.pop(0)
+    remaining = list(argv)
+    while remaining and remaining[0].startswith("-") and remaining[0] != "-":
+        word = remaining.pop(0)
+        # Only -c, -m, -W and -X take a value. Other letters may come before them, as in `-um package`.
         option = re.fullmatch(r"(-[a-zA-Z]*?)([cmWX])(.*)", word, re.S)
         if option is None:
-            takes_value = word == "--check-hash-based-pycs" and rest
-            flags += [word, rest.pop(0)] if takes_value else [word] * (word != "--")
+            if word != "--":
+                flags.append(word)
+            if word == "--check-hash-based-pycs" and remaining:
+                flags.append(remaining.pop(0))
             continue
-        before, letter, value = option.groups()
-        if letter == "c" or not (value or rest):
+
+        leading_flags, letter, value = option.groups()
+        if letter == "c" or not (value or remaining):
             return None
-        value = value or rest.pop(0)
+        if not value:
+            value = remaining.pop(0)
         if letter == "m":
-            return PythonCommand(flags + [before] * (before != "-"), True, value, rest)
-        flags += [before + letter, value]
-    return PythonCommand(flags, False, rest[0], rest[1:]) if rest and rest[0] != "-" else None
+            if leading_flags != "-":
+                flags.append(leading_flags)
+            return PythonCommand(flags, is_module=True, program=value, arguments=remaining)
+        flags += [leading_flags + letter, value]
+
+    if not remaining or remaining[0] == "-":
+        return None
+    return PythonCommand(flags, is_module=False, program=remaining[0], arguments=remaining[1:])
 
 
-# ---- the file of `accelerate launch` ----
+# ---- Finding the config file of `accelerate launch` ----
 
 
 def find_launcher_config() -> Path | None:
@@ -102,55 +125,64 @@ def _list_parent_commands() -> list[tuple[list[str], Path]]:
     return _read_parent_commands(os.getpid(), os.getppid())
 
 
-@cache  # settings are resolved several times for each Trainer
+# Each Trainer resolves its settings several times. The process ids keep a fork from reusing the result.
+@cache
 def _read_parent_commands(pid: int, parent_pid: int) -> list[tuple[list[str], Path]]:
     if sys.platform != "linux":
         return _read_parent_commands_without_proc()
-    found = []
-    with suppress(OSError):  # a parent has ended, or is hidden
-        while pid := _read_parent_pid(pid):
-            process = Path("/proc", str(pid))
-            with suppress(OSError):  # it is another user's
-                line = os.fsdecode((process / "cmdline").read_bytes()).rstrip("\0")
+
+    commands = []
+    with suppress(OSError):  # A parent may have ended, or be hidden from this user.
+        pid = _read_parent_pid(pid)
+        while pid:
+            process_folder = Path("/proc", str(pid))
+            with suppress(OSError):  # Another user's process cannot be read.
+                line = os.fsdecode((process_folder / "cmdline").read_bytes()).rstrip("\0")
                 # A process that sets its title joins the words by spaces.
-                found.append((line.split("\0" if "\0" in line else " "), (process / "cwd").readlink()))
-    return found
+                separator = "\0" if "\0" in line else " "
+                commands.append((line.split(separator), (process_folder / "cwd").readlink()))
+            pid = _read_parent_pid(pid)
+    return commands
 
 
 def _read_parent_pid(pid: int) -> int:
-    return int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[1])
+    # The file begins with "PID (NAME) STATE PARENT_PID", and the name may contain spaces and parentheses.
+    after_name = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2]
+    return int(after_name.split()[1])
 
 
 def _read_parent_commands_without_proc() -> list[tuple[list[str], Path]]:
-    import psutil  # the standard library has no way on macOS or Windows
+    import psutil  # The standard library cannot list parent processes on macOS or Windows.
 
-    found = []
+    commands = []
     with suppress(psutil.Error):
         for parent in psutil.Process().parents():
             with suppress(psutil.Error, OSError):
-                found.append((parent.cmdline(), Path(parent.cwd())))
-    return found
+                commands.append((parent.cmdline(), Path(parent.cwd())))
+    return commands
 
 
 def _extract_launcher_flags(argv: Sequence[str]) -> list[str] | None:
     """Return what follows ``accelerate launch`` on a command line, or None for another program."""
-    for k, word in enumerate(argv[:5]):
+    for index, word in enumerate(argv[:5]):
         program = Path(word).name.removesuffix(".exe")
-        rest = list(argv[k + 1 :])
+        rest = list(argv[index + 1 :])
         if program == "accelerate" or word == "accelerate.commands.accelerate_cli":
             return rest[1:] if rest[:1] == ["launch"] else None
         module = word.replace("\\", "/").removesuffix(".py").replace("/", ".")
         if program == "accelerate-launch" or module.endswith("accelerate.commands.launch"):
             return rest
-        if program == "trl" and "--accelerate_config" in rest[:-1]:  # it calls the launcher as a function
-            named = rest[rest.index("--accelerate_config") + 1]
-            return ["--config_file", named] if Path(named).suffix else None  # else one of its own
+        # TRL's command calls the launcher as a function, so no parent process is `accelerate launch`.
+        if program == "trl" and "--accelerate_config" in rest[:-1]:
+            config = rest[rest.index("--accelerate_config") + 1]
+            # A name without a suffix stands for one of the files that come with TRL.
+            return ["--config_file", config] if Path(config).suffix else None
     return None
 
 
 def _find_config_file(flags: Sequence[str], folder: Path) -> Path | None:
     """Return the launcher's ``--config_file``, or the default file. The script's own flags are ignored."""
-    given = None
+    config_file = None
     words = iter(flags)
     for word in words:
         if not word.startswith("-"):
@@ -160,19 +192,19 @@ def _find_config_file(flags: Sequence[str], folder: Path) -> Path | None:
         if not equals and name not in ACCELERATE_SWITCHES:
             value = next(words, "")
         if name == "config_file":
-            given = value
-    if given:
-        return folder / given
-    home = os.environ.get(
-        "HF_HOME", os.path.join(os.environ.get("XDG_CACHE_HOME", "~/.cache"), "huggingface")
-    )
-    default = Path(os.path.expanduser(home), "accelerate", "default_config.yaml")
-    return default if default.is_file() else None
+            config_file = value
+    if config_file:
+        return folder / config_file
+
+    cache_home = os.environ.get("XDG_CACHE_HOME", "~/.cache")
+    hf_home = os.environ.get("HF_HOME", os.path.join(cache_home, "huggingface"))
+    default_file = Path(os.path.expanduser(hf_home), "accelerate", "default_config.yaml")
+    return default_file if default_file.is_file() else None
 
 
-# ---- DeepSpeed's launcher ----
+# ---- Passing the settings through DeepSpeed's launcher ----
 
-_PRINT_SETTINGS = """
+_PRINT_SETTINGS_SCRIPT = """
 import json
 from hf_decentral.errors import exit_without_traceback
 from hf_decentral.job.config.sources import read_settings_as_variables
@@ -186,30 +218,39 @@ def _is_deepspeed_runner(command: PythonCommand) -> bool:
 
 
 def _pack_settings_for_nodes() -> None:
-    """Put all settings into one variable, since the workers of pdsh see neither ours nor the launch file."""
+    """Put all settings into one variable that DeepSpeed's launcher forwards.
+
+    Workers that pdsh starts on other nodes see neither the ``DECENTRAL_*`` variables nor the launch file.
+    """
     import subprocess
 
-    if not _find_settings(is_launched=True):
+    if not _find_setting_sources(is_launcher=True):
         return
-    # The files need YAML, which this interpreter cannot import yet.
-    read = subprocess.run([sys.executable, "-c", _PRINT_SETTINGS], stdout=subprocess.PIPE, check=False)
-    if read.returncode:
-        os._exit(1)  # it has said why
-    os.environ[_FORWARDED] = read.stdout.splitlines()[-1].hex()  # a shell will read it
+    # Reading the files needs PyYAML, which this interpreter cannot import yet.
+    reader = subprocess.run(
+        [sys.executable, "-c", _PRINT_SETTINGS_SCRIPT], stdout=subprocess.PIPE, check=False
+    )
+    if reader.returncode:
+        os._exit(1)  # The subprocess has printed the error.
+    # The value passes through a shell, and hexadecimal digits need no quoting.
+    os.environ[_FORWARDED_VARIABLE] = reader.stdout.splitlines()[-1].hex()
 
 
-def _unpack_settings() -> None:
+def _unpack_forwarded_settings() -> None:
     """Set the variables that DeepSpeed's launcher has passed on, and those that torchrun would set."""
-    if packed := os.environ.get(_FORWARDED):
-        os.environ.pop("DECENTRAL_CONFIG", None)  # this node may lack the file, whose settings follow
-        os.environ.update(json.loads(bytes.fromhex(packed)))
-        os.environ[_FORWARDED] = ""
-    for ours, theirs in (("LOCAL_WORLD_SIZE", "LOCAL_SIZE"), ("GROUP_RANK", "CROSS_RANK")):
-        if "CROSS_SIZE" in os.environ and theirs in os.environ:
-            os.environ.setdefault(ours, os.environ[theirs])
+    packed_settings = os.environ.get(_FORWARDED_VARIABLE)
+    if packed_settings:
+        # This node may lack the config file, and the packed settings include its content.
+        os.environ.pop("DECENTRAL_CONFIG", None)
+        os.environ.update(json.loads(bytes.fromhex(packed_settings)))
+        os.environ[_FORWARDED_VARIABLE] = ""
+
+    for torchrun_name, deepspeed_name in (("LOCAL_WORLD_SIZE", "LOCAL_SIZE"), ("GROUP_RANK", "CROSS_RANK")):
+        if "CROSS_SIZE" in os.environ and deepspeed_name in os.environ:
+            os.environ.setdefault(torchrun_name, os.environ[deepspeed_name])
 
 
-# ---- the processes of one worker ----
+# ---- Telling a worker's processes apart ----
 
 
 class WorkerMarker(NamedTuple):
@@ -221,7 +262,7 @@ class WorkerMarker(NamedTuple):
         first_pid: the process that the launcher started.
         options: the flags of ``hf_decentral.run``; None if the script runs as written.
         receipt: a file that a subprocess creates when it trains in place of the first process.
-        holds_rank: whether the process is the one that trains, so that its subprocesses are only helpers.
+        holds_rank: whether the process is the one that trains, so that its subprocesses run unpatched.
     """
 
     worker: str
@@ -242,8 +283,9 @@ def _get_worker_id() -> str:
 
 
 def _read_marker() -> WorkerMarker | None:
+    """Return the marker in the environment; None if there is none, or if another worker wrote it."""
     with suppress(KeyError, ValueError, TypeError):
-        marker = WorkerMarker(*json.loads(os.environ[_MARKER]))
+        marker = WorkerMarker(*json.loads(os.environ[_MARKER_VARIABLE]))
         if marker.worker == _get_worker_id():
             return marker
     return None
@@ -252,11 +294,17 @@ def _read_marker() -> WorkerMarker | None:
 def mark_worker(options: Mapping[str, str] | None) -> WorkerMarker:
     """Record in the environment that this process runs a worker's script, and with which options."""
     receipt = os.path.join(os.environ.get("TMPDIR") or "/tmp", f"hf-decentral-{os.urandom(16).hex()}")
-    flags = None if options is None else dict(options)
-    marker = WorkerMarker(_get_worker_id(), os.getpid(), os.getpid(), flags, os.path.abspath(receipt))
-    if (earlier := _read_marker()) and earlier.options is not None:
-        marker = marker._replace(first_pid=earlier.first_pid, receipt=earlier.receipt)
-    os.environ[_MARKER] = json.dumps(marker)
+    marker = WorkerMarker(
+        worker=_get_worker_id(),
+        pid=os.getpid(),
+        first_pid=os.getpid(),
+        options=None if options is None else dict(options),
+        receipt=os.path.abspath(receipt),
+    )
+    parent_marker = _read_marker()
+    if parent_marker is not None and parent_marker.options is not None:
+        marker = marker._replace(first_pid=parent_marker.first_pid, receipt=parent_marker.receipt)
+    os.environ[_MARKER_VARIABLE] = json.dumps(marker)
     return marker
 
 
@@ -268,64 +316,90 @@ def is_script_patched() -> bool:
 
 def mark_as_training_process(holds_rank: bool) -> None:
     """Record whether this process is the one of its worker that trains."""
-    if marker := _read_marker():
-        os.environ[_MARKER] = json.dumps(marker._replace(holds_rank=holds_rank))
-        if holds_rank and marker.is_subprocess:
-            with suppress(OSError):
-                Path(marker.receipt).touch(exist_ok=False)
+    marker = _read_marker()
+    if marker is None:
+        return
+    os.environ[_MARKER_VARIABLE] = json.dumps(marker._replace(holds_rank=holds_rank))
+    if holds_rank and marker.is_subprocess:
+        with suppress(OSError):
+            Path(marker.receipt).touch(exist_ok=False)
 
 
-# ---- the hook ----
+# ---- Looking at the settings and the script ----
 
 
 def _read_ascii_characters(path: str) -> str | None:
     """Return the ASCII characters of a UTF-8 or UTF-16 file, for searching; None if it is unreadable."""
     with suppress(OSError):
-        if Path(path).is_file():  # reading a pipe would take its content from the worker
+        if Path(path).is_file():  # Reading a pipe would take its content from the worker.
             text = Path(path).read_bytes().replace(b"\0", b"").decode("ascii", errors="ignore")
-            return text.replace("\r", "\n")  # YAML takes either as the end of a line
+            return text.replace("\r", "\n")  # YAML also ends a line at a carriage return.
     return None
 
 
-def _find_settings(is_launched: bool = False) -> dict[str, bool]:
-    """Return a worker's variables and files that hold settings, and whether each asks for a restart."""
-    ranked = "LOCAL_RANK" in os.environ
-    by_accelerate = any(name.startswith("ACCELERATE_") for name in os.environ)
-    ranked = ranked or is_launched or _FORWARDED in os.environ  # mpirun and srun set no LOCAL_RANK
-    # A single process of `accelerate launch` has no rank.
-    if not ranked and not any(
-        _extract_launcher_flags(words) is not None for words, _ in _list_parent_commands()[:1]
-    ):
+def _is_started_by_launcher() -> bool:
+    # The forwarded variable also counts, because mpirun and srun set no LOCAL_RANK.
+    if "LOCAL_RANK" in os.environ or _FORWARDED_VARIABLE in os.environ:
+        return True
+    # With a single process, `accelerate launch` sets no rank either, so look at the parent's command line.
+    parents = _list_parent_commands()
+    if not parents:
+        return False
+    parent_argv, _ = parents[0]
+    return _extract_launcher_flags(parent_argv) is not None
+
+
+def _find_setting_sources(is_launcher: bool = False) -> dict[str, bool]:
+    """Return the variables and files that hold a worker's settings, and whether each requires a restart."""
+    if not is_launcher and not _is_started_by_launcher():
         return {}
-    names = [name for name, value in os.environ.items() if value and name.startswith("DECENTRAL_")]
-    found = {name: bool(_VARIABLE.match(name)) for name in names}
-    files = [os.environ.get("DECENTRAL_CONFIG"), find_launcher_config() if by_accelerate else None]
-    for path in map(str, filter(None, files)):
+
+    variables = [name for name, value in os.environ.items() if value and name.startswith("DECENTRAL_")]
+    requires_restart = {name: bool(_RESTART_VARIABLE_PATTERN.match(name)) for name in variables}
+
+    paths = []
+    if os.environ.get("DECENTRAL_CONFIG"):
+        paths.append(os.environ["DECENTRAL_CONFIG"])
+    if any(name.startswith("ACCELERATE_") for name in os.environ):
+        launcher_config = find_launcher_config()
+        if launcher_config is not None:
+            paths.append(str(launcher_config))
+    for path in paths:
         text = _read_ascii_characters(path)
-        if text is None or _SETTING.search(text) or _OPTIM_SETTING.search(text):
-            found[path] = True
-        elif _ANY_SETTING.search(text):
-            found[path] = False
-    return found
+        # An unreadable file requires a restart too, so that the settings parser reports it.
+        if text is None or _RESTART_KEY_PATTERN.search(text) or _OPTIM_KEY_PATTERN.search(text):
+            requires_restart[path] = True
+        elif _ANY_KEY_PATTERN.search(text):
+            requires_restart[path] = False
+    return requires_restart
 
 
-def _names_optimizer(place: str) -> bool:
-    """Return whether a variable or file of :func:`_find_settings` chooses the optimizer."""
-    return place == "DECENTRAL_OPTIM" or bool(_OPTIM_SETTING.search(_read_ascii_characters(place) or ""))
+def _has_optim_setting(source: str) -> bool:
+    """Return whether a variable or file of :func:`_find_setting_sources` chooses the optimizer."""
+    return source == "DECENTRAL_OPTIM" or bool(
+        _OPTIM_KEY_PATTERN.search(_read_ascii_characters(source) or "")
+    )
 
 
-def _list_script_names(command: PythonCommand) -> tuple[list[str], list[str]]:
-    """Return the names that a script imports, and those that it uses; none if it mentions nothing of ours."""
-    if command.is_module or not _OWN_OPTIMIZER.search(_read_ascii_characters(command.program) or ""):
+def _list_script_identifiers(command: PythonCommand) -> tuple[list[str], list[str]]:
+    """Return the names that a script imports, and those that it uses.
+
+    Both lists are empty unless the script's text mentions hf_decentral or AccumAdam.
+    """
+    if command.is_module or not _PACKAGE_OR_ACCUMADAM_PATTERN.search(
+        _read_ascii_characters(command.program) or ""
+    ):
         return [], []
     try:
         nodes = list(ast.walk(ast.parse(Path(command.program).read_bytes())))
     except (SyntaxError, ValueError):
         return [], []
+
     imported = [node.name for node in nodes if isinstance(node, ast.alias)]
     imported += [node.module or "" for node in nodes if isinstance(node, ast.ImportFrom)]
     used = [node.attr for node in nodes if isinstance(node, ast.Attribute)]
-    return imported, used + [node.id for node in nodes if isinstance(node, ast.Name)]
+    used += [node.id for node in nodes if isinstance(node, ast.Name)]
+    return imported, used
 
 
 def _script_already_uses_decentral(command: PythonCommand) -> bool:
@@ -333,15 +407,21 @@ def _script_already_uses_decentral(command: PythonCommand) -> bool:
 
     Such a script may need the stock classes beside ours, so this must be known before its first import.
     """
-    imported, used = _list_script_names(command)
-    is_imported = any(name.partition(".")[0] == "hf_decentral" for name in imported)
-    return is_imported and any(map(_OWN_SETUP.fullmatch, imported + used))
+    imported, used = _list_script_identifiers(command)
+    imports_package = any(name.partition(".")[0] == "hf_decentral" for name in imported)
+    return imports_package and any(_SETUP_NAME_PATTERN.fullmatch(name) for name in imported + used)
 
 
 def find_optim_flag(arguments: Sequence[str]) -> str:
     """Return the value of the last ``--optim`` among a script's arguments, or an empty string."""
-    words = [part for word in arguments for part in word.split("=", word.startswith("--optim="))]
-    return dict(pairwise(words)).get("--optim", "")
+    words = []
+    for argument in arguments:
+        if argument.startswith("--optim="):
+            words += argument.split("=", 1)
+        else:
+            words.append(argument)
+    values = [value for flag, value in pairwise(words) if flag == "--optim"]
+    return values[-1] if values else ""
 
 
 def _needs_accumadam(command: PythonCommand) -> bool:
@@ -350,67 +430,12 @@ def _needs_accumadam(command: PythonCommand) -> bool:
     if find_optim_flag(command.arguments).lower() not in _ACCUMADAM_NAMES:
         return False
     # A command such as deepspeed only passes the flag on to the script or module that it starts.
-    names_program = any(word.endswith(".py") or word in ("-m", "--module") for word in command.arguments)
-    if names_program and not command.program.endswith(".py") and "LOCAL_RANK" not in os.environ:
+    starts_program = any(word.endswith(".py") or word in ("-m", "--module") for word in command.arguments)
+    if starts_program and not command.program.endswith(".py") and "LOCAL_RANK" not in os.environ:
         return False
-    imported, used = _list_script_names(command)
-    return _is_source_or_module(command) and not any(map(_OWN_OPTIMIZER.search, imported + used))
-
-
-def _is_spawned_by_training_script(command: PythonCommand) -> bool:
-    """Return whether the training script itself, not a launcher, started this worker, as Lightning does.
-    Worker 0 is then the user's original process, which this package's interpreter start-up hook did not
-    redirect.
-    """
-    parents = [] if "TORCHELASTIC_RUN_ID" in os.environ else _list_parent_commands()
-    first = parse_python_command(parents[0][0][1:]) if parents else None
-    return first is not None and Path(first.program).name == Path(command.program).name
-
-
-def _is_switched_off() -> bool:
-    return os.environ.get(SWITCH, "").lower() in ("0", "false", "no", "off")
-
-
-def build_reexec_arguments(argv: Sequence[str]) -> list[str] | None:
-    """Return the interpreter arguments that restart this process through ``hf_decentral.run``; None if it
-    should run unchanged.
-    """
-    if _is_switched_off():
-        return None
-    command = parse_python_command(argv)
-    if command is not None and _is_deepspeed_runner(command):
-        _pack_settings_for_nodes()
-        return None
-    _unpack_settings()
-    if command is None or _NOT_TRAINING.match(Path(command.program).name):
-        return None
-    marker = _read_marker()
-    if marker and marker.holds_rank and marker.pid != os.getpid():
-        return None
-    inherited = marker.options if marker else None
-    settings = _find_settings() if inherited is None else {}
-    if inherited is None and _needs_accumadam(command):
-        settings["--optim"] = True
-    if not (settings if inherited is None else _is_source_or_module(command)):
-        return None
-    # Whatever the script does, only the patches replace its optimizer, or use our launcher's network.
-    needs_patches = "HF_DECENTRAL_LAUNCH" in os.environ or any(map(_names_optimizer, settings))
-    if not needs_patches and _script_already_uses_decentral(command):
-        mark_worker(None)
-        mark_as_training_process(True)
-        return None
-    named = [*["-m"] * command.is_module, command.program]
-    if inherited is None and not any(settings.values()):
-        mark_worker(None)
-        return None
-    if inherited is None and _is_spawned_by_training_script(command):
-        sys.stderr.write(
-            "hf_decentral: the DECENTRAL_* settings are not used, since the script starts its own workers. "
-            f"Start it with `python -m hf_decentral.run {' '.join(named)}`.\n"
-        )
-        return None
-    options = [f"--{name}={value}" for name, value in (inherited or {}).items()]
-    return [*command.flags, "-m", "hf_decentral.run", *options, *named, *command.arguments]
+    imported, used = _list_script_identifiers(command)
+    mentions_our_optimizer = any(_PACKAGE_OR_ACCUMADAM_PATTERN.search(name) for name in imported + used)
+    return _is_source_or_module(command) and not mentions_our_optimizer
 
 
 def _is_source_or_module(command: PythonCommand) -> bool:
@@ -421,47 +446,173 @@ def _is_source_or_module(command: PythonCommand) -> bool:
     return command.is_module or (path.is_file() and path.suffix != ".pyc" and not is_zipfile(path))
 
 
-def _warn_if_settings_unread(places: Sequence[str]) -> None:
+def _is_spawned_by_training_script(command: PythonCommand) -> bool:
+    """Return whether the training script itself, not a launcher, started this worker, as Lightning does.
+
+    Worker 0 is then the process that the user started, which the hook did not restart.
+    """
+    if "TORCHELASTIC_RUN_ID" in os.environ:
+        return False
+    parents = _list_parent_commands()
+    if not parents:
+        return False
+    parent_argv, _ = parents[0]
+    parent = parse_python_command(parent_argv[1:])
+    return parent is not None and Path(parent.program).name == Path(command.program).name
+
+
+# ---- Deciding whether to restart the script ----
+
+
+def _is_hook_disabled() -> bool:
+    return os.environ.get(SWITCH, "").lower() in ("0", "false", "no", "off")
+
+
+def build_reexec_arguments(argv: Sequence[str]) -> list[str] | None:
+    """Return the interpreter arguments that restart this process through ``hf_decentral.run``.
+
+    Return None if the process should run as written.
+    """
+    if _is_hook_disabled():
+        return None
+    command = parse_python_command(argv)
+    if command is not None and _is_deepspeed_runner(command):
+        _pack_settings_for_nodes()
+        return None
+    _unpack_forwarded_settings()
+    if command is None or _LAUNCHER_OR_TOOL_PATTERN.match(Path(command.program).name):
+        return None
+
+    # A marker means that another script of this worker has started the process, or become it by exec.
+    marker = _read_marker()
+    is_child_of_training_process = marker is not None and marker.holds_rank and marker.pid != os.getpid()
+    if is_child_of_training_process:
+        return None
+
+    parent_options = None if marker is None else marker.options
+    is_started_by_patched_script = parent_options is not None
+    if is_started_by_patched_script:
+        should_restart = _should_inherit_patches(command)
+    else:
+        should_restart = _do_settings_require_restart(command)
+    if not should_restart:
+        return None
+
+    options = [f"--{name}={value}" for name, value in (parent_options or {}).items()]
+    return [*command.flags, "-m", "hf_decentral.run", *options, *command.program_words, *command.arguments]
+
+
+def _should_inherit_patches(command: PythonCommand) -> bool:
+    """Return whether a program that a patched script has started is patched too, since it may be the one
+    that trains. A script that sets up its own training is marked in the environment instead.
+    """
+    if not _is_source_or_module(command):
+        return False
+    if not _needs_patches_regardless_of_script([]) and _script_already_uses_decentral(command):
+        _mark_as_unpatched_training_process()
+        return False
+    return True
+
+
+def _do_settings_require_restart(command: PythonCommand) -> bool:
+    """Return whether this worker has settings, or ``--optim accumadam``, that only the patches can apply.
+
+    A script that is left to read its settings itself is marked in the environment.
+    """
+    requires_restart = _find_setting_sources()
+    if _needs_accumadam(command):
+        requires_restart["--optim"] = True
+    sources = list(requires_restart)
+    if not sources:
+        return False
+
+    if not _needs_patches_regardless_of_script(sources) and _script_already_uses_decentral(command):
+        _mark_as_unpatched_training_process()
+        return False
+
+    has_only_minor_settings = not any(requires_restart.values())
+    if has_only_minor_settings:
+        mark_worker(None)
+        return False
+
+    if _is_spawned_by_training_script(command):
+        sys.stderr.write(
+            "hf_decentral: the DECENTRAL_* settings are not used, since the script starts its own workers. "
+            f"Start it with `python -m hf_decentral.run {' '.join(command.program_words)}`.\n"
+        )
+        return False
+    return True
+
+
+def _needs_patches_regardless_of_script(setting_sources: Sequence[str]) -> bool:
+    """Return whether even a script that sets up its own training must be patched.
+
+    Only the patches connect it to the network of ``hf-decentral launch``, or apply the ``optim`` setting.
+    """
+    is_under_our_launcher = "HF_DECENTRAL_LAUNCH" in os.environ
+    return is_under_our_launcher or any(_has_optim_setting(source) for source in setting_sources)
+
+
+def _mark_as_unpatched_training_process() -> None:
+    mark_worker(None)
+    mark_as_training_process(True)
+
+
+# ---- Running the hook ----
+
+
+def _warn_if_settings_unread(sources: Sequence[str]) -> None:
     """Warn at the end of a script that ran as written, unless it has read the settings or has failed."""
     was_read = getattr(sys.modules.get("hf_decentral.job.config.sources"), "has_resolved_settings", False)
-    if not was_read and not hasattr(sys, "last_value") and not {"-h", "--help"} & {*sys.argv}:
-        sys.stderr.write(
-            f"hf_decentral: the script ran as written, and did not read the settings in {', '.join(places)}. "
-            "To apply them, put `-m hf_decentral.run` before the script's name.\n"
-        )
+    has_failed = hasattr(sys, "last_value")
+    asks_for_help = "-h" in sys.argv or "--help" in sys.argv
+    if was_read or has_failed or asks_for_help:
+        return
+    sys.stderr.write(
+        f"hf_decentral: the script ran as written, and did not read the settings in {', '.join(sources)}. "
+        "To apply them, put `-m hf_decentral.run` before the script's name.\n"
+    )
 
 
 def describe_misspelt_optim(arguments: Sequence[str]) -> str:
     """Return a hint if ``--optim`` is nearly our optimizer's name. The script may still know that name."""
-    given = find_optim_flag(arguments)
-    if not given or given.lower() in _ACCUMADAM_NAMES or _is_switched_off():
+    optim = find_optim_flag(arguments)
+    if not optim or optim.lower() in _ACCUMADAM_NAMES or _is_hook_disabled():
         return ""
     from difflib import get_close_matches
 
-    near = get_close_matches(given.lower(), _ACCUMADAM_NAMES, n=1, cutoff=0.8)
-    if not near:
+    similar_names = get_close_matches(optim.lower(), _ACCUMADAM_NAMES, n=1, cutoff=0.8)
+    if not similar_names:
         return ""
-    return f"hf_decentral: --optim {given} is not one of our optimizers. Did you mean {near[0]}?\n"
+    return f"hf_decentral: --optim {optim} is not one of our optimizers. Did you mean {similar_names[0]}?\n"
 
 
 def _run_hook() -> None:
-    is_first = _read_marker() is None
-    if redirected := build_reexec_arguments(sys.orig_argv[1:]):
-        os.execv(sys.executable, [sys.executable, *redirected])
-    if is_first and _read_marker() and os.environ.get("LOCAL_RANK", "0") in ("0", "-1"):
-        atexit.register(_warn_if_settings_unread, list(_find_settings()))
+    had_marker = _read_marker() is not None
+    reexec_arguments = build_reexec_arguments(sys.orig_argv[1:])
+    if reexec_arguments:
+        os.execv(sys.executable, [sys.executable, *reexec_arguments])
+
+    # The script runs as written. Only one worker of each machine prints the messages below.
+    if os.environ.get("LOCAL_RANK", "0") not in ("0", "-1"):
+        return
+    must_read_settings_itself = not had_marker and _read_marker() is not None
+    if must_read_settings_itself:
+        atexit.register(_warn_if_settings_unread, list(_find_setting_sources()))
     hint = describe_misspelt_optim(sys.orig_argv)
-    if hint and os.environ.get("LOCAL_RANK", "0") in ("0", "-1"):
+    if hint:
         sys.stderr.write(hint)
-        atexit.register(sys.stderr.write, hint)  # a parser's error buries the first one in its usage text
+        # The hint is repeated at the exit, because argparse's usage text would bury the first one.
+        atexit.register(sys.stderr.write, hint)
 
 
-if __name__ == "startup_hook":  # editable installs of earlier versions use this name too
+# hf_decentral_startup runs this file under this name. Editable installs of earlier versions rely on it too.
+if __name__ == "startup_hook":
     try:
         _run_hook()
-    except Exception as error:  # Python would go on, and the script would train without its settings
+    except Exception as error:  # Python would continue, and the script would train without its settings.
         sys.stderr.write(
             f"hf_decentral: the start-up hook failed ({error!r}), so this worker cannot get its settings. "
             f"Put `-m hf_decentral.run` before the script's name, or set {SWITCH}=0 to run it as written.\n"
         )
-        os._exit(1)  # SystemExit would be shown as a crash of the interpreter
+        os._exit(1)  # SystemExit would be shown as a crash of the interpreter.
