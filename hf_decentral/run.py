@@ -7,4 +7,5 @@ from hf_decentral import script_patches
 if __name__ == "__main__":
     script_patches.main()
 else:
-    sys.modules[__name__] = script_patches  # earlier releases had that package under this name
+    # Earlier releases had that package under this name, so importing this module returns it.
+    sys.modules[__name__] = script_patches

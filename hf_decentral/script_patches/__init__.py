@@ -46,14 +46,12 @@ if TYPE_CHECKING:
 
 
 def log_to_stderr() -> None:
-    """Send hf_decentral's INFO log messages to standard error, unless the script configures logging
-    itself.
-    """
-    ours = logging.getLogger("hf_decentral")
+    """Send hf_decentral's INFO messages to standard error, unless the script configures logging itself."""
+    package_logger = logging.getLogger("hf_decentral")
     handler = logging.StreamHandler()
     handler.addFilter(lambda record: not logging.getLogger().handlers)
-    ours.addHandler(handler)
-    ours.setLevel(logging.INFO)
+    package_logger.addHandler(handler)
+    package_logger.setLevel(logging.INFO)
 
 
 def _parse_args_allowing_decentral_flags(
@@ -65,7 +63,7 @@ def _parse_args_allowing_decentral_flags(
         from hf_decentral.script_patches.flags import are_decentral_flags, check_flag_values
 
         if not are_decentral_flags(unknown):
-            return original(parser, *args, **kwargs)  # reports them
+            return original(parser, *args, **kwargs)  # argparse reports the unknown flags.
         check_flag_values(unknown)
     return parsed
 
@@ -74,34 +72,35 @@ def _patch_argparse() -> list[argparse.ArgumentParser]:
     """Let parsers accept our flags, and return a list that gets each parser that the script uses."""
     parsers: list[argparse.ArgumentParser] = []
 
-    def record(original: Method, parser: argparse.ArgumentParser, *args: Any, **kwargs: Any) -> Any:
+    def record_parser(original: Method, parser: argparse.ArgumentParser, *args: Any, **kwargs: Any) -> Any:
         parsers.append(parser)
         return original(parser, *args, **kwargs)
 
-    replace_method(argparse.ArgumentParser, "parse_known_args", record)
+    replace_method(argparse.ArgumentParser, "parse_known_args", record_parser)
     replace_method(argparse.ArgumentParser, "parse_args", _parse_args_allowing_decentral_flags)
     return parsers
 
 
-def _patch_torch(has_had_group: Event) -> None:
-    """Patch the process groups, and let this process hold its rank while it has a default group."""
+def _patch_torch_distributed(has_had_process_group: Event) -> None:
+    """Patch the process groups, and mark this process as the one that trains while it has a default group."""
 
-    def update(original: Method, group: object) -> None:
+    def update_default_group(original: Method, group: object) -> None:
         original(group)
         mark_as_training_process(group is not None)
-        has_had_group.set()
+        has_had_process_group.set()
         if group is None:
             from hf_decentral.sync.replicas.presence import forget_attendance
 
             forget_attendance()
 
     patch_process_groups()
-    if (dist := sys.modules["torch.distributed"]).is_available():
-        replace_method(dist.distributed_c10d, "_update_default_pg", update)
+    dist = sys.modules["torch.distributed"]
+    if dist.is_available():
+        replace_method(dist.distributed_c10d, "_update_default_pg", update_default_group)
 
 
-def _must_use_settings(marker: WorkerMarker) -> bool:
-    """Return whether to warn of unused settings: not in a subprocess, nor if one did the training."""
+def _should_warn_of_unused_settings(marker: WorkerMarker) -> bool:
+    """Return False in a subprocess of the worker's script, and in a script whose subprocess has trained."""
     return not marker.is_subprocess and not os.path.exists(marker.receipt)
 
 
@@ -110,7 +109,8 @@ def _adapt_to_same_batch(options: Mapping[str, str]) -> Iterator[SingleGpuPatche
     """Yield the patches for a script that was written for one GPU; None without ``same_batch``."""
     from hf_decentral.script_patches.single_gpu.seeds import find_script_seed
 
-    if (seed := find_script_seed(options)) is None:
+    seed = find_script_seed(options)
+    if seed is None:
         yield None
         return
     from hf_decentral.script_patches.single_gpu.script import SingleGpuPatches
@@ -136,7 +136,7 @@ def _patch_libraries_for_script(
     parsers = _patch_argparse()
 
     @cache
-    def patch() -> ScriptPatches:
+    def apply_patches_once() -> ScriptPatches:
         first_import.cancel()
         from hf_decentral.script_patches.flags import DecentralFlagExtractor
         from hf_decentral.script_patches.patches import ScriptPatches
@@ -144,36 +144,40 @@ def _patch_libraries_for_script(
         patch_trainer_classes()
         if single_gpu:
             single_gpu.patch_libraries()
-        with exit_without_traceback():  # as SystemExit, which a script's `try: import ...` does not catch
+        # An error becomes a SystemExit, which a `try` around the script's import does not swallow.
+        with exit_without_traceback():
             return ScriptPatches(DecentralFlagExtractor(options, script_args, parsers))
 
-    def finish() -> None:
-        if first_import.is_pending and find_optim_flag(script_args) and "LOCAL_RANK" not in os.environ:
-            return  # a script without any library has only passed the flag on, as to torchrun
-        if (must_use := _must_use_settings(marker)) or not first_import.is_pending:
-            patch().finish_run(must_use)
-        if must_use and not has_had_group.is_set():
+    def finish_script() -> None:
+        has_imported_library = not first_import.is_pending
+        if not has_imported_library and find_optim_flag(script_args) and "LOCAL_RANK" not in os.environ:
+            return  # The script has only passed the flag on, for example to torchrun.
+        should_warn = _should_warn_of_unused_settings(marker)
+        if should_warn or has_imported_library:
+            apply_patches_once().finish_run(should_warn)
+        if should_warn and not has_had_process_group.is_set():
             with exit_without_traceback():
-                patch().fail_if_workers_trained_apart()
+                apply_patches_once().fail_if_workers_trained_apart()
 
     marker = mark_worker(options)
     declare_saved_paths()
-    has_had_group = Event()
-    call_after_import("torch", partial(_patch_torch, has_had_group))
+    has_had_process_group = Event()
+    call_after_import("torch", partial(_patch_torch_distributed, has_had_process_group))
     try:
         with _adapt_to_same_batch(options) as single_gpu:
-            first_import = FirstLibraryImport(str(script_dir), patch)
+            first_import = FirstLibraryImport(str(script_dir), apply_patches_once)
             yield
-    except SystemExit as end:
-        if not end.code and not {"-h", "--help"} & {*script_args}:
-            finish()
+    except SystemExit as system_exit:
+        asks_for_help = "-h" in script_args or "--help" in script_args
+        if not system_exit.code and not asks_for_help:
+            finish_script()
         raise
-    except KeyboardInterrupt:  # a Trainer that has saved raises SystemExit
+    except KeyboardInterrupt:  # A Trainer that saves after Ctrl-C raises SystemExit instead.
         if os.environ.get("LOCAL_RANK", "0") == "0":
             sys.stderr.write("The script did not handle Ctrl-C: expect no new checkpoint.\n")
         raise
     else:
-        finish()
+        finish_script()
     finally:
         if not marker.is_subprocess:
             with suppress(OSError):
@@ -217,6 +221,19 @@ def run_module(name: str, script_args: Sequence[str], options: Mapping[str, str]
         runpy.run_module(name, run_name="__main__", alter_sys=True)
 
 
+def _pop_leading_options(words: list[str], parser: argparse.ArgumentParser) -> dict[str, str]:
+    """Remove the ``--SETTING VALUE`` pairs before the script's name from ``words``, and return them."""
+    options = {}
+    while words and words[0].startswith("--") and words[0] != "--help":
+        flag, equals, value = words.pop(0).partition("=")
+        if not equals:
+            if not words or words[0].startswith("--"):
+                parser.error(f"{flag} needs a value")
+            value = words.pop(0)
+        options[flag.removeprefix("--").replace("-", "_")] = value
+    return options
+
+
 def main(words: Sequence[str] | None = None) -> None:
     """Run the script or module named on the command line with decentralized training.
 
@@ -234,23 +251,23 @@ def main(words: Sequence[str] | None = None) -> None:
     )
     parser.add_argument("-m", action="store_true", help="SCRIPT is the name of a module")
     parser.add_argument("SCRIPT", help="the training script, followed by its own arguments")
-    options = {}
-    while words and words[0].startswith("--") and words[0] != "--help":
-        flag, equals, value = words.pop(0).partition("=")
-        if not equals and (not words or words[0].startswith("--")):
-            parser.error(f"{flag} needs a value")
-        options[flag[2:].replace("-", "_")] = value if equals else words.pop(0)
-    own = 1 + (words[:1] == ["-m"])  # the script may have flags that are also written here
-    chosen = parser.parse_args(words[:own])
+    options = _pop_leading_options(words, parser)
+    # The parser sees only `[-m] SCRIPT`, because the script may have its own -m or -h.
+    script_args_start = 2 if words[:1] == ["-m"] else 1
+    parsed = parser.parse_args(words[:script_args_start])
+    script_args = words[script_args_start:]
+
     log_to_stderr()
     try:
         with exit_without_traceback():
-            if is_command_line and (seed := find_script_seed(options)) is not None:
-                restart_with_hash_seed(seed, sys.argv[1:])
-            if chosen.m:
-                run_module(chosen.SCRIPT, words[own:], options)
+            if is_command_line:
+                seed = find_script_seed(options)
+                if seed is not None:
+                    restart_with_hash_seed(seed, sys.argv[1:])
+            if parsed.m:
+                run_module(parsed.SCRIPT, script_args, options)
             else:
-                run_script(Path(chosen.SCRIPT), words[own:], options)
+                run_script(Path(parsed.SCRIPT), script_args, options)
     except BaseException as error:
         record_failure(error)
         raise

@@ -17,28 +17,31 @@ from importlib.util import find_spec
 from types import ModuleType
 from typing import Any
 
-_NOT_LIBRARIES = sys.stdlib_module_names | {"dotenv"}  # scripts use dotenv to set their variables
+# Importing these packages does not start the patching. Scripts use dotenv to set their variables.
+_NOT_LIBRARIES = sys.stdlib_module_names | {"dotenv"}
 _TRAINING_LIBRARIES = {"hf_decentral", "transformers", "peft", "trl"}
-# Unsloth must start before transformers. Its import also derives Trainers, so its end would be too late.
+# Unsloth must be imported before transformers, but it subclasses the Trainer during that import. So the
+# patches are applied in the middle of it, when it first imports a training library.
 _UNSLOTH = {"unsloth", "unsloth_zoo"}
-_is_nested: ContextVar[bool] = ContextVar("is_nested", default=False)
+_is_inside_library_import: ContextVar[bool] = ContextVar("is_inside_library_import", default=False)
 
 
 class FirstLibraryImport:
     """Calls ``callback`` once, just before any code imports a package that is not the script's own.
 
-    The callback may import transformers. Any later, that could need a library that is only half imported.
+    The callback may import transformers. If it ran later, transformers could need a library that is only
+    half imported at that moment.
 
     Args:
         folder: where the script and its own modules are.
     """
 
     def __init__(self, folder: str, callback: Callable[[], object]) -> None:
-        self._folder = folder
+        self._script_folder = folder
         self._callback = callback
         self.is_pending = True
-        self._has_torch = False
-        call_after_import("torch", lambda: setattr(self, "_has_torch", True))
+        self._is_torch_imported = False
+        call_after_import("torch", self._note_torch_imported)
         self._stock_import = builtins.__import__
         self._stock_import_module = importlib.import_module
         builtins.__import__ = self._import
@@ -52,42 +55,54 @@ class FirstLibraryImport:
         if importlib.import_module == self._import_module:
             importlib.import_module = self._stock_import_module
 
+    def _note_torch_imported(self) -> None:
+        self._is_torch_imported = True
+
     def _import(
         self, name: str, globals: Any = None, locals: Any = None, fromlist: Any = (), level: int = 0
     ) -> ModuleType:
-        with self._watch("" if level else name):
+        with self._intercept_import("" if level else name):
             return self._stock_import(name, globals, locals, fromlist, level)
 
     def _import_module(self, name: str, package: str | None = None) -> ModuleType:
-        with self._watch((package or "") if name.startswith(".") else name):
+        imported = package if name.startswith(".") else name
+        with self._intercept_import(imported or ""):
             return self._stock_import_module(name, package)
 
     @contextmanager
-    def _watch(self, name: str) -> Iterator[None]:
+    def _intercept_import(self, name: str) -> Iterator[None]:
+        """Surround one import, and run the callback first if this is the first import of a library."""
         package = name.partition(".")[0]
-        is_inside_torch = "torch" in sys.modules and not self._has_torch
-        if not self.is_pending or _is_nested.get() or is_inside_torch or self._is_own(package):
+        is_importing_torch = "torch" in sys.modules and not self._is_torch_imported
+        if (
+            not self.is_pending
+            or _is_inside_library_import.get()
+            or is_importing_torch
+            or self._is_script_code(package)
+        ):
             yield
             return
-        token = _is_nested.set(True)
+        token = _is_inside_library_import.set(True)
         try:
-            if _needs_patches_first(package):
+            if _should_patch_before_importing(package):
                 self.cancel()
                 self._callback()
             yield
         finally:
-            _is_nested.reset(token)
+            _is_inside_library_import.reset(token)
 
-    def _is_own(self, package: str) -> bool:
-        if not package or package.startswith("_") or package in _UNSLOTH:  # as __main__ or _sysconfigdata
+    def _is_script_code(self, package: str) -> bool:
+        """Return whether a package is the script's own, or is treated so: its imports are still watched."""
+        # The name is empty for a relative import. Names such as __main__ and _sysconfigdata are Python's.
+        if not package or package.startswith("_") or package in _UNSLOTH:
             return True
         if package in _TRAINING_LIBRARIES:
             return False
-        spec = PathFinder.find_spec(package, [self._folder])
+        spec = PathFinder.find_spec(package, [self._script_folder])
         return spec is not None and spec.origin is not None
 
 
-def _needs_patches_first(package: str) -> bool:
+def _should_patch_before_importing(package: str) -> bool:
     if "unsloth" in sys.modules:
         return package in _TRAINING_LIBRARIES
     return package not in _NOT_LIBRARIES and (package in sys.modules or find_spec(package) is not None)
@@ -95,14 +110,14 @@ def _needs_patches_first(package: str) -> bool:
 
 def call_after_import(package: str, callback: Callable[[], object]) -> None:
     """Call ``callback`` as soon as a package is imported, by whatever code; at once if it already is."""
-    if sys.modules.get(package) is not None:  # a script may block an import with None
+    if sys.modules.get(package) is not None:  # A script may block an import by storing None there.
         callback()
     else:
         sys.meta_path.insert(0, _ImportWatcher(package, callback))
 
 
 class _ImportWatcher:
-    """A finder that leaves the search to those after it, and adds a callback to the loader."""
+    """An import finder that lets the other finders locate a package, and runs a callback after it loads."""
 
     def __init__(self, package: str, callback: Callable[[], object]) -> None:
         self._package = package
@@ -111,16 +126,19 @@ class _ImportWatcher:
     def find_spec(self, name: str, path: Any = None, target: ModuleType | None = None) -> ModuleSpec | None:
         if name != self._package:
             return None
-        later = sys.meta_path[sys.meta_path.index(self) + 1 :]
-        spec = next(filter(None, (finder.find_spec(name, path, target) for finder in later)), None)
+        spec = None
+        for later_finder in sys.meta_path[sys.meta_path.index(self) + 1 :]:
+            spec = later_finder.find_spec(name, path, target)
+            if spec is not None:
+                break
         if spec is None or spec.loader is None:
             return spec
         execute = spec.loader.exec_module
 
-        def execute_and_call(module: ModuleType) -> None:
+        def execute_and_run_callback(module: ModuleType) -> None:
             execute(module)
-            if module.__name__ == name:  # a loader may serve several modules
+            if module.__name__ == name:  # One loader may serve several modules.
                 self._callback()
 
-        spec.loader.exec_module = execute_and_call  # type: ignore[method-assign]
+        spec.loader.exec_module = execute_and_run_callback  # type: ignore[method-assign]
         return spec

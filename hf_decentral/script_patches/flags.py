@@ -22,8 +22,10 @@ GOSSIP_OPTIMIZERS = {"accumadam", "accumadamw", "dadam", "dadamw", "dsgd", "dmuo
 
 
 class DecentralFlagExtractor:
-    """Finds hf_decentral's flags, such as ``--topology``, on a script's command line and exports them as
-    environment variables.
+    """Finds our flags, such as ``--topology``, on a script's command line and exports them as variables.
+
+    Attributes:
+        applied: the value of each flag that hf_decentral has taken so far, by the setting's name.
 
     Args:
         options: the flags before the script's name, which always apply.
@@ -42,17 +44,16 @@ class DecentralFlagExtractor:
             if name not in NAMES:
                 raise unknown_name_error("option", f"--{name}", [f"--{known}" for known in NAMES])
         self.applied = read_optim_setting(script_args) | dict(options)
-        self._unclaimed = _find_flags(script_args)
+        self._unclaimed_flags = _find_decentral_flags(script_args)
         self._export_to_environment()
 
     def ignore_flags_declared_by(self, parser: argparse.ArgumentParser) -> None:
-        """Stop treating as hf_decentral's any flag that the script's ``parser`` declares or accepts as an
-        abbreviation.
-        """
+        """Leave to the script each flag that its ``parser`` declares, or accepts as an abbreviation."""
         declared = [_to_setting_name(flag) for flag in parser._option_string_actions]
-        for name in list(self._unclaimed):
-            if name in declared or (parser.allow_abbrev and any(d.startswith(name) for d in declared)):
-                del self._unclaimed[name]
+        for name in list(self._unclaimed_flags):
+            is_abbreviation = parser.allow_abbrev and any(flag.startswith(name) for flag in declared)
+            if name in declared or is_abbreviation:
+                del self._unclaimed_flags[name]
 
     def _ignore_script_declared_flags(self) -> None:
         for parser in self._parsers:
@@ -65,13 +66,17 @@ class DecentralFlagExtractor:
         setting does not take, since the script may read it by fire, click or ``sys.argv``.
         """
         self._ignore_script_declared_flags()
-        flags = {name: value for name, value in self._unclaimed.items() if _is_valid(name, value)}
+        flags = {
+            name: value for name, value in self._unclaimed_flags.items() if _is_valid_flag_value(name, value)
+        }
         if _has_unambiguous_decentral_flag(flags):
             warn_for_all_machines(
                 f"The script does not declare {_format_flags(flags)}; hf_decentral takes it."
             )
             self.applied = flags | self.applied
-            self._unclaimed = {name: value for name, value in self._unclaimed.items() if name not in flags}
+            self._unclaimed_flags = {
+                name: value for name, value in self._unclaimed_flags.items() if name not in flags
+            }
             self._export_to_environment()
         self.warn_of_unused_flags()
         return self.applied
@@ -79,11 +84,17 @@ class DecentralFlagExtractor:
     def warn_of_unused_flags(self) -> None:
         """Warn about command-line flags that neither the script's parsers nor hf_decentral have taken."""
         self._ignore_script_declared_flags()
-        if invalid := {name: value for name, value in self._unclaimed.items() if not _is_valid(name, value)}:
+        invalid = {
+            name: value
+            for name, value in self._unclaimed_flags.items()
+            if not _is_valid_flag_value(name, value)
+        }
+        if invalid:
             warn_for_all_machines(
                 f"{_format_flags(invalid)} is left to the script: hf_decentral has no such value."
             )
-        if unused := {name: value for name, value in self._unclaimed.items() if name not in invalid}:
+        unused = {name: value for name, value in self._unclaimed_flags.items() if name not in invalid}
+        if unused:
             warn_for_all_machines(
                 f"{_format_flags(unused)} has no effect unless the script reads it. To pass it to "
                 "hf_decentral, put `-m hf_decentral.run` and the flag before the script's name."
@@ -99,7 +110,7 @@ def read_launch_settings(options: Mapping[str, str]) -> dict[str, object]:
     return {name: value for name, (value, _) in read_raw_settings_with_sources().items()} | dict(options)
 
 
-def _find_flags(argv: Sequence[str]) -> dict[str, str]:
+def _find_decentral_flags(argv: Sequence[str]) -> dict[str, str]:
     """Return the value of each flag that has the name of one of ours."""
     found = {}
     for word, following in zip(argv, [*argv[1:], ""], strict=False):
@@ -111,10 +122,12 @@ def _find_flags(argv: Sequence[str]) -> dict[str, str]:
 
 def check_flag_values(argv: Sequence[str]) -> None:
     """Raise a SettingsError if these command-line arguments give a setting an invalid value."""
-    check_setting_values({name: value for name, value in _find_flags(argv).items() if name != "optim"})
+    check_setting_values(
+        {name: value for name, value in _find_decentral_flags(argv).items() if name != "optim"}
+    )
 
 
-def _is_valid(name: str, value: str) -> bool:
+def _is_valid_flag_value(name: str, value: str) -> bool:
     try:
         check_flag_values([f"--{name}={value}"])
     except DecentralizedError:
@@ -124,14 +137,19 @@ def _is_valid(name: str, value: str) -> bool:
 
 def are_decentral_flags(argv: Sequence[str]) -> bool:
     """Return whether these command-line arguments consist only of hf_decentral's flags and their values."""
-    parts = [part for word in argv for part in (word.split("=", 1) if word.startswith("--") else [word])]
-    flags = dict(zip(parts[::2], parts[1::2], strict=False))
-    known = len(parts) % 2 == 0 and all(
-        flag.startswith("--") and _to_setting_name(flag) in NAMES for flag in flags
-    )
-    return known and _has_unambiguous_decentral_flag(
-        {_to_setting_name(flag): value for flag, value in flags.items()}
-    )
+    words = []
+    for argument in argv:
+        if argument.startswith("--"):
+            words += argument.split("=", 1)
+        else:
+            words.append(argument)
+    if len(words) % 2 != 0:
+        return False
+
+    flags = dict(zip(words[::2], words[1::2], strict=True))
+    if not all(flag.startswith("--") and _to_setting_name(flag) in NAMES for flag in flags):
+        return False
+    return _has_unambiguous_decentral_flag({_to_setting_name(flag): value for flag, value in flags.items()})
 
 
 def _has_unambiguous_decentral_flag(flags: Mapping[str, str]) -> bool:
@@ -139,10 +157,12 @@ def _has_unambiguous_decentral_flag(flags: Mapping[str, str]) -> bool:
 
     A generic name such as ``--order`` does not count, because the script might read it from ``sys.argv``.
     """
-    ours = {"topology", "averaging", "lighthouse", "same_batch"} & flags.keys()
-    ours |= {"slot"} & flags.keys() if "lighthouse" in read_raw_settings_with_sources() else set()
-    ours |= {"balance"} if re.fullmatch(r"speed|equal|[\d.]+(,[\d.]+)+", flags.get("balance", "")) else set()
-    return bool(ours) or flags.get("optim", "").lower() in GOSSIP_OPTIMIZERS
+    unambiguous = {"topology", "averaging", "lighthouse", "same_batch"}
+    if "lighthouse" in read_raw_settings_with_sources():
+        unambiguous.add("slot")
+    if re.fullmatch(r"speed|equal|[\d.]+(,[\d.]+)+", flags.get("balance", "")):
+        unambiguous.add("balance")
+    return not unambiguous.isdisjoint(flags) or flags.get("optim", "").lower() in GOSSIP_OPTIMIZERS
 
 
 def _format_flags(flags: Mapping[str, str]) -> str:

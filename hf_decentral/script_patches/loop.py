@@ -228,7 +228,9 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
         """Search for copies of the weights, such as an EMA, after a model's first optimizer step, before the
         script updates them.
         """
-        for model in self.handler.models if self.handler.replicas_differ else ():
+        if not self.handler.replicas_differ:
+            return
+        for model in self.handler.models:
             if (
                 not self._weight_copies.has_searched_for_copies(model)
                 and self._total_optimizer_steps

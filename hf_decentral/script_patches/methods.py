@@ -13,16 +13,14 @@ Method = Callable[..., Any]
 
 
 def replace_method(owner: type | ModuleType, name: str, wrapper: Method) -> None:
-    """Replace the method ``name`` of the class ``owner`` by one that calls ``wrapper(original, self,
-    ...)``.
-    """
+    """Replace a class's method by one that calls ``wrapper(original, self, ...)``."""
     original = getattr(owner, name)
 
     @wraps(original)
-    def method(*args: Any, **kwargs: Any) -> Any:
+    def call_wrapper(*args: Any, **kwargs: Any) -> Any:
         return wrapper(original, *args, **kwargs)
 
-    setattr(owner, name, method)
+    setattr(owner, name, call_wrapper)
 
 
 def replace_function(module: ModuleType, names: str, wrapper: Method) -> None:
@@ -30,15 +28,15 @@ def replace_function(module: ModuleType, names: str, wrapper: Method) -> None:
 
     Pickle still finds each by its name, and the standard library's other references to it follow.
     """
-    accessor = getattr(pathlib, "_NormalAccessor", None)  # Python 3.10
+    accessor = getattr(pathlib, "_NormalAccessor", None)  # Python 3.10 keeps its own references there.
     for name in names.split():
         original = getattr(module, name)
         replace_method(module, name, wrapper)
         function = getattr(module, name)
         function.__module__ = module.__name__
         function.__qualname__ = name
-        for capable in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
-            if original in capable:
-                capable.add(function)
+        for supporting_functions in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
+            if original in supporting_functions:
+                supporting_functions.add(function)
         if getattr(accessor, name, None) is original:
             setattr(accessor, name, staticmethod(function))

@@ -54,12 +54,12 @@ from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.patch_list import is_trainer_supported
 from hf_decentral.utils.progress_file import ProgressFile
 
-_Converter = Callable[..., None]  # makes an optimizer AccumAdam
+# A function that turns a script's optimizer into AccumAdam, in place.
+_Converter = Callable[..., None]
 
 
 class ScriptPatches:
-    """Patches Accelerate and DistributedDataParallel so that an unmodified script trains with the launch
-    settings.
+    """Patches Accelerate and DDP so that an unmodified script trains with the launch settings.
 
     The plugin is attached at the first ``prepare`` of a model or optimizer rather than in ``Accelerator()``,
     so a script or Trainer that attaches its own keeps it.
@@ -67,15 +67,20 @@ class ScriptPatches:
 
     def __init__(self, flags: DecentralFlagExtractor) -> None:
         self._flags = flags
-        self._seen: weakref.WeakSet[Accelerator] = weakref.WeakSet()
-        self._converting: MutableMapping[Accelerator, _Converter] = weakref.WeakKeyDictionary()
+        self._seen_accelerators: weakref.WeakSet[Accelerator] = weakref.WeakSet()
+        self._optimizer_converters: MutableMapping[Accelerator, _Converter] = weakref.WeakKeyDictionary()
         self._plugins: list[weakref.ref[UnmodifiedScriptPlugin]] = []
-        self._latest: UnmodifiedScriptPlugin | None = None
-        self._checked = False
+        self._latest_plugin: UnmodifiedScriptPlugin | None = None
+        # This becomes True once the settings are in use, or once a warning has said that they are not.
+        self._is_settings_use_checked = False
         self._has_training_args = False
-        self._trained_in: int | None = None  # a process id
-        self._child_finished = mmap.mmap(-1, 1)  # a flag that forks share
-        read_raw_settings_with_sources()  # a bad launch file fails before the script loads its data
+        self._training_pid: int | None = None
+        # This flag is a byte of shared memory, so that a forked worker can set it for its parent.
+        self._has_forked_worker_finished = mmap.mmap(-1, 1)
+
+        # Reading the settings now makes a bad launch file fail before the script loads its data.
+        read_raw_settings_with_sources()
+
         if is_trainer_supported():
             from hf_decentral.trainer.arguments import DecentralizedArguments
 
@@ -87,20 +92,19 @@ class ScriptPatches:
         for loader in (DataLoaderShard, DataLoaderDispatcher):
             replace_method(loader, "__iter__", self._iterate_loader)
         replace_method(BaseProcess, "run", self._run_forked_process)
-        self._ddp = DDPPatches(flags)
-        self._hub_variables = _read_hub_env_variables()
-        self._has_stepped_alone = False
-        self._progress = ProgressFile()
-        self._steps = Counter[int]()  # by the id of an optimizer
+        self._ddp_patches = DDPPatches(flags)
+
+        self._hub_variables_at_import = _read_hub_env_variables()
+        self._has_stepped_without_process_group = False
+        self._progress_file = ProgressFile()
+        self._steps_by_optimizer_id = Counter[int]()
         register_optimizer_step_pre_hook(self._refuse_same_batch_without_trainer)
         register_optimizer_step_post_hook(self._on_optimizer_step)
 
     def finish_run(self, must_use_settings: bool = True) -> None:
-        """Print the run report at the script's end; warn about unused settings and weights that were never
-        averaged.
-        """
+        """Print the report at the script's end, and warn of unused settings and of unaveraged weights."""
         finish_reports()
-        if must_use_settings and not self._child_finished[0]:
+        if must_use_settings and not self._has_forked_worker_finished[0]:
             self._warn_if_settings_unused()
         for plugin in self._list_live_plugins():
             plugin.warn_if_never_averaged()
@@ -110,7 +114,7 @@ class ScriptPatches:
 
         The first step only warns, since a script may fit something small before its real training.
         """
-        if self._has_stepped_alone:
+        if self._has_stepped_without_process_group:
             raise LaunchError(
                 "each worker has trained a separate model, since the script created no process group",
                 "workers train together under a Trainer, an Accelerator or DistributedDataParallel",
@@ -120,120 +124,133 @@ class ScriptPatches:
     def _run_forked_process(self, original: Method, process: BaseProcess) -> None:
         """Run a forked process, and call :meth:`finish_run` in it if it trained.
 
-        A forked worker, as of ``notebook_launcher``, never reaches the end of the script.
+        A forked worker, such as one of ``notebook_launcher``, never reaches the end of the script.
         """
         original(process)
-        if self._trained_in == os.getpid():  # not in a DataLoader's worker
+        if self._training_pid == os.getpid():  # A DataLoader's worker is a fork too, but does not train.
             self.finish_run()
-            self._child_finished[0] = True
+            self._has_forked_worker_finished[0] = True
 
     def _list_live_plugins(self) -> list[UnmodifiedScriptPlugin]:
-        return [plugin for ref in self._plugins if (plugin := ref()) is not None]
+        plugins = [reference() for reference in self._plugins]
+        return [plugin for plugin in plugins if plugin is not None]
 
     def _init_training_args(self, original: Method, args: Any) -> None:
         self._has_training_args = True
         flags = self._flags.export_flags()
         args.optim = flags.get("optim", args.optim)
-        args.algorithm = args.algorithm or flags.get("algorithm")  # it selects the default optimizer
+        # The algorithm is needed already, because it selects the default optimizer.
+        args.algorithm = args.algorithm or flags.get("algorithm")
         original(args)
 
     def _resolve_launch_settings(self) -> Settings:
-        converts = self._flags.export_flags().get("optim", "").lower() in ACCUMADAM_NAMES
-        choose_default = default_to_auto_topology if converts else default_to_all_reduce
-        return choose_default(resolve_settings({}))
+        flags = self._flags.export_flags()
+        settings = resolve_settings({})
+        if _asks_for_accumadam(flags):
+            return default_to_auto_topology(settings)
+        return default_to_all_reduce(settings)
 
     def _attach_plugin_and_prepare(
         self, original: Method, accelerator: Accelerator, *args: Any, **kwargs: Any
     ) -> Any:
-        trains = any(isinstance(item, nn.Module | Optimizer) for item in (*args, *kwargs.values()))
-        if trains and accelerator not in self._seen:
-            self._seen.add(accelerator)
-            mark_as_training_process(True)  # a single worker has no process group
-            self._checked = True
-            self._trained_in = os.getpid()
+        objects = (*args, *kwargs.values())
+        has_model_or_optimizer = any(isinstance(item, nn.Module | Optimizer) for item in objects)
+        if has_model_or_optimizer and accelerator not in self._seen_accelerators:
+            self._seen_accelerators.add(accelerator)
+            # Creating a process group marks the process too, but a single worker creates none.
+            mark_as_training_process(True)
+            self._is_settings_use_checked = True
+            self._training_pid = os.getpid()
             self._warn_of_hub_env_set_after_import()
             if hasattr(accelerator, _PLUGIN):
                 self._warn_if_optim_flag_unused(self._flags.applied)
                 self._flags.warn_of_unused_flags()
             elif self._attach_plugin(accelerator):
-                # Attaching has wrapped the method. A script's patch of it is running, and must not run again.
-                rest = partial(self._attach_plugin_and_prepare, original, accelerator)
-                return getattr(accelerator, original.__name__).apply_to(rest)(*args, **kwargs)
-        if accelerator not in self._converting:
+                # Attaching has wrapped this method, and the current call needs those wrappers too. Calling
+                # the method again would run a script's own patch of it twice.
+                resume_call = partial(self._attach_plugin_and_prepare, original, accelerator)
+                wrapped_method = getattr(accelerator, original.__name__)
+                return wrapped_method.apply_to(resume_call)(*args, **kwargs)
+
+        if accelerator not in self._optimizer_converters:
             return original(accelerator, *args, **kwargs)
-        items = (*args, *kwargs.values())
-        convert = self._converting[accelerator]
-        for item in items:
+        convert = self._optimizer_converters[accelerator]
+        for item in objects:
             if isinstance(item, Optimizer) and not isinstance(item, AcceleratedOptimizer):
                 convert(item)
-        with keep_accumadam(items, convert):
+        with keep_accumadam(objects, convert):
             return original(accelerator, *args, **kwargs)
 
     def _attach_plugin(self, accelerator: Accelerator) -> bool:
+        """Apply the launch settings to a loop's Accelerator, and return whether its methods were wrapped."""
         flags = self._flags.export_flags()
-        if list_gossip_handles() and not self._plugins and not self._has_training_args:
+        has_called_decentralize = list_gossip_handles() and not self._plugins and not self._has_training_args
+        if has_called_decentralize:
             self._warn_if_optim_flag_unused(flags)
-            self._checked = False  # the script has called decentralize() itself
+            self._is_settings_use_checked = False
             return False
+
         plugin = UnmodifiedScriptPlugin()
-        if converts := flags.get("optim", "").lower() in ACCUMADAM_NAMES:
+        uses_accumadam = _asks_for_accumadam(flags)
+        if uses_accumadam:
             plugin.settings = default_to_auto_topology(plugin.settings)
-            self._converting[accelerator] = partial(convert_to_accumadam, settings=plugin.settings)
+            self._optimizer_converters[accelerator] = partial(convert_to_accumadam, settings=plugin.settings)
         else:
             self._warn_if_optim_flag_unused(flags)
             plugin.settings = default_to_all_reduce(plugin.settings)
-        run = plugin.settings
-        if run.lighthouse:
+        settings = plugin.settings
+        if settings.lighthouse:
             raise make_loop_not_fault_tolerant_error()
-        if not plugin.gossips and plugin.averaging == PLAIN:
+
+        is_plain_ddp = not plugin.gossips and plugin.averaging == PLAIN
+        if is_plain_ddp:
             launch.check_world_size(accelerator)
             plugin.check_agreement()
             accelerator.register_load_state_pre_hook(_refuse_decentralized_checkpoint)
-            PlainDDPLoopPatches(accelerator, run)
+            PlainDDPLoopPatches(accelerator, settings)
             return True
-        if run.algorithm:
-            warn_once(
-                f"algorithm={run.algorithm} runs with the script's own optimizer, and its state (such as "
-                "outer momentum) restarts whenever all replicas are averaged. To run it as published, "
-                "attach DecentralizedPlugin in the script and use plugin.optimizer()."
-            )
-        if not converts and (run.is_explicitly_set("accum") or run.is_explicitly_set("horizon")):
-            warn_once("accum and horizon have no effect: the script builds its own optimizer.")
+
+        _warn_of_settings_that_need_our_optimizer(settings, uses_accumadam)
         plugin.attach(accelerator)
-        if converts:
+        if uses_accumadam:
             state = plugin.handler.state
-            replicas = plugin.workers  # the nodes are found later
-            handler = weakref.proxy(plugin.handler)  # it must not outlive its Accelerator
-            self._converting[accelerator] = partial(
-                self._converting[accelerator],
-                workers=lambda: len(state.nodes) or replicas,
-                count_gossiping=lambda: count_gossiping_workers(handler, run),
+            workers = plugin.workers
+            handler = weakref.proxy(plugin.handler)  # The handler must not outlive its Accelerator.
+            # The counts are functions, because the workers' nodes are not known yet.
+            self._optimizer_converters[accelerator] = partial(
+                self._optimizer_converters[accelerator],
+                workers=lambda: len(state.nodes) or workers,
+                count_gossiping=lambda: count_gossiping_workers(handler, settings),
             )
+        self._register_plugin(plugin)
+        return True
+
+    def _register_plugin(self, plugin: UnmodifiedScriptPlugin) -> None:
+        """Make this the script's current plugin, and report ``eval()`` and ``state_dict()`` calls to it."""
         if not self._plugins:
             replace_method(nn.Module, "eval", self._set_eval_mode)
             for name in ("state_dict", "__getstate__"):
                 replace_method(nn.Module, name, self._get_state_dict_warn_if_unaveraged)
-        for earlier in self._list_live_plugins():
-            earlier.mark_accelerator_superseded()
-        self._plugins.append(weakref.ref(plugin))  # a sweep must be able to free its earlier models
-        self._latest = plugin
-        return True
+        for earlier_plugin in self._list_live_plugins():
+            earlier_plugin.mark_accelerator_superseded()
+        # The reference is weak, so that a script that trains several models can free the earlier ones.
+        self._plugins.append(weakref.ref(plugin))
+        self._latest_plugin = plugin
 
     def _iterate_loader(self, original: Method, loader: Any) -> Iterator[Any]:
         batches: Iterator[Any] = original(loader)
         # A prefetching thread runs ahead of the optimizer and must not touch the weights.
-        if self._latest is None or threading.current_thread() is not threading.main_thread():
+        if self._latest_plugin is None or threading.current_thread() is not threading.main_thread():
             return batches
-        # skip_first_batches() returns a loader that no Accelerator lists.
-        owners = (
-            p
-            for p in self._list_live_plugins()
-            if any(loader is prepared for prepared in p.accelerator._dataloaders)
-        )
-        owner = next(owners, self._latest)
-        return owner.iterate_loader_with_averaging(
-            batches, [ref for ref in self._plugins if ref() is not owner]
-        )
+
+        # skip_first_batches() returns a loader that no Accelerator lists, so the latest plugin takes it.
+        owner = self._latest_plugin
+        for plugin in self._list_live_plugins():
+            if any(loader is prepared for prepared in plugin.accelerator._dataloaders):
+                owner = plugin
+                break
+        other_plugins = [reference for reference in self._plugins if reference() is not owner]
+        return owner.iterate_loader_with_averaging(batches, other_plugins)
 
     def _set_eval_mode(self, original: Method, model: nn.Module) -> Any:
         for plugin in self._list_live_plugins():
@@ -243,7 +260,8 @@ class ScriptPatches:
     def _get_state_dict_warn_if_unaveraged(
         self, original: Method, module: nn.Module, *args: Any, **kwargs: Any
     ) -> Any:
-        if "destination" not in kwargs:  # state_dict() passes it to submodules
+        # Only the script's own call counts. state_dict() passes `destination` when it calls a submodule.
+        if "destination" not in kwargs:
             for plugin in self._list_live_plugins():
                 plugin.warn_if_state_dict_unaveraged(module)
         return original(module, *args, **kwargs)
@@ -256,35 +274,36 @@ class ScriptPatches:
             )
 
     def _warn_of_hub_env_set_after_import(self) -> None:
-        if late := sorted(name for name, _ in _read_hub_env_variables() - self._hub_variables):
+        late_names = sorted(name for name, _ in _read_hub_env_variables() - self._hub_variables_at_import)
+        if late_names:
             warn_once(
-                f"The script set {', '.join(late)} after hf_decentral had imported transformers, which may "
-                "ignore that. Set it in the shell, or before the script's first import of a library."
+                f"The script set {', '.join(late_names)} after hf_decentral had imported transformers, which "
+                "may ignore that. Set it in the shell, or before the script's first import of a library."
             )
 
     @_disable_dynamo
     def _refuse_same_batch_without_trainer(self, optimizer: Optimizer, *_: Any) -> None:
         """Stop a plain PyTorch loop before its first step, whose workers would all compute the same."""
-        if self._checked or self._has_training_args or dist.is_initialized():
+        if self._is_settings_use_checked or self._has_training_args or dist.is_initialized():
             return
-        # Anything but a model of transformers may be a small fit that comes before the Trainer.
-        if any(hasattr(p, "_is_hf_initialized") for p in get_params(optimizer)):
+        # Only a model of transformers counts, since a script may fit a small model before its Trainer.
+        if any(hasattr(param, "_is_hf_initialized") for param in get_params(optimizer)):
             refuse_same_batch_in_loop(resolve_settings({}), int(os.environ.get("WORLD_SIZE") or 1))
 
     @_disable_dynamo
     def _on_optimizer_step(self, optimizer: Optimizer, *_: Any) -> None:
-        if not self._has_training_args:  # a Trainer reports more
-            self._steps[id(optimizer)] += 1
-            self._progress.write(max(self._steps.values()))
-        self._trained_in = os.getpid()
+        if not self._has_training_args:  # A Trainer writes the progress file itself, with the loss.
+            self._steps_by_optimizer_id[id(optimizer)] += 1
+            self._progress_file.write(max(self._steps_by_optimizer_id.values()))
+        self._training_pid = os.getpid()
         for plugin in self._list_live_plugins():
             plugin.search_for_weight_copies()
-        if self._checked:
+        if self._is_settings_use_checked:
             return
         self._warn_if_settings_unused()
         workers = int(os.environ.get("WORLD_SIZE") or 1)
         if workers > 1 and not dist.is_initialized():
-            self._has_stepped_alone = True
+            self._has_stepped_without_process_group = True
             warn_once(
                 f"The {workers} workers do not train together: the script has created no process group, so "
                 "each trains a model of its own."
@@ -295,24 +314,43 @@ class ScriptPatches:
 
         It is called at the first optimizer step, and at the script's end.
         """
-        if self._checked:
+        if self._is_settings_use_checked:
             return
-        self._checked = True
+        self._is_settings_use_checked = True
         self._warn_if_optim_flag_unused(self._flags.applied)
         self._flags.warn_of_unused_flags()
-        named = {} if self._ddp.has_wrapped_model else read_raw_settings_with_sources()
-        shown = [
+        if self._ddp_patches.has_wrapped_model:
+            return
+
+        given_settings = read_raw_settings_with_sources()
+        unused = [
             f"{name}={value} ({source})"
-            for name, (value, source) in named.items()
+            for name, (value, source) in given_settings.items()
             if name in ("topology", "algorithm", "averaging", "lighthouse", "look_ahead", "same_batch")
         ]
-        if shown:
-            warn_once(
-                f"{', '.join(shown)} was not used: it applies to models that a Trainer trains, that go "
+        if unused:
+            message = (
+                f"{', '.join(unused)} was not used: it applies to models that a Trainer trains, that go "
                 "through accelerator.prepare(), or that are wrapped in DistributedDataParallel."
-                + " same_batch needs a Trainer."
-                * ("same_batch" in named)
             )
+            if "same_batch" in given_settings:
+                message += " same_batch needs a Trainer."
+            warn_once(message)
+
+
+def _asks_for_accumadam(flags: dict[str, str]) -> bool:
+    return flags.get("optim", "").lower() in ACCUMADAM_NAMES
+
+
+def _warn_of_settings_that_need_our_optimizer(settings: Settings, uses_accumadam: bool) -> None:
+    if settings.algorithm:
+        warn_once(
+            f"algorithm={settings.algorithm} runs with the script's own optimizer, and its state (such as "
+            "outer momentum) restarts whenever all replicas are averaged. To run it as published, "
+            "attach DecentralizedPlugin in the script and use plugin.optimizer()."
+        )
+    if not uses_accumadam and (settings.is_explicitly_set("accum") or settings.is_explicitly_set("horizon")):
+        warn_once("accum and horizon have no effect: the script builds its own optimizer.")
 
 
 def _read_hub_env_variables() -> set[tuple[str, str]]:
@@ -325,7 +363,8 @@ def _read_hub_env_variables() -> set[tuple[str, str]]:
 
 
 def _refuse_decentralized_checkpoint(models: list[nn.Module], folder: str) -> None:
-    if manifest := read_manifest(Path(folder)):
+    manifest = read_manifest(Path(folder))
+    if manifest:
         saved = f"--topology {manifest.get('topology')} --averaging {manifest.get('averaging')}"
         raise CheckpointError(
             f"{folder} was saved with {saved}",

@@ -36,7 +36,7 @@ def _announce_in_rendezvous(original: Method, *args: Any, **kwargs: Any) -> obje
     return announce_in_rendezvous(original, *args, **kwargs)
 
 
-def _is_own_gpu_first() -> bool:
+def _is_worker_gpu_at_index_zero() -> bool:
     """Return whether ``same_batch`` has given this worker's GPU the index 0, whatever its local rank."""
     return os.environ.get("CUDA_VISIBLE_DEVICES", "").partition(",")[0] == os.environ.get(GPU_VARIABLE)
 
@@ -46,17 +46,18 @@ def _create_group_under_same_batch(original: Method, *args: Any, **kwargs: Any) 
     import torch.distributed as dist
     from torch._C._distributed_c10d import PrefixStore
 
-    given = inspect.signature(original).bind(*args, **kwargs).arguments
-    if RESTARTED_VARIABLE in os.environ:  # the launcher's store still has the former groups' addresses
-        given["store"] = PrefixStore("restarted", given["store"])
-    if not (_is_own_gpu_first() and "nccl" in str(dist.BackendConfig(given["backend"]))):
-        return original(**given)
+    arguments = inspect.signature(original).bind(*args, **kwargs).arguments
+    if RESTARTED_VARIABLE in os.environ:
+        # The launcher's store still holds the addresses of the groups from before the restart.
+        arguments["store"] = PrefixStore("restarted", arguments["store"])
+    if not (_is_worker_gpu_at_index_zero() and "nccl" in str(dist.BackendConfig(arguments["backend"]))):
+        return original(**arguments)
     # From torch 2.15 on, NCCL connects here, on the GPU that LOCAL_RANK names. A device_id would also make
     # later groups split this one, which hangs unless the workers of all machines give one.
     local_rank = os.environ["LOCAL_RANK"]
     os.environ["LOCAL_RANK"] = "0"
     try:
-        return original(**given)
+        return original(**arguments)
     finally:
         os.environ["LOCAL_RANK"] = local_rank
 
@@ -71,7 +72,7 @@ def _run_barrier_on_own_gpu(original: Method, *args: Any, **kwargs: Any) -> obje
     options = kwargs.get("opts")
     if options is not None and options.device_ids and os.environ.get(GPU_VARIABLE):
         # Accelerate names the local rank, which under same_batch is another worker's GPU, or none.
-        if _is_own_gpu_first() or options.device_ids[0] >= torch.cuda.device_count():
+        if _is_worker_gpu_at_index_zero() or options.device_ids[0] >= torch.cuda.device_count():
             options.device = torch.device("cuda", 0)
             options.device_ids = [0]
     elif options is not None and options.device == torch.device("cuda") and not options.device_ids:

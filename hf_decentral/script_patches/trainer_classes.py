@@ -17,7 +17,7 @@ from hf_decentral.script_patches.methods import Method, replace_method
 from hf_decentral.startup import find_optim_flag
 from hf_decentral.utils.patch_list import check_trainer_version, is_trainer_supported
 
-# The modules of transformers from which scripts import these names.
+# Scripts import these classes from these modules of transformers.
 _REPLACED_CLASSES = {
     "trainer": ("Trainer", "TrainingArguments"),
     "trainer_seq2seq": ("Seq2SeqTrainer", "Trainer"),
@@ -29,31 +29,36 @@ _REPLACED_CLASSES = {
 def patch_trainer_classes() -> None:
     """Replace transformers' Trainers and their arguments by the decentralized ones, in this process."""
     if not is_trainer_supported():
-        call_after_import("transformers.trainer", _refuse_trainers)
-        replace_method(ArgumentParser, "parse_known_args", _refuse_optim_flag)
+        call_after_import("transformers.trainer", _refuse_trainers_of_old_transformers)
+        replace_method(ArgumentParser, "parse_known_args", _refuse_optim_flag_of_old_transformers)
         return
-    ours = import_module("hf_decentral.trainer")
-    mixin, stock = ours.DecentralizedTrainer.__bases__
-    _copy_class_location(ours.DecentralizedTrainer, stock)
-    _copy_class_location(ours.DecentralizedSeq2SeqTrainer, ours.DecentralizedSeq2SeqTrainer.__bases__[0])
-    _expose_stock_methods(mixin, stock)
+    trainer_package = import_module("hf_decentral.trainer")
+    mixin, stock = trainer_package.DecentralizedTrainer.__bases__
+    _copy_class_location(trainer_package.DecentralizedTrainer, stock)
+    seq2seq_trainer = trainer_package.DecentralizedSeq2SeqTrainer
+    _copy_class_location(seq2seq_trainer, seq2seq_trainer.__bases__[0])
+    _copy_stock_signatures_and_source(mixin, stock)
+
     for module_name, names in _REPLACED_CLASSES.items():
         module = import_module(f"transformers.{module_name}")
         for name in names:
-            setattr(module, name, getattr(ours, f"Decentralized{name}"))
-    # Last, because importing a Trainer can replace sys.modules["transformers"]. A later replacement finds
-    # the names in the modules above.
+            setattr(module, name, getattr(trainer_package, f"Decentralized{name}"))
+
+    # The top-level package comes last, because importing a Trainer can replace sys.modules["transformers"].
+    # If it is replaced again later, it finds our classes in the modules above.
     package = sys.modules["transformers"]
     for name in {name for names in _REPLACED_CLASSES.values() for name in names}:
-        setattr(package, name, getattr(ours, f"Decentralized{name}"))
+        setattr(package, name, getattr(trainer_package, f"Decentralized{name}"))
 
 
-def _refuse_trainers() -> None:
+def _refuse_trainers_of_old_transformers() -> None:
     stock = sys.modules["transformers.trainer"].Trainer
     replace_method(stock, "create_accelerator_and_postprocess", lambda *_: check_trainer_version())
 
 
-def _refuse_optim_flag(original: Method, parser: ArgumentParser, *args: Any, **kwargs: Any) -> Any:
+def _refuse_optim_flag_of_old_transformers(
+    original: Method, parser: ArgumentParser, *args: Any, **kwargs: Any
+) -> Any:
     """Name the version as the cause where the stock arguments would call AccumAdam an invalid choice."""
     choices = getattr(parser._option_string_actions.get("--optim"), "choices", None) or ()
     if "adamw_torch" in choices and find_optim_flag(sys.argv).lower().startswith("accumadam"):
@@ -61,39 +66,42 @@ def _refuse_optim_flag(original: Method, parser: ArgumentParser, *args: Any, **k
     return original(parser, *args, **kwargs)
 
 
-def _copy_class_location(ours: type, stock: type) -> None:
+def _copy_class_location(replacement: type, stock: type) -> None:
     """Copy the attributes by which ``inspect`` finds a class's module and source, and pickle the class."""
     for name in ("__module__", "__qualname__", "__firstlineno__"):
-        if hasattr(stock, name):  # the last one is new in Python 3.13
-            setattr(ours, name, getattr(stock, name))
+        if hasattr(stock, name):  # __firstlineno__ is new in Python 3.13.
+            setattr(replacement, name, getattr(stock, name))
 
 
-def _expose_stock_methods(mixin: Any, stock: type) -> None:
+def _copy_stock_signatures_and_source(mixin: Any, stock: type) -> None:
     """Give our overrides the stock signatures and source, and keep them around edits of that source."""
     names = [name for name in vars(mixin) if inspect.isfunction(getattr(stock, name, None))]
     for name in names:
         update_wrapper(getattr(mixin, name), getattr(stock, name))
 
-    # A metaclass would see each edit at once, but conflict with that of a subclass's other bases.
+    # Edits are looked for when a Trainer is created. A metaclass would see them at once, but it would
+    # conflict with the metaclass of a subclass's other bases.
     @wraps(mixin.__init__)
-    def create(kind: type, /, *args: Any, **kwargs: Any) -> Any:
-        for owner in kind.__mro__[: kind.__mro__.index(mixin)]:
+    def create_trainer(trainer_class: type, /, *args: Any, **kwargs: Any) -> Any:
+        for owner in trainer_class.__mro__[: trainer_class.__mro__.index(mixin)]:
             for name in vars(owner).keys() & names:
                 if _is_recompiled(getattr(owner, name), getattr(mixin, name)):
                     _restore_override(owner, name, mixin, stock)
-        return super(mixin, kind).__new__(kind)
+        return super(mixin, trainer_class).__new__(trainer_class)
 
-    mixin.__new__ = staticmethod(create)
+    mixin.__new__ = staticmethod(create_trainer)
 
 
 def _is_recompiled(method: object, original: Method) -> bool:
     """Return whether a method was compiled from a string, with the original's header and docstring."""
     if not inspect.isfunction(method) or hasattr(method, "__wrapped__"):
         return False
-    return inspect.getfile(method).startswith("<") and _read_header(method) == _read_header(original)
+    return inspect.getfile(method).startswith("<") and _list_signature_and_docstring_words(
+        method
+    ) == _list_signature_and_docstring_words(original)
 
 
-def _read_header(method: Method) -> list[str]:
+def _list_signature_and_docstring_words(method: Method) -> list[str]:
     return [*inspect.signature(method).parameters, *method.__annotations__, *(method.__doc__ or "").split()]
 
 
@@ -102,12 +110,13 @@ def _restore_override(owner: type, name: str, mixin: type, stock: type) -> None:
     edited = vars(owner)[name]
 
     @wraps(edited)
-    def call(*args: Any, **kwargs: Any) -> Any:
+    def call_override(*args: Any, **kwargs: Any) -> Any:
         unedited = inspect.getattr_static(stock, name)
-        setattr(stock, name, edited)  # only meanwhile, since the script may undo its patch
+        # The stock class has the edit only during this call, since the script may undo its patch later.
+        setattr(stock, name, edited)
         try:
             return getattr(mixin, name)(*args, **kwargs)
         finally:
             setattr(stock, name, unedited)
 
-    setattr(owner, name, staticmethod(call) if isinstance(edited, staticmethod) else call)
+    setattr(owner, name, staticmethod(call_override) if isinstance(edited, staticmethod) else call_override)

@@ -35,7 +35,7 @@ class EarlyZeroGroups:
         self._resolve_settings = resolve_settings
         self._has_training_args = has_training_args
         self._has_partitioned = False
-        call_after_import("deepspeed", self._watch_partitioning)
+        call_after_import("deepspeed", self._patch_zero_init)
         replace_method(Accelerator, "__init__", self._init_accelerator)
 
     def _init_accelerator(
@@ -43,13 +43,16 @@ class EarlyZeroGroups:
     ) -> None:
         """Choose ZeRO's groups at once, since a loop loads its model before the plugin is attached."""
         original(accelerator, *args, **kwargs)
-        if not self._has_training_args() and (deepspeed := find_deepspeed_plugin()):
-            choose_zero_groups(deepspeed, self._resolve_settings())
+        if self._has_training_args():
+            return
+        deepspeed_plugin = find_deepspeed_plugin()
+        if deepspeed_plugin:
+            choose_zero_groups(deepspeed_plugin, self._resolve_settings())
 
-    def _watch_partitioning(self) -> None:
-        replace_method(sys.modules["deepspeed"].zero.Init, "__init__", self._start_partitioning)
+    def _patch_zero_init(self) -> None:
+        replace_method(sys.modules["deepspeed"].zero.Init, "__init__", self._choose_groups_and_run_zero_init)
 
-    def _start_partitioning(self, original: Method, *args: Any, **kwargs: Any) -> None:
+    def _choose_groups_and_run_zero_init(self, original: Method, *args: Any, **kwargs: Any) -> None:
         """Choose ZeRO's groups if a model loads before any arguments or Accelerator exist, as in Axolotl."""
         is_early = not (self._has_partitioned or self._has_training_args() or find_deepspeed_plugin())
         self._has_partitioned = True
@@ -61,9 +64,9 @@ class EarlyZeroGroups:
             from hf_decentral.plugin.deepspeed.nodes import choose_groups
 
             if not dist.is_initialized():
-                deepspeed.init_distributed()  # as the original would
+                deepspeed.init_distributed()  # zero.Init would do this too, but the groups need it first.
             choose_groups(config, self._resolve_settings())
-            original = deepspeed.zero.Init.__init__  # choosing has wrapped it
+            original = deepspeed.zero.Init.__init__  # choose_groups() has wrapped this method.
         original(*args, **kwargs)
 
 

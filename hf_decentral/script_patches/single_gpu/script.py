@@ -26,8 +26,10 @@ class SingleGpuPatches:
         seed_generators(seed)
         self._draws = ResumedDraws()
         if self.role.is_first:
-            other = ", except that `random` has this run's seed" * bool(os.environ.get(RANDOM_SEED_VARIABLE))
-            print_status(f"{PREFIX} What the script does not seed is drawn from script_seed={seed}{other}.")
+            message = f"{PREFIX} What the script does not seed is drawn from script_seed={seed}"
+            if os.environ.get(RANDOM_SEED_VARIABLE):
+                message += ", except that `random` has this run's seed"
+            print_status(f"{message}.")
         else:
             os.environ.setdefault("WANDB_MODE", "disabled")  # wandb.init() then records nothing
         folder = find_shared_folder()

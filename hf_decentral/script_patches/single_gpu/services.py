@@ -65,7 +65,9 @@ class HubPatches:
         print_notice_once(f"{original.__name__}() is left to the first worker.")
         if original.__name__ == "create_repo":  # callers read its repo_id
             given = inspect.signature(original).bind_partial(owner, *args).arguments | kwargs
-            name = "unknown/" * ("/" not in given["repo_id"]) + given["repo_id"]  # the account needs a token
+            name = given["repo_id"]
+            if "/" not in name:
+                name = f"unknown/{name}"  # Looking up the account's name would need a token.
             return import_module("huggingface_hub").RepoUrl(f"{owner.endpoint}/{name}", owner.endpoint)
         if kwargs.get("run_as_future"):
             done: Future[None] = Future()

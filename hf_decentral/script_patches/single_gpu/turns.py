@@ -140,7 +140,9 @@ class FileTurns:
             self.wait_until_closed(path, since=0.0, writer=first)
         if opens and first.changed.get(path) == stage:
             self._journal.record("call", read)
-        for worker in [] if self._earlier else self._others:
+        if self._earlier:
+            return
+        for worker in self._others:
             if worker.polled_in == stage and worker.has_affected(path, stage):
                 self._wait_until("read", partial(worker.has_finished, stage))
                 self.wait_until_closed(path, since=0.0, writer=worker)
@@ -171,7 +173,8 @@ class FileTurns:
         """Wait until a writer, or each earlier worker, has closed a file, or the file has stopped growing."""
         if self._first.pause and writer is None:
             self.wait_for_first(lambda: path not in self._first.writing)
-        for other in [writer] if writer else self._earlier:
+        writers = [writer] if writer else self._earlier
+        for other in writers:
             with suppress(OSError):
                 while not other.has_finished(self._journal.read_stage()) and path in other.writing:
                     idle_seconds = time.time() - max(since, os.path.getmtime(path))
