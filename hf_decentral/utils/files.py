@@ -28,11 +28,11 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# Limits of a configuration file. Values are counted with YAML's aliases expanded.
+# A configuration file must stay within these limits. Values are counted with YAML's aliases expanded.
 MAX_BYTES = 16 << 20
 MAX_DEPTH = 32
 MAX_VALUES = 500_000
-_TOO_DEEP = f"it is nested deeper than the limit of {MAX_DEPTH} levels"
+_TOO_DEEP_MESSAGE = f"it is nested deeper than the limit of {MAX_DEPTH} levels"
 
 
 class _DecimalYamlLoader(yaml.SafeLoader):
@@ -67,29 +67,33 @@ def read_config_dict(path: Path, on_duplicate_key: Callable[[str], None] = logge
 def read_yaml_or_json(path: Path, on_duplicate_key: Callable[[str], None] = logger.warning) -> Any:
     """Read a file as `read_config_dict` does, but accept any top-level value, such as a list."""
     text = read_text(path)
-    repeated: list[str] = []
+    duplicate_key_messages: list[str] = []
 
     def build_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-        repeated.extend(_describe_duplicate_keys(path, (key for key, _ in pairs)))
+        duplicate_key_messages.extend(_describe_duplicate_keys(path, (key for key, _ in pairs)))
         return dict(pairs)
 
     try:
         content = json.loads(text, object_pairs_hook=build_object)
     except RecursionError:
-        raise ValueError(_TOO_DEEP) from None
+        raise ValueError(_TOO_DEEP_MESSAGE) from None
     except ValueError:
-        try:
-            # Not ConfigYamlLoader: run folders record a recipe's 6e-4 as that text, and are compared by it.
-            content = yaml.SafeLoader("").construct_document(
-                _parse_yaml_to_nodes(text, _DecimalYamlLoader, path, on_duplicate_key)
-            )
-        except (yaml.YAMLError, LookupError, AttributeError) as error:  # the last two: `!!bool maybe`
-            raise ValueError(f"no valid YAML: {' '.join(str(error).split())}") from error
-    else:
-        _list_nested_values(content)
-        for message in repeated:
-            on_duplicate_key(message)
+        return _parse_yaml(text, path, on_duplicate_key)
+
+    _list_nested_values(content)  # This raises if the content exceeds the limits.
+    for message in duplicate_key_messages:
+        on_duplicate_key(message)
     return content
+
+
+def _parse_yaml(text: str, path: Path, on_duplicate_key: Callable[[str], None]) -> Any:
+    try:
+        # ConfigYamlLoader would read 6e-4 as a number, but run folders store and compare that text.
+        root = _parse_yaml_to_nodes(text, _DecimalYamlLoader, path, on_duplicate_key)
+        return yaml.SafeLoader("").construct_document(root)
+    except (yaml.YAMLError, LookupError, AttributeError) as error:
+        # PyYAML raises the last two for a value that does not fit its tag, such as `!!bool maybe`.
+        raise ValueError(f"no valid YAML: {' '.join(str(error).split())}") from error
 
 
 def read_config_as_yaml_nodes(path: Path) -> yaml.Node:
@@ -99,7 +103,7 @@ def read_config_as_yaml_nodes(path: Path) -> yaml.Node:
     text = read_text(path)
     with suppress(ValueError, RecursionError):
         json.loads(text)
-        text = text.replace("\t", " ")  # YAML rejects tabs, which in valid JSON are only ever spacing
+        text = text.replace("\t", " ")  # YAML rejects tabs, which in valid JSON are only spacing.
     return _parse_yaml_to_nodes(text, ConfigYamlLoader, path, logger.warning)
 
 
@@ -129,17 +133,20 @@ def _parse_yaml_to_nodes(
     try:
         root: yaml.Node | None = yaml.compose(text, loader)
     except RecursionError:
-        raise ValueError(_TOO_DEEP) from None
+        raise ValueError(_TOO_DEEP_MESSAGE) from None
     except yaml.YAMLError as error:
         hint = " (it contains a no-break space; use plain spaces)" if "\N{NO-BREAK SPACE}" in text else ""
         cause = str(error)
-        if isinstance(error, yaml.MarkedYAMLError) and (mark := error.problem_mark):
+        if isinstance(error, yaml.MarkedYAMLError) and error.problem_mark:
+            mark = error.problem_mark
             cause = f"{error.problem} at line {mark.line + 1}, column {mark.column + 1}"
             if error.context and error.context_mark:
                 cause += f" ({error.context} at line {error.context_mark.line + 1})"
         raise ValueError(f"no valid YAML{hint}: {' '.join(cause.split())}") from error
     if root is None:
         raise ValueError("it is empty")
+
+    # An alias repeats a node, whose keys should be reported only once.
     for node in dict.fromkeys(_list_nested_values(root)):
         if isinstance(node, yaml.MappingNode):
             keys = (key.value for key, _ in node.value if isinstance(key, yaml.ScalarNode))
@@ -157,15 +164,16 @@ def _list_nested_values(root: Any) -> list[Any]:
     for _ in range(MAX_DEPTH + 1):
         start = len(values)
         for value in level:
-            values.extend(_list_children(value))
+            values.extend(_list_child_values(value))
             if len(values) > MAX_VALUES:
                 raise ValueError(f"it holds more than the limit of {MAX_VALUES:,} values")
-        if not (level := values[start:]):
+        level = values[start:]
+        if not level:
             return values
-    raise ValueError(_TOO_DEEP)
+    raise ValueError(_TOO_DEEP_MESSAGE)
 
 
-def _list_children(value: Any) -> list[Any]:
+def _list_child_values(value: Any) -> list[Any]:
     if isinstance(value, yaml.MappingNode):
         return [node for pair in value.value for node in pair]
     if isinstance(value, yaml.SequenceNode):
@@ -185,7 +193,7 @@ def _describe_duplicate_keys(path: Path, keys: Iterable[str]) -> list[str]:
 
 def make_console(width: int = 160) -> Console:
     """Return a rich console for tables. Outside a terminal it is at least ``width`` columns wide."""
-    from rich.console import Console  # imported late: training needs this module, but not rich
+    from rich.console import Console  # Training imports this module, and should not load rich.
 
     console = Console(highlight=False)
     return console if console.is_terminal else Console(width=max(width, console.width), highlight=False)
@@ -238,7 +246,7 @@ def write_text(path: Path, text: str) -> None:
         if path.exists() and not path.is_file():
             path.write_text(text, encoding="utf-8")
             return
-        # Hosts that share the folder may write at the same time.
+        # The name is unique, because hosts that share the folder may write at the same time.
         temporary = path.with_name(f"{path.name}.{socket.gethostname()}.{os.getpid()}.part")
         temporary.write_text(text, encoding="utf-8")
         os.replace(temporary, path)
@@ -256,7 +264,7 @@ def check_writable(path: Path) -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
         if path.is_dir():
             raise not_writable_error(path, "it is a folder")
-        if path.is_file() or not path.exists():  # a device or a pipe needs no new file
+        if path.is_file() or not path.exists():  # A device or a pipe needs no new file.
             # Permissions are not enough: some file systems accept no new files at all.
             tempfile.TemporaryFile(dir=path.resolve().parent).close()
     except OSError as error:

@@ -27,11 +27,13 @@ RUN_VARIABLE = "HF_DECENTRAL_RUN_ID"
 """For a launcher on a machine of ``--ssh``: the id of its run, whose record lies in the working folder."""
 SAVED_VARIABLE = "HF_DECENTRAL_SAVED"
 """Names a file that the workers create once the save after a signal is complete. A Slurm job sets it."""
-SHUTDOWN_SECONDS = 30  # the default of torch's launcher
+SHUTDOWN_SECONDS = 30  # This is the default of torch's launcher.
 FORWARD_ATTEMPTS = 8
 FORWARD_REQUESTS = "hf_decentral/launch/forwards"
-"""The store's key for lines of ``SSH_INDEX PORT ID STRIPE``. ``KEY/LINE`` gets a problem, or nothing."""
-_declared: set[Path] = set()
+"""The store's key under which workers request forwarded ports, in lines of ``SSH_INDEX PORT ID STRIPE``.
+The launcher answers under ``KEY/LINE``, with an error message or an empty string.
+"""
+_declared_outputs: set[Path] = set()
 
 
 @dataclass(frozen=True)
@@ -76,8 +78,11 @@ class LaunchInfo:
     def list_machines(self, ranks: Iterable[int]) -> list[int]:
         """Return the machine of each of these global ranks; nothing under another launcher."""
         machines = [machine for machine, workers in enumerate(self.workers) for _ in range(workers)]
-        is_alone = os.environ.get("WORLD_SIZE") == os.environ.get("LOCAL_WORLD_SIZE")  # as with --elastic
-        return [0 if is_alone else machines[rank] for rank in ranks] if machines else []
+        if not machines:
+            return []
+        # Under --elastic, each machine has a process group of its own, so all ranks are on one machine.
+        is_single_machine_group = os.environ.get("WORLD_SIZE") == os.environ.get("LOCAL_WORLD_SIZE")
+        return [0 if is_single_machine_group else machines[rank] for rank in ranks]
 
     def to_environment(self) -> dict[str, str]:
         """Return the variable from which :func:`read_launch_info` reads this description."""
@@ -107,34 +112,36 @@ def is_in_detached_run() -> bool:
 
 def declare_output_folder(folder: str | os.PathLike[str]) -> None:
     """Tell the launcher, if there is one, that the script writes its results to a folder."""
-    if not _is_declared(folder):
-        _declare(folder)
+    if not _is_in_declared_output(folder):
+        _declare_output(folder)
 
 
 def declare_checkpoint_folder(folder: str | os.PathLike[str], keep: int | None) -> None:
     """Declare an output folder in which the script keeps at most ``keep`` checkpoints; None or 0 for all."""
-    _declare(folder, keep=int(keep) if keep and keep > 0 else None)
+    _declare_output(folder, keep=int(keep) if keep and keep > 0 else None)
 
 
 def declare_output_file(path: str | os.PathLike[str]) -> None:
     """Tell the launcher, if there is one, that the script writes a file."""
-    if not _is_declared(path):
-        _declare(path, is_file=True)
+    if not _is_in_declared_output(path):
+        _declare_output(path, is_file=True)
 
 
-def _is_declared(path: str | os.PathLike[str]) -> bool:
-    real = Path(os.path.realpath(path))  # a link may lead out of a declared folder
-    return not _declared.isdisjoint((real, *real.parents))
+def _is_in_declared_output(path: str | os.PathLike[str]) -> bool:
+    real_path = Path(os.path.realpath(path))  # A symbolic link may lead out of a declared folder.
+    return not _declared_outputs.isdisjoint((real_path, *real_path.parents))
 
 
-def _declare(path: str | os.PathLike[str], **details: object) -> None:
-    if outputs := os.environ.get(OUTPUTS_VARIABLE):
-        _declared.add(Path(os.path.realpath(path)))
+def _declare_output(path: str | os.PathLike[str], **details: object) -> None:
+    outputs = os.environ.get(OUTPUTS_VARIABLE)
+    if outputs:
+        _declared_outputs.add(Path(os.path.realpath(path)))
         append_output(Path(outputs), path, **details)
 
 
 def append_output(outputs: Path, path: str | os.PathLike[str], **details: object) -> None:
     """Add a path to a run's list of outputs. A full disk must not end the run."""
     entry = {"path": os.path.abspath(path), "is_relative": not os.path.isabs(path), **details}
-    with suppress(OSError), io.FileIO(outputs, "a") as file:  # past the patches of a script's open()
+    # FileIO bypasses open(), which is patched under same_batch.
+    with suppress(OSError), io.FileIO(outputs, "a") as file:
         file.write(f"{json.dumps(entry)}\n".encode())

@@ -13,12 +13,12 @@ from hf_decentral.utils.launched import read_launch_info
 
 logger = logging.getLogger(__name__)
 PREFIX = "hf-decentral:"
-_RULE = "=" * 79
+_SEPARATOR = "=" * 79
 
 
 def clear_progress_bars() -> AbstractContextManager[None]:
     """Return a context in which a line on standard error is not appended to a progress bar."""
-    tqdm = sys.modules.get("tqdm")  # if it is not loaded, there is no progress bar to clear
+    tqdm = sys.modules.get("tqdm")  # If tqdm is not loaded, there is no progress bar to clear.
     return tqdm.tqdm.external_write_mode(sys.stderr, nolock=True) if tqdm else nullcontext()
 
 
@@ -26,7 +26,7 @@ def print_status(line: str) -> None:
     """Log a status line at INFO, and print it on standard error if the log would not show it."""
     with clear_progress_bars():
         logger.info(line)
-        if not _logs_status():
+        if not _does_log_show_status():
             sys.stderr.write(f"{line}\n")
 
 
@@ -36,25 +36,29 @@ def join_lines(*lines: str) -> str:
 
 
 def print_startup_message(line: str) -> None:
-    """Print a run's startup message. In a script's log on the console, it stands between two rules."""
-    is_in_script_log = _logs_status() and any(map(_is_console, logging.getLogger().handlers))
-    print_status(f"\n{_RULE}\n{line}\n{_RULE}" if is_in_script_log else line)
+    """Print a run's startup message. In a script's log on the console, it stands between separator lines."""
+    is_in_script_log = _does_log_show_status() and any(map(_is_console, logging.getLogger().handlers))
+    print_status(f"\n{_SEPARATOR}\n{line}\n{_SEPARATOR}" if is_in_script_log else line)
 
 
 def _is_console(handler: logging.Handler) -> bool:
     return getattr(handler, "stream", None) in (sys.stdout, sys.stderr)
 
 
-def _logs_status() -> bool:
+def _does_log_show_status() -> bool:
     """Return whether our INFO messages are logged, and no level or filter keeps them off the console."""
     record = logger.makeRecord(logger.name, logging.INFO, __file__, 0, PREFIX, (), None)
     if not (logger.isEnabledFor(logging.INFO) and logger.hasHandlers() and logger.filter(record)):
         return False
+
     handlers = logging.getLogger().handlers
-    # A console's stream may be wrapped, so any handler that has no file may be one.
-    shown = [handler for handler in handlers if not isinstance(handler, logging.FileHandler)] or handlers
-    accepting = [handler for handler in shown if handler.level <= logging.INFO and handler.filter(record)]
-    return accepting == shown or any(map(_is_console, accepting))
+    # A console's stream may be wrapped, so any handler that writes no file may be the console.
+    possible_consoles = [handler for handler in handlers if not isinstance(handler, logging.FileHandler)]
+    candidates = possible_consoles or handlers
+    accepting = [
+        handler for handler in candidates if handler.level <= logging.INFO and handler.filter(record)
+    ]
+    return accepting == candidates or any(_is_console(handler) for handler in accepting)
 
 
 @cache
@@ -83,9 +87,10 @@ def format_seconds(value: float) -> str:
 
 def format_with_unit(value: float, unit: str) -> str:
     """Return an amount such as "1.5 MB"."""
-    scales = ((1e9, "G"), (1e6, "M"), (1e3, "k"))
-    scale, prefix = next(((scale, prefix) for scale, prefix in scales if value >= scale), (1, ""))
-    return f"{_format_number(value / scale)} {prefix}{unit}"
+    for scale, prefix in ((1e9, "G"), (1e6, "M"), (1e3, "k")):
+        if value >= scale:
+            return f"{_format_number(value / scale)} {prefix}{unit}"
+    return f"{_format_number(value)} {unit}"
 
 
 def describe_workers(workers: int, processes: int, nodes: Sequence[Sequence[int]] = ()) -> str:

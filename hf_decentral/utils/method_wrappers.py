@@ -23,16 +23,16 @@ class TrainerLayer(IntEnum):
     PLUGIN = auto()
     CALIBRATION = auto()
     DEEPSPEED = auto()
-    TRL_METHODS = auto()  # these call the class's function with a stand-in for the Trainer
-    STREAM_START = auto()  # after BALANCE has agreed on a step's shares
+    TRL_METHODS = auto()  # These wrappers call the class's function with a stand-in for the Trainer.
+    STREAM_START = auto()  # Streamed gossip sends only after BALANCE has agreed on a step's shares.
     LOCKSTEP = auto()
     CHECKPOINTS = auto()
     AVERAGED_WEIGHTS = auto()
-    OPTIMIZER_MODE = auto()  # a schedule-free optimizer changes the weights before they are averaged
+    OPTIMIZER_MODE = auto()  # A schedule-free optimizer must change the weights before they are averaged.
     TRL_METRICS = auto()
     BALANCE = auto()
-    ELASTIC = auto()  # it chooses the position in the data that balancing reads from
-    SAME_BATCH = auto()  # it undoes the loader's sharding among the workers
+    ELASTIC = auto()  # Elastic training chooses the position in the data that BALANCE reads from.
+    SAME_BATCH = auto()  # same_batch undoes the loader's sharding among the workers.
     STREAM_END = auto()
     TIMING = auto()
 
@@ -40,12 +40,12 @@ class TrainerLayer(IntEnum):
 class AcceleratorLayer(IntEnum):
     """The features that wrap an Accelerator's methods, from the innermost to the outermost."""
 
-    GRADIENT_SYNC = auto()  # it extends the DDP options that PLUGIN sets
+    GRADIENT_SYNC = auto()  # These wrappers extend the DDP options that PLUGIN sets.
     BACKEND = auto()
     MODEL_SAVES = auto()
     HANDLER = auto()
-    PLUGIN = auto()  # it averages the parameters before HANDLER releases them
-    CALL_TRACKING = auto()  # it tells the other workers of a collective before PLUGIN waits in it
+    PLUGIN = auto()  # The plugin must average the parameters before HANDLER releases them.
+    CALL_TRACKING = auto()  # The other workers must learn of a collective before PLUGIN waits in it.
     UNMODIFIED_SCRIPT = auto()
     QUIET_READS = auto()
     SIGNALS = auto()
@@ -64,7 +64,8 @@ class Declaration(NamedTuple):
     package: str
 
 
-DECLARATIONS: dict[Method, Declaration] = {}  # of the modules that are loaded
+# A wrapper is added here when its module is imported.
+DECLARATIONS: dict[Method, Declaration] = {}
 
 
 class WrappedMethod(partial[Any]):
@@ -73,6 +74,7 @@ class WrappedMethod(partial[Any]):
     Attributes:
         original: what the innermost wrapper calls: the script's earlier patch of the instance, or else
             the class's current method.
+        wrappers: the wrapper of each layer.
     """
 
     original: Method
@@ -81,8 +83,8 @@ class WrappedMethod(partial[Any]):
     __wrapped__: Method
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        """Run the chain, unless a patch inside it makes this call."""
-        if isinstance(self.original, _ClassMethod) and self.original.is_in_later_patch:
+        """Run the wrappers, unless they are running already and a later patch of the class calls back."""
+        if isinstance(self.original, _ClassMethodCaller) and self.original.is_in_later_patch:
             return self.original.call_unpatched(*args, **kwargs)
         return super().__call__(*args, **kwargs)
 
@@ -93,57 +95,65 @@ class WrappedMethod(partial[Any]):
         return method
 
 
-class _ClassMethod:
+class _ClassMethodCaller:
     """Calls the class's current method for an instance.
 
-    A later patch of the class may call the instance's method as it was, which the script has saved. That is
-    the chain, whose wrappers are running already. So it must then lead to the method from before the patch.
+    A script may save ``instance.method``, which is the chain of wrappers, and then patch the class with a
+    function that calls what it saved. The wrappers are running already then, so that call must go straight to
+    the method from before the patch. Otherwise it would recurse forever.
     """
 
     def __init__(self, target: object, name: str, unpatched: Any) -> None:
         self._target = target
         self._name = name
-        self._unpatched = unpatched
+        self._unpatched_method = unpatched
         self.is_in_later_patch = False
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        method = _find_in_class(self._target, self._name)
-        with nullcontext() if method is self._unpatched else self._enter_later_patch():
+        method = _find_method_in_class(self._target, self._name)
+        is_patched = method is not self._unpatched_method
+        with self._enter_later_patch() if is_patched else nullcontext():
             return _bind_method(method, self._target)(*args, **kwargs)
 
     def call_unpatched(self, /, *args: Any, **kwargs: Any) -> Any:
-        return _bind_method(self._unpatched, self._target)(*args, **kwargs)
+        return _bind_method(self._unpatched_method, self._target)(*args, **kwargs)
 
     @contextmanager
     def _enter_later_patch(self) -> Iterator[None]:
-        """Give the instance a new chain meanwhile, for a method that calls itself, as ``evaluate`` does."""
+        """Mark that a later patch is running, and give the instance a new chain for that time.
+
+        A method that calls itself, as ``evaluate`` does, then passes through the wrappers again.
+        """
         attributes = vars(self._target)
-        saved = fresh = attributes.get(self._name)
-        if isinstance(saved, WrappedMethod) and saved.original is self:
-            original = _ClassMethod(self._target, self._name, self._unpatched)
-            fresh = attributes[self._name] = _build_chain(
-                original, saved.wrappers, self._name, saved.__wrapped__
+        running_chain = attributes.get(self._name)
+        new_chain = None
+        if isinstance(running_chain, WrappedMethod) and running_chain.original is self:
+            original = _ClassMethodCaller(self._target, self._name, self._unpatched_method)
+            new_chain = _build_wrapper_chain(
+                original, running_chain.wrappers, self._name, running_chain.__wrapped__
             )
+            attributes[self._name] = new_chain
+
         self.is_in_later_patch = True
         try:
             yield
         finally:
             self.is_in_later_patch = False
-            if fresh is not saved and attributes.get(self._name) is fresh:
-                attributes[self._name] = saved
+            if new_chain is not None and attributes.get(self._name) is new_chain:
+                attributes[self._name] = running_chain
 
 
 def wraps_method(layer: Layer, *names: str) -> Callable[[_Wrapper], _Wrapper]:
     """Declare that a function wraps these methods. It gets the wrapped method, and then its arguments."""
 
-    def declare(wrapper: _Wrapper) -> _Wrapper:
+    def declare_wrapper(wrapper: _Wrapper) -> _Wrapper:
         parts = wrapper.__module__.removeprefix("hf_decentral.").split(".")
         # These three folders only group subpackages.
         package = ".".join(parts[:2]) if parts[0] in ("job", "sync", "tools") else parts[0]
         DECLARATIONS[wrapper] = Declaration(layer, names, package)
         return wrapper
 
-    return declare
+    return declare_wrapper
 
 
 def install_wrappers(target: object, *wrappers: Method) -> None:
@@ -160,21 +170,26 @@ def add_wrapper(target: object, name: str, layer: Layer, wrapper: Method) -> Non
     current = getattr(target, name)
     if isinstance(current, WrappedMethod):
         original = current.original
-        wrappers = {**current.wrappers, layer: wrapper}
-        current = current.__wrapped__
+        wrappers = current.wrappers | {layer: wrapper}
+        unwrapped = current.__wrapped__
     else:
-        original = vars(target).get(name) or _ClassMethod(target, name, _find_in_class(target, name))
+        original = vars(target).get(name) or _ClassMethodCaller(
+            target, name, _find_method_in_class(target, name)
+        )
         wrappers = {layer: wrapper}
-    setattr(target, name, _build_chain(original, wrappers, name, current))
+        unwrapped = current
+    setattr(target, name, _build_wrapper_chain(original, wrappers, name, unwrapped))
 
 
-def _build_chain(original: Method, wrappers: dict[Layer, Method], name: str, wrapped: Method) -> Method:
+def _build_wrapper_chain(
+    original: Method, wrappers: dict[Layer, Method], name: str, wrapped: Method
+) -> Method:
     method = original
-    for _, outer in sorted(wrappers.items()):
-        method = WrappedMethod(outer, method)
+    for _, wrapper in sorted(wrappers.items()):
+        method = WrappedMethod(wrapper, method)
         method.original = original
         method.wrappers = wrappers
-        # For inspect.signature(), and for the checks whether a method is the library's.
+        # inspect.signature() reads these, and so do our checks of whether a script has replaced a method.
         method.__name__ = name
         method.__wrapped__ = wrapped
     return method
@@ -182,14 +197,14 @@ def _build_chain(original: Method, wrappers: dict[Layer, Method], name: str, wra
 
 def call_class_method(target: object, name: str, /, *args: Any, **kwargs: Any) -> Any:
     """Call a method as Python would if the instance had no attribute of that name."""
-    return _bind_method(_find_in_class(target, name), target)(*args, **kwargs)
+    return _bind_method(_find_method_in_class(target, name), target)(*args, **kwargs)
 
 
-def _find_in_class(target: object, name: str) -> Any:
-    for kind in type(target).__mro__:
-        if name in vars(kind):
+def _find_method_in_class(target: object, name: str) -> Any:
+    for owner in type(target).__mro__:
+        if name in vars(owner):
             break
-    return vars(kind)[name]
+    return vars(owner)[name]
 
 
 def _bind_method(method: Any, target: object) -> Any:

@@ -1,6 +1,6 @@
 """Tables of things that are chosen by name, and the parser of names with arguments, such as ``top_k(0.01)``.
 
-A row's code is imported only when the row is built, so listing and checking names is fast.
+An entry's code is imported only when the entry is built, so listing and checking names is fast.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ class NameRegistry(dict[str, R]):
     raises a SettingsError that suggests the nearest one.
 
     Args:
-        kind: what error messages call a row, such as ``"topology"``.
-        rows: the rows.
+        kind: what error messages call an entry, such as ``"topology"``.
+        rows: the entries, by name.
     """
 
     def __init__(self, kind: str, rows: Mapping[str, R]) -> None:
@@ -103,7 +103,10 @@ def split_outside_parentheses(text: str) -> list[str]:
     parts = [""]
     depth = 0
     for letter in text:
-        depth += (letter == "(") - (letter == ")")
+        if letter == "(":
+            depth += 1
+        elif letter == ")":
+            depth -= 1
         if letter == "," and depth <= 0:
             parts.append("")
         else:

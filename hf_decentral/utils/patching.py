@@ -10,14 +10,14 @@ from typing import Any
 @contextmanager
 def temporarily_set_attributes(target: object, **methods: object) -> Iterator[None]:
     """Set attributes on one instance or module inside the context."""
-    before = {name: vars(target)[name] for name in methods if name in vars(target)}
+    previous_values = {name: vars(target)[name] for name in methods if name in vars(target)}
     vars(target).update(methods)
     try:
         yield
     finally:
         for name in methods:
             del vars(target)[name]
-        vars(target).update(before)
+        vars(target).update(previous_values)
 
 
 class Overlay:
@@ -30,7 +30,7 @@ class Overlay:
         vars(self).update(replaced, _overlaid=target)
 
     @property  # type: ignore[misc]
-    def __class__(self) -> type:  # for super() and isinstance()
+    def __class__(self) -> type:  # super() and isinstance() must see the target's class.
         return type(self._overlaid)
 
     def __getattr__(self, name: str) -> Any:

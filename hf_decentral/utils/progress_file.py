@@ -14,8 +14,8 @@ from pathlib import Path
 
 from hf_decentral.utils.launched import OUTPUTS_VARIABLE
 
-_PAUSE_SECONDS = 1.0
-_TIMED_WRITES = 200
+_SECONDS_BETWEEN_WRITES = 1.0
+_WRITES_PER_ESTIMATE = 200
 
 
 class ProgressFile:
@@ -24,9 +24,10 @@ class ProgressFile:
     def __init__(self) -> None:
         outputs = os.environ.get(OUTPUTS_VARIABLE) if os.environ.get("LOCAL_RANK") == "0" else None
         self._path = Path(outputs).with_name("progress.json") if outputs else None
-        self._writes: deque[tuple[int, float]] = deque(maxlen=_TIMED_WRITES)  # their steps and times
-        self._latest: tuple[int, int | None, float | None, float] | None = None
-        self._is_due = False
+        # The steps and times of the recent writes give the estimate of the time left.
+        self._recent_writes: deque[tuple[int, float]] = deque(maxlen=_WRITES_PER_ESTIMATE)
+        self._unwritten_progress: tuple[int, int | None, float | None, float] | None = None
+        self._is_write_scheduled = False
         self._lock = threading.Lock()
         if self._path:
             atexit.register(self._flush)
@@ -34,33 +35,33 @@ class ProgressFile:
     def write(self, step: int, total_steps: int | None = None, loss: float | None = None) -> None:
         """Report a finished step. A thread writes it, so that a slow disk delays no step."""
         loss = float(loss) if isinstance(loss, int | float) and math.isfinite(loss) else None
-        self._latest = step, total_steps, loss, time.monotonic()
+        self._unwritten_progress = step, total_steps, loss, time.monotonic()
         if step == total_steps:
             self._flush()
-        elif self._path and not self._is_due:
-            self._is_due = True
-            timer = threading.Timer(_PAUSE_SECONDS if self._writes else 0, self._flush)
+        elif self._path and not self._is_write_scheduled:
+            self._is_write_scheduled = True
+            timer = threading.Timer(_SECONDS_BETWEEN_WRITES if self._recent_writes else 0, self._flush)
             timer.daemon = True
             timer.start()
 
     def _flush(self) -> None:
         with self._lock:
-            latest = self._latest
-            self._latest = None
-            self._is_due = False
+            latest = self._unwritten_progress
+            self._unwritten_progress = None
+            self._is_write_scheduled = False
             if not (self._path and latest):
                 return
-            (step, total_steps, loss, now) = latest
-            writes = self._writes
-            if writes and step < writes[-1][0]:  # another training has begun
+            step, total_steps, loss, now = latest
+            writes = self._recent_writes
+            if writes and step < writes[-1][0]:  # A smaller step means that a new training has begun.
                 writes.clear()
             writes.append((step, now))
-            (first_step, first_time) = writes[0]
+            first_step, first_time = writes[0]
             seconds_left = None
             if total_steps and step > first_step:
                 seconds_left = (now - first_time) / (step - first_step) * (total_steps - step)
             progress = {"step": step, "total_steps": total_steps, "loss": loss, "seconds_left": seconds_left}
-            part = self._path.with_suffix(f".{os.getpid()}")
-            with suppress(OSError):  # a full disk must not end the run here
-                part.write_text(json.dumps(progress))
-                part.replace(self._path)
+            temporary_path = self._path.with_suffix(f".{os.getpid()}")
+            with suppress(OSError):  # A full disk must not end the run here.
+                temporary_path.write_text(json.dumps(progress))
+                temporary_path.replace(self._path)

@@ -15,9 +15,10 @@ from hf_decentral.utils.log import warn_once
 
 PREFIX = "decentral_"
 OPTIM = "optim"
-"""Stands for the flag ``--optim`` in a file or variable. ``Settings`` lacks it, since scripts have theirs."""
-_SECTION = "mpirun_config"
-_ACCELERATE_KEYS = {"compute_environment", "distributed_type", "num_processes", _SECTION}
+"""The key for ``--optim`` in a file or variable. ``Settings`` lacks it, since scripts declare that flag."""
+# Accelerate rejects unknown keys at the top level of its file, but accepts any key in this section.
+_SETTINGS_SECTION = "mpirun_config"
+_ACCELERATE_KEYS = {"compute_environment", "distributed_type", "num_processes", _SETTINGS_SECTION}
 
 
 def read_launch_file(path: Path, path_origin: str) -> dict[str, Any]:
@@ -47,10 +48,10 @@ def read_settings_from_file(
         SettingsError: an unreadable file, a misspelt or misplaced key, or a value of the wrong type.
     """
     content = read_launch_file(path, path_origin)
-    section = content.get(_SECTION) or {}
+    section = content.get(_SETTINGS_SECTION) or {}
     if not isinstance(section, dict):
         raise SettingsError(
-            f"{_SECTION} in {path} is {section!r}",
+            f"{_SETTINGS_SECTION} in {path} is {section!r}",
             "expected indented `name: value` lines",
             "write for example `decentral_topology: aer`, with a space after the colon and no leading dash",
         )
@@ -78,12 +79,14 @@ def _has_usable_value(path: Path, key: str, value: Any) -> bool:
         warn_once(f"{key} in {path} has no value and is ignored.")
         return False
     if isinstance(value, bool) and not isinstance(getattr(Settings, name, None), bool):
+        if name == "balance":
+            advice = "write `speed` to balance, or `equal` not to"
+        else:
+            advice = "remove the line to use the default; the topology `allreduce` turns gossip off"
         raise SettingsError(
             f"{key} in {path} is {value} (YAML reads yes, no, on and off as booleans)",
             "expected a name or a number",
-            "write `speed` to balance, or `equal` not to"
-            if name == "balance"
-            else "remove the line to use the default; the topology `allreduce` turns gossip off",
+            advice,
         )
     if isinstance(value, dict) or (isinstance(value, list) and name not in ("hosts", "balance")):
         raise SettingsError(
@@ -106,24 +109,31 @@ def _check_for_misspelt_keys(path: Path, content: dict[str, Any], known_settings
     Accelerate accepts any key inside a section, so such a setting would be silently ignored.
     """
     for section, key in _iter_section_key_pairs(content):
-        is_read = section in ("", _SECTION)
-        if is_read and key.startswith(PREFIX):
+        may_hold_settings = section in ("", _SETTINGS_SECTION)
+        if may_hold_settings and key.startswith(PREFIX):
             continue
+
         words = re.split(r"[\W_]+", key.strip().lower().removeprefix("hf").lstrip("_-"))
-        prefixed = bool(difflib.get_close_matches(words[0], ["decentral"], cutoff=0.7))
-        stem = "_".join(words[1:] if prefixed else words)
-        nearest = difflib.get_close_matches(stem, [*known_settings, *[OPTIM] * prefixed], n=1, cutoff=0.8)
-        if prefixed or (nearest and (is_read or section.endswith("_config"))):
+        has_similar_prefix = bool(difflib.get_close_matches(words[0], ["decentral"], cutoff=0.7))
+        candidates = list(known_settings)
+        if has_similar_prefix:
+            words = words[1:]
+            candidates.append(OPTIM)
+        nearest = difflib.get_close_matches("_".join(words), candidates, n=1, cutoff=0.8)
+
+        if has_similar_prefix or (nearest and (may_hold_settings or section.endswith("_config"))):
+            location = f"under {section} in {path}" if section else f"in {path}"
             raise SettingsError(
-                f"{key!r} {f'under {section} ' if section else ''}in {path} would be ignored",
-                f"expected settings that begin with {PREFIX!r}, directly under {_SECTION}",
+                f"{key!r} {location} would be ignored",
+                f"expected settings that begin with {PREFIX!r}, directly under {_SETTINGS_SECTION}",
                 f"did you mean {PREFIX + nearest[0]!r}?" if nearest else "write `decentral_topology: aer`",
             )
-        if section == _SECTION and not _is_launcher_option(key):
+        if section == _SETTINGS_SECTION and not _is_launcher_option(key):
             warn_once(f"{key!r} in {path} is not a setting of Accelerate or hf_decentral; ignored.")
 
 
 def _is_launcher_option(key: str) -> bool:
-    from accelerate.commands.launch import launch_command_parser  # slow to import, and rarely needed
+    # This module is slow to import, and most files never need it.
+    from accelerate.commands.launch import launch_command_parser
 
     return key.startswith("mpirun_") or key in vars(launch_command_parser().parse_args(["script"]))

@@ -1,13 +1,14 @@
 """Reconcile settings that depend on each other.
 
-A weaker source may set what a stronger one makes needless: a launch file's topology yields to an algorithm on
-the command line. Settings that conflict within one source are an error. One that is dropped gets a warning.
+A source of lower precedence may set what a higher one makes needless: a launch file's topology yields to an
+algorithm on the command line. A setting that is dropped gets a warning. Settings that conflict within one
+source are an error.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from hf_decentral.errors import SettingsError, out_of_range_error, unsupported_period_error
 from hf_decentral.job.config.settings import Settings, import_algorithms_module
@@ -23,6 +24,9 @@ from hf_decentral.sync.gossip.averaging.rules import parse_per_parameter_rules
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.network import LIGHTHOUSE_COMM_TIMEOUT, split_host_port
 
+if TYPE_CHECKING:
+    from hf_decentral.optimizers.algorithms import Algorithm
+
 
 def resolve_interdependent_settings(
     values: dict[str, Any], sources: dict[str, str], precedence: Mapping[str, int], is_gossip_averaging: bool
@@ -37,26 +41,35 @@ def resolve_interdependent_settings(
     """
     _apply_algorithm_settings(values, sources, precedence)
     _merge_workers_per_host_into_hosts(values, sources, precedence)
-    _imply_topology_of_stream(values, sources)
+    _set_topology_for_streamed_gossip(values, sources)
     _resolve_auto_topology_conflicts(values, sources, precedence)
-    is_overridden = values["topology"] == ALLREDUCE and precedence["averaging"] > precedence["topology"]
-    if is_overridden and (is_gossip_averaging or not is_gradient_format(values["averaging"])):
-        _drop("averaging", values, sources, "it was given for gossip, and this run uses plain All-Reduce")
+
+    all_reduce_outranks_averaging = (
+        values["topology"] == ALLREDUCE and precedence["topology"] < precedence["averaging"]
+    )
+    if all_reduce_outranks_averaging and (is_gossip_averaging or not is_gradient_format(values["averaging"])):
+        _drop_setting(
+            "averaging", values, sources, "it was given for gossip, and this run uses plain All-Reduce"
+        )
     _resolve_averaging_conflicts(values, sources)
     if values["topology"] == ALLREDUCE:
         drop_gossip_settings(values, sources)
+
     _complete_fault_tolerance_settings(values, sources)
     if not values["same_batch"] or sources["script_seed"] == "argument":
-        _drop("script_seed", values, sources, "it needs same_batch, and both before the script starts")
+        _drop_setting(
+            "script_seed", values, sources, "it needs same_batch, and both before the script starts"
+        )
 
 
 def drop_gossip_settings(values: dict[str, Any], sources: dict[str, str]) -> None:
     """Reset the settings that All-Reduce does not use, in place, with a warning."""
     for name in ("order", "delay", "gossip_between"):
-        _drop(name, values, sources, "it applies to gossip, and this run uses All-Reduce")
+        _drop_setting(name, values, sources, "it applies to gossip, and this run uses All-Reduce")
 
 
-def _drop(name: str, values: dict[str, Any], sources: dict[str, str], reason: str) -> None:
+def _drop_setting(name: str, values: dict[str, Any], sources: dict[str, str], reason: str) -> None:
+    """Reset a setting to its default, and warn that its value is ignored for this reason."""
     if values[name] != getattr(Settings, name):
         warn_once(f"{name}={values[name]} ({sources.get(name, 'argument')}) is ignored: {reason}.")
         values[name] = getattr(Settings, name)
@@ -71,7 +84,7 @@ def _apply_algorithm_settings(
     A setting keeps its value if its source has at least the precedence of the algorithm's source.
     """
     name = values["algorithm"]
-    own = precedence["algorithm"]
+    algorithm_precedence = precedence["algorithm"]
     if name is None:
         if values["period"] is not None:
             raise unsupported_period_error(None, values["topology"], values["period"])
@@ -84,60 +97,87 @@ def _apply_algorithm_settings(
             f"compare it with `hf-decentral simulate --algorithms {name}`, or write the loop of each "
             "process as scripts/examples/ad_psgd.py does",
         )
-    given = {setting: values[setting] for setting in ("order", "averaging") if precedence[setting] <= own}
-    algorithm = algorithm.with_averaging_period(values["period"]).with_settings(**given)
-    base = values["topology"]
-    asked = precedence["topology"] <= own
-    if base == ALLREDUCE and asked:
+
+    overrides = {
+        setting: values[setting]
+        for setting in ("order", "averaging")
+        if precedence[setting] <= algorithm_precedence
+    }
+    algorithm = algorithm.with_averaging_period(values["period"]).with_settings(**overrides)
+    given_topology = values["topology"]
+    _apply_algorithm_topology(
+        algorithm, values, sources, is_topology_requested=precedence["topology"] <= algorithm_precedence
+    )
+
+    implied = algorithm.to_decentralize_kwargs(given_topology)
+    for setting in ("order", "averaging", "delay"):
+        if precedence[setting] > algorithm_precedence:
+            if values[setting] != implied[setting]:
+                _drop_setting(
+                    setting, values, sources, f"algorithm={name} ({sources['algorithm']}) has its own"
+                )
+            values[setting] = implied[setting]
+            sources[setting] = f"algorithm {name}"
+    # The algorithm may expand the user's averaging: with diloco, int4 is short for diloco(int4).
+    values["averaging"] = implied["averaging"]
+
+
+def _apply_algorithm_topology(
+    algorithm: Algorithm, values: dict[str, Any], sources: dict[str, str], is_topology_requested: bool
+) -> None:
+    """Set ``topology`` to the algorithm's; raise if the user has requested one that it cannot run on."""
+    name = values["algorithm"]
+    given_topology = values["topology"]
+    if given_topology == ALLREDUCE and is_topology_requested:
         raise SettingsError(
             f"algorithm={name!r} was given with topology='allreduce'",
             "expected one of them: the algorithms gossip, and All-Reduce does not",
             "leave the algorithm out for the baseline, or name a topology such as 'aer'",
         )
-    rounds = algorithm.format_topology(Settings.topology if base == ALLREDUCE else base)
-    inner = rounds.removeprefix("every(").partition(", ")[2].removesuffix(")")  # of every(16, complete)
-    if asked and not algorithm.takes_any_topology and base not in (rounds, inner):
+
+    schedule = algorithm.format_topology(Settings.topology if given_topology == ALLREDUCE else given_topology)
+    # If the schedule is every(16, complete), the user may also name just its graph, complete.
+    graph = schedule.removeprefix("every(").partition(", ")[2].removesuffix(")")
+    if is_topology_requested and not algorithm.takes_any_topology and given_topology not in (schedule, graph):
+        if "{period}" in algorithm.topology:
+            advice = "leave the topology out, and set the steps between rounds with period"
+        else:
+            advice = "leave one of them out"
         raise SettingsError(
-            f"algorithm={name!r} was given with topology={base!r}",
-            f"expected its own rounds, {rounds!r}",
-            "leave the topology out, and set the steps between rounds with period"
-            if "{period}" in algorithm.topology
-            else "leave one of them out",
+            f"algorithm={name!r} was given with topology={given_topology!r}",
+            f"expected its own rounds, {schedule!r}",
+            advice,
         )
-    values["topology"] = rounds
-    if not asked and (rounds != base or sources["topology"] == "default"):
+
+    values["topology"] = schedule
+    if not is_topology_requested and (schedule != given_topology or sources["topology"] == "default"):
         sources["topology"] = f"algorithm {name}"
-    how = algorithm.to_decentralize_kwargs(base)
-    for setting in ("order", "averaging", "delay"):
-        if precedence[setting] > own:
-            if values[setting] != how[setting]:
-                _drop(setting, values, sources, f"algorithm={name} ({sources['algorithm']}) has its own")
-            values[setting] = how[setting]
-            sources[setting] = f"algorithm {name}"
-    values["averaging"] = how["averaging"]  # with diloco, int4 is short for diloco(int4)
 
 
 def _merge_workers_per_host_into_hosts(
     values: dict[str, Any], sources: dict[str, str], precedence: Mapping[str, int]
 ) -> None:
     hosts = values["hosts"]
-    size = values["workers_per_host"]
-    if size is not None and isinstance(hosts, int):
-        values["hosts"] = (size,) * hosts
-    elif size is not None and precedence["workers_per_host"] <= precedence["hosts"]:
+    workers_per_host = values["workers_per_host"]
+    if workers_per_host is not None and isinstance(hosts, int):
+        values["hosts"] = (workers_per_host,) * hosts
+    elif workers_per_host is not None and precedence["workers_per_host"] <= precedence["hosts"]:
         raise SettingsError(
-            f"workers_per_host={size} was given with hosts={hosts}",
+            f"workers_per_host={workers_per_host} was given with hosts={hosts}",
             "expected hosts as a single number",
-            f"give hosts=2 for two hosts with {size} workers each, or leave both out to have the hosts found",
+            f"give hosts=2 for two hosts with {workers_per_host} workers each, or leave both out to have "
+            "the hosts found",
         )
-    elif size is not None and set(hosts or ()) != {size}:
-        _drop("workers_per_host", values, sources, f"hosts={hosts} ({sources['hosts']}) overrides it")
+    elif workers_per_host is not None and set(hosts or ()) != {workers_per_host}:
+        _drop_setting("workers_per_host", values, sources, f"hosts={hosts} ({sources['hosts']}) overrides it")
 
 
-def _imply_topology_of_stream(values: dict[str, Any], sources: dict[str, str]) -> None:
+def _set_topology_for_streamed_gossip(values: dict[str, Any], sources: dict[str, str]) -> None:
     """Give streamed gossip the only topology on which it runs, unless the user has named another."""
-    is_open = sources["topology"] == "default" or (values["topology"] == AUTO and not values["write_cluster"])
-    if is_open and is_stream(values["averaging"]):
+    # With write_cluster, the topology must stay auto, because only auto measures the cluster.
+    is_replaceable_auto = values["topology"] == AUTO and not values["write_cluster"]
+    may_choose_topology = sources["topology"] == "default" or is_replaceable_auto
+    if may_choose_topology and is_stream(values["averaging"]):
         values["topology"] = "complete"
         sources["topology"] = f"averaging {values['averaging']}"
 
@@ -152,7 +192,7 @@ def _resolve_auto_topology_conflicts(
                 "a run measures its cluster in first steps without exchanges, which only 'auto' takes",
                 "give topology='auto', or leave write_cluster out",
             )
-        values["cluster"] = None  # the run measures it again
+        values["cluster"] = None  # The run measures the cluster again, so it reads no file.
     if is_auto_topology(values["topology"]) and parse_per_parameter_rules(values["averaging"])[1]:
         raise SettingsError(
             f"averaging={values['averaging']!r} was given with topology={values['topology']!r}",
@@ -166,7 +206,7 @@ def _resolve_auto_topology_conflicts(
                 "a cluster file is only used to choose a topology",
                 "give topology='auto', or leave the cluster out",
             )
-        _drop("cluster", values, sources, "only topology=auto reads it")
+        _drop_setting("cluster", values, sources, "only topology=auto reads it")
 
 
 def _resolve_averaging_conflicts(values: dict[str, Any], sources: dict[str, str]) -> None:
@@ -179,12 +219,12 @@ def _resolve_averaging_conflicts(values: dict[str, Any], sources: dict[str, str]
 def _switch_to_all_reduce_or_raise(values: dict[str, Any], sources: dict[str, str]) -> None:
     """Switch to All-Reduce, which the chosen ``averaging`` needs; raise if the user asked for gossip."""
     averaging = values["averaging"]
-    name = values["topology"]
+    topology = values["topology"]
     for setting in ("algorithm", "write_cluster"):
         if values[setting] is not None:
             check_gossip_averaging(averaging, f"with {setting}={values[setting]!r}, which needs gossip")
-    if name != AUTO and sources["topology"] != "default":
-        check_gossip_averaging(averaging, f"with topology={name!r} ({sources['topology']})")
+    if topology != AUTO and sources["topology"] != "default":
+        check_gossip_averaging(averaging, f"with topology={topology!r} ({sources['topology']})")
     values.update(topology=ALLREDUCE, cluster=None)
     sources["topology"] = f"averaging {averaging}"
 
@@ -195,15 +235,18 @@ def _complete_fault_tolerance_settings(values: dict[str, Any], sources: dict[str
     Also shorten the default ``comm_timeout``, since the other hosts wait that long for a failed one.
     """
     needed = ("lighthouse", "slot", "slots")
-    if not (given := [name for name in (*needed, "join_timeout") if values[name] is not None]):
+    given = [name for name in (*needed, "join_timeout") if values[name] is not None]
+    if not given:
         return
-    if missing := [name for name in needed if name not in given]:
+    missing = [name for name in needed if name not in given]
+    if missing:
         raise SettingsError(
             f"{given[0]}={values[given[0]]!r} was given without {' and '.join(missing)}",
             "fault-tolerant training needs lighthouse, slot and slots",
             "start each host with --lighthouse HOST:PORT --slot K --slots N",
         )
-    split_host_port(values["lighthouse"])
+
+    split_host_port(values["lighthouse"])  # This raises if the address is not HOST:PORT.
     if values["slot"] >= values["slots"]:
         raise out_of_range_error("slot", values["slot"], f"0 to {values['slots'] - 1}", "slots count from 0")
     if sources["comm_timeout"] == "default":

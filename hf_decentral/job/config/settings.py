@@ -198,14 +198,15 @@ class Settings:
 
     @property
     def has_custom_window(self) -> bool:
-        """Whether the user has chosen ``accum``, also in settings that were built without their sources."""
+        """Whether the user has set ``accum``. Without ``sources``, any value but the default counts."""
         return self.is_explicitly_set("accum") or self.accum != Settings.accum
 
     def choose_window(self, default_horizon: str, workers: int = 1, steps: int = 0) -> dict[str, Any]:
-        """Return the window's settings for an AccumAdam that takes over a script's settings of Adam.
+        """Return ``accum`` and ``horizon`` for an AccumAdam that replaces a script's Adam.
 
         Args:
-            workers: how many gossip, each with its own optimizer.
+            default_horizon: the horizon to take if the user has not set one.
+            workers: the number of workers that gossip, each with its own optimizer.
             steps: the run's length; 0 if it is unknown.
         """
         if self.is_explicitly_set("horizon"):
@@ -215,7 +216,7 @@ class Settings:
         return {"accum": self.accum, "horizon": default_horizon}
 
     def has_one_worker(self, processes: int) -> bool:
-        """Return whether a launch of this many processes trains alone, also counting a lighthouse's hosts."""
+        """Return whether the whole run has one worker: a single process, and no other elastic host."""
         return processes <= 1 and (self.slots or 1) == 1
 
     def is_explicitly_set(self, name: str) -> bool:
@@ -224,14 +225,16 @@ class Settings:
 
     def describe(self) -> str:
         """Return all settings with their sources, on one line."""
-        shown = {name: getattr(self, name) for name, _ in self.sources}
+        values = {name: getattr(self, name) for name, _ in self.sources}
         if isinstance(self.hosts, tuple):
-            shown["hosts"] = ",".join(map(str, self.hosts))
+            values["hosts"] = ",".join(map(str, self.hosts))
         elif self.hosts is None:
-            shown["hosts"] = "found"
+            values["hosts"] = "found"
         if self.strategy.gossip_averaging not in (None, self.averaging):
-            shown["averaging"] = f"{self.averaging} after gossip in {self.strategy.gossip_averaging}"
-        return ", ".join(f"{n}={shown[n]} ({source})" for n, source in self.sources if shown[n] is not None)
+            values["averaging"] = f"{self.averaging} after gossip in {self.strategy.gossip_averaging}"
+        return ", ".join(
+            f"{name}={values[name]} ({source})" for name, source in self.sources if values[name] is not None
+        )
 
 
 class SettingsKwargs(TypedDict, total=False):
@@ -272,9 +275,9 @@ def parse_setting(name: str, value: Any) -> Any:
 
 
 def _make_flag_field(field: Field[Any]) -> tuple[str, Any, Any]:
-    kind = field.metadata.get("flag_type") or get_type_hints(Settings)[field.name]
-    default = "" if field.default is None else f" Default: {str(field.default).removesuffix('.0')}."
-    return field.name, Optional[kind], option(field.metadata["help"] + default)  # noqa: UP045
+    flag_type = field.metadata.get("flag_type") or get_type_hints(Settings)[field.name]
+    default_text = "" if field.default is None else f" Default: {str(field.default).removesuffix('.0')}."
+    return field.name, Optional[flag_type], option(field.metadata["help"] + default_text)  # noqa: UP045
 
 
 SettingFlags: Any = make_dataclass(

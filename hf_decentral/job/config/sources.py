@@ -10,7 +10,7 @@ import os
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from hf_decentral.errors import unknown_name_error
 from hf_decentral.job.config.launch_file import OPTIM, PREFIX, read_settings_from_file
@@ -24,10 +24,19 @@ from hf_decentral.utils.log import warn_once
 
 LAUNCHER = "hf-decentral launch"
 """The source of a topology that :func:`default_to_auto_topology` has set."""
-# Set by `hf-decentral launch`: the averaging of a run that uses All-Reduce because nothing names a topology.
-_DEFAULT_AVERAGING = "DECENTRAL_DEFAULT_AVERAGING"
+# `hf-decentral launch` sets this variable to the averaging for a run that falls back to All-Reduce, because
+# nothing names a topology.
+_DEFAULT_AVERAGING_VARIABLE = "DECENTRAL_DEFAULT_AVERAGING"
 _GOSSIP_CHOICES = ("topology", "averaging", "order", "delay", "algorithm", "lighthouse")
-has_resolved_settings = False  # the start-up hook asks this of a script that it left as written
+# The startup hook reads this flag at the exit, to warn if an unpatched script has ignored its settings.
+has_resolved_settings = False
+
+
+class _Source(NamedTuple):
+    """The unchecked settings of one source, and what messages call it, such as a file's path."""
+
+    label: str
+    settings: dict[str, Any]
 
 
 def resolve_settings(explicit: Mapping[str, Any], environment: Mapping[str, str] | None = None) -> Settings:
@@ -44,52 +53,72 @@ def resolve_settings(explicit: Mapping[str, Any], environment: Mapping[str, str]
     global has_resolved_settings
     has_resolved_settings = True
     _check_setting_names("setting", explicit)
-    places = [
-        ("argument", {name: value for name, value in explicit.items() if value is not None}),
+    candidates = [
+        _Source("argument", {name: value for name, value in explicit.items() if value is not None}),
         *_read_environment_and_files(os.environ if environment is None else environment),
-        ("default", {name: getattr(Settings, name) for name in NAMES}),
+        _Source("default", {name: getattr(Settings, name) for name in NAMES}),
     ]
-    for source, place in places if environment is None else ():
-        if OPTIM in place and not is_script_patched():
+    if environment is None:
+        _warn_if_optim_has_no_effect(candidates)
+
+    precedence = {}
+    sources = {}
+    values = {}
+    for name in NAMES:
+        index = next(index for index, source in enumerate(candidates) if name in source.settings)
+        precedence[name] = index
+        sources[name] = candidates[index].label
+        values[name] = parse_setting(name, candidates[index].settings[name])
+
+    averaging_source = candidates[precedence["averaging"]]
+    topology_beside_averaging = str(averaging_source.settings.get("topology", ALLREDUCE))
+    is_gossip_averaging = topology_beside_averaging.strip().lower() != ALLREDUCE
+    resolve_interdependent_settings(values, sources, precedence, is_gossip_averaging)
+    return Settings(**values, sources=tuple(sources.items()))
+
+
+def _warn_if_optim_has_no_effect(sources: Sequence[_Source]) -> None:
+    for label, settings in sources:
+        if OPTIM in settings and not is_script_patched():
             warn_once(
-                f"optim={place[OPTIM]} ({source}) has no effect, since the script runs as written. "
+                f"optim={settings[OPTIM]} ({label}) has no effect, since the script runs as written. "
                 "To apply it, put `-m hf_decentral.run` before the script's name."
             )
-    ranks = {name: next(k for k, (_, place) in enumerate(places) if name in place) for name in NAMES}
-    sources = {name: places[rank][0] for name, rank in ranks.items()}
-    values = {name: parse_setting(name, places[rank][1][name]) for name, rank in ranks.items()}
-    beside_averaging = str(places[ranks["averaging"]][1].get("topology", ALLREDUCE))
-    resolve_interdependent_settings(values, sources, ranks, beside_averaging.strip().lower() != ALLREDUCE)
-    return Settings(**values, sources=tuple(sources.items()))
 
 
 def read_raw_settings_with_sources() -> dict[str, tuple[Any, str]]:
     """Return the unchecked value and the source of each setting that the environment or a file names."""
-    places = reversed(_read_environment_and_files(os.environ))
-    found = {name: (value, source) for source, place in places for name, value in place.items()}
-    default = os.environ.get(_DEFAULT_AVERAGING)
-    return {"averaging": (default, _DEFAULT_AVERAGING)} | found if default else found
+    found = {}
+    default_averaging = os.environ.get(_DEFAULT_AVERAGING_VARIABLE)
+    if default_averaging:
+        found["averaging"] = (default_averaging, _DEFAULT_AVERAGING_VARIABLE)
+    # The source of the highest precedence comes last, so that it overwrites the others.
+    for label, settings in reversed(_read_environment_and_files(os.environ)):
+        for name, value in settings.items():
+            found[name] = (value, label)
+    return found
 
 
 def read_settings_as_variables() -> dict[str, str]:
     """Return the environment variables that would give another machine the settings of this one's files."""
-    places = reversed(_read_environment_and_files(os.environ))
-    return {
-        f"{PREFIX}{name}".upper(): ",".join(map(str, value)) if isinstance(value, list) else str(value)
-        for _, place in places
-        for name, value in place.items()
-    }
+    variables = {}
+    for source in reversed(_read_environment_and_files(os.environ)):
+        for name, value in source.settings.items():
+            text = ",".join(map(str, value)) if isinstance(value, list) else str(value)
+            variables[f"{PREFIX}{name}".upper()] = text
+    return variables
 
 
 def read_optim_setting(script_args: Sequence[str]) -> dict[str, str]:
     """Return the ``optim`` of the environment or a file as a flag, unless the script's arguments have one."""
-    named = read_raw_settings_with_sources().get(OPTIM)
-    if named is None:
+    raw_settings = read_raw_settings_with_sources()
+    if OPTIM not in raw_settings:
         return {}
-    optim = str(named[0]).strip()
-    given = find_optim_flag(script_args)
-    warn_if_optim_overridden(optim, named[1], given)
-    return {} if given else {OPTIM: optim}
+    value, source = raw_settings[OPTIM]
+    optim = str(value).strip()
+    script_optim = find_optim_flag(script_args)
+    warn_if_optim_overridden(optim, source, script_optim)
+    return {} if script_optim else {OPTIM: optim}
 
 
 def warn_if_optim_overridden(optim: str, source: str, given: str) -> None:
@@ -112,9 +141,10 @@ def default_to_all_reduce(settings: Settings) -> Settings:
     """Return the settings with ``topology="allreduce"``, unless the user has named a topology."""
     if settings.is_explicitly_set("topology"):
         return settings
-    if default := os.environ.get(_DEFAULT_AVERAGING):
+    default = os.environ.get(_DEFAULT_AVERAGING_VARIABLE)
+    if default:
         chosen = ["topology"] if settings.is_explicitly_set("averaging") else ["topology", "averaging"]
-        sources = dict(settings.sources) | dict.fromkeys(chosen, _DEFAULT_AVERAGING)
+        sources = dict(settings.sources) | dict.fromkeys(chosen, _DEFAULT_AVERAGING_VARIABLE)
         averaging = settings.averaging if settings.is_explicitly_set("averaging") else default
         settings = replace(settings, averaging=averaging, sources=tuple(sources.items()))
     check_all_reduce_averaging(settings.averaging)
@@ -129,7 +159,8 @@ def default_to_auto_topology(settings: Settings) -> Settings:
     """Return the settings with ``topology="auto"``, if ``hf-decentral launch`` has started several machines
     and the user has said nothing of how they gossip.
     """
-    if len(read_launch_info().workers) < 2 or any(map(settings.is_explicitly_set, _GOSSIP_CHOICES)):
+    machines = len(read_launch_info().workers)
+    if machines < 2 or any(settings.is_explicitly_set(name) for name in _GOSSIP_CHOICES):
         return settings
     sources = dict(settings.sources) | {"topology": LAUNCHER}
     return replace(settings, topology=AUTO, sources=tuple(sources.items()))
@@ -138,32 +169,29 @@ def default_to_auto_topology(settings: Settings) -> Settings:
 def list_gossip_choices(settings: Settings) -> list[str]:
     """Return the settings by which the user, and not the launcher, has said how the workers synchronize."""
     sources = dict(settings.sources)
-    defaults = ("default", LAUNCHER, _DEFAULT_AVERAGING)
+    defaults = ("default", LAUNCHER, _DEFAULT_AVERAGING_VARIABLE)
     return [name for name in _GOSSIP_CHOICES if sources.get(name, "default") not in defaults]
 
 
-def _read_environment_and_files(environment: Mapping[str, str]) -> list[tuple[str, dict[str, Any]]]:
+def _read_environment_and_files(environment: Mapping[str, str]) -> list[_Source]:
     """Return the settings of the environment and of the files, highest precedence first."""
     variables = {key.lower(): value for key, value in environment.items() if key.startswith(PREFIX.upper())}
-    config = variables.pop(f"{PREFIX}config", "")
-    variables.pop(_DEFAULT_AVERAGING.lower(), None)
+    config_path = variables.pop(f"{PREFIX}config", "")
+    variables.pop(_DEFAULT_AVERAGING_VARIABLE.lower(), None)
     _check_setting_names("setting in the environment:", variables, PREFIX, ("config", OPTIM))
-    places = [("environment", {key.removeprefix(PREFIX): value for key, value in variables.items() if value})]
-    if config:
-        places.append(
-            (config, read_settings_from_file(Path(config), "DECENTRAL_CONFIG", NAMES, prefix_optional=True))
-        )
-    path = find_launcher_config()
-    if path is not None:
-        places.append(
-            (
-                str(path),
-                read_settings_from_file(
-                    path, "accelerate launch --config_file", NAMES, prefix_optional=False
-                ),
-            )
-        )
-    return places
+    settings = {key.removeprefix(PREFIX): value for key, value in variables.items() if value}
+    sources = [_Source("environment", settings)]
+
+    if config_path:
+        settings = read_settings_from_file(Path(config_path), "DECENTRAL_CONFIG", NAMES, prefix_optional=True)
+        sources.append(_Source(config_path, settings))
+
+    launcher_config = find_launcher_config()
+    if launcher_config is not None:
+        origin = "accelerate launch --config_file"
+        settings = read_settings_from_file(launcher_config, origin, NAMES, prefix_optional=False)
+        sources.append(_Source(str(launcher_config), settings))
+    return sources
 
 
 def _check_setting_names(

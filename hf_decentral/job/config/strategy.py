@@ -11,7 +11,7 @@ ALLREDUCE = "allreduce"
 """The value of ``topology`` with which workers average gradients instead of gossiping."""
 
 AUTO = "auto"
-"""Stands for a topology that the run chooses once it knows its cluster."""
+"""The value of ``topology`` that stands for a graph that the run chooses once it knows its cluster."""
 
 NODES = "nodes"
 GPUS = "gpus"
@@ -39,11 +39,14 @@ class SyncStrategy:
         """Return the strategy that ``topology`` and ``averaging`` describe, without validating them."""
         if topology == ALLREDUCE:
             return cls(gradient_format=averaging)
-        first, step = split_topology_and_switch_step(topology)
-        return (
-            cls(first, averaging)
-            if step is None
-            else cls(first, get_gossip_compatible_averaging(averaging), averaging, step)
+        gossip_topology, switch_step = split_topology_and_switch_step(topology)
+        if switch_step is None:
+            return cls(gossip_topology, gossip_averaging=averaging)
+        return cls(
+            gossip_topology,
+            gossip_averaging=get_gossip_compatible_averaging(averaging),
+            gradient_format=averaging,
+            switch_step=switch_step,
         )
 
     @property
@@ -58,7 +61,7 @@ class SyncStrategy:
 
     @property
     def uses_one_connection(self) -> bool:
-        """Whether all steps use torch's collectives, which are not striped, unless there is a lighthouse."""
+        """Whether all steps use torch's collectives, with one connection per peer, except under --elastic."""
         return not self.uses_gossip and self.gradient_format in (PLAIN, "bf16")
 
     @property

@@ -21,12 +21,13 @@ from hf_decentral.sync.gossip.averaging.rules import parse_per_parameter_rules
 EQUAL = "equal"
 SPEED = "speed"
 Parser = Callable[[str, Any], Any]
-"""Takes the name of a setting and a value that is not None."""
+"""A parser takes a setting's name and a value that is not None, and returns the converted value."""
 
 
 def make_integer_parser(unit: str, minimum: int = 1) -> Parser:
     """Return a parser for a setting that is an integer of at least ``minimum``; errors name ``unit``."""
-    expected = f"a whole number{unit and f' of {unit}'}, {minimum} or more"
+    noun = f"a whole number of {unit}" if unit else "a whole number"
+    expected = f"{noun}, {minimum} or more"
     return _make_number_parser(int, lambda number: number >= minimum, expected)
 
 
@@ -35,17 +36,20 @@ def make_positive_float_parser(unit: str) -> Parser:
     return _make_number_parser(float, lambda number: 0 < number < float("inf"), f"{unit}, more than 0")
 
 
-def _make_number_parser(number_type: type[float], accepts: Callable[[float], bool], expected: str) -> Parser:
-    def parse(name: str, value: Any) -> float:
+def _make_number_parser(
+    number_type: type[float], is_in_range: Callable[[float], bool], expected: str
+) -> Parser:
+    def parse_number(name: str, value: Any) -> float:
         try:
             number = number_type(value)
-            if accepts(number) and number == float(value) and not isinstance(value, bool):
+            # The comparison rejects a value that int() would round, such as 2.5.
+            if is_in_range(number) and number == float(value) and not isinstance(value, bool):
                 return number
         except (TypeError, ValueError, OverflowError):
             pass
         raise out_of_range_error(name, value, expected, "correct it, or leave it out")
 
-    return parse
+    return parse_number
 
 
 parse_share = _make_number_parser(float, lambda number: 0 <= number <= 1, "a number from 0 to 1")
@@ -54,14 +58,14 @@ parse_share = _make_number_parser(float, lambda number: 0 <= number <= 1, "a num
 def make_choice_parser(list_names: Callable[[], Iterable[str]]) -> Parser:
     """Return a parser that accepts only the names that ``list_names()`` returns, ignoring case."""
 
-    def parse(name: str, value: Any) -> str:
+    def parse_choice(name: str, value: Any) -> str:
         text = str(value).strip().lower()
         known = list(list_names())
         if text not in known:
             raise unknown_name_error(name, value, known)
         return text
 
-    return parse
+    return parse_choice
 
 
 def parse_seed(name: str, value: Any) -> int:
@@ -85,7 +89,8 @@ def parse_string_setting(name: str, value: Any) -> str:
 
 def parse_batch_balance_setting(name: str, value: Any) -> str:
     """Return ``"equal"``, ``"speed"``, or fixed relative speeds in the form ``"3,1"``."""
-    if (text := str(value).strip().lower()) in (EQUAL, SPEED):
+    text = str(value).strip().lower()
+    if text in (EQUAL, SPEED):
         return text
     from hf_decentral.job.config.speeds import format_speeds, parse_speeds
 
@@ -96,9 +101,10 @@ def parse_topology(name: str, value: Any) -> str:
     """Return a topology, or a schedule of topologies, in its canonical spelling."""
     text = str(value).strip().lower()
     if "(" not in text:
-        return str(make_choice_parser(lambda: [ALLREDUCE, AUTO, *topology.names()])(name, value))
-    first, switch_step = split_topology_and_switch_step(text)
-    canonical = topology.build(first, 1).name
+        parse_name = make_choice_parser(lambda: [ALLREDUCE, AUTO, *topology.names()])
+        return str(parse_name(name, value))
+    gossip_topology, switch_step = split_topology_and_switch_step(text)
+    canonical = topology.build(gossip_topology, 1).name
     return canonical if switch_step is None else f"then({canonical}, {switch_step}, {ALLREDUCE})"
 
 
@@ -110,10 +116,14 @@ def parse_averaging(name: str, value: Any) -> str:
     method, rules = parse_per_parameter_rules(str(value))
     if is_gradient_only(method) and not rules:
         return normalize_format_name(method)
+
     known = [*averaging.TABLE, *GRADIENT_ONLY, AUTO_FORMAT]
-    if (base := method.partition("(")[0].strip()) not in known:
-        raise unknown_name_error("averaging", base, known)
-    for each in (method, *(rule.averaging for rule in rules)):
-        check_gossip_averaging(each, "with rules for some parameters")
-        averaging.build(each)
-    return "; ".join((method, *filter(None, map(str.strip, str(value).split(";")[1:]))))
+    method_name = method.partition("(")[0].strip()
+    if method_name not in known:
+        raise unknown_name_error("averaging", method_name, known)
+    for expression in [method] + [rule.averaging for rule in rules]:
+        check_gossip_averaging(expression, "with rules for some parameters")
+        averaging.build(expression)  # Building the method checks its arguments.
+
+    rule_texts = [text.strip() for text in str(value).split(";")[1:] if text.strip()]
+    return "; ".join([method, *rule_texts])
