@@ -28,8 +28,8 @@ from hf_decentral.plugin.comparison import Describe, MachineComparison, Topics
 from hf_decentral.plugin.dealing import SeededBatchSampler
 from hf_decentral.plugin.lifecycle import RunLifecycle
 from hf_decentral.plugin.report import RunReport
-from hf_decentral.plugin.report.figures import RunSummary
 from hf_decentral.plugin.report.start_line import describe_strategy, format_start_line
+from hf_decentral.plugin.report.summary import RunSummary
 from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.replicas.hyperparameters import describe_training
 from hf_decentral.utils.combinations import ELASTIC, GOSSIP, make_refusal
@@ -134,22 +134,23 @@ class ElasticRunReport(RunReport):
         slots = self._settings.slots or 1
         how = describe_strategy(run.strategy, several_hosts=slots > 1)
         who = describe_workers(workers, processes)
-        sentence = f"up to {slots} machine{'s' * (slots != 1)} with {who} each {how}"
+        noun = "machine" if slots == 1 else "machines"
+        sentence = f"up to {slots} {noun} with {who} each {how}"
         if not read_launch_info().names:
             sentence = join_lines(
                 f"{sentence}.", f"This is slot {run.slot} of the lighthouse at {run.lighthouse}"
             )
         return format_start_line(sentence, run, slots > 1)
 
-    def _describe_bits(self, model: nn.Module, workers: int, hosts: int, device: torch.device) -> str:
+    def _describe_format_bits(self, model: nn.Module, workers: int, hosts: int, device: torch.device) -> str:
         slots = self._settings.slots or 1
-        return super()._describe_bits(model, slots, slots, device)
+        return super()._describe_format_bits(model, slots, slots, device)
 
     def _start_traffic_accounting(self, *_: Any, **__: Any) -> None:
-        self._units = [0]
+        self._unit_of_rank = [0]
         self._tally.remote = frozenset()
 
-    def _count_workers(self, handler: Any) -> tuple[float, int]:
+    def _count_local_and_total_workers(self, handler: Any) -> tuple[float, int]:
         return handler.config.workers, handler.config.workers * max(1, len(handler.slots))
 
     def _end_step(self) -> None:
@@ -171,7 +172,14 @@ class ElasticRunReport(RunReport):
         names = {k: describe_host(k) for k in range(self._settings.slots or 1)}
         note = f", on {names[slot]}" + ("" if read_launch_info().names else f" ({socket.gethostname()})")
         return RunSummary(
-            "machine", [[local_totals]], seconds, names, self._state.link, tally.faults, note, own=slot
+            "machine",
+            [[local_totals]],
+            seconds,
+            names,
+            self._state.link,
+            tally.faults,
+            note,
+            reporting_unit=slot,
         )
 
 

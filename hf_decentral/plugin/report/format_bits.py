@@ -61,8 +61,9 @@ class FormatBits:
         """Return the startup message's sentence on a quantized format."""
         bits = f"{self.count_bits(averaging):.2f} bits a parameter"
         if averaging != formats.AUTO_FORMAT:
-            is_open = formats.list_choices(averaging) and not find_adapter_rank(self.shapes)
-            return f"In {averaging} this model takes {bits}{' until it has chosen' * bool(is_open)}."
+            has_choice_pending = formats.list_choices(averaging) and not find_adapter_rank(self.shapes)
+            until = " until it has chosen" if has_choice_pending else ""
+            return f"In {averaging} this model takes {bits}{until}."
         if find_adapter_rank(self.shapes):
             return (
                 f"This adapter takes {bits} in {_FIRST}, and {self.count_bits(_SMALLEST):.2f} in {_SMALLEST}."

@@ -54,13 +54,16 @@ def describe_gain(
     if baselines.faster_name:
         gains.insert(0, (baselines.faster_name, baselines.compute_gain_over_fastest(times)))
     compared = [f"{gain:.2f} times as fast as {name} alone" for name, gain in gains]
-    compared[0] += " (the best stock choice)" * is_best_stock
+    if is_best_stock:
+        compared[0] += " (the best stock choice)"
     text = f"about {' and '.join(compared)}"
     if step_ratio == 1:
         return text
     adjusted = " and ".join(f"{gain / step_ratio / (1 + end_share):.2f}" for _, gain in gains)
     text += f", or {adjusted} to the same loss with {step_ratio:g} times the steps"
-    return text + " and the wait at the end" * bool(end_share)
+    if end_share:
+        text += " and the wait at the end"
+    return text
 
 
 def describe_padding(times: JobTimes | None, baselines: Baselines, tokens: TokenTotals) -> str:
@@ -132,6 +135,7 @@ def advise_on_full_link(keeps_topology: bool, has_smaller_format: bool = True) -
     """Return the advice for a run that waits for its own bytes."""
     smaller = "a smaller --averaging" if keeps_topology else "--topology allreduce --averaging int4"
     cure = f"{_ACCUMULATE} or {smaller if has_smaller_format else 'fewer trained parameters'}"
-    if loss := read_launch_info().loss:
+    loss = read_launch_info().loss
+    if loss:
         return f"packet loss of {100 * loss:.2g}% slows the link, so find another route, or {cure}"
     return f"this run's bytes fill the link, so {cure}"

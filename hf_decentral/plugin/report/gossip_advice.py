@@ -18,8 +18,8 @@ from hf_decentral.sync.replicas.parameters import get_params
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.log import PREFIX, format_seconds, format_with_unit
 
-_WORTH_SUGGESTING = 0.1  # of a step
-_PASSES_SHARE = 0.75  # of a step's computing; the link is idle during the rest
+_WORTH_SUGGESTING = 0.1  # advice needs a gain of this share of a step
+_PASSES_SHARE = 0.75  # the link works during this share of a step's compute, and is idle otherwise
 
 
 @dataclass(frozen=True)
@@ -88,11 +88,12 @@ def find_gossip_offer(handler: SyncHandler, settings: Settings) -> GossipOffer |
         return None
     can_convert = are_known_optimizers(state.optimizer_types)
     chosen = list_gossip_choices(settings)
-    flags = ["--optim accumadam"] * can_convert
+    flags = ["--optim accumadam"] if can_convert else []
     if not can_convert or "topology" in chosen or len(read_launch_info().workers) < 2:
         flags.append("--topology auto")
     words = " ".join(flags)
-    if obstacles := [f"--{name}" for name in chosen if name != "topology"]:
+    obstacles = [f"--{name}" for name in chosen if name != "topology"]
+    if obstacles:
         words += f", and without {' and '.join(obstacles)}"
     job = read_job(state, handler.optimizers, range(state.machines.num_hosts))
     return GossipOffer(replace(job, has_accumadam=can_convert or job.has_accumadam), words)

@@ -1,4 +1,4 @@
-"""Write the startup message's words on how the workers synchronize, and on a loop's optimizers."""
+"""Write the startup message: how the workers synchronize, and which optimizers a loop has."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT, PLAIN
 from hf_decentral.sync.replicas.parameters import get_script_optimizer
 from hf_decentral.utils.log import PREFIX, describe_workers, join_lines
 
-_IN_THE_SENTENCE = ("topology", "averaging", "lighthouse", "slot", "slots")
+_SETTINGS_IN_FIRST_LINE = ("topology", "averaging", "lighthouse", "slot", "slots")
 
 
 def describe_run(
@@ -37,18 +37,17 @@ def describe_run(
     how = describe_strategy(settings.strategy, hosts > 1)
     if sharding:
         how = f"are synchronized by {sharding} alone, with no quantization or gossip"
-    return format_start_line(
-        f"{who} on {hosts} machine{'s' * (hosts != 1)} {how}", settings, hosts > 1 and not sharding
-    )
+    machines = "1 machine" if hosts == 1 else f"{hosts} machines"
+    return format_start_line(f"{who} on {machines} {how}", settings, hosts > 1 and not sharding)
 
 
 def format_start_line(sentence: str, settings: Settings, could_compress: bool = False) -> str:
     """Return ``sentence`` as a run's first log line, with the package name and non-default settings added."""
     changed = ", ".join(_list_non_default_settings(settings))
-    is_named = settings.topology == ALLREDUCE and settings.is_explicitly_set("topology")
+    asks_for_all_reduce = settings.topology == ALLREDUCE and settings.is_explicitly_set("topology")
     is_plain_by_default = settings.averaging == PLAIN and not settings.is_explicitly_set("averaging")
     lines = [f"{PREFIX} {sentence}."]
-    if could_compress and is_named and is_plain_by_default:
+    if could_compress and asks_for_all_reduce and is_plain_by_default:
         lines.append("--topology allreduce alone turns compression off; add --averaging auto to compress.")
     if changed:
         lines.append(f"Settings: {changed}.")
@@ -58,7 +57,7 @@ def format_start_line(sentence: str, settings: Settings, could_compress: bool = 
 def describe_loop_optimizer(optimizer: Optimizer) -> str:
     """Return an optimizer's name, with the window and the horizon of each kind of group that has them."""
     groups = (group for group in optimizer.param_groups if "accum" in group and "horizon" in group)
-    windows = dict.fromkeys(f"{describe_window(group)} and {_name_horizon(group)}" for group in groups)
+    windows = dict.fromkeys(f"{describe_window(group)} and {_describe_horizon(group)}" for group in groups)
     name = name_optimizer_class(optimizer)
     return f"{name} with the window {', or '.join(windows)}" if windows else name
 
@@ -75,7 +74,7 @@ def name_optimizer_class(optimizer: Any) -> str:
     return "the one in DeepSpeed's config" if name == "DummyOptim" else name
 
 
-def _name_horizon(group: dict[str, Any]) -> str:
+def _describe_horizon(group: dict[str, Any]) -> str:
     """Return an AccumAdam's horizon as a setting, with an explanation if it is not the paper's rule."""
     return describe_rule(group) if group["horizon"] == SHORT else f"horizon={group['horizon']}"
 
@@ -89,7 +88,8 @@ def describe_strategy(strategy: SyncStrategy, several_hosts: bool) -> str:
         gossip = "choose how to gossip from their link and step time"
     elif strategy.has_auto_topology:
         gossip += f" (the run chooses a topology for {AUTO})"
-    gossip += "" if strategy.gossip_averaging == PLAIN else f" with {strategy.gossip_averaging} averaging"
+    if strategy.gossip_averaging != PLAIN:
+        gossip += f" with {strategy.gossip_averaging} averaging"
     if strategy.switch_step is None:
         return gossip
     return f"{gossip} for {strategy.switch_step} steps, then {_describe_all_reduce(strategy, several_hosts)}"
@@ -113,8 +113,10 @@ def _list_non_default_settings(settings: Settings) -> list[str]:
     changes = []
     for name, source in settings.sources:
         value = getattr(settings, name)
-        given = source != "default" and not source.startswith("algorithm ")
-        if given and name not in _IN_THE_SENTENCE and value != getattr(Settings, name):
+        is_given = source != "default" and not source.startswith("algorithm ")
+        if is_given and name not in _SETTINGS_IN_FIRST_LINE and value != getattr(Settings, name):
             text = ",".join(map(str, value)) if isinstance(value, tuple) else str(value)
-            changes.append(f"{name}={text.removesuffix('.0') if isinstance(value, float) else text}")
+            if isinstance(value, float):
+                text = text.removesuffix(".0")
+            changes.append(f"{name}={text}")
     return changes

@@ -21,7 +21,7 @@ def predict_even_step(sent_bytes: float, machines: int, busy: float, bits_per_se
     Args:
         sent_bytes: what each machine sends in a step of DDP.
     """
-    if not sent_bytes or not busy:  # nothing can overlap
+    if not sent_bytes or not busy:  # the transfer and the compute cannot overlap
         return busy + 8 * sent_bytes / bits_per_second
     machines = max(2, machines)  # a fault-tolerant run counts only the machine that reports
     parameter_bytes = sent_bytes / compute_ring_traffic_factor(machines)
@@ -52,7 +52,8 @@ def describe_gain_over_stock(
     if step_ratio != 1:
         adjusted = _format_range(f"{shortest / to_loss:.2f}", f"{longest / to_loss:.2f}")
         text += f", or {adjusted} to the same loss with {step_ratio:g} times the steps"
-        text += " and the wait at the end" * bool(end_share)
+        if end_share:
+            text += " and the wait at the end"
     return f"{text}, so the stock job is faster" if round(longest / to_loss, 2) < 1 else text
 
 

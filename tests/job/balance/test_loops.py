@@ -107,7 +107,7 @@ def a_loop_without_the_call_is_told(rank):
     run = loops.Run("allreduce", balance="speed")
     run.train(2)
     run.plugin.report.compute_metrics()
-    assert rank or "plugin.balance(loader)" in run.plugin.report._result[1]
+    assert rank or "plugin.balance(loader)" in run.plugin.report._metrics_and_text[1]
 
 
 def open_rows(worker):

@@ -6,7 +6,8 @@ import re
 import pytest
 
 from hf_decentral.cli.plan import PlanCommand
-from hf_decentral.plugin.report.figures import RunSummary, compute_run_metrics
+from hf_decentral.plugin.report.figures import compute_run_metrics
+from hf_decentral.plugin.report.summary import RunSummary
 from hf_decentral.sync.handlers.tally import TrainingTotals
 from hf_decentral.sync.transport.link_test import LinkBandwidth
 from hf_decentral.tools.experiments.conditions import Conditions

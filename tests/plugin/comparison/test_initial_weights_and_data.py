@@ -43,7 +43,10 @@ def _weights_in_loops(rank):
             model = add_base(nn.Linear(2, 1), changed and rank)
             model.original_module = nn.Linear(2, 1).requires_grad_(False)  # as PEFT keeps of a fresh head
             model.register_buffer("mask", torch.full((3, 2), bool(rank)).t())
-            with patch("hf_decentral.plugin.report.figures._LONG_TRANSFER", 1e-9), observe() as seen:
+            with (
+                patch("hf_decentral.plugin.report.final_report._MIN_TRANSFER_SECONDS", 1e-9),
+                observe() as seen,
+            ):
                 train_loop(model, settings)
             if rank:
                 gc.collect()  # workers need not forget an earlier run at the same time

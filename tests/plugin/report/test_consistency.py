@@ -6,7 +6,9 @@ import re
 import pytest
 
 from hf_decentral.plugin import lifecycle
-from hf_decentral.plugin.report.figures import RunSummary, compute_run_metrics, format_report
+from hf_decentral.plugin.report.figures import compute_run_metrics
+from hf_decentral.plugin.report.final_report import format_report
+from hf_decentral.plugin.report.summary import RunSummary
 from hf_decentral.sync.handlers.job_clock import JobTimes
 from hf_decentral.sync.handlers.tally import TrainingTotals
 from hf_decentral.sync.transport.link_test import LinkBandwidth

@@ -7,15 +7,11 @@ import pytest
 from typer.testing import CliRunner
 
 from hf_decentral.cli.app import build_app
+from hf_decentral.plugin.report.early_line import format_early_line
 from hf_decentral.plugin.report.fastest import compute_pass_share
-from hf_decentral.plugin.report.figures import (
-    RunSummary,
-    add_measured_speeds,
-    add_row_shares,
-    compute_run_metrics,
-    format_early_line,
-    format_report,
-)
+from hf_decentral.plugin.report.figures import compute_run_metrics
+from hf_decentral.plugin.report.final_report import format_report
+from hf_decentral.plugin.report.summary import RunSummary, add_measured_speeds, add_row_shares
 from hf_decentral.sync.handlers.job_clock import JobTimes
 from hf_decentral.sync.handlers.state import Shares, StockJob
 from hf_decentral.sync.handlers.tally import TrainingTotals

@@ -110,7 +110,7 @@ def _train_with_a_lighthouse(rank, store):
         take_step(plugin, model, optimizer, batches)
     plugin.report.finish()
     said = [record.getMessage() for record in log.buffer]
-    assert plugin.report._offer is None  # fault-tolerant training has no stream
+    assert plugin.report._gossip_offer is None  # fault-tolerant training has no stream
     return said
 
 
@@ -151,7 +151,7 @@ def test_waits_and_the_choice_fall_away_and_a_pause_does_not_grow(monkeypatch, d
 
 
 def test_the_early_line_waits_until_a_lost_machine_is_back(monkeypatch):
-    monkeypatch.setattr("hf_decentral.plugin.report.print_status", (lines := []).append)
+    monkeypatch.setattr("hf_decentral.plugin.report.run_report.print_status", (lines := []).append)
     settings = resolve_settings(
         {"lighthouse": "localhost", "slot": 0, "slots": 2, "topology": "allreduce"}, {}
     )

@@ -9,14 +9,12 @@ import torch
 
 from hf_decentral.job.planner.job import Job
 from hf_decentral.plugin import lifecycle
-from hf_decentral.plugin.report.figures import (
-    RunSummary,
-    compute_run_metrics,
-    format_early_line,
-    format_report,
-)
+from hf_decentral.plugin.report.early_line import format_early_line
+from hf_decentral.plugin.report.figures import compute_run_metrics
+from hf_decentral.plugin.report.final_report import format_report
 from hf_decentral.plugin.report.gossip_advice import GossipOffer
 from hf_decentral.plugin.report.stream_gain import StreamCosts
+from hf_decentral.plugin.report.summary import RunSummary
 from hf_decentral.sync.chooser.step_ratios import (
     Training,
     estimate_gossip_ratio,
@@ -73,8 +71,8 @@ def test_the_stream_is_suggested_where_the_link_costs_time_and_it_would_win():
 
 
 def test_fault_tolerant_gossip_is_told_of_bf16():
-    assert "bf16, a step would take about 2 s instead of 4 s" in describe(4, 3, can_halve=True)[1]
-    assert "faster" not in describe(1.05, 0.05, can_halve=True)[1]
+    assert "bf16, a step would take about 2 s instead of 4 s" in describe(4, 3, can_switch_to_bf16=True)[1]
+    assert "faster" not in describe(1.05, 0.05, can_switch_to_bf16=True)[1]
 
 
 def test_the_first_warning_needs_a_certain_loss_and_a_stream_that_wins():

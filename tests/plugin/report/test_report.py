@@ -22,10 +22,12 @@ from hf_decentral import AccumAdamW
 from hf_decentral.errors import MismatchError
 from hf_decentral.job.checkpoint.disks import warn_if_disks_not_shared
 from hf_decentral.job.config.sources import resolve_settings
-from hf_decentral.plugin import report
 from hf_decentral.plugin.elastic import ElasticRunReport
-from hf_decentral.plugin.report.figures import RunSummary, add_row_shares, compute_run_metrics, format_report
+from hf_decentral.plugin.report import rank_totals
+from hf_decentral.plugin.report.figures import compute_run_metrics
+from hf_decentral.plugin.report.final_report import format_report
 from hf_decentral.plugin.report.start_line import describe_loop_optimizer, describe_run
+from hf_decentral.plugin.report.summary import RunSummary, add_row_shares
 from hf_decentral.script_patches import plain_loop
 from hf_decentral.sync.allreduce import reduction
 from hf_decentral.sync.codecs.gradients.formats import build_format
@@ -230,7 +232,7 @@ def _three_workers_on_two_hosts(rank, folder):
         seen[name] = trainer.train().metrics
         assert callback.last.keys() >= {key for key in seen[name] if key.startswith("sync_")}
 
-    report._PATIENCE_SECONDS = 0.3
+    rank_totals._PATIENCE_SECONDS = 0.3
     loop = Loop(**INT4)
     loop.train()
     dist.barrier()

@@ -1,0 +1,91 @@
+"""Find why a run gains little over one machine, and say what to change."""
+
+from __future__ import annotations
+
+from hf_decentral.plugin.report.fastest import WORTHWHILE
+from hf_decentral.plugin.report.gain import (
+    advise_on_averaged_passes,
+    advise_on_full_link,
+    advise_on_late_stream,
+    explain_small_gain,
+)
+from hf_decentral.plugin.report.gossip_advice import describe_bf16_saving, is_link_the_cause
+from hf_decentral.plugin.report.summary import RunSummary
+from hf_decentral.sync.handlers.job_clock import JobTimes
+
+_ONE_COMPUTER_NOTE = (
+    "no speedup is estimated, because all machines have the same host name and no link slows them; "
+    "try the job on separate machines"
+)
+
+
+def advise_on_small_gain(summary: RunSummary, times: JobTimes, waits: list[tuple[float, str]]) -> str:
+    """Return what to change if the run gains little over the reporting machine, or over the fastest."""
+    local = summary.totals[0][0]
+    passes = local.averaged_passes / max(1, local.steps - 1)
+    if summary.is_one_computer:
+        return advise_on_averaged_passes(_ONE_COMPUTER_NOTE, passes)
+    leaving_out = ""
+    if not summary.compares_with_stock:
+        leaving_out = summary.baselines.advise_leaving_out(times, summary.step_ratio)
+    cause = explain_small_gain(times, waits)
+    if not cause and summary.stream and times.speedup / summary.step_ratio < WORTHWHILE:
+        cause = summary.stream.explain_further_steps()
+    cause = advise_on_averaged_passes(cause, passes)
+    return "; ".join(filter(None, (cause, leaving_out)))
+
+
+def describe_faster_method(summary: RunSummary, times: JobTimes) -> str:
+    """Return the advice to take another method, if the steps wait for their link and that would help."""
+    link = summary.link
+    local = summary.totals[0]
+    if link is None or link.is_lower_bound or local[0].steps < 2 or not times.spent["computing"]:
+        return ""
+    sent = sum((t.sent_bytes - t.averaged_bytes) / (t.steps - 1) for t in local if t.steps > 1)
+    transfer = 8 * sent / link.bits_per_second
+    computing = local[0].compute_seconds
+    # `times` may cover some steps or the whole job. This factor scales it to one step.
+    to_one_step = computing / (times.spent["computing"] + times.spent["exchange"])
+    # Both measures of waiting are too high: the totals include evaluations, and `times` the first step.
+    waits = (local[0].waited_seconds or 0.0) / (local[0].steps - 1)
+    step = computing + min(waits, to_one_step * (times.spent["waiting"] + times.spent["collectives"]))
+    slowest = max(computing, *_get_actual_compute_seconds(summary).values())
+    if summary.can_switch_to_bf16:
+        return describe_bf16_saving(transfer, slowest, step - slowest)
+    if summary.offer is None or not is_link_the_cause(transfer, slowest, step - slowest):
+        return ""
+    over_fastest = summary.baselines.compute_gain_over_fastest(times) / times.speedup
+    alone = to_one_step * times.alone["computing"] * over_fastest
+    gain = alone / step / summary.step_ratio
+    if gain >= WORTHWHILE and not summary.gossips:  # All-Reduce is fast enough, and its loss is safer
+        return ""
+    return summary.offer.describe_gain(slowest - to_one_step * times.spent["exchange"], alone, gain)
+
+
+def list_wait_causes(summary: RunSummary, steps: int, has_faster_method: bool) -> list[tuple[float, str]]:
+    """Return the seconds that the slowest machine and the link have added to ``steps``, with advice."""
+    waits = []
+    local_totals = summary.totals[0]
+    computing = _get_actual_compute_seconds(summary)
+    slowest = max(computing, key=computing.__getitem__)
+    extra_seconds = computing[slowest] - local_totals[0].compute_seconds
+    if summary.stream is not None:  # streamed gossip always fills the link, so its bytes explain no wait
+        late = summary.stream.waited_seconds - extra_seconds
+        waits.append((steps * late, advise_on_late_stream(summary.has_auto_topology)))
+    elif summary.link is not None:
+        sent = sum(t.sent_bytes - t.averaged_bytes for t in local_totals)
+        seconds = 8 * sent / (local_totals[0].steps - 1) / summary.link.bits_per_second
+        is_compressed = sent < sum(t.ddp_bytes for t in local_totals) / 3
+        advice = advise_on_full_link(is_compressed, summary.has_smaller_format)
+        waits.append((steps * seconds, "this run's bytes fill the link" if has_faster_method else advice))
+    if summary.equal_reason:
+        cure = f"and the shares are equal because {summary.equal_reason}"
+    else:
+        cure = "so try more gradient accumulation" if summary.follows_speeds else "so try balance=speed"
+    return [(steps * extra_seconds, f"{summary.names[slowest]} computes for longer, {cure}"), *waits]
+
+
+def _get_actual_compute_seconds(summary: RunSummary) -> dict[int, float]:
+    return {
+        unit: equal * summary.relative_loads.get(unit, 1) for unit, equal in summary.compute_seconds.items()
+    }

@@ -1,0 +1,233 @@
+"""Write the text of the report at the end of a run."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from hf_decentral.plugin.report import stock
+from hf_decentral.plugin.report.advice import advise_on_small_gain, describe_faster_method, list_wait_causes
+from hf_decentral.plugin.report.fastest import NOTICEABLE
+from hf_decentral.plugin.report.figures import (
+    estimate_stock_steps,
+    is_stock_job_the_baseline,
+    remove_key_prefix,
+)
+from hf_decentral.plugin.report.gain import (
+    describe_doubt,
+    describe_gain,
+    describe_padding,
+    describe_parts,
+)
+from hf_decentral.plugin.report.summary import RunSummary
+from hf_decentral.sync.handlers.job_clock import JobTimes
+from hf_decentral.sync.handlers.tally import HostFaultCounts
+from hf_decentral.sync.transport.link_test import LinkBandwidth
+from hf_decentral.utils.launched import read_launch_info
+from hf_decentral.utils.log import PREFIX, format_seconds, format_with_unit
+
+# Below these limits, the report leaves out a row or a clause.
+_MIN_AVERAGING_SHARE = 0.05
+_MIN_WAIT_SHARE_DIFFERENCE = 0.02
+_MIN_TRANSFER_SECONDS = 1.0
+
+_HOW_TO_MEASURE = (
+    "To measure it, run the script without this package and with its usual optimizer, and compare the losses"
+)
+
+
+def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
+    """Return the text of the end-of-run report: the run's gain, and where time and bytes went.
+
+    A row that would tell nothing is left out, so that the others are read.
+    """
+    metrics = remove_key_prefix(metrics)
+    steps = max(summary.job_steps, *(totals.steps for unit in summary.totals for totals in unit))
+    if "step_seconds" not in metrics:
+        return f"{PREFIX} one step is too few for a report."
+    pace = f"{steps} steps, {format_seconds(metrics['step_seconds'])} each{summary.note}"
+    stock_steps = estimate_stock_steps(summary, metrics)
+
+    headline = pace
+    rows = {}
+    advice = ""
+    faster = ""
+    times = summary.times
+    if times is not None:
+        faster = describe_faster_method(summary, times)
+        headline = _describe_duration_and_gain(summary, times, metrics["step_seconds"], stock_steps)
+        rows["time"] = f"{pace}; {describe_parts(times)}{_describe_mean_wait(times, metrics)}"
+        pause = (metrics.get("paused_seconds", 0.0), "most of it was the pause for lost or joining machines")
+        advice = advise_on_small_gain(
+            summary, times, [*list_wait_causes(summary, steps, bool(faster)), pause]
+        )
+    elif "wait_share" in metrics:
+        rows["waiting"] = f"{metrics['wait_share']:.0%} of the time"
+
+    shares = _describe_batch_shares(summary)
+    slowest = _describe_slowest_host(summary, metrics)
+    rows |= _describe_comparison(summary, metrics, stock_steps)
+    rows |= {
+        "of which": _describe_model_averaging_traffic(summary, metrics),
+        "start": _describe_initial_transfer(metrics),
+        "link": _describe_link_bandwidth(summary.link),
+        "shares" if shares else "slowest": "; ".join(
+            filter(None, (shares, slowest, _explain_batch_shares(summary, metrics)))
+        ),
+        "files": "; ".join(summary.differences.get("script", ())),
+        "data": "; ".join(summary.differences.get("data", ())),
+        "settings": "; ".join(summary.differences.get("arguments", ())),
+        "faults": _describe_host_failures(summary.faults),
+        "advice": advice,
+        "faster": faster,
+    }
+    lines = [f"  {name:<9} {text}" for name, text in rows.items() if text]
+    return "\n".join([f"{PREFIX} {headline}.", *lines])
+
+
+def _describe_duration_and_gain(
+    summary: RunSummary, times: JobTimes, step_seconds: float, stock_steps: stock.StockSteps
+) -> str:
+    job = "train()" if summary.is_trainer else "training"
+    duration = f"{job} took {format_seconds(sum(times.spent.values()))}"
+    if is_stock_job_the_baseline(summary, stock_steps):
+        step = stock.describe_gain_over_stock(step_seconds, stock_steps, summary.step_ratio)
+        return f"{duration}; a step takes {step}"
+    if summary.is_ddp:
+        duration += " as plain DDP"
+    gain = describe_gain(times, summary.baselines, summary.step_ratio, is_best_stock=bool(stock_steps))
+    return f"{duration}, {gain}"
+
+
+def _describe_mean_wait(times: JobTimes, metrics: Mapping[str, float]) -> str:
+    """Return a clause on the metric ``wait_share``, if the reporting worker's share of waiting differs."""
+    local = times.spent["waiting"] / sum(times.spent.values())
+    if abs(metrics.get("wait_share", local) - local) < _MIN_WAIT_SHARE_DIFFERENCE:
+        return ""
+    return f" on the first worker; on average, workers wait for {metrics['wait_share']:.0%} of a step"
+
+
+def _describe_comparison(
+    summary: RunSummary, metrics: Mapping[str, float], stock_steps: stock.StockSteps
+) -> dict[str, str]:
+    """Return the rows that explain the gain, which differ with what the run is compared with."""
+    sent = _describe_sent_bytes(summary, metrics)
+    if summary.compares_with_stock and summary.unit == "machine":
+        return {
+            "stock": f"{stock.describe_stock_steps(stock_steps)}. {_HOW_TO_MEASURE}" if stock_steps else "",
+            "padding": describe_padding(None, summary.baselines, summary.tokens),
+            "sent": sent if stock_steps or summary.is_one_computer else sent + _describe_ddp_step(metrics),
+        }
+    gains = [describe_doubt("wait_share" in metrics, summary.tokens) if summary.unit == "machine" else ""]
+    if summary.times is not None and stock.can_all_machines_win(stock_steps):
+        gains.insert(0, f"the whole job is {describe_gain(summary.times, summary.baselines)}")
+    return {
+        "gain": "; ".join(filter(None, gains)),
+        "padding": describe_padding(summary.times, summary.baselines, summary.tokens),
+        "sent": sent + _describe_ddp_step(metrics),
+    }
+
+
+def _describe_sent_bytes(summary: RunSummary, metrics: Mapping[str, float]) -> str:
+    if "bytes_per_step" not in metrics:
+        return ""
+    sent = metrics["bytes_per_step"]
+    ddp = metrics["ddp_bytes_per_step"]
+    text = f"{format_with_unit(sent, 'B')} per {summary.unit} and step"
+    if summary.chosen_format:
+        text += f" in {summary.chosen_format}"
+    if summary.is_ddp:
+        return f"{text} (this run is plain DDP)"
+    if not (sent and ddp):
+        return f"{text}; DDP sends {format_with_unit(ddp, 'B')}"
+    if 0.95 < ddp / sent < 1.05:
+        return f"{text}; DDP sends as much"
+    ratio = f"{ddp / sent:.1f} times as much" if ddp > sent else f"only {ddp / sent:.0%} of that"
+    return f"{text}; DDP sends {ratio}"
+
+
+def _describe_model_averaging_traffic(summary: RunSummary, metrics: Mapping[str, float]) -> str:
+    averaged = metrics.get("averaged_bytes_per_step", 0.0)
+    if averaged <= _MIN_AVERAGING_SHARE * metrics.get("bytes_per_step", 0.0):
+        return ""
+    what = "all replicas, as for evaluations and checkpoints"
+    if summary.stream is not None:
+        what = "what the stream does not cover: buffers, an EMA, or weights that the script writes"
+    return f"{format_with_unit(averaged, 'B')} to average {what}"
+
+
+def _describe_initial_transfer(metrics: Mapping[str, float]) -> str:
+    if metrics.get("transfer_seconds", 0.0) < _MIN_TRANSFER_SECONDS:
+        return ""
+    size = format_with_unit(metrics["transfer_bytes"], "B")
+    return f"{size} in {format_seconds(metrics['transfer_seconds'])}, to give all workers the same state"
+
+
+def _describe_link_bandwidth(link: LinkBandwidth | None) -> str:
+    if link is None or read_launch_info().round_trip:  # our launcher has printed the links already
+        return ""
+    bandwidth = format_with_unit(link.bits_per_second, "bit/s")
+    if link.is_lower_bound:
+        bandwidth = f"at least {bandwidth}"
+    return f"{bandwidth}, measured before training"
+
+
+def _describe_slowest_host(summary: RunSummary, metrics: Mapping[str, float]) -> str:
+    if metrics.get("slowest_factor", 1) < NOTICEABLE:
+        return ""
+    name = summary.names[int(metrics["slowest"])]
+    text = f"{name} computes {metrics['slowest_factor']:.1f} times as long as the fastest"
+    if summary.follows_speeds:
+        return f"{text} for an equal share"
+    return f"{text} for a sample" if summary.shares else text
+
+
+def _describe_batch_shares(summary: RunSummary) -> str:
+    if not summary.shares:
+        return f"equal, because {summary.equal_reason}" if summary.equal_reason else ""
+    if set(summary.relative_loads.values()) == {1}:
+        return ""
+    text = " : ".join(f"{share:.0%}" for share in summary.shares.values())
+    names = " : ".join(summary.names.get(unit, f"{summary.unit} {unit}") for unit in summary.shares)
+    return f"{text} of the {'tokens' if summary.shares_count_tokens else 'samples'}, for {names}"
+
+
+def _explain_batch_shares(summary: RunSummary, metrics: Mapping[str, float]) -> str:
+    if not summary.shares or metrics.get("slowest_factor", 1) < NOTICEABLE:
+        return ""
+    slowest = int(metrics["slowest"])
+    if not summary.follows_speeds:
+        is_overloaded = summary.relative_loads.get(slowest, 1) > 1
+        return "it has too many samples, so try balance=speed" if is_overloaded else ""
+    full = [summary.names[unit] for unit in summary.units_with_full_memory if unit != slowest]
+    if full:
+        cure = "try a smaller batch size with more gradient accumulation"
+        return f"no memory for a second pass on {', '.join(full)}, so {cure}"
+    are_shares_equal = set(summary.relative_loads.values()) == {1}
+    return "no faster split than equal shares was found" if are_shares_equal else ""
+
+
+def _describe_host_failures(faults: HostFaultCounts | None) -> str:
+    if faults is None:
+        return ""
+    events = {
+        "lost machine": faults.lost_hosts,
+        "join": faults.joined_hosts,
+        "reconnection": faults.reconnections,
+    }
+    counts = [
+        f"{count} {name}s" if count > 1 else f"{count} {name}" for name, count in events.items() if count
+    ]
+    if not counts:
+        return "none"
+    return f"survived {', '.join(counts)}; paused for {format_seconds(faults.paused_seconds)}"
+
+
+def _describe_ddp_step(metrics: Mapping[str, float]) -> str:
+    """Return a clause on DDP's step, unless its range includes this run's step and so tells nothing."""
+    if "ddp_step_seconds_min" not in metrics:
+        return ""
+    shortest = metrics["ddp_step_seconds_min"]
+    longest = metrics["ddp_step_seconds_max"]
+    if shortest / NOTICEABLE <= metrics["step_seconds"] <= longest * NOTICEABLE:
+        return ""
+    return f", and would take {stock.format_seconds_range(shortest, longest)} a step"

@@ -1,0 +1,609 @@
+"""Follow a run's steps, and print its startup message, its early comparison and its final report.
+
+The report only reads the ``RunState``, and no call is collective. So it survives workers that have failed.
+"""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import os
+import sys
+import weakref
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from statistics import median
+from typing import TYPE_CHECKING, Any
+
+import torch
+from accelerate import Accelerator
+from torch import nn
+
+from hf_decentral.job.config.settings import Settings
+from hf_decentral.plugin.global_batch import describe_loop_batch, explain_unused_balance
+from hf_decentral.plugin.report.fastest import compute_pass_share
+from hf_decentral.plugin.report.rank_totals import (
+    publish_totals,
+    read_totals_of_other_ranks,
+    warn_if_step_counts_differ,
+)
+from hf_decentral.plugin.report.start_line import describe_loop_optimizer, describe_run
+from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT, PLAIN, is_quantized
+from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.sync.handlers.tally import TrainingTotals
+from hf_decentral.sync.replicas.parameters import get_trainable_shards, is_pretrained
+from hf_decentral.sync.replicas.progress import transfer_totals
+from hf_decentral.sync.transport.script_totals import script_collectives
+from hf_decentral.utils.launched import is_under_our_launcher
+from hf_decentral.utils.log import PREFIX, join_lines, print_startup_message, print_status
+
+if TYPE_CHECKING:
+    from hf_decentral.job.planner.job import Job
+    from hf_decentral.plugin.report.format_bits import FormatBits
+    from hf_decentral.plugin.report.gossip_advice import GossipOffer
+    from hf_decentral.plugin.report.summary import RunSummary
+    from hf_decentral.sync.handlers.job_clock import JobTimes
+
+logger = logging.getLogger(__name__)
+Figures = dict[str, float]
+# The early comparison waits for this step, by which the format is chosen and the shares have settled.
+_EARLY_STEP = 15
+_EARLY_SAMPLES = 6
+# Choosing a topology resets the totals, so the other ranks also publish them a few steps after a reset.
+_EARLY_PUBLISH_STEPS = (_EARLY_SAMPLES - 2, _EARLY_STEP - 3)
+_unfinished_reports: dict[RunReport, None] = {}  # the dict serves as an ordered set
+
+
+class RunReport:
+    """Prints how the workers synchronize when a run starts, and the bytes and time spent when it ends.
+
+    If :meth:`finish` is never called, the report is printed when the process exits. This object holds no
+    reference that keeps a model alive.
+
+    Args:
+        trackers: an Accelerator's list of experiment trackers, which receive the final metrics on rank 0.
+
+    Attributes:
+        remark: an extra line of text to print after the run's startup message.
+        optimizer: the description of the run's optimizer in the startup message.
+        can_gossip: whether the script could run with gossip, so that the report may suggest it.
+        on_end: called before a process publishes its final totals, and on rank 0 after it has read them.
+    """
+
+    def __init__(self, handler: SyncHandler, settings: Settings, trackers: Iterable[Any] = ()) -> None:
+        self._handler = weakref.ref(handler)
+        self._tally = handler.tally
+        self._state = handler.state
+        self._settings = settings
+        self._trackers = trackers
+        self._is_ddp = handler.uses_stock_all_reduce
+        self._replicas_differ = handler.replicas_differ
+        self._pid = os.getpid()
+        self.can_gossip = True
+        self.on_end: Callable[[], None] = lambda: None
+
+        # These attributes make up the startup message.
+        self.remark = ""
+        self.optimizer = ""
+        self._batch_description = ""
+        self._format_bits: FormatBits | None = None
+        self._is_fine_tuning = False
+        self._has_estimated_step_ratio = False
+
+        # The report compares "units": the machines, or the workers if there is only one machine.
+        self._unit = "machine"
+        self._unit_of_rank: list[int] = []  # the list is empty until the startup message is printed
+        self._unit_names: dict[int, str] = {}
+
+        # These attributes are updated after each step.
+        self._steps = 0
+        self._chosen_format = ""
+        self._waited_seconds = 0.0
+        self._weight_itemsize = 4
+        self._pass_shares: deque[float] = deque(maxlen=_EARLY_SAMPLES)
+        self._has_printed_early_line = False
+        self._has_warned_of_slow_link = False
+
+        # These facts of gossip are copied here, since the optimizers may be freed before the report.
+        self._gossip_offer: GossipOffer | None = None
+        self._gossip_method: tuple[Job, str, str] | None = None  # the strings name topology and averaging
+        self._stream_period = 0
+        self._stream_late_seconds = 0.0
+
+        # Each final report has its own keys in the store, since a script may train several times.
+        self._store: Any = None
+        self._report_number = 0
+        self._metrics_and_text: tuple[Figures, str] | None = None
+
+    @property
+    def _is_reporter(self) -> bool:
+        return self._state.machines.is_reporter
+
+    # ---- the startup message ----
+
+    def announce(self, model: nn.Module, device: torch.device, sharding: str = "") -> None:
+        """Print the startup message once the machines are known, and decide whose traffic counts.
+
+        Args:
+            sharding: the name of the library, such as FSDP, that shards one model over all processes.
+                Its traffic cannot be counted, so such a run gets no final report.
+        """
+        machines = self._state.machines
+        workers = len(machines.hosts)
+        hosts = machines.num_hosts
+        if self._is_reporter:
+            line = self._describe_run(
+                len(self._state.nodes) or workers, len(machines.places), hosts, sharding
+            )
+            optimizer = f"Optimizer: {self.optimizer}." if self.optimizer else ""
+            bits = ""
+            with _suppress_errors():
+                self._is_fine_tuning = is_pretrained(model)
+                bits = "" if sharding else self._describe_format_bits(model, workers, hosts, device)
+            print_startup_message(join_lines(line, optimizer, bits, self._batch_description))
+            if self.remark:
+                print_status(self.remark)
+        self._start_traffic_accounting(device, count_traffic=workers > 1 and not sharding)
+
+    def state_batch(self, sentence: str) -> None:
+        """Add a sentence on the global batch to the startup message, or print it if it has changed since."""
+        if self._unit_of_rank and self._is_reporter and sentence != self._batch_description:
+            print_status(f"{PREFIX} {sentence}")
+        self._batch_description = sentence
+
+    def state_loop_batch(self, accelerator: Accelerator, prepared: Iterable[object]) -> None:
+        """Announce a loop's global batch, once the script prepares its first loader."""
+        if self._state.has_trainer or self._batch_description:
+            return
+        handler = self._handler()
+        if handler is not None:
+            self.state_batch(
+                describe_loop_batch(accelerator, self._settings, prepared, handler.config.workers)
+            )
+
+    def state_optimizer(self, description: str) -> None:
+        """Put the optimizer into the startup message, or on a line of its own if that is already out."""
+        if self._unit_of_rank and self._is_reporter and description != self.optimizer:
+            print_status(f"{PREFIX} Optimizer: {description}.")
+        self.optimizer = description
+
+    def state_loop_optimizer(self, *optimizers: torch.optim.Optimizer) -> None:
+        """Name the optimizers that a loop has prepared so far."""
+        if optimizers and not self._state.has_trainer:
+            descriptions = dict.fromkeys(describe_loop_optimizer(optimizer) for optimizer in optimizers)
+            self.state_optimizer(" and ".join(descriptions))
+
+    def warn_of_further_steps(self, steps: int) -> None:
+        """Warn once if the run's method needs many more steps than All-Reduce to reach the same loss.
+
+        Args:
+            steps: the planned length of the run, or 0 if it is unknown.
+        """
+        handler = self._handler()
+        if (
+            self._has_estimated_step_ratio
+            or not self._unit_of_rank
+            or handler is None
+            or not handler.optimizers
+        ):
+            return
+        self._has_estimated_step_ratio = True
+        if self._is_reporter and self._settings.strategy.switch_step is None:
+            with _suppress_errors():
+                warning = self._describe_further_steps(handler, steps)
+                if warning:
+                    print_status(warning)
+
+    def _describe_run(self, workers: int, processes: int, hosts: int, sharding: str) -> str:
+        return describe_run(self._settings, workers, processes, hosts, sharding, self._state.nodes)
+
+    def _describe_format_bits(self, model: nn.Module, workers: int, hosts: int, device: torch.device) -> str:
+        """Return a sentence on the gradient format's bits per parameter, and keep them for the report."""
+        strategy = self._settings.strategy
+        if hosts == 1 or not strategy.quantizes_gradients:
+            return ""
+        from hf_decentral.plugin.report.format_bits import FormatBits
+        from hf_decentral.sync.allreduce.buckets import get_trainable_shapes
+
+        # Backward produces the gradients in reverse order.
+        shapes = dict(reversed(list(get_trainable_shapes(model).items())))
+        self._format_bits = FormatBits(shapes, workers, hosts, device.type == "cpu") if shapes else None
+        return self._format_bits.describe(self._get_gradient_format()) if self._format_bits else ""
+
+    def _describe_further_steps(self, handler: SyncHandler, steps: int) -> str:
+        has_neighbours = len(self._state.machines.hosts) > 1 or self._state.has_other_launches
+        gossips = self._settings.strategy.uses_gossip and has_neighbours
+        if not gossips and self._format_bits is None:
+            return ""
+        from hf_decentral.plugin.report import further_steps  # imported late, since it loads the planner
+
+        if gossips:
+            return further_steps.describe_gossip_steps(handler, self._settings, steps, self._is_fine_tuning)
+        if self._settings.strategy.gradient_format == AUTO_FORMAT:
+            return ""  # the step ratio is printed when the format is chosen
+        return further_steps.describe_format_steps(
+            self._estimate_format_step_ratio(steps), self._get_gradient_format()
+        )
+
+    def _estimate_format_step_ratio(self, steps: int) -> float:
+        """Return the step ratio of the run's gradient format; 1 if none is known for its optimizer."""
+        if self._format_bits is None:
+            return 1.0
+        conditions = self._state.get_run_conditions()
+        is_known = conditions.has_known_optimizer or conditions.has_adam
+        return self._format_bits.get_step_ratio(self._get_gradient_format(), steps) if is_known else 1.0
+
+    def _get_gradient_format(self) -> str:
+        for chosen_format in self._state.chosen_formats:
+            if chosen_format:
+                return chosen_format
+        return self._settings.strategy.gradient_format or PLAIN
+
+    # ---- measuring the steps ----
+
+    def start(self, began: float, device: torch.device) -> None:
+        """Start counting the steps of a run that began at this ``time.perf_counter()``."""
+        if self._tally.remote is not None:
+            atexit.unregister(_finish_reports_at_exit)
+            atexit.register(_finish_reports_at_exit)
+            if self not in _unfinished_reports and self._state.spans_machines:
+                self._start_timing_steps(began, device)
+            _unfinished_reports[self] = None
+        if self._tally.clock is not None and not self._steps:
+            self._tally.clock.end_lap("start")
+
+    @contextmanager
+    def time_part(self, part: str) -> Iterator[None]:
+        """Count a block or a function as "evaluation", "checkpoints" or "logging" instead of compute."""
+        with self._tally.time_part(part):
+            yield
+
+    def record_evaluation(self, alone_seconds: float) -> None:
+        """Note how long this machine alone would take for the evaluation that has just ended."""
+        if self._tally.clock is not None:
+            self._tally.clock.end_evaluation_lap(alone_seconds)
+
+    def _start_traffic_accounting(self, device: torch.device, count_traffic: bool) -> None:
+        machines = self._state.machines
+        places = machines.places
+        hosts = machines.hosts
+        workers = len(hosts)
+        processes_per_worker = len(places) // len(hosts)
+        if len(set(hosts)) > 1:
+            self._unit = "machine"
+            unit_of_worker = hosts
+        else:
+            self._unit = "worker"
+            unit_of_worker = range(workers)
+        self._unit_of_rank = [unit for unit in unit_of_worker for _ in range(processes_per_worker)]
+        if not count_traffic:
+            return
+
+        names = {unit: name for unit, (name, _) in zip(self._unit_of_rank, places, strict=True)}
+        are_distinct = len(set(names.values())) == len(names)
+        for unit, name in names.items():
+            host = name if are_distinct else f"machine {unit} ({name})"
+            self._unit_names[unit] = host if self._unit == "machine" else f"worker {unit}"
+
+        self._store = machines.open_store()
+        local_unit = self._unit_of_rank[machines.rank]
+        self._tally.remote = frozenset(
+            worker for worker, unit in enumerate(unit_of_worker) if unit != local_unit
+        )
+        next_worker = (machines.rank // processes_per_worker + 1) % workers
+        self._tally.ring_leaves = next_worker in self._tally.remote
+        handler = self._handler()
+        if handler is not None:
+            handler.traffic.stopwatch.on_gpu = device.type == "cuda"
+
+    def _start_timing_steps(self, began: float, device: torch.device) -> None:
+        from hf_decentral.sync.handlers.job_clock import JobClock
+
+        self._steps = 0
+        self._has_printed_early_line = False
+        self._tally.on_step = self._end_step
+        if self._is_reporter and device.type in ("cpu", "cuda"):
+            self._tally.clock = JobClock(began, device, self._read_waited_seconds)
+
+    def _read_waited_seconds(self) -> tuple[float, float]:
+        """Return the seconds spent waiting for other workers, and those in the script's own collectives."""
+        handler = self._handler()
+        if handler is not None:
+            self._waited_seconds = handler.traffic.read_waited_seconds() or self._waited_seconds
+        return self._waited_seconds, script_collectives.seconds
+
+    def _end_step(self) -> None:
+        """Estimate the step on this machine alone, and print the comparison once. It waits for no worker."""
+        tally = self._tally
+        self._steps += 1
+        if not self._is_reporter and tally.get_steps() in _EARLY_PUBLISH_STEPS:
+            with _suppress_errors():
+                self._publish_totals("early")
+        clock = tally.clock
+        handler = self._handler()
+        if clock is None or handler is None:
+            return
+
+        previous_format = self._chosen_format
+        self._chosen_format = "".join(self._state.chosen_formats)
+        # The step count returns to 1 when the run chooses a topology.
+        has_new_method = previous_format != self._chosen_format or tally.get_steps() == 1
+
+        # If this machine trained alone, its forward and backward passes would take `scale` times as long.
+        machine_workers, workers = self._count_local_and_total_workers(handler)
+        pass_sizes = self._state.shares.pass_sizes if self._state.shares.is_balanced else ()
+        scale = (1 / sum(pass_sizes) if any(pass_sizes) else workers) / machine_workers
+        clock.end_step(scale, pass_sizes, has_new_method, tally.tokens.latest)
+        if clock.recent and scale > 1:
+            self._pass_shares.append(compute_pass_share(clock.recent[-1], scale))
+
+        if has_new_method:
+            self._record_weight_itemsize(handler)
+        self._record_gossip_facts(handler, has_new_method)
+
+        if self._has_printed_early_line:
+            return
+        if not self._has_warned_of_slow_link:
+            with _suppress_errors():
+                self._warn_of_slow_link(clock.latest, scale)
+        if self._steps >= _EARLY_STEP and len(clock.recent) >= _EARLY_SAMPLES:
+            self._has_printed_early_line = True
+            with _suppress_errors():
+                self._print_early_line(clock.recent)
+
+    def _count_local_and_total_workers(self, handler: SyncHandler) -> tuple[float, int]:
+        """Return this machine's speed as a multiple of this process's, and the run's number of processes."""
+        reporting_unit = self._unit_of_rank[0]
+        local_ranks = [rank for rank, unit in enumerate(self._unit_of_rank) if unit == reporting_unit]
+        num_processes = len(self._unit_of_rank)
+        seconds = self._state.shares.equal_share_seconds
+        if not seconds:
+            return len(local_ranks), num_processes
+        return sum(seconds[0] / seconds[rank] for rank in local_ranks), num_processes
+
+    def _record_weight_itemsize(self, handler: SyncHandler) -> None:
+        shards = [shard for optimizer in handler.optimizers for shard in get_trainable_shards(optimizer)]
+        if shards:
+            self._weight_itemsize = max(shards, key=torch.numel).itemsize
+
+    def _record_gossip_facts(self, handler: SyncHandler, has_new_method: bool) -> None:
+        """Copy what the report needs to know of gossip, since the optimizers may be freed before it."""
+        has_new_period = False
+        if self._stream_period and handler.handles:
+            has_new_period = handler.handles[0].exchange.lag_steps != self._stream_period
+        if has_new_method or has_new_period:
+            with _suppress_errors():
+                self._record_gossip_method_and_offer(handler)
+        if self._stream_period:
+            self._stream_late_seconds = sum(handle.exchange.late_seconds for handle in handler.handles)
+
+    def _record_gossip_method_and_offer(self, handler: SyncHandler) -> None:
+        from hf_decentral.plugin.report.gossip_advice import find_gossip_offer
+        from hf_decentral.plugin.running_job import read_job
+
+        self._gossip_offer = find_gossip_offer(handler, self._settings) if self.can_gossip else None
+        if handler.handles and self._settings.strategy.switch_step is None:
+            handle = handler.handles[0]
+            state = self._state
+            hosts = range(len(state.nodes)) if state.nodes else state.machines.hosts
+            job = read_job(state, handler.optimizers, hosts)
+            self._gossip_method = (job, handle.topology.name, handle.plan.averaging)
+            self._stream_period = handle.exchange.lag_steps
+
+    def _warn_of_slow_link(self, step: JobTimes, scale: float) -> None:
+        """Warn at once if traffic makes the run slower than one machine, since a step may take minutes."""
+        totals = self._tally.get_totals()
+        averaging = self._get_gradient_format()
+        if self._gossip_offer is None or totals.waited_seconds is None:
+            return
+        if (
+            self._format_bits is not None
+            and not self._settings.strategy.uses_gossip
+            and is_quantized(averaging)
+        ):
+            sent = self._format_bits.count_least_bytes(averaging, self._state.get_run_conditions().has_adam)
+        else:  # the totals begin with the second step
+            sent = (totals.sent_bytes - totals.averaged_bytes) / max(1, totals.steps - 1)
+        busy = step.spent["computing"]
+        warning = self._gossip_offer.warn_of_slow_link(sent, busy, scale * busy)
+        if warning:
+            self._has_warned_of_slow_link = True
+            print_status(warning)
+
+    def _print_early_line(self, recent_steps: Sequence[JobTimes]) -> None:
+        from hf_decentral.plugin.report.early_line import format_early_line
+
+        summary = self._summarize("early")
+        if summary.times is not None:
+            print_status(format_early_line(summary, recent_steps))
+
+    # ---- the final report ----
+
+    def finish(self, log: bool = True) -> Figures:
+        """On rank 0, print and return the time and traffic metrics of the steps since the last report.
+
+        All processes should call it, but it is not collective, and it never raises.
+        """
+        figures = self.compute_metrics()
+        with _suppress_errors():
+            if self._metrics_and_text is not None and self._metrics_and_text[1]:
+                print_status(self._metrics_and_text[1])
+            if figures and log:
+                for tracker in self._trackers:
+                    tracker.log(figures, step=None)
+        self.discard_statistics()
+        return figures
+
+    def compute_metrics(self) -> Figures:
+        """Return the run's time and traffic metrics on rank 0, cached for :meth:`finish` to report."""
+        if self not in _unfinished_reports or os.getpid() != self._pid:
+            return {}
+        if self._metrics_and_text is None:
+            self._metrics_and_text = {}, ""
+            with _suppress_errors():
+                from hf_decentral.plugin.report.figures import compute_run_metrics
+                from hf_decentral.plugin.report.final_report import format_report
+
+                if not self._tally.get_totals().steps:
+                    return {}
+                self._report_number += 1
+                if not self._is_reporter:
+                    self.on_end()
+                    self._publish_totals("end")
+                else:
+                    summary = self._summarize("end")
+                    figures = compute_run_metrics(summary)
+                    self._metrics_and_text = figures, format_report(summary, figures)
+        return self._metrics_and_text[0]
+
+    def discard_statistics(self) -> None:
+        """Drop the steps counted so far without reporting them, as after an error."""
+        if self._tally.get_totals().steps:  # a transfer before the first step belongs to the next report
+            transfer_totals.nbytes = 0
+            transfer_totals.seconds = 0.0
+        self._tally.reset()
+        self._metrics_and_text = None
+        self._tally.clock = None
+        self._tally.on_step = lambda: None
+        _unfinished_reports.pop(self, None)
+        if not _unfinished_reports:
+            atexit.unregister(_finish_reports_at_exit)
+
+    # ---- the summary of all processes ----
+
+    def _publish_totals(self, stage: str) -> None:
+        prefix = self._get_store_prefix(stage)
+        publish_totals(self._store, prefix, self._state.machines.rank, self._tally.get_totals())
+
+    def _get_store_prefix(self, stage: str) -> str:
+        return f"report/{self._report_number}/{stage}"
+
+    def _summarize(self, stage: str) -> RunSummary:
+        """Return what rank 0 knows of the run at the stage "early" or "end"."""
+        tally = self._tally
+        state = self._state
+        strategy = self._settings.strategy
+        are_waits_timed = tally.get_totals().waited_seconds is not None
+        times = tally.clock.read_job_times() if tally.clock and are_waits_timed else None
+        # A user who launches each node has a stock job for them, unless same_batch marks a one-GPU script.
+        has_stock_job = not (is_under_our_launcher() or self._settings.same_batch)
+        summary = replace(
+            self._collect_summary(stage),
+            times=times,
+            job_steps=self._steps,
+            offer=self._gossip_offer,
+            gossips=strategy.uses_gossip,
+            has_auto_topology=strategy.has_auto_topology
+            and not self._settings.is_explicitly_set("averaging"),
+            can_switch_to_bf16=tally.faults is not None and strategy.gossip_averaging == PLAIN,
+            pass_share=median(self._pass_shares or [1.0]),
+            tokens=tally.tokens,
+            is_trainer=state.has_trainer,
+            differences=state.differences,
+            chosen_format=", ".join(filter(None, state.chosen_formats)),
+            stock_job=state.stock,
+            weight_itemsize=self._weight_itemsize,
+            recent_steps=list(tally.clock.recent) if tally.clock else [],
+            compares_with_stock=has_stock_job,
+        )
+        if self._is_one_computer():
+            summary = replace(summary, is_one_computer=True, compares_with_stock=True)
+        if self._format_bits is not None:
+            summary = replace(
+                summary,
+                has_smaller_format=self._format_bits.has_smaller_format(self._get_gradient_format()),
+                step_ratio=self._estimate_format_step_ratio(state.planned_steps),
+            )
+        summary = self._add_gossip_costs(summary, stage)
+        return self._add_batch_shares_to_summary(summary)
+
+    def _collect_summary(self, stage: str) -> RunSummary:
+        """Return a summary with the totals of all processes that have published theirs."""
+        from hf_decentral.plugin.report.figures import get_one_connection_bandwidth
+        from hf_decentral.plugin.report.summary import RunSummary
+
+        totals_by_rank = {0: self._tally.get_totals()}
+        totals_by_rank |= read_totals_of_other_ranks(
+            self._store, self._get_store_prefix(stage), len(self._unit_of_rank), wait=stage == "end"
+        )
+        if stage == "end":
+            self.on_end()
+            if not self._replicas_differ:
+                warn_if_step_counts_differ(totals_by_rank)
+
+        missing = sorted({unit for rank, unit in enumerate(self._unit_of_rank) if rank not in totals_by_rank})
+        by_unit: dict[int, list[TrainingTotals]] = {}
+        for rank, totals in totals_by_rank.items():
+            by_unit.setdefault(self._unit_of_rank[rank], []).append(totals)
+        seconds = {unit: max(t.compute_seconds for t in totals) for unit, totals in by_unit.items()}
+        link = self._state.link
+        if link and self._settings.strategy.uses_one_connection:
+            link = get_one_connection_bandwidth(link)
+        summary = RunSummary(
+            self._unit, list(by_unit.values()), seconds, self._unit_names, link, is_ddp=self._is_ddp
+        )
+        summary = replace(
+            summary, reporting_unit=self._unit_of_rank[0], processes=Counter(self._unit_of_rank)
+        )
+        if not missing:
+            return summary
+        note = f"; no figures came from {', '.join(self._unit_names[unit] for unit in missing)}"
+        return replace(summary, note=note, is_complete=False)
+
+    def _is_one_computer(self) -> bool:
+        """Return whether the run's machines seem to share one computer, with no measurable link between."""
+        machines = self._state.machines
+        link = self._state.link
+        # Our launcher reaches its machines by ssh, and rented ones often have the same host name.
+        if machines.num_hosts == 1 or is_under_our_launcher():
+            return False
+        return len({name for name, _ in machines.places}) == 1 and (link is None or link.is_lower_bound)
+
+    def _add_gossip_costs(self, summary: RunSummary, stage: str) -> RunSummary:
+        """Add gossip's step ratio to a summary, and the further costs of streamed gossip."""
+        from hf_decentral.plugin.report.stream_gain import StreamCosts
+
+        if self._gossip_method is None:
+            return summary
+        job, topology, averaging = self._gossip_method
+        job = replace(job, is_fine_tuning=self._is_fine_tuning)
+        if stage == "end" and not job.steps:
+            job = replace(job, steps=self._steps)
+        waited = self._stream_late_seconds / max(1, self._tally.get_steps())
+        stream = StreamCosts(job, self._stream_period, waited) if self._stream_period else None
+        return replace(summary, stream=stream, step_ratio=job.estimate_step_ratio(topology, averaging))
+
+    def _add_batch_shares_to_summary(self, summary: RunSummary) -> RunSummary:
+        """Add each machine's share of the samples to a summary, or the reason why the shares are equal."""
+        shares = self._state.shares
+        equal_reason = shares.equal_reason or explain_unused_balance(self._settings, self._state)
+        if equal_reason or not self._tally.rows:
+            return replace(summary, equal_reason=equal_reason)
+        from hf_decentral.plugin.report.summary import add_measured_speeds, add_row_shares
+
+        summary = replace(summary, shares_count_tokens=shares.by_tokens)
+        units = shares.worker_hosts if summary.unit == "machine" else self._unit_of_rank
+        summary = add_row_shares(summary, self._tally.rows, units)
+        return add_measured_speeds(summary, shares, units)
+
+
+@contextmanager
+def _suppress_errors() -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:  # a fault in the report must not end the training
+        logger.warning("The report of this run is incomplete (%s: %s).", type(error).__name__, error)
+
+
+def finish_reports() -> None:
+    """Print the end-of-run report of every run in this process that has not printed it yet."""
+    for report in list(_unfinished_reports):
+        report.finish()
+
+
+def _finish_reports_at_exit() -> None:
+    """Print the pending end-of-run reports when the process exits, unless an error ended it."""
+    if not hasattr(sys, "last_value"):
+        finish_reports()
