@@ -171,7 +171,8 @@ def build_app(subcommand: str = "") -> typer.Typer:
         pretty_exceptions_enable=False,
     )
     app.callback()(_declare_global_flags)  # without a callback, a single verb would need no name
-    for verb in [subcommand] if subcommand in VERBS else VERBS:
+    needed_verbs = [subcommand] if subcommand in VERBS else VERBS
+    for verb in needed_verbs:
         module = import_module(f"hf_decentral.cli.{verb}")
         if hasattr(module, "register_command"):  # it has subcommands, or a parser of its own
             module.register_command(app)

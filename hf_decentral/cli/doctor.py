@@ -85,7 +85,8 @@ class DoctorCommand:
 
     def _check_flags(self) -> None:
         mode = "with --two-gpus" if self.two_gpus else "without --two-gpus"
-        for name in ("config_file", "compile") if self.two_gpus else ("model", "minutes"):
+        unused_flags = ("config_file", "compile") if self.two_gpus else ("model", "minutes")
+        for name in unused_flags:
             if getattr(self, name) != getattr(DoctorCommand, name):
                 raise SettingsError(
                     f"--{name.replace('_', '-')} was given {mode}",

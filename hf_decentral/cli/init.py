@@ -43,7 +43,8 @@ class InitCommand:
 
 
 def _describe_copies(folder: Path, copied: int, unchanged: int) -> str:
-    text = f"Copied {copied} file{'s' * (copied != 1)} into {folder.absolute()}"
+    noun = "file" if copied == 1 else "files"
+    text = f"Copied {copied} {noun} into {folder.absolute()}"
     if unchanged:
         text += f"; {unchanged} {'was' if unchanged == 1 else 'were'} up to date already"
     return f"{text}."

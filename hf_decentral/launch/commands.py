@@ -55,11 +55,14 @@ def make_join_args(
 
 def make_detached_args(options: LaunchOptions, settings: Mapping[str, str]) -> list[str]:
     """Return the arguments of a detached run's first launcher, except those that name the machines."""
-    words = ["--elastic"] * options.elastic
+    words = ["--elastic"] if options.elastic else []
     if options.time_limit:
         words.append(f"--time-limit={math.ceil(options.time_limit)}s")
     if options.ssh[1:]:
-        words += ["--tunnel"] * options.tunnel + ["--no-tunnel"] * options.no_tunnel
+        if options.tunnel:
+            words.append("--tunnel")
+        if options.no_tunnel:
+            words.append("--no-tunnel")
         values = {
             name: getattr(options, name) for name in ("address", "port", "connections", "remote_python")
         }
@@ -79,8 +82,11 @@ def _make_common_args(options: LaunchOptions, settings: Mapping[str, str]) -> li
         words += ["--config_file", options.config_file]
     for name, value in sorted(settings.items()):
         words += ["--set", f"{name}={value}"]
-    before = ["-m"] if options.module else ["--"] * options.command[0].startswith("-")
-    return [*words, *before, *options.command]
+    if options.module:
+        words.append("-m")
+    elif options.command[0].startswith("-"):
+        words.append("--")
+    return [*words, *options.command]
 
 
 def format_shell_command(argv: Sequence[str], env_vars: Mapping[str, str] | None = None) -> str:

@@ -39,12 +39,12 @@ def read_accelerate_variables(path: str) -> dict[str, str]:
     precision = content.get("mixed_precision") or "no"
     types = ("FSDP",) if content.get("fsdp_config") else _TYPES  # or that section would be ignored
     if kind not in types:
-        raise SettingsError(
-            f"{path} has distributed_type: {kind}",
-            f"expected {' or '.join(types)}",
+        advice = (
             "to share a model among GPUs, start from sharded_workers.yaml, which `hf-decentral init` copies"
-            + "; or start this file with `accelerate launch`" * (kind == "DEEPSPEED"),
         )
+        if kind == "DEEPSPEED":
+            advice += "; or start this file with `accelerate launch`"
+        raise SettingsError(f"{path} has distributed_type: {kind}", f"expected {' or '.join(types)}", advice)
     own = {key: value for key, value in content.items() if not str(key).startswith(PREFIX)}
     try:
         return _ask_accelerate(own | _LAYOUT | {"distributed_type": kind, "mixed_precision": precision}, path)

@@ -62,7 +62,7 @@ def get_first_line(error: Exception) -> str:
 
 def format_count(number: int, noun: str) -> str:
     """Return a number with its noun in singular or plural: ``1 machine``, ``2 machines``."""
-    return f"{number} {noun}{'s' * (number != 1)}"
+    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
 def format_files(sizes: Collection[int]) -> str:

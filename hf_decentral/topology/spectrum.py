@@ -24,9 +24,8 @@ _QUICK_ROUNDS = 1_000
 _EXACT = 1e-12  # relative differences below this are rounding error
 _SIGNIFICANT = 1e-6  # only a drop from above this to rounding error, in one round, counts as exact
 _DOUBLINGS = 40  # squarings in Gelfand's formula; enough for the root of the norm to converge
-# Search for the stable step; none exceeds a single worker's 2.
-_SEARCH_STEP = 0.02
-_SEARCH_LIMIT = 2.2
+_SEARCH_STEP = 0.02  # the search for the largest stable step size advances by this much
+_SEARCH_LIMIT = 2.2  # no topology is stable above 2, the limit of a single worker
 
 
 @dataclass(frozen=True)

@@ -60,8 +60,9 @@ def merge(
         if model is own or not weight:
             continue
         other = copy.deepcopy(model)
-        for layer in (0, 2) if match else ():
-            permute(other, layer, match_units(own[: layer + 2](inputs), other[: layer + 2](inputs)))
+        if match:
+            for layer in (0, 2):
+                permute(other, layer, match_units(own[: layer + 2](inputs), other[: layer + 2](inputs)))
         for p, mine, theirs in zip(merged.parameters(), own.parameters(), other.parameters(), strict=True):
             p.add_(theirs - mine, alpha=weight)
     return merged

@@ -246,7 +246,7 @@ class BatchBalancer:
             return share
         count = self._count_labels(step, rows)
         if self._handler.replicas_differ:  # the labels of the other ranges are not known
-            return share * bool(count)
+            return share if count else 0.0
         return count / (labels[rows.batch] or 1)
 
     @contextmanager
@@ -279,8 +279,9 @@ class BatchBalancer:
         accelerator.gradient_state._set_sync_gradients(batch.is_last)
         gather = self._agreement.timer.exclude_from_timing(accelerator.gather)
         with ExitStack() as stack:
-            for model in () if batch.is_last else models:
-                stack.enter_context(accelerator.no_sync(model))
+            if not batch.is_last:
+                for model in models:
+                    stack.enter_context(accelerator.no_sync(model))
             stack.enter_context(
                 temporarily_set_attributes(
                     accelerator, backward=weighted_backward, gather=gather, _do_sync=lambda: None

@@ -30,9 +30,8 @@ Fingerprints = dict[str, tuple[int | None, dict[str, int]]]
 _TOKENIZER = "the tokenizer"
 # A data set is read whole within this budget, and beyond it in blocks that are spread evenly.
 _BUDGET_BYTES = 1 << 28
-# The time for a Python object and a shuffled row, as bytes.
-_OBJECT_BYTES = 256
-_TABLE_ROW_BYTES = 1024
+_OBJECT_BYTES = 256  # hashing a Python object takes as long as hashing this many bytes
+_TABLE_ROW_BYTES = 1024  # reading a row of a shuffled table takes as long as hashing this many bytes
 _BLOCKS = 64
 _MAX_PARTS = 64
 _MAX_DEPTH = 5
@@ -74,7 +73,9 @@ def describe_differences(first: Fingerprints, other: Fingerprints, here: str, th
         elif parts and name == _TOKENIZER:
             yield f"{name} has another vocabulary or chat template on {there} than on {here}"
         elif parts:
-            detail = f"{rows} samples each" + f"; see {', '.join(parts[:3])}" * any(parts)
+            detail = f"{rows} samples each"
+            if any(parts):
+                detail += f"; see {', '.join(parts[:3])}"
             yield f"{name} has other samples or another order on {there} than on {here} ({detail})"
 
 
@@ -137,12 +138,14 @@ def _find_stored_rows(name: str, value: Any, rows: int, depth: int) -> Iterator[
         elif value[0] is not None:  # else a cache that is still empty
             yield name, value
     elif isinstance(value, Tensor | np.ndarray | range):
-        yield from [(name, value)] * (length >= rows)
+        if length >= rows:
+            yield name, value
     elif hasattr(type(value), "iloc"):  # pandas
         columns = value.items() if value.ndim > 1 else [("values", value)]
         children = {str(key): column.values for key, column in columns}
     elif hasattr(type(value), "to_numpy"):
-        yield from [(name, value)] * (length >= rows and hasattr(value, "dtype"))
+        if length >= rows and hasattr(value, "dtype"):
+            yield name, value
     elif isinstance(value, Mapping):
         stored = value if isinstance(value, dict) else getattr(value, "data", {})  # a BatchEncoding
         children = {key: item for key, item in islice(stored.items(), _MAX_PARTS) if isinstance(key, str)}

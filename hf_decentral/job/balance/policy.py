@@ -18,11 +18,12 @@ from hf_decentral.job.balance.speed import Duration, WorkerTimes
 
 _MIN_GAIN = 1.02
 _CLEARLY = 1.15  # a ratio of two times that one sample may show
-_SHORTEST_TRIAL = 3  # samples before a change is kept
-_LONGEST_TRIAL = 8  # samples before a change is kept
+_SHORTEST_TRIAL = 3  # a change is judged after at least this many measurements
+_LONGEST_TRIAL = 8  # after this many, its trial ends even without a clear result
 _TRIAL_BUDGET = 0.01  # the part of a run's time that repeated failures may cost
 _SEARCH_EVERY = 16  # steps, while the times are steady
-_FIRST_DOUBT, _DOUBT_FACTOR = 256, 3  # steps after which old measurements are dropped; growth of that gap
+_FIRST_DOUBT = 256  # steps after which old measurements are dropped
+_DOUBT_FACTOR = 3  # that gap grows by this factor each time
 _UNDOUBTED_GAIN = 1.3  # over equal shares, which then are not measured again
 
 

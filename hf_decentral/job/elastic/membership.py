@@ -57,8 +57,8 @@ _POLL_SECONDS = 0.05
 _SIGNAL_SECONDS = 2.0
 _REPORT_SECONDS = 15.0
 _SILENT_SECONDS = 10.0  # that a signalled host waits for an exchange; torchrun kills it after 30
-# So that the others outlast these two kinds.
-_ATTEMPTS = 6
+_ATTEMPTS = 6  # a host gives up after this many failed attempts with the same members
+# A host that has just joined, or is ending, gives up sooner, so that the others outlast it.
 _NEWCOMER_ATTEMPTS = 3
 _ENDING_ATTEMPTS = 2
 

@@ -18,8 +18,8 @@ from hf_decentral.job.elastic.names import describe_lighthouse
 from hf_decentral.job.elastic.notices import announce
 from hf_decentral.job.elastic.quorum import HostStatus, NextGroupPlan
 
-_CALM_SECONDS = 0.5  # between quorums
-_URGENT_SECONDS = 0.05  # between quorums
+_CALM_SECONDS = 0.5  # the usual pause between quorums
+_URGENT_SECONDS = 0.05  # the pause between quorums when one is needed soon
 _REFUSALS = 3  # quorums in a row; a killed host may still appear in one, beside its successor
 
 

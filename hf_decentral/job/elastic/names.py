@@ -11,7 +11,10 @@ def describe_hosts(slots: Iterable[int]) -> str:
     """Return for example ``machines alpha, beta``, or ``slots 0, 1``."""
     names = dict(enumerate(read_launch_info().names))
     labels = [names.get(slot, str(slot)) for slot in sorted(slots)]
-    return f"{'machine' if names else 'slot'}{'s' * (len(labels) != 1)} {', '.join(labels)}"
+    noun = "machine" if names else "slot"
+    if len(labels) != 1:
+        noun += "s"
+    return f"{noun} {', '.join(labels)}"
 
 
 def describe_host(slot: int) -> str:

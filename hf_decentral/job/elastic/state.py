@@ -23,8 +23,7 @@ from hf_decentral.sync.replicas.parameters import get_params
 from hf_decentral.sync.replicas.scales import add_scales
 from hf_decentral.sync.transport import messages
 
-# Far above any common optimizer.
-_BYTES_PER_WEIGHT = 64
+_BYTES_PER_WEIGHT = 64  # this limit is far above the state of any common optimizer
 _OTHER_BYTES = 1 << 28
 Fill = Callable[[Sequence[Tensor], int], None]
 """Overwrites tensors with the donor's next section; also takes the bytes of all sections."""

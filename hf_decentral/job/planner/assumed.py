@@ -31,11 +31,10 @@ UNCERTAINTY: Mapping[str, float] = {"compute": 0.1, "link": 0.2, "inside": 0.3}
 
 _MEMORY_BYTES_PER_SECOND = 600e9  # memory bandwidth of an A40, which limits the optimizer step
 _MAX_OPTIMIZER_SHARE = 0.2  # of the step time
-# Seconds, between hosts and inside a host.
-_LATENCY = 30e-6
-_INSIDE_LATENCY = 5e-6
-# A message waits for the slowest; fitted to bare_exchange.py.
+_LATENCY = 30e-6  # seconds between hosts
+_INSIDE_LATENCY = 5e-6  # seconds inside a host
 _CONNECTIONS = 32
+# A message waits for its slowest connection, so it gets this share of their rates (see bare_exchange.py).
 _CONNECTION_USE = 0.3
 _BACKWARD_SHARE = 1 - ModelWorkload.forward_share  # of a micro-batch
 _SIZE_TOLERANCE = 0.02  # two models within this relative size count as the same

@@ -99,7 +99,9 @@ class Job(ClusterProfile):
             needed = SPLIT_BYTES * size / get_parameter_dtype(self).itemsize
             if self.is_sharded:  # it has neither AccumAdam's window nor DDP's buckets
                 gpus = self.gpus_per_worker * min(count_workers_per_host(self))
-                needed = (needed - self.has_accumadam * size) / gpus
+                if self.has_accumadam:
+                    needed -= size
+                needed /= gpus
             return max(0.0, needed - self.spare_bytes)
         if topology == ALLREDUCE:
             return 0.0

@@ -98,7 +98,7 @@ def format_launch_file(profile: ClusterProfile, recommendation: Recommendation) 
     check_equal_host_sizes(sizes)
     several = len(sizes) > 1
     known = profile.about.get("mixed_precision")
-    each = f"{sizes[0]} worker{'s' * (sizes[0] > 1)}"
+    each = f"{sizes[0]} workers" if sizes[0] > 1 else f"{sizes[0]} worker"
     settings = format_setting_lines(profile, recommendation)
     if several:
         settings.append(f"  decentral_comm_timeout: {COMM_TIMEOUT:g}")

@@ -167,11 +167,9 @@ class NetworkCostModel:
     def _compute_round_costs(
         self, round: Round, compressed: bool, shards: Mapping[int, ShardAssignment]
     ) -> RoundCosts:
-        whole = [
-            group
-            for group in (() if compressed else round.groups or ())
-            if len(group) > 2 and group[0] not in shards
-        ]
+        whole = []
+        if not compressed and round.groups:
+            whole = [group for group in round.groups if len(group) > 2 and group[0] not in shards]
         together = {worker for group in whole for worker in group} | shards.keys()
         rows = [() if i in together else round.get_in_neighbours(i) for i in range(round.workers)]
         crossing = self._count_cross_host_groups(whole)
@@ -235,7 +233,11 @@ class NetworkCostModel:
         hosts, members = np.unique(self._host[list(group)], return_counts=True)
         chain = int(members.max()) - 1
         levels = math.ceil(math.log2(len(hosts)))
-        latencies = [c.latency] * (len(hosts) > 1) + [c.inside_latency] * (chain > 0)
+        latencies = []
+        if len(hosts) > 1:
+            latencies.append(c.latency)
+        if chain > 0:
+            latencies.append(c.inside_latency)
         per_byte = self._inside if chain else 0.0
         if len(hosts) > 1:
             # Groups share the link, and pass through one worker a host, which may not reach the whole rate.

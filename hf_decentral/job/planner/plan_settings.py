@@ -252,7 +252,8 @@ class PlanSettings:
         job = Job.from_profile(profile, is_sharded=self.sharded).fit_memory(1e9 * size)
         if (needed := STATE_COPIES * job.work.parameter_bytes / 1e9) > size:
             cure = "all rows shard the model inside each machine" if job.is_sharded else "it may not fit"
-            cure += ", and offload it, which these times leave out" * job.is_offloaded
+            if job.is_offloaded:
+                cure += ", and offload it, which these times leave out"
             note = f"DDP needs {needed:,.4g} GB on each GPU, and --gpu-memory is {size:g}, so {cure}"
             notes.append(note if job.is_sharded and not job.is_offloaded else WARNING + note)
         if self.sharded and not job.is_sharded:

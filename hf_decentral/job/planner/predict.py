@@ -56,19 +56,16 @@ _MIN_BUCKET_GAIN = 1.01  # All-Reduce keeps DDP's default buckets unless small o
 
 # (max workers, steps to simulate). Each is three times a power of two, so all candidates get the same steps.
 _STEPS_BY_WORKERS = ((8, 96), (32, 48))
-_MIN_STEPS = 24
+_MIN_STEPS = 24  # for more workers than that table lists
 _CONSENSUS_FACTOR = 1e6  # by which the consensus distance is to fall
 _MAX_EIGENVALUE_WORKERS = 128  # products of larger matrices are too slow
-# Larger runs sample directions instead of using all.
-_RANDOM_DIRECTIONS = 16
-_MAX_EXACT_WORKERS = 64
-# The step limit grows with the period, up to this factor.
+_MAX_EXACT_WORKERS = 64  # up to this many workers, the drift is simulated in every direction
+_RANDOM_DIRECTIONS = 16  # larger runs sample this many directions instead
 _MAX_STEPS = 400
-_MAX_PERIOD = 8
+_MAX_PERIOD = 8  # the step limit grows with the period, up to this factor
 _CUTOFF_FACTOR = 10  # stop simulating at this multiple of the warning threshold
-# The drift is steady if it grows less in that many steps.
-_CHECK_EVERY = 16
-_STEADY_GROWTH = 0.002
+_CHECK_EVERY = 16  # steps between two checks of the drift
+_STEADY_GROWTH = 0.002  # the drift is steady if it grows by less than this share between two checks
 
 
 @dataclass(frozen=True)

@@ -128,8 +128,11 @@ def plan_two_peer_exchange(hosts: Sequence[int]) -> Pattern:
     """
     groups = group_by_host(len(hosts), hosts)
     pattern: Pattern = {}
-    for ring in [get_first_worker_per_host(hosts)] if len(groups) > 2 else groups:
-        for k, worker in enumerate(ring if len(ring) > 2 else ()):
+    rings = [get_first_worker_per_host(hosts)] if len(groups) > 2 else groups
+    for ring in rings:
+        if len(ring) <= 2:
+            continue
+        for k, worker in enumerate(ring):
             both = ring[k - 1], ring[(k + 1) % len(ring)]
             pattern[worker] = ExchangePeers(both, both)
     return pattern

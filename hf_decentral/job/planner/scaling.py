@@ -75,10 +75,11 @@ def predict_scaling(
         if topologies is averagings is None and hosts > 1:
             compared[1:1] = [CandidateStrategy(ALLREDUCE, name) for name in _SCALING_FORMATS]
         compared, _ = merge_equivalent_formats(grown, compared, ())
-        for candidate in compared if grown.workers > 1 else ():
-            step = predict_step_time(grown, candidate)
-            points.append(
-                ScalingPoint(candidate.topology, candidate.averaging, grown.workers, step, alone / step)
-            )
+        if grown.workers > 1:
+            for candidate in compared:
+                step = predict_step_time(grown, candidate)
+                points.append(
+                    ScalingPoint(candidate.topology, candidate.averaging, grown.workers, step, alone / step)
+                )
         hosts *= 2
     return points

@@ -56,7 +56,9 @@ def list_stock_choices(job: Job) -> list[StockChoice]:
     choices = [StockChoice(f"{spread} {where}", plain)]
     if job.workers > 1 and (is_hybrid or not job.is_sharded):
         halved = predict_step_time(replicas, CandidateStrategy(ALLREDUCE, "bf16"))
-        advice = "Change nothing" + ", except to send gradients in bf16" * (TIE_RATIO * halved < plain)
+        advice = "Change nothing"
+        if TIE_RATIO * halved < plain:
+            advice += ", except to send gradients in bf16"
         if halved < plain:
             choices.append(StockChoice(f"{spread} with bf16 gradients {where}", halved, advice))
     if job.machines > 1:
@@ -184,7 +186,9 @@ class Verdict:
         shifted = (Job.from_profile(shift_profile_by_uncertainty(self.job, sign, sign)) for sign in (-1, 1))
         low, high = (list_stock_choices(job)[0].step_seconds for job in shifted)
         percent = round(100 * (1 - min(low / row.low, high / row.high) / row.steps_to_same_loss))
-        return f". Within these figures' uncertainty it may lose {percent} %, so calibrate" * (percent > 0)
+        if percent <= 0:
+            return ""
+        return f". Within these figures' uncertainty it may lose {percent} %, so calibrate"
 
 
 def _name_method(row: Prediction) -> str:
@@ -193,5 +197,5 @@ def _name_method(row: Prediction) -> str:
 
 def _name_with_flags(row: Prediction) -> str:
     """Return a method's name, and the flags that select it in a Trainer script."""
-    topology = f"--topology {AUTO} " * (row.topology == AUTO)  # only our launcher implies it
+    topology = f"--topology {AUTO} " if row.topology == AUTO else ""  # only our launcher implies it
     return f"{_name_method(row)} ({topology}{format_launch_flags(row)})"

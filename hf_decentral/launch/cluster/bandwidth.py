@@ -15,11 +15,11 @@ from hf_decentral.utils.network import PACKET_BYTES
 
 DISTANT_SECONDS = 0.01
 """The round trip above which TCP's window matters."""
-_RATE_SECONDS = 0.2  # for each direction
-_ALL_RATES_SECONDS = 2.0  # for each direction
+_RATE_SECONDS = 0.2  # the time for measuring one direction of a link, besides some round trips
+_ALL_RATES_SECONDS = 2.0  # the most time for measuring one direction of all links together
 # A traffic shaper lets a burst through at once, so a test of fewer packets overstates a slow link.
 _BURST_PACKETS = 128
-_SLOW_LINK_SECONDS = 3.0
+_SLOW_LINK_SECONDS = 3.0  # the length of the test that then replaces it
 _RETEST_ROUND_TRIPS = 200
 _MIN_RETESTS_SECONDS = 10.0
 MAX_RETESTS_SECONDS = 30.0
@@ -29,7 +29,7 @@ _CLEAN_WINDOW = 30
 _LOSSY_WINDOW = 8
 # Jitter or one earlier loss can end the doubling early. A rate of fewer packets may then be only TCP's.
 _SLOW_START_WINDOW = 256
-_RETEST_CONNECTIONS = 4
+_RETEST_CONNECTIONS = 4  # such a link is measured again with this many connections
 # With fewer cores, further ssh connections cost as much processor time as they save on the link.
 _FEW_CORES = 4
 _LOGINS_ON_FEW_CORES = 32

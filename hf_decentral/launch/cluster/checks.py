@@ -151,13 +151,16 @@ def _find_device_mismatches(
 ) -> Iterator[LaunchError]:
     if bool(first_machine.gpus) != bool(other_machine.gpus):
         has, lacks = (first_machine, other_machine) if first_machine.gpus else (other_machine, first_machine)
+        advice = (
+            f"check the driver and torch's CUDA build on {lacks}, or train on CPUs: put "
+            f"CUDA_VISIBLE_DEVICES= before the command on {has}"
+        )
+        if lacks is first_machine:
+            advice += "; with --setup --processes 0 the others train without this one"
         yield LaunchError(
             f"machine {has} has {format_count(len(has.gpus), 'GPU')} and {lacks} has none",
             "all machines train on GPUs, or all on CPUs",
-            f"check the driver and torch's CUDA build on {lacks}, or train on CPUs: put "
-            f"CUDA_VISIBLE_DEVICES= before the command on {has}"
-            + "; with --setup --processes 0 the others train without this one"
-            * (lacks is first_machine),
+            advice,
         )
     elif announcement.elastic and first_machine.processes != other_machine.processes:
         yield LaunchError(

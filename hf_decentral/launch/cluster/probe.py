@@ -298,7 +298,8 @@ def _measure_rates(stream: _Stream, seconds: float, round_trip: float, growth: i
 
 def _send_and_receive(connection: socket.socket, most: int) -> tuple[int, int]:
     """Wait until some of ``most`` bytes can be sent or any have arrived, and return both numbers."""
-    readable, writable, _ = select.select([connection], [connection] * (most > 0), [], CONNECT_SECONDS)
+    senders = [connection] if most > 0 else []
+    readable, writable, _ = select.select([connection], senders, [], CONNECT_SECONDS)
     if not readable and not writable:
         raise TimeoutError
     written = connection.send(_ZEROS[:most]) if writable else 0

@@ -50,7 +50,7 @@ class Collector:
         downloads: list[tuple[RemoteMachine, RunStatus, Placement]] = []
         for machine in machines:
             try:
-                status = machine.read_run(self._folder.id, _EXIT_SECONDS * has_ended)
+                status = machine.read_run(self._folder.id, _EXIT_SECONDS if has_ended else 0.0)
                 if status is None and downloads and downloads[0][1].record.version == 1:
                     status = _find_peer_of_first_version(machine)
                 if status is None:

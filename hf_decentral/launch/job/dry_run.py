@@ -48,8 +48,6 @@ def format_torchrun_commands(
             flags = make_rendezvous_flags(options.num_machines, rank, (address, options.listen_port))
         words = escape_for_torchrun(make_worker_args(options, settings))
         command = ["torchrun", *flags, f"--nproc-per-node={processes}", "-m", *words]
-        lines += [
-            f"# On machine {rank}{' (this one)' * (rank == 0)}:",
-            format_shell_command(command, {**extra, **variables}),
-        ]
+        lines.append("# On machine 0 (this one):" if rank == 0 else f"# On machine {rank}:")
+        lines.append(format_shell_command(command, {**extra, **variables}))
     return "\n".join(lines)

@@ -113,7 +113,9 @@ class RunKey:
 
 def remove_key(machines: Sequence[RemoteMachine], comment: str) -> None:
     """Remove a run's key from all machines, and name those on which that fails."""
-    for machine in machines if comment else ():
+    if not comment:
+        return
+    for machine in machines:
         try:
             if machine is machines[0]:
                 machine.call(keys.delete_key, machine.folder)

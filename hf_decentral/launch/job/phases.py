@@ -180,8 +180,9 @@ class Job:
             if options.dry_run:
                 return
             has_new_machines = setup.carry_out(uses_gpus) if setup else False
-        for machine in machines if options.on_idle else ():
-            on_idle.start_watcher(machine, options, self._folder.id)
+        if options.on_idle:
+            for machine in machines:
+                on_idle.start_watcher(machine, options, self._folder.id)
         if options.is_typed_by_user:
             self._folder.write("uploaded", setup.offered_stamps if setup else {})
             self._folder.save(self._describe_launch())
@@ -203,13 +204,15 @@ class Job:
             return False  # the machine's launcher says better what is wrong
 
     def _claim_machines(self, setup: MachineSetup | None) -> None:
-        for machine in () if setup else self._machines:
-            harmed = None
-            with suppress(LaunchError):  # as above; and without a record, no machine is called safe
-                harmed = machine.claim(self._make_record(machine), [], changes_packages=False)
-            if harmed:
-                raise _make_refusal(machine, harmed, changes_packages=False)
-        for plan in setup.wait_for_plans() if setup else ():
+        if not setup:
+            for machine in self._machines:
+                harmed = None
+                with suppress(LaunchError):  # as above; and without a record, no machine is called safe
+                    harmed = machine.claim(self._make_record(machine), [], changes_packages=False)
+                if harmed:
+                    raise _make_refusal(machine, harmed, changes_packages=False)
+            return
+        for plan in setup.wait_for_plans():
             changed = [*plan.files, *plan.disk.outdated]
             if harmed := plan.machine.claim(self._make_record(plan.machine), changed, plan.changes_packages):
                 raise _make_refusal(plan.machine, harmed, plan.changes_packages)
@@ -224,11 +227,12 @@ def _make_refusal(machine: RemoteMachine, run: RunStatus, changes_packages: bool
         return LaunchError(describe_obstacle(target, run), "this launch could overwrite them", advice)
     line = escape_control_characters(shlex.join(run.record.command))
     advice = f"wait for its end, or stop it with `hf-decentral stop {run_id}` where it was launched"
-    return LaunchError(
-        f"{describe_obstacle(target, run)}, with {line}",
-        f"this launch would change its files{' or packages' * changes_packages}",
-        advice + "; or name another folder with --ssh HOST:FOLDER" * (not changes_packages),
-    )
+    harm = "this launch would change its files"
+    if changes_packages:
+        harm += " or packages"
+    else:
+        advice += "; or name another folder with --ssh HOST:FOLDER"
+    return LaunchError(f"{describe_obstacle(target, run)}, with {line}", harm, advice)
 
 
 # ---- collect, release ----

@@ -40,7 +40,9 @@ class MasterConnection:
         # Not in TMPDIR: a socket's path may have only about 100 characters.
         self._folder = tempfile.TemporaryDirectory(prefix="hf-decentral-", dir="/tmp")
         self._socket = f"{self._folder.name}/ssh"
-        options = [*_OPTIONS, *["ClearAllForwardings=yes"] * (not has_users_forwards)]
+        options = list(_OPTIONS)
+        if not has_users_forwards:
+            options.append("ClearAllForwardings=yes")
         flags = ["-S", self._socket, *(f"-o{option}" for option in options)]
         # Without a command (-N), sshd would leave Nagle's algorithm on, which delays small messages.
         self.client = self.target.start_shell(f"echo {_READY}; exec cat", flags=flags)

@@ -7,8 +7,8 @@ import shlex
 import sys
 from collections.abc import Mapping
 
-NO_FOLDER = 96  # exit statuses
-NO_PACKAGE = 127  # exit statuses
+NO_FOLDER = 96  # the exit status if the machine lacks the working folder
+NO_PACKAGE = 127  # the exit status if the machine lacks Python or this package
 IMAGE_PYTHONS = ("/opt/conda/bin/python", "/venv/main/bin/python")
 """Those of PyTorch's and vast.ai's images, which are not on ssh's PATH."""
 

@@ -23,8 +23,8 @@ from hf_decentral.launch.output import escape_control_characters
 from hf_decentral.launch.ssh import shell
 from hf_decentral.launch.versions import TORCH_FAMILY, compute_text_checksum, find_version
 
-SSH_FAILED = 255  # exit statuses
-DISCONNECTED = 75  # exit statuses
+SSH_FAILED = 255  # ssh's exit status for its own errors
+DISCONNECTED = 75  # the exit status of a remote launcher that has lost its connection to the first machine
 REDIAL_SECONDS = 8.0  # firewalls commonly allow six logins in 30 s
 ROLE_VARIABLE = "HF_DECENTRAL_SSH"
 ENVIRONMENT_VARIABLE = "HF_DECENTRAL_ENVIRONMENT"
@@ -131,7 +131,10 @@ class SshTarget:
 
     def start(self, argv: Sequence[str]) -> subprocess.Popen[bytes]:
         """Start ``hf-decentral ARGV`` in the machine's folder."""
-        script = shell.READ_LOGIN_VARIABLES + shell.READ_VARIABLES * bool(self.variables) + self.start_script
+        script = shell.READ_LOGIN_VARIABLES
+        if self.variables:
+            script += shell.READ_VARIABLES
+        script += self.start_script
         client = self.start_shell(script, argv)
         if self.variables and client.stdin:
             with suppress(OSError):  # the login has failed, as its status will show
@@ -160,7 +163,8 @@ class SshTarget:
         """Return the ssh command up to the host. Its options override the user's configuration file."""
         if path := self.find_master_socket():
             flags = [*flags, "-S", path, "-oClearAllForwardings=yes"]
-        flags = [*flags, *["-a"] * (not self.forwards_agent)]
+        if not self.forwards_agent:
+            flags = [*flags, "-a"]
         # A machine that vanishes must not keep its ssh for hours.
         probes = math.ceil(min(self.silence_seconds + _SPARE_SECONDS, 1e6) / _ALIVE_SECONDS)
         options = [*_OPTIONS, f"ServerAliveInterval={_ALIVE_SECONDS}", f"ServerAliveCountMax={probes}"]

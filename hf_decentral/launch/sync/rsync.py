@@ -59,7 +59,9 @@ def _make_remote_shell(target: SshTarget, folders: Folders, program: str) -> str
     """Return the script that starts the remote rsync. In flags, openrsync would strip its quotes."""
     there = shlex.quote(folders.there)
     # Older versions of rsync neither create nor quote the folder.
-    server = f"echo; echo {_MARK}; " + f"mkdir -p -- {there} && " * folders.is_upload
+    server = f"echo; echo {_MARK}; "
+    if folders.is_upload:
+        server += f"mkdir -p -- {there} && "
     server += f'cd -- {there} && exec {shlex.quote(program)} "$@"'
     ssh = [*target.make_client_command(), "--", target.destination, shell.wrap_script(server)]
     return _REMOTE_SHELL.format(mark=_MARK, ssh=ssh)

@@ -29,7 +29,8 @@ _GATHER_BITS = 0x0102040810204080
 
 def count_payload_bytes(rows: int, columns: int, has_column_scales: bool = True) -> int:
     """Return the size of a matrix's payload."""
-    return _SCALE_BYTES * (rows + columns * has_column_scales) + _count_padded_bits(rows * columns) // 8
+    scale_count = rows + columns if has_column_scales else rows
+    return _SCALE_BYTES * scale_count + _count_padded_bits(rows * columns) // 8
 
 
 def encode(matrices: Tensor, has_column_scales: bool = True) -> Tensor:
@@ -52,7 +53,8 @@ def decode(
     payload: Tensor, rows: int, columns: int, dtype: torch.dtype, has_column_scales: bool = True
 ) -> Tensor:
     """Return the matrix ``[rows, columns]`` that one payload stands for."""
-    boundary = _SCALE_BYTES * (rows + columns * has_column_scales)
+    scale_count = rows + columns if has_column_scales else rows
+    boundary = _SCALE_BYTES * scale_count
     scales = payload[:boundary].view(torch.bfloat16).to(dtype)
     signs = _list_signs_of_bytes(payload.device, dtype).index_select(0, payload[boundary:].int())
     matrix = signs.as_strided((rows, columns), (columns, 1))  # without the padding

@@ -53,24 +53,26 @@ from hf_decentral.tools.bench.models import (
 from hf_decentral.tools.bench.settings import CalibrationSettings
 from hf_decentral.tools.bench.variants import BenchmarkVariant, parse_variant
 
+# Each phase has a share of the time budget.
 STEPS_SHARE = 0.25
 LINKS_SHARE = 0.25
 CODECS_SHARE = 0.1
 OVERHEADS_SHARE = 0.4
-"""Each phase's share of the time budget."""
 
+# These steps do not communicate. The warm-up steps allocate memory and choose kernels, and are not timed.
 WARMUP_STEPS = 3
 MIN_STEPS = 10
 MAX_STEPS = 400
-"""Steps without communication. The warm-up steps allocate memory and choose kernels, and are not timed."""
 
-MIN_SLOW_STEPS = 3
+MIN_SLOW_STEPS = 3  # even the slowest steps are timed this often
 _MAX_OVERRUN = 3
 """Fewer steps are timed if the usual minimum would exceed the time budget by this factor."""
 
-_WARMUP = 3  # steps with communication, per variant
-_MIN_OVERHEAD_STEPS = 6  # steps with communication, per variant
-_MAX_OVERHEAD_STEPS = 24  # steps with communication, per variant
+# Each variant takes these numbers of steps with communication.
+_WARMUP = 3
+_MIN_OVERHEAD_STEPS = 6
+_MAX_OVERHEAD_STEPS = 24
+
 _MAX_OVERHEAD_OVERRUN = 1.5  # beyond this multiple of its budget, the last phase uses a smaller model
 _SOLO_STEPS = 20  # steps without communication, to time that smaller model
 

@@ -76,8 +76,9 @@ def _relay(near: int, far: int, delay_seconds: float, loss: float, stop: threadi
         if near in ready:
             delayed.extend((now + delay_seconds, x) for x in _read_frames(near) if draw.random() >= loss)
         with suppress(OSError):  # one end is not up yet
-            for frame in _read_frames(far) if far in ready else ():
-                os.write(near, frame)
+            if far in ready:
+                for frame in _read_frames(far):
+                    os.write(near, frame)
             while delayed and delayed[0][0] <= now:
                 os.write(far, delayed.popleft()[1])
         time.sleep(delay_seconds * _TICK_SHARE)

@@ -289,7 +289,9 @@ def _run_accuracy_check_workers(
     shared = {name: value for name, value in environment.items() if not name.startswith("TORCHELASTIC_")}
     shared |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(reserve_port())}
     shared |= dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE"), str(num_processes))
-    command = [sys.executable, "-m", "hf_decentral.tools.bench.verify", *["--compile"] * compile_kernels]
+    command = [sys.executable, "-m", "hf_decentral.tools.bench.verify"]
+    if compile_kernels:
+        command.append("--compile")
     with ExitStack() as stack:
         logs = [stack.enter_context(TemporaryFile("w+", errors="replace")) for _ in range(num_processes)]
         workers = []

@@ -137,7 +137,8 @@ class EmulatedGPT2(nn.Module):
 
     def forward(self, x: Tensor) -> SimpleNamespace:
         """Sleep through the layers, and return an object with a ``loss``, like a transformers model."""
-        x, self._noise = x.detach().requires_grad_(), self._noise.to(x.device)
+        x = x.detach().requires_grad_()
+        self._noise = self._noise.to(x.device)
         for layer, seconds in zip(self.layers, self._seconds, strict=True):
             x = layer(x, self._sample_random_gradient, self.slowdown * seconds)
         return SimpleNamespace(loss=x.sum())

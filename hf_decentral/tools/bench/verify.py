@@ -69,10 +69,10 @@ def _group_workers_into_fake_hosts(worker_context: WorkerContext) -> tuple[int, 
 
     They are split into two equal hosts if possible; otherwise all share one host.
     """
-    return tuple(
-        2 * worker // worker_context.workers * _can_split_into_two_hosts(worker_context)
-        for worker in range(worker_context.workers)
-    )
+    workers = worker_context.workers
+    if not _can_split_into_two_hosts(worker_context):
+        return (0,) * workers
+    return tuple(2 * worker // workers for worker in range(workers))
 
 
 def _measure_gossip_error(

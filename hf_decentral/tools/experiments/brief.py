@@ -29,7 +29,9 @@ def build_brief_table(methods: Sequence[MethodRuns], verdict: Verdict, estimated
             _format(method.mean("val_loss"), ".3f"),
             _format(method.mean("sent_bytes"), ",.0f", scale=1e-6),
         ])  # fmt: skip
-    time = f"seconds to loss {_format(reference.mean('val_loss'), '.3f')}" + " (computed)" * estimated_times
+    time = f"seconds to loss {_format(reference.mean('val_loss'), '.3f')}"
+    if estimated_times:
+        time += " (computed)"
     return build_table(["", time, "speedup", "final loss", "MB sent"], rows)
 
 

@@ -30,7 +30,9 @@ def list_data_notes(experiment: Experiment) -> list[str]:
     path = hub.locate_dataset(name)
     if flag != "train_file" and not path.exists() and not hub.looks_like_path(name):
         is_given = flag in experiment.flags or experiment.recipe is not None
-        return [f"There is no file or folder {name!r} here, so the runs look for it on the Hub."] * is_given
+        if not is_given:
+            return []
+        return [f"There is no file or folder {name!r} here, so the runs look for it on the Hub."]
     if hub.is_save_to_disk_folder(path):
         return []
     try:
@@ -56,7 +58,8 @@ def _check_local_data(experiment: Experiment, values: Values, name: str) -> Iter
                 "Add a file with `valid` in its name, or end the command with: -- --hold_out"
             )
         if "train" not in splits:
-            yield from [f"{name!r} has no training pairs."] * bool(splits)
+            if splits:
+                yield f"{name!r} has no training pairs."
             return
         texts = (max(pair, key=len) for pair in splits["train"])
         step_tokens = _get_count(values, "max_tokens")

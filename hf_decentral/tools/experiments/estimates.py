@@ -83,7 +83,10 @@ def list_estimates(
     times, sources = zip(*(_estimate_seconds(experiment, state) for state in runs), strict=True)
     disks = [_estimate_bytes(experiment, state.job) for state in runs]
     rows = [*zip((state.job.folder.name for state in runs), times, disks, strict=True)]
-    rows.append(("All runs", sum(times) * all(times), sum(disks) * all(disks)))
+    # An estimate of 0 means unknown, and so makes the total unknown too.
+    total_time = sum(times) if all(times) else 0
+    total_disk = sum(disks) if all(disks) else 0
+    rows.append(("All runs", total_time, total_disk))
     return [
         *(f"{name}: {_describe_time(time)}, {_describe_disk(disk)}." for name, time, disk in rows),
         *(f"Time: {source}." for source in dict.fromkeys(sources)),
@@ -119,6 +122,7 @@ def _describe_whole_disk(
         return ["Data: its cache is not counted.", *check_free_space(outputs)]
     parts = ", ".join(f"{format_with_unit(use.size, 'B')} for {use.content}" for use in data)
     data_bytes = sum(use.size for use in data)
+    total_bytes = data_bytes + sum(run_bytes) if all(run_bytes) else 0
     spare = [use for use in data if use.is_only_for_preparing]
     deletion = (
         f"Once the data is prepared, the tokens suffice. To free "
@@ -128,7 +132,7 @@ def _describe_whole_disk(
     return [
         f"Data: {_describe_disk(data_bytes)}, derived from the dataset's published size: {parts}.",
         *([deletion] if spare else []),
-        f"Runs and data together: {_describe_disk((data_bytes + sum(run_bytes)) * all(run_bytes))}.",
+        f"Runs and data together: {_describe_disk(total_bytes)}.",
         *check_free_space([*outputs, *data]),
     ]
 

@@ -87,15 +87,18 @@ def _describe_translation(language: str, size: str, epochs: int, dadam_lr: float
         for topology, optim, *bands in _TABLE_2[language]
     )
     times = _FIGURE_7 if language == "de" else ()
+    note = (
+        "the authors prepare WMT14 and initialize the model in their own way, so compare the gaps between "
+        "methods, not the scores; their ± is shown as one standard deviation of 3 runs (they print two)"
+    )
+    if times:
+        note += "; their times are read off figure 7, for 4 hosts with 4 A40 each at 25 Gbit/s"
     return PublishedExperiment(
         "wmt14",
         {"model": f"transformer {size}", "source_lang": "en", "target_lang": language}
         | {"workers": 16, "tf32": True},
         25_000,
-        "the authors prepare WMT14 and initialize the model in their own way, so compare the gaps between "
-        "methods, not the scores; their ± is shown as one standard deviation of 3 runs (they print two)"
-        + "; their times are read off figure 7, for 4 hosts with 4 A40 each at 25 Gbit/s"
-        * bool(times),
+        note,
         scores + times,
         {
             "allreduce": {"lr": 7e-4, "adam_beta1": 0.9, "adam_beta2": 0.98},

@@ -48,7 +48,9 @@ def plot_comparison(
         layout = [[key, "seconds"] for key in scores]
     figure = pictures.create_figure(*size)
     axes = figure.subplot_mosaic(layout)
-    time_label = "seconds of training" + " (computed)" * bool(conditions.computed_link)
+    time_label = "seconds of training"
+    if conditions.computed_link:
+        time_label += " (computed)"
     for name, panel in axes.items():
         if name in scores:
             _draw_scores(panel, name, methods, colours)

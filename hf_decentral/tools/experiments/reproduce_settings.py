@@ -118,9 +118,11 @@ class ReproduceSettings:
             flag = f"--{field.name.replace('_', '-')}"
             value = getattr(self, field.name)
             if isinstance(value, bool):
-                words += [flag] * value
+                if value:
+                    words.append(flag)
             elif value is not None and not field.metadata.get("positional"):
-                words += [f"{flag}={item}" for item in (value if isinstance(value, list) else [value])]
+                items = value if isinstance(value, list) else [value]
+                words += [f"{flag}={item}" for item in items]
         return [*words, "--", *self.script_flags] if self.script_flags else words
 
     def _check_size(self) -> None:

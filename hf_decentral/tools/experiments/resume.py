@@ -156,7 +156,8 @@ def _hash_files(path: Path, output_dir: Path, with_caches: bool = False) -> str:
     path = path.resolve()
     output_dir = output_dir.resolve()
     digest = hashlib.sha256()
-    for file in sorted(path.rglob("*")) if path.is_dir() else [path]:
+    contents = sorted(path.rglob("*")) if path.is_dir() else [path]
+    for file in contents:
         relative = file.relative_to(path)
         is_output = output_dir.is_relative_to(path) and file.is_relative_to(output_dir)
         if is_output or not file.is_file() or any(part.startswith(".") for part in relative.parts):

@@ -41,4 +41,7 @@ def complete_summary(folder: RunFolder, baseline: str | None) -> str:
 
 def describe_preparation(data: str, commit: str | None) -> str:
     """Return the last line of ``--prepare_only``, with the flag that makes a run use this very data."""
-    return f"Prepared {data}." + f" To train on this commit, give --dataset_revision {commit}." * bool(commit)
+    line = f"Prepared {data}."
+    if commit:
+        line += f" To train on this commit, give --dataset_revision {commit}."
+    return line

@@ -138,7 +138,10 @@ class StepTimes:
             axes.legend()
         axes.set_yticks(places, [result["label"] for result in results])
         axes.invert_yaxis()
-        axes.set_xlabel("milliseconds a step" + " (computed)" * bool(self.conditions.computed_link))
+        time_label = "milliseconds a step"
+        if self.conditions.computed_link:
+            time_label += " (computed)"
+        axes.set_xlabel(time_label)
         setup = self.conditions.about or _describe_hardware(self._baseline)
         write_above(figure, [f"Step times of {setup}"], self._list_caveats())
         pictures.save_figure(figure, path)
@@ -206,5 +209,6 @@ def _get_hardware(run: FinishedRun) -> tuple[list[str], int, int]:
 
 def _describe_hardware(run: FinishedRun) -> str:
     devices, workers, machines = _get_hardware(run)
-    where = f"{machines} machine{'s' * (machines != 1)}"
-    return f"{workers} worker{'s' * (workers != 1)} ({', '.join(devices)}) on {where}"
+    where = "1 machine" if machines == 1 else f"{machines} machines"
+    who = "1 worker" if workers == 1 else f"{workers} workers"
+    return f"{who} ({', '.join(devices)}) on {where}"

@@ -94,9 +94,8 @@ def format_metric_cell(method_runs: MethodRuns, metric: str) -> str:
 
 
 def _format_mean_and_sd(row_format: TableRowFormat, mean: float, sd: float | None) -> str:
-    return " ± ".join(
-        format(value * row_format.scale, row_format.format) for value in ((mean, sd) if sd else (mean,))
-    )
+    values = (mean, sd) if sd else (mean,)
+    return " ± ".join(format(value * row_format.scale, row_format.format) for value in values)
 
 
 def format_score(method_runs: MethodRuns, metric: str) -> str:

@@ -90,7 +90,8 @@ def hash_tensors(tensors: Iterable[Tensor], extra: object = "") -> str:
         digest.update(f"{tensor.dtype} {tuple(tensor.shape)}".encode())
         # Hash in chunks: the data may be overlapping views, which become large when copied.
         rows = max(1, _HASH_CHUNK_BYTES * max(1, len(tensor)) // max(1, tensor.nbytes)) if tensor.ndim else 1
-        for part in torch.split(tensor.detach(), rows) if tensor.ndim else (tensor.detach(),):
+        parts = torch.split(tensor.detach(), rows) if tensor.ndim else (tensor.detach(),)
+        for part in parts:
             digest.update(part.cpu().contiguous().flatten().view(torch.uint8).numpy().data)
     return digest.hexdigest()[:12]
 

@@ -9,8 +9,8 @@ from torch.nn import functional
 from hf_decentral.errors import out_of_range_error
 from hf_decentral.tools.simulator.base import Problem
 
-DIRECTIONS = 8  # of the samples of quadratics
-GROUPS = 10  # of the samples of quadratics
+DIRECTIONS = 8  # the samples of the quadratic problem span this many dimensions
+GROUPS = 10  # those samples come from this many clusters
 # Divisible by 8, 16, 25, 64 and 1,000 workers: equal shards keep the optimum of the whole data set.
 SAMPLES = 8000
 

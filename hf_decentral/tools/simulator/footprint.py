@@ -79,8 +79,11 @@ def _measure_optimizer_state_bytes(model: nn.Module, make_optimizer: OptimizerFa
 
 def _estimate_averaging_memory_factor(plan: GossipPlan) -> float:
     """Return the extra memory that the averaging method needs, as a multiple of the parameters' size."""
-    multiple = float(_BACKGROUND_MULTIPLE * plan.method.background)
-    multiple += _SCRATCH_MULTIPLE * (plan.method.stream is not None)
+    multiple = 0.0
+    if plan.method.background:
+        multiple += _BACKGROUND_MULTIPLE
+    if plan.method.stream is not None:
+        multiple += _SCRATCH_MULTIPLE
     if plan.method.prepare is not None:
         state = State()
         x = torch.zeros(1, _PROBE_ELEMENTS)

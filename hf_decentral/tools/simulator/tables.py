@@ -116,12 +116,21 @@ def build_results_table(runs: Runs, title: str, num_seeds: int) -> Table:
     table = Table(header_style="bold", title=title, caption=caption if diverged else None)
     table.add_column("algorithm", no_wrap=True)
     table.add_column("topology", overflow="fold")
-    for heading in ("workers", *["skew"] * skewed, "lr", *["seeds"] * diverged, *columns):
+    headings = ["workers"]
+    if skewed:
+        headings.append("skew")
+    headings.append("lr")
+    if diverged:
+        headings.append("seeds")
+    for heading in (*headings, *columns):
         table.add_column(heading, justify="right")
     for group in groups:
         cells = [group.algorithm, group.topology, str(group.workers)]
-        cells += [format_data_skew(group.skew)] * skewed + [f"{group.lr:g}"]
-        cells += [f"{len(group.runs)} of {num_seeds}"] * diverged
+        if skewed:
+            cells.append(format_data_skew(group.skew))
+        cells.append(f"{group.lr:g}")
+        if diverged:
+            cells.append(f"{len(group.runs)} of {num_seeds}")
         table.add_row(*cells, *(text(group.runs) for text in columns.values()))
     return table
 

@@ -46,7 +46,10 @@ class ColumnSelection:
         """Return the key that matches ``name`` regardless of case, or ``name`` if none or several do."""
         if name in keys:
             return name
-        for wanted in (name, re.split("[_-]", name)[0]) if self.languages else (name,):
+        spellings = [name]
+        if self.languages:
+            spellings.append(re.split("[_-]", name)[0])
+        for wanted in spellings:
             found = [key for key in keys if _normalize_column_name(key) == _normalize_column_name(wanted)]
             if len(found) == 1:
                 return found[0]

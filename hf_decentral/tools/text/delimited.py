@@ -109,9 +109,8 @@ def read_rows(path: Path, columns: ColumnSelection, warn: Warn) -> Iterator[list
             warn(f"{path}: {text} (first at line {number})")
 
     quoted = table.separator in ",;" or '"' in table.header or _uses_csv_quoting(table, warn)
-    for number, cells, lines in (
-        table.read_rows_with_quoting() if quoted else table.read_rows_without_quoting()
-    ):
+    rows = table.read_rows_with_quoting() if quoted else table.read_rows_without_quoting()
+    for number, cells, lines in rows:
         if not "".join(cells).strip() or lines == [table.header]:  # concatenated files repeat the header
             continue
         if len(cells) > len(table.names):

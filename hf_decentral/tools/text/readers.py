@@ -77,7 +77,8 @@ def _read_json(path: Path, columns: ColumnSelection) -> Iterator[list[str]]:
     # Only a .json file may hold a whole table in one object; in JSON lines, a list is a wrong cell.
     nested = decoding.get_extension(path) == ".json"
     for line, record in read_json_records(path):
-        for row in _extract_nested_rows(record, columns) if nested else [record]:
+        rows = _extract_nested_rows(record, columns) if nested else [record]
+        for row in rows:
             if row:
                 yield columns.get_row_texts(row, f"line {line} of {name}", numbers=True)
 
@@ -119,9 +120,8 @@ def _extract_nested_rows(record: dict[str, Any], columns: ColumnSelection) -> li
 def read_json_records(path: Path) -> Iterator[tuple[int, dict[str, Any]]]:
     """Yield the line number (from 1) and each object of a file of JSON lines, or of a JSON array."""
     head = "".join(chunk for _, chunk in itertools.islice(decoding.read_lines(path, 200), 20))
-    for number, value in (
-        _stream_json_values(path) if _NOT_JSON_LINES.match(head) else _parse_json_lines(path)
-    ):
+    values = _stream_json_values(path) if _NOT_JSON_LINES.match(head) else _parse_json_lines(path)
+    for number, value in values:
         if not isinstance(value, dict):
             raise _make_invalid_json_error(path, number, f"it is a {type(value).__name__}")
         yield number, value

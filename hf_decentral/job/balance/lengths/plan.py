@@ -202,7 +202,8 @@ def _assign_largest_first(
             length = group.samples[0].length
             rooms = deadline / per_token - loads
             size = min(group.size - 1, max(1, int(rooms.max() / length)))
-            group, rest = SampleGroup(group.samples[:size]), SampleGroup(group.samples[size:])
+            rest = SampleGroup(group.samples[size:])
+            group = SampleGroup(group.samples[:size])
             heapq.heappush(queue, (-rest.tokens, rest))
             chosen = int(((loads + group.tokens) * per_token).argmin())
         loads[chosen] += group.tokens + overheads[chosen]

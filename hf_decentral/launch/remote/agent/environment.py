@@ -165,7 +165,12 @@ def list_missing_build_tools(key: str) -> list[str]:
     """Return Debian's names for what Triton lacks here to compile its kernels."""
     has_compiler = any(shutil.which(name) for name in (os.environ.get("CC") or "gcc", "gcc", "clang"))
     has_headers = "True" in read_output(_get_folder(key) / "python", "-c", _HEADERS)
-    return ["gcc"] * (not has_compiler) + ["python3-dev"] * (not has_headers)
+    missing = []
+    if not has_compiler:
+        missing.append("gcc")
+    if not has_headers:
+        missing.append("python3-dev")
+    return missing
 
 
 class Order(NamedTuple):

@@ -100,7 +100,8 @@ class Installer:
                 os.environ.setdefault(variable, separator.join(settings[name].split()))
         if "extra-index-url" in settings:  # as pip does, look for a version in all of them
             os.environ.setdefault("UV_INDEX_STRATEGY", "unsafe-first-match")
-        return ["--no-index"] * (settings.get("no-index", "").lower() in ("1", "true", "yes", "on"))
+        ignores_index = settings.get("no-index", "").lower() in ("1", "true", "yes", "on")
+        return ["--no-index"] if ignores_index else []
 
     def _find_uv(self) -> str:
         private = get_cache_folder() / "uv"

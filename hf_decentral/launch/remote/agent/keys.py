@@ -154,7 +154,8 @@ def authorize_key(public: str, comment: str) -> None:
         path.touch(0o600)
     is_open_line = path.read_bytes()[-1:] not in (b"", b"\n")
     with path.open("a") as file:
-        file.write("\n" * is_open_line + f"{_LIMITS} {public}\n")
+        separator = "\n" if is_open_line else ""
+        file.write(f"{separator}{_LIMITS} {public}\n")
 
 
 def describe_server() -> SshServer:

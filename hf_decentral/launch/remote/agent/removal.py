@@ -118,9 +118,10 @@ def _remove_copy(path: Path, base: Path) -> None:
     """Remove a file with its bytecode, and the folders up to the working folder that become empty."""
     if not path.is_dir():
         path.unlink()
-    for compiled in path.parent.glob("__pycache__/*.pyc") if path.suffix == ".py" else ():
-        if compiled.name.partition(".")[0] == path.stem:
-            compiled.unlink()
+    if path.suffix == ".py":
+        for compiled in path.parent.glob("__pycache__/*.pyc"):
+            if compiled.name.partition(".")[0] == path.stem:
+                compiled.unlink()
     for folder in (path, path.parent / "__pycache__", *path.parents):
         if base in (folder, *folder.parents) and folder != Path.home():
             with suppress(OSError):

@@ -107,7 +107,8 @@ class Listing:
 def read_outputs(path: Path, folder: str) -> list[Output]:
     """Return the paths that workers have declared; relative to the working folder, if they were so."""
     outputs: dict[str, Output] = {}
-    for line in path.read_bytes().splitlines() if path.exists() else ():
+    lines = path.read_bytes().splitlines() if path.exists() else []
+    for line in lines:
         with suppress(ValueError):  # a worker may be writing it, or a full disk has cut it
             entry = json.loads(line)
             relative = os.path.relpath(entry["path"], os.path.realpath(folder))
@@ -191,7 +192,8 @@ def _search_results(run: StoredRun) -> Listing:
     saved = [(o.is_file, path) for o in list_outputs(run) for path in _follow_rename(record.folder, o.path)]
     paths = [record.output_dir, *(path for is_file, path in saved if not is_file)]
     # Without --setup, the working folder may be a home folder, to which other programs write too.
-    paths += [os.curdir] * record.has_setup
+    if record.has_setup:
+        paths.append(os.curdir)
     # These may be large data sets, which are not worth searching every few seconds.
     paths += record.named_paths if run.state != RUNNING else []
     paths += [path for is_file, path in saved if is_file]

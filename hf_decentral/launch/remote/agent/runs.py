@@ -93,7 +93,7 @@ class RunStatus:
 
 
 def _describe(run: StoredRun, finds_pending: bool) -> RunStatus:
-    # The state first: a run changes nothing after its end.
+    # The state is read before the files, because a run that has ended changes none of them.
     state = run.state
     now = time.time()
     pending: dict[str, int] | None = {} if state in (PREPARING, COLLECTED) else None
@@ -178,7 +178,8 @@ def claim_folder(
     paths = {os.path.realpath(locate(record.folder, name)) for name in changed}
     with (choose_runs_folder(record.folder) / ".turn").open("a") as turn:
         fcntl.flock(turn, fcntl.LOCK_EX)
-        for other in StoredRun.list_all([folder]) if record.has_setup else StoredRun.list_in(folder):
+        other_runs = StoredRun.list_all([folder]) if record.has_setup else StoredRun.list_in(folder)
+        for other in other_runs:
             if other.record.id != record.id and _would_harm(record, other, paths, changes_packages):
                 return _describe(other, True)
         run = StoredRun.find(folder, record.id) or StoredRun.create(record)  # machines may share a disk

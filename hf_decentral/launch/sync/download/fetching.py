@@ -156,8 +156,11 @@ class Download:
             else t.destination.parent
             for t in placed
         ]
-        parts = [format_names(map(str, places))] * bool(places)
-        parts += [f"{format_names(map(str, aside))} into {side}"] * bool(aside)
+        parts = []
+        if places:
+            parts.append(format_names(map(str, places)))
+        if aside:
+            parts.append(f"{format_names(map(str, aside))} into {side}")
         amount = format_files([file.size for file in _list_files(transfers)])
         print_message(f"Fetched {amount} from {self._machine}: {'; '.join(parts)}")
 

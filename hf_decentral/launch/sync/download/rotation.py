@@ -27,10 +27,12 @@ def delete_rotated_checkpoints(
         stamps: the files that this run has downloaded, or resumed from. No others are deleted.
     """
     for output in outputs:
-        for folder in (Path(output.path), placement.locate_aside(Path(output.path))) if output.keep else ():
+        if not output.keep:
+            continue
+        for folder in (Path(output.path), placement.locate_aside(Path(output.path))):
             named = (path for path in list_checkpoints(str(folder)) if CHECKPOINT_NAME.fullmatch(path.name))
             of_run = sorted((path for path in named if is_unchanged(path, stamps)), key=read_time_of_save)
-            surplus = len(of_run) - max(1, output.keep or 0)
+            surplus = len(of_run) - max(1, output.keep)
             if surplus <= 0:
                 continue
             best = Path(str(read_state_entry(of_run[-1], "best_model_checkpoint"))).name

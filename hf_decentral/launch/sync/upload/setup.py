@@ -160,7 +160,9 @@ class MachineSetup:
     def _print_left_out(self, is_first_time: bool) -> None:
         left_out = dict(self._folder.left_out)
         credentials = [*left_out.pop(CREDENTIALS, ()), *self._home.held_back]
-        parts = [f"{format_names(credentials, len(credentials))} ({CREDENTIALS})"] * bool(credentials)
+        parts = []
+        if credentials:
+            parts.append(f"{format_names(credentials, len(credentials))} ({CREDENTIALS})")
         for reason, paths in left_out.items():
             paths = list(filter(self._folder.leaves_out, paths))
             if paths and (is_first_time or reason not in USUAL_REASONS):

@@ -17,8 +17,8 @@ from torch import Tensor
 
 _STEP = {1: 2.0, 2: 1.25}  # between levels, over the mean magnitude: least squares for a normal distribution
 _LARGEST_FACTOR = 127
-_MANTISSA = 23  # of a float32
-_EXPONENT = 0x7F800000  # of a float32
+_MANTISSA = 23  # the number of mantissa bits in a float32
+_EXPONENT = 0x7F800000  # the mask of a float32's exponent bits
 # Lower bounds of scales, whose products are then never subnormal: some devices would flush those to zero.
 SMALLEST_ROW = 2.0**-70
 SMALLEST_COLUMN = 2.0**-30

@@ -31,8 +31,8 @@ _SIZES = {
 }
 _OCTAVES = 14  # smaller columns than this below the largest do not count for the sizes
 _GAIN_MANTISSA = 20  # bits cut from a float32, which leaves four significant ones
-_ITERATIONS = 2
-_RIDGE = 1e-4  # on the squared Gram matrix; the ridge keeps weak directions independent
+_ITERATIONS = 2  # multiplications of the basis by the squared Gram matrix
+_RIDGE = 1e-4  # added to the Gram matrix's diagonal, it keeps weak directions independent
 _LARGEST_FACTOR = 127
 # Lower bounds of scales, whose products are then never subnormal: some devices would flush those to zero.
 _SMALLEST_GAIN = 2.0**-70

@@ -27,7 +27,7 @@ logger = logging.getLogger(__name__)
 
 # The largest integer by the bits; not 127, which scales that were rounded down could turn into 128.
 _LEVELS = {8: 126, 4: 7}
-# Scales; their product is still a normal float32.
+# The product of these two smallest scales is still a normal float32.
 _SMALLEST_ROW = 1e-25
 _SMALLEST_COLUMN = 1e-12
 # A residual is at most half a quantization step. If it exceeds this many steps of the next gradient, that has

@@ -26,7 +26,7 @@ from hf_decentral.sync.codecs.gradients.tiles import (
 PERIODS = 2, 8, 32
 """The values of k among which the link decides: those whose loss was measured."""
 
-# Elements; factors weigh less in large tiles.
+# These two sizes count elements. They are large, because the factors take a smaller share of a large tile.
 _LARGEST_TILE = 1 << 25
 _SMALLEST_CHUNK = 1 << 21
 _LOWEST_RANK = 4

@@ -24,8 +24,8 @@ from hf_decentral.sync.codecs.gradients.adapters import Shapes as Shapes
 
 SCALE_BITS = 16
 _CHUNKS_PER_MODEL = 11  # chunks per model: more would overlap better with backward, and launch more kernels
-SMALLEST_CHUNK = 1 << 18
-_LARGEST_CHUNK = 1 << 25  # elements; the upper bound limits temporary memory
+SMALLEST_CHUNK = 1 << 18  # elements
+_LARGEST_CHUNK = 1 << 25  # elements; this bound limits temporary memory
 LARGEST_ON_CPU = 1 << 20  # no launches to save there, and large temporaries cause page faults
 _SHARE_OF_REST = 1 / 3  # of an adapter's unsent matrices; a larger chunk would hold up the last ones
 _SMALLEST_VECTOR_CHUNK = 1 << 13  # elements
