@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 Row = tuple[tuple[int, float], ...]
-_NEGLIGIBLE = 1e-15  # a smaller weight is rounding error
+_NEGLIGIBLE_WEIGHT = 1e-15  # a smaller weight is a rounding error
 
 
 class Order(Enum):
@@ -27,8 +27,8 @@ class Order(Enum):
     """
 
     AWC = "awc"  # adapt while combine: the exchange overlaps with forward and backward
-    ATC = "atc"  # adapt then combine: x <- M (x + u)
-    CTA = "cta"  # combine then adapt: y = M x, gradient at y
+    ATC = "atc"  # adapt then combine: workers apply their updates, and then average
+    CTA = "cta"  # combine then adapt: workers average, and then compute gradients at the result
 
     @property
     def min_delay_steps(self) -> int:
@@ -64,7 +64,7 @@ class Round:
         for group in groups:
             row = tuple((j, 1.0 / len(group)) for j in sorted(group))
             for i in group:
-                rows[i] = row  # one shared object: a complete round of 1,000 workers stays small
+                rows[i] = row  # sharing the row keeps a group of 1,000 workers small in memory
         return Round(tuple(rows))
 
     @staticmethod
@@ -72,9 +72,10 @@ class Round:
         """Build a round from a dense ``[W, W]`` mixing matrix; workers with a weight of exactly zero do not
         communicate.
         """
-        return Round(
-            tuple(tuple((j, float(w)) for j, w in enumerate(row) if w != 0.0) for row in weights.tolist())
-        )
+        rows = []
+        for dense_row in weights.tolist():
+            rows.append(tuple((j, float(weight)) for j, weight in enumerate(dense_row) if weight != 0.0))
+        return Round(tuple(rows))
 
     @property
     def workers(self) -> int:
@@ -84,9 +85,12 @@ class Round:
     @cached_property
     def fingerprint(self) -> str:
         """A short hash of the round's mixing weights, which is the same in every process and run."""
-        # The text is repr(self.rows); a row that a group shares is formatted once.
-        texts = {key: repr(row) for key, row in {id(row): row for row in self.rows}.items()}
-        text = ", ".join(texts[id(row)] for row in self.rows) + "," * (len(self.rows) == 1)
+        # The hashed text equals repr(self.rows), but a row that several workers share is formatted only once.
+        distinct_rows = {id(row): row for row in self.rows}
+        row_texts = {key: repr(row) for key, row in distinct_rows.items()}
+        text = ", ".join(row_texts[id(row)] for row in self.rows)
+        if len(self.rows) == 1:
+            text += ","
         return hashlib.blake2b(f"({text})".encode(), digest_size=6).hexdigest()
 
     @cached_property
@@ -128,16 +132,17 @@ class Round:
         fewer matchings than twice the largest degree.
         """
         matchings: list[list[tuple[int, int]]] = []
-        busy: list[set[int]] = []
-        for pair in sorted(
-            {(min(i, j), max(i, j)) for i, row in enumerate(self.rows) for j, _ in row if i != j}
-        ):
-            k = next((k for k, workers in enumerate(busy) if workers.isdisjoint(pair)), len(busy))
-            if k == len(busy):
-                busy.append(set())
-                matchings.append([])
-            busy[k].update(pair)
-            matchings[k].append(pair)
+        matched_workers: list[set[int]] = []
+        edges = {(min(i, j), max(i, j)) for i, row in enumerate(self.rows) for j, _ in row if i != j}
+        for pair in sorted(edges):
+            for matching, workers in zip(matchings, matched_workers, strict=True):
+                if workers.isdisjoint(pair):
+                    matching.append(pair)
+                    workers.update(pair)
+                    break
+            else:
+                matchings.append([pair])
+                matched_workers.append(set(pair))
         return tuple(map(tuple, matchings))
 
     @cached_property
@@ -195,37 +200,42 @@ class Round:
         would not. In a directed round, the rest of the weight links the dead workers' senders to their
         receivers.
         """
-        gone = frozenset(dead)
+        dead_workers = frozenset(dead)
         if self.groups is not None:
             return Round.from_averaging_groups(
-                ([i for i in group if i not in gone] for group in self.groups), self.workers
+                ([i for i in group if i not in dead_workers] for group in self.groups), self.workers
             )
-        rows = [{j: w for j, w in row if j not in gone} for row in self.rows]
-        row_deficit = [0.0] * self.workers  # what is missing from the sum of a row
-        column_deficit = [0.0] * self.workers  # what is missing from the sum of a column
+        rows = [{j: w for j, w in row if j not in dead_workers} for row in self.rows]
+        row_deficit = [0.0] * self.workers  # each survivor received this much weight from dead workers
+        column_deficit = [0.0] * self.workers  # each survivor sent this much weight to dead workers
         for i, row in enumerate(self.rows):
             for j, weight in row:
-                if j in gone and i not in gone:
+                if j in dead_workers and i not in dead_workers:
                     row_deficit[i] += weight
-                elif i in gone and j not in gone:
+                elif i in dead_workers and j not in dead_workers:
                     column_deficit[j] += weight
-        for i, need in enumerate(row_deficit):
-            own = min(need, column_deficit[i])
-            if own > 0:
-                rows[i][i] = rows[i].get(i, 0.0) + own
-                row_deficit[i] -= own
-                column_deficit[i] -= own
-        givers = [j for j, left in enumerate(column_deficit) if left > _NEGLIGIBLE]
-        for i, need in enumerate(row_deficit):
-            while need > _NEGLIGIBLE and givers:
-                j = givers[0]
-                moved = min(need, column_deficit[j])
+
+        # Each survivor keeps the smaller of its two deficits as weight for itself.
+        for i, missing_weight in enumerate(row_deficit):
+            self_weight = min(missing_weight, column_deficit[i])
+            if self_weight > 0:
+                rows[i][i] = rows[i].get(i, 0.0) + self_weight
+                row_deficit[i] -= self_weight
+                column_deficit[i] -= self_weight
+
+        # The workers that still lack a receiver send to those that still lack a sender.
+        senders = [j for j, deficit in enumerate(column_deficit) if deficit > _NEGLIGIBLE_WEIGHT]
+        for i, missing_weight in enumerate(row_deficit):
+            while missing_weight > _NEGLIGIBLE_WEIGHT and senders:
+                j = senders[0]
+                moved = min(missing_weight, column_deficit[j])
                 rows[i][j] = rows[i].get(j, 0.0) + moved
-                need -= moved
+                missing_weight -= moved
                 column_deficit[j] -= moved
-                if column_deficit[j] <= _NEGLIGIBLE:
-                    givers.pop(0)
+                if column_deficit[j] <= _NEGLIGIBLE_WEIGHT:
+                    senders.pop(0)
+
         repaired: list[Row] = [tuple(sorted(row.items())) for row in rows]
-        for i in gone:
+        for i in dead_workers:
             repaired[i] = ((i, 1.0),)
         return Round(tuple(repaired))

@@ -14,7 +14,7 @@ from hf_decentral.errors import DecentralizedError, SettingsError, out_of_range_
 from hf_decentral.job.config.options import option
 from hf_decentral.launch.slurm.job import SlurmJob
 from hf_decentral.tools.experiments.catalog import TASKS
-from hf_decentral.tools.experiments.experiment import Experiment, advise_on_script_flag
+from hf_decentral.tools.experiments.experiment import Experiment, get_replacement_for_script_flag
 from hf_decentral.tools.experiments.former_defaults import list_begun_runs
 from hf_decentral.tools.experiments.link_fit import fit_link
 from hf_decentral.tools.experiments.reproduce_settings import ReproduceSettings
@@ -45,14 +45,21 @@ class ReproduceCommand(ReproduceSettings):
 
     def run(self) -> None:
         """Train the unfinished runs, and print the comparison."""
-        self._check_mode()
-        job = SlurmJob.from_environment() if self.slurm else None
-        experiment = (self if job is None else self._fit_to_job(job)).build_experiment()
+        self._check_slurm_flags()
+        slurm_job = SlurmJob.from_environment() if self.slurm else None
+        settings = self if slurm_job is None else self._adapt_to_slurm_job(slurm_job)
+        experiment = settings.build_experiment()
+
         console = make_console()
         if experiment.task == "translation":
-            self._check_pairs(experiment, console)
-        if self._needs_fitted_link(experiment):
+            self._check_translation_data(experiment, console)
+        if self._should_choose_link_bandwidth(experiment):
             experiment = fit_link(experiment, console, self.dry_run)
+
+        # Only this process's children can use its emulated hosts, so such runs cannot be Slurm job steps.
+        slurm_trainer = None
+        if slurm_job is not None and experiment.link == "none":
+            slurm_trainer = SlurmTrainer(slurm_job, experiment)
         runner = ExperimentRunner(
             experiment,
             console,
@@ -61,9 +68,9 @@ class ReproduceCommand(ReproduceSettings):
             overwrite=self.overwrite,
             only=self.only,
             drops_checkpoints=self.drop_checkpoints,
-            # Emulated hosts exist only for this process's children, so they cannot be a job step.
-            slurm=SlurmTrainer(job, experiment) if job and experiment.link == "none" else None,
+            slurm=slurm_trainer,
         )
+
         if self.submit:
             runner.submit(self._build_submission(experiment), self.dry_run)
         elif self.dry_run:
@@ -76,19 +83,21 @@ class ReproduceCommand(ReproduceSettings):
     @staticmethod
     def advise_on_unknown_flag(flag: str, similar: Sequence[str]) -> str:
         """Return what to do about a flag that this command lacks, and that may be a training script's."""
-        if instead := advise_on_script_flag(flag):
-            return f"Use {instead} instead."
+        replacement = get_replacement_for_script_flag(flag)
+        if replacement:
+            return f"Use {replacement} instead."
         advice = f"A flag of the training script goes at the end, after `--`, as in: -- {flag} VALUE"
-        # Click counts the dashes as a likeness, and so offers --only for --lr.
-        close = get_close_matches(flag.lstrip("-"), [name.lstrip("-") for name in similar], n=1, cutoff=0.7)
-        return f"Did you mean --{close[0]}? {advice}" if close else advice
+        # The names are compared without dashes. Click counts those too, and so suggests --only for --lr.
+        candidates = [name.lstrip("-") for name in similar]
+        matches = get_close_matches(flag.lstrip("-"), candidates, n=1, cutoff=0.7)
+        return f"Did you mean --{matches[0]}? {advice}" if matches else advice
 
-    def _check_pairs(self, experiment: Experiment, console: Console) -> None:
+    def _check_translation_data(self, experiment: Experiment, console: Console) -> None:
         """Say which languages the runs translate, or raise the error that they would meet in the data."""
-        from hf_decentral.tools.experiments.data_notes import check_pairs  # would slow --help
+        from hf_decentral.tools.experiments.data_notes import check_pairs  # imported late for a fast --help
 
         if list_begun_runs(experiment.output_dir, TASKS[self.task].checkpoint_prefix):
-            return  # they keep their languages, which the report names
+            return  # runs that have begun keep their languages, and the report names them
         try:
             notes = check_pairs(experiment)
         except DecentralizedError:
@@ -99,13 +108,13 @@ class ReproduceCommand(ReproduceSettings):
         for note in notes:
             console.out(f"# {note}", highlight=False)
 
-    def _needs_fitted_link(self, experiment: Experiment) -> bool:
-        """Return whether the size chooses the link: the user gave none, and several workers train locally."""
+    def _should_choose_link_bandwidth(self, experiment: Experiment) -> bool:
+        """Return whether --link was left to this command, which then fits it to this machine's speed."""
         trains_locally = experiment.hosts == 1 and not (self.slurm or self.submit or self.prepare_only)
-        is_open = self.link is None and bool(experiment.size_preset.link_trial_flags)
-        return is_open and trains_locally and experiment.workers > 1
+        can_choose = self.link is None and bool(experiment.size_preset.link_trial_flags)
+        return can_choose and trains_locally and experiment.workers > 1
 
-    def _check_mode(self) -> None:
+    def _check_slurm_flags(self) -> None:
         if self.submit and (self.slurm or self.prepare_only):
             raise SettingsError(
                 f"--submit was given {'inside a Slurm job' if self.slurm else 'with --prepare-only'}",
@@ -116,16 +125,19 @@ class ReproduceCommand(ReproduceSettings):
             given = self.sbatch or self.cpu_sbatch
             raise out_of_range_error("a flag for sbatch", given, "it only with --submit", "add --submit")
 
-    def _fit_to_job(self, job: SlurmJob) -> ReproduceSettings:
+    def _adapt_to_slurm_job(self, job: SlurmJob) -> ReproduceSettings:
+        """Return the settings, with the job's numbers of hosts and workers where the user gave none."""
         hosts = self.hosts or job.nodes
-        # The sbatch file has always written these sizes into the paper's folder, and runs resume there.
-        former = Path("runs", f"{self.task}-paper") if self.size in ("tiny", "small", "long") else None
         workers = self.workers or hosts * job.workers_per_node
-        return replace(self, hosts=hosts, workers=workers, output_dir=self.output_dir or former)
+        output_dir = self.output_dir
+        if output_dir is None and self.size in ("tiny", "small", "long"):
+            # Earlier releases wrote these sizes into the paper's folder, so their runs resume there.
+            output_dir = Path("runs", f"{self.task}-paper")
+        return replace(self, hosts=hosts, workers=workers, output_dir=output_dir)
 
     def _build_submission(self, experiment: Experiment) -> Submission:
-        """Return the jobs' description. It fixes the defaults, so that all of them use the same."""
-        fixed = replace(
+        """Return what to submit to Slurm. Defaults become explicit flags, so that all jobs agree on them."""
+        explicit_settings = replace(
             self,
             output_dir=experiment.output_dir,
             variants=",".join(experiment.variants),
@@ -133,14 +145,15 @@ class ReproduceCommand(ReproduceSettings):
             workers=experiment.workers,
             dry_run=False,
         )
-        task, *flags = fixed.list_arguments()
-        arguments = [task, *["--drop-checkpoints"] * self.drop_checkpoints, *flags]
-        gpu_flags = _split("--sbatch", self.sbatch)
-        cpu_flags = _split("--cpu-sbatch", self.cpu_sbatch)
-        return Submission(experiment, arguments, gpu_flags, cpu_flags)
+        task, *flags = explicit_settings.list_arguments()
+        if self.drop_checkpoints:
+            flags.insert(0, "--drop-checkpoints")
+        gpu_flags = _split_shell_words("--sbatch", self.sbatch)
+        cpu_flags = _split_shell_words("--cpu-sbatch", self.cpu_sbatch)
+        return Submission(experiment, [task, *flags], gpu_flags, cpu_flags)
 
 
-def _split(flag: str, text: str | None) -> list[str]:
+def _split_shell_words(flag: str, text: str | None) -> list[str]:
     try:
         return shlex.split(text or "")
     except ValueError as error:

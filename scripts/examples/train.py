@@ -15,16 +15,16 @@ from transformers import GPT2Config, GPT2LMHeadModel, HfArgumentParser, Trainer,
 from transformers.trainer_utils import get_last_checkpoint
 
 DIGITS = 8
-EQUALS = 10
-NO_LOSS = -100
+EQUALS_TOKEN = 10
+IGNORED_LABEL = -100
 
 
 def make_rows(count: int, seed: int) -> list[dict[str, torch.Tensor]]:
-    """Return rows such as 31415926=62951413. The loss counts only what follows the equals sign."""
+    """Return samples such as 31415926=62951413. The loss counts only what follows the equals sign."""
     digits = torch.randint(10, (count, DIGITS), generator=torch.Generator().manual_seed(seed))
-    tokens = torch.cat([digits, torch.full((count, 1), EQUALS), digits.flip(1)], dim=1)
+    tokens = torch.cat([digits, torch.full((count, 1), EQUALS_TOKEN), digits.flip(1)], dim=1)
     labels = tokens.clone()
-    labels[:, : DIGITS + 1] = NO_LOSS
+    labels[:, : DIGITS + 1] = IGNORED_LABEL
     return [{"input_ids": row, "labels": target} for row, target in zip(tokens, labels, strict=True)]
 
 
@@ -48,8 +48,8 @@ def main() -> None:
     model = GPT2LMHeadModel(config)
     model.loss_type = "ForCausalLM"
     trainer = Trainer(model, args, train_dataset=make_rows(8192, seed=0), eval_dataset=make_rows(256, seed=1))
-    last = get_last_checkpoint(args.output_dir) if os.path.isdir(args.output_dir) else None
-    trainer.train(resume_from_checkpoint=args.resume_from_checkpoint or last)
+    last_checkpoint = get_last_checkpoint(args.output_dir) if os.path.isdir(args.output_dir) else None
+    trainer.train(resume_from_checkpoint=args.resume_from_checkpoint or last_checkpoint)
     loss = trainer.evaluate()["eval_loss"]
     trainer.save_model()
     if trainer.is_world_process_zero():

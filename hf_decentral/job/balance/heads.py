@@ -1,4 +1,7 @@
-"""List the transformers heads whose loss is known, and recognize a model as an unchanged one of them."""
+"""List the transformers models whose loss is known, and check that a script has not changed that loss.
+
+A head is a model class that computes a loss, such as ``LlamaForCausalLM``.
+"""
 
 from __future__ import annotations
 
@@ -21,10 +24,10 @@ from transformers.models.auto import modeling_auto
 
 
 class Divisor(Enum):
-    """The number by which a head divides the sum of its rows' losses."""
+    """The number by which a head divides the sum of its samples' losses."""
 
-    NUM_ITEMS = auto()  # num_items_in_batch if it is given, or else the labels that it predicts
-    LABELS = auto()  # the labels of its own batch, whatever it is given
+    NUM_ITEMS = auto()  # the head divides by num_items_in_batch if given, or else by its number of labels
+    LABELS = auto()  # the head ignores num_items_in_batch, and divides by its number of labels
 
 
 _DECODERS = (
@@ -33,7 +36,7 @@ _DECODERS = (
 )
 _ENCODERS = ("Bert", "Roberta", "XLMRoberta", "DistilBert", "ModernBert", "DebertaV2", "Electra", "Albert")
 _CAUSAL_HEADS = ("GPT2LMHeadModel", *(f"{family}ForCausalLM" for family in _DECODERS))
-# Every classifier that transformers has for these decoders, with the loss function of its task.
+# This maps each classifier that transformers has for these decoders to the loss function of its task.
 _DECODER_CLASSIFIERS = {
     classifiers[model_type]: loss
     for classifiers, loss in (
@@ -44,7 +47,8 @@ _DECODER_CLASSIFIERS = {
     if causal_head in _CAUSAL_HEADS and model_type in classifiers
 }
 _ENCODER_DECODERS = ("T5", "MT5", "Bart", "Pegasus", "M2M100", "Whisper")
-# By class, not by suffix: BartForCausalLM has another divisor, and MixtralForCausalLM a second term.
+# The table lists classes, since a suffix does not tell the loss: BartForCausalLM has another divisor than
+# other causal models, and MixtralForCausalLM adds a second term.
 # tests/job/balance/compare_heads.py compares every entry with DDP.
 HEADS = {
     **dict.fromkeys(_CAUSAL_HEADS, Divisor.NUM_ITEMS),
@@ -58,11 +62,12 @@ HEADS = {
     **{f"{family}ForConditionalGeneration": Divisor.LABELS for family in _ENCODER_DECODERS},
     "MarianMTModel": Divisor.LABELS,
 }
-# AdaLoRA adds a term to the loss, and CPT weights the labels.
+# These peft methods leave the loss as it is. AdaLoRA adds a term to it, and CPT weights the labels.
 PEFT_METHODS = ("LORA", "IA3", "LOHA", "LOKR", "VERA", "PROMPT_TUNING", "P_TUNING", "PREFIX_TUNING")
+# Code from modules with these prefixes is stock code, as opposed to the script's own.
 STOCK = ("transformers.", "hf_decentral.")
-# Their wrappers of a forward method leave its loss as it is.
-_LIBRARIES = ("torch.", "transformers.", "accelerate.", "peft.", "trl.", "hf_decentral.")
+# When these libraries wrap a forward method, they leave its loss as it is.
+_TRUSTED_LIBRARIES = ("torch.", "transformers.", "accelerate.", "peft.", "trl.", "hf_decentral.")
 _LOSS_CLASSES = ("CrossEntropyLoss", "BCEWithLogitsLoss", "MSELoss")
 _LOSS_FUNCTIONS = ("cross_entropy", "binary_cross_entropy_with_logits", "mse_loss", "fixed_cross_entropy")
 
@@ -70,26 +75,30 @@ _LOSS_FUNCTIONS = ("cross_entropy", "binary_cross_entropy_with_logits", "mse_los
 def unwrap_to_head(model: nn.Module) -> list[nn.Module]:
     """Return the wrappers of DDP, torch.compile and peft from the outside in, and last the model itself."""
     inner = model.module if isinstance(model, DistributedDataParallel) else model._modules.get("_orig_mod")
-    if inner is None and (get_base_model := getattr(type(model), "get_base_model", None)):
-        inner = get_base_model(model)
-    return [model] if inner is None or inner is model else [model, *unwrap_to_head(inner)]
+    if inner is None:
+        get_base_model = getattr(type(model), "get_base_model", None)
+        if get_base_model is not None:
+            inner = get_base_model(model)
+    if inner is None or inner is model:
+        return [model]
+    return [model, *unwrap_to_head(inner)]
 
 
-def _get_class(head: nn.Module) -> type:
+def _get_original_class(head: nn.Module) -> type:
     """Return a model's class, and not the subclass that FSDP2 has given it."""
-    return next(
-        kind for kind in type(head).__mro__ if not kind.__module__.startswith("torch.distributed.fsdp")
-    )
+    return next(cls for cls in type(head).__mro__ if not cls.__module__.startswith("torch.distributed.fsdp"))
 
 
 def find_divisor(model: nn.Module) -> Divisor | None:
-    """Return the table's entry for a model; a subclass or remote code of the same name has none."""
-    kind = _get_class(unwrap_to_head(model)[-1])
-    return HEADS.get(kind.__name__) if kind.__module__.startswith("transformers.models.") else None
+    """Return what a model divides its loss by, or None for unlisted classes, subclasses and remote code."""
+    head_class = _get_original_class(unwrap_to_head(model)[-1])
+    if not head_class.__module__.startswith("transformers.models."):
+        return None
+    return HEADS.get(head_class.__name__)
 
 
 def explain_unknown_loss(model: nn.Module, any_head: bool = False) -> str:
-    """Return why the table does not tell a model's loss, or an empty string if it does.
+    """Return why a model's loss is not known, or an empty string if it is.
 
     Args:
         any_head: accept every head of a listed family, for a trainer that takes only its outputs.
@@ -97,13 +106,14 @@ def explain_unknown_loss(model: nn.Module, any_head: bool = False) -> str:
     layers = unwrap_to_head(model)
     divisor = find_divisor(model)
     head = layers[-1]
-    name = _get_class(layers[-1]).__name__
-    module = _get_class(head).__module__
+    name = _get_original_class(head).__name__
+    module = _get_original_class(head).__module__
     is_family_listed = module.startswith("transformers.models.") and HEADS.keys() & vars(sys.modules[module])
     if divisor is None and not (any_head and is_family_listed):
         return f"the loss of {name} is not known"
     for layer in layers:
-        if not all(is_defined_in(f, _LIBRARIES) for f in (layer.forward, *layer._forward_hooks.values())):
+        functions = (layer.forward, *layer._forward_hooks.values())
+        if not all(is_defined_in(function, _TRUSTED_LIBRARIES) for function in functions):
             return f"the forward() of {name} is replaced or has a hook"
         for config in getattr(layer, "peft_config", {}).values():
             if config.peft_type not in PEFT_METHODS:
@@ -111,12 +121,14 @@ def explain_unknown_loss(model: nn.Module, any_head: bool = False) -> str:
     if divisor is not None and _has_custom_loss_function(head):
         return f"{name} has its own loss_function"
     changed = next(_find_changed_loss_parts(head), "")
-    return changed and f"the script has changed {changed}, which {name} may use"
+    if changed:
+        return f"the script has changed {changed}, which {name} may use"
+    return ""
 
 
 def _has_custom_loss_function(head: nn.Module) -> bool:
     """Return whether a head that may call its ``loss_function`` has another than that of its task."""
-    name = _get_class(head).__name__
+    name = _get_original_class(head).__name__
     if HEADS[name] is Divisor.NUM_ITEMS:
         stock: object = ForMaskedLMLoss if name.endswith("MaskedLM") else ForCausalLMLoss
     elif name in _DECODER_CLASSIFIERS:
@@ -129,14 +141,15 @@ def _has_custom_loss_function(head: nn.Module) -> bool:
 
 def _find_changed_loss_parts(head: nn.Module) -> Iterator[str]:
     """Yield the names of the loss's classes, functions and layers that are not stock."""
-    for module in (sys.modules[_get_class(head).__module__], nn, nn.functional, loss_utils):
+    for module in (sys.modules[_get_original_class(head).__module__], nn, nn.functional, loss_utils):
         for name in sorted(vars(module).keys() & {*_LOSS_CLASSES, *_LOSS_FUNCTIONS}):
             part = vars(module)[name]
             functions = (part.__init__, part.forward) if hasattr(part, "forward") else (part,)
-            # A partial is no function, and may bind class weights.
-            if not all(inspect.isfunction(f) and is_defined_in(f, _LIBRARIES) for f in functions):
+            # isfunction rejects a functools.partial, which could bind class weights.
+            if not all(inspect.isfunction(f) and is_defined_in(f, _TRUSTED_LIBRARIES) for f in functions):
                 yield name
-    if layer := getattr(head, "mlm_loss_fct", None):  # only DistilBERT keeps its loss as a layer
+    layer = getattr(head, "mlm_loss_fct", None)  # only DistilBERT keeps its loss as a layer
+    if layer:
         is_plain = type(layer) is nn.CrossEntropyLoss and layer.weight is None
         if not is_plain or (layer.reduction, layer.ignore_index) != ("mean", -100):
             yield "mlm_loss_fct"
@@ -152,6 +165,6 @@ def is_defined_in(function: object, modules: tuple[str, ...]) -> bool:
     """Return whether a callable, and all that it wraps, come from modules with one of these prefixes."""
     inner = getattr(function, "__wrapped__", None)
     function = getattr(function, "func", function)
-    # functools.wraps copies __module__, but not the globals.
+    # The globals tell the true module, since functools.wraps copies __module__ from the wrapped function.
     module = getattr(function, "__globals__", {}).get("__name__", type(function).__module__)
     return module.startswith(modules) and (inner is None or is_defined_in(inner, modules))

@@ -18,12 +18,12 @@ from hf_decentral.tools.experiments.records import choose_run_folder
 from hf_decentral.tools.experiments.revisions import read_pinned_commits
 from hf_decentral.tools.text.hub import get_hub_id
 
-EVALUATIONS = 10  # per run, where the number of steps is not the recipe's
+EVALUATIONS_PER_RUN = 10  # a run with --steps validates this many times
 GPT2_BATCH_SIZE = 8  # the default of pretrain_gpt2.py
 DATA_FLAGS = ("dataset", "dataset_name", "train_file")
-_OFF = ("false", "f", "no", "n", "0", "none")
-# Flags of the scripts that the experiment sets, and what to use instead.
-_RESERVED = {
+_FALSE_WORDS = ("false", "f", "no", "n", "0", "none")
+# The experiment sets these flags of the scripts itself. Each maps to what the user should give instead.
+_RESERVED_SCRIPT_FLAGS = {
     "topology": "--variants",
     "averaging": "--variants",
     "seed": "--seed and --seeds",
@@ -81,6 +81,12 @@ class Experiment:
 
     def __post_init__(self) -> None:
         self._check_time_limit()
+        self._check_hosts()
+        self._check_script_flags()
+        self._check_variants()
+        self._check_data_flags(self.merge_with_recipe(self.flags))
+
+    def _check_hosts(self) -> None:
         if parse_bit_rate(self.link) and self.hosts > 1:
             raise out_of_range_error(
                 "--link", self.link, "no emulated link between real hosts", "add --hosts 1"
@@ -92,23 +98,30 @@ class Experiment:
         if self.workers % self.hosts:
             expected = f"a multiple of --hosts {self.hosts}"
             raise out_of_range_error("--workers", self.workers, expected, "count the workers of all hosts")
+
+    def _check_script_flags(self) -> None:
         for name in self.variant_flags:
             if name not in self.variants:
                 raise unknown_name_error("variant in --set:", name, self.variants)
-        for name, instead in _RESERVED.items():
-            if any(name in flags for flags in (self.flags, *self.variant_flags.values())):
+        for name, replacement in _RESERVED_SCRIPT_FLAGS.items():
+            if self._is_script_flag_given(name):
                 raise SettingsError(
                     f"--{name} was passed to the script",
                     "the comparison sets this flag for each run",
-                    f"use {instead}, before the `--`",
+                    f"use {replacement}, before the `--`",
                 )
-        trains = [catalog.get_variant(name).requires_training for name in self.variants]
-        if not trains[0] or (self.task != "translation" and not all(trains)):
+
+    def _is_script_flag_given(self, name: str) -> bool:
+        """Return whether the user gave this flag, for all runs or for one variant."""
+        return name in self.flags or any(name in flags for flags in self.variant_flags.values())
+
+    def _check_variants(self) -> None:
+        is_trained = [catalog.get_variant(name).requires_training for name in self.variants]
+        if not is_trained[0] or (self.task != "translation" and not all(is_trained)):
             expected = "'untouched' only for translation, and after the baseline"
             raise out_of_range_error(
                 "--variants", ",".join(self.variants), expected, "move it or leave it out"
             )
-        self._check_data_flags(self.merge_with_recipe(self.flags))
 
     def _check_time_limit(self) -> None:
         if self.seconds is None:
@@ -119,7 +132,7 @@ class Experiment:
             )
         if self.task != "gpt2":
             raise out_of_range_error("--seconds", self.seconds, "it only for gpt2", "give --steps instead")
-        if any("max_steps" in flags for flags in (self.flags, *self.variant_flags.values())):
+        if self._is_script_flag_given("max_steps"):
             raise SettingsError(
                 "both --seconds and a number of steps were given",
                 "the runs get either the same time or the same steps",
@@ -127,7 +140,8 @@ class Experiment:
             )
 
     def _check_data_flags(self, values: Flags) -> None:
-        if _lacks_validation_file(values) and not is_flag_on({"hold_out": True, **values}, "hold_out"):
+        is_hold_out_off = "hold_out" in values and not is_flag_on(values, "hold_out")
+        if _lacks_validation_file(values) and is_hold_out_off:
             raise DataError(
                 f"only training pairs were given ({values['train_file']!r}), and --hold_out is off",
                 "runs are compared on validation and test pairs",
@@ -153,8 +167,9 @@ class Experiment:
     @property
     def recipe_file(self) -> Path:
         """The recipe file that all runs use."""
-        keeps_former = self.size_preset.recipe != catalog.TASKS[self.task].sizes[self.size].recipe
-        if self.recipe and not keeps_former:
+        # A folder whose runs began with an earlier release's recipe keeps that recipe.
+        uses_former_recipe = self.size_preset.recipe != catalog.TASKS[self.task].sizes[self.size].recipe
+        if self.recipe and not uses_former_recipe:
             return self.recipe
         return catalog.find_bundled_file("scripts", f"recipes/{self.size_preset.recipe}")
 
@@ -183,27 +198,32 @@ class Experiment:
         return 1 if job.variant == catalog.ALONE else self.workers
 
     def list_jobs(self, estimated_times: bool = False, by_seed: bool = True) -> list[TrainingJob]:
-        """Return the experiment's training runs in order: all methods with the first seed, then with the
-        next.
+        """Return the training runs in order: all methods with the first seed, then with the next.
 
         Args:
             estimated_times: whether the slow link is estimated rather than emulated. If so, a run's time
                 limit also counts the time that its sent bytes would take on that link.
-            by_seed: whether the first seed's folders are named by it too, so that jobs can share the folder.
+            by_seed: whether the folder names of the first seed include that seed too. Commands with different
+                seeds can then share the output folder.
         """
-        jobs = []
-        limit: Flags = {}
+        time_limit_flags: dict[str, Any] = {}
         if self.seconds is not None:
-            limit = {"max_seconds": self.seconds, **({"assumed_link": self.link} if estimated_times else {})}
-        for number, seed in enumerate(self.seeds):
+            time_limit_flags["max_seconds"] = self.seconds
+            if estimated_times:
+                time_limit_flags["assumed_link"] = self.link
+
+        jobs = []
+        for seed_index, seed in enumerate(self.seeds):
             for name in self.variants:
-                plain = self.output_dir / catalog.get_folder_name(name)
-                folder = choose_run_folder(plain, seed) if by_seed or number else plain
-                if number == 0 or catalog.get_variant(name).requires_training:
-                    flags = {**self._merge_variant_flags(name), **limit, "seed": seed}
-                    if estimated_times and name == catalog.GOSSIP:
-                        flags |= catalog.GOSSIP_WITHOUT_EMULATION
-                    jobs.append(TrainingJob(name, folder, flags))
+                folder = self.output_dir / catalog.get_folder_name(name)
+                if by_seed or seed_index > 0:
+                    folder = choose_run_folder(folder, seed)
+                if seed_index > 0 and not catalog.get_variant(name).requires_training:
+                    continue  # a model that is not trained needs to be scored only once
+                flags = {**self._merge_variant_flags(name), **time_limit_flags, "seed": seed}
+                if estimated_times and name == catalog.GOSSIP:
+                    flags |= catalog.GOSSIP_WITHOUT_EMULATION
+                jobs.append(TrainingJob(name, folder, flags))
         return jobs
 
     def _merge_variant_flags(self, name: str) -> dict[str, Any]:
@@ -213,13 +233,12 @@ class Experiment:
         variant = catalog.get_variant(name)
         flags = {**self.flags, **variant.flags, **self.variant_flags.get(name, {})}
         if self.recipe is None:
-            accumulates = variant.topology != "allreduce" and uses_accumadam(flags)
-            flags = {
-                **self.size_preset.flags,
-                **(self.size_preset.gossip_flags if accumulates else {}),
-                **flags,
-            }
-        if name == catalog.ALONE and self.task == "gpt2":  # translation's max_tokens is global already
+            default_flags = dict(self.size_preset.flags)
+            if variant.topology != "allreduce" and uses_accumadam(flags):
+                default_flags.update(self.size_preset.gossip_flags)
+            flags = default_flags | flags
+        # Translation needs no larger batch, since its --max_tokens already counts all workers.
+        if name == catalog.ALONE and self.task == "gpt2":
             flags |= self._scale_batch_for_one_worker(flags)
         if _lacks_validation_file(self.merge_with_recipe(flags)):
             flags.setdefault("hold_out", True)
@@ -229,8 +248,9 @@ class Experiment:
         return flags
 
     def _scale_batch_for_one_worker(self, flags: Flags) -> Flags:
-        """Return the flag with which one worker of GPT-2 takes the contexts of all, if it needs one."""
-        values = {**self.recipe_values, **(self.recipe_values.get("allreduce") or {}), **flags}
+        """Return the flag that gives a single GPT-2 worker the batch of all workers, if it needs one."""
+        allreduce_section = self.recipe_values.get("allreduce") or {}
+        values = {**self.recipe_values, **allreduce_section, **flags}
         if values.get("global_batch_size") and not values.get("gradient_accumulation_steps"):
             return {}
         size = str(values.get("batch_size") or GPT2_BATCH_SIZE)
@@ -252,10 +272,15 @@ class Experiment:
         """Return the script and its arguments, to be appended to a launcher's command."""
         command = [str(self.script_file)]
         flags = {"recipe": self.recipe_file, **job.flags}
-        if commit := self.find_pinned_commit(job):
+        commit = self.find_pinned_commit(job)
+        if commit:
             flags["dataset_revision"] = commit
-        for name, value in {**flags, "output_dir": job.folder}.items():
-            command += [f"--{name}", *value] if isinstance(value, tuple) else [f"--{name}={value}"]
+        flags["output_dir"] = job.folder
+        for name, value in flags.items():
+            if isinstance(value, tuple):
+                command += [f"--{name}", *value]
+            else:
+                command.append(f"--{name}={value}")
         return command
 
 
@@ -263,14 +288,14 @@ def _lacks_validation_file(values: Flags) -> bool:
     return bool(values.get("train_file")) and not values.get("validation_file")
 
 
-def advise_on_script_flag(flag: str) -> str | None:
+def get_replacement_for_script_flag(flag: str) -> str | None:
     """Return the flag of ``reproduce`` to use instead of a flag of the training scripts, if it has one."""
     name = flag.lstrip("-").replace("-", "_")
     if name in DATA_FLAGS:
         return "--data"
     if name in ("topology", "averaging"):
         return "--variants (as in --variants allreduce,ring,aer+int8)"
-    return "--steps" if name == "max_steps" else _RESERVED.get(name)
+    return "--steps" if name == "max_steps" else _RESERVED_SCRIPT_FLAGS.get(name)
 
 
 def get_hub_dataset(values: Flags) -> str | None:
@@ -280,7 +305,7 @@ def get_hub_dataset(values: Flags) -> str | None:
 
 def is_flag_on(values: Flags, name: str) -> bool:
     """Return whether a boolean flag of the script is true, as it is when given without a value."""
-    return str(values.get(name)).lower() not in _OFF
+    return str(values.get(name)).lower() not in _FALSE_WORDS
 
 
 def uses_accumadam(flags: Flags) -> bool:
@@ -294,7 +319,7 @@ def build_steps_flags(task: str, steps: int | None) -> dict[str, Any]:
     """
     if steps is None:
         return {}
-    return {"max_steps": steps, catalog.TASKS[task].eval_flag: max(1, steps // EVALUATIONS)}
+    return {"max_steps": steps, catalog.TASKS[task].eval_flag: max(1, steps // EVALUATIONS_PER_RUN)}
 
 
 def build_data_flags(task: str, data: str | None) -> dict[str, Any]:

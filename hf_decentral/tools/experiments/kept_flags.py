@@ -1,4 +1,7 @@
-"""The scripts' flags that a resumed run takes from its start. Runs older than a flag had it off."""
+"""The scripts' flags that a resumed run keeps as they were at its start.
+
+A run that was saved before such a flag existed resumes with that flag off.
+"""
 
 from __future__ import annotations
 
@@ -22,15 +25,15 @@ from hf_decentral.tools.text.languages import identify_language, strip_region
 
 logger = logging.getLogger(__name__)
 
-# A checkpoint restores an optimizer's `fused`, but not how a gradient scaler must call that optimizer.
-_NAMES = ("paper_protocol", "mixed_lengths", "fused", "hold_out")
-_CHOSEN_AT_START = ("dataset_name", "dataset_revision", "bucket_mb", "source_lang", "target_lang", "prefix")
-_PAPER_BUCKET_MB = 25.0  # as in DDP and Decent-DP
+# `fused` is listed although a checkpoint restores it: the gradient scaler depends on the optimizer as built.
+_KEPT_BOOLEAN_FLAGS = ("paper_protocol", "mixed_lengths", "fused", "hold_out")
+_RECORDED_FLAGS = ("dataset_name", "dataset_revision", "bucket_mb", "source_lang", "target_lang", "prefix")
+_PAPER_BUCKET_MB = 25.0  # DDP and the paper's code, Decent-DP, use this bucket size
 _STATE_KEY = "KeptFlags"
 
 
-def _get_flags(settings: object) -> dict[str, bool]:
-    return {name: getattr(settings, name) for name in _NAMES if hasattr(settings, name)}
+def _get_kept_boolean_flags(settings: object) -> dict[str, bool]:
+    return {name: getattr(settings, name) for name in _KEPT_BOOLEAN_FLAGS if hasattr(settings, name)}
 
 
 class KeptFlags(TrainerCallback, ExportableState):
@@ -38,34 +41,37 @@ class KeptFlags(TrainerCallback, ExportableState):
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Add the flags to the Trainer's state."""
-        vars(self).update(_get_flags(args), former_recipe=getattr(args, FORMER_RECIPE, None))
-        vars(self).update({name: getattr(args, name, None) for name in _CHOSEN_AT_START})
-        state.stateful_callbacks[_STATE_KEY] = self.state()  # an older checkpoint's state has no such entry
+        vars(self).update(_get_kept_boolean_flags(args), former_recipe=getattr(args, FORMER_RECIPE, None))
+        vars(self).update({name: getattr(args, name, None) for name in _RECORDED_FLAGS})
+        # The entry is added here, because the state of an older checkpoint lacks it.
+        state.stateful_callbacks[_STATE_KEY] = self.state()
 
     def state(self) -> dict[str, Any]:
         """Return the flags in the form in which the Trainer saves a callback."""
         return {"args": {}, "attributes": dict(vars(self))}
 
 
-def _read_flags(record: Path) -> Mapping[str, Any] | None:
+def _read_saved_flags(record: Path) -> Mapping[str, Any] | None:
     try:
         saved = dict(json.loads(record.read_text(encoding="utf-8")))
     except (OSError, ValueError, TypeError):
-        return None  # resuming reports a missing or damaged file
-    return dict((saved.get("stateful_callbacks") or {}).get(_STATE_KEY, {}).get("attributes", saved))
+        return None  # the code that resumes the run reports a missing or damaged file
+    # trainer_state.json has the flags under this callback's name, and settings.json at its top level.
+    callbacks = saved.get("stateful_callbacks") or {}
+    return dict(callbacks.get(_STATE_KEY, {}).get("attributes", saved))
 
 
-def _gather(value: Any) -> list[Any]:
+def _gather_from_all_ranks(value: Any) -> list[Any]:
     return messages.gather(value) if dist.is_initialized() else [value]
 
 
 def _gather_saved_flags(record: Path | None) -> Mapping[str, Any] | None:
     """Return the flags of the first worker that can read its record. Collective."""
-    gathered = _gather(_read_flags(record) if record else None)
+    gathered = _gather_from_all_ranks(_read_saved_flags(record) if record else None)
     return next((flags for flags in gathered if flags is not None), None)
 
 
-def _warn(message: str) -> None:
+def _warn_on_rank_zero(message: str) -> None:
     if not dist.is_initialized() or dist.get_rank() == 0:
         logger.warning(message)
 
@@ -80,7 +86,9 @@ def find_former_recipe(settings: Any, record: Path | None) -> Path | None:
     if saved is None or saved.get(FORMER_RECIPE) or not settings.former_recipe:
         return None
     recipe = find_bundled_file("scripts", f"recipes/{settings.former_recipe}")
-    _warn(f"The run began before {settings.recipe} changed, and resumes with the settings of {recipe}.")
+    _warn_on_rank_zero(
+        f"The run began before {settings.recipe} changed, and resumes with the settings of {recipe}."
+    )
     return recipe
 
 
@@ -95,17 +103,25 @@ def pin_dataset_revision(settings: Any, dataset_flag: str, record: Path | None) 
     """
     saved = _gather_saved_flags(record) or {}
     name = hub.get_hub_id(getattr(settings, dataset_flag))
-    asked = settings.dataset_revision
-    kept = saved.get("dataset_revision") if name and name == hub.get_hub_id(saved.get(dataset_flag)) else None
-    if hub.is_commit(kept) and not hub.is_commit(asked):
-        if asked:
-            _warn(f"The run resumes with --dataset_revision {kept}, as it began.")
-        asked = kept
-    elif hub.is_commit(kept) and kept != asked:
-        _warn(f"dataset_revision is {asked} from here on; the run began with {kept}")
-    commits = set(_gather(hub.find_commit(name, asked) if name else None))
+    revision = settings.dataset_revision
+    saved_revision = None
+    if name and name == hub.get_hub_id(saved.get(dataset_flag)):
+        saved_revision = saved.get("dataset_revision")
+
+    if hub.is_commit(saved_revision):
+        if not hub.is_commit(revision):
+            if revision:
+                _warn_on_rank_zero(f"The run resumes with --dataset_revision {saved_revision}, as it began.")
+            revision = saved_revision
+        elif revision != saved_revision:
+            _warn_on_rank_zero(
+                f"dataset_revision is {revision} from here on; the run began with {saved_revision}"
+            )
+
+    local_commit = hub.find_commit(name, revision) if name else None
+    commits = set(_gather_from_all_ranks(local_commit))
     if len(commits) == 1:
-        settings.dataset_revision = commits.pop() or asked
+        settings.dataset_revision = commits.pop() or revision
 
 
 def choose_bucket_size(settings: Any, run: Settings, record: Path | None) -> None:
@@ -137,24 +153,26 @@ def restore_kept_flags(settings: object, record: Path | None) -> None:
     flags = _gather_saved_flags(record)
     if flags is None:
         return
-    for name, asked in _get_flags(settings).items():
+    for name, requested in _get_kept_boolean_flags(settings).items():
         saved = bool(flags.get(name))
         setattr(settings, name, saved)
-        if saved != asked:
-            _warn(f"The run resumes with --{name} {str(saved).lower()}, as it began.")
+        if saved != requested:
+            _warn_on_rank_zero(f"The run resumes with --{name} {str(saved).lower()}, as it began.")
     if hasattr(settings, "source_lang"):
         _restore_languages(settings, flags)
 
 
 def _restore_languages(settings: Any, saved: Mapping[str, Any]) -> None:
     """Set the languages and the prefix that the user has left out, as the run began with them."""
-    # Older runs recorded neither. They took the default languages, whatever their columns were called.
+    # Older runs recorded no languages. They took the default languages, whatever their columns were called.
     settings.source_lang = settings.source_lang or saved.get("source_lang") or DEFAULT_SOURCE
     settings.target_lang = settings.target_lang or saved.get("target_lang") or DEFAULT_TARGET
     if settings.prefix is not None or not settings.model:
         return
-    # They also found a prefix only by two-letter codes, and none for `French` or `fra`.
+    # Older runs found the model's task prefix only for two-letter codes, so they had none for `French`.
     languages = (settings.source_lang, settings.target_lang)
-    has_other_names = any(identify_language(name) not in (None, strip_region(name)) for name in languages)
-    if saved.get("prefix") or has_other_names:
+    has_long_language_names = any(
+        identify_language(name) not in (None, strip_region(name)) for name in languages
+    )
+    if saved.get("prefix") or has_long_language_names:
         settings.prefix = saved.get("prefix") or ""

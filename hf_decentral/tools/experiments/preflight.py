@@ -20,8 +20,8 @@ from typing import Any, NamedTuple
 
 from hf_decentral.errors import DecentralizedError
 
-# A Trainer's arguments refuse these precisions on a machine without GPU.
-_WITHOUT_GPU = ("--tf32=false", "--bf16=false", "--fp16=false")
+# These flags turn off the precisions that TrainingArguments refuses on a machine without a GPU.
+_FLAGS_WITHOUT_GPU = ("--tf32=false", "--bf16=false", "--fp16=false")
 
 
 class RunCheck(NamedTuple):
@@ -45,9 +45,9 @@ def _import_script(path: Path) -> ModuleType:
         sys.path.remove(str(path.parent))
 
 
-def _check_run(script: ModuleType, run: RunCheck, is_dry_run: bool = False) -> list[str] | None:
+def _check_run_flags(script: ModuleType, run: RunCheck, is_dry_run: bool = False) -> list[str] | None:
     """Check a run's flags; return those with which the script prepares its data, or None if it streams."""
-    from transformers import TrainingArguments  # these import torch
+    from transformers import TrainingArguments  # the imports here are late, since they load torch
 
     from hf_decentral.job.config.settings import get_settings_from_flags
     from hf_decentral.job.config.sources import resolve_settings
@@ -55,12 +55,14 @@ def _check_run(script: ModuleType, run: RunCheck, is_dry_run: bool = False) -> l
     from hf_decentral.tools.experiments.recipe import parse_flag_values, parse_flags_and_recipe
 
     uses_trainer = issubclass(script.Settings, TrainingArguments)
-    arguments = [*run.arguments, *_WITHOUT_GPU * uses_trainer]
+    arguments = list(run.arguments)
+    if uses_trainer:
+        arguments += _FLAGS_WITHOUT_GPU
     # Building a Trainer's arguments sets up the devices, which a dry run must leave alone.
     parse = parse_flag_values if uses_trainer and is_dry_run else parse_flags_and_recipe
     settings: Any = parse(script.Settings, arguments)
     if getattr(settings, "baseline", None):
-        settings.baseline = None  # it may be a run that has yet to train
+        settings.baseline = None  # the baseline's folder may not exist yet, if that run is still to train
     if uses_trainer:
         translation_flags.check_settings(settings)
     else:
@@ -70,46 +72,60 @@ def _check_run(script: ModuleType, run: RunCheck, is_dry_run: bool = False) -> l
     return None if getattr(settings, "streaming", False) else [*arguments, "--prepare_only"]
 
 
-def _download(script: ModuleType, arguments: list[str]) -> None:
+def _download_from_hub(script: ModuleType, arguments: list[str]) -> None:
     """Download the data, tokenizer and model that a run takes from the Hub."""
-    from transformers import TrainingArguments  # these import torch
+    from transformers import TrainingArguments  # the imports here are late, since they load torch
 
     from hf_decentral.tools.experiments.recipe import parse_flag_values
     from hf_decentral.tools.experiments.translation_languages import find_direction
     from hf_decentral.tools.text import load_seq2seq_model_and_tokenizer, pairs
     from hf_decentral.tools.text.sources import TextSource
 
-    s: Any = parse_flag_values(script.Settings, arguments)
+    settings: Any = parse_flag_values(script.Settings, arguments)
     if not issubclass(script.Settings, TrainingArguments):
-        text = (s.dataset, s.tokenizer, s.text_column, s.validation_fraction, s.paper_protocol, s.cache_dir)
-        TextSource(*text).download(s.dataset_revision)
+        source = TextSource(
+            settings.dataset,
+            settings.tokenizer,
+            settings.text_column,
+            settings.validation_fraction,
+            settings.paper_protocol,
+            settings.cache_dir,
+        )
+        source.download(settings.dataset_revision)
         return
-    found = find_direction(vars(s))
-    languages = (found.source_lang, found.target_lang)
-    columns = (found.source_column, found.target_column)
-    pairs.download_pairs(languages, columns, s.dataset_name, s.dataset_config_name, s.dataset_revision)
-    if s.model and not Path(s.model).exists():
-        load_seq2seq_model_and_tokenizer(s.model)
+
+    direction = find_direction(vars(settings))
+    languages = (direction.source_lang, direction.target_lang)
+    columns = (direction.source_column, direction.target_column)
+    pairs.download_pairs(
+        languages, columns, settings.dataset_name, settings.dataset_config_name, settings.dataset_revision
+    )
+    if settings.model and not Path(settings.model).exists():
+        load_seq2seq_model_and_tokenizer(settings.model)
 
 
 def find_flag_problem(path: Path, runs: Sequence[RunCheck]) -> str | None:
     """Return why the script refuses the flags of a run, or None. It starts no process, and writes nothing."""
     script = _import_script(path)
-    # The runs are launched without these variables.
-    hidden = {name: os.environ.pop(name) for name in list(os.environ) if name.startswith("DECENTRAL_")}
+    # The runs are launched without DECENTRAL_* variables, so the check must not see them either.
+    removed_variables = {
+        name: os.environ.pop(name) for name in list(os.environ) if name.startswith("DECENTRAL_")
+    }
     try:
         for run in runs:
-            if problem := _explain_refusal(script, run):
+            problem = _find_flag_error(script, run)
+            if problem:
                 return f"The run {run.name!r} would fail: {problem}"
         return None
     finally:
-        os.environ.update(hidden)
+        os.environ.update(removed_variables)
 
 
-def _explain_refusal(script: ModuleType, run: RunCheck) -> str:
+def _find_flag_error(script: ModuleType, run: RunCheck) -> str:
+    """Return the script's error about a run's flags on one line, or an empty string."""
     with redirect_stderr(io.StringIO()) as output:
         try:
-            _check_run(script, run, is_dry_run=True)
+            _check_run_flags(script, run, is_dry_run=True)
         except DecentralizedError as error:
             return " ".join(str(error).split())
         except SystemExit:  # argparse has printed the usage, and then the cause
@@ -124,11 +140,13 @@ def main(path: Path, runs: Sequence[RunCheck]) -> None:
     preparations = []
     try:
         for run in runs:
-            preparations.append((run, _check_run(script, run)))
+            preparations.append((run, _check_run_flags(script, run)))
         for run, arguments in preparations:
-            if run.prepares and arguments and run.only_downloads:
-                _download(script, arguments)
-            elif run.prepares and arguments:
+            if not run.prepares or not arguments:
+                continue
+            if run.only_downloads:
+                _download_from_hub(script, arguments)
+            else:
                 script.main(arguments)
     except DecentralizedError as error:
         sys.exit(f"{type(error).__name__} in the run {run.name!r}: {error}")

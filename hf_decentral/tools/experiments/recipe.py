@@ -33,12 +33,12 @@ __all__ = ["check_minimums", "option", "parse_flags_and_recipe"]
 logger = logging.getLogger(__name__)
 
 S = TypeVar("S")
-_TAG = "tag:yaml.org,2002:"
-_DADAM = "dadam"
-_SECTIONS = (ALLREDUCE, _DADAM)
-_COMMA_SEPARATED = ("hosts", "report_to")
-# The Trainer's name and pretrain_gpt2.py's for one setting. Their spellings are too far apart to be guessed.
-_SYNONYMS = (
+_YAML_TAG_PREFIX = "tag:yaml.org,2002:"
+_DADAM_SECTION = "dadam"
+_SECTIONS = (ALLREDUCE, _DADAM_SECTION)
+_COMMA_SEPARATED_FLAGS = ("hosts", "report_to")
+# The Trainer and pretrain_gpt2.py name these settings so differently that spelling suggestions miss them.
+_FLAG_SYNONYMS = (
     ("learning_rate", "lr"),
     ("max_grad_norm", "clip"),
     ("per_device_train_batch_size", "batch_size"),
@@ -52,7 +52,7 @@ _SYNONYMS = (
 
 class _FlagDefinition(NamedTuple):
     action: Action
-    annotation: str  # of the field; the action does not tell whether it also takes a list or a dict
+    annotation: str  # the field's type, since the action does not tell whether it takes a list or a dict
 
 
 class _HelpFormatter(ArgumentDefaultsHelpFormatter):
@@ -73,7 +73,7 @@ def parse_flags_and_recipe(kind: type[S], arguments: Sequence[str], description:
 
 def parse_flag_values(kind: type, arguments: Sequence[str], description: str = "") -> Namespace:
     """Return the values from which :func:`parse_flags_and_recipe` builds the dataclass."""
-    from transformers import HfArgumentParser  # heavy
+    from transformers import HfArgumentParser  # imported late, since it loads torch
 
     parser: Any = HfArgumentParser(
         kind,  # type: ignore[arg-type]
@@ -85,28 +85,36 @@ def parse_flag_values(kind: type, arguments: Sequence[str], description: str = "
         flag = next((word for word in unknown if word.startswith("-")), unknown[0])
         flags = [name for name in parser._option_string_actions if name.startswith("--")]
         raise _make_unknown_name_error("flag", flag.split("=")[0], flags)
+
     if given.recipe is not None:
-        types = get_type_hints(kind)
-        known = {
-            field.name: _FlagDefinition(
-                parser._option_string_actions[f"--{field.name}"], str(types[field.name]).lower()
-            )
-            for field in fields(kind)
-            if field.init
-        }
-        common, sections = _read_recipe(Path(given.recipe).expanduser(), known)
+        common, sections = _read_recipe(Path(given.recipe).expanduser(), _get_flag_definitions(kind, parser))
         common = drop_replaced_dataset(common, vars(given))
+        # argparse keeps a namespace's values unless a flag overrides them, so they act as defaults.
         given = parser.parse_args(arguments, Namespace(**common))
-        if sections and (overrides := sections.get(_choose_section(kind, given))):
-            given = parser.parse_args(arguments, Namespace(**common | overrides))
+        if sections:
+            overrides = sections.get(_choose_recipe_section(kind, given))
+            if overrides:
+                given = parser.parse_args(arguments, Namespace(**common | overrides))
     return Namespace(**vars(given))
+
+
+def _get_flag_definitions(settings_class: type, parser: Any) -> dict[str, _FlagDefinition]:
+    types = get_type_hints(settings_class)
+    definitions = {}
+    for field in fields(settings_class):
+        if field.init:
+            action = parser._option_string_actions[f"--{field.name}"]
+            definitions[field.name] = _FlagDefinition(action, str(types[field.name]).lower())
+    return definitions
 
 
 def _make_unknown_name_error(kind: str, given: str, known: Sequence[str]) -> SettingsError:
     """Return the error for an unknown flag or recipe entry; suggest this script's name for the setting."""
     dashes = "--" if given.startswith("--") else ""
     name = given.removeprefix(dashes).replace("-", "_")
-    for synonym in (dashes + other for names in _SYNONYMS if name in names for other in names):
+    synonyms = next((pair for pair in _FLAG_SYNONYMS if name in pair), ())
+    for other_name in synonyms:
+        synonym = dashes + other_name
         if synonym in known:
             return SettingsError(
                 f"unknown {kind} {given!r}",
@@ -121,7 +129,8 @@ def check_minimums(settings: object, smallest: int, names: Sequence[str]) -> Non
     for name in names:
         value = getattr(settings, name)
         if value is not None and not value >= smallest:
-            expected = f"a {'whole ' * isinstance(value, int)}number, {smallest} or more"
+            number_kind = "a whole number" if isinstance(value, int) else "a number"
+            expected = f"{number_kind}, {smallest} or more"
             raise out_of_range_error(f"--{name}", value, expected, "correct the flag or the recipe")
 
 
@@ -138,18 +147,20 @@ def _read_args_file() -> list[str]:
         ) from error
 
 
-def _choose_section(settings_class: type, parsed_flags: Any) -> str:
+def _choose_recipe_section(settings_class: type, parsed_flags: Any) -> str:
     """Return the name of the recipe's section for the run's method; empty if the method has none."""
     if _uses_allreduce(settings_class, parsed_flags):
         return ALLREDUCE
     optim = getattr(parsed_flags, "optim", None)
-    return _DADAM if get_optimizer_family(str(getattr(optim, "value", optim)).lower()) == "adam" else ""
+    optim_name = str(getattr(optim, "value", optim)).lower()  # a Trainer's optim is an enum member
+    return _DADAM_SECTION if get_optimizer_family(optim_name) == "adam" else ""
 
 
 def _uses_allreduce(settings_class: type, parsed_flags: Any) -> bool:
     """Return whether flags, recipe, environment and launch file together select All-Reduce."""
-    if hasattr(settings_class, "set_optimizer"):  # a Trainer's default topology depends on its optimizer
-        from hf_decentral.trainer.arguments import resolve_training_settings  # heavy
+    # TrainingArguments, which have this method, choose their default topology by the optimizer.
+    if hasattr(settings_class, "set_optimizer"):
+        from hf_decentral.trainer.arguments import resolve_training_settings  # loads the Trainer
 
         return resolve_training_settings(parsed_flags).topology == ALLREDUCE
     return resolve_settings(get_settings_from_flags(parsed_flags)).topology == ALLREDUCE
@@ -163,13 +174,13 @@ def _read_recipe(path: Path, flags: Mapping[str, _FlagDefinition]) -> tuple[dict
         raise _make_recipe_error(path, str(error)) from error
     try:
         common = _get_yaml_mapping_entries(root, path)
-        sections = {
-            name: _convert_recipe_values(_get_yaml_mapping_entries(common.pop(name), path), flags, path)
-            for name in _SECTIONS
-            if name in common
-        }
+        sections = {}
+        for name in _SECTIONS:
+            if name in common:
+                entries = _get_yaml_mapping_entries(common.pop(name), path)
+                sections[name] = _convert_recipe_values(entries, flags, path)
         return _convert_recipe_values(common, flags, path), sections
-    except yaml.YAMLError as error:  # an unknown tag, or a merge of something other than mappings
+    except yaml.YAMLError as error:  # the file has an unknown tag, or merges something that is no mapping
         raise _make_recipe_error(path, f"no valid YAML: {error}") from error
 
 
@@ -183,7 +194,7 @@ def _make_recipe_error(path: Path, problem: str) -> SettingsError:
 
 def _get_yaml_mapping_entries(node: yaml.Node, path: Path) -> dict[str, yaml.Node]:
     """Return the value nodes of a YAML mapping by setting name, not yet converted to Python values."""
-    if node.tag == f"{_TAG}null":
+    if node.tag == f"{_YAML_TAG_PREFIX}null":
         return {}
     if not isinstance(node, yaml.MappingNode):
         raise _make_recipe_error(path, f"line {node.start_mark.line + 1} is not of the form `name: value`")
@@ -199,7 +210,7 @@ def _convert_recipe_values(
     for name, node in nodes.items():
         if name not in flags:
             raise _make_unknown_name_error(f"setting in {path}:", name, [*flags, *_SECTIONS])
-        if node.tag == f"{_TAG}null" and not node.value:
+        if node.tag == f"{_YAML_TAG_PREFIX}null" and not node.value:
             logger.warning("%s gives no value for %s; the default is used", path, name)
         try:
             values[name] = _convert_yaml_value(node, flags[name])
@@ -216,11 +227,12 @@ def _convert_recipe_values(
 def _convert_yaml_value(node: yaml.Node, flag: _FlagDefinition) -> Any:
     """Convert a recipe's YAML node to the value that its flag would parse from the same text."""
     action = flag.action
-    if node.tag == f"{_TAG}null":
+    if node.tag == f"{_YAML_TAG_PREFIX}null":
         return action.default
     if isinstance(node, yaml.ScalarNode):
         # The Trainer's resume_from_checkpoint is declared as text, but takes true and false too.
-        if node.tag == f"{_TAG}bool" and (action.const is True or action.dest == "resume_from_checkpoint"):
+        takes_boolean = action.const is True or action.dest == "resume_from_checkpoint"
+        if takes_boolean and node.tag == f"{_YAML_TAG_PREFIX}bool":
             return ConfigYamlLoader("").construct_document(node)
         value = _parse_flag_value(node.value, action)
         return [value] if action.nargs == "+" else value
@@ -228,7 +240,7 @@ def _convert_yaml_value(node: yaml.Node, flag: _FlagDefinition) -> Any:
     if is_list and all(isinstance(item, yaml.ScalarNode) for item in node.value):
         if "list" in flag.annotation:
             return [_parse_flag_value(item.value, action) for item in node.value]
-        if action.dest in _COMMA_SEPARATED:
+        if action.dest in _COMMA_SEPARATED_FLAGS:
             return ",".join(item.value for item in node.value)
     if not is_list and "dict" in flag.annotation:
         return ConfigYamlLoader("").construct_document(node)
@@ -237,7 +249,7 @@ def _convert_yaml_value(node: yaml.Node, flag: _FlagDefinition) -> Any:
 
 def _parse_flag_value(text: str, action: Action) -> Any:
     if action.type is int and re.search(r"[eE]|\.0$", text) and float(text).is_integer():
-        return int(float(text))  # 6e5 or 10.0, but not 10.000, which may mean ten thousand
+        return int(float(text))  # this accepts 6e5 and 10.0, but not 10.000, which may mean ten thousand
     value = action.type(text) if callable(action.type) else text
     if (action.choices and value not in action.choices) or (isinstance(value, float) and math.isnan(value)):
         raise ValueError(text)

@@ -24,10 +24,22 @@ from hf_decentral.utils import files
 KEPT_CHECKPOINTS = 2
 logger = logging.getLogger(__name__)
 _HYPERPARAMETERS = ("initial_lr", "betas", "momentum", "weight_decay", "accum", "horizon", STEP_SCALE)
-_WHOLE_STEPS = {STEP_SCALE: 1.0}  # a param group with this scale has no entry for it
-# No warning if these change: `load` warns of the optimizer's, and the others do not affect training.
-_NO_WARNING = {*_HYPERPARAMETERS, "lr", "beta1", "beta2", "resume", "auto_resume", "output_dir", "report_to"}
-_NO_WARNING.add("dataset_revision")  # kept_flags.py warns of it
+_DEFAULT_STEP_SCALE = {STEP_SCALE: 1.0}  # a param group omits its step scale if that is 1
+# A resumed run does not warn here if these settings have changed.
+_SETTINGS_WITHOUT_WARNING = {
+    # load_latest_checkpoint warns about the optimizer's settings.
+    *_HYPERPARAMETERS,
+    "lr",
+    "beta1",
+    "beta2",
+    # kept_flags.py warns about the dataset's revision.
+    "dataset_revision",
+    # These settings do not affect training.
+    "resume",
+    "auto_resume",
+    "output_dir",
+    "report_to",
+}
 
 
 def get_hyperparameters(optimizer: Optimizer) -> dict[str, Any]:
@@ -84,30 +96,33 @@ class RunFolder:
         self, settings: Mapping[str, Any], resume: bool, immutable_keys: Iterable[str]
     ) -> None:
         """Check that the folder suits a new or a resumed run, and write the settings of a new one."""
-        complete = bool(self.list_checkpoints())
-        if complete and not resume:
+        has_checkpoint = bool(self.list_checkpoints())
+        if has_checkpoint and not resume:
             raise CheckpointError(
                 f"{str(self._directory.folder)!r} holds checkpoints of an earlier run",
                 "a new run begins in a folder without checkpoints",
                 "resume from them with --resume, or give another --output_dir, or delete them",
             )
-        if not complete and self._directory.find_latest(*self._directory.list_host_directories()):
+        if not has_checkpoint and self._directory.find_latest(*self._directory.list_host_directories()):
             raise CheckpointError(
                 f"{str(self.output)!r} holds checkpoints of a run with a lighthouse",
                 "a run without one does not replace its results",
                 "continue with --lighthouse, or with --resume and a slot-K folder in it as --output_dir",
             )
-        if resume and not complete:
-            broken = ", ".join(path.name for path in self._directory.list_all_checkpoints().values())
+        if resume and not has_checkpoint:
+            problem = f"{str(self._directory.folder)!r} holds no complete checkpoint"
+            incomplete = ", ".join(path.name for path in self._directory.list_all_checkpoints().values())
+            if incomplete:
+                problem += f" (only incomplete ones: {incomplete})"
             raise CheckpointError(
-                f"{str(self._directory.folder)!r} holds no complete checkpoint"
-                + (f" (only incomplete ones: {broken})" if broken else ""),
+                problem,
                 "--resume needs a checkpoint that was saved completely",
                 "start without --resume, or give that run's --output_dir; see --save_every",
             )
+
         if resume:
             self._check_same_settings(settings, immutable_keys)
-        elif self.accelerator.is_local_main_process:  # of each host: they may not share the folder
+        elif self.accelerator.is_local_main_process:  # each host writes, since they may share no disk
             self.output.mkdir(parents=True, exist_ok=True)
             self.write_json("settings.json", settings)
 
@@ -117,28 +132,34 @@ class RunFolder:
         """
         path = self.output / "settings.json"
         try:
-            before = json.loads(path.read_text(encoding="utf-8"))
+            saved = json.loads(path.read_text(encoding="utf-8"))
         except (OSError, ValueError) as error:
             raise CheckpointError(
                 f"{str(path)!r} cannot be read ({error})",
                 "expected the file as it was saved",
                 "restore the file, or begin a new run in another --output_dir",
             ) from error
-        changed = [name for name, value in settings.items() if before.get(name) != value]
-        if str(before.get("tokenizer")).startswith("bpe:") and Path(str(settings.get("tokenizer"))).is_dir():
-            # The folder names the tokenizer that this run trained.
+
+        changed = [name for name, value in settings.items() if saved.get(name) != value]
+        if str(saved.get("tokenizer")).startswith("bpe:") and Path(str(settings.get("tokenizer"))).is_dir():
+            # The run trained its own tokenizer, and the setting now names the folder in which it was saved.
             immutable_keys = [name for name in immutable_keys if name != "tokenizer"]
-        others = [f"{n} was {before.get(n)!r} and is {settings[n]!r}" for n in immutable_keys if n in changed]
-        if others:
+        conflicts = [
+            f"{name} was {saved.get(name)!r} and is {settings[name]!r}"
+            for name in immutable_keys
+            if name in changed
+        ]
+        if conflicts:
             raise CheckpointError(
-                f"{str(self._directory.folder)!r} is the checkpoint of another run: {', '.join(others)}",
+                f"{str(self._directory.folder)!r} is the checkpoint of another run: {', '.join(conflicts)}",
                 "a resumed run keeps its model and data",
                 "give the settings it was started with, or another --output_dir",
             )
+
         for name in changed:
-            if name in before and name not in _NO_WARNING and self.accelerator.is_main_process:
+            if name in saved and name not in _SETTINGS_WITHOUT_WARNING and self.accelerator.is_main_process:
                 logger.warning(
-                    "%s is %s from here on; the run began with %s", name, settings[name], before[name]
+                    "%s is %s from here on; the run began with %s", name, settings[name], saved[name]
                 )
 
     def list_checkpoints(self) -> list[Path]:
@@ -166,20 +187,23 @@ class RunFolder:
         Raises:
             CheckpointError: on every worker, if one cannot read its part; nothing is changed.
         """
-        asked = _WHOLE_STEPS | get_hyperparameters(optimizer)
-        last = self._directory.find_latest_on_all_ranks(self.plugin.handler.gather)
-        if last is None:
+        requested = _DEFAULT_STEP_SCALE | get_hyperparameters(optimizer)
+        checkpoint = self._directory.find_latest_on_all_ranks(self.plugin.handler.gather)
+        if checkpoint is None:
             raise CheckpointError(
                 f"no checkpoint in {str(self._directory.folder)!r} is one that all workers have",
                 "hosts that share no disk resume from a save that all of them have",
                 "start every worker on its previous host, or copy a checkpoint to all hosts",
             )
-        self.accelerator.load_state(str(last))
-        self.accelerator.step = 0  # older checkpoints count all micro-batches, which misaligns a new window
-        for name, saved in (_WHOLE_STEPS | get_hyperparameters(optimizer)).items():
-            if asked.get(name, saved) != saved and self.accelerator.is_main_process:
+        self.accelerator.load_state(str(checkpoint))
+        # Older checkpoints count all micro-batches of the run, which would shift gradient accumulation.
+        self.accelerator.step = 0
+
+        loaded = _DEFAULT_STEP_SCALE | get_hyperparameters(optimizer)
+        for name, saved in loaded.items():
+            if requested.get(name, saved) != saved and self.accelerator.is_main_process:
                 logger.warning(
-                    "%s=%s was requested, but the run resumes with the saved %s", name, asked[name], saved
+                    "%s=%s was requested, but the run resumes with the saved %s", name, requested[name], saved
                 )
 
     def start_metrics_log(self, step: int) -> dict[str, Any]:

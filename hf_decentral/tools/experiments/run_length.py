@@ -39,20 +39,21 @@ class TrainingDuration:
     """
 
     def __init__(self, steps: int, eval_every: int, seconds: float | None = None, link: str = "none") -> None:
-        self._template = steps
+        self._nominal_steps = steps
         self._eval_every = eval_every
         self._seconds = seconds
-        self._rate = parse_bit_rate(link)
+        self._link_bits_per_second = parse_bit_rate(link)
         self.total = steps
-        self._next_estimate = 1
-        self._first: tuple[int, float] | None = None  # step and seconds of the first estimate
-        self._validations = 0
+        self._next_estimate_step = 1
+        self._first_measurement: tuple[int, float] | None = None  # a step, and the seconds until then
+        self._validation_count = 0
         self._plugin: DecentralizedPlugin | None = None
 
     def declare_steps(self, optimizer: Optimizer) -> None:
         """Tell an AccumAdam the run's length, by which it decides whether to compile its kernel.
 
-        Under a time limit the length is unknown, so it compiles once the steps taken would have repaid that.
+        Under a time limit the length is unknown. It then compiles once the run has taken so many steps that
+        compiling at the start would have paid off.
         """
         if self._seconds is None and isinstance(optimizer, AccumAdam):
             optimizer.declare_steps(self.total)
@@ -64,8 +65,8 @@ class TrainingDuration:
         each step.
         """
         self._plugin = plugin
-        most_steps = self.total if self._seconds is None else sys.maxsize
-        for step in plugin.steps(most_steps, start, shared_settings):
+        max_steps = self.total if self._seconds is None else sys.maxsize
+        for step in plugin.steps(max_steps, start, shared_settings):
             if step >= self.total:
                 plugin.average_parameters()
                 return
@@ -80,10 +81,10 @@ class TrainingDuration:
         """
         if self._seconds is None:
             return
-        if step >= self._next_estimate:
+        if step >= self._next_estimate_step:
             self._estimate_total_steps(step, self._seconds, meter, gather)
         if step >= self.total and self._plugin is not None:
-            # Streamed gossip then catches up before the last validation, as it does for the saved model.
+            # Knowing the last step, streamed gossip averages fully before the last validation.
             self._plugin.handler.state.planned_steps = step
 
     def _estimate_total_steps(
@@ -91,29 +92,38 @@ class TrainingDuration:
     ) -> None:
         meter.update_totals(step)
         totals = meter.get_time_and_byte_totals()
-        transfer = 8 * totals["sent_bytes"] / self._rate if self._rate else 0
-        spent = gather(totals["seconds"] + transfer)[0]  # worker 0's clock is the one in the summary
-        if self._first is None:
+        transfer_seconds = 0.0
+        if self._link_bits_per_second:
+            transfer_seconds = 8 * totals["sent_bytes"] / self._link_bits_per_second
+        # All workers use worker 0's time, which is also the one in the summary.
+        spent = gather(totals["seconds"] + transfer_seconds)[0]
+
+        if self._first_measurement is None:
             # The first step allocates and may compile, so it says nothing about the speed.
-            self._first = step, spent
+            self._first_measurement = step, spent
             self.total = max(self.total, step + 1) if spent < seconds else step
-            self._next_estimate = step + 1
+            self._next_estimate_step = step + 1
             return
-        step_seconds = (spent - self._first[1]) / (step - self._first[0])
+
+        first_step, first_seconds = self._first_measurement
+        step_seconds = (spent - first_seconds) / (step - first_step)
         remaining = max(0, round((seconds - spent) / step_seconds))
         self.total = step + remaining
-        self._next_estimate = step + max(1, min(step, remaining // 2))
+        self._next_estimate_step = step + max(1, min(step, remaining // 2))
 
     def should_validate(self, step: int) -> bool:
         """Return whether to validate after ``step`` steps. Call it once for each step."""
-        if step == self.total or not self._eval_every:
-            return step == self.total
+        if step == self.total:
+            return True
+        if not self._eval_every:
+            return False
         if self._seconds is None:
             return step % self._eval_every == 0
-        before = self._validations
-        due = step * self._template // (self.total * self._eval_every)
-        self._validations = max(before, due)
-        return due > before
+        due_count = step * self._nominal_steps // (self.total * self._eval_every)
+        if due_count <= self._validation_count:
+            return False
+        self._validation_count = due_count
+        return True
 
     def fit_lr_schedule_to_duration(self, scheduler: LambdaLR, warmup: int) -> None:
         """Rescale a learning rate schedule so that it ends when the time limit does; the warm-up takes at
@@ -121,27 +131,27 @@ class TrainingDuration:
         """
         if self._seconds is not None:
             scheduler.lr_lambdas = [
-                partial(self._compute_lr_factor, each, warmup) for each in scheduler.lr_lambdas
+                partial(self._compute_lr_factor, schedule, warmup) for schedule in scheduler.lr_lambdas
             ]
 
     def _compute_lr_factor(self, schedule: Callable[[Any], float], warmup: int, step: int) -> float:
         """Return the learning rate factor at ``step``, with ``schedule`` rescaled to the estimated total
         number of steps.
         """
-        own_warmup = min(warmup, self.total // 2)
-        if step < own_warmup:
-            return schedule(step * warmup / own_warmup)
-        decayed = min(1, (step - own_warmup) / (self.total - own_warmup))
-        return schedule(warmup + decayed * (self._template - warmup))
+        rescaled_warmup = min(warmup, self.total // 2)
+        if step < rescaled_warmup:
+            return schedule(step * warmup / rescaled_warmup)
+        decay_progress = min(1, (step - rescaled_warmup) / (self.total - rescaled_warmup))
+        return schedule(warmup + decay_progress * (self._nominal_steps - warmup))
 
     def state_dict(self) -> dict[str, Any]:
         """Return the estimated total number of steps and the counters behind it, for a checkpoint."""
         return {
             "seconds": self._seconds,
             "total": self.total,
-            "next_estimate": self._next_estimate,
-            "first": self._first,
-            "validations": self._validations,
+            "next_estimate": self._next_estimate_step,
+            "first": self._first_measurement,
+            "validations": self._validation_count,
         }
 
     def load_state_dict(self, state: Mapping[str, Any], step: int) -> None:
@@ -152,8 +162,8 @@ class TrainingDuration:
             return
         if state.get("seconds") == self._seconds:
             self.total = state["total"]
-            self._next_estimate = state["next_estimate"]
-            self._first = state["first"]
-            self._validations = state["validations"]
+            self._next_estimate_step = state["next_estimate"]
+            self._first_measurement = state["first"]
+            self._validation_count = state["validations"]
         else:
             self.total = max(state.get("total", self.total), step + 1)

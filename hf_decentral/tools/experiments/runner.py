@@ -31,7 +31,7 @@ from hf_decentral.utils.files import advise_installing_extra
 
 COMMANDS = "commands.sh"
 PREPARATION_LOG = "preparation.txt"
-_OPTIMIZERS = {name.lower(): name for name in ("Adam", "AdamW", "AccumAdam", "AccumAdamW")}
+_OPTIMIZER_TITLES = {name.lower(): name for name in ("Adam", "AdamW", "AccumAdam", "AccumAdamW")}
 
 
 @dataclass(frozen=True)
@@ -68,31 +68,36 @@ class ExperimentRunner:
         if self.experiment.hosts > 1 and self.slurm is None:
             self._write_cluster_script()
             return
+
         with exit_on_signals(), ExitStack() as stack:
             if self.slurm is not None:
                 stack.enter_context(self.slurm.job.catch_notice())
             launcher = self._create_launcher(stack)
             platform = self._describe_platform(launcher)
-            computed = self._must_estimate_transfer_times(launcher)
-            about = self._describe_setup(platform) + f", times computed for {self.experiment.link}" * computed
-            self._print(about)
-            pending = self._claim_pending_runs(stack, platform, computed)
+            estimated_times = self._must_estimate_transfer_times(launcher)
+            setup_text = self._describe_setup(platform)
+            if estimated_times:
+                setup_text += f", times computed for {self.experiment.link}"
+            self._print(setup_text)
+
+            pending = self._lock_pending_runs(stack, platform, estimated_times)
             self._warn_if_wordnet_missing(pending)
             self._pin_datasets(pending)
             self._check_before_training(pending, is_offline=launcher.emulated is not None)
+
             progress = ExperimentProgress(self.console, len(pending))
             for state in pending:
                 self._launch_training_run(state, launcher, progress)
                 if self.drops_checkpoints and state.finished:
                     state.delete_checkpoints()
-        self._report_if_finished(platform, about, computed)
+        self._report_if_finished(platform, setup_text, estimated_times)
 
     def prepare(self) -> None:
         """Check the flags of the unfinished runs and prepare their data, without a GPU."""
         pending = self._list_pending_runs(None)
         self._warn_if_wordnet_missing(pending)
         self._pin_datasets(pending)
-        self._check_flags(pending, prepared_runs=pending)
+        self._run_preflight(pending, runs_to_prepare=pending)
         self._print("# The flags are valid, and the data is prepared.")
 
     def submit(self, submission: Submission, dry_run: bool) -> None:
@@ -101,11 +106,11 @@ class ExperimentRunner:
         pending = self._list_pending_runs(None)
         names = [state.job.folder.name for state in pending]
         if not dry_run:
-            self._drop_finished_checkpoints(None)
+            self._delete_checkpoints_of_finished_runs(None)
         if not pending:
             self._print(f"# Nothing to submit. Compare: hf-decentral report {self.experiment.output_dir}")
             return
-        with self._print_notes_around(pending):
+        with self._print_data_and_cost_notes(pending):
             if dry_run:
                 self._print("\n".join(map(shlex.join, submission.list_commands(names))))
             else:
@@ -115,10 +120,10 @@ class ExperimentRunner:
 
     def _submit_jobs(self, submission: Submission, pending: list[RunFolderState], names: list[str]) -> None:
         for state in pending:
-            with lock_folder(state.job.folder):  # refuses a run that is training
+            with lock_folder(state.job.folder):  # taking the lock raises if the run is already training
                 pass
         self._warn_if_wordnet_missing(pending)
-        self._check_flags(pending)
+        self._run_preflight(pending)
         self._download_for_jobs(pending)
         for line in submission.submit(names):
             self._print(line)
@@ -129,9 +134,10 @@ class ExperimentRunner:
         self._pin_datasets(pending_runs)
         downloading = list(filter(_may_download_from_hub, pending_runs))
         try:
-            self._check_flags(downloading, downloading, only_downloads=True)
-        except LaunchError as error:  # on other clusters only the compute nodes have access
-            cause = "\n".join(str(error).splitlines()[:-2])  # without the advice to repeat the command
+            self._run_preflight(downloading, downloading, only_downloads=True)
+        except LaunchError as error:  # on some clusters only the compute nodes can reach the Hub
+            # The error's last two lines advise repeating the command, which is not needed here.
+            cause = "\n".join(str(error).splitlines()[:-2])
             self._print(f"# The download failed here, so the data's job tries it again. {cause}")
 
     def dry_run(self) -> None:
@@ -143,7 +149,7 @@ class ExperimentRunner:
             self._print(f"# {self._describe_setup(platform)}")
             pending = self._list_pending_runs(platform, self._must_estimate_transfer_times(launcher))
             on_cpus = self.experiment.hosts == 1 and not launcher.gpus
-            stack.enter_context(self._print_notes_around(pending, on_cpus))
+            stack.enter_context(self._print_data_and_cost_notes(pending, on_cpus))
             if self.experiment.hosts > 1:
                 self._print(self._build_cluster_script(pending))
             else:
@@ -159,20 +165,25 @@ class ExperimentRunner:
 
     def _print_flag_problem(self, pending_runs: Sequence[RunFolderState]) -> None:
         checks = [self._build_run_check(state) for state in pending_runs]
-        if checks and (problem := find_flag_problem(self.experiment.script_file, checks)):
+        if not checks:
+            return
+        problem = find_flag_problem(self.experiment.script_file, checks)
+        if problem:
             self._print(f"# {problem}")
 
     @contextmanager
-    def _print_notes_around(
+    def _print_data_and_cost_notes(
         self, pending_runs: Sequence[RunFolderState], on_cpus: bool = False
     ) -> Iterator[None]:
         """Print the notes on data and cost before the context's output, and a lack of disk space after it."""
-        from hf_decentral.tools.experiments.data_notes import list_data_notes  # these would slow --help
+        # These modules are imported late, to keep --help fast.
+        from hf_decentral.tools.experiments.data_notes import list_data_notes
         from hf_decentral.tools.experiments.data_space import NO_SPACE
         from hf_decentral.tools.experiments.estimates import list_estimates
 
         estimates = list_estimates(self.experiment, pending_runs, on_cpus)
-        for note in (*list_data_notes(self.experiment), *self._describe_pins(pending_runs), *estimates):
+        notes = [*list_data_notes(self.experiment), *self._describe_dataset_pinning(pending_runs), *estimates]
+        for note in notes:
             if not note.startswith(NO_SPACE):
                 self._print(f"# {note}")
         try:
@@ -183,21 +194,27 @@ class ExperimentRunner:
                     self._print(f"# {note}")
 
     def _list_unpinned_datasets(self, pending_runs: Sequence[RunFolderState]) -> list[str]:
-        """Return the datasets to pin now. Runs that began without a pin may have read any commit."""
+        """Return the Hub datasets whose commit is still to be fixed for all runs.
+
+        There are none once a run has begun, since it may have read any commit.
+        """
         experiment = self.experiment
         jobs = [state.job for state in pending_runs if not experiment.find_pinned_commit(state.job)]
-        names = list(dict.fromkeys(filter(None, map(experiment.get_dataset_to_pin, jobs))))
+        datasets = [experiment.get_dataset_to_pin(job) for job in jobs]
+        names = list(dict.fromkeys(name for name in datasets if name))
         prefix = catalog.TASKS[experiment.task].checkpoint_prefix
         return [] if list_begun_runs(experiment.output_dir, prefix) else names
 
-    def _describe_pins(self, pending_runs: Sequence[RunFolderState]) -> list[str]:
+    def _describe_dataset_pinning(self, pending_runs: Sequence[RunFolderState]) -> list[str]:
         return [
             f"All runs will read one commit of {name}: the latest at their start, or at --prepare-only."
             for name in self._list_unpinned_datasets(pending_runs)
         ]
 
     def _pin_datasets(self, pending_runs: Sequence[RunFolderState]) -> None:
-        if not (names := self._list_unpinned_datasets(pending_runs)):
+        """Fix the commit of each Hub dataset, so that all runs read the same data."""
+        names = self._list_unpinned_datasets(pending_runs)
+        if not names:
             return
         output = self.experiment.output_dir
         commits = pin_datasets(output, names)
@@ -218,22 +235,22 @@ class ExperimentRunner:
         advice = {catalog.TASKS[experiment.task].script: "launch it yourself and use `hf-decentral report`"}
         if experiment.recipe is None:
             advice[f"recipes/{experiment.size_preset.recipe}"] = "pass it to `reproduce` as --recipe"
-        for name, instead in (advice | (more_advice or {})).items():
+        advice.update(more_advice or {})
+        for name, remedy in advice.items():
             copy = Path("scripts", name)
-            if (
-                copy.is_file()
-                and copy.read_bytes() != catalog.find_bundled_file("scripts", name).read_bytes()
-            ):
-                self._print(f"# Your {copy} differs from the installed one and is not used; {instead}.")
+            if not copy.is_file():
+                continue
+            if copy.read_bytes() != catalog.find_bundled_file("scripts", name).read_bytes():
+                self._print(f"# Your {copy} differs from the installed one and is not used; {remedy}.")
 
     def _warn_if_wordnet_missing(self, pending_runs: Sequence[RunFolderState]) -> None:
-        if pending_runs and self.experiment.task == "translation" and not self._is_only_timed:
+        if pending_runs and self.experiment.task == "translation" and not self._runs_only_measure_speed:
             warning = get_meteor_unavailable_warning(pending_runs[0].settings.get("wordnet"))
             if warning:
                 self._print(f"# {warning}")
 
     @property
-    def _is_only_timed(self) -> bool:
+    def _runs_only_measure_speed(self) -> bool:
         """Whether the runs neither score nor save a model."""
         return all(map(self.experiment.is_only_timed, self._list_jobs()))
 
@@ -257,7 +274,7 @@ class ExperimentRunner:
         workers = self.experiment.workers
         link = self.experiment.link
         if self.experiment.hosts > 1:
-            return LocalLauncher(workers)  # unused: the hosts have launchers of their own
+            return LocalLauncher(workers)  # it launches nothing, since each host starts its own workers
         if link == "none":
             import torch
 
@@ -288,44 +305,51 @@ class ExperimentRunner:
         chosen = jobs.values() if self.only is None else [jobs[self.only]]
         return [RunFolderState(self.experiment, job, platform) for job in chosen]
 
-    def _is_pending(self, state: RunFolderState) -> bool:
+    def _needs_training(self, state: RunFolderState) -> bool:
+        """Return whether a run needs training. Raise if its folder has other settings and must be kept."""
         if self.reuse and not self.overwrite:
             state.check_settings()
-        return not (self.reuse and state.finished and not state.list_changed_settings())
+        is_reusable = self.reuse and state.finished and not state.list_changed_settings()
+        return not is_reusable
 
     def _list_pending_runs(self, platform: str | None, estimated_times: bool = False) -> list[RunFolderState]:
         """Check the folders of all runs, and return those that still need training."""
         pending = []
         for state in self._list_runs(platform, estimated_times):
-            if self._is_pending(state):
+            if self._needs_training(state):
                 pending.append(state)
             else:
                 self._print(f"# {state.job.folder.name} is finished already")
         return pending
 
-    def _claim_pending_runs(
+    def _lock_pending_runs(
         self, stack: ExitStack, platform: str, estimated_times: bool = False
     ) -> list[RunFolderState]:
         """Return the runs that still need training, with their folders locked until ``stack`` closes."""
         pending = self._list_pending_runs(platform, estimated_times)
         for state in pending:
             stack.enter_context(lock_folder(state.job.folder))
-        self._drop_finished_checkpoints(platform, estimated_times)
-        return [state for state in pending if self._is_pending(state)]  # another job may just have ended
+        self._delete_checkpoints_of_finished_runs(platform, estimated_times)
+        # Another job may have finished a run before this one got its lock.
+        return [state for state in pending if self._needs_training(state)]
 
-    def _drop_finished_checkpoints(self, platform: str | None, estimated_times: bool = False) -> None:
-        for state in self._list_runs(platform, estimated_times) if self.drops_checkpoints else ():
-            if not self._is_pending(state):
+    def _delete_checkpoints_of_finished_runs(
+        self, platform: str | None, estimated_times: bool = False
+    ) -> None:
+        if not self.drops_checkpoints:
+            return
+        for state in self._list_runs(platform, estimated_times):
+            if not self._needs_training(state):
                 state.delete_checkpoints()
 
     def _prepare_run_folder(self, run_state: RunFolderState) -> None:
-        # The index must never describe a mix of old and new runs.
+        # The report's index is deleted first, so that it never describes a mix of old and new runs.
         with lock_folder(self.experiment.output_dir, wait=True):
             (self.experiment.output_dir / report.INDEX).unlink(missing_ok=True)
         run_state.prepare_folder(self.overwrite)
 
     def _check_before_training(self, pending_runs: Sequence[RunFolderState], is_offline: bool) -> None:
-        """Check flags and prepare data, unless the first run would meet any problem as soon."""
+        """Check flags and prepare data ahead, if a run could otherwise fail late or be unable to download."""
         prepared = [
             state
             for state in pending_runs
@@ -334,30 +358,33 @@ class ExperimentRunner:
             or (is_offline and _may_download_from_hub(state))
         ]
         if prepared:
-            self._check_flags(pending_runs, prepared)
+            self._run_preflight(pending_runs, prepared)
 
-    def _check_flags(
+    def _run_preflight(
         self,
         runs: Sequence[RunFolderState],
-        prepared_runs: Sequence[RunFolderState] = (),
+        runs_to_prepare: Sequence[RunFolderState] = (),
         only_downloads: bool = False,
     ) -> None:
-        """Have the training script check the flags of ``runs``, and prepare the data of ``prepared_runs``."""
+        """Have the script check the flags of ``runs``, and prepare the data of ``runs_to_prepare``."""
         if not runs:
             return
         experiment = self.experiment
-        # Only a variant's --set can give it other data.
-        distinct = {str(experiment.variant_flags.get(state.job.variant)): state for state in prepared_runs}
-        checks = [self._build_run_check(state, prepares=state in distinct.values()) for state in runs]
+        # Runs share their data unless a variant's --set differs, so one run of each kind prepares it.
+        preparing_runs = {
+            str(experiment.variant_flags.get(state.job.variant)): state for state in runs_to_prepare
+        }.values()
+        checks = [self._build_run_check(state, prepares=state in preparing_runs) for state in runs]
         log = runs[0].job.folder / PREPARATION_LOG
         files.check_writable(log)
         if only_downloads:
             checks = [check._replace(only_downloads=True) for check in checks]
             self._print(f"# Downloading what the runs need from the Hub; see {log}")
         else:
-            if distinct and go_offline_without_hub(experiment, prepared_runs[0].job):
+            if preparing_runs and go_offline_without_hub(experiment, runs_to_prepare[0].job):
                 self._print("# The Hub does not answer for the dataset, so the job reads only its cache.")
-            self._print(f"# Checking flags{' and preparing data' * bool(distinct)}; see {log}")
+            activity = "Checking flags and preparing data" if preparing_runs else "Checking flags"
+            self._print(f"# {activity}; see {log}")
         launchers.run_preflight(str(experiment.script_file), checks, log)
 
     def _build_run_check(self, run_state: RunFolderState, prepares: bool = False) -> RunCheck:
@@ -375,7 +402,8 @@ class ExperimentRunner:
             self._print(f"# Training {run_state.job.folder}")
             self.slurm.train(run_state, script, launcher)
             return
-        launcher = replace(launcher, save_on_signal=self.reuse)  # a demo always starts from step 0
+        # A run that is never reused, as in the demo, needs no checkpoint when it is interrupted.
+        launcher = replace(launcher, save_on_signal=self.reuse)
         with progress.follow(run_state, self._get_progress_title(run_state.job)):
             launcher.run(script, run_state.job.folder / LOG)
 
@@ -383,7 +411,8 @@ class ExperimentRunner:
         """Return the run's name in the brief table, or else its folder's name."""
         if not self.brief:
             return job.folder.name
-        return get_plain_name(_get_label(job.variant, str(job.flags.get("optim", "accumadamw"))))
+        optim = str(job.flags.get("optim", "accumadamw"))
+        return get_plain_name(_get_variant_label(job.variant, optim))
 
     @property
     def _cluster_description(self) -> str:
@@ -400,8 +429,8 @@ class ExperimentRunner:
         platform = self._cluster_description
         path = self.experiment.output_dir / COMMANDS
         with exit_on_signals(), ExitStack() as stack:
-            pending = self._claim_pending_runs(stack, platform)
-            self._check_flags(pending)
+            pending = self._lock_pending_runs(stack, platform)
+            self._run_preflight(pending)
             self._pin_datasets(pending)
             for state in pending:
                 self._prepare_run_folder(state)
@@ -417,11 +446,15 @@ class ExperimentRunner:
 
     def _report_if_finished(self, platform: str, setup_text: str, estimated_times: bool) -> None:
         """Write the report, unless other jobs have runs left."""
-        with lock_folder(self.experiment.output_dir, wait=True):  # jobs may end at the same time
-            others = replace(self, only=None)._list_runs(platform, estimated_times) if self.only else []
-            left = [run.job.folder.name for run in others if not run.finished or run.list_changed_settings()]
-            if left:
-                self._print(f"# The report follows when these are finished too: {', '.join(left)}")
+        with lock_folder(self.experiment.output_dir, wait=True):  # several jobs may end at once
+            all_runs = []
+            if self.only:
+                all_runs = replace(self, only=None)._list_runs(platform, estimated_times)
+            unfinished = [
+                run.job.folder.name for run in all_runs if not run.finished or run.list_changed_settings()
+            ]
+            if unfinished:
+                self._print(f"# The report follows when these are finished too: {', '.join(unfinished)}")
             else:
                 self._write_report(setup_text, estimated_times)
 
@@ -433,10 +466,12 @@ class ExperimentRunner:
         groups = []
         for name in self.experiment.variants:
             folders = [job.folder for job in jobs if job.variant == name]
-            groups.append((_get_label(name, read_run(folders[0]).get("optim")), folders))
+            label = _get_variant_label(name, read_run(folders[0]).get("optim"))
+            groups.append((label, folders))
         report.write_experiment_index(
             output, groups, about=setup_text, link=link, computed=estimated_times, with_paper=self.with_paper
         )
+
         comparison = report.load_comparison([output])
         files.write_json(self.json, comparison.as_dict())
         comparison.print_tables(self.console, self.brief)
@@ -447,15 +482,18 @@ class ExperimentRunner:
             self._print(f"no plot, since matplotlib is missing: {advise_installing_extra('report')}")
         if self.json is not None:
             self._print(f"JSON: {self.json}")
-        self._print(f"logs{'' if self._is_only_timed else ' and models'}: {output}")
-        if lines := explain_tiny_result(self.experiment, comparison.methods):
+        contents = "logs" if self._runs_only_measure_speed else "logs and models"
+        self._print(f"{contents}: {output}")
+        lines = explain_tiny_result(self.experiment, comparison.methods)
+        if lines:
             self._print("\n".join(("", *lines)))
 
 
-def _get_label(variant: str, optim: str) -> str:
-    return catalog.get_variant(variant).label.replace("{optim}", _OPTIMIZERS.get(optim, optim))
+def _get_variant_label(variant: str, optim: str) -> str:
+    return catalog.get_variant(variant).label.replace("{optim}", _OPTIMIZER_TITLES.get(optim, optim))
 
 
 def _may_download_from_hub(run_state: RunFolderState) -> bool:
-    named = any(name in run_state.settings for name in ("model", "dataset", "dataset_name"))
-    return named or not run_state.settings.get("tokenizer", "bpe:").startswith("bpe:")
+    names_model_or_dataset = any(name in run_state.settings for name in ("model", "dataset", "dataset_name"))
+    trains_tokenizer = run_state.settings.get("tokenizer", "bpe:").startswith("bpe:")
+    return names_model_or_dataset or not trains_tokenizer

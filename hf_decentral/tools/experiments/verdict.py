@@ -13,7 +13,8 @@ from hf_decentral.tools.experiments.conditions import Conditions
 from hf_decentral.tools.experiments.results import MethodRuns, find_one_machine
 from hf_decentral.tools.experiments.tables import ROWS
 
-_STOCK = (ALLREDUCE, f"{ALLREDUCE}+bf16")
+# The "stock choices" are the methods that plain PyTorch offers.
+_STOCK_METHODS = (ALLREDUCE, f"{ALLREDUCE}+bf16")
 
 
 @dataclass(frozen=True)
@@ -42,7 +43,7 @@ class Verdict:
         return [*self.findings, *self.caveats]
 
 
-class _Contest(NamedTuple):
+class _MethodComparison(NamedTuple):
     """The method that a verdict is about, and its rivals: the stock choices, or else the first method.
 
     Attributes:
@@ -59,12 +60,14 @@ class _Contest(NamedTuple):
         return next(filter(_is_plain_ddp, self.rivals), self.rivals[0])
 
     @property
-    def name(self) -> str:
+    def subject_title(self) -> str:
         """The subject's name at the start of a sentence."""
         label = self.subject.label
-        if not gossips(self.subject):
+        if not uses_gossip(self.subject):
             return label
-        return f"Gossip{label[6:]}" if label.startswith("gossip") else f"Gossip ({label})"
+        if label.startswith("gossip"):
+            return "Gossip" + label.removeprefix("gossip")
+        return f"Gossip ({label})"
 
     @property
     def has_equal_time(self) -> bool:
@@ -83,51 +86,56 @@ class _Contest(NamedTuple):
         finite = [method for method in self.rivals if method.mean("val_loss") is not None]
         return min(finite or [self.baseline], key=lambda method: method.mean(key) or math.inf)
 
-    def compute_times(self, rival: MethodRuns) -> tuple[float, float] | None:
+    def compute_comparable_seconds(self, rival: MethodRuns) -> tuple[float, float] | None:
         """Return the seconds of the subject and a rival: for their equal steps, or to the rival's final loss.
 
-        Other runs have none. In mid-run, a long learning rate schedule reaches a short one's loss early.
+        Return None if the runs have neither equal steps nor equal time. Their learning rate schedules then
+        differ in length, so that the time to a given loss would mislead.
         """
-        pair = (self.subject, rival)
         if self.has_equal_time:
-            seconds, target = (compare.compute_mean_time_to_loss(method, rival) for method in pair)
-        elif self.has_equal_steps and compare.compute_loss_gap(*pair) is not None:
-            seconds, target = (method.mean("seconds") for method in pair)
+            subject_seconds = compare.compute_mean_time_to_loss(self.subject, rival)
+            rival_seconds = compare.compute_mean_time_to_loss(rival, rival)
+        elif self.has_equal_steps and compare.compute_loss_gap(self.subject, rival) is not None:
+            subject_seconds = self.subject.mean("seconds")
+            rival_seconds = rival.mean("seconds")
         else:
             return None
-        return (seconds, target) if seconds and target else None
+        return (subject_seconds, rival_seconds) if subject_seconds and rival_seconds else None
 
     def compute_speedup(self, rival: MethodRuns) -> float | None:
         """Return how many times as fast as a rival the subject is; None if their times do not compare."""
-        times = self.compute_times(rival)
-        return times[1] / times[0] if times else None
+        times = self.compute_comparable_seconds(rival)
+        if times is None:
+            return None
+        subject_seconds, rival_seconds = times
+        return rival_seconds / subject_seconds
 
 
-def gossips(method: MethodRuns) -> bool:
+def uses_gossip(method: MethodRuns) -> bool:
     """Return whether a method trained by gossip."""
     return method.runs[0].was_trained and method.runs[0].get("topology") not in (ALLREDUCE, None)
 
 
-def _is_stock(method: MethodRuns) -> bool:
-    return method.runs[0].topology_and_averaging in _STOCK
+def _is_stock_method(method: MethodRuns) -> bool:
+    return method.runs[0].topology_and_averaging in _STOCK_METHODS
 
 
 def _is_plain_ddp(method: MethodRuns) -> bool:
     return method.runs[0].topology_and_averaging == ALLREDUCE and method.runs[0].get("workers") != 1
 
 
-def _find_contest(methods: Sequence[MethodRuns]) -> _Contest | None:
+def _choose_comparison(methods: Sequence[MethodRuns]) -> _MethodComparison | None:
     """Choose the first method that gossips or, without one, the best that is no stock choice."""
     trained = [method for method in methods if method.runs[0].was_trained]
     alone = find_one_machine(trained)
-    rivals = [method for method in trained if _is_stock(method) or method is alone]
+    rivals = [method for method in trained if _is_stock_method(method) or method is alone]
     if len(rivals) in (0, len(trained)):
         rivals = [alone] if alone else trained[:1]
     others = [method for method in trained if method not in rivals]
     if not others:
         return None
-    subject = next(filter(gossips, others), None) or compare.rank_methods(others, rivals[0])[0]
-    return _Contest(subject, rivals, [method for method in others if method is not subject])
+    subject = next(filter(uses_gossip, others), None) or compare.rank_methods(others, rivals[0])[0]
+    return _MethodComparison(subject, rivals, [method for method in others if method is not subject])
 
 
 def reach_verdict(
@@ -143,73 +151,85 @@ def reach_verdict(
         notes: the reasons why a metric or significance test is missing.
     """
     caveats = list(map(compare.format_mismatch, mismatches))
-    contest = None if mismatches else _find_contest(methods)
-    if contest is not None or conditions.computed_link:
+    comparison = None if mismatches else _choose_comparison(methods)
+    if comparison is not None or conditions.computed_link:
         caveats += conditions.list_caveats(methods)
     caveats += [f"Note: {note}" for note in notes]
-    if contest is None:
+    if comparison is None:
         return Verdict([], caveats)
+
     allows_speedups = not conditions.list_objections(methods)
-    best = contest.find_best_rival()
-    baseline = contest.baseline
-    speedup = contest.compute_speedup(best)
-    # Computed times leave out gossip's overlap, so they can show a gain but not the lack of one.
+    best = comparison.find_best_rival()
+    baseline = comparison.baseline
+    speedup = comparison.compute_speedup(best)
+    # Times computed from the bytes sent ignore that gossip overlaps with compute. So they can show that it
+    # gains, but not that it does not.
     shows_no_gain = speedup is None or speedup < 1 + compare.SAME_TIME
     if allows_speedups and not (conditions.computed_link and shows_no_gain):
-        findings = _describe_gains(contest, best, bool(conditions.computed_link))
+        findings = _describe_speedups(comparison, best, bool(conditions.computed_link))
     else:
-        # After equal time, beating only the slowest stock choice's loss would read as a gain.
-        best = best if contest.has_equal_time else baseline
+        # After equal time the best rival is the measure, since beating the slowest one would read as a gain.
+        best = best if comparison.has_equal_time else baseline
         speedup = None
-        findings = [f"{contest.name} {_describe_quality(contest, best)}{_name_lowest_loss(contest, best)}"]
+        quality = _describe_quality(comparison, best)
+        findings = [f"{comparison.subject_title} {quality}{_describe_lowest_loss(comparison, best)}"]
+
     wait = conditions.describe_wait(baseline) if allows_speedups and _is_plain_ddp(baseline) else None
-    findings = _add_scores([*findings, *filter(None, [wait])], contest, methods)
+    if wait:
+        findings.append(wait)
+    findings = _add_translation_scores(findings, comparison, methods)
     return Verdict(findings, caveats, best, allows_speedups, speedup, wait)
 
 
-def _describe_gains(contest: _Contest, best: MethodRuns, is_computed: bool) -> list[str]:
+def _describe_speedups(comparison: _MethodComparison, best: MethodRuns, is_computed: bool) -> list[str]:
     """Compare the subject with the best stock choice, and then with plain DDP."""
-    subject = contest.subject
-    baseline = contest.baseline
+    subject = comparison.subject
+    baseline = comparison.baseline
     name = best.label
-    if _is_stock(best) and not _is_stock(subject):
-        kind = "best stock choice here" if len(contest.rivals) > 1 else "only stock choice that ran"
+    if _is_stock_method(best) and not _is_stock_method(subject):
+        kind = "best stock choice here" if len(comparison.rivals) > 1 else "only stock choice that ran"
         name = f"the {kind} ({name})"
-    label = "; the times are computed" if is_computed else ""
-    findings = [f"{contest.name} {_describe_gain(contest, best, name)}{_name_fastest(contest, best)}{label}"]
-    times = contest.compute_times(baseline)
-    if times and contest.has_equal_steps:
-        quality = "" if best is baseline else _describe_quality_beside_time(subject, baseline)
-        share = f"{times[0] / times[1]:.2f} of {baseline.label}'s time"
+    headline = f"{comparison.subject_title} {_describe_speed_and_quality(comparison, best, name)}"
+    headline += _describe_faster_third_method(comparison, best)
+    if is_computed:
+        headline += "; the times are computed"
+    findings = [headline]
+
+    times = comparison.compute_comparable_seconds(baseline)
+    if times and comparison.has_equal_steps:
+        quality = "" if best is baseline else _build_quality_clause(subject, baseline)
+        subject_seconds, baseline_seconds = times
+        share = f"{subject_seconds / baseline_seconds:.2f} of {baseline.label}'s time"
         findings.append(f"It takes {share} ({compare.format_durations(*times)}){quality}")
     elif best is not baseline:
-        findings.append(f"It {_describe_gain(contest, baseline, baseline.label)}")
+        findings.append(f"It {_describe_speed_and_quality(comparison, baseline, baseline.label)}")
     return findings
 
 
-def _describe_gain(contest: _Contest, rival: MethodRuns, name: str) -> str:
+def _describe_speed_and_quality(comparison: _MethodComparison, rival: MethodRuns, name: str) -> str:
     """Describe the subject's speed and loss against a rival, which the sentence calls ``name``."""
-    subject = contest.subject
-    times = contest.compute_times(rival)
+    subject = comparison.subject
+    times = comparison.compute_comparable_seconds(rival)
     if times is None:
         result = compare.describe_result(subject, rival)
         return result if name == rival.label else f"shows no speedup over {name}: it {result}"
-    speed = f"{times[1] / times[0]:.2f} times as fast as {name}"
-    if contest.has_equal_time:
+    subject_seconds, rival_seconds = times
+    speed = f"{rival_seconds / subject_seconds:.2f} times as fast as {name}"
+    if comparison.has_equal_time:
         return f"is {speed}: it reaches that run's final loss in {compare.format_durations(*times)}"
-    return f"takes the same steps {speed}{_describe_quality_beside_time(subject, rival)}"
+    return f"takes the same steps {speed}{_build_quality_clause(subject, rival)}"
 
 
-def _name_fastest(contest: _Contest, best: MethodRuns) -> str:
+def _describe_faster_third_method(comparison: _MethodComparison, best: MethodRuns) -> str:
     """Return a clause on the fastest method, if that is neither the subject nor the best stock choice."""
     clause = ""
-    speedup_to_beat = max(1.0, round(contest.compute_speedup(best) or 0.0, 2))
-    for method in contest.others:
-        times = contest._replace(subject=method).compute_times(best)
-        if times is None or (contest.has_equal_steps and _has_higher_loss(method, best)):
+    speedup_to_beat = max(1.0, round(comparison.compute_speedup(best) or 0.0, 2))
+    for method in comparison.others:
+        times = comparison._replace(subject=method).compute_comparable_seconds(best)
+        if times is None or (comparison.has_equal_steps and _has_higher_loss(method, best)):
             continue
         seconds, stock_seconds = times
-        speedup = round(stock_seconds / seconds, 2)  # as it is printed
+        speedup = round(stock_seconds / seconds, 2)  # speedups are compared at the printed precision
         if speedup > speedup_to_beat:
             speedup_to_beat = speedup
             duration = compare.format_duration(seconds)
@@ -217,13 +237,13 @@ def _name_fastest(contest: _Contest, best: MethodRuns) -> str:
     return clause
 
 
-def _name_lowest_loss(contest: _Contest, best: MethodRuns) -> str:
+def _describe_lowest_loss(comparison: _MethodComparison, best: MethodRuns) -> str:
     """Return a clause on the lowest loss after equal time, if the headline does not name its method."""
-    if not contest.has_equal_time:
+    if not comparison.has_equal_time:
         return ""
-    methods = [contest.subject, best, *contest.others]
+    methods = [comparison.subject, best, *comparison.others]
     lowest = min(methods, key=lambda method: method.mean("val_loss") or math.inf)
-    if lowest is contest.subject or lowest is best:
+    if lowest is comparison.subject or lowest is best:
         return ""
     return f"; {lowest.label} ends at the lowest loss"
 
@@ -233,47 +253,47 @@ def _has_higher_loss(method: MethodRuns, rival: MethodRuns) -> bool:
     return gap > 0 and not compare.is_loss_tied_with_baseline(method, rival)
 
 
-def _describe_quality(contest: _Contest, rival: MethodRuns) -> str:
+def _describe_quality(comparison: _MethodComparison, rival: MethodRuns) -> str:
     """Compare the subject's final model with a rival's, without their times."""
-    subject = contest.subject
-    if contest.has_equal_steps and significance.has_learned(subject) and significance.has_learned(rival):
+    subject = comparison.subject
+    if comparison.has_equal_steps and significance.has_learned(subject) and significance.has_learned(rival):
         return _describe_bleu(subject, rival)
     return compare.describe_result(subject, rival, with_time=False)
 
 
-def _describe_quality_beside_time(method: MethodRuns, rival: MethodRuns) -> str:
+def _build_quality_clause(method: MethodRuns, rival: MethodRuns) -> str:
     """Return the clause on the final models: their BLEU if both translate, and otherwise their loss."""
     if significance.has_learned(method) and significance.has_learned(rival):
         return f", and {_describe_bleu(method, rival)}"
-    return _describe_loss_beside_time(method, rival)
+    return _build_loss_clause(method, rival)
 
 
 def _describe_bleu(method: MethodRuns, rival: MethodRuns) -> str:
     """Compare two models that translate. Their loss is mentioned only as a warning."""
-    warning = _describe_loss_beside_time(method, rival) if _has_higher_loss(method, rival) else ""
+    warning = _build_loss_clause(method, rival) if _has_higher_loss(method, rival) else ""
     return f"scores {compare.describe_bleu_gap(method, rival)}{warning}"
 
 
-def _describe_loss_beside_time(method: MethodRuns, rival: MethodRuns) -> str:
+def _build_loss_clause(method: MethodRuns, rival: MethodRuns) -> str:
     """Return the clause on the final loss. Faster steps with a worse loss are no speedup of the run."""
     gap = compare.compute_loss_gap(method, rival) or 0.0
     if compare.is_loss_tied_with_baseline(method, rival):
         return f", with a level loss ({100 * gap:+.2f} %{compare.describe_scatter(method, rival)})"
-    return (
-        f", but with a {100 * gap:.1f} % higher loss"
-        if gap > 0
-        else f", with a {-100 * gap:.1f} % lower loss"
-    )
+    if gap > 0:
+        return f", but with a {100 * gap:.1f} % higher loss"
+    return f", with a {-100 * gap:.1f} % lower loss"
 
 
-def _add_scores(findings: list[str], contest: _Contest, methods: Sequence[MethodRuns]) -> list[str]:
-    """Return the findings with those on BLEU and METEOR. That nothing was learned comes before all others."""
-    pair = contest.subject, contest.baseline
+def _add_translation_scores(
+    findings: list[str], comparison: _MethodComparison, methods: Sequence[MethodRuns]
+) -> list[str]:
+    """Return the findings with those on BLEU and METEOR. A failure to learn is reported first."""
+    pair = comparison.subject, comparison.baseline
     metrics = [key for key in significance.METRICS if all(each.mean(key) is not None for each in pair)]
     if not metrics:
         return findings
     failed = [method.label for method in pair if not significance.has_learned(method)]
-    scores = ", and ".join(f"{each.label} has {_list_scores(each, metrics)}" for each in pair)
+    scores = ", and ".join(f"{each.label} has {_format_scores(each, metrics)}" for each in pair)
     if len(failed) == len(pair):
         return [f"Neither model has learned to translate: {scores}", *findings]
     untouched = [each for each in methods if not each.runs[0].was_trained and each.mean("bleu") is not None]
@@ -281,28 +301,32 @@ def _add_scores(findings: list[str], contest: _Contest, methods: Sequence[Method
         *(f"{label} has not learned to translate" for label in failed),
         *findings,
         f"In the end, {scores}",
-        *(_describe_tuning(contest, each, metrics) for each in untouched),
+        *(_describe_fine_tuning_gain(comparison, each, metrics) for each in untouched),
     ]
 
 
-def _list_scores(method: MethodRuns, metrics: Sequence[str]) -> str:
+def _format_scores(method: MethodRuns, metrics: Sequence[str]) -> str:
     return " and ".join(f"{ROWS[key].heading} {method.mean(key):{ROWS[key].format}}" for key in metrics)
 
 
-def _describe_tuning(contest: _Contest, untouched: MethodRuns, metrics: Sequence[str]) -> str:
+def _describe_fine_tuning_gain(
+    comparison: _MethodComparison, untouched: MethodRuns, metrics: Sequence[str]
+) -> str:
     """Say what fine-tuning gained over the model with which it began."""
 
-    def describe_gains(method: MethodRuns) -> str:
-        return " and ".join(
-            f"{(method.mean(key) or 0) - before:+{ROWS[key].format}} {ROWS[key].heading}"
-            for key in metrics
-            if (before := untouched.mean(key)) is not None
-        )
+    def format_score_gains(method: MethodRuns) -> str:
+        gains = []
+        for key in metrics:
+            score_before = untouched.mean(key)
+            if score_before is not None:
+                gain = (method.mean(key) or 0) - score_before
+                gains.append(f"{gain:+{ROWS[key].format}} {ROWS[key].heading}")
+        return " and ".join(gains)
 
-    subject = contest.subject
-    baseline = contest.baseline
+    subject = comparison.subject
+    baseline = comparison.baseline
     return (
-        f"Against the untouched model, fine-tuning gives {describe_gains(subject)} with "
-        f"{'gossip' if gossips(subject) else subject.label}, and {describe_gains(baseline)} with "
+        f"Against the untouched model, fine-tuning gives {format_score_gains(subject)} with "
+        f"{'gossip' if uses_gossip(subject) else subject.label}, and {format_score_gains(baseline)} with "
         f"{baseline.label}"
     )

@@ -22,23 +22,24 @@ PLAIN = "plain"
 AUTO_FORMAT = "auto"
 SPLIT = "split"
 """The format that sends most of a gradient during the next step. ``auto`` may choose it too."""
-SPLIT_BYTES = 6  # of memory for each element: the look-ahead's offset, the signs in flight, and a margin
+SPLIT_BYTES = 6
+"""The bytes that ``split`` needs per element: the look-ahead's offset, signs in flight, and a margin."""
 AUTO_CHOICES = PLAIN, "bf16", "int8", "int4"
 """The formats among which ``auto`` chooses, the most exact first."""
 AUTO_SUGGESTIONS = "int1", "subbit"
-"""The formats that ``auto`` names if they would be faster, where it may not take them."""
+"""The formats that ``auto`` may not choose itself, but suggests to the user if they would be faster."""
 PROVEN_BETA1 = (0.8, 0.95)
 PROVEN_BETA2 = (0.95, 0.999)
-"""The ranges of Adam's betas in which ``auto`` may go below 4 bits, by benchmarks/late_gradients.py."""
+"""The ranges of Adam's betas in which ``auto`` may go below 4 bits; see benchmarks/late_gradients.py."""
 PROVEN_OPTIMIZERS = "Adam or AdamW with beta1 {}-{} and beta2 {}-{}".format(*PROVEN_BETA1, *PROVEN_BETA2)
-_LEAST_BETA1 = 0.6  # up to which no look-ahead is best
+_BETA1_WITHOUT_LOOK_AHEAD = 0.6  # with this beta1 or a smaller one, Adam trains best without a look-ahead
 SAME_BYTES = 0.9
 """Advice names a format only if it sends less than this share of the current one's bytes."""
 DENSE = "-dense"
-"""After a format's name: it treats an adapter like any other matrices, as in checkpoints of release 0.1."""
+"""The suffix of a format that sends an adapter like any other matrices, as checkpoints of release 0.1 do."""
 IDLE = "-idle"
-"""After a format's name: an adapter's residual is also sent at the start of a step, when the link is idle."""
-_ADAPTER_HOME = ".sync.codecs.gradients.narrow_format.NarrowFormat"
+"""The suffix of a format that also sends an adapter's residual as a step starts, when the link is idle."""
+_ADAPTER_FORMAT_PATH = ".sync.codecs.gradients.narrow_format.NarrowFormat"
 
 
 class GradientFormat(NamedTuple):
@@ -54,8 +55,8 @@ class GradientFormat(NamedTuple):
         look_ahead: the default of the setting ``look_ahead`` where this format is sent between hosts.
         home: the dotted path of the function that returns a quantized format's ``TileFormat``.
         arguments: the names of that function's optional arguments, which are positive integers.
-        caution: where its loss is not known to be All-Reduce's. Such a format warns of that at the start, and
-            the planner compares it only on request.
+        caution: a warning about the cases in which the loss may be worse than All-Reduce's. A run prints it
+            at the start, and the planner compares such a format only on request.
         choices: the dotted path of the values among which a run chooses if the argument is left out, the most
             exact first.
         slack: the share by which a more exact choice may lengthen a step.
@@ -123,20 +124,22 @@ FORMATS = {
         "it ended about 1 % above All-Reduce's loss with SGD, with Muon, and in pre-training, which needs "
         "subbit(8) or subbit(2). Compare it with int4 before a long run.",
         choices=".sync.codecs.gradients.subbit.PERIODS",
-        slack=0.1,  # here fewer bits cost loss
+        slack=0.1,  # in this format fewer bits raise the loss, so exactness may take more time
         adapter_bits=0.65,
     ),
 }
-_AUTO_ROW = FORMATS["int4"]._replace(gossip_fallback="int4")  # until it has chosen
-_FINEST_FIRST = sorted(FORMATS, key=lambda name: FORMATS[name].bits or math.inf, reverse=True)
-QUANTIZED = {name: bits for name in _FINEST_FIRST if (bits := FORMATS[name].bits)}
+# ``auto`` sends int4 until it has chosen a format.
+_AUTO_PROPERTIES = FORMATS["int4"]._replace(gossip_fallback="int4")
+_MOST_BITS_FIRST = sorted(FORMATS, key=lambda name: FORMATS[name].bits or math.inf, reverse=True)
+QUANTIZED = {name: cast(float, FORMATS[name].bits) for name in _MOST_BITS_FIRST if FORMATS[name].bits}
 """The bits of each quantized format, finest first."""
 
-GRADIENT_ONLY = tuple(name for name in _FINEST_FIRST if FORMATS[name].gossip_fallback)
+GRADIENT_ONLY = tuple(name for name in _MOST_BITS_FIRST if FORMATS[name].gossip_fallback)
 """The formats that gossip lacks, finest first."""
 
-*_FINER, _SMALLEST = (name for name in _FINEST_FIRST if FORMATS[name].adapter_bits and name != SPLIT)
-ADAPTER_CHOICES = (*_FINER, _SMALLEST + IDLE, _SMALLEST)
+_ADAPTER_FORMATS = [name for name in _MOST_BITS_FIRST if FORMATS[name].adapter_bits and name != SPLIT]
+_SMALLEST_ADAPTER_FORMAT = _ADAPTER_FORMATS[-1]
+ADAPTER_CHOICES = (*_ADAPTER_FORMATS[:-1], _SMALLEST_ADAPTER_FORMAT + IDLE, _SMALLEST_ADAPTER_FORMAT)
 """The further formats among which ``auto`` chooses for an adapter, the most exact first."""
 
 
@@ -166,7 +169,7 @@ class FormatSpec:
     @property
     def row(self) -> GradientFormat:
         """The family's properties; those of ``plain`` if it is no gradient format."""
-        return _AUTO_ROW if self.family == AUTO_FORMAT else FORMATS.get(self.family, FORMATS[PLAIN])
+        return _AUTO_PROPERTIES if self.family == AUTO_FORMAT else FORMATS.get(self.family, FORMATS[PLAIN])
 
 
 @lru_cache
@@ -175,7 +178,7 @@ def parse_format(averaging: str) -> FormatSpec:
     is_dense = averaging.endswith(DENSE)
     is_idle = averaging.endswith(IDLE)
     call = averaging.removesuffix(IDLE if is_idle else DENSE)
-    has_rules = ";" in averaging  # for some parameters, which only gossip has
+    has_rules = ";" in averaging  # only gossip takes rules that give some parameters another method
     family = averaging if has_rules else call.partition("(")[0].strip()
     return FormatSpec(family, call, is_dense, is_idle)
 
@@ -204,8 +207,9 @@ def is_gradient_format(averaging: str) -> bool:
 
 def list_choices(averaging: str) -> tuple[str, ...]:
     """Return the formats among which a run chooses, the most exact first; none if ``averaging`` is fixed."""
-    if averaging in FORMATS and (path := FORMATS[averaging].choices):
-        return tuple(f"{averaging}({value})" for value in import_object(path))
+    if averaging in FORMATS and FORMATS[averaging].choices:
+        values = import_object(FORMATS[averaging].choices)
+        return tuple(f"{averaging}({value})" for value in values)
     return AUTO_CHOICES if averaging == AUTO_FORMAT else ()
 
 
@@ -227,7 +231,11 @@ def count_messages(averaging: str) -> int:
 
 
 def uses_adapter_format(averaging: str, rank: int) -> bool:
-    """Return whether all matrices are sent in that way. ``rank`` is 0 unless only an adapter is trained."""
+    """Return whether a run sends all its matrices in the format for adapters.
+
+    Args:
+        rank: the adapter's rank if only an adapter is trained, and otherwise 0.
+    """
     return rank > 0 and has_adapter_format(averaging)
 
 
@@ -252,7 +260,9 @@ def normalize_format_name(averaging: str) -> str:
     """Return a format in its canonical spelling; raise a :class:`SettingsError` for bad arguments."""
     spec = parse_format(averaging)
     arguments = ", ".join(map(str, _parse_arguments(averaging)))
-    return spec.family + (arguments and f"({arguments})") + spec.suffix
+    if arguments:
+        return f"{spec.family}({arguments}){spec.suffix}"
+    return spec.family + spec.suffix
 
 
 def build_format(averaging: str) -> TileFormat:
@@ -262,14 +272,16 @@ def build_format(averaging: str) -> TileFormat:
     row = parse_format(averaging).row
     built = import_object(row.home)(*_parse_arguments(averaging))
     if has_adapter_format(averaging):
-        built = replace(built, adapter=import_object(_ADAPTER_HOME)(row.adapter_bits))
+        built = replace(built, adapter=import_object(_ADAPTER_FORMAT_PATH)(row.adapter_bits))
     return cast("TileFormat", built)
 
 
 def get_gradient_format_title(name: str) -> str:
     """Return the display title of a gradient format, such as ``"All-Reduce in 4 bits"`` for ``"int4"``."""
-    if (bits := QUANTIZED.get(name, 0)) >= 1 and name != SPLIT:
-        return f"All-Reduce in {bits} bit{'s' * (bits > 1)}"
+    bits = QUANTIZED.get(name, 0)
+    if bits >= 1 and name != SPLIT:
+        unit = "bits" if bits > 1 else "bit"
+        return f"All-Reduce in {bits} {unit}"
     return "All-Reduce" if name == PLAIN else f"All-Reduce in {name}"
 
 
@@ -288,13 +300,14 @@ def resolve_look_ahead_setting(averaging: str, explicit_value: float | None) -> 
 
 def fit_look_ahead(default: float, beta1: float) -> float:
     """Return a format's look-ahead for Adam's ``beta1``. With little momentum it amplifies oscillations."""
-    return default * min(1.0, max(0.0, (beta1 - _LEAST_BETA1) / (PROVEN_BETA1[0] - _LEAST_BETA1)))
+    scale = (beta1 - _BETA1_WITHOUT_LOOK_AHEAD) / (PROVEN_BETA1[0] - _BETA1_WITHOUT_LOOK_AHEAD)
+    return default * min(1.0, max(0.0, scale))
 
 
 def are_proven_betas(betas: Sequence[float]) -> bool:
     """Return whether the formats below 4 bits are known to reach All-Reduce's loss with Adam's ``betas``."""
     ranges = PROVEN_BETA1, PROVEN_BETA2
-    # Rounded, since a schedule may miss its own limit by a bit.
+    # The betas are rounded, since a momentum schedule may overshoot its limit by a rounding error.
     return len(betas) == 2 and all(
         low <= round(beta, 6) <= high for beta, (low, high) in zip(betas, ranges, strict=True)
     )
