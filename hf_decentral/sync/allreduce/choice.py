@@ -300,7 +300,7 @@ def gather_rows(row: Tensor, position: WorkerPosition, run: Callable[[Iterable[S
 
 
 def _describe_choice(averaging: str, chosen: str, seconds: Mapping[str, float], bandwidth: float) -> str:
-    slack = formats.get_slack(averaging)
+    slack = formats.get_allowed_slowdown(averaging)
     evidence = _describe_times(formats.list_choices(averaging), seconds, bandwidth)
     return f"{averaging} chose {chosen}, the most exact format within {slack:.0%} of the fastest: {evidence}"
 

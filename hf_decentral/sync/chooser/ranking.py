@@ -56,7 +56,7 @@ def choose_format(averaging: str, seconds: Mapping[str, float], training: Traini
     training = training or Training()
     costs = {name: Cost(step, estimate_format_ratio(training, name)) for name, step in seconds.items()}
     choices = {name: costs[name] for name in formats.list_choices(averaging) if name in costs}
-    usual = rank_methods(choices, 1 + formats.get_slack(averaging))[0]
+    usual = rank_methods(choices, 1 + formats.get_allowed_slowdown(averaging))[0]
     limit = CLEARLY_SOONER * costs[usual].seconds_to_loss
     candidates = formats.ADAPTER_CHOICES if training.rank else (formats.SPLIT,)
     smaller = [name for name in candidates if name in costs]

@@ -31,7 +31,7 @@ from tests.sync.allreduce.given_gradients import noise
 from tests.trainer import runs
 from tests.trainer.sharded_runs import weights
 
-takes_the_most_exact = patch("hf_decentral.sync.codecs.gradients.formats.get_slack", lambda _: 1e9)
+takes_the_most_exact = patch("hf_decentral.sync.codecs.gradients.formats.get_allowed_slowdown", lambda _: 1e9)
 STEP = TimedStep(10, {"early": 8, "late": 10})
 
 

@@ -24,7 +24,7 @@ from tests.versions import needs_fsdp_on_cpus
 
 pytestmark = pytest.mark.processes
 # The link is really measured, but the result does not depend on this machine's load.
-hides_everything = patch("hf_decentral.sync.codecs.gradients.formats.get_slack", lambda _: 1e9)
+hides_everything = patch("hf_decentral.sync.codecs.gradients.formats.get_allowed_slowdown", lambda _: 1e9)
 
 
 @hides_everything

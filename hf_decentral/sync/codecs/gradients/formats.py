@@ -213,7 +213,7 @@ def list_choices(averaging: str) -> tuple[str, ...]:
     return AUTO_CHOICES if averaging == AUTO_FORMAT else ()
 
 
-def get_slack(averaging: str) -> float:
+def get_allowed_slowdown(averaging: str) -> float:
     """Return the share by which a more exact choice may lengthen a step."""
     return parse_format(averaging).row.slack
 
