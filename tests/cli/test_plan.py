@@ -21,7 +21,7 @@ from hf_decentral.sync.chooser.step_ratios import (
     Training,
     estimate_stream_ratio,
 )
-from hf_decentral.sync.codecs.gradients.formats import get_caution
+from hf_decentral.sync.codecs.gradients.formats import get_loss_warning
 from hf_decentral.utils import pictures
 from tests.cli.plan_command import typed  # noqa: F401
 from tests.job.planner.clusters import CODINGS, cluster
@@ -56,7 +56,7 @@ def test_the_manuals_estimates_are_the_planners(typed):
     for number, (params, seconds, link, bf16, int4) in enumerate(jobs[2:]):
         flags = f"--hosts 2 --params {params} --step-seconds {seconds} --link {link} --averaging auto,subbit"
         code, out, _ = typed(*flags.split())
-        assert code == 0 and (get_caution("subbit") in out) == ("decentral_averaging: subbit" in out)
+        assert code == 0 and (get_loss_warning("subbit") in out) == ("decentral_averaging: subbit" in out)
         rows = re.findall(r"allreduce\+(\w+) (\d+) x ([\d.]+)", out.replace(",", ""))
         steps = {name: int(ms) / 1000 * float(ratio) for name, ms, ratio in rows}
         shown = {"bf16": bf16.strip(), "int4": int4.strip()}

@@ -23,7 +23,7 @@ from hf_decentral.job.planner.planning import (
 from hf_decentral.job.planner.predict import Prediction
 from hf_decentral.job.planner.scaling import ScalingPoint
 from hf_decentral.job.planner.units import format_number
-from hf_decentral.sync.codecs.gradients.formats import get_caution, is_gradient_only, uses_adapter_format
+from hf_decentral.sync.codecs.gradients.formats import get_loss_warning, is_gradient_only, uses_adapter_format
 from hf_decentral.utils import pictures
 
 MAX_ROWS = 5
@@ -174,7 +174,7 @@ def _describe_loss_risk(row: Prediction, job: Job | None, is_advised: bool) -> s
     if job is not None and uses_adapter_format(row.codec, find_rank(job)):  # measured, so auto takes it too
         return ""
     check = _suggest_checking_loss(row, job) if is_advised and job is not None else ""
-    return "; ".join(filter(None, (check, get_caution(row.codec))))
+    return "; ".join(filter(None, (check, get_loss_warning(row.codec))))
 
 
 def _suggest_checking_loss(row: Prediction, job: Job) -> str:

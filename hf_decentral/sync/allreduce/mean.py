@@ -85,7 +85,7 @@ class HostMean:
         self._unstarted: Shapes = {}  # an adapter's shapes, until choose_first_format has run
         self.get_conditions: Callable[[], RunConditions] = RunConditions
         self._select_format(None)
-        if caution := formats.get_caution(averaging):
+        if caution := formats.get_loss_warning(averaging):
             warn_once(caution)
         self.reducers: dict[str, QuantizedReducer] = {}
         self.cache = ResidualCache()

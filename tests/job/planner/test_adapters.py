@@ -114,7 +114,7 @@ def test_the_gain_and_the_choice_of_auto_count_the_step_ratio(predict, rank, hos
     best = rows[chosen]
     gain = 9.2 / best["step_seconds"] / best["steps_to_same_loss"]
     assert f"same loss {gain:.2f} times as fast as the best stock choice (one machine alone)" in out
-    assert formats.get_caution("subbit") not in out and "start with" not in out
+    assert formats.get_loss_warning("subbit") not in out and "start with" not in out
 
 
 def test_a_second_message_costs_time_only_where_the_link_is_not_idle(predict):

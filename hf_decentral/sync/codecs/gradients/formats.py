@@ -239,7 +239,7 @@ def uses_adapter_format(averaging: str, rank: int) -> bool:
     return rank > 0 and has_adapter_format(averaging)
 
 
-def get_caution(averaging: str) -> str:
+def get_loss_warning(averaging: str) -> str:
     """Return the warning with which a run in this format starts, or an empty string."""
     return parse_format(averaging).row.caution
 
