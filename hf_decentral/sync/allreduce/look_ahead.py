@@ -223,7 +223,7 @@ class LookAhead:
     def _get_share_for_group(self, group: dict[str, Any]) -> float:
         if not self._fits_share_to_beta1 or "betas" not in group:
             return self._share
-        return formats.fit_look_ahead(self._share, float(group["betas"][0]))
+        return formats.scale_look_ahead_for_beta1(self._share, float(group["betas"][0]))
 
     def _group_by_share(self, optimizer: Optimizer) -> dict[float, dict[Tensor, Tensor]]:
         groups: dict[float, dict[Tensor, Tensor]] = {}

@@ -298,7 +298,7 @@ def resolve_look_ahead_setting(averaging: str, explicit_value: float | None) -> 
     return parse_format(averaging).row.look_ahead if explicit_value is None else explicit_value
 
 
-def fit_look_ahead(default: float, beta1: float) -> float:
+def scale_look_ahead_for_beta1(default: float, beta1: float) -> float:
     """Return a format's look-ahead for Adam's ``beta1``. With little momentum it amplifies oscillations."""
     scale = (beta1 - _BETA1_WITHOUT_LOOK_AHEAD) / (PROVEN_BETA1[0] - _BETA1_WITHOUT_LOOK_AHEAD)
     return default * min(1.0, max(0.0, scale))
