@@ -14,7 +14,7 @@ from weakref import ref
 import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore, Store
 
-from hf_decentral.sync.codecs.gradients.formats import are_proven_betas
+from hf_decentral.sync.codecs.gradients.formats import are_betas_tested_below_4_bits
 from hf_decentral.sync.replicas.machines import name_machines
 from hf_decentral.sync.transport.link_test import LinkBandwidth
 from hf_decentral.sync.transport.places import Place
@@ -146,7 +146,7 @@ class RunState:
             # OneCycleLR and CyclicLR move beta1 between these two.
             limits = [(group[key], *betas[1:]) for key in ("base_momentum", "max_momentum") if key in group]
             for candidate in (betas, *limits):
-                if not are_proven_betas(candidate):
+                if not are_betas_tested_below_4_bits(candidate):
                     return betas and candidate
         return None
 

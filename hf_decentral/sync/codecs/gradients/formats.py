@@ -304,7 +304,7 @@ def scale_look_ahead_for_beta1(default: float, beta1: float) -> float:
     return default * min(1.0, max(0.0, scale))
 
 
-def are_proven_betas(betas: Sequence[float]) -> bool:
+def are_betas_tested_below_4_bits(betas: Sequence[float]) -> bool:
     """Return whether the formats below 4 bits are known to reach All-Reduce's loss with Adam's ``betas``."""
     ranges = PROVEN_BETA1, PROVEN_BETA2
     # The betas are rounded, since a momentum schedule may overshoot its limit by a rounding error.
