@@ -87,7 +87,7 @@ class TrainerLoss:
             return "the divisor of label smoothing differs between versions of transformers"
         if reason := heads.explain_unknown_loss(self._model):
             return reason
-        takes_items = heads.find_divisor(self._model) is heads.Divisor.NUM_ITEMS
+        takes_items = heads.find_loss_divisor(self._model) is heads.Divisor.NUM_ITEMS
         is_sum = takes_items and self._trainer.model_accepts_loss_kwargs
         return LossReduction.SUM if is_sum else LossReduction.MEAN_OVER_LABELS
 

@@ -19,9 +19,9 @@ def call_if_count_is_ignored(model: nn.Module, wrapped: nn.Module, callback: Cal
     Args:
         wrapped: the model inside the wrappers with which it trains.
     """
-    from hf_decentral.job.balance.heads import Divisor, find_divisor
+    from hf_decentral.job.balance.heads import Divisor, find_loss_divisor
 
-    divisor = find_divisor(model)
+    divisor = find_loss_divisor(model)
     if divisor is Divisor.LABELS:
         callback()
     elif divisor is None and not any(map(_is_compiled, wrapped.modules())):

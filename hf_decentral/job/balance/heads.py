@@ -89,7 +89,7 @@ def _get_original_class(head: nn.Module) -> type:
     return next(cls for cls in type(head).__mro__ if not cls.__module__.startswith("torch.distributed.fsdp"))
 
 
-def find_divisor(model: nn.Module) -> Divisor | None:
+def find_loss_divisor(model: nn.Module) -> Divisor | None:
     """Return what a model divides its loss by, or None for unlisted classes, subclasses and remote code."""
     head_class = _get_original_class(unwrap_to_head(model)[-1])
     if not head_class.__module__.startswith("transformers.models."):
@@ -104,7 +104,7 @@ def explain_unknown_loss(model: nn.Module, any_head: bool = False) -> str:
         any_head: accept every head of a listed family, for a trainer that takes only its outputs.
     """
     layers = unwrap_to_head(model)
-    divisor = find_divisor(model)
+    divisor = find_loss_divisor(model)
     head = layers[-1]
     name = _get_original_class(head).__name__
     module = _get_original_class(head).__module__
