@@ -17,7 +17,7 @@ from hf_decentral.job.planner.prices import find_given_ratio
 from hf_decentral.job.planner.stream import find_schedule
 from hf_decentral.job.planner.units import parse_bit_rate
 from hf_decentral.sync.chooser import step_ratios
-from hf_decentral.sync.codecs.gradients.formats import PLAIN, SPLIT, SPLIT_BYTES
+from hf_decentral.sync.codecs.gradients.formats import PLAIN, SPLIT, SPLIT_BYTES_PER_ELEMENT
 from hf_decentral.sync.gossip.averaging import is_stream
 
 ASSUMED_GPU_TOKENS = 2048
@@ -96,7 +96,7 @@ class Job(ClusterProfile):
         """Return the memory that each GPU lacks for gossip or ``split``. Other formats are taken to fit."""
         if averaging == SPLIT and not self.is_offloaded:
             size = self.work.parameter_bytes
-            needed = SPLIT_BYTES * size / get_parameter_dtype(self).itemsize
+            needed = SPLIT_BYTES_PER_ELEMENT * size / get_parameter_dtype(self).itemsize
             if self.is_sharded:  # it has neither AccumAdam's window nor DDP's buckets
                 gpus = self.gpus_per_worker * min(count_workers_per_host(self))
                 if self.has_accumadam:

@@ -217,7 +217,9 @@ class FormatChooser:
             return False
         if not step_model.count_residual_bytes(self.reducers, formats.SPLIT):
             return False  # all matrices are too thin for it
-        needed = formats.SPLIT_BYTES * sum(sum(reducer.sizes.values()) for reducer in self.reducers)
+        needed = formats.SPLIT_BYTES_PER_ELEMENT * sum(
+            sum(reducer.sizes.values()) for reducer in self.reducers
+        )
         # An optimizer may be offloaded to the host.
         return has_free_host_memory(needed) and (
             not self._like.is_cuda or needed <= read_spare_gpu_bytes(self._like.device, MEMORY_MARGIN)

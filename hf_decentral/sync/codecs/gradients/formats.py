@@ -22,7 +22,7 @@ PLAIN = "plain"
 AUTO_FORMAT = "auto"
 SPLIT = "split"
 """The format that sends most of a gradient during the next step. ``auto`` may choose it too."""
-SPLIT_BYTES = 6
+SPLIT_BYTES_PER_ELEMENT = 6
 """The bytes that ``split`` needs per element: the look-ahead's offset, signs in flight, and a margin."""
 AUTO_CHOICES = PLAIN, "bf16", "int8", "int4"
 """The formats among which ``auto`` chooses, the most exact first."""
