@@ -32,9 +32,9 @@ from hf_decentral.sync.codecs.gradients.formats import (
     FORMATS,
     GRADIENT_ONLY,
     IDLE,
+    MAX_BYTES_SHARE_TO_SUGGEST,
     PLAIN,
     QUANTIZED,
-    SAME_BYTES,
     SPLIT,
     count_messages,
     get_gossip_compatible_averaging,
@@ -238,7 +238,9 @@ def find_most_exact_equivalent(profile: ClusterProfile, fmt: str) -> str:
     names = [name for name in QUANTIZED if name != SPLIT]
     kept = names[0]
     for name in names[1 : names.index(family) + 1]:
-        if _count_payload_share(profile, name) < SAME_BYTES * _count_payload_share(profile, kept):
+        if _count_payload_share(profile, name) < MAX_BYTES_SHARE_TO_SUGGEST * _count_payload_share(
+            profile, kept
+        ):
             kept = name
     return kept + IDLE if kept == family and count_messages(fmt) > 1 else kept
 

@@ -48,7 +48,7 @@ class FormatBits:
         """Return whether any format sends noticeably fewer bytes than this one."""
         if not formats.is_quantized(averaging):
             return True
-        return self.count_bits(_SMALLEST) < formats.SAME_BYTES * self.count_bits(averaging)
+        return self.count_bits(_SMALLEST) < formats.MAX_BYTES_SHARE_TO_SUGGEST * self.count_bits(averaging)
 
     def get_step_ratio(self, averaging: str, steps: int = 0) -> float:
         """Return the steps that a run of ``steps`` needs in this format, over All-Reduce's."""

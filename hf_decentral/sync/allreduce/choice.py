@@ -158,7 +158,11 @@ class FormatChooser:
         """Return the suggestions that send fewer bytes than ``chosen``, and than each other."""
         names = chosen, *formats.AUTO_SUGGESTIONS
         sizes = self._find_largest([step_model.count_message_bytes(self.reducers, name) for name in names])
-        return [name for k, name in enumerate(names) if k and sizes[k] < formats.SAME_BYTES * min(sizes[:k])]
+        return [
+            name
+            for k, name in enumerate(names)
+            if k and sizes[k] < formats.MAX_BYTES_SHARE_TO_SUGGEST * min(sizes[:k])
+        ]
 
     def _predict(self, timed: str, names: Sequence[str], bandwidth: float) -> dict[str, float]:
         """Return the slowest worker's step time in each format that all workers can use."""

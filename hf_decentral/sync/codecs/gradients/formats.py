@@ -33,7 +33,7 @@ PROVEN_BETA2 = (0.95, 0.999)
 """The ranges of Adam's betas in which ``auto`` may go below 4 bits; see benchmarks/late_gradients.py."""
 PROVEN_OPTIMIZERS = "Adam or AdamW with beta1 {}-{} and beta2 {}-{}".format(*PROVEN_BETA1, *PROVEN_BETA2)
 _BETA1_WITHOUT_LOOK_AHEAD = 0.6  # with this beta1 or a smaller one, Adam trains best without a look-ahead
-SAME_BYTES = 0.9
+MAX_BYTES_SHARE_TO_SUGGEST = 0.9
 """Advice names a format only if it sends less than this share of the current one's bytes."""
 DENSE = "-dense"
 """The suffix of a format that sends an adapter like any other matrices, as checkpoints of release 0.1 do."""
