@@ -102,8 +102,9 @@ class ElasticAllReduce(ElasticHandler):
     def begin_step(self, step: int) -> None:
         """Admit hosts that wait to join, and reset the record of losses and gradients for a new step."""
         super().begin_step(step)
-        for model in () if self.state.has_trainer else self.models:  # a Trainer does so after its callbacks
-            self.look_ahead.apply_offsets(model)
+        if not self.state.has_trainer:  # a Trainer applies the look-ahead after its callbacks
+            for model in self.models:
+                self.look_ahead.apply_offsets(model)
         self._reduced = self._queued = False
         self._step = step
         self._losses = []
