@@ -27,4 +27,4 @@ def of_exchanges(handle: Gossip, count: int = 5) -> int:
 
 def held(handle: Gossip) -> int:
     """Bytes of the transport's buffers."""
-    return sum(buffer.nbytes for buffer in handle.transport._buffers.values())
+    return sum(buffer.nbytes for buffer in handle.transport._receive_buffers.values())

@@ -85,7 +85,7 @@ def check_overlap(library, method):
         trainer.train()
     added_groups = list_nccl_groups() - earlier_groups
     # While another test adds network interfaces, the processes may seem to be hosts that gloo cannot join.
-    has_gloo = not any(groups._gloo_problems.get(dist.group.WORLD, {}).values())
+    has_gloo = not any(groups._gloo_connection_errors.get(dist.group.WORLD, {}).values())
     assert not has_gloo or len(added_groups) <= NCCL_GROUPS[library][method], (
         library,
         method,
@@ -146,7 +146,7 @@ def check_offload():
 
 @patch.object(groups, "_find_gloo_connection_error", lambda: "no route")
 def check_offload_without_gloo():
-    groups._gloo_problems.clear()
+    groups._gloo_connection_errors.clear()
     with (
         open_trainer("zero2", "plain", zero=OFFLOAD) as (trainer, _),
         pytest.raises(LaunchError, match="GLOO_SOCKET_IFNAME"),

@@ -27,6 +27,7 @@ import uuid
 from collections import ChainMap
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -77,35 +78,44 @@ class CheckpointWriter:
     ) -> None:
         self.target = target
         self._is_stock = is_stock
-        self._new = target.with_name(f".{target.name}.new")
-        self._previous = target.with_name(f".{target.name}.{'former' if in_place else 'old'}")
-        self.path = target if in_place else self._new
+        self._staging_folder = target.with_name(f".{target.name}.new")
+        self._backup_folder = target.with_name(f".{target.name}.{'former' if in_place else 'old'}")
+        self.path = target if in_place else self._staging_folder
         self.is_writer = worker == 0
         self.disks = 1
-        self._worker = worker
+        self._rank = worker
         self._gather = gather
         self._in_place = in_place
         self._token = ""
         self.wait_for_disks: Callable[[], None] = lambda: None
         self._checksums: dict[str, int] | None = None
-        self._is_kept = False  # whether the save goes into a folder that a script has made
-        # For the rollback: the previous checkpoint was backed up; the target is ours; it is complete.
-        self._moved = self._placed = self._complete = False
+        # A stock save writes into the target as it is, if the script has created that folder.
+        self._uses_existing_folder = False
+        # A rollback must know whether the previous checkpoint was backed up, whether the target folder is
+        # this save's, and whether the commit has finished.
+        self._has_backup = False
+        self._owns_target = False
+        self._is_committed = False
 
     def begin_save(self) -> None:
         """Start the save: pick one rank per disk, which creates the empty checkpoint folder. Collective."""
         self._token = self._gather(uuid.uuid4().hex)[0]
         folder = self.target.parent
         name = self.target.name
-        writers = elect_one_writer_per_disk(folder, self._worker, self._gather, name, self._token)
-        self.is_writer = self._worker in writers
+        writers = elect_one_writer_per_disk(folder, self._rank, self._gather, name, self._token)
+        self.is_writer = self._rank in writers
         self.disks = len(writers)
-        self.run_on_all_ranks(lambda: self._create_folder() if self.is_writer else None)
+        self._run_on_writers(self._create_folder)
+
+    def _run_on_writers(self, action: Callable[[], None]) -> None:
+        """Call ``action`` on each disk's writer; if it fails on any, all ranks raise. Collective."""
+        self.run_on_all_ranks(action if self.is_writer else lambda: None)
 
     @contextmanager
     def allow_slow_disks(self, processes: int) -> Iterator[None]:
         """Return a context, for after :meth:`begin_save`, in which a rank that writes causes no timeout."""
-        from hf_decentral.job.checkpoint.slow_disks import DiskBarrier  # the launcher does not load torch
+        # The import is local, since the launcher uses this module without loading torch.
+        from hf_decentral.job.checkpoint.slow_disks import DiskBarrier
 
         if processes == 1:
             yield
@@ -124,47 +134,53 @@ class CheckpointWriter:
         if self.target.exists() and not self.target.is_dir():
             raise OSError(f"{self.target} is a file, not a folder")
         self.recover_interrupted_save()
-        shutil.rmtree(self._new, ignore_errors=True)
+        shutil.rmtree(self._staging_folder, ignore_errors=True)
+
         has_state = any((self.target / name).exists() for name in (TRAINER_STATE, JIT_MARKER))
         is_checkpoint = has_state or was_written_by_hf_decentral(self.target)
-        self._is_kept = self._is_stock and self.target.exists() and not is_checkpoint
-        if self._is_kept:
-            return  # a callback may have prepared the folder, and the script may still use it
+        self._uses_existing_folder = self._is_stock and self.target.exists() and not is_checkpoint
+        if self._uses_existing_folder:
+            # The folder is left alone: a callback may have prepared it, and the script may still use it.
+            return
+
         if self._in_place and self.target.exists() and not was_save_interrupted(self.target):
-            self._new.mkdir()  # marks the replacement as unfinished, which a stock folder may not show
+            # While the staging folder exists, the overwrite counts as unfinished. A stock folder has no other
+            # marker.
+            self._staging_folder.mkdir()
             self._back_up_previous_checkpoint()
         shutil.rmtree(self.path, ignore_errors=True)
-        self._placed = self._in_place
-        if self._moved or not self._is_stock:
+        self._owns_target = self._in_place
+        if self._has_backup or not self._is_stock:
             self.path.mkdir(parents=True)
         if not self._is_stock:
             (self.path / self._token).touch()
 
     def _back_up_previous_checkpoint(self) -> None:
-        self.target.rename(self._previous)
-        self._moved = True
+        self.target.rename(self._backup_folder)
+        self._has_backup = True
 
-    def _is_replaced(self) -> bool:
+    def _is_new_checkpoint_complete(self) -> bool:
         if self._in_place:
-            return is_checkpoint_complete(self.target) and not self._new.exists()
-        return self.target.exists()  # a renamed folder is complete once it exists
+            return is_checkpoint_complete(self.target) and not self._staging_folder.exists()
+        # The staging folder gets the target's name only once it is complete.
+        return self.target.exists()
 
     def identify_replacement(self) -> str | bool:
         """Return the token of the save in ``target``; without one, whether that save is complete."""
-        return self._is_replaced() and read_manifest(self.target).get("token", True)
+        return self._is_new_checkpoint_complete() and read_manifest(self.target).get("token", True)
 
     def recover_interrupted_save(self) -> None:
         """Clean up after a killed save: restore the previous checkpoint, or delete it if it was replaced.
 
         Hosts that share the disk may do this concurrently, so each step tolerates being done already.
         """
-        if self._previous.exists():
-            if not self._is_replaced():
+        if self._backup_folder.exists():
+            if not self._is_new_checkpoint_complete():
                 if self._in_place:
                     shutil.rmtree(self.target, ignore_errors=True)
-                    shutil.rmtree(self._new, ignore_errors=True)
+                    shutil.rmtree(self._staging_folder, ignore_errors=True)
                 with suppress(FileNotFoundError):
-                    self._previous.rename(self.target)
+                    self._backup_folder.rename(self.target)
             self._delete_previous_checkpoint()
 
     def discard_new_checkpoint(self) -> None:
@@ -173,9 +189,10 @@ class CheckpointWriter:
 
         It does nothing if there is no backup of an old one.
         """
-        if self._previous.exists():
+        if self._backup_folder.exists():
             if self._in_place:
-                self._new.mkdir(exist_ok=True)  # first, since a part of the new one could pass for complete
+                # The marker comes first, since a partly deleted checkpoint could pass for a complete one.
+                self._staging_folder.mkdir(exist_ok=True)
             shutil.rmtree(self.target, ignore_errors=True)
 
     def run_on_all_ranks(self, action: Callable[[], Any], gather: Gather | None = None) -> None:
@@ -188,17 +205,27 @@ class CheckpointWriter:
         try:
             run_on_all_ranks(gather or self.gather_after_writing, action, error_parts)
         except DecentralizedError as error:
-            # If a peer was lost after our commit, other hosts may have kept theirs: keep ours too.
-            if self.is_writer and (isinstance(error, CheckpointError) or not self._complete):
-                with suppress(OSError):  # the next save to this name recovers
+            # A committed checkpoint stays if a peer was lost, since the other hosts may have kept theirs.
+            if self.is_writer and (isinstance(error, CheckpointError) or not self._is_committed):
+                # If the rollback fails, the next save to this folder finishes it.
+                with suppress(OSError):
                     self.roll_back()
             raise
 
     def set_marker(self, is_present: bool) -> None:
-        """Add or remove the token, which a script must not copy along with the folder. Only for a writer."""
-        with suppress(FileNotFoundError):  # the script has moved the folder
-            if not self._is_stock:
-                (self.path / self._token).touch() if is_present else (self.path / self._token).unlink()
+        """Add or remove the file that marks the save as unfinished. Only for a writer.
+
+        A script that copies the folder must not copy that file.
+        """
+        if self._is_stock:
+            return
+        marker = self.path / self._token
+        # The script may have moved the folder.
+        with suppress(FileNotFoundError):
+            if is_present:
+                marker.touch()
+            else:
+                marker.unlink()
 
     def leave_as_stock(self) -> None:
         """Have the commit add no manifest, since the script has moved the folder on some disk."""
@@ -212,13 +239,14 @@ class CheckpointWriter:
 
     def roll_back(self) -> None:
         """Delete the new checkpoint, and restore the one that it was to replace. Only for a writer."""
-        if self._placed and self.target.exists():
-            self.target.rename(self._new)
-        if self._is_kept:  # it must not count as complete
+        if self._owns_target and self.target.exists():
+            self.target.rename(self._staging_folder)
+        # The script's folder stays, but must not count as a complete checkpoint.
+        if self._uses_existing_folder:
             (self.target / TRAINER_STATE).unlink(missing_ok=True)
-        if self._moved:
-            self._previous.rename(self.target)
-        shutil.rmtree(self._new, ignore_errors=True)
+        if self._has_backup:
+            self._backup_folder.rename(self.target)
+        shutil.rmtree(self._staging_folder, ignore_errors=True)
 
     def commit(self, metadata: dict[str, Any]) -> None:
         """Finish the save: write the manifest, rename the folder, delete the one it replaces. Collective.
@@ -227,12 +255,14 @@ class CheckpointWriter:
         """
         if not self._is_stock:
             metadata = metadata | {"crc32": self.gather_checksums()}
-        self.run_on_all_ranks(lambda: self._write_manifest_and_rename(metadata) if self.is_writer else None)
+        self._run_on_writers(partial(self._write_manifest_and_rename, metadata))
         try:
             if self.is_writer:
                 self._delete_previous_checkpoint()
         except OSError as error:
-            logger.warning("%s is complete, but %s was not deleted: %s", self.target, self._previous, error)
+            logger.warning(
+                "%s is complete, but %s was not deleted: %s", self.target, self._backup_folder, error
+            )
         self.gather_after_writing(None)
 
     def gather_checksums(self, last_action: Callable[[], Any] = lambda: None) -> dict[str, int]:
@@ -241,22 +271,22 @@ class CheckpointWriter:
         Args:
             last_action: runs first, as in :meth:`run_on_all_ranks`, but without a further round trip.
         """
-        sums: dict[str, int] = {}
+        checksums: dict[str, int] = {}
 
         def finish() -> None:
             last_action()
             listed = [] if self._is_stock else list_files(self.path)
-            names = (name for name in listed if parse_writing_rank(name) == self._worker)
-            sums.update(finish_files(self.path, names))
+            names = (name for name in listed if parse_writing_rank(name) == self._rank)
+            checksums.update(finish_files(self.path, names))
 
         def gather_with_sums(problem: Any) -> list[Any]:
-            problems, all_sums = zip(*self.gather_after_writing((problem, sums)), strict=True)
-            sums.update(ChainMap(*all_sums))
+            problems, checksums_by_rank = zip(*self.gather_after_writing((problem, checksums)), strict=True)
+            checksums.update(ChainMap(*checksums_by_rank))
             return list(problems)
 
         if self._checksums is None:
             self.run_on_all_ranks(finish, gather_with_sums)
-            self._checksums = sums
+            self._checksums = checksums
         return self._checksums
 
     def _write_manifest_and_rename(self, metadata: dict[str, Any]) -> None:
@@ -265,46 +295,53 @@ class CheckpointWriter:
             (self.path / self._token).unlink(missing_ok=True)
             write_manifest(self.path, {"token": self._token} | metadata)
         if self._in_place:
-            shutil.rmtree(self._new, ignore_errors=True)
+            shutil.rmtree(self._staging_folder, ignore_errors=True)
         else:
             if self.target.exists():
                 self._back_up_previous_checkpoint()
             self.path.rename(self.target)
-            self._placed = True
-        self._complete = True
+            self._owns_target = True
+        self._is_committed = True
         sync_to_disk(self.target.parent)
 
     def _delete_previous_checkpoint(self) -> None:
         """Delete the checkpoint that was overwritten, after moving the user's own files to the new one."""
-        if self._previous.is_symlink():  # its files are kept elsewhere
-            self._previous.unlink(missing_ok=True)
-        if not self._previous.exists():
+        # Only the link is removed, since the user keeps its files elsewhere.
+        if self._backup_folder.is_symlink():
+            self._backup_folder.unlink(missing_ok=True)
+        if not self._backup_folder.exists():
             return
-        manifest = read_manifest(self._previous)
-        names = set(user_files.list_entries(self._previous))
-        ours = {MANIFEST, JIT_MARKER, *manifest.get("files", {})}
-        if lacks_averaged_weights(self.target):  # older weights would pass for those of this step
-            ours |= set(filter(WEIGHTS.fullmatch, names))
-        # A folder that a script has made has no stock state, and a subclass's partial save outdates none.
+
+        manifest = read_manifest(self._backup_folder)
+        names = set(user_files.list_entries(self._backup_folder))
+        outdated = {MANIFEST, JIT_MARKER, *manifest.get("files", {})}
+        # Older weights must go, since they would pass for the weights of this step.
+        if lacks_averaged_weights(self.target):
+            outdated |= set(filter(WEIGHTS.fullmatch, names))
+        # A stock checkpoint has no list of its files. They are outdated only if the old folder was a
+        # checkpoint, and the new save is a full one.
         was_stock = not manifest and {TRAINER_STATE, JIT_MARKER} & names
         if was_stock and (self.target / TRAINER_STATE).exists():
-            ours |= user_files.select_stock_files(names, self.target)
-            ours |= user_files.list_received_files(self._previous)
-        user_files.move_entries(names - ours, self._previous, self.target)
-        while self._previous.exists():
+            outdated |= user_files.select_stock_files(names, self.target)
+            outdated |= user_files.list_received_files(self._backup_folder)
+
+        user_files.move_entries(names - outdated, self._backup_folder, self.target)
+        while self._backup_folder.exists():
             with suppress(FileNotFoundError):
-                shutil.rmtree(self._previous)
+                shutil.rmtree(self._backup_folder)
 
 
 def write_manifest(folder: Path, metadata: dict[str, Any]) -> None:
     """Flush a checkpoint's files to the disk, and write the manifest that marks it as complete."""
     names = list_files(folder)
-    known = metadata.get("crc32", {})
-    sums = known | finish_files(folder, (name for name in names if name not in known))
+    known_checksums = metadata.get("crc32", {})
+    checksums = known_checksums | finish_files(
+        folder, (name for name in names if name not in known_checksums)
+    )
     content = {
         **metadata,
         "files": {name: (folder / name).stat().st_size for name in names},
-        "crc32": {name: sums[name] for name in names},
+        "crc32": {name: checksums[name] for name in names},
     }
     manifest = folder / f".{MANIFEST}"
     manifest.write_text(json.dumps(content, indent=1) + "\n", encoding="utf-8")
@@ -325,11 +362,13 @@ def install_checkpoint(staged: Path, target: Path, is_addition: bool = False) ->
         sync_to_disk(path)
     try:
         staged.rename(target)
-    except OSError:  # it exists
+    # The target exists, so the files are moved one by one.
+    except OSError:
         token = read_manifest(staged).get("token")
-        earlier = read_manifest(target)
-        if not is_addition and token and token == earlier.get("token"):
-            files = []  # another machine on this disk was first
+        earlier_manifest = read_manifest(target)
+        if not is_addition and token and token == earlier_manifest.get("token"):
+            # Another machine that shares this disk has already installed the same save.
+            files = []
         elif not is_addition:
             # On all machines but the first, the stock Trainer saves only their workers' random states.
             is_stock_part = not (
@@ -338,17 +377,18 @@ def install_checkpoint(staged: Path, target: Path, is_addition: bool = False) ->
             (target / JIT_MARKER).touch()
             (target / MANIFEST).unlink(missing_ok=True)
             for path in list(target.iterdir()):
-                is_listed = path.name in earlier.get("files", ()) or path.match(TOKEN_GLOB)
+                is_listed = path.name in earlier_manifest.get("files", ()) or path.match(TOKEN_GLOB)
                 is_kept = is_stock_part and path.match("rng_state_*.pth")
                 is_rank_file = parse_file_rank(path.name) is not None
                 if is_listed or (is_rank_file and not is_kept) or WEIGHTS.fullmatch(path.name):
                     path.unlink(missing_ok=True)
         for path in files:
-            there = target / path.relative_to(staged)
-            there.parent.mkdir(parents=True, exist_ok=True)
-            if is_addition and there.exists() and path.name != MANIFEST:  # it may be the only good copy
-                there.replace(there.with_name(there.name + REPLACED_SUFFIX))
-            path.replace(there)
+            destination = target / path.relative_to(staged)
+            destination.parent.mkdir(parents=True, exist_ok=True)
+            # The replaced file is kept, since it may be the only good copy.
+            if is_addition and destination.exists() and path.name != MANIFEST:
+                destination.replace(destination.with_name(destination.name + REPLACED_SUFFIX))
+            path.replace(destination)
         (target / JIT_MARKER).unlink(missing_ok=True)
         shutil.rmtree(staged)
     sync_to_disk(target.parent)

@@ -111,7 +111,8 @@ def _select_one_save(copies: Sequence[_LocalCopy]) -> dict[int, _LocalCopy]:
     saves = list(held.values())
     if all(copy.manifest for copy in saves):  # one machine's part of a scheduled sharded save is not enough
         saves.sort(key=lambda copy: SHARDS not in copy.manifest)
-    tokens = {copy.manifest.get("token") for copy in (saves[:1] if was_cut else saves)}
+    compared = saves[:1] if was_cut else saves
+    tokens = {copy.manifest.get("token") for copy in compared}
     if len(tokens) != 1 or len({copy.name for copy in copies}) != 1 or len({c.step for c in saves}) != 1:
         return {}
     return {rank: copy for rank, copy in held.items() if copy.manifest.get("token") in tokens}

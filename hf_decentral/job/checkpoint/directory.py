@@ -28,7 +28,8 @@ TRAINER_PREFIX = "checkpoint-"
 ACCELERATE_PREFIX = "checkpoints/checkpoint_"
 RUN_FOLDER_PREFIX = "checkpoints/step_"
 _SLOT_PREFIX = "slot-"
-_SET_ASIDE = re.compile(r"\.(.+)\.(former|old)")  # the backup of a checkpoint that is being overwritten
+# A checkpoint that is being overwritten is backed up under such a hidden name.
+_BACKUP_NAME = re.compile(r"\.(.+)\.(former|old)")
 
 
 class CheckpointDir:
@@ -48,15 +49,15 @@ class CheckpointDir:
         self._prefix = prefix
         self._by_run = by_run
         self.folder = (self.root / prefix).parent
-        self._stem = Path(prefix).name
+        self._name_prefix = Path(prefix).name
 
     def get_checkpoint_path(self, number: int, digits: int = 1) -> Path:
         """Return the path of checkpoint ``number``, which is zero-padded to ``digits`` digits in the name."""
-        return self.folder / f"{self._stem}{number:0{digits}d}"
+        return self.folder / f"{self._name_prefix}{number:0{digits}d}"
 
     def parse_checkpoint_number(self, path: Path) -> int | None:
         """Return the number in a checkpoint's name, or None for any other name."""
-        digits = path.name.removeprefix(self._stem)
+        digits = path.name.removeprefix(self._name_prefix)
         return int(digits) if digits != path.name and digits.isdecimal() else None
 
     def get_recency(self, path: Path) -> tuple[int, int, int]:
@@ -64,13 +65,16 @@ class CheckpointDir:
         number = self.parse_checkpoint_number(path) or 0
         positions = [read_position(path) if self._by_run else ScriptPosition()]
         if self._by_run and not positions[0].run:
+            # A checkpoint without a record belongs to the latest run that began before it was saved.
             others = map(read_position, self.list_all_checkpoints().values())
             positions += [other for other in others if other.run and other.unrecorded_step < number]
         return max((position.run, position.call or 1, number) for position in positions)
 
     def list_all_checkpoints(self) -> dict[int, Path]:
         """Return all checkpoints by number, oldest first, including incomplete ones."""
-        numbers = {path: self.parse_checkpoint_number(path) for path in self.folder.glob(f"{self._stem}*")}
+        numbers = {
+            path: self.parse_checkpoint_number(path) for path in self.folder.glob(f"{self._name_prefix}*")
+        }
         return dict(sorted((n, path) for path, n in numbers.items() if n is not None and path.is_dir()))
 
     def list_complete_checkpoints(self) -> dict[int, Path]:
@@ -98,7 +102,7 @@ class CheckpointDir:
 
         Each item is the original path, and whether the new checkpoint was being written directly to it.
         """
-        matches = filter(None, (_SET_ASIDE.fullmatch(path.name) for path in self.folder.glob(".*")))
+        matches = filter(None, (_BACKUP_NAME.fullmatch(path.name) for path in self.folder.glob(".*")))
         found = [(self.folder / match[1], match[2] == "former") for match in matches]
         return sorted(entry for entry in found if self.parse_checkpoint_number(entry[0]) is not None)
 
@@ -108,23 +112,23 @@ class CheckpointDir:
         If the interrupted save had completed on every disk, the new checkpoint is kept instead. Pass a folder
         name as ``folder_name`` to recover just that checkpoint.
         """
-        own = [
+        local_backups = [
             (path.name, in_place)
             for path, in_place in self._list_backed_up_checkpoints()
             if folder_name in (None, path.name)
         ]
-        for name, in_place in sorted(set().union(*gather(own))):
+        for name, in_place in sorted(set().union(*gather(local_backups))):
             target = self.folder / name
-            exists = target.exists() or (name, in_place) in own
-            saving = CheckpointWriter(target, rank, gather, in_place)
-            saves = set().union(*gather([saving.identify_replacement()] if exists else []))
-            # One rank per disk: a second one could delete what the first has just restored.
+            exists = target.exists() or (name, in_place) in local_backups
+            writer = CheckpointWriter(target, rank, gather, in_place)
+            replacements = set().union(*gather([writer.identify_replacement()] if exists else []))
+            # Only one rank on each disk acts, since a second one could delete what the first has restored.
             is_writer = rank in elect_one_writer_per_disk(self.folder, rank, gather)
-            for action in (
-                (saving.discard_new_checkpoint, saving.recover_interrupted_save)
-                if len(saves) > 1
-                else (saving.recover_interrupted_save,)
-            ):
+            actions = [writer.recover_interrupted_save]
+            if len(replacements) > 1:
+                # The disks hold different saves, so all of them return to the backup.
+                actions.insert(0, writer.discard_new_checkpoint)
+            for action in actions:
                 run_on_all_ranks(
                     gather, action if is_writer else lambda: None, describe_unreadable_checkpoint(target)
                 )
@@ -137,9 +141,12 @@ class CheckpointDir:
         Hosts without a shared disk may have stopped at different ones.
         """
         usable = sorted(filter(is_usable, self.list_all_checkpoints().values()), key=self.get_recency)
-        own = {(p.name, read_manifest(p).get("token"), *self.get_recency(p)): p for p in usable}
-        common = set.intersection(*map(set, gather(list(own))))
-        return next((path for key, path in reversed(own.items()) if key in common), None)
+        local_checkpoints = {
+            (folder.name, read_manifest(folder).get("token"), *self.get_recency(folder)): folder
+            for folder in usable
+        }
+        common = set.intersection(*map(set, gather(list(local_checkpoints))))
+        return next((path for key, path in reversed(local_checkpoints.items()) if key in common), None)
 
     def get_host_directory(self, host_index: int | None) -> CheckpointDir:
         """Return the checkpoint directory of host ``host_index`` in a fault-tolerant (lighthouse) run."""
@@ -169,9 +176,12 @@ class CheckpointDir:
             for path, manifest in manifests.items()
             if (manifest.get("finite", True) if manifest else read_position(path).is_finite)
         ]
-        with_mean = [path for path in finite if REPLICAS not in manifests[path]]
-        protected = {*paths[-1:], *finite[-1:], *with_mean[-1:], best}
-        for path in [path for path in paths if path not in protected][: max(0, len(paths) - limit)]:
+        averaged = [path for path in finite if REPLICAS not in manifests[path]]
+        protected = {*paths[-1:], *finite[-1:], *averaged[-1:], best}
+
+        deletable = [path for path in paths if path not in protected]
+        excess = max(0, len(paths) - limit)
+        for path in deletable[:excess]:
             shutil.rmtree(path, ignore_errors=True)
 
     def delete_oldest_to_make_room(self, limit: int) -> None:

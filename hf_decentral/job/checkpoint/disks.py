@@ -14,7 +14,8 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-Gather = Callable[[Any], list[Any]]  # takes this rank's value, and returns those of all ranks
+# A Gather takes this rank's value, and returns the values of all ranks.
+Gather = Callable[[Any], list[Any]]
 logger = logging.getLogger(__name__)
 
 
@@ -40,11 +41,14 @@ def find_writer_of_each_rank(
     prefix = f".disk-{token or gather(uuid.uuid4().hex)[0]}-{zlib.crc32(os.fsencode(entry_name))}-"
     marker = folder / f"{prefix}{rank}"
     try:
-        with suppress(OSError):  # this process then counts as a writer, and its save reports the error
+        # If the marker cannot be written, this process counts as a writer, and its save reports the error.
+        with suppress(OSError):
             folder.mkdir(parents=True, exist_ok=True)
             marker.touch()
-        gather(None)  # all markers exist
-        return gather(next((k for k in range(rank) if os.path.exists(folder / f"{prefix}{k}")), rank))
+        # After this barrier, all markers exist.
+        gather(None)
+        visible_ranks = (other for other in range(rank) if os.path.exists(folder / f"{prefix}{other}"))
+        return gather(next(visible_ranks, rank))
     finally:
         with suppress(OSError):
             marker.unlink()
@@ -59,9 +63,8 @@ def warn_if_disks_not_shared(
     saves_model: bool = True,
 ) -> None:
     """Log once where checkpoints and the final model are saved, if there are several disks."""
-    from hf_decentral.sync.replicas.machines import (
-        get_machine,  # the launcher imports this module before torch
-    )
+    # The import is local, since the launcher uses this module without loading torch.
+    from hf_decentral.sync.replicas.machines import get_machine
 
     if num_disks > 1:
         what = "every checkpoint" if one_suffices else "its part of a checkpoint; an exact resume needs all"
@@ -74,27 +77,27 @@ def warn_if_disks_not_shared(
 def write_files_atomically(folder: Path) -> Iterator[Path]:
     """Yield a temporary folder; on exit, move each of its files atomically into ``folder``."""
     folder.mkdir(parents=True, exist_ok=True)
-    private = Path(tempfile.mkdtemp(prefix=".saving-", dir=folder))
+    temporary = Path(tempfile.mkdtemp(prefix=".saving-", dir=folder))
     try:
-        with _log_as_final_folder(private, folder):
-            yield private
-        for path in [path for path in private.rglob("*") if path.is_file()]:
-            target = folder / path.relative_to(private)
+        with _show_final_folder_in_logs(temporary, folder):
+            yield temporary
+        for path in [path for path in temporary.rglob("*") if path.is_file()]:
+            target = folder / path.relative_to(temporary)
             target.parent.mkdir(parents=True, exist_ok=True)
             path.replace(target)
     finally:
-        shutil.rmtree(private, ignore_errors=True)
+        shutil.rmtree(temporary, ignore_errors=True)
 
 
 @contextmanager
-def _log_as_final_folder(private: Path, folder: Path) -> Iterator[None]:
+def _show_final_folder_in_logs(temporary: Path, folder: Path) -> Iterator[None]:
     """Name the final folder where a library logs that it has saved a file in the temporary one."""
     make_record = logging.getLogRecordFactory()
 
     def make_corrected_record(*args: Any, **kwargs: Any) -> logging.LogRecord:
         record = make_record(*args, **kwargs)
-        if private.name in f"{record.msg} {record.args}":
-            record.msg = record.getMessage().replace(str(private), str(folder))
+        if temporary.name in f"{record.msg} {record.args}":
+            record.msg = record.getMessage().replace(str(temporary), str(folder))
             record.args = ()
         return record
 

@@ -10,7 +10,8 @@ from io import BufferedWriter, FileIO
 from pathlib import Path
 from typing import Any
 
-_written: dict[Path, int] = {}  # until finish_files() takes them
+# The checksums computed during writing are kept here until the files are flushed.
+_pending_checksums: dict[Path, int] = {}
 
 
 class SummedFile(BufferedWriter):
@@ -19,11 +20,11 @@ class SummedFile(BufferedWriter):
     def __init__(self, path: Path) -> None:
         super().__init__(FileIO(path, "w"))
         self._path = path
-        _written[path] = 0
+        _pending_checksums[path] = 0
 
     def write(self, data: Any, /) -> int:
         """Append some bytes."""
-        _written[self._path] = zlib.crc32(data, _written[self._path])
+        _pending_checksums[self._path] = zlib.crc32(data, _pending_checksums[self._path])
         return super().write(data)
 
 
@@ -31,7 +32,7 @@ def finish_files(folder: Path, names: Iterable[str]) -> dict[str, int]:
     """Flush files to the disk, and return the CRC-32 of each."""
     sums = {}
     for name in names:
-        sums[name] = _written.pop(folder / name, 0) or compute_checksum(folder / name)
+        sums[name] = _pending_checksums.pop(folder / name, 0) or compute_checksum(folder / name)
         sync_to_disk(folder / name)
     return sums
 
@@ -45,7 +46,8 @@ def sync_to_disk(path: Path) -> None:
     """Flush a file or folder to the disk, so that a power cut after the rename leaves no empty file."""
     handle = os.open(path, os.O_RDONLY)
     try:
-        with suppress(OSError):  # some network file systems do not support it
+        # Some network file systems do not support fsync.
+        with suppress(OSError):
             os.fsync(handle)
     finally:
         os.close(handle)

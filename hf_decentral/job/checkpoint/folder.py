@@ -14,31 +14,50 @@ from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.job.checkpoint.file_sums import compute_checksum as compute_checksum
 
 MANIFEST = "decentral.json"
-OWN_PREFIX = "decentral"  # of the files that this package adds
-JIT_MARKER = "checkpoint-is-incomplete.txt"  # left by the stock Trainer's enable_jit_checkpoint
+# The names of the files that this package adds start with this prefix.
+OWN_PREFIX = "decentral"
+# The stock Trainer's enable_jit_checkpoint leaves this file in an unfinished checkpoint.
+JIT_MARKER = "checkpoint-is-incomplete.txt"
 WORKER = "decentral_worker_{}.pt"
-COMMON = "decentral_common{}.pt"  # what all nodes have alike, written by this rank of the first node
-LAYOUT = "library"  # in the manifest of a sharded run: what an export needs to write that library's files
-NODE_RANKS = "nodes"  # in the manifest of a run in which DDP has made each node one worker
-REPLICAS = "replicas"  # in the manifest of a checkpoint without the mean: the CRC-32 of every worker's file
-RESCUED = "rescued"  # in the manifest of a checkpoint that one worker saved after another was lost
-SURVIVOR = "survivor"  # beside it under gossip: the worker whose replica that checkpoint holds
-SHARDS = "shards"  # in the manifest of a rescued FSDP2 checkpoint: the files that make up one replica
-LACKS = "lacks"  # in the manifest of a rescue: the files of scheduled saves that it could not write
-SKIPPED = "skipped"  # in that of a rescue before any scheduled save: the script's methods that did not run
-RECEIVED = "received"  # in the manifest: the files that came from another machine
-REPLACED_SUFFIX = ".replaced"  # of a file that another disk's copy has replaced
-NO_MODEL_NOTE = "NO_MODEL_HERE.txt"  # in a checkpoint without the mean
-FROZEN_WEIGHTS = "frozen_weights.pt"  # beside it in a Trainer's: those that the workers' files omit
+# The state that is equal on all nodes is written once, by the ranks of the first node.
+COMMON = "decentral_common{}.pt"
+
+# The following names are keys of the manifest.
+# A sharded run records what an export needs to write its library's files.
+LAYOUT = "library"
+# If DDP has made each node one worker, this lists the ranks of each node.
+NODE_RANKS = "nodes"
+# A checkpoint without the averaged model records the CRC-32 of every worker's file.
+REPLICAS = "replicas"
+# This marks a rescue: a checkpoint that one worker saved after another was lost.
+RESCUED = "rescued"
+# A rescue under gossip names the worker whose replica it holds.
+SURVIVOR = "survivor"
+# A rescue under FSDP2 lists the files that make up one replica.
+SHARDS = "shards"
+# A rescue lists the files of scheduled saves that it could not write.
+LACKS = "lacks"
+# A rescue before any scheduled save lists the script's saving methods that did not run.
+SKIPPED = "skipped"
+# This lists the files that came from another machine.
+RECEIVED = "received"
+
+# A file gets this suffix when another disk's copy replaces it.
+REPLACED_SUFFIX = ".replaced"
+# A checkpoint without the averaged model holds this note instead.
+NO_MODEL_NOTE = "NO_MODEL_HERE.txt"
+# Such a checkpoint of a Trainer also holds the frozen weights, which the workers' files omit.
+FROZEN_WEIGHTS = "frozen_weights.pt"
 TRAINER_STATE = "trainer_state.json"
 WEIGHTS = re.compile(r"(adapter_|pytorch_)?model.*\.(safetensors|bin)(\.index\.json)?")
-# A resume does not load these, and they hold each machine's paths or its order of a set.
+# A resume does not load these files. They may differ between machines, in paths or in the order of a set.
 DESCRIPTIONS = re.compile(
     r"(.*/)?(((adapter|generation|tokenizer)_)?config\.json|tokenizer\.json|README\.md|training_args\.bin)"
 )
 _RANK_FILE = re.compile(r"(?:decentral_[a-z]+|rng_state)_([0-9]+)\.[a-z]+")
 _SHARD_FILE = re.compile(r"(?:decentral_common|decentral_shard_|.*/__)([0-9]+)\w*\.(?:pt|distcp)")
-TOKEN_GLOB = "[0-9a-f]" * 32  # an empty file of such a name marks a save as unfinished
+# An empty file with such a name marks a save as unfinished.
+TOKEN_GLOB = "[0-9a-f]" * 32
 T = TypeVar("T")
 
 
@@ -67,13 +86,13 @@ def run_on_all_ranks(gather: Gather, action: Callable[[], T], error_parts: tuple
     result = None
     try:
         result = action()
-    except Exception as error:  # report any failure, or the other ranks would wait forever
+    # Every failure is reported, since the other ranks would otherwise wait forever.
+    except Exception as error:
         text = " ".join(str(error).split())
-        problem = (
-            text
-            if isinstance(error, UnusableCheckpointError)
-            else f"{type(error).__name__}: {text}".removesuffix(": ")
-        )
+        if isinstance(error, UnusableCheckpointError):
+            problem = text
+        else:
+            problem = f"{type(error).__name__}: {text}".removesuffix(": ")
         cause = error
     problems = {worker: text for worker, text in enumerate(gather(problem)) if text is not None}
     if problems:
@@ -155,21 +174,22 @@ def verify_file_checksums(
     manifest = read_manifest(folder)
     if not manifest:
         raise UnusableCheckpointError(f"{folder} holds no {MANIFEST}, which every complete checkpoint has")
-    sums = manifest.get("crc32", {})  # older checkpoints have no checksums
+    # Checkpoints of early releases have no checksums.
+    checksums = manifest.get("crc32", {})
     for name, size in manifest.get("files", {}).items():
         path = folder / name
-        common = not name.startswith("decentral_") or bool(_SHARD_FILE.fullmatch(name))
+        is_shared = not name.startswith("decentral_") or bool(_SHARD_FILE.fullmatch(name))
         if name in changed:
             continue
         if not path.is_file():
-            if common or name in rank_files:
+            if is_shared or name in rank_files:
                 raise UnusableCheckpointError(f"{name} is missing")
         elif path.stat().st_size != size:
             raise UnusableCheckpointError(f"{name} has {path.stat().st_size} bytes, not {size}")
         elif (
-            name in sums
-            and (name in rank_files or (common and is_local_main))
-            and compute_checksum(path) != sums[name]
+            name in checksums
+            and (name in rank_files or (is_shared and is_local_main))
+            and compute_checksum(path) != checksums[name]
         ):
             raise UnusableCheckpointError(f"{name} is damaged: its checksum differs from the manifest's")
 
@@ -181,8 +201,10 @@ def has_manifest(folder: Path) -> bool:
 
 def was_save_interrupted(folder: Path) -> bool:
     """Return whether a save to this folder began but never finished, leaving its marker file behind."""
-    with suppress(FileNotFoundError):  # the save has just ended
-        return any(not path.stat().st_size for path in folder.glob(TOKEN_GLOB))  # a user's file has content
+    # The marker may vanish during this check, if the save ends just now.
+    with suppress(FileNotFoundError):
+        # A marker is empty, which tells it from a user's file with a similar name.
+        return any(not path.stat().st_size for path in folder.glob(TOKEN_GLOB))
     return False
 
 
@@ -198,7 +220,8 @@ def is_checkpoint_complete(folder: Path) -> bool:
     """Return whether a checkpoint, ours or the stock Trainer's, was saved completely."""
     if was_written_by_hf_decentral(folder):
         return has_manifest(folder)
-    try:  # the stock Trainer writes its state last, and not atomically
+    # The stock Trainer writes its state last, and not atomically, so the file must also parse.
+    try:
         json.loads((folder / TRAINER_STATE).read_text(encoding="utf-8"))
     except (OSError, ValueError):
         return False

@@ -19,7 +19,8 @@ from hf_decentral.job.checkpoint.user_files import MISSING_NOTE, RECEIVED_NOTE, 
 
 def list_shared_files(folder: Path) -> set[str]:
     """Return the files of a checkpoint, except this package's own and single ranks' random states."""
-    with suppress(OSError):  # the script may be moving it
+    # The script may be moving the folder at this moment.
+    with suppress(OSError):
         names = list_files(folder)
         others = (
             n

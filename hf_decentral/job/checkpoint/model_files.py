@@ -24,7 +24,7 @@ from hf_decentral.job.checkpoint.disks import write_files_atomically
 
 _WAIT_SECONDS = 10.0
 _POLL_SECONDS = 0.05
-_LOCK = ".saving.lock"
+_LOCK_FILE = ".saving.lock"
 _MODEL_CARD = "README.md"
 _SHARD_NUMBER = re.compile(r"-[0-9]{5}-of-[0-9]{5}")
 
@@ -36,7 +36,8 @@ class ModelSave:
         self._folder = folder
         self._name = name
         self._rank = rank
-        attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")  # torchrun's store outlives its workers
+        # The key includes the restart count, since torchrun's store outlives its workers.
+        attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
         self._key = f"hf_decentral/models/{attempt}/{os.path.realpath(folder)!a}"
         self._store: Any = dist.distributed_c10d._get_default_store() if dist.is_initialized() else None
 
@@ -57,7 +58,8 @@ class ModelSave:
     def _write(self, write: Callable[[str], object]) -> list[str]:
         """Replace the files atomically, since another worker may be loading them, and return their names."""
         with write_files_atomically(self._folder) as staged:
-            with suppress(FileNotFoundError):  # PEFT updates an existing one
+            # An existing model card is copied, since PEFT updates it rather than writing a new one.
+            with suppress(FileNotFoundError):
                 shutil.copyfile(self._folder / _MODEL_CARD, staged / _MODEL_CARD)
             write(str(staged))
             names = [str(path.relative_to(staged)) for path in staged.rglob("*") if path.is_file()]
@@ -65,19 +67,26 @@ class ModelSave:
         return names
 
     def _announce(self, names: list[str]) -> None:
-        stamps = {name: stamp for name in names if (stamp := _read_stamp(self._folder / name))}
-        with suppress(dist.DistError):  # the store's process has ended
+        """Publish the identities of the written files, by which other workers recognize a shared disk."""
+        identities = {}
+        for name in names:
+            identity = _read_file_identity(self._folder / name)
+            if identity:
+                identities[name] = identity
+        # The process that hosts the store may have ended.
+        with suppress(dist.DistError):
             if self._store is not None:
-                self._store.append(self._key, json.dumps([self._rank, self._name, stamps]) + "\n")
+                self._store.append(self._key, json.dumps([self._rank, self._name, identities]) + "\n")
 
     def _is_done(self) -> bool:
-        saves = self._list_saves() if self._rank else []
+        """Return whether another worker has made this save on this worker's disk."""
+        saves = self._list_announced_saves() if self._rank else []
         writers = {rank for rank, name, _ in saves if name == self._name}
-        # Any of a writer's saves shows its disk, since a later one may have replaced this one.
-        files = (file for rank, _, stamps in saves if rank in writers for file in stamps.items())
-        return any(_read_stamp(self._folder / name) == stamp for name, stamp in files)
+        # All of a writer's saves are compared, since a later one may have replaced the files of this one.
+        files = (file for rank, _, identities in saves if rank in writers for file in identities.items())
+        return any(_read_file_identity(self._folder / name) == identity for name, identity in files)
 
-    def _list_saves(self) -> list[tuple[int, str, dict[str, list[int]]]]:
+    def _list_announced_saves(self) -> list[tuple[int, str, dict[str, list[int]]]]:
         try:
             if self._store is not None and self._store.check([self._key]):
                 return [json.loads(line) for line in self._store.get(self._key).splitlines()]
@@ -86,7 +95,7 @@ class ModelSave:
         return []
 
 
-def _read_stamp(path: Path) -> list[int] | None:
+def _read_file_identity(path: Path) -> list[int] | None:
     """Return what tells a file from a copy on another disk; None if it does not exist."""
     with suppress(OSError):
         status = path.stat()
@@ -98,19 +107,21 @@ def _read_stamp(path: Path) -> list[int] | None:
 def _lock_folder(folder: Path) -> Iterator[bool]:
     """Wait for the folder's lock. Yield False if its holder has removed it, so the caller must try again."""
     folder.mkdir(parents=True, exist_ok=True)
-    path = folder / _LOCK
-    is_current = False
-    with path.open("a") as file:  # NFS locks only files that are open for writing
+    path = folder / _LOCK_FILE
+    is_locked = False
+    # The file is opened for writing, since NFS locks no other files.
+    with path.open("a") as file:
         try:
             fcntl.flock(file, fcntl.LOCK_EX)
-        except OSError:  # this file system has no locks
-            is_current = True
+        # This file system has no locks, so the save continues without one.
+        except OSError:
+            is_locked = True
         with suppress(OSError):
-            is_current = is_current or os.path.samestat(os.fstat(file.fileno()), path.stat())
+            is_locked = is_locked or os.path.samestat(os.fstat(file.fileno()), path.stat())
         try:
-            yield is_current
+            yield is_locked
         finally:
-            if is_current:
+            if is_locked:
                 path.unlink(missing_ok=True)
 
 

@@ -36,8 +36,8 @@ from hf_decentral.utils.patching import temporarily_set_attributes
 logger = logging.getLogger(__name__)
 SHARDING = (DistributedType.FSDP, DistributedType.DEEPSPEED, DistributedType.MEGATRON_LM)
 _is_suspended = ContextVar("is_suspended", default=False)
-# How many saves of each module are in progress; a rescue saves from another thread.
-_saving_parts = Counter[int]()
+# Saves in progress are counted for each module, since a save after a machine failure uses another thread.
+_active_saves_by_module = Counter[int]()
 _saving_lock = threading.Lock()
 
 
@@ -53,7 +53,8 @@ class ModelSaver:
         self._is_enabled = False
         self._rank = 0
         self._steps = 0
-        self._calls = Counter[tuple[str, str]]()  # since the last step, by folder and kind
+        # The saves since the last optimizer step are counted by folder and kind.
+        self._save_counts = Counter[tuple[str, str]]()
         self._step_hook: object = None
 
     def attach(self, accelerator: Accelerator) -> None:
@@ -65,17 +66,20 @@ class ModelSaver:
             return
         self._step_hook = self._step_hook or register_optimizer_step_post_hook(self._count_step)
         install_wrappers(accelerator, partial(_save_accelerator_model, accelerator))
-        if transformers := sys.modules.get("transformers"):
-            is_older = not hasattr(transformers.PreTrainedModel, "should_save_on_this_rank")
-            _patch_save_pretrained(transformers.PreTrainedModel, writes_on_all_ranks=is_older)
-        if peft := sys.modules.get("peft"):
+
+        transformers = sys.modules.get("transformers")
+        if transformers:
+            lacks_rank_check = not hasattr(transformers.PreTrainedModel, "should_save_on_this_rank")
+            _patch_save_pretrained(transformers.PreTrainedModel, writes_on_all_ranks=lacks_rank_check)
+        peft = sys.modules.get("peft")
+        if peft:
             _patch_save_pretrained(peft.PeftModel, writes_on_all_ranks=True)
 
     @_disable_dynamo
     def _count_step(self, *_: object) -> None:
-        # Saves are numbered from the last step, so that those of rank 0 alone do not shift later ones.
+        # The numbering restarts at each step, so that a save on rank 0 alone does not shift later numbers.
         self._steps += 1
-        self._calls.clear()
+        self._save_counts.clear()
 
     def can_save(self, model: torch.nn.Module, folder: Any, state_dict: dict[str, Any] | None = None) -> bool:
         """Return whether :meth:`save` applies. Otherwise the library saves, or reports what is wrong."""
@@ -92,21 +96,27 @@ class ModelSaver:
             kind: what is saved, since several things may go into one folder.
             is_required: whether the library would write on this rank too. If not, a failure only warns.
         """
-        declare_output_folder(folder)  # the library sees only the folder in which it is staged
-        self._calls[call := (os.path.realpath(folder), kind)] += 1
-        save = ModelSave(Path(folder), f"{kind} {self._steps} {self._calls[call]}", self._rank)
+        # The final folder is declared here, since the library sees only a temporary one.
+        declare_output_folder(folder)
+        call = (os.path.realpath(folder), kind)
+        self._save_counts[call] += 1
+        save = ModelSave(Path(folder), f"{kind} {self._steps} {self._save_counts[call]}", self._rank)
+
         is_required = is_required or self._rank == 0
         if self.shares_disk and not is_required:
             save.wait_for_writer()
         try:
             with suspend_model_saver():
                 save.complete(write)
-        except (OSError, RuntimeError, SafetensorError) as error:  # torch reports a full disk as RuntimeError
+        # torch reports a full disk as a RuntimeError.
+        except (OSError, RuntimeError, SafetensorError) as error:
             if is_required:
                 raise
             logger.warning(
                 "%s was not saved on %s (%s). To load it there, make room or give another folder.",
-                *(folder, get_machine()[0], error),
+                folder,
+                get_machine()[0],
+                error,
             )
 
 
@@ -124,18 +134,20 @@ def suspend_model_saver() -> Iterator[None]:
 
 
 @cache
-def _patch_save_pretrained(owner: Any, writes_on_all_ranks: bool) -> None:
+def _patch_save_pretrained(model_class: Any, writes_on_all_ranks: bool) -> None:
     """Patch the class, since a script also saves models that it makes after training, as by merging."""
-    original = owner.save_pretrained
+    original = model_class.save_pretrained
     signature = inspect.signature(original)
 
     @wraps(original)
     def save_pretrained(self: torch.nn.Module, save_directory: Any, *args: Any, **kwargs: Any) -> Any:
-        given = signature.bind(self, save_directory, *args, **kwargs).arguments | kwargs
-        is_local = not (given.get("push_to_hub") or given.get("distributed_checkpoint"))
-        is_wanted = given.get("is_main_process", True)
+        arguments = signature.bind(self, save_directory, *args, **kwargs).arguments | kwargs
+        is_local = not (arguments.get("push_to_hub") or arguments.get("distributed_checkpoint"))
+        is_main_process = arguments.get("is_main_process", True)
         if not (
-            is_wanted and is_local and model_saver.can_save(self, save_directory, given.get("state_dict"))
+            is_main_process
+            and is_local
+            and model_saver.can_save(self, save_directory, arguments.get("state_dict"))
         ):
             return original(self, save_directory, *args, **kwargs)
 
@@ -143,10 +155,10 @@ def _patch_save_pretrained(owner: Any, writes_on_all_ranks: bool) -> None:
             with allow_save_pretrained_on_any_rank(self):
                 original(self, folder, *args, **kwargs)
 
-        kind = f"{type(self).__name__} {given.get('selected_adapters')} {given.get('variant')}"
+        kind = f"{type(self).__name__} {arguments.get('selected_adapters')} {arguments.get('variant')}"
         return model_saver.save(kind, save_directory, write, writes_on_all_ranks)
 
-    owner.save_pretrained = save_pretrained
+    model_class.save_pretrained = save_pretrained
 
 
 @wraps_method(AcceleratorLayer.MODEL_SAVES, "save_model")
@@ -161,7 +173,8 @@ def _save_accelerator_model(
     if not model_saver.can_save(model, save_directory):
         original(model, save_directory, *args, **kwargs)
         return
-    weights = accelerator.get_state_dict(model)  # a collective under gossip, so also if another rank writes
+    # Every rank gets the weights even if another one writes, since this is a collective under gossip.
+    weights = accelerator.get_state_dict(model)
 
     def write(folder: str) -> None:
         with temporarily_set_attributes(accelerator, get_state_dict=lambda _: weights, save=_write_weights):
@@ -184,16 +197,18 @@ def allow_save_pretrained_on_any_rank(model: torch.nn.Module) -> Iterator[None]:
 
     Transformers writes on rank 0 only, so other disks would get no weights.
     """
-    parts = [part for part in model.modules() if hasattr(type(part), "should_save_on_this_rank")]
+    modules = [module for module in model.modules() if hasattr(type(module), "should_save_on_this_rank")]
     with _saving_lock:
-        _saving_parts.update(map(id, parts))
-        for part in parts:
-            vars(part)["should_save_on_this_rank"] = bool
+        _active_saves_by_module.update(map(id, modules))
+        for module in modules:
+            # The method gets is_main_process, which bool() returns unchanged.
+            vars(module)["should_save_on_this_rank"] = bool
     try:
         yield
     finally:
         with _saving_lock:
-            _saving_parts.subtract(map(id, parts))
-            for part in parts:
-                if not _saving_parts[id(part)]:
-                    del _saving_parts[id(part)], vars(part)["should_save_on_this_rank"]
+            _active_saves_by_module.subtract(map(id, modules))
+            for module in modules:
+                if not _active_saves_by_module[id(module)]:
+                    del _active_saves_by_module[id(module)]
+                    del vars(module)["should_save_on_this_rank"]

@@ -33,9 +33,12 @@ from hf_decentral.utils.method_wrappers import AcceleratorLayer, install_wrapper
 
 logger = logging.getLogger(__name__)
 _POLL_SECONDS = 0.25
-_ANSWER_SECONDS = 20.0  # threads answer during a step, however long it is; torchrun kills after 30 s
-_WAIT_SECONDS = 1.0  # a step that has waited less for its exchange is not interrupted
-_NEVER = -1  # the answer of a process that has left its training loop
+# The ranks' threads answer even during a long step. The wait stays below torchrun's 30 s until it kills.
+_ANSWER_SECONDS = 20.0
+# After a signal, an exchange is aborted only if a step has waited this long for it.
+_WAIT_SECONDS = 1.0
+# A process that has left its training loop proposes this in place of a step.
+_NO_STEP = -1
 
 
 class Preempted(SystemExit):
@@ -65,39 +68,44 @@ class StopSignalCoordinator:
         override: signals to handle even if the script has a handler for them.
     """
 
-    _latest: ClassVar[StopSignalCoordinator | None] = None
-    _postponed: ClassVar[int] = 0
+    _active_instance: ClassVar[StopSignalCoordinator | None] = None
+    _deferred_signal: ClassVar[int] = 0
 
     def __init__(self, override: Collection[int] = ()) -> None:
         # An earlier loop without end_training() still holds the handlers.
-        if StopSignalCoordinator._latest is not None:
-            StopSignalCoordinator._latest.close()
-        tokens = _gather_from_ranks(uuid.uuid4().hex)  # the store may outlive a restart of the workers
+        if StopSignalCoordinator._active_instance is not None:
+            StopSignalCoordinator._active_instance.close()
+
+        # The key is unique, since the store may outlive a restart of the workers.
+        tokens = _gather_from_ranks(uuid.uuid4().hex)
         self._key = f"hf_decentral/stop/{tokens[0]}"
-        self._size = len(tokens)
-        self._rank = dist.get_rank() if self._size > 1 else 0
+        self._world_size = len(tokens)
+        self._rank = dist.get_rank() if self._world_size > 1 else 0
         self._lock = threading.Lock()
-        self._wake = threading.Event()
-        self._decided = threading.Event()
-        self._ending = threading.Event()
+        self._wake_thread = threading.Event()
+        self._stop_step_decided = threading.Event()
+        self._stopping = threading.Event()
         self._step = 0
-        self._stop_step = _NEVER
-        self._answered = self.closed = False
-        self._cause: tuple[int, int] | None = None  # rank and signal
+        self._stop_step = _NO_STEP
+        self._has_proposed_step = False
+        self.closed = False
+        # The source is the rank that got the signal, and the signal's number.
+        self._signal_source: tuple[int, int] | None = None
         self._problem = "the launcher's store does not answer"
-        self._missing: tuple[int, ...] = ()
+        self._missing_ranks: tuple[int, ...] = ()
         self._thread: threading.Thread | None = None
+
         self.signals = DeferredSignalHandler(override)
-        self.signals.received = self.signals.received or StopSignalCoordinator._postponed
-        StopSignalCoordinator._postponed = 0
-        if self._size > 1:
+        self.signals.received = self.signals.received or StopSignalCoordinator._deferred_signal
+        StopSignalCoordinator._deferred_signal = 0
+        if self._world_size > 1:
             store = dist.distributed_c10d._get_default_store()
             self._thread = threading.Thread(
                 target=self._coordinate_stop, args=(store,), name="preemption", daemon=True
             )
             self._thread.start()
-        StopSignalCoordinator._latest = self
-        stopping.set_stop_signal_callback(lambda: self._answered or bool(self.signals.received))
+        StopSignalCoordinator._active_instance = self
+        stopping.set_stop_signal_callback(lambda: self._has_proposed_step or bool(self.signals.received))
         atexit.register(self.close)
 
     def should_stop(self) -> bool:
@@ -107,22 +115,23 @@ class StopSignalCoordinator:
             PeerLost: there was a signal, and a process did not answer.
         """
         with self._lock:
-            if self.closed or not (self._answered or self.signals.received):
+            if self.closed or not (self._has_proposed_step or self.signals.received):
                 self._step += 1
                 return False
         if self._thread is None:
-            self._cause = (0, self.signals.received)
+            self._signal_source = (0, self.signals.received)
             return True
-        self._wake.set()
-        if not self._decided.wait(_ANSWER_SECONDS + 5) or self._problem:
+        self._wake_thread.set()
+        if not self._stop_step_decided.wait(_ANSWER_SECONDS + 5) or self._problem:
             error = PeerLost(
                 f"no checkpoint could be saved after a signal: {self._problem}",
                 "all workers agree on a step and save together",
                 "resume from the last checkpoint",
-                self._missing,
+                self._missing_ranks,
                 -1,
             )
-            error.is_consequence = False  # or the launcher would report an orderly stop
+            # The launcher must report this as a failure, not as an orderly stop.
+            error.is_consequence = False
             raise error
         self._step += 1
         return self._step == self._stop_step
@@ -132,8 +141,8 @@ class StopSignalCoordinator:
 
         If ``save`` returns the checkpoint's folder, the log names it.
         """
-        rank, number = self._cause or (self._rank, signal.SIGTERM)
-        self._ending.set()
+        rank, number = self._signal_source or (self._rank, signal.SIGTERM)
+        self._stopping.set()
         try:
             last_round.agree_on_pending_exchanges(_gather_from_ranks)
             with stopping.saving_final_checkpoint():
@@ -142,17 +151,21 @@ class StopSignalCoordinator:
                 name = signal.Signals(number).name
                 where = folder or "the checkpoint"
                 logger.warning("Stopped by %s on worker %d. Resume from %s.", name, rank, where)
-            _gather_from_ranks(None)  # a launcher ends the other processes as soon as one exits
-            if marker := os.environ.get(SAVED_VARIABLE):
-                with suppress(OSError):  # the stop then counts as unsaved
+            # All ranks wait here, since a launcher ends the other processes as soon as one exits.
+            _gather_from_ranks(None)
+            marker = os.environ.get(SAVED_VARIABLE)
+            if marker:
+                # Without the marker, the launcher reports the stop as unsaved.
+                with suppress(OSError):
                     Path(marker).touch()
         finally:
             self.close()
-        raise (PreemptedByKeyboardInterrupt if number == signal.SIGINT else Preempted)(128 + number)
+        error_class = PreemptedByKeyboardInterrupt if number == signal.SIGINT else Preempted
+        raise error_class(128 + number)
 
     def defer_signal_to_next_training(self) -> None:
         """Keep a stop signal that arrived as training ended, so that the next training stops after a step."""
-        StopSignalCoordinator._postponed = self.signals.received
+        StopSignalCoordinator._deferred_signal = self.signals.received
 
     def close(self) -> None:
         """Restore the signal handlers and end the threads."""
@@ -163,27 +176,28 @@ class StopSignalCoordinator:
         atexit.unregister(self.close)
         self.signals.close()
         if self._thread is not None:
-            self._wake.set()
-            self._ending.set()
+            self._wake_thread.set()
+            self._stopping.set()
             self._thread.join(_ANSWER_SECONDS)
 
     def _coordinate_stop(self, store: Any) -> None:
         """Agree with all ranks on the step to stop at, then abort communication that delays it too long."""
         self._agree_on_stop_step(store)
-        if self._stop_step != _NEVER and not self._ending.wait(_get_timeout_after_signal()):
-            while not self._ending.wait(_POLL_SECONDS):
+        if self._stop_step != _NO_STEP and not self._stopping.wait(_get_timeout_after_signal()):
+            while not self._stopping.wait(_POLL_SECONDS):
                 last_round.abort_slow_exchanges(_WAIT_SECONDS)
 
     def _agree_on_stop_step(self, store: Any) -> None:
         """Wait for a stop signal on any rank, then agree through ``store`` on the step to stop at."""
         try:
             while not (self.closed or self.signals.received or store.check([self._key])):
-                self._wake.wait(_POLL_SECONDS)
+                self._wake_thread.wait(_POLL_SECONDS)
             if not (self.closed or self.signals.received) and self._choose_stop_step(store.get(self._key)):
-                return  # another process has finished, and may take the store with it
+                # Another process has finished its training, and the store may end with that process.
+                return
             with self._lock:
-                self._answered = True
-                step = _NEVER if self.closed else self._step + 1
+                self._has_proposed_step = True
+                step = _NO_STEP if self.closed else self._step + 1
             store.append(self._key, f"{self._rank},{step},{self.signals.received:d} ")
             deadline = time.monotonic() + _ANSWER_SECONDS
             while (
@@ -192,10 +206,11 @@ class StopSignalCoordinator:
                 and time.monotonic() < deadline
             ):
                 time.sleep(_POLL_SECONDS / 5)
-        except RuntimeError as error:  # training itself does not need the store
+        # The error matters only after a signal, since training itself does not need the store.
+        except RuntimeError as error:
             self._problem = f"the launcher's store is gone ({summarize_distributed_error(error)})"
         finally:
-            self._decided.set()
+            self._stop_step_decided.set()
 
     def _choose_stop_step(self, rank_reports: bytes) -> bool:
         """Choose the highest step that any rank reported as the step at which all stop.
@@ -204,13 +219,13 @@ class StopSignalCoordinator:
         """
         answers = [tuple(map(int, answer.split(b","))) for answer in rank_reports.split()]
         steps = {rank: step for rank, step, _ in answers}
-        if _NEVER not in steps.values():
-            self._missing = tuple(rank for rank in range(self._size) if rank not in steps)
-            if self._missing:
-                self._problem = f"no answer from worker {', '.join(map(str, self._missing))}"
+        if _NO_STEP not in steps.values():
+            self._missing_ranks = tuple(rank for rank in range(self._world_size) if rank not in steps)
+            if self._missing_ranks:
+                self._problem = f"no answer from worker {', '.join(map(str, self._missing_ranks))}"
                 return False
             self._stop_step = max(steps.values())
-            self._cause = next((rank, number) for rank, _, number in answers if number)
+            self._signal_source = next((rank, number) for rank, _, number in answers if number)
         self._problem = ""
         return True
 
@@ -221,7 +236,8 @@ class AccelerateLoopSignalHandler:
     def __init__(self, accelerator: Accelerator) -> None:
         self._accelerator = accelerator
         self._active: StopSignalCoordinator | None = None
-        shield_loader_workers_from_signals()  # they start before the first check
+        # This cannot wait for the first check, since the loader's workers start before it.
+        shield_loader_workers_from_signals()
 
     def exit_if_preempted(self, save: str | os.PathLike[str] | Callable[[], object] | None) -> None:
         """Save a checkpoint and exit if a stop signal arrived; implements ``plugin.exit_if_preempted``."""
@@ -236,7 +252,7 @@ class AccelerateLoopSignalHandler:
         if self._active is None or self._active.closed:
             self._active = StopSignalCoordinator()
             install_wrappers(accelerator, self._close_and_end_training)
-        # Gradients of an unfinished accumulation window are in no checkpoint.
+        # A stop waits for the end of gradient accumulation, since a checkpoint holds no gradients.
         if accelerator.sync_gradients and self._active.should_stop():
             self._active.save_and_exit(self.make_save_function(save))
 

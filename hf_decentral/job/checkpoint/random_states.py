@@ -28,7 +28,8 @@ def was_saved_by_one_process(folder: Path) -> bool:
 
 
 def _read_state(path: Path) -> dict[str, Any]:
-    from accelerate.utils import load  # the launcher does not load torch
+    # The import is local, since the launcher uses this module without loading torch.
+    from accelerate.utils import load
 
     return dict(load(path, map_location="cpu"))
 
@@ -37,9 +38,11 @@ def guard_random_state(path: Path, copy_name: str | None = None) -> None:
     """Rewrite a file so that it stops a stock job. Write its state also as ``copy_name``, if one is given."""
     from hf_decentral.optimizers.export_guard import save_guarded
 
-    if not path.is_file():  # a script has turned that part of the save off
+    # The file is missing if a script has turned that part of the save off.
+    if not path.is_file():
         return
-    save_guarded(state := _read_state(path), path)
+    state = _read_state(path)
+    save_guarded(state, path)
     if copy_name:
         # A single process saves the state of its device, and each of several a list for all devices.
         for key in state.keys() - set(_HOST_GENERATORS):

@@ -69,7 +69,10 @@ class RescueFolder:
     def find(cls) -> RescueFolder | None:
         """Return this worker's folder, or None if its launcher does not use one."""
         name = os.environ.get(FOLDER_VARIABLE)
-        return folder if name and (folder := cls(name)).path.is_dir() else None
+        if not name:
+            return None
+        folder = cls(name)
+        return folder if folder.path.is_dir() else None
 
     def write_status(self, status: WorkerSaveStatus) -> None:
         """Replace this worker's status."""

@@ -62,9 +62,11 @@ def write_state(state: Any, path: Path) -> None:
         local = to_local(item).detach()
         return {_SHARD: local, "shape": list(item.shape), "placements": _describe_placements(item)}
 
-    # Mapping drops the modules' versions from a state dict, so an unsharded one is left alone.
+    # tree_map drops the modules' versions from a state dict, so an unsharded state is left alone.
+    if tree_any(is_dtensor, state):
+        state = tree_map_only(is_dtensor, encode, state)
     with SummedFile(path) as file:
-        torch.save(tree_map_only(is_dtensor, encode, state) if tree_any(is_dtensor, state) else state, file)
+        torch.save(state, file)
 
 
 def make_reference(file_name: str, index: int) -> dict[str, Any]:

@@ -18,8 +18,10 @@ from torch.utils.data._utils import worker as loader_worker
 
 from hf_decentral.utils.launched import FOLDER_VARIABLE
 
-SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1)  # the last is SLURM's usual notice
-_DUPLICATE_SECONDS = 0.25  # a terminal and a wrapper process may both deliver one Ctrl-C
+# SLURM jobs usually get SIGUSR1 as a notice before their time limit.
+SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1)
+# Signals within this time count as one, since a terminal and a wrapper may both deliver one Ctrl-C.
+_DUPLICATE_SECONDS = 0.25
 _worker_loop = loader_worker._worker_loop
 
 
@@ -31,7 +33,8 @@ def is_save_on_signal_enabled() -> bool:
 def _has_default_handler(signum: int) -> bool:
     """Return whether a signal still has its default handler, and may be taken over."""
     if signum == signal.SIGINT and hasattr(sys, "ps1"):
-        return False  # in a notebook or a REPL, an interrupt must never end the process
+        # In a notebook or a REPL, an interrupt must never end the process.
+        return False
     return signal.getsignal(signum) in (signal.SIG_DFL, signal.default_int_handler)
 
 
@@ -41,12 +44,13 @@ class DeferredSignalHandler:
     Signals that the script handles or ignores are left to it, unless they are listed in ``override``.
     """
 
-    never_raises = True  # read by engine.bucket.uninterrupted
+    # This tells gossip that it need not hold this handler back while it updates the weights.
+    never_raises = True
 
     def __init__(self, override: Collection[int] = ()) -> None:
         self.received = 0
         self._pid = os.getpid()
-        self._previous: dict[int, Any] = {}
+        self._previous_handlers: dict[int, Any] = {}
         numbers = [
             number
             for number in SIGNALS
@@ -54,64 +58,76 @@ class DeferredSignalHandler:
         ]
         if not numbers or threading.current_thread() is not threading.main_thread():
             return
+
         # Python runs no handler while the main thread waits in a collective, but it writes to this socket.
-        self._reader, self._writer = socket.socketpair()
-        self._writer.setblocking(False)
-        self._other_wakeup = signal.set_wakeup_fd(self._writer.fileno())
-        if self._other_wakeup != -1:  # asyncio's
-            signal.set_wakeup_fd(self._other_wakeup)
-        self._previous = {number: signal.signal(number, self) or signal.SIG_DFL for number in numbers}
+        self._wakeup_reader, self._wakeup_writer = socket.socketpair()
+        self._wakeup_writer.setblocking(False)
+        self._previous_wakeup_fd = signal.set_wakeup_fd(self._wakeup_writer.fileno())
+        # Another library, such as asyncio, has a wakeup file descriptor already, and keeps it.
+        if self._previous_wakeup_fd != -1:
+            signal.set_wakeup_fd(self._previous_wakeup_fd)
+        self._previous_handlers = {
+            number: signal.signal(number, self) or signal.SIG_DFL for number in numbers
+        }
         self._thread = threading.Thread(target=self._listen_for_signals, name="signals", daemon=True)
         self._thread.start()
         os.register_at_fork(after_in_child=self.close)
 
     def __call__(self, number: int, frame: object) -> None:
         """Record signal ``number`` instead of exiting. Python calls this in the main thread."""
-        if not self._previous:  # closed, and reinstalled by code that had replaced this handler
+        # This handler is closed, but code that had replaced it has put it back. The default applies.
+        if not self._previous_handlers:
             signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
             signal.raise_signal(number)
             return
         self.received = self.received or number
-        if self._other_wakeup != -1:
-            self._writer.send(bytes([number]))
+        if self._previous_wakeup_fd != -1:
+            self._wakeup_writer.send(bytes([number]))
 
     def _is_installed_for(self, signum: int) -> bool:
         return signal.getsignal(signum) is self
 
     def _listen_for_signals(self) -> None:
         """Record signals from the wakeup socket, even while the main thread is blocked."""
-        first = 0
-        since = 0.0
-        while number := self._reader.recv(1)[0]:
+        first_signal = 0
+        first_signal_time = 0.0
+        while number := self._wakeup_reader.recv(1)[0]:
             if not self._is_installed_for(number):
                 continue
-            if not first:
-                first = number
-                since = time.monotonic()
+            if not first_signal:
+                first_signal = number
+                first_signal_time = time.monotonic()
                 self.received = self.received or number
                 text = f"{signal.Signals(number).name}: saving after this step; Ctrl-C now exits at once.\n"
-                with suppress(OSError):  # Ctrl-C also ends a `tee` that reads this
-                    if FOLDER_VARIABLE not in os.environ:  # our launcher says what a signal does
+                # The write may fail, since Ctrl-C also ends a `tee` that reads the output.
+                with suppress(OSError):
+                    # `hf-decentral launch` prints such a notice itself.
+                    if FOLDER_VARIABLE not in os.environ:
                         os.write(2, text.encode())
-            # torchrun passes a second Ctrl-C on as SIGTERM. Two SIGTERMs are a scheduler's and a launcher's.
-            elif signal.SIGINT in (first, number) and time.monotonic() - since > _DUPLICATE_SECONDS:
+            # A second Ctrl-C exits at once; torchrun passes it on as SIGTERM. Two SIGTERMs do not, since a
+            # scheduler and a launcher may each send one.
+            elif (
+                signal.SIGINT in (first_signal, number)
+                and time.monotonic() - first_signal_time > _DUPLICATE_SECONDS
+            ):
                 os._exit(128 + signal.SIGINT)
 
     def close(self) -> None:
         """Restore the previous signal handlers, unless the script has installed others since."""
-        if not self._previous:
+        if not self._previous_handlers:
             return
-        for number, handler in self._previous.items():
+        for number, handler in self._previous_handlers.items():
             if self._is_installed_for(number):
                 signal.signal(number, handler)
-        self._previous = {}
-        if (wakeup := signal.set_wakeup_fd(-1)) != self._writer.fileno():
+        self._previous_handlers = {}
+        wakeup = signal.set_wakeup_fd(-1)
+        if wakeup != self._wakeup_writer.fileno():
             signal.set_wakeup_fd(wakeup)
         if os.getpid() == self._pid:
-            self._writer.send(b"\0")
+            self._wakeup_writer.send(b"\0")
             self._thread.join()
-        self._reader.close()
-        self._writer.close()
+        self._wakeup_reader.close()
+        self._wakeup_writer.close()
 
 
 def shield_loader_workers_from_signals() -> None:
@@ -129,7 +145,8 @@ def _run_loader_worker_ignoring_signals(*args: Any, **kwargs: Any) -> None:
     if hasattr(signal, "sigwaitinfo") and psutil.Process().num_threads() == 1:
         signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
         threading.Thread(target=_exit_on_parent_signal, daemon=True).start()
-    else:  # the sender cannot be identified, so at least avoid signals to the process group
+    else:
+        # The sender cannot be identified here, so the loader worker at least leaves the process group.
         os.setpgid(0, 0)
     _worker_loop(*args, **kwargs)
 
@@ -139,4 +156,5 @@ def _exit_on_parent_signal() -> None:
     parent = multiprocessing.parent_process()
     while parent is not None and signal.sigwaitinfo(SIGNALS).si_pid != parent.pid:
         pass
-    os._exit(0)  # as torch's own handler does
+    # torch's own handler also exits with status 0.
+    os._exit(0)

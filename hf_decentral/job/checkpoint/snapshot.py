@@ -27,8 +27,8 @@ if TYPE_CHECKING:
 State = dict[str, Any]
 # Under ZeRO, each trained parameter has this attribute: the slice of its elements that this process updates.
 LOCAL_RANGE = "_hf_decentral_range"
-# Not on the model, which a script may copy or pickle.
-_registered: WeakKeyDictionary[nn.Module, ref[ModelWeights]] = WeakKeyDictionary()
+# The registry is kept outside the model, since a script may copy or pickle the model.
+_weights_by_model: WeakKeyDictionary[nn.Module, ref[ModelWeights]] = WeakKeyDictionary()
 
 
 class ModelWeights:
@@ -40,12 +40,14 @@ class ModelWeights:
     @classmethod
     def find(cls, model: nn.Module) -> ModelWeights:
         """Return what was registered for a model, or else the default."""
-        return (model in _registered and _registered[model]()) or cls(model)
+        reference = _weights_by_model.get(model)
+        registered = reference() if reference else None
+        return registered or cls(model)
 
     def register(self, owner: object) -> None:
         """Make checkpoints reach the model's weights through this object, for as long as ``owner`` exists."""
         vars(owner)["_hf_decentral_weights"] = self
-        _registered[self._model] = ref(self)
+        _weights_by_model[self._model] = ref(self)
 
     def get_local_state(self) -> State:
         """Return what this process holds of the model's state."""
@@ -53,7 +55,8 @@ class ModelWeights:
 
     def gather_state(self, is_receiver: bool, names: Collection[str] | None) -> State:
         """Return the full weights, as :func:`get_full_state_dict` does."""
-        if any(map(is_dtensor, (state := self._read_state(names)).values())):
+        state = self._read_state(names)
+        if any(map(is_dtensor, state.values())):
             return gather_tensors(self._read_state(names, keep_vars=True), is_receiver, gather_tensor)
         return state
 
@@ -111,13 +114,16 @@ def list_frozen_parameter_keys(model: nn.Module, local_tensors: Iterable[torch.T
     the tensors passed in ``local_tensors``.
     """
     local_ids = {id(tensor) for tensor in local_tensors}
-    state = read_local_state(model, keep_vars=True)  # its keys lack the names of checkpointing wrappers
+    # The state dict's keys are needed too, since they omit the names of activation checkpointing wrappers.
+    state = read_local_state(model, keep_vars=True)
     parameters = [*model.named_parameters(remove_duplicate=False)]
     parameters += [(name, p) for name, p in state.items() if isinstance(p, nn.Parameter)]
-    names = [n for n, p in parameters if not (p.requires_grad or id(p) in local_ids or is_worker_local(p))]
-    exact = set(names)
-    within = tuple(f"{name}." for name in names)
-    return {name for name in state if name in exact or name.startswith(within)}
+    names = [
+        key for key, p in parameters if not (p.requires_grad or id(p) in local_ids or is_worker_local(p))
+    ]
+    frozen_names = set(names)
+    frozen_prefixes = tuple(f"{name}." for name in names)
+    return {name for name in state if name in frozen_names or name.startswith(frozen_prefixes)}
 
 
 def read_full_weights(folder: Path) -> State:
@@ -137,7 +143,8 @@ def read_weights_for(model: Any, folder: Path) -> State:
     mapping = getattr(model, "_weight_conversions", None) or get_model_conversion_mapping(model)
     with keep_state_dict_sharded():
         converted = convert(model, saved, mapping)
-        parts = [converted] if isinstance(converted, dict) else converted  # by the version of transformers
+        # Depending on its version, transformers returns one dict or several.
+        parts = [converted] if isinstance(converted, dict) else converted
         return ModelWeights.find(model).select_local_state(item for part in parts for item in part.items())
 
 
@@ -183,7 +190,8 @@ def get_training_loop_state(accelerator: Accelerator) -> State:
         "schedulers": [s.state_dict() for s in accelerator._schedulers],
         "scaler": None if scaler is None else scaler.state_dict(),
         "loaders": [_get_loader_state(loader) for loader in accelerator._dataloaders],
-        # The position in the accumulation window, whose length a resumed run may change.
+        # Only the position within the gradient accumulation is saved, since a resumed run may change its
+        # length.
         "step": accelerator.step % accelerator.gradient_accumulation_steps,
         "random": _get_random_state(accelerator),
     }
@@ -257,24 +265,30 @@ def load_weights_strict(model: nn.Module, state_dict: State) -> None:
     present = read_local_state(model, keep_vars=True)
 
     def identify(name: str) -> int:
-        return to_local(present[name]).data_ptr() or id(present[name])  # an empty shard has no address
+        # An empty shard has no address, so its id stands in.
+        return to_local(present[name]).data_ptr() or id(present[name])
 
     loaded = set(map(identify, state_dict.keys() & present.keys()))
-    if absent := [name for name in missing if identify(name) not in loaded]:
+    absent = [name for name in missing if identify(name) not in loaded]
+    if absent:
         raise KeyError(f"missing weights {absent}")
 
 
 def load_weights_non_strict(model: nn.Module, state_dict: State) -> list[str]:
     """Load weights into a model that may be sharded, and return the keys that ``state_dict`` lacks."""
     current = read_local_state(model)
-    values = copy(state_dict)  # a copy keeps the modules' versions
+    # Unlike dict(), copy() keeps the state dict's metadata with the modules' versions.
+    values = copy(state_dict)
     loaded = ModelWeights.find(model).load_outside_model(values)
     for name in loaded:
         values.pop(name, None)
     values.update({name: shard_like_dtensor(current.get(name), value) for name, value in values.items()})
     missing, unread = model.load_state_dict(values, strict=False)
     # A 4-bit layer saves its scales but cannot load them, so it must have them already.
-    if unexpected := [n for n in unread if n not in current or not current[n].cpu().equal(values[n].cpu())]:
+    unexpected = [
+        key for key in unread if key not in current or not current[key].cpu().equal(values[key].cpu())
+    ]
+    if unexpected:
         raise KeyError(f"unexpected weights {unexpected}")
     return [name for name in missing if name not in loaded]
 
@@ -282,8 +296,10 @@ def load_weights_non_strict(model: nn.Module, state_dict: State) -> list[str]:
 def select_local(param: Any, full: Any) -> Any:
     """Return this process's shard of a parameter's weights or moment, so that the rest can be freed."""
     if not (torch.is_tensor(param) and torch.is_tensor(full)) or full.shape != get_full_shape(param):
-        return full  # loading reports what does not fit
-    if (elements := getattr(param, LOCAL_RANGE, None)) is not None:
+        # A tensor that does not fit is left for load_state_dict() to report.
+        return full
+    elements = getattr(param, LOCAL_RANGE, None)
+    if elements is not None:
         return full.reshape(-1)[elements].clone()
     return shard_like_dtensor(param, full).to(param.device) if param.numel() else full
 
@@ -292,7 +308,8 @@ def shard_like_dtensor(reference: Any, value: torch.Tensor) -> torch.Tensor:
     """Return the tensor ``value``, sharded as the DTensor ``reference`` is; unchanged for a plain tensor."""
     if not is_dtensor(reference) or is_dtensor(value):
         return value
-    from torch.distributed.tensor import distribute_tensor  # takes most of a second
+    # The import is local, since it takes most of a second.
+    from torch.distributed.tensor import distribute_tensor
 
     value = value.to(to_local(reference).device)
     return distribute_tensor(value, reference.device_mesh, reference.placements, src_data_rank=None)

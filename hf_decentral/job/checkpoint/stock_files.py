@@ -1,4 +1,7 @@
-"""The part of a node's backend that knows the library's checkpoint files, as opposed to the workers'."""
+"""Read and write the checkpoint files that a job without this package has too: the *stock* files.
+
+FSDP and DeepSpeed have subclasses, since their files differ.
+"""
 
 from __future__ import annotations
 
@@ -34,8 +37,10 @@ class StockFiles:
     """
 
     optimizer_names: tuple[str, ...] = ("optimizer.pt",)
-    reads_worker_files = follows_edits = True
-    is_scattered = has_master_weights = False
+    reads_worker_files = True
+    follows_edits = True
+    is_scattered = False
+    has_master_weights = False
 
     def __init__(self, accelerator: Accelerator, handler: SyncHandler) -> None:
         self._accelerator = accelerator
@@ -113,8 +118,11 @@ class StockFiles:
         self, folder: Path, model: Any, load_stock: Callable[[], None], has_several_disks: bool
     ) -> None:
         """Load a Trainer's model or adapter. Collective."""
-        if any(folder.glob(f"{FSDP_MODEL}*")) and (weights := snapshot.read_weights_for(model, folder)):
-            snapshot.load_weights_strict(model, weights)  # the stock Trainer refuses such a folder
+        has_fsdp_files = any(folder.glob(f"{FSDP_MODEL}*"))
+        weights = snapshot.read_weights_for(model, folder) if has_fsdp_files else {}
+        if weights:
+            # Without FSDP, the stock Trainer refuses a folder that has FSDP's files.
+            snapshot.load_weights_strict(model, weights)
         else:
             load_stock()
 
@@ -139,13 +147,19 @@ class ForeignFiles(StockFiles):
 
 def describe_restart(folder: Path) -> str:
     """Return the way to start a new run from a checkpoint's weights."""
-    way = f'`from_pretrained("{folder}")`'
+    shards = folder / f"{FSDP_MODEL}_0"
+    path = folder / f"{FSDP_MODEL}.bin"
+    command = f'`from_pretrained("{folder}")`'
     if (folder / "adapter_config.json").is_file():
-        way = f'`PeftModel.from_pretrained(model, "{folder}", is_trainable=True)`'
+        command = f'`PeftModel.from_pretrained(model, "{folder}", is_trainable=True)`'
     elif (folder / "zero_to_fp32.py").is_file() and not any(folder.glob("model*.safetensors")):
-        way = f"`python {folder}/zero_to_fp32.py {folder} {folder} --safe_serialization` and then {way}"
-    elif (shards := folder / f"{FSDP_MODEL}_0").is_dir():
-        way = f"`accelerate merge-weights {shards} {folder}`, the model's config.json there, and then {way}"
-    elif (path := folder / f"{FSDP_MODEL}.bin").is_file() and not (folder / "config.json").is_file():
-        way = f'`model.load_state_dict(torch.load("{path}"))`'
-    return f"start a new run from its weights, with {way}"
+        command = (
+            f"`python {folder}/zero_to_fp32.py {folder} {folder} --safe_serialization` and then {command}"
+        )
+    elif shards.is_dir():
+        command = (
+            f"`accelerate merge-weights {shards} {folder}`, the model's config.json there, and then {command}"
+        )
+    elif path.is_file() and not (folder / "config.json").is_file():
+        command = f'`model.load_state_dict(torch.load("{path}"))`'
+    return f"start a new run from its weights, with {command}"

@@ -113,7 +113,7 @@ class Switch(NamedTuple):
             return "It has no moments to convert."
         before, after = map(conversion.compute_mean_window, (state, converted))
         factor = self.compute_noise(state.get(STATE_KEY, {}).get("step", 0)) * before / after
-        scaled = f", and the noise in the second moment is scaled by {factor:.3g}" * (factor != 1)
+        scaled = f", and the noise in the second moment is scaled by {factor:.3g}" if factor != 1 else ""
         return f"The moments are kept{scaled}."
 
 

@@ -88,7 +88,8 @@ def send_checkpoint_files(
     machines = handler.gather(get_machine())
     me = dist.get_rank()
     senders = name_ranks(sorted({source.rank for source in files.values()}), machines)
-    route = f"{'a part of ' * is_addition}{folder.name} from {senders} to {name_ranks([receiver], machines)}"
+    subject = f"a part of {folder.name}" if is_addition else folder.name
+    route = f"{subject} from {senders} to {name_ranks([receiver], machines)}"
     staged = folder.with_name(f".{folder.name}.receiving")
     repeats = _gather_repeats(handler, folder, files)
     chunks = {name: split_into_chunks(files[name].size, repeats[name], _CHUNK_BYTES) for name in files}

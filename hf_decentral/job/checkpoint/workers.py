@@ -49,11 +49,15 @@ from hf_decentral.sync.replicas.parameters import all_finite, to_local
 from hf_decentral.utils.log import describe_workers, warn_once
 
 CUSTOM_OBJECTS = "decentral_custom_{}.pkl"
-RESIDUALS = "decentral_owed_{}.pt"  # the Trainer's, in place of a worker's file where replicas are equal
-_ADAPTER_FORMAT = "has_adapter_format"  # a manifest without this key is older than that format
-CHOSEN_FORMAT = "decentral_format.txt"  # only read: the fifth format's elastic hosts had no manifest
+# Where the replicas are equal, a Trainer saves only its quantization residuals instead of a worker's file.
+RESIDUALS = "decentral_owed_{}.pt"
+# A manifest without this key was written before adapters had their own gradient format.
+_ADAPTER_FORMAT_KEY = "has_adapter_format"
+# This file is only read. Elastic hosts of an earlier release wrote it, since they had no manifest.
+CHOSEN_FORMAT = "decentral_format.txt"
 logger = logging.getLogger(__name__)
-_partial_saves: set[str | None] = set()  # tokens of the saves that have lost a worker's file with its machine
+# These tokens identify the saves of which a worker's file was lost with its machine.
+_saves_with_lost_files: set[str | None] = set()
 
 
 class CheckpointablePlugin(Protocol):
@@ -106,16 +110,19 @@ def write_worker_file(plugin: CheckpointablePlugin, writer: CheckpointWriter, st
         from hf_decentral.job.checkpoint.nodes import drop_common_state
 
         state = drop_common_state(state, plugin.accelerator, plugin.handler.node)
-    # A Trainer has finished its stock files by now.
+    # A Trainer has written its stock files by now, so the worker's file can refer to them.
     if can_refer_to_stock_files(plugin, writer.disks) and (writer.path / TRAINER_STATE).is_file():
         deduplication.drop_shared_rows(state, writer.path)
         if writer.is_writer:
             deduplication.drop_stock_moments(state, writer.path)
     elif plugin.handler.config.mesh is not None and writer.disks == 1:
         deduplication.write_common_state(state, plugin.handler, writer.path, rank)
+
     residuals = collect_residuals(plugin)
-    everything = state | {"owed": residuals} if residuals else state  # the key is part of the format
-    write_state(everything, writer.path / WORKER.format(rank))
+    if residuals:
+        # The key "owed" is part of the stored format.
+        state = state | {"owed": residuals}
+    write_state(state, writer.path / WORKER.format(rank))
 
 
 def collect_residuals(plugin: CheckpointablePlugin) -> list[State]:
@@ -131,7 +138,8 @@ def read_worker_file(plugin: CheckpointablePlugin, folder: Path) -> State:
     """Return the saved state that this worker resumes from, on the CPU."""
     from hf_decentral.job.checkpoint.nodes import add_common_state
 
-    # A tensor that the optimizer kept without copying it would keep a deleted checkpoint on the disk.
+    # The file is memory-mapped only if loading copies its tensors. A mapped tensor that the optimizer kept
+    # would keep a deleted checkpoint on the disk.
     is_copied = plugin.accelerator.device.type != "cpu" or plugin.handler.config.mesh is not None
     state = read_state(folder / WORKER.format(choose_rank_to_load_from(plugin, folder)), mmap=is_copied)
     if is_copied and "optimizers" in state:
@@ -152,7 +160,10 @@ def choose_rank_to_load_from(plugin: CheckpointablePlugin, folder: Path) -> int:
 
 def record_lost_worker_files(manifest: dict[str, Any], are_lost: bool) -> None:
     """Record whether a checkpoint lacks a worker's file on all disks, as after a machine was replaced."""
-    (_partial_saves.add if are_lost else _partial_saves.discard)(manifest.get("token"))
+    if are_lost:
+        _saves_with_lost_files.add(manifest.get("token"))
+    else:
+        _saves_with_lost_files.discard(manifest.get("token"))
 
 
 def has_file_for_each_rank(plugin: CheckpointablePlugin, manifest: dict[str, Any]) -> bool:
@@ -160,10 +171,9 @@ def has_file_for_each_rank(plugin: CheckpointablePlugin, manifest: dict[str, Any
 
     One that has lost a worker's file counts as saved with other numbers.
     """
-    return manifest.get("token") not in _partial_saves and get_saved_world_size(manifest) == (
-        plugin.handler.config.workers,
-        plugin.accelerator.num_processes,
-    )
+    if manifest.get("token") in _saves_with_lost_files:
+        return False
+    return get_saved_world_size(manifest) == (plugin.handler.config.workers, plugin.accelerator.num_processes)
 
 
 def can_resume_exactly(plugin: CheckpointablePlugin, manifest: dict[str, Any]) -> bool:
@@ -218,9 +228,8 @@ def warn_if_replicas_differ(plugin: CheckpointablePlugin, message_prefix: str) -
     """Warn on rank 0 if replicas that should be equal differ; ``message_prefix`` opens the message.
     Collective.
     """
-    if (
-        drifted := plugin.handler.checkpoints.find_drifted_processes()
-    ) and plugin.accelerator.is_main_process:
+    drifted = plugin.handler.checkpoints.find_drifted_processes()
+    if drifted and plugin.accelerator.is_main_process:
         logger.warning(
             "%s: replicas should be equal under All-Reduce, but processes %s differ from the first worker. "
             "Look for what only some workers do: skip a step, change weights, use another learning rate or "
@@ -230,15 +239,17 @@ def warn_if_replicas_differ(plugin: CheckpointablePlugin, message_prefix: str) -
 
 def build_manifest(plugin: CheckpointablePlugin, folder: Path, gather: Gather) -> dict[str, Any]:
     """Return a checkpoint's run metadata; warn of non-finite or unexpectedly unequal weights. Collective."""
-    broken = [worker for worker, finite in enumerate(gather(has_finite_weights(plugin))) if not finite]
-    if broken and plugin.accelerator.is_main_process:
+    non_finite_workers = [
+        worker for worker, finite in enumerate(gather(has_finite_weights(plugin))) if not finite
+    ]
+    if non_finite_workers and plugin.accelerator.is_main_process:
         logger.warning(
             "%s holds weights that are not finite, of workers %s; the last finite checkpoint is kept "
-            "regardless of the limit", folder, broken,
+            "regardless of the limit", folder, non_finite_workers,
         )  # fmt: skip
     warn_if_replicas_differ(plugin, str(folder))
     plugin.stock_files.record_sharding_layout()
-    return describe_run(plugin) | {"finite": not broken}
+    return describe_run(plugin) | {"finite": not non_finite_workers}
 
 
 def has_finite_weights(plugin: CheckpointablePlugin) -> bool:
@@ -252,17 +263,21 @@ def has_finite_weights(plugin: CheckpointablePlugin) -> bool:
 def describe_run(plugin: CheckpointablePlugin) -> dict[str, Any]:
     """Return the entries of a manifest that describe the run."""
     chosen = plugin.handler.state.chosen_formats
-    return {
+    entries: dict[str, Any] = {
         "version": 1,
         "workers": plugin.handler.config.workers,
         "processes": plugin.accelerator.num_processes,
         "topology": plugin.topology,
         "averaging": plugin.averaging,
-        _ADAPTER_FORMAT: True,
-        **({LAYOUT: layout} if (layout := plugin.stock_files.layout) else {}),
-        **({"chosen_formats": chosen} if any(chosen) else {}),
-        **({NODE_RANKS: list(map(list, nodes))} if (nodes := plugin.handler.state.nodes) else {}),
+        _ADAPTER_FORMAT_KEY: True,
     }
+    if plugin.stock_files.layout:
+        entries[LAYOUT] = plugin.stock_files.layout
+    if any(chosen):
+        entries["chosen_formats"] = chosen
+    if plugin.handler.state.nodes:
+        entries[NODE_RANKS] = [list(ranks) for ranks in plugin.handler.state.nodes]
+    return entries
 
 
 def agree_on_saved_formats(plugin: CheckpointablePlugin, folder: Path) -> list[str]:
@@ -270,7 +285,8 @@ def agree_on_saved_formats(plugin: CheckpointablePlugin, folder: Path) -> list[s
 
     The manifest has them, since the workers' files are not read on another number of hosts or after a rescue.
     """
-    if not (choices := list_choices(plugin.averaging)) and not has_adapter_format(plugin.averaging):
+    choices = list_choices(plugin.averaging)
+    if not choices and not has_adapter_format(plugin.averaging):
         return []
     manifest = read_manifest(folder)
     saved = manifest.get("chosen_formats")
@@ -279,16 +295,18 @@ def agree_on_saved_formats(plugin: CheckpointablePlugin, folder: Path) -> list[s
     if not isinstance(saved, list):
         fixed = SyncStrategy.parse(str(manifest.get("topology")), str(manifest.get("averaging")))
         saved = [fixed.gradient_format] * len(plugin.handler.models)
-    saved, is_older, given = plugin.handler.gather(
-        (saved, _ADAPTER_FORMAT not in manifest, manifest.get("averaging"))
+    saved, predates_adapter_format, saved_averaging = plugin.handler.gather(
+        (saved, _ADAPTER_FORMAT_KEY not in manifest, manifest.get("averaging"))
     )[0]
-    if given == plugin.averaging == AUTO_FORMAT:
+
+    if saved_averaging == plugin.averaging == AUTO_FORMAT:
         choices += (SPLIT, *ADAPTER_CHOICES)
     elif has_adapter_format(plugin.averaging):
         base_formats = plugin.averaging, *choices
         choices += tuple(name + DENSE for name in base_formats)
-        if is_older and _trains_an_adapter(plugin):
+        if predates_adapter_format and _trains_an_adapter(plugin):
             saved = [name + DENSE if name in base_formats else name for name in saved]
+
     for name in saved:
         if (
             list_choices(plugin.averaging)
@@ -303,7 +321,8 @@ def agree_on_saved_formats(plugin: CheckpointablePlugin, folder: Path) -> list[s
 
 
 def _trains_an_adapter(plugin: CheckpointablePlugin) -> bool:
-    from hf_decentral.sync.allreduce.buckets import get_trainable_shapes  # only quantized runs load them
+    # Only quantized runs need these modules.
+    from hf_decentral.sync.allreduce.buckets import get_trainable_shapes
     from hf_decentral.sync.codecs.gradients.adapters import find_adapter_matrices
 
     return any(find_adapter_matrices(get_trainable_shapes(model)) for model in plugin.handler.models)
@@ -311,23 +330,30 @@ def _trains_an_adapter(plugin: CheckpointablePlugin) -> bool:
 
 def load_handler_state(plugin: CheckpointablePlugin, residuals: Sequence[State], formats: list[str]) -> None:
     """Load each model's residuals, and its format from :func:`agree_on_saved_formats`."""
-    residuals = [{name: deduplication.unpack_residual(x) for name, x in own.items()} for own in residuals]
+    residuals = [
+        {name: deduplication.unpack_residual(packed) for name, packed in model_residuals.items()}
+        for model_residuals in residuals
+    ]
     if not any(formats):
         plugin.handler.load_state_dict(residuals)
         return
-    from hf_decentral.sync.allreduce import choice, mean  # only quantized runs load them
+    # Only quantized runs need these modules.
+    from hf_decentral.sync.allreduce import choice, mean
 
     choices = (mean.encode_choice(plugin.averaging, name) for name in formats)
     plugin.handler.load_state_dict(
-        [a | b for a, b in zip_longest(choices, residuals, fillvalue=dict[str, Any]())]
+        [
+            choice_state | residual_state
+            for choice_state, residual_state in zip_longest(choices, residuals, fillvalue=dict[str, Any]())
+        ]
     )
-    if names := list(filter(None, plugin.handler.state.chosen_formats)):
+    names = [name for name in plugin.handler.state.chosen_formats if name]
+    if names:
         kept = ", ".join(names)
-        is_dense = any(parse_format(name).is_dense for name in names)
-        choice.announce(
-            f"{plugin.averaging} keeps {kept}, as in the checkpoint; --averaging can name another."
-            + " That sends an adapter in up to 6 bits a parameter, as release 0.1 did." * is_dense
-        )
+        message = f"{plugin.averaging} keeps {kept}, as in the checkpoint; --averaging can name another."
+        if any(parse_format(name).is_dense for name in names):
+            message += " That sends an adapter in up to 6 bits a parameter, as release 0.1 did."
+        choice.announce(message)
 
 
 def restore_worker_states(
@@ -362,15 +388,15 @@ def restore_worker_states(
     if exact:
         _restore_shared_model(plugin, folder, state)
     has_other_nodes = manifest.get(NODE_RANKS) != describe_run(plugin).get(NODE_RANKS)
-    # A stream's schedule depends on the machines, and any other topology on the workers.
+    # The plan of streamed gossip depends only on the machines; any other topology depends on the workers.
     keeps_plan = not has_other_nodes or is_stream(str(manifest.get("averaging")))
     plugin.restore_auto_topology(state["optimizers"], exact and keeps_plan)
     if exact and has_other_nodes and has_differing_replicas(manifest):
         _join_replicas_of_node(plugin, folder, state)
     formats = agree_on_saved_formats(plugin, folder)
-    start = "the saved moments"
+    starting_point = "the saved moments"
     if not exact and not can_resume_from_any_rank_file(plugin, manifest):
-        start = _average_worker_states(plugin, folder, state)
+        starting_point = _average_worker_states(plugin, folder, state)
 
     def load_on_rank() -> None:
         apply_state(state, exact)
@@ -381,13 +407,16 @@ def restore_worker_states(
         saved = list_ranks_by_worker(manifest)
         nodes = plugin.handler.state.nodes
         reset = "loaders and random numbers" if "loaders" in state else "random numbers"
+        lost_files_note = ""
+        if manifest.get("token") in _saves_with_lost_files:
+            lost_files_note = ", not all of whose files are on these machines,"
         logger.warning(
             "%s was written by %s%s and is loaded by %s: every worker starts from %s%s",
             folder,
             describe_workers(len(saved), get_saved_world_size(manifest)[1], saved),
-            ", not all of whose files are on these machines," * (manifest.get("token") in _partial_saves),
+            lost_files_note,
             describe_workers(plugin.handler.separate_workers, plugin.accelerator.num_processes, nodes),
-            start,
+            starting_point,
             "" if has_file_for_each_rank(plugin, manifest) else f"; {reset} are reset",
         )
 
@@ -405,13 +434,13 @@ def _join_replicas_of_node(plugin: CheckpointablePlugin, folder: Path, state: St
     """Make ``state`` equal on the processes of a node that is now one worker, and say so. Collective."""
     from hf_decentral.job.checkpoint.nodes import join_replicas
 
-    if (node := plugin.handler.node) is not None:
+    node = plugin.handler.node
+    if node is not None:
         start = join_replicas(state, plugin.accelerator, node)
-        has_gpu_workers = NODE_RANKS not in read_manifest(folder)
-        warn_once(
-            f"{folder} has other workers than these nodes. A node's GPUs continue with their {start}."
-            + " To continue exactly as before, set gossip_between=gpus." * has_gpu_workers
-        )
+        message = f"{folder} has other workers than these nodes. A node's GPUs continue with their {start}."
+        if NODE_RANKS not in read_manifest(folder):
+            message += " To continue exactly as before, set gossip_between=gpus."
+        warn_once(message)
 
 
 def _average_worker_states(plugin: CheckpointablePlugin, folder: Path, state: State) -> str:

@@ -41,7 +41,8 @@ class BackgroundThread:
             self._thread = threading.Thread(
                 target=_run_jobs, args=(self._queue,), name="hf_decentral exchange", daemon=True
             )
-            # Not at exit, where the last exchanges still need the thread.
+            # Garbage collection stops the thread, but the exit does not, since the last exchanges still need
+            # it.
             weakref.finalize(self, self._queue.put, None).atexit = False
             self._thread.start()
         future: Future[T] = Future()
@@ -59,12 +60,15 @@ class BackgroundThread:
         if like is None or not like.is_cuda:
             return self.submit(work)
         device = like.device
-        inputs, done = (torch.cuda.Event(blocking=True) for _ in range(2))  # type: ignore[no-untyped-call]
-        inputs.record(torch.cuda.current_stream(device))
+        inputs_ready = torch.cuda.Event(blocking=True)  # type: ignore[no-untyped-call]
+        done = torch.cuda.Event(blocking=True)  # type: ignore[no-untyped-call]
+        inputs_ready.record(torch.cuda.current_stream(device))
 
         def run() -> T:
             torch.cuda.set_device(device)
-            inputs.synchronize()  # wait_event would hold back the jobs of other threads on this stream
+            # The thread waits rather than the stream, since wait_event() would hold back other threads' jobs
+            # on it.
+            inputs_ready.synchronize()
             with torch.cuda.stream(_get_stream(device.index, lane)):
                 try:
                     return work()
@@ -83,7 +87,8 @@ class BackgroundThread:
         self._thread = None
         self._queue = SimpleQueue()
         if thread is not None and thread is not threading.current_thread():
-            thread.join(_CLOSE_SECONDS)  # it may be waiting for a lost worker
+            # The join has a timeout, since the thread may be waiting for a lost worker.
+            thread.join(_CLOSE_SECONDS)
 
 
 def _run_jobs(queue: _Jobs) -> None:

@@ -265,8 +265,9 @@ class CollectivePipeline:
             raise self._stop
         for done in pending:
             done()
-        for channel in self._channels.values() if recurs else ():
-            channel.expect_again()
+        if recurs:
+            for channel in self._channels.values():
+                channel.expect_again()
 
     def gather_in_shard_group(self, tensor: Tensor) -> Tensor:
         """Gather a small tensor from all processes that share this worker's sharded model, and return the

@@ -30,7 +30,7 @@ class WeightedSumCalculator:
     """Computes weighted sums of equally long vectors; on a CPU it allocates only in the first call."""
 
     def __init__(self) -> None:
-        # Per thread: one may sum shards while another sums pairs.
+        # Each thread has its own scratch tensors, since two threads may compute sums at the same time.
         self._scratch: dict[tuple[int, torch.device], tuple[Tensor, Tensor]] = {}
 
     def __call__(self, terms: Sequence[Tensor], weights: Sequence[float], out: Tensor) -> Tensor:

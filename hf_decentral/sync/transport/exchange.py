@@ -33,7 +33,8 @@ Waits = Sequence[tuple[tuple[int, ...], Any]]
 """Pairs of the peers of an operation and its torch.distributed work handle."""
 
 _POLL_SECONDS = 0.25
-_JOIN_SECONDS = 10.0  # the store of a lost host may block the thread that writes to it
+# Joining the reporting thread has a timeout, since it may be stuck writing to a lost host's store.
+_JOIN_SECONDS = 10.0
 
 
 class UnscaledSum(NamedTuple):
@@ -41,10 +42,12 @@ class UnscaledSum(NamedTuple):
     ``adds_payload`` it is ``weight * (received + payload)``.
     """
 
-    received: Tensor  # a receive buffer, which may be overwritten
+    # This is a receive buffer, which the caller may overwrite.
+    received: Tensor
     weight: float
     adds_payload: bool = False
-    is_summed_in_place: bool = False  # an All-Reduce: `received` held the payload when it began
+    # True after an All-Reduce, which has summed into a `received` that held the payload at first.
+    is_summed_in_place: bool = False
 
 
 class PendingExchange:
@@ -65,9 +68,9 @@ class PendingExchange:
         unscaled: Callable[[], UnscaledSum | None] = lambda: None,
     ) -> None:
         self.round = round
-        self._arrive = arrive
-        self._answer = answer
-        self._unscaled = unscaled
+        self._wait_for_messages = arrive
+        self._compute_result = answer
+        self._get_unscaled_sum = unscaled
 
     def wait_for_transfer(self) -> None:
         """Wait until everything is sent and received; the payload may be written afterwards.
@@ -75,21 +78,21 @@ class PendingExchange:
         Raises:
             PeerLost: a worker sent nothing within the deadline, or its connection broke.
         """
-        self._arrive()
+        self._wait_for_messages()
 
     def result(self) -> Tensor:
         """Wait for the messages, and return each local worker's weighted sum of its own and its neighbours'
         payloads, ``[local workers, elements]``.
         """
-        self._arrive()
-        return self._answer()
+        self._wait_for_messages()
+        return self._compute_result()
 
     def wait_for_unscaled_sum(self) -> UnscaledSum | None:
         """Wait for the messages, and return the parts of :meth:`result`, which must not be called then; None
         if the result has no such parts.
         """
-        self._arrive()
-        return self._unscaled()
+        self._wait_for_messages()
+        return self._get_unscaled_sum()
 
 
 class Waiter(Protocol):
@@ -137,23 +140,25 @@ class DeadlineWaiter:
     def __init__(self, notes: WorkerStatusStore, deadline_seconds: float, timed: bool) -> None:
         self._notes = notes
         self._deadline_seconds = deadline_seconds
-        self._timed = timed
-        self._seconds = 0.0
-        self._stalls: deque[tuple[Any, Any]] = deque()  # CUDA events before and after a wait
-        self._owner = threading.get_ident()
-        self._process = os.getpid()
-        self._end_time = math.inf
-        self._active_waits: dict[
-            int, tuple[float, int, tuple[int, ...]]
-        ] = {}  # by thread: start, round, peers
+        self._enforces_deadline = timed
+        self._waited_seconds = 0.0
+        # Each wait of a CUDA stream lies between a pair of events, which time it once it has finished.
+        self._stream_wait_events: deque[tuple[Any, Any]] = deque()
+        self._training_thread_id = threading.get_ident()
+        self._pid = os.getpid()
+        self._shortened_deadline = math.inf
+        # Each thread that is waiting has an entry under its ID, with the start time, the round and the peers.
+        self._active_waits: dict[int, tuple[float, int, tuple[int, ...]]] = {}
         self._is_waiting_for_job = False
-        self._long_seconds = min(NOTE_SECONDS, deadline_seconds / 4)
-        # Not an Event: garbage collection could set it in the thread that holds its lock, and deadlock.
-        self._closed: SimpleQueue[None] = SimpleQueue()
-        weakref.finalize(self, self._closed.put, None).atexit = False
+        self._long_wait_seconds = min(NOTE_SECONDS, deadline_seconds / 4)
+
+        # A queue stands in for an Event. Garbage collection could set an Event in the thread that holds its
+        # lock, and deadlock.
+        self._close_requests: SimpleQueue[None] = SimpleQueue()
+        weakref.finalize(self, self._close_requests.put, None).atexit = False
         self._watcher = threading.Thread(
             target=_report_long_waits_until_closed,
-            args=(weakref.ref(self), self._long_seconds, self._closed),
+            args=(weakref.ref(self), self._long_wait_seconds, self._close_requests),
             name="hf_decentral waits",
             daemon=True,
         )
@@ -163,19 +168,19 @@ class DeadlineWaiter:
     def seconds(self) -> float:
         """Total seconds spent waiting for communication; a CUDA stream's wait counts once it has finished."""
         self._add_finished_stream_waits()
-        return self._seconds
+        return self._waited_seconds
 
     def close(self) -> None:
         """Stop the thread that reports long waits, as garbage collection also does."""
-        self._closed.put(None)
+        self._close_requests.put(None)
         self._watcher.join(_JOIN_SECONDS)
 
     def report_long_wait(self) -> None:
         """Tell the other workers whom this one is waiting for, if a wait has lasted long, so that they do not
         take it for lost.
         """
-        began, round, peers = min(list(self._active_waits.values()), default=(math.inf, -1, ()))
-        if time.perf_counter() - began > self._long_seconds:
+        start_time, round, peers = min(list(self._active_waits.values()), default=(math.inf, -1, ()))
+        if time.perf_counter() - start_time > self._long_wait_seconds:
             self._notes.post_waiting_status(round, peers)
 
     def find_blocking_wait(self) -> tuple[int, tuple[int, ...]]:
@@ -183,7 +188,7 @@ class DeadlineWaiter:
         background job. The round is -1 if it waits for none. Any thread may call it.
         """
         for thread, (_, round, peers) in self._active_waits.copy().items():
-            if thread == self._owner or self._is_waiting_for_job:
+            if thread == self._training_thread_id or self._is_waiting_for_job:
                 return round, peers
         return -1, ()
 
@@ -194,7 +199,7 @@ class DeadlineWaiter:
         """
         for peers, work in waits:
             with record_function("hf_decentral: wait"), self.translate_errors(peers, round):
-                if self._timed and not nccl:
+                if self._enforces_deadline and not nccl:
                     work.wait(timedelta(seconds=min(self._deadline_seconds, self._get_seconds_left())))
                 else:
                     work.wait()
@@ -206,50 +211,54 @@ class DeadlineWaiter:
         :meth:`shorten_deadline` has set one.
         """
         self._check_not_forked()
-        began = time.perf_counter()
-        self._is_waiting_for_job = threading.get_ident() == self._owner
+        start_time = time.perf_counter()
+        self._is_waiting_for_job = threading.get_ident() == self._training_thread_id
         try:
-            while self._get_seconds_left() > _POLL_SECONDS:  # another thread may shorten the deadline
+            # The wait polls, since another thread may shorten the deadline meanwhile.
+            while self._get_seconds_left() > _POLL_SECONDS:
                 with suppress(FutureTimeout):
                     return get_result(_POLL_SECONDS)
             return get_result(self._get_seconds_left())
         except FutureTimeout as error:
-            _, round, peers = min(list(self._active_waits.values()), default=(began, -1, other_workers))
+            _, round, peers = min(list(self._active_waits.values()), default=(start_time, -1, other_workers))
             raise self._notes.make_peer_lost_error(peers, round, "this process ends") from error
         finally:
             self._is_waiting_for_job = False
-            self._add_wait_time(began)
+            self._add_wait_time(start_time)
 
     def time_stream_wait(self, wait: Callable[[], T]) -> T:
         """Call a function that makes the current CUDA stream wait, and time that wait on the GPU."""
-        before, after = (torch.cuda.Event(enable_timing=True) for _ in range(2))  # type: ignore[no-untyped-call]
+        before = torch.cuda.Event(enable_timing=True)  # type: ignore[no-untyped-call]
+        after = torch.cuda.Event(enable_timing=True)  # type: ignore[no-untyped-call]
         before.record()
-        counted = self._seconds
+        seconds_before = self._waited_seconds
         result = wait()
-        self._seconds = counted  # the GPU may have computed while this thread was blocked
+        # The CPU's waiting time is discarded, since the GPU may have computed while this thread was blocked.
+        self._waited_seconds = seconds_before
         after.record()
-        self._stalls.append((before, after))
+        self._stream_wait_events.append((before, after))
         self._add_finished_stream_waits()
         return result
 
     def _add_finished_stream_waits(self) -> None:
-        while self._stalls and self._stalls[0][1].query():
-            before, after = self._stalls.popleft()
-            self._seconds += before.elapsed_time(after) / 1000
+        while self._stream_wait_events and self._stream_wait_events[0][1].query():
+            before, after = self._stream_wait_events.popleft()
+            self._waited_seconds += before.elapsed_time(after) / 1000
 
     def shorten_deadline(self, seconds: float) -> None:
         """Make current and future waits for other workers time out ``seconds`` from now."""
-        self._end_time = time.perf_counter() + seconds
+        self._shortened_deadline = time.perf_counter() + seconds
 
     def _get_seconds_left(self) -> float:
-        return max(0.001, self._end_time - time.perf_counter())  # gloo takes 0 for no deadline at all
+        # The result stays positive, since gloo reads a timeout of 0 as no timeout.
+        return max(0.001, self._shortened_deadline - time.perf_counter())
 
     def _check_not_forked(self) -> None:
-        # The threads that send the messages are not in the child, and the connections are the parent's.
-        if os.getpid() != self._process:
+        # A forked child cannot communicate: it lacks the sending threads, and the connections are its
+        # parent's.
+        if os.getpid() != self._pid:
             raise LaunchError(
-                f"this process is a fork of process {self._process} and asked for an exchange between "
-                "workers",
+                f"this process is a fork of process {self._pid} and asked for an exchange between workers",
                 "only the process that joined the run exchanges anything",
                 "train, evaluate and save in the parent, and end the child by os._exit()",
             )
@@ -260,14 +269,14 @@ class DeadlineWaiter:
         :class:`PeerLost`; ``round`` is the gossip round's number, or -1 for a collective call.
         """
         self._check_not_forked()
-        began = time.perf_counter()
-        self._active_waits[threading.get_ident()] = began, round, peers
+        start_time = time.perf_counter()
+        self._active_waits[threading.get_ident()] = start_time, round, peers
         try:
             yield
         except RuntimeError as error:
             if not is_connection_error(error):
                 raise
-            waited = time.perf_counter() - began
+            waited = time.perf_counter() - start_time
             cause = (
                 f"waited {waited:.1f} s of {self._deadline_seconds:g} s; {summarize_distributed_error(error)}"
             )
@@ -275,21 +284,23 @@ class DeadlineWaiter:
             raise self._notes.make_peer_lost_error(peers, round, cause) from error
         finally:
             self._active_waits.pop(threading.get_ident(), None)
-            self._add_wait_time(began)
+            self._add_wait_time(start_time)
 
-    def _add_wait_time(self, began: float) -> None:
-        """Count the time since ``began`` as waiting, unless this is a background thread."""
-        if threading.get_ident() == self._owner:
-            self._seconds += time.perf_counter() - began
+    def _add_wait_time(self, start_time: float) -> None:
+        """Count the time since ``start_time`` as waiting, unless this is a background thread."""
+        if threading.get_ident() == self._training_thread_id:
+            self._waited_seconds += time.perf_counter() - start_time
 
 
 def _report_long_waits_until_closed(
-    waiter: weakref.ref[DeadlineWaiter], every_seconds: float, closed: SimpleQueue[None]
+    waiter_ref: weakref.ref[DeadlineWaiter], every_seconds: float, closed: SimpleQueue[None]
 ) -> None:
     while True:
         with suppress(Empty):
             return closed.get(timeout=every_seconds)
-        if (watched := waiter()) is None:
+        waiter = waiter_ref()
+        if waiter is None:
             return None
-        watched.report_long_wait()
-        del watched  # or it would live as long as this thread
+        waiter.report_long_wait()
+        # A strong reference would keep the waiter alive as long as this thread.
+        del waiter

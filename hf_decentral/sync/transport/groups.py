@@ -38,9 +38,10 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
 _CONNECT_TIMEOUT = timedelta(seconds=20)
-# Why gloo cannot connect, by default group and network setup. A failed trial takes five times its deadline.
-_gloo_problems: WeakKeyDictionary[Any, dict[tuple[Any, ...], str]] = WeakKeyDictionary()
-_owned: list[tuple[ref[Any], list[ref[Any]]]] = []  # owners and their groups, in the same order on every rank
+# Trials of gloo are cached by default group and network setup, since a failure takes five timeouts.
+_gloo_connection_errors: WeakKeyDictionary[Any, dict[tuple[Any, ...], str]] = WeakKeyDictionary()
+# Each entry has an owner and its process groups. The order is the same on every rank.
+_owned: list[tuple[ref[Any], list[ref[Any]]]] = []
 
 
 @dataclass(frozen=True)
@@ -93,26 +94,31 @@ class TransportGroups:
         backend = get_staged_backend() or get_backend_string_with_gloo()
         all_workers = range(len(layout.ranks_by_worker))
         config = backend or dist.get_backend_config()
-        sharded = len(layout.ranks) > 1 or bool(layout.spare)
+        is_sharded = len(layout.ranks) > 1 or bool(layout.spare)
         shared = None
         if "cpu:gloo" in config and "nccl" in config:
-            shared = dist.group.WORLD if not sharded else None if mesh is None else mesh.get_group()
+            if not is_sharded:
+                shared = dist.group.WORLD
+            elif mesh is not None:
+                shared = mesh.get_group()
         cpu_backend = remove_nccl(backend)
         calls_backend = backend if shared is None and averages_weights else cpu_backend
 
         def new_group(workers: Sequence[int]) -> Any:
             return layout.new_group([workers], timeout, backend)
 
-        shards = create_groups_and_get_own(layout.ranks_by_worker, timeout, cpu_backend) if sharded else None
-        for_rounds = new_group(all_workers) if rounds else None
+        shards = (
+            create_groups_and_get_own(layout.ranks_by_worker, timeout, cpu_backend) if is_sharded else None
+        )
+        gossip_group = new_group(all_workers) if rounds else None
         calls = layout.new_group([all_workers], timeout, calls_backend)
-        relays = [
+        relay_members = [
             (first, *spare) for first, spare in zip(layout.ranks[0], layout.spare, strict=False) if spare
         ]
-        relay = create_groups_and_get_own(relays, timeout, cpu_backend)
+        relay = create_groups_and_get_own(relay_members, timeout, cpu_backend)
         link = None if calls is None else Link.open(calls, is_striped=False)
         return cls(
-            layout, for_rounds, calls, shards, new_group, shared, Channel(link) if link else None, relay
+            layout, gossip_group, calls, shards, new_group, shared, Channel(link) if link else None, relay
         )
 
 
@@ -128,25 +134,32 @@ def get_backend_string_with_gloo() -> str | None:
     config = dist.get_backend_config()
     if "cpu:" in config or not dist.is_gloo_available():
         return None
-    if is_tunnelled():  # ssh joins the hosts' loopbacks
+    # An ssh tunnel connects the hosts' loopback interfaces, so gloo needs no trial.
+    if is_tunnelled():
         return f"cpu:gloo,{config}"
-    # Also a barrier: the trial's short deadline starts when all are here.
-    own = os.environ.get("GLOO_SOCKET_IFNAME"), network.gloo_binds_loopback(), tuple(network.list_addresses())
-    setups = tuple(gather(own))
-    known = _gloo_problems.setdefault(dist.group.WORLD, {})
-    if setups not in known:
-        isolated = {addresses for _, loopback, addresses in setups if loopback}
-        known[setups] = (
-            "several hosts listen on loopback" if len(isolated) > 1 else _find_gloo_connection_error()
-        )
-        if known[setups] and dist.get_rank() == 0:
+
+    local_setup = (
+        os.environ.get("GLOO_SOCKET_IFNAME"),
+        network.gloo_binds_loopback(),
+        tuple(network.list_addresses()),
+    )
+    # This gather is also a barrier, so the trial's short timeout starts only when all ranks are here.
+    setups = tuple(gather(local_setup))
+    errors = _gloo_connection_errors.setdefault(dist.group.WORLD, {})
+    if setups not in errors:
+        loopback_hosts = {addresses for _, binds_loopback, addresses in setups if binds_loopback}
+        if len(loopback_hosts) > 1:
+            errors[setups] = "several hosts listen on loopback"
+        else:
+            errors[setups] = _find_gloo_connection_error()
+        if errors[setups] and dist.get_rank() == 0:
             logger.warning(
                 "gloo cannot connect the workers (%s), so small messages go over %s and stall the GPU. Set "
                 "GLOO_SOCKET_IFNAME to the network interface on every host.",
-                known[setups],
+                errors[setups],
                 config,
             )
-    return None if known[setups] else f"cpu:gloo,{config}"
+    return None if errors[setups] else f"cpu:gloo,{config}"
 
 
 def remove_nccl(backend: str | None) -> str | None:
@@ -165,7 +178,8 @@ def _find_gloo_connection_error() -> str:
     problem = ""
     try:
         trial = dist.new_group(backend="gloo", timeout=_CONNECT_TIMEOUT)
-    except RuntimeError as error:  # NCCL finds an interface by itself, gloo often does not
+    # Gloo often fails to find a network interface where NCCL finds one.
+    except RuntimeError as error:
         problem = summarize_distributed_error(error)
     problems = gather(problem)
     destroy_group(trial)
@@ -176,9 +190,9 @@ def create_and_track_process_groups(create_groups: Callable[[], T], owner: objec
     """Call ``create_groups`` and return its result, recording the process groups that it creates so that they
     can be destroyed once ``owner`` (by default the result) is garbage collected. Collective.
     """
-    before = set(dist.distributed_c10d._world.pg_map)
+    earlier_groups = set(dist.distributed_c10d._world.pg_map)
     result = create_groups()
-    groups = [ref(group) for group in dist.distributed_c10d._world.pg_map if group not in before]
+    groups = [ref(group) for group in dist.distributed_c10d._world.pg_map if group not in earlier_groups]
     _owned.append((ref(result if owner is None else owner), groups))
     return result
 
@@ -188,7 +202,8 @@ def create_ring_group(model: DistributedDataParallel, comm_timeout: float) -> An
     timeout = timedelta(seconds=comm_timeout)
     create = partial(create_groups_and_get_own, [range(dist.get_world_size())], timeout, get_staged_backend())
     group = create_and_track_process_groups(create, owner=model)
-    if model.device_type == "cuda":  # or NCCL would allocate its buffers during backward
+    # A first call makes NCCL allocate its buffers now, rather than during the backward pass.
+    if model.device_type == "cuda":
         dist.all_reduce(torch.zeros(1, device=model.device), group=group)
     return group
 

@@ -1,4 +1,4 @@
-"""See each call of torch.distributed's collectives, under whichever name a script has imported them."""
+"""Intercept each call of torch.distributed's collectives, under whichever name a script has imported them."""
 
 from __future__ import annotations
 
@@ -15,32 +15,32 @@ from torch._compile import _disable_dynamo
 
 from hf_decentral.sync.transport.staged import StagedGroup
 
-# The functions of torch.distributed end in these methods.
+# Every collective function of torch.distributed calls a ProcessGroup method with one of these prefixes.
 _METHOD_PREFIXES = (
     "allgather", "all_gather", "allreduce", "alltoall", "all_to_all", "barrier", "broadcast", "gather",
     "monitored_barrier", "recv", "reduce", "scatter", "send",
 )  # fmt: skip
-_thread = threading.local()
+_thread_state = threading.local()
 
 observers: list[Callable[[str, dist.ProcessGroup], None]] = []
-"""Each gets a call's name and group before anything is sent, and may raise."""
+"""Each observer gets a call's name and group before anything is sent, and may raise."""
 waiting_observers: list[Callable[[str, dist.ProcessGroup], None]] = []
 """Observers that may wait for other ranks, and so come last. They see no asynchronous call."""
 gather_observers: list[Callable[[Tensor, dist.ProcessGroup], None]] = []
-"""Each gets this rank's input of an All-Gather, and its group."""
+"""Each observer gets this rank's input of an All-Gather, and its group."""
 runners: WeakKeyDictionary[Any, Callable[[str, partial[Any]], Any]] = WeakKeyDictionary()
-"""By group, a function that runs its calls, given their name and torch's own call."""
+"""A group's runner executes its collectives in place of torch. It gets the name and torch's own call."""
 
 
 @contextmanager
 def leave_collectives_to_torch() -> Iterator[None]:
     """Hide this thread's collectives inside the context. All ranks must hide the same ones."""
-    before = getattr(_thread, "is_hidden", False)
-    _thread.is_hidden = True
+    was_hidden = getattr(_thread_state, "is_hidden", False)
+    _thread_state.is_hidden = True
     try:
         yield
     finally:
-        _thread.is_hidden = before
+        _thread_state.is_hidden = was_hidden
 
 
 def is_blocking(call: partial[Any]) -> bool:
@@ -50,24 +50,32 @@ def is_blocking(call: partial[Any]) -> bool:
 
 def intercept(name: str, group: Any, call: partial[Any]) -> Any:
     """Show a call to the observers, and run it."""
-    if getattr(_thread, "is_hidden", False):
+    if getattr(_thread_state, "is_hidden", False):
         return call()
-    # A staged group also gets the calls of C++, such as DDP's broadcasts in a forward pass.
-    if not (isinstance(group, StagedGroup) and name == "broadcast" and not is_blocking(call)):
+
+    # Observers skip the broadcasts that a staged group gets from C++, such as DDP's in a forward pass.
+    is_internal = isinstance(group, StagedGroup) and name == "broadcast" and not is_blocking(call)
+    if not is_internal:
         is_async = any(getattr(item, "asyncOp", False) for item in (*call.args, *call.keywords.values()))
-        for observe in observers if is_async else (*observers, *waiting_observers):
+        notified = observers if is_async else observers + waiting_observers
+        for observe in notified:
             observe(name, group)
     if name.lstrip("_").startswith(("allgather", "all_gather")):
-        _show_gathered_tensors(group, call)
-    with leave_collectives_to_torch():  # one collective may call others
+        _notify_gather_observers(group, call)
+    # A collective may call others, which must not be intercepted again.
+    with leave_collectives_to_torch():
         return runners[group](name, call) if group in runners else call()
 
 
-def _show_gathered_tensors(group: dist.ProcessGroup, call: partial[Any]) -> None:
-    for inputs in call.args[2:3]:  # after the group and the outputs; a gather of objects has none
-        for tensor in [inputs] if isinstance(inputs, Tensor) else inputs:
-            for observe in gather_observers:
-                observe(tensor, group)
+def _notify_gather_observers(group: dist.ProcessGroup, call: partial[Any]) -> None:
+    # The inputs follow the group and the outputs. A gather of Python objects has no such argument.
+    if len(call.args) < 3:
+        return
+    inputs = call.args[2]
+    tensors = [inputs] if isinstance(inputs, Tensor) else inputs
+    for tensor in tensors:
+        for observe in gather_observers:
+            observe(tensor, group)
 
 
 @cache

@@ -64,10 +64,12 @@ class ShardLayout:
                 "expected one axis, which runs across the workers",
                 "name it, as in decentralize(optimizer, mesh=mesh['replicate'])",
             )
-        own: tuple[int, ...] = tuple(sorted(mesh.mesh.tolist()))
-        gathered = [own] * dist.get_world_size()
-        if _covers_all_ranks(mesh):  # ranks outside the mesh would never join this gather
-            gathered = gather(own)
+        shard_ranks: tuple[int, ...] = tuple(sorted(mesh.mesh.tolist()))
+        gathered = [shard_ranks] * dist.get_world_size()
+        # The gather needs all ranks, and ranks outside the mesh would never join it.
+        if _covers_all_ranks(mesh):
+            gathered = gather(shard_ranks)
+
         ranks = tuple(sorted(set(gathered)))
         covered = sorted(rank for shard in ranks for rank in shard)
         if len(set(map(len, ranks))) > 1 or covered != list(range(dist.get_world_size())):
@@ -78,13 +80,13 @@ class ShardLayout:
                 "make one mesh of all processes, as init_device_mesh(device, (workers, devices), "
                 "mesh_dim_names=('replicate', 'shard')), and pass mesh['replicate']",
             )
-        if len(own) == 1 < len(ranks):
+        if len(shard_ranks) == 1 and len(ranks) > 1:
             logger.warning(
                 "mesh= has one worker, of %d processes, which trains alone. For several workers, make it as "
                 "init_device_mesh(device, (workers, devices), mesh_dim_names=('replicate', 'shard')).",
                 len(ranks),
             )
-        return cls(ranks, ranks.index(own))
+        return cls(ranks, ranks.index(shard_ranks))
 
     @property
     def ranks_by_worker(self) -> tuple[tuple[int, ...], ...]:
@@ -106,8 +108,8 @@ def _covers_all_ranks(mesh: DeviceMesh) -> bool:
     """Return whether the device mesh that ``mesh`` was sliced from contains all ranks; a mesh of one axis is
     assumed to.
     """
-    whole = getattr(mesh, "_get_root_mesh", lambda: mesh)()
-    return whole.ndim == 1 or whole.size() == dist.get_world_size()
+    root_mesh = getattr(mesh, "_get_root_mesh", lambda: mesh)()
+    return root_mesh.ndim == 1 or root_mesh.size() == dist.get_world_size()
 
 
 def create_groups_and_get_own(
@@ -115,12 +117,13 @@ def create_groups_and_get_own(
 ) -> Any:
     """Create a process group for each list of ranks; return this rank's, or None. Collective."""
     groups = [dist.new_group(list(ranks), timeout=timeout, backend=backend) for ranks in members]
-    own = next((group for group in groups if isinstance(group, dist.ProcessGroup)), None)
-    if own is not None and "cpu:" in dist.get_backend_config(own):
+    own_group = next((group for group in groups if isinstance(group, dist.ProcessGroup)), None)
+
+    if own_group is not None and "cpu:" in dist.get_backend_config(own_group):
         # gloo returns while other ranks still connect. If this rank then exits, they fail or hang.
         # dist.barrier() could choose the GPU, and so create an NCCL communicator.
-        dist.all_reduce(torch.zeros(1, dtype=torch.int32, device="cpu"), group=own)
-    return own
+        dist.all_reduce(torch.zeros(1, dtype=torch.int32, device="cpu"), group=own_group)
+    return own_group
 
 
 def get_staged_backend() -> str | None:
@@ -131,5 +134,6 @@ def get_staged_backend() -> str | None:
 def destroy_group(group: Any) -> None:
     """Destroy a process group, unless it is None or gone. Gloo's threads end with its last reference."""
     if group is not None and dist.is_initialized():
-        with suppress(ValueError):  # destroyed before, alone or with an earlier default group
+        # The group may have been destroyed already, by itself or with an earlier default group.
+        with suppress(ValueError):
             dist.destroy_process_group(group)

@@ -36,11 +36,16 @@ from hf_decentral.sync.transport.link.channel import Channel
 
 MAX_BYTES = 2**31
 _LENGTH = struct.Struct("<Q")
-_HEADER = struct.Struct("<Q?")  # of a gather: the length, and whether an error's text replaces the message
-_INLINE_BYTES = 1015  # sent with the header, so that most gathers take one packet
-_SMALL_BYTES = 2**16  # up to which latency matters more than a copy for each receiver
+# A gather's header holds the message's length, and whether an error's text replaces the message.
+_HEADER = struct.Struct("<Q?")
+# A message's first bytes are sent with its header, so that most gathers take one packet.
+_INLINE_BYTES = 1015
+# Up to this size, low latency matters more than the cost of a copy for each receiver.
+_SMALL_BYTES = 2**16
 _DTYPES = {str(dtype): dtype for dtype in vars(torch).values() if isinstance(dtype, torch.dtype)}
-_SUPPORTED = "numbers, text, bytes, dense tensors, arrays, enums, and containers or dataclasses of them"
+_SUPPORTED_TYPES_TEXT = (
+    "numbers, text, bytes, dense tensors, arrays, enums, and containers or dataclasses of them"
+)
 
 
 def _list_key_value_pairs(mapping: Mapping[Any, Any]) -> list[list[Any]]:
@@ -59,8 +64,9 @@ def _deserialize_array(parts: list[Any]) -> Any:
     return flat.reshape(shape)
 
 
-# Tag: the type, its conversion to simpler values, and the way back. Subclasses precede their bases.
-_TYPES: dict[str, tuple[type, Callable[[Any], Any], Callable[[Any], Any]]] = {
+# Each tag has a type, a function that converts it to simpler values, and one that converts them back.
+# Subclasses precede their bases.
+_TAGGED_TYPES: dict[str, tuple[type, Callable[[Any], Any], Callable[[Any], Any]]] = {
     "size": (torch.Size, list, torch.Size),
     "tuple": (tuple, list, tuple),
     "set": (set, list, set),
@@ -102,51 +108,57 @@ def _list_field_names(data_class: Any) -> list[str] | None:
 
 def _rebuild_dataclass_or_enum(module: str, name: str, values: list[Any]) -> Any:
     """Rebuild an enum, named tuple or dataclass of an imported class, without calling its constructor."""
-    kind: Any = sys.modules[module]
+    record_class: Any = sys.modules[module]
     for part in name.split("."):
-        kind = vars(kind)[part]  # getattr would make lazy modules import
-    names = _list_field_names(kind)
+        # Unlike getattr(), vars() does not make a lazy module import anything.
+        record_class = vars(record_class)[part]
+    names = _list_field_names(record_class)
     if names is None or len(names) != len(values):
         raise TypeError(f"{module}.{name} is not a record of {len(values)} fields")
-    if issubclass(kind, Enum):
-        return kind[values[0]]
-    if issubclass(kind, tuple):
-        return tuple.__new__(kind, values)
-    record = object.__new__(kind)
+    if issubclass(record_class, Enum):
+        return record_class[values[0]]
+    if issubclass(record_class, tuple):
+        return tuple.__new__(record_class, values)
+    record = object.__new__(record_class)
     for field, value in zip(names, values, strict=True):
         object.__setattr__(record, field, value)
     return record
 
 
 def _to_json(value: Any, tensors: dict[str, Tensor]) -> Any:
-    kind = type(value)
-    if value is None or kind in (bool, int, float, str):
+    value_type = type(value)
+    if value is None or value_type in (bool, int, float, str):
         return value
     if isinstance(value, list):
         return [_to_json(item, tensors) for item in value]
     if isinstance(value, Tensor):
-        # As bytes: safetensors lacks some dtypes, and refuses views and shared memory.
+        # Tensors are copied and sent as bytes, since safetensors lacks some dtypes, and refuses views and
+        # shared memory.
         copy = torch.empty(value.shape, dtype=value.dtype, device="cpu").copy_(value.detach())
         key = str(len(tensors))
         tensors[key] = copy.view(-1).view(torch.uint8)
         return {"tensor": [key, str(value.dtype), list(value.shape)]}
-    if (names := _list_field_names(kind)) is not None:
+
+    names = _list_field_names(value_type)
+    if names is not None:
         fields = [_to_json(getattr(value, name), tensors) for name in names]
-        return {"record": [kind.__module__, kind.__qualname__, fields]}
-    for tag, (base, simplify, _) in _TYPES.items():
+        return {"record": [value_type.__module__, value_type.__qualname__, fields]}
+    for tag, (base, simplify, _) in _TAGGED_TYPES.items():
         if isinstance(value, base):
             return {tag: _to_json(simplify(value), tensors)}
     if isinstance(value, int | float | str):
         return value
-    raise TypeError(f"a {kind.__qualname__} cannot be sent")
+    raise TypeError(f"a {value_type.__qualname__} cannot be sent")
 
 
 def encode(value: Any) -> bytes:
     """Serialize a value; raise TypeError for one that only pickle could send."""
     tensors: dict[str, Tensor] = {}
     text = json.dumps(_to_json(value, tensors), separators=(",", ":")).encode()
-    filled = {key: tensor for key, tensor in tensors.items() if tensor.numel()}
-    return b"".join((_LENGTH.pack(len(text)), text, safetensors.torch.save(filled) if filled else b""))
+    nonempty_tensors = {key: tensor for key, tensor in tensors.items() if tensor.numel()}
+    return b"".join(
+        (_LENGTH.pack(len(text)), text, safetensors.torch.save(nonempty_tensors) if nonempty_tensors else b"")
+    )
 
 
 def decode(message: bytes, sender: str = "another worker") -> Any:
@@ -165,18 +177,22 @@ def decode(message: bytes, sender: str = "another worker") -> Any:
             return tensors.pop(key).view(_DTYPES[dtype]).view(shape)
         if isinstance(content, range | Tensor) or (isinstance(content, np.ndarray) and tag != "scalar"):
             raise TypeError(f"a {tag} is not made of a {type(content).__name__}")
-        return _rebuild_dataclass_or_enum(*content) if tag == "record" else _TYPES[tag][2](content)
+        if tag == "record":
+            return _rebuild_dataclass_or_enum(*content)
+        _, _, rebuild = _TAGGED_TYPES[tag]
+        return rebuild(content)
 
     try:
-        end = _LENGTH.size + _LENGTH.unpack_from(message)[0]
-        if end > len(message):
-            raise ValueError(f"it has {len(message)} of at least {end} bytes")
-        tensors = safetensors.torch.load(message[end:]) if end < len(message) else {}
-        return json.loads(message[_LENGTH.size : end], object_hook=restore)
-    except Exception as error:  # each parser has its own errors
+        json_end = _LENGTH.size + _LENGTH.unpack_from(message)[0]
+        if json_end > len(message):
+            raise ValueError(f"it has {len(message)} of at least {json_end} bytes")
+        tensors = safetensors.torch.load(message[json_end:]) if json_end < len(message) else {}
+        return json.loads(message[_LENGTH.size : json_end], object_hook=restore)
+    # JSON, safetensors and numpy each raise their own kinds of errors.
+    except Exception as error:
         raise MismatchError(
             f"the message of {sender} cannot be read ({type(error).__name__}: {error!s:.200})",
-            f"expected {_SUPPORTED}",
+            f"expected {_SUPPORTED_TYPES_TEXT}",
             "run the same version on all hosts, and define classes at the top level of a module that every "
             "worker imports",
         ) from error
@@ -204,16 +220,20 @@ def gather(
     """
     device = device or get_group_device(group)
     try:
-        own = encode(value)
+        encoded = encode(value)
         failed = False
-    except Exception as error:  # the others must not wait for this process
-        own = str(error).encode(errors="replace")[:_INLINE_BYTES]
+    # The error is sent in place of the value, so that the other ranks do not wait for this one.
+    except Exception as error:
+        encoded = str(error).encode(errors="replace")[:_INLINE_BYTES]
         failed = True
-    first = _HEADER.pack(len(own), failed) + own[:_INLINE_BYTES]
+
+    first_frame = _HEADER.pack(len(encoded), failed) + encoded[:_INLINE_BYTES]
     messages = []
     sizes = []
     problems = {}
-    for rank, frame in enumerate(_gather_bytes(first, _HEADER.size + _INLINE_BYTES, group, device, mailbox)):
+    for rank, frame in enumerate(
+        _gather_bytes(first_frame, _HEADER.size + _INLINE_BYTES, group, device, mailbox)
+    ):
         size, failed = _HEADER.unpack_from(frame)
         sizes.append(size)
         messages.append(frame[_HEADER.size :][:size])
@@ -222,12 +242,15 @@ def gather(
     if problems:
         raise MismatchError(
             f"a value cannot be gathered ({join_worker_messages(problems)})",
-            f"expected at most {max_bytes} bytes of {_SUPPORTED}; nothing is pickled",
+            f"expected at most {max_bytes} bytes of {_SUPPORTED_TYPES_TEXT}; nothing is pickled",
             "convert other objects to a dict, and gather large tensors with torch.distributed.all_gather",
         )
+
     if max(sizes) > _INLINE_BYTES:
-        rests = _gather_bytes(own[_INLINE_BYTES:], max(sizes) - _INLINE_BYTES, group, device)
-        messages = [(start + rest)[:size] for start, rest, size in zip(messages, rests, sizes, strict=True)]
+        remainders = _gather_bytes(encoded[_INLINE_BYTES:], max(sizes) - _INLINE_BYTES, group, device)
+        messages = [
+            (start + rest)[:size] for start, rest, size in zip(messages, remainders, sizes, strict=True)
+        ]
     return [decode(message, f"worker {rank}") for rank, message in enumerate(messages)]
 
 
@@ -245,7 +268,8 @@ def _all_gather_small_tensor(tensor: Tensor, group: Any = None) -> Tensor:
     received = tensor.new_zeros((dist.get_world_size(group), *tensor.shape))
     if tensor.is_cpu:
         dist.all_to_all_single(received, tensor.expand_as(received).contiguous(), group=group)
-    else:  # NCCL can reduce on a tree, without buffers for every peer
+    # An All-Reduce lets NCCL use a tree, which needs no buffers for every peer.
+    else:
         received[dist.get_rank(group)] = tensor
         dist.all_reduce(received, group=group)
     return received
@@ -254,19 +278,22 @@ def _all_gather_small_tensor(tensor: Tensor, group: Any = None) -> Tensor:
 def _gather_bytes(
     data: bytes, size: int, group: Any, device: torch.device, mailbox: Channel | None = None
 ) -> list[bytes]:
-    with torch.inference_mode(False):  # gloo's threads cannot write to inference tensors
-        own = torch.frombuffer(bytearray(data.ljust(size, b"\0")), dtype=torch.uint8).to(device)
+    # Inference mode is turned off, since gloo's threads cannot write to inference tensors.
+    with torch.inference_mode(False):
+        local_bytes = torch.frombuffer(bytearray(data.ljust(size, b"\0")), dtype=torch.uint8).to(device)
         if mailbox is not None:
-            received = own.repeat(dist.get_world_size(group), 1)
-            if own.is_cpu:  # without the padding, which a step of streamed gossip would notice
+            received = local_bytes.repeat(dist.get_world_size(group), 1)
+            # CPU messages are sent without their padding, which would slow down a step of streamed gossip.
+            if local_bytes.is_cpu:
                 peers = mailbox.link.peers
-                sends = [(peer, own[: len(data)]) for peer in peers]
-                mailbox.start([(peer, received[peer]) for peer in peers], sends, True, size).wait()
+                sends = [(peer, local_bytes[: len(data)]) for peer in peers]
+                receives = [(peer, received[peer]) for peer in peers]
+                mailbox.start(receives, sends, recurs=True, capacity=size).wait()
             else:
                 mailbox.start_all_to_all(received, received.clone(), recurs=True).wait()
         elif size <= _SMALL_BYTES:
-            received = _all_gather_small_tensor(own, group)
+            received = _all_gather_small_tensor(local_bytes, group)
         else:
-            received = own.new_empty((dist.get_world_size(group), size))
-            rings.all_gather(received, own, group)
+            received = local_bytes.new_empty((dist.get_world_size(group), size))
+            rings.all_gather(received, local_bytes, group)
     return [row.tobytes() for row in received.cpu().numpy()]

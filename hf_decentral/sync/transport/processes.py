@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
 
 _CPU_BACKEND = "gloo"
-_serial = count()
+_transport_numbers = count()
 
 
 class _RoundPeers(NamedTuple):
@@ -70,7 +70,7 @@ def get_backend(device: torch.device, group: Any = None) -> str:
         group: the process group; None: the default one.
     """
     pairs = (pair.partition(":") for pair in dist.get_backend_config(group).split(","))
-    return next((name for kind, _, name in pairs if kind == device.type), "")
+    return next((name for device_type, _, name in pairs if device_type == device.type), "")
 
 
 def get_comm_device(device: torch.device) -> torch.device:
@@ -108,10 +108,11 @@ class ProcessTransport:
         rounds: whether to create the process group for gossip now, rather than in :meth:`prepare`.
 
     Attributes:
+        local: a tuple with the index of this process's worker.
         sent_to: the gossip bytes sent to each worker; they add up to ``sent_bytes``.
         averaged_to: the bytes that :meth:`average_` sent to each worker; not included in ``sent_bytes``.
         name: equal on the processes that share this transport's groups, and on no others.
-        collectives: the gathers and means that this process has entered.
+        collectives: the number of gathers and averages that this process has entered.
 
     Raises:
         ParameterError: a mesh that does not divide the processes into workers.
@@ -129,26 +130,33 @@ class ProcessTransport:
         groups = groups or TransportGroups.open(ShardLayout.from_mesh(mesh), timeout, mesh, rounds=rounds)
         self._owned_groups: TransportGroups | None = groups
         self._layout = groups.layout
-        by_worker = self._layout.ranks_by_worker
-        self.workers = len(by_worker)
+        ranks_by_worker = self._layout.ranks_by_worker
+        self.workers = len(ranks_by_worker)
         self.local: tuple[int, ...] = tuple(
-            k for k, ranks in enumerate(by_worker) if dist.get_rank() in ranks
+            worker for worker, ranks in enumerate(ranks_by_worker) if dist.get_rank() in ranks
         )
-        self.shard_group = by_worker[self.local[0]]
+        self.shard_group = ranks_by_worker[self.local[0]]
+
         self._groups: dict[tuple[int, ...], Any] = {}
-        self._shards: dict[str, ShardAssignment] = {}
-        self._peers: dict[str, _RoundPeers] = {}  # of the prepared rounds, by their key
-        self._nccl = torch.cuda.is_available() and get_backend(torch.device("cuda"), groups.rounds) == "nccl"
-        self._link: Link | None = None  # for the messages of gossip's rounds, unless NCCL sends them
+        self._shard_assignments: dict[str, ShardAssignment] = {}
+        # The peers of each prepared round are cached under the round's fingerprint.
+        self._peers_by_round: dict[str, _RoundPeers] = {}
+        self._uses_nccl = (
+            torch.cuda.is_available() and get_backend(torch.device("cuda"), groups.rounds) == "nccl"
+        )
+        # The link sends gossip's messages over gloo. It is None if the group has only NCCL.
+        self._link: Link | None = None
         if groups.rounds is not None:
             self._set_gossip_process_group(groups.rounds)
-        self.name = f"{next(_serial)}.{self._layout.shard}"
+
+        self.name = f"{next(_transport_numbers)}.{self._layout.shard}"
         self.collectives = 0
         self._notes = WorkerStatusStore(self.local[0], self.name)
         self._waiter = DeadlineWaiter(self._notes, deadline_seconds, timed=True)
-        self._combine = WeightedSumCalculator()
+        self._weighted_sum = WeightedSumCalculator()
         self._background = BackgroundThread()
-        self._buffers: dict[tuple[int, int, torch.dtype], Tensor] = {}
+        self._receive_buffers: dict[tuple[int, int, torch.dtype], Tensor] = {}
+
         self._counter_lock = Lock()
         self.sent_bytes = 0.0
         self.sent_to = [0.0] * self.workers
@@ -177,7 +185,7 @@ class ProcessTransport:
         self._owned_groups = replace(self._process_groups, rounds=group)
         self._groups[tuple(range(self.workers))] = group
         self._link = Link.open(group)
-        if self._nccl:
+        if self._uses_nccl:
             # NCCL connects a group in its first call, which could hang if only some pairs took part.
             joined = torch.zeros(1, device=torch.device("cuda", torch.cuda.current_device()))
             dist.all_reduce(joined, group=group)
@@ -193,25 +201,28 @@ class ProcessTransport:
         for phase in topology.phases:
             self.prepare(phase)
         if topology.period is None:
-            return  # rounds that never repeat are sent point to point
-        shards = find_sharded_rounds(topology)
-        self._shards.update({key: who[self.local[0]] for key, who in shards.items() if self.local[0] in who})
+            # Rounds that never repeat get no groups, and are sent point to point.
+            return
+
+        worker = self.local[0]
+        sharded_rounds = find_sharded_rounds(topology)
+        for fingerprint, assignments in sharded_rounds.items():
+            if worker in assignments:
+                self._shard_assignments[fingerprint] = assignments[worker]
+
         for round in topology.rounds():
-            self._peers[round.fingerprint] = self._find_round_peers(round)
+            self._peers_by_round[round.fingerprint] = self._find_round_peers(round)
             for group in round.groups or ():
-                if (
-                    len(group) > 2
-                    and group not in self._groups
-                    and group[0] not in shards.get(round.fingerprint, ())
-                ):
+                is_new = len(group) > 2 and group not in self._groups
+                if is_new and group[0] not in sharded_rounds.get(round.fingerprint, ()):
                     self._groups[group] = self._process_groups.new_group(group)
 
     def _find_round_peers(self, round: Round) -> _RoundPeers:
-        me = self.local[0]
+        worker = self.local[0]
         return _RoundPeers(
-            round.get_in_neighbours(me),
-            round.get_out_neighbours(me),
-            next((g for g in round.groups or () if me in g), ()),
+            round.get_in_neighbours(worker),
+            round.get_out_neighbours(worker),
+            next((group for group in round.groups or () if worker in group), ()),
         )
 
     def start(self, request: Send, step: int, bucket: int = 0, *, lane: int | None = None) -> PendingExchange:
@@ -220,38 +231,51 @@ class ProcessTransport:
         """
         round = request.round
         bucket = bucket if lane is None else lane
-        peers = (self._peers and self._peers.get(round.fingerprint)) or self._find_round_peers(round)
+        # A fingerprint takes time to compute, so it is read only if rounds have been prepared.
+        peers = self._peers_by_round.get(round.fingerprint) if self._peers_by_round else None
+        if peers is None:
+            peers = self._find_round_peers(round)
         if self._link is None and (peers.senders or peers.receivers):
             check_can_send(request.payload, self._process_groups.rounds)
+
         if request.gathers:
             return self._start_gather(request, peers, step, bucket)
         if not peers.senders and not peers.receivers:
             return PendingExchange(round, lambda: None, partial(get_own_decoded_payload, request))
-        if self._shards and round.fingerprint in self._shards and request.codec is None:
-            return self._start_hierarchical_average(request, self._shards[round.fingerprint], step, bucket)
-        if peers.group in self._groups and request.codec is None:  # a collective cannot sum encoded payloads
+        if self._shard_assignments and round.fingerprint in self._shard_assignments and request.codec is None:
+            return self._start_hierarchical_average(
+                request, self._shard_assignments[round.fingerprint], step, bucket
+            )
+        # An All-Reduce cannot sum payloads that a codec has encoded.
+        if peers.group in self._groups and request.codec is None:
             # torch's All-Reduce would take one connection, and would send half precision as float32.
             if (self._link and self._link.is_striped) or request.payload.dtype in HALF_DTYPES:
-                return self._start_in_shards(request, peers, step, bucket)
+                return self._start_sliced_average(request, peers, step, bucket)
             return self._start_all_reduce(request, peers.group, step, bucket)
         return self._start_point_to_point(request, peers, step, bucket)
 
     def _start_gather(self, request: Send, peers: _RoundPeers, step: int, bucket: int) -> PendingExchange:
         """Start point-to-point messages that arrive side by side in ``request.into``."""
-        me = self.local[0]
+        worker = self.local[0]
         payload = request.payload
         into = cast(Tensor, request.into)
-        inbox = request.view_received(0, me)
-        if me in inbox:
-            inbox.pop(me).copy_(request.view_sent(0, me, me))
-        outbox = [(j, request.view_sent(0, me, j)) for j in peers.receivers]
-        self._add_sent_bytes(sum(box.nbytes for _, box in outbox))
+        inbox = request.view_received(0, worker)
+        if worker in inbox:
+            inbox.pop(worker).copy_(request.view_sent(0, worker, worker))
+        outbox = [(peer, request.view_sent(0, worker, peer)) for peer in peers.receivers]
+        self._add_sent_bytes(sum(message.nbytes for _, message in outbox))
         waits = self._start_sends_and_receives(step, bucket, 0, list(inbox.items()), outbox)
-        arrive = cache(partial(self._wait_for_work, waits, step, payload))
-        return PendingExchange(request.round, arrive, lambda: into)
+        wait_for_messages = cache(partial(self._wait_for_work, waits, step, payload))
+        return PendingExchange(request.round, wait_for_messages, lambda: into)
 
-    def _start_in_shards(self, request: Send, peers: _RoundPeers, step: int, bucket: int) -> PendingExchange:
-        if len(peers.group) == 2:  # as many bytes, in one message
+    def _start_sliced_average(
+        self, request: Send, peers: _RoundPeers, step: int, bucket: int
+    ) -> PendingExchange:
+        """Start averaging a payload over a group, in which each worker sums one slice and sends it to the
+        rest.
+        """
+        # Two workers send as many bytes without slicing, and need only one message each.
+        if len(peers.group) == 2:
             return self._start_point_to_point(request, peers, step, bucket)
         return self._start_hierarchical_average(request, ShardAssignment(peers.group, (), 0.0), step, bucket)
 
@@ -263,38 +287,46 @@ class ProcessTransport:
         buffer = self._get_receive_buffer(bucket, 0, payload, payload.dtype)
         if request.copied_to is None or request.copied_to.data_ptr() != buffer.data_ptr():
             buffer.copy_(payload)
-        others = tuple(j for j in group if j != self.local[0])
+        others = tuple(worker for worker in group if worker != self.local[0])
         with self._waiter.translate_errors(others, step):
             work = dist.all_reduce(buffer, group=self._groups[group], async_op=True)
         self._add_sent_bytes(compute_ring_traffic_factor(len(group)) * buffer.nbytes)
         self._add_ring_all_reduce_bytes(self.sent_to, group, buffer)
-        answer = partial(divide_sum_by_workers, request, buffer, len(group))
-        arrive = cache(partial(self._wait_for_work, [(others, work)], step, payload))
-        unscaled = partial(UnscaledSum, buffer, 1.0 / len(group), is_summed_in_place=True)
-        return PendingExchange(request.round, arrive, answer, unscaled)
+        compute_result = partial(divide_sum_by_workers, request, buffer, len(group))
+        wait_for_messages = cache(partial(self._wait_for_work, [(others, work)], step, payload))
+        get_unscaled_sum = partial(UnscaledSum, buffer, 1.0 / len(group), is_summed_in_place=True)
+        return PendingExchange(request.round, wait_for_messages, compute_result, get_unscaled_sum)
 
     def _start_point_to_point(
         self, request: Send, peers: _RoundPeers, step: int, bucket: int
     ) -> PendingExchange:
         """Start point-to-point messages to and from the neighbours."""
-        me = self.local[0]
+        worker = self.local[0]
         round = request.round
         payload = request.payload
         senders, receivers, _ = peers
-        inbox = [self._get_receive_buffer(bucket, k, payload, payload.dtype) for k in range(len(senders))]
+        inbox = [
+            self._get_receive_buffer(bucket, index, payload, payload.dtype) for index in range(len(senders))
+        ]
         self._add_sent_bytes(len(receivers) * payload.numel() * payload.element_size())
-        outbox = [(j, payload) for j in receivers]
+        outbox = [(peer, payload) for peer in receivers]
         waits = self._start_sends_and_receives(
             step, bucket, 0, list(zip(senders, inbox, strict=True)), outbox
         )
+
+        # The terms of the weighted sum follow the order of their senders, as the inbox does.
         received = iter(inbox)
-        terms = [  # in the order of their senders
-            ((payload if j == me else next(received))[0], weight) for j, weight in round.rows[me]
-        ]
-        answer = partial(sum_received_payloads, request, terms, self._combine)
-        arrive = cache(partial(self._wait_for_work, waits, step, payload))
+        terms = []
+        for peer, weight in round.rows[worker]:
+            tensor = payload if peer == worker else next(received)
+            terms.append((tensor[0], weight))
+        compute_result = partial(sum_received_payloads, request, terms, self._weighted_sum)
+        wait_for_messages = cache(partial(self._wait_for_work, waits, step, payload))
         return PendingExchange(
-            round, arrive, answer, partial(sum_without_scaling, payload, terms, self._combine)
+            round,
+            wait_for_messages,
+            compute_result,
+            partial(sum_without_scaling, payload, terms, self._weighted_sum),
         )
 
     def _start_hierarchical_average(
@@ -304,40 +336,53 @@ class ProcessTransport:
         payload to the other host.
         """
         payload = request.payload
-        count = len(shards.inside)
-        size = compute_shard_length(payload.numel(), count)
-        place = shards.inside.index(self.local[0])
-        mine = min(size, max(0, payload.numel() - place * size))
-        sent = payload.numel() - mine + (count - 1 + bool(shards.across)) * mine
-        self._add_sent_bytes(sent * payload.element_size())
-        space = self._get_receive_buffer(bucket, -1, payload, payload.dtype, (count + 1) * size)[0]
+        host_workers = len(shards.inside)
+        slice_length = compute_shard_length(payload.numel(), host_workers)
+        local_rank = shards.inside.index(self.local[0])
+        own_length = min(slice_length, max(0, payload.numel() - local_rank * slice_length))
+        # The other slices go to their workers. This worker's sum goes back to them, and to the other host.
+        sum_receivers = host_workers if shards.across else host_workers - 1
+        sent_elements = payload.numel() - own_length + sum_receivers * own_length
+        self._add_sent_bytes(sent_elements * payload.element_size())
+        buffer = self._get_receive_buffer(
+            bucket, -1, payload, payload.dtype, (host_workers + 1) * slice_length
+        )[0]
 
-        def swap(phase: int, inbox: Messages, outbox: Messages) -> None:
+        def send_and_receive(phase: int, inbox: Messages, outbox: Messages) -> None:
             self._wait_for_work(
                 self._start_sends_and_receives(step, bucket, phase, inbox, outbox), step, payload
             )
 
-        work = partial(run_sharded_two_host_average, payload[0], shards, place, space, swap, self._combine)
-        arrive = self.run_in_background(work, payload)
-        average = space[: payload.numel()].unsqueeze(0)
+        work = partial(
+            run_sharded_two_host_average,
+            payload[0],
+            shards,
+            local_rank,
+            buffer,
+            send_and_receive,
+            self._weighted_sum,
+        )
+        wait_for_messages = self.run_in_background(work, payload)
+        average = buffer[: payload.numel()].unsqueeze(0)
         into = request.into
         return PendingExchange(
             request.round,
-            arrive,
+            wait_for_messages,
             lambda: average if into is None else into.copy_(average),
             partial(UnscaledSum, average, 1.0),
         )
 
     def _add_sent_bytes(self, sent: float) -> None:
-        with self._counter_lock:  # two threads begin exchanges
+        # Both the training thread and a background thread start exchanges.
+        with self._counter_lock:
             self.sent_bytes += sent
 
     def _add_ring_all_reduce_bytes(
         self, byte_counts: list[float], group: Sequence[int], tensor: Tensor
     ) -> None:
-        following = group[(group.index(self.local[0]) + 1) % len(group)]
+        next_worker = group[(group.index(self.local[0]) + 1) % len(group)]
         with self._counter_lock:
-            byte_counts[following] += compute_ring_traffic_factor(len(group)) * tensor.nbytes
+            byte_counts[next_worker] += compute_ring_traffic_factor(len(group)) * tensor.nbytes
 
     def _start_sends_and_receives(
         self, step: int, bucket: int, phase: int, inbox: Messages, outbox: Messages
@@ -346,15 +391,18 @@ class ProcessTransport:
         tensor)`` pairs, and return their work handles. Empty tensors are skipped.
         """
         tag = tags.compute_round_tag(step, bucket, phase)
-        # Receives first: otherwise the two directions of a link take turns instead of running at once.
-        calls: list[tuple[Any, Tensor, int]] = [(dist.irecv, box, j) for j, box in inbox if box.numel()]
-        calls += [(dist.isend, box, j) for j, box in outbox if box.numel()]
-        peers = tuple(dict.fromkeys(j for _, _, j in calls))
+        # The receives start first. Otherwise the two directions of a link would take turns.
+        calls: list[tuple[Any, Tensor, int]] = [
+            (dist.irecv, tensor, peer) for peer, tensor in inbox if tensor.numel()
+        ]
+        calls += [(dist.isend, tensor, peer) for peer, tensor in outbox if tensor.numel()]
+        peers = tuple(dict.fromkeys(peer for _, _, peer in calls))
         if not calls:
             return ()
         with self._counter_lock:
-            for j, box in outbox:
-                self.sent_to[j] += box.nbytes
+            for peer, tensor in outbox:
+                self.sent_to[peer] += tensor.nbytes
+
         group = self._process_groups.rounds
         on_gpu = calls[0][1].is_cuda
         if on_gpu and get_backend(torch.device("cuda"), group) == _CPU_BACKEND:
@@ -363,16 +411,17 @@ class ProcessTransport:
                 "gloo sends only CPU tensors from one worker to another",
                 "use NCCL: leave out --ddp_backend gloo, or call init_process_group('nccl')",
             )
+
         with self._waiter.translate_errors(peers, step):
-            if self._link is None or (on_gpu and self._nccl):
-                ops = [dist.P2POp(call, box, group=group, group_peer=j) for call, box, j in calls]
+            if self._link is None or (on_gpu and self._uses_nccl):
+                ops = [dist.P2POp(call, tensor, group=group, group_peer=peer) for call, tensor, peer in calls]
                 return [(peers, work) for work in dist.batch_isend_irecv(ops)]
-            start = {dist.irecv: self._link.receive, dist.isend: self._link.send}
-            return [((j,), start[call](box, j, tag)) for call, box, j in calls]
+            link_methods = {dist.irecv: self._link.receive, dist.isend: self._link.send}
+            return [((peer,), link_methods[call](tensor, peer, tag)) for call, tensor, peer in calls]
 
     def _wait_for_work(self, waits: Waits, step: int, like: Tensor) -> None:
         if like.is_cuda:
-            self._run_and_time_stream_wait(partial(self._waiter.wait, waits, step, nccl=self._nccl))
+            self._run_and_time_stream_wait(partial(self._waiter.wait, waits, step, nccl=self._uses_nccl))
         else:
             self._waiter.wait(waits, step)
 
@@ -387,17 +436,17 @@ class ProcessTransport:
     ) -> Tensor:
         """Return a bucket's reusable receive buffer number ``buffer_index``, allocating it on first use."""
         shape = like.shape if length is None else torch.Size((1, length))
-        buffer = self._buffers.get((bucket, buffer_index, dtype))
+        buffer = self._receive_buffers.get((bucket, buffer_index, dtype))
         if buffer is None or buffer.shape != shape or buffer.device != like.device:
             buffer = like.new_empty(shape, dtype=dtype)
-            self._buffers[bucket, buffer_index, dtype] = buffer
+            self._receive_buffers[bucket, buffer_index, dtype] = buffer
         return buffer
 
     def run_in_background(self, work: Callable[[], T], like: Tensor | None = None) -> Callable[[], T]:
         """Start ``work`` in the background, and return a function that waits for its result. It runs on a
         CUDA side stream if NCCL sends tensors on the device of ``like``, and otherwise on a thread.
         """
-        if self._nccl and (like is None or like.is_cuda):
+        if self._uses_nccl and (like is None or like.is_cuda):
             return partial(self._run_and_time_stream_wait, run_on_side_stream(work))
         job = self._background.submit_for(like, work)
         wait = partial(self._waiter.wait_for_job, job, self._list_other_workers())
@@ -429,7 +478,8 @@ class ProcessTransport:
             return
         with self._waiter.translate_errors(self._list_other_workers(), -1):
             collective(tensor, group=group)
-            if tensor.is_cuda:  # NCCL's deadline counts from queueing, so a whole model must not queue up
+            # NCCL's timeout runs from the moment of queueing, so a whole model's tensors must not queue up.
+            if tensor.is_cuda:
                 torch.cuda.current_stream(tensor.device).synchronize()
 
     def _get_user_process_group(self, tensor: Tensor) -> Any:
@@ -439,12 +489,14 @@ class ProcessTransport:
         tensors of the same size and dtype.
         """
         local_description = f"{tensor.numel()} elements of {tensor.dtype}"
-        if others := {
-            worker: sent
-            for worker, sent in enumerate(self.gather(local_description))
-            if sent != local_description
-        }:
-            shown = join_worker_messages({worker: f"{sent!s:.80}" for worker, sent in others.items()})
+        descriptions = self.gather(local_description)
+        mismatches = {
+            worker: f"{description!s:.80}"
+            for worker, description in enumerate(descriptions)
+            if description != local_description
+        }
+        if mismatches:
+            shown = join_worker_messages(mismatches)
             raise MismatchError(
                 f"this worker averages or broadcasts {local_description}, and others do not ({shown})",
                 "all workers make the same collective calls in the same order",
@@ -460,13 +512,15 @@ class ProcessTransport:
         self.collectives += 1
         with self._waiter.translate_errors(self._list_other_workers(), -1):
             values = [] if groups.calls is None else gather(value, groups.calls, mailbox=groups.gathers)
+            # A spare process is in no group of workers, so its worker's first process relays the values.
             return values if groups.relay is None else gather(values, groups.relay)[0]
 
     def gather_in_shard_group(self, value: T) -> list[T]:
         """Gather a Python value from all the processes that share this worker's sharded model. Collective
         among them.
         """
-        if (group := self._process_groups.shards) is None:
+        group = self._process_groups.shards
+        if group is None:
             return [value]
         with self._waiter.translate_errors(self.local, -1):
             return gather(value, group)
@@ -489,12 +543,15 @@ class ProcessTransport:
         as :meth:`gather` keep working.
         Any thread may call it.
         """
-        self.shorten_deadline(0.0)  # a wait for a message that is half sent does not notice the closing
+        # A wait for a partly sent message does not notice a closed connection, so it must time out.
+        self.shorten_deadline(0.0)
         groups = [
             group for members, group in list(self._groups.items()) if group and self.local[0] in members
         ]
-        for link in filter(None, (self._link, *(Link.open(group, is_striped=False) for group in groups))):
-            # Never free them: at exit their destructors would wait for such a message.
+        group_links = [Link.open(group, is_striped=False) for group in groups]
+        for link in filter(None, [self._link, *group_links]):
+            # The groups and backends are leaked on purpose: at exit, their destructors would wait for such a
+            # message.
             ctypes.pythonapi.Py_IncRef(ctypes.py_object([groups, link.abort()]))
 
     def close(self, step: int) -> None:
@@ -511,12 +568,12 @@ class ProcessTransport:
             for group in (*self._groups.values(), groups.calls, groups.shards, groups.relay):
                 destroy_group(group)
             self._groups = {}
-            self._buffers = {}
-            self._combine = WeightedSumCalculator()
+            self._receive_buffers = {}
+            self._weighted_sum = WeightedSumCalculator()
             self._link = None
 
     def _list_other_workers(self) -> tuple[int, ...]:
-        return tuple(j for j in range(self.workers) if j != self.local[0])
+        return tuple(worker for worker in range(self.workers) if worker != self.local[0])
 
 
 def open_transport(comm_timeout: float, mesh: DeviceMesh | None) -> ProcessTransport:

@@ -23,7 +23,7 @@ class Stopwatch:
     def __init__(self) -> None:
         self.on_gpu = False
         self._seconds = 0.0
-        self._spans: deque[tuple[Any, Any]] = deque()
+        self._gpu_intervals: deque[tuple[Any, Any]] = deque()
 
     @property
     def seconds(self) -> float:
@@ -35,11 +35,11 @@ class Stopwatch:
     def is_complete(self) -> bool:
         """Whether :attr:`seconds` includes every interval so far."""
         self._add_finished_gpu_intervals()
-        return not self._spans
+        return not self._gpu_intervals
 
     def _add_finished_gpu_intervals(self) -> None:
-        while self._spans and self._spans[0][1].query():
-            began, ended = self._spans.popleft()
+        while self._gpu_intervals and self._gpu_intervals[0][1].query():
+            began, ended = self._gpu_intervals.popleft()
             self._seconds += began.elapsed_time(ended) / 1000
 
     def record_timestamp(self) -> Any:
@@ -53,7 +53,7 @@ class Stopwatch:
     def add_time_since(self, began: Any) -> None:
         """Add the time since ``began``, a timestamp from :meth:`record_timestamp`, to the total."""
         if self.on_gpu:
-            self._spans.append((began, self.record_timestamp()))
+            self._gpu_intervals.append((began, self.record_timestamp()))
             self._add_finished_gpu_intervals()
         else:
             self._seconds += self.record_timestamp() - began

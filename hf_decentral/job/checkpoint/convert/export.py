@@ -236,7 +236,7 @@ def _widen_model(folder: Path, staged: Path, mean: WorkerMean) -> list[str]:
         )
         path.write_text(json.dumps(config, indent=2) + "\n", encoding="utf-8")
     was_narrow = any(wide[name].dtype != x.dtype for name, x in saved.items())
-    return [sharded_export.ROUNDED] * (was_narrow and not exact)
+    return [sharded_export.ROUNDED] if was_narrow and not exact else []
 
 
 def _read_rescued_shards(folder: Path) -> list[State]:

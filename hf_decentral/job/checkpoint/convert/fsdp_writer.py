@@ -62,7 +62,7 @@ def _merge_groups(optimizer: State) -> None:
 def join_model_shards(folder: Path, staged: Path) -> None:
     """Write the model file of a checkpoint that has only FSDP's sharded state dict."""
     if not (weights := fsdp_format.read_state_dict(folder, fsdp_format.MODEL, staged)):
-        advice = "; its zero_to_fp32.py writes one" * (folder / "zero_to_fp32.py").is_file()
+        advice = "; its zero_to_fp32.py writes one" if (folder / "zero_to_fp32.py").is_file() else ""
         raise UnusableCheckpointError(f"it has no model file{advice}")
     is_adapter = all(name.startswith(PEFT_PREFIX) for name in weights)
     save_weights(weights, staged / (ADAPTER_FILE if is_adapter else get_weights_filename(0, True)))

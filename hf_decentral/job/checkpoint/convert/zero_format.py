@@ -285,8 +285,11 @@ class ZeroWriter:
         for rank in range(self._processes):
             prefix = _RANK.format(rank)
             if self._is_stage_3 or rank == 0:
-                torch.save(self._build_model_file(rank), folder / (prefix * self._is_stage_3 + _MODEL))
-            name = "bf16_" * (self._dtype == torch.bfloat16) + prefix + _OPTIMIZER
+                model_name = prefix + _MODEL if self._is_stage_3 else _MODEL
+                torch.save(self._build_model_file(rank), folder / model_name)
+            name = prefix + _OPTIMIZER
+            if self._dtype == torch.bfloat16:
+                name = f"bf16_{name}"
             torch.save({_ZERO: self._build_optimizer_file(rank, scaler)}, folder / name)
         (folder.parent / LATEST).write_text(folder.name, encoding="utf-8")
 

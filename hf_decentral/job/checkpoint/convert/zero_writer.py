@@ -56,12 +56,16 @@ def write_zero_files(
                 )
             optimizer = _fit_to_optimizer_section(staged, model, optimizer)
         step = optimizer[ENGINE_KEY]["counters"]["global_steps"]
-        tag = f"global_step{step}" if is_trainer else "pytorch_model" + f"_{number}" * bool(number)
+        if is_trainer:
+            tag = f"global_step{step}"
+        else:
+            tag = f"pytorch_model_{number}" if number else "pytorch_model"
         ZeroWriter(model, weights, optimizer, count).write(staged / tag)
         notes = [
             f"Stock ZeRO-{model['stage']} resumes from it on {count} processes; --processes changes that."
         ]
-        notes += [ROUNDED] * (not exact and model["dtype"] != "float32")
+        if not exact and model["dtype"] != "float32":
+            notes.append(ROUNDED)
         fits_any_config = len(model["groups"]) == 1 and optimizer[ENGINE_KEY]["scheduler"]
         if is_trainer and "replaced_optimizer" not in model and not fits_any_config:
             notes.append(_UNKNOWN_SECTION)

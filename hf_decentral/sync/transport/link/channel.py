@@ -24,8 +24,10 @@ from hf_decentral.sync.transport.lost import is_connection_error
 
 Messages = Iterable[tuple[int, Tensor]]
 """Pairs of a peer and the tensor to send to it or to receive from it."""
-_MAX_EARLY_BYTES = 1 << 25  # beyond that, half a round trip is little beside the transfer
-_Slot = tuple[int, int]  # the sender, and the message's bytes
+# Larger messages get no early receive, since half a round trip is little beside their transfer time.
+_MAX_EARLY_BYTES = 1 << 25
+# Messages are told apart by their sender and their size in bytes.
+_MessageKey = tuple[int, int]
 
 
 class Channel:
@@ -41,9 +43,10 @@ class Channel:
         self.link = link
         self._first_tag = first_tag
         self._compresses = compresses
-        self._posted: defaultdict[_Slot, deque[tuple[Tensor, Handle]]] = defaultdict(deque)
-        self._used: Counter[_Slot] = Counter()
-        self._stager = Stager()  # its own, so that no result waits behind another channel's
+        self._posted: defaultdict[_MessageKey, deque[tuple[Tensor, Handle]]] = defaultdict(deque)
+        self._receive_counts: Counter[_MessageKey] = Counter()
+        # Each channel stages its GPU tensors separately, so that no result waits behind another channel's.
+        self._stager = Stager()
         self.sent_bytes = 0
 
     def start(
@@ -68,19 +71,23 @@ class Channel:
     def start_all_to_all(self, output: Tensor, input: Tensor, recurs: bool = False) -> Handle:
         """Start sending part ``k`` of ``input`` to rank ``k``, and receiving its part of ``output``."""
         if not input.is_cuda:
-            return self._start_parts(output, input, recurs)
+            return self._start_cpu_all_to_all(output, input, recurs)
 
-        def start(own: list[Tensor], got: list[Tensor]) -> Callable[[], None]:
-            # Gloo's own deadline may be the shorter one for connecting.
-            return partial(self._start_parts(got[0], own[0], recurs).wait, self.link.timeout)
+        def start(inputs: list[Tensor], outputs: list[Tensor]) -> Callable[[], None]:
+            transfer = self._start_cpu_all_to_all(outputs[0], inputs[0], recurs)
+            # The link's timeout is passed, since gloo's default may be the shorter one for connecting.
+            return partial(transfer.wait, self.link.timeout)
 
         return self._stager.submit(start, [input], [output])
 
-    def _start_parts(self, output: Tensor, input: Tensor, recurs: bool) -> Transfer:
+    def _start_cpu_all_to_all(self, output: Tensor, input: Tensor, recurs: bool) -> Transfer:
         link = self.link
-        received, sent = (x.view(-1).tensor_split(link.size) for x in (output, input))
+        received = output.view(-1).tensor_split(link.size)
+        sent = input.view(-1).tensor_split(link.size)
         received[link.rank].copy_(sent[link.rank])
-        return self.start([(k, received[k]) for k in link.peers], [(k, sent[k]) for k in link.peers], recurs)
+        receives = [(peer, received[peer]) for peer in link.peers]
+        sends = [(peer, sent[peer]) for peer in link.peers]
+        return self.start(receives, sends, recurs)
 
     def send(self, peer: int, tensor: Tensor, capacity: int | None = None) -> Handle:
         """Start to send a tensor. Unless striped, it may be shorter than the receiver's ``capacity``."""
@@ -89,30 +96,34 @@ class Channel:
 
     def receive(self, peer: int, target: Tensor, recurs: bool = False) -> tuple[Tensor, Handle]:
         """Return the buffer and the handle of the next message: an early receive's, or else ``target``."""
-        slot = peer, target.nbytes
-        if recurs:  # before sending: a notice that reaches a rank after its exit resets the connection
-            self._post_early(slot, 2 * (target.nbytes <= _MAX_EARLY_BYTES))
-        self._used[slot] += 1
-        if posted := self._posted[slot]:
+        key = peer, target.nbytes
+        if recurs and target.nbytes <= _MAX_EARLY_BYTES:
+            # The receives of this message and the next are posted before anything is sent. Later, gloo's
+            # notice could reach a peer that has exited, and reset the connection.
+            self._post_early_receives(key, 2)
+        self._receive_counts[key] += 1
+
+        posted = self._posted[key]
+        if posted:
             return posted.popleft()
         return target, self.link.receive(target, peer, self._get_tag(target.nbytes), self._compresses)
 
     def expect_again(self) -> None:
         """Post receives for messages like those since the last call, the latest first."""
-        used = self._used
-        self._used = Counter()
-        room = _MAX_EARLY_BYTES
-        for (peer, size), count in reversed(used.items()):
-            fitting = min(count, room // size) if size else 0
-            self._post_early((peer, size), fitting)
-            room -= fitting * size
+        receive_counts = self._receive_counts
+        self._receive_counts = Counter()
+        bytes_left = _MAX_EARLY_BYTES
+        for (peer, size), count in reversed(receive_counts.items()):
+            num_receives = min(count, bytes_left // size) if size else 0
+            self._post_early_receives((peer, size), num_receives)
+            bytes_left -= num_receives * size
 
     def _get_tag(self, size: int) -> int:
         return self._first_tag + min(size, CHANNEL_TAGS - 1)
 
-    def _post_early(self, slot: _Slot, count: int) -> None:
-        (peer, size) = slot
-        posted = self._posted[slot]
+    def _post_early_receives(self, key: _MessageKey, count: int) -> None:
+        peer, size = key
+        posted = self._posted[key]
         try:
             with hide_from_profiler():
                 while len(posted) < count:
@@ -121,7 +132,8 @@ class Channel:
                         (buffer, self.link.receive(buffer, peer, self._get_tag(size), self._compresses))
                     )
         except RuntimeError as error:
-            if not is_connection_error(error):  # the peer may have finished; if not, the next message raises
+            # A closed connection may only mean that the peer has finished. If not, the next message raises.
+            if not is_connection_error(error):
                 raise
 
 

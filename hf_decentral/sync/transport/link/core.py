@@ -25,7 +25,8 @@ from hf_decentral.utils.launched import read_launch_info
 
 MIN_STRIPE_BYTES = 1 << 13
 _POLL_SECONDS = 0.1
-_MIN_CONNECT_SECONDS = 120.0  # opening many ssh forwards can take longer than a short deadline
+# Connecting has its own minimum timeout, since opening many ssh forwards can take a long time.
+_MIN_CONNECT_SECONDS = 120.0
 
 
 class Handle(Protocol):
@@ -44,8 +45,12 @@ class Transfer(NamedTuple):
 
     def wait(self, timeout: timedelta | None = None) -> None:
         """Wait up to ``timeout`` for each part, by default as long as its group allows."""
+        timeout = timeout or self.timeout
         for work in self.works:
-            work.wait(limit) if (limit := timeout or self.timeout) else work.wait()
+            if timeout:
+                work.wait(timeout)
+            else:
+                work.wait()
         self.finish()
 
 
@@ -56,8 +61,8 @@ class Link:
 
     Args:
         gloo: a gloo backend or its group, which carries the small messages.
-        timeout: its deadline, which the stripes get too.
-        striping: the backends of the same ranks for large messages; they may still be connecting.
+        timeout: that backend's timeout, which also applies to the stripes.
+        striping: the stripes, which are further backends for large messages; they may still be connecting.
         near: the peers on this machine, whose messages are neither striped nor compressed.
 
     Attributes:
@@ -74,7 +79,7 @@ class Link:
         self._gloo = gloo
         self.timeout = timeout
         self._striping = striping
-        self._near = near
+        self._same_machine_peers = near
         self.rank: int = gloo.rank()
         self.size: int = gloo.size()
         self.peers = [peer for peer in range(self.size) if peer != self.rank]
@@ -90,13 +95,17 @@ class Link:
         Args:
             is_striped: False keeps all messages on the group's own connections.
         """
-        if (gloo := find_gloo_backend(group)) is None:
+        gloo = find_gloo_backend(group)
+        if gloo is None:
             return None
         if not is_striped:
-            # Balancing watches the methods of torch's own groups. A staged one starts a thread a send.
-            return cls(group if type(group) is dist.ProcessGroup else gloo, gloo.options._timeout)
+            # Load balancing observes the methods of torch's own groups, so those are used directly.
+            # A staged group would start a thread for each send, so its gloo backend is used instead.
+            sender = group if type(group) is dist.ProcessGroup else gloo
+            return cls(sender, gloo.options._timeout)
+
         machines = list_machines(group)
-        near = [k for k, machine in enumerate(machines) if machine == machines[gloo.rank()]]
+        near = [rank for rank, machine in enumerate(machines) if machine == machines[gloo.rank()]]
         striping = stripes.start_connecting(group, gloo) if needs_stripes(group) else None
         return cls(gloo, gloo.options._timeout, striping, near)
 
@@ -107,10 +116,14 @@ class Link:
             compresses: whether a large message is compressed without loss; the receiver must say the same.
         """
         if tensor.is_cuda:
-            return self._stager.submit(
-                lambda own, _: self.send(own[0], peer, tag, compresses).wait, [tensor], [], False
-            )
-        if not (backends := self._choose_stripes(tensor.nbytes, peer, tag, compresses)):
+
+            def send_cpu_copy(inputs: list[Tensor], _: list[Tensor]) -> Callable[[], object]:
+                return self.send(inputs[0], peer, tag, compresses).wait
+
+            return self._stager.submit(send_cpu_copy, [tensor], [], False)
+
+        backends = self._choose_stripes(tensor.nbytes, peer, tag, compresses)
+        if not backends:
             return cast(Handle, self._get_gloo().send([tensor], peer, tag))
         split = compression.compress_into_parts if compresses else torch.tensor_split
         parts = split(_view_as_bytes(tensor), len(backends))
@@ -120,43 +133,58 @@ class Link:
     def receive(self, tensor: Tensor, peer: int, tag: int, compresses: bool = False) -> Handle:
         """Start to receive into a tensor, which is complete once the returned handle's ``wait`` returns."""
         if tensor.is_cuda:
-            return self._stager.submit(
-                lambda _, own: self.receive(own[0], peer, tag, compresses).wait, [], [tensor], False
-            )
-        if not (backends := self._choose_stripes(tensor.nbytes, peer, tag, compresses)):
+
+            def receive_on_cpu(_: list[Tensor], outputs: list[Tensor]) -> Callable[[], object]:
+                return self.receive(outputs[0], peer, tag, compresses).wait
+
+            return self._stager.submit(receive_on_cpu, [], [tensor], False)
+
+        backends = self._choose_stripes(tensor.nbytes, peer, tag, compresses)
+        if not backends:
             return cast(Handle, self._get_gloo().recv([tensor], peer, tag))
 
-        def post(parts: Iterable[Tensor]) -> list[Handle]:
+        def start_receives(parts: Iterable[Tensor]) -> list[Handle]:
             return [gloo.recv([part], peer, tag) for gloo, part in zip(backends, parts, strict=True)]
 
         message = _view_as_bytes(tensor)
         if not compresses:
-            return Transfer(post(torch.tensor_split(message, len(backends))), timeout=self.timeout)
+            return Transfer(start_receives(torch.tensor_split(message, len(backends))), timeout=self.timeout)
         buffer = compression.allocate_parts(len(message), len(backends))
         return Transfer(
-            post(buffer), partial(compression.decompress_from_parts, buffer, message), self.timeout
+            start_receives(buffer), partial(compression.decompress_from_parts, buffer, message), self.timeout
         )
 
     def _choose_stripes(self, nbytes: int, peer: int, tag: int, compresses: bool) -> list[Any]:
         """Return the backend for each part of a message; none for one that is sent as it is."""
         gloo = self._get_gloo()
         striping = self._striping
-        if (most := nbytes // MIN_STRIPE_BYTES) < 2 or peer in self._near:
+        max_parts = nbytes // MIN_STRIPE_BYTES
+        if max_parts < 2 or peer in self._same_machine_peers:
             return []
-        backends = self._wait_for_stripes(striping) if striping else [gloo] * compresses
-        return [backends[(tag + k) % len(backends)] for k in range(min(most, len(backends)))]
+
+        if striping:
+            backends = self._wait_for_stripes(striping)
+        elif compresses:
+            backends = [gloo]
+        else:
+            return []
+        num_parts = min(max_parts, len(backends))
+        return [backends[(tag + part) % len(backends)] for part in range(num_parts)]
 
     def _wait_for_stripes(self, striping: Future[list[Any]]) -> list[Any]:
         """Return the stripes once they have connected; raise at the deadline, or after :meth:`abort`."""
         deadline = time.monotonic() + max(self.timeout.total_seconds(), _MIN_CONNECT_SECONDS)
         while not (striping.done() or wait([striping], _POLL_SECONDS).done):
+            # This raises if another thread has aborted the link.
             self._get_gloo()
             if time.monotonic() > deadline:
                 raise LinkError("opening its connections timed out")
         return striping.result()
 
     def _get_gloo(self) -> Any:
-        if (gloo := self._gloo) is None:
+        # It is read only once, since another thread may abort the link.
+        gloo = self._gloo
+        if gloo is None:
             raise LinkError("it was closed")
         return gloo
 
@@ -173,8 +201,10 @@ class Link:
         striping = self._striping
         self._gloo = None
         self._striping = None
-        is_connected = striping is not None and striping.done() and not striping.exception()
-        backends = [*filter(None, [gloo]), *(striping.result() if striping and is_connected else ())]
+
+        backends = [gloo] if gloo else []
+        if striping is not None and striping.done() and not striping.exception():
+            backends += striping.result()
         for backend in backends:
             for peer in self.peers:
                 with suppress(RuntimeError):
@@ -196,7 +226,7 @@ def find_gloo_backend(group: dist.ProcessGroup) -> Any:
 
 
 def list_machines(group: dist.ProcessGroup) -> list[int]:
-    """Return the machine of each of a group's ranks. Without the launcher's word, each counts as its own."""
+    """Return the machine of each of a group's ranks. If it is unknown, each rank counts as one."""
     ranks = dist.get_process_group_ranks(group)
     return read_launch_info().list_machines(ranks) or ranks
 

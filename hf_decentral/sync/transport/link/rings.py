@@ -57,7 +57,8 @@ def all_gather(output: Tensor, own: Tensor, group: dist.ProcessGroup | None = No
 
 def sum_(tensor: Tensor, group: dist.ProcessGroup | None = None) -> None:
     """Replace a tensor by its sum over the ranks, bitwise equal on all. Collective."""
-    if (channel := _find_channel(group, tensor.nbytes)) is None:
+    channel = _find_channel(group, tensor.nbytes)
+    if channel is None:
         dist.all_reduce(tensor, group=group)
         return
     values = tensor.cpu().contiguous()
@@ -65,7 +66,8 @@ def sum_(tensor: Tensor, group: dist.ProcessGroup | None = None) -> None:
     parts = values.view(-1).tensor_split(link.size)
     for hop in range(link.size - 1):
         total = parts[(link.rank - hop - 1) % link.size]
-        _swap(channel, arrived := torch.empty_like(total), parts[(link.rank - hop) % link.size])
+        arrived = torch.empty_like(total)
+        _swap(channel, arrived, parts[(link.rank - hop) % link.size])
         total += arrived
     _pass_around(channel, parts, link.rank + 1)
     tensor.copy_(values)

@@ -30,7 +30,8 @@ class HostBuffers:
     def __init__(self, inputs: Sequence[Tensor], outputs: Sequence[Tensor] | None = None) -> None:
         self.targets = list(inputs if outputs is None else outputs)
         self.gpu = next((tensor.device for tensor in (*inputs, *self.targets) if tensor.is_cuda), None)
-        with torch.inference_mode(False), torch.no_grad():  # gloo's threads cannot write to inference tensors
+        # Inference mode is turned off, since gloo's threads cannot write to inference tensors.
+        with torch.inference_mode(False), torch.no_grad():
             self.inputs = [_flatten(_allocate(tensor).copy_(tensor, non_blocking=True)) for tensor in inputs]
             self.outputs = self.inputs if outputs is None else [_flatten(_allocate(t)) for t in outputs]
         self._copied = None
@@ -140,7 +141,9 @@ class Stager:
         self._starter = BackgroundThread()
         self._finisher = BackgroundThread()
         for thread in (self._finisher, self._starter):
-            weakref.finalize(self, thread.close)  # also at exit, which a thread inside torch would abort
+            # The threads are also stopped at exit, since one that is still inside torch would abort the
+            # process.
+            weakref.finalize(self, thread.close)
         self._works: list[weakref.ref[StagedWork]] = []
 
     def list_running_works(self) -> list[StagedWork]:

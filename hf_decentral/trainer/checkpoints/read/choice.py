@@ -79,27 +79,33 @@ def resolve_checkpoint(
         compares: whether this rank compares its disk's files with those of the first.
     """
     resume_from = _reconcile_found_checkpoints(plugin, Path(output_dir), resume_from)
-    auto = resume_from == "auto"
+    is_auto = resume_from == "auto"
     rank = plugin.accelerator.process_index
-    latest = resume_from in RESUME_LATEST and not (auto and Path(resume_from).is_dir())
-    named = Path(resume_from).expanduser() if resume_from and not latest else None
+    wants_latest = resume_from in RESUME_LATEST and not (is_auto and Path(resume_from).is_dir())
+    named_folder = Path(resume_from).expanduser() if resume_from and not wants_latest else None
+
     # A resumed run may have been killed while it rewrote its checkpoint.
-    directory = CheckpointDir(named.parent if named else output_dir, TRAINER_PREFIX)
-    directory.restore_backups(rank, plugin.handler.gather, folder_name=named.name if named else None)
-    if latest:
-        resume_from = _has_checkpoint_to_resume(plugin, Path(output_dir)) or not auto
+    directory = CheckpointDir(named_folder.parent if named_folder else output_dir, TRAINER_PREFIX)
+    directory.restore_backups(
+        rank, plugin.handler.gather, folder_name=named_folder.name if named_folder else None
+    )
+    if wants_latest:
+        resume_from = _has_checkpoint_to_resume(plugin, Path(output_dir)) or not is_auto
     _check_workers_agree_on_resuming(
-        plugin, str((named or Path(output_dir)).absolute()) if resume_from else ""
+        plugin, str((named_folder or Path(output_dir)).absolute()) if resume_from else ""
     )
     if not resume_from:
         return None
-    # True takes the highest step, as in the stock Trainer.
-    folder = named or _require_latest_checkpoint(
-        plugin, CheckpointDir(output_dir, TRAINER_PREFIX, by_run=auto)
+
+    # resume_from_checkpoint=True takes the highest step, as in the stock Trainer; "auto" takes the latest
+    # run.
+    folder = named_folder or _require_latest_checkpoint(
+        plugin, CheckpointDir(output_dir, TRAINER_PREFIX, by_run=is_auto)
     )
     _share_checkpoint_and_best(plugin, folder, compares)
     copies.warn_of_missing_files(folder)
     _warn_of_partial_rescue(folder)
+
     if any(plugin.handler.gather(lacks_averaged_weights(folder))):
         _check_checkpoint_readable(plugin, folder)
         checkpoint.check_ranks_see_same_checkpoint(plugin, folder, read_manifest(folder).get("token"))
@@ -109,7 +115,8 @@ def resolve_checkpoint(
         _check_same_checkpoint_step(plugin, folder)
     if plugin.accelerator.is_local_main_process:
         print_status(f"Loading the checkpoint {folder}.")
-        if (survivor := read_manifest(folder).get(SURVIVOR)) is not None:
+        survivor = read_manifest(folder).get(SURVIVOR)
+        if survivor is not None:
             print_status(
                 f"Worker {survivor} saved it after a machine failure. All workers resume from that one's "
                 "weights and optimizer state, without what the others had not sent yet."
@@ -127,12 +134,12 @@ def _reconcile_found_checkpoints(plugin: DecentralizedPlugin, output: Path, resu
     ]
     named = [Path(str(resume_from)).absolute()] if resume_from else []
     is_in_output = named and named[0].parent == output.absolute() and named[0].name.startswith(TRAINER_PREFIX)
-    own = (
+    local_finding = (
         named[0].name if is_in_output else "",
         named == folders[-1:],
         all(map(is_checkpoint_complete, named)),
     )
-    names, are_last, are_complete = zip(*plugin.handler.gather(own), strict=True)
+    names, are_last, are_complete = zip(*plugin.handler.gather(local_finding), strict=True)
     if names[0] and all(are_last) and (len(set(names) - {""}) > 1 or not all(are_complete)):
         return True
     return resume_from or (str(output / names[0]) if names[0] else None)
@@ -193,7 +200,8 @@ def warn_if_world_size_changed(plugin: DecentralizedPlugin, folder: Path) -> Non
             "gradient_accumulation_steps makes up for it."
         )
         if plugin.settings.same_batch:
-            batch = f"The global batch stays the same{f', if that run had {SAME_BATCH} too' * (saved > 1)}."
+            condition = f", if that run had {SAME_BATCH} too" if saved > 1 else ""
+            batch = f"The global batch stays the same{condition}."
         logger.warning(
             "%s was written by %s and is loaded by %d. %s The optimizer's state is kept, but no quantization "
             "residuals.",
@@ -212,7 +220,8 @@ def _name_findings(plugin: DecentralizedPlugin, findings: list[str]) -> str:
 
 def _check_workers_agree_on_resuming(plugin: DecentralizedPlugin, folder: str) -> None:
     """Raise if only some workers have a folder to resume from. Collective."""
-    if any(folders := plugin.handler.gather(folder)) and not all(folders):
+    folders = plugin.handler.gather(folder)
+    if any(folders) and not all(folders):
         raise CheckpointError(
             f"some workers resume from {_name_findings(plugin, folders)}, and the others start a new run",
             "all workers resume from the same step",

@@ -28,13 +28,16 @@ def warn_of_other_runs(output: Path, checkpoint: str | None, turn: int) -> None:
     directory = CheckpointDir(output, TRAINER_PREFIX, by_run=True)
     saved = list(directory.list_complete_checkpoints().values())
     if saved and not checkpoint and turn == 1:
-        # By its path, since `auto` takes this run as soon as it has saved.
+        # The advice names the checkpoint's path, since `auto` would take this run as soon as it has saved.
         print_status(
             f"This is a new run, which may replace or delete the checkpoints in {output}. To resume instead, "
             f"put {_format_request(max(saved, key=directory.get_recency))} before the command."
         )
     is_highest = saved and checkpoint and saved[-1].absolute() == Path(checkpoint).absolute()
-    if is_highest and (later := [folder for folder in saved[:-1] if _is_of_later_run(folder, saved[-1])]):
+    if not is_highest:
+        return
+    later = [folder for folder in saved[:-1] if _is_of_later_run(folder, saved[-1])]
+    if later:
         warn_once(
             f"{checkpoint} has the highest step, but {later[-1]} was saved after it, by another run. To "
             f"resume that run, put {_format_request(later[-1])} before the command."

@@ -54,7 +54,8 @@ class CheckpointLoader:
         self._trainer = trainer
         self._checkpoints = checkpoints
         self._localize: Callable[[Any], Any] = lambda request: request
-        self.source = Source.STOCK_FILES  # of the latest resume
+        # This records which of a checkpoint's files the latest resume has loaded.
+        self.source = Source.STOCK_FILES
         allow_guarded_files()
 
     def restrict_to_host(self, localize: Callable[[Any], Any]) -> None:
@@ -83,8 +84,11 @@ class CheckpointLoader:
             else:
                 request = self._localize(asked.checkpoint if asked and not call.awaited else request)
                 folder = str(output)
-            compares = checkpoints.has_several_disks and checkpoints.is_writer
-            checkpoint = choice.resolve_checkpoint(plugin, folder, request, checkpoints.is_stock, compares)
+
+            compares_files = checkpoints.has_several_disks and checkpoints.is_writer
+            checkpoint = choice.resolve_checkpoint(
+                plugin, folder, request, checkpoints.is_stock, compares_files
+            )
             if checkpoint and not asked and read_position(Path(checkpoint)).call > call.position.call:
                 warn_once(
                     f"{checkpoint} was saved by a later train() than the one that loads it. To resume each "
@@ -94,11 +98,13 @@ class CheckpointLoader:
                 checkpoint = stack.enter_context(self._export_temporarily(Path(checkpoint), output))
             if checkpoint:
                 plugin.stock_files.check_checkpoint(Path(checkpoint))
+
             self._check_best_model_loads()
             if trainer.args.process_index == 0:
                 earlier_runs.warn_of_other_runs(Path(folder), checkpoint, call.position.call)
                 if checkpoint:
                     earlier_runs.warn_if_adapter_changed(trainer.model, checkpoint)
+
             resumed = call._replace(checkpoint=checkpoint)
             if checkpoint:
                 for observe in resume_observers:

@@ -46,7 +46,7 @@ class ResumedStep:
         self._checkpoints = checkpoints
         self._save_triggers = save_triggers
         self._step_end = step_end
-        self._unfinished: str | None = None
+        self._unfinished_checkpoint: str | None = None
         self._ignore_keys: list[str] | None = None
         self._training = ExitStack()
         self.has_ended_training = False
@@ -54,7 +54,7 @@ class ResumedStep:
     @contextmanager
     def watch(self, checkpoint: str | None, ignore_keys_for_eval: list[str] | None) -> Iterator[None]:
         """Finish the step of ``checkpoint`` before the first epoch of the ``train()`` in this context."""
-        self._unfinished = checkpoint
+        self._unfinished_checkpoint = checkpoint
         self._ignore_keys = ignore_keys_for_eval
         self.has_ended_training = False
         callbacks = self._trainer.callback_handler
@@ -68,8 +68,8 @@ class ResumedStep:
 
     def finish(self) -> None:
         """Do what was due at the checkpoint, unless that is done. Collective."""
-        checkpoint = self._unfinished
-        self._unfinished = None
+        checkpoint = self._unfinished_checkpoint
+        self._unfinished_checkpoint = None
         if checkpoint and self._checkpoints.is_whole_run:
             self.restore_due_work(Path(checkpoint))
             if self._trainer.state.global_step <= self._trainer.state.max_steps:

@@ -31,11 +31,12 @@ from hf_decentral.utils.launched import RANDOM_SEED_VARIABLE
 from hf_decentral.utils.log import warn_once
 
 REPEATED_PREFIX = "repeated-calls-"
-history = defaultdict[str, list[str]](list)  # by output_dir: the stage of each call that counts
+# For each output_dir, this lists a checksum of the settings of each finished or running train() call.
+history = defaultdict[str, list[str]](list)
 
 
 class ResumeRequest(NamedTuple):
-    """What the environment asks for.
+    """The checkpoint that ``HF_DECENTRAL_RESUME`` asks to resume, and the ``train()`` call that must do so.
 
     Attributes:
         checkpoint: the value of ``resume_from_checkpoint`` for the ``call``-th ``train()``.
@@ -77,8 +78,8 @@ class TrainCall(NamedTuple):
         history[self.output] = list(self.position.stages)
 
 
-class _WorkerView(NamedTuple):
-    """What one worker knows at the start of a call."""
+class _WorkerReport(NamedTuple):
+    """What one worker knows at the start of a ``train()`` call, which all workers gather."""
 
     checkpoint: str
     call: str
@@ -100,30 +101,36 @@ def begin_call(trainer: PluginTrainer, output: Path, follows_records: bool) -> I
     gather = trainer.plugin.handler.gather
     stages = history[str(output)]
     folders = CheckpointDir(output, TRAINER_PREFIX).list_complete_checkpoints()
-    saved = {folder: read_position(folder) for folder in folders.values()}
-    variables = os.environ.get(RESUME_VARIABLE, ""), os.environ.get(CALL_VARIABLE, "")
-    last_run = max((position.run for position in saved.values()), default=0)
-    unrecorded = max((step for step, folder in folders.items() if not saved[folder].run), default=0)
-    own = _WorkerView(
-        *variables,
+    saved_positions = {folder: read_position(folder) for folder in folders.values()}
+    last_run = max((position.run for position in saved_positions.values()), default=0)
+    unrecorded_step = max(
+        (step for step, folder in folders.items() if not saved_positions[folder].run), default=0
+    )
+
+    local_report = _WorkerReport(
+        os.environ.get(RESUME_VARIABLE, ""),
+        os.environ.get(CALL_VARIABLE, ""),
         str(output),
         _make_launch_id(),
-        _hash_stage(trainer),
+        _hash_training_settings(trainer),
         last_run,
-        unrecorded,
+        unrecorded_step,
         hash_hostname(),
     )
-    views = gather(own)
+    reports = gather(local_report)
+
     position = ScriptPosition(
         call=len(stages) + 1,
-        run=1 + max(view.last_run for view in views),
-        unrecorded_step=max(view.unrecorded_step for view in views),
-        stages=(*stages, views[0].stage),
-        hosts=sorted({view.host for view in views}),
+        run=1 + max(report.last_run for report in reports),
+        unrecorded_step=max(report.unrecorded_step for report in reports),
+        stages=(*stages, reports[0].stage),
+        hosts=sorted({report.host for report in reports}),
         random_seed=os.environ.get(RANDOM_SEED_VARIABLE, ""),
     )
     call = TrainCall(1 + sum(map(len, history.values())), position, str(output))
-    call = call._replace(asked=_read_request(gather, views, output, call, saved if follows_records else {}))
+    records = saved_positions if follows_records else {}
+    call = call._replace(asked=_read_resume_request(gather, reports, output, call, records))
+
     atexit.unregister(_warn_of_unused_request)
     yield call
     call.add_to_history()
@@ -131,14 +138,18 @@ def begin_call(trainer: PluginTrainer, output: Path, follows_records: bool) -> I
         atexit.register(_warn_of_unused_request, call.awaited)
 
 
-def _hash_stage(trainer: PluginTrainer) -> str:
+def _hash_training_settings(trainer: PluginTrainer) -> str:
     """Return a checksum of the settings in which the stages of a script tend to differ."""
     args = trainer.args
-    rows = trainer.train_dataset
-    is_rebuilt = trainer.model_init is not None  # the model is an earlier call's, or gone
-    trained = 0 if is_rebuilt else sum(p.requires_grad for p in trainer.model.parameters())
-    settings = args.max_steps, args.num_train_epochs, args.learning_rate, args.seed, trained
-    return f"{zlib.crc32(repr((settings, has_length(rows) and len(rows))).encode()):08x}"
+    dataset = trainer.train_dataset
+    # With model_init, trainer.model is still an earlier call's model, or None.
+    is_model_rebuilt = trainer.model_init is not None
+    trained_tensors = 0 if is_model_rebuilt else sum(p.requires_grad for p in trainer.model.parameters())
+    settings = args.max_steps, args.num_train_epochs, args.learning_rate, args.seed, trained_tensors
+    # The checksum is stored in checkpoints, so a dataset without a length must remain False here.
+    length = len(dataset) if has_length(dataset) else False
+    checksum = zlib.crc32(repr((settings, length)).encode())
+    return f"{checksum:08x}"
 
 
 def _warn_of_unused_request(request: ResumeRequest) -> None:
@@ -148,48 +159,59 @@ def _warn_of_unused_request(request: ResumeRequest) -> None:
     )
 
 
-def _read_request(
+def _read_resume_request(
     gather: Gather,
-    views: Sequence[_WorkerView],
+    reports: Sequence[_WorkerReport],
     output: Path,
     call: TrainCall,
     saved: dict[Path, ScriptPosition],
 ) -> ResumeRequest | None:
     """Return what any worker's environment asks of this ``train()`` or a later one. Collective."""
-    view = next((view for view in views if view.checkpoint), None)
-    if view is None:
+    report = next((report for report in reports if report.checkpoint), None)
+    if report is None:
         return None
-    path = view.checkpoint
-    number = view.call
-    if number and not (number.isdecimal() and int(number)):
-        raise SettingsError(f"{CALL_VARIABLE} is {number!r}", "expected 1 or more", "leave it out")
+
+    path = report.checkpoint
+    given_call = report.call
+    if given_call and not (given_call.isdecimal() and int(given_call)):
+        raise SettingsError(f"{CALL_VARIABLE} is {given_call!r}", "expected 1 or more", "leave it out")
     is_latest = path in RESUME_LATEST
-    wanted = int(number or 1)
-    if not is_latest and any(Path(path).parent == Path(other.output) for other in views):
+    wanted_call = int(given_call or 1)
+    if not is_latest and any(Path(path).parent == Path(other.output) for other in reports):
         path = str(output / Path(path).name)
+
     directory = CheckpointDir(output, TRAINER_PREFIX, by_run=True)
     deleted = find_deleted_checkpoints(directory, gather)
-    meant = [
-        (directory.get_recency(p), p.name, record.call, tuple(record.stages))
-        for p, record in saved.items()
-        if (is_latest and p.name not in deleted) or str(p) == path
+    candidates = [
+        (directory.get_recency(folder), folder.name, record.call, tuple(record.stages))
+        for folder, record in saved.items()
+        if (is_latest and folder.name not in deleted) or str(folder) == path
     ]
-    _, name, last, stages = max(set().union(*gather(meant)), default=((), "", 0, tuple[str, ...]()))
-    turn = call.position.call
+    _, name, saving_call, stages = max(
+        set().union(*gather(candidates)), default=((), "", 0, tuple[str, ...]())
+    )
+
+    current_call = call.position.call
     stage = call.position.stages[-1]
-    if stages[turn:] and stage == stages[-1] and stage not in stages[turn - 1 : -1]:
-        last = turn  # this run of the script has skipped the stages in between
-    recorded = call.number + last - turn  # the call that saved it, as this run of the script counts
-    was_stage_skipped = wanted > recorded == call.number  # the given number counts calls that this run skips
+    if stages[current_call:] and stage == stages[-1] and stage not in stages[current_call - 1 : -1]:
+        # This run of the script has skipped the stages in between.
+        saving_call = current_call
+    # This is the number of the call that saved the checkpoint, as this run of the script counts its calls.
+    recorded_call = call.number + saving_call - current_call
+    # The given number is too high if it counts calls that this run skips.
+    was_stage_skipped = wanted_call > recorded_call == call.number
     # A first call's checkpoint that is named without a number goes to the script's first call.
-    follows_record = was_stage_skipped if number else is_latest or last > 1
-    if last and follows_record:
-        wanted = recorded
-    if last > 1 and wanted == recorded:
+    follows_record = was_stage_skipped if given_call else is_latest or saving_call > 1
+    if saving_call and follows_record:
+        wanted_call = recorded_call
+    if saving_call > 1 and wanted_call == recorded_call:
         path = str(output / name)
-    is_at_risk = wanted > call.number and any(gather(Path(path).resolve().parent == output.resolve()))
-    detour = str(output / f"{REPEATED_PREFIX}{view.launch_id}") if is_at_risk else ""
-    return ResumeRequest(wanted, path, detour) if wanted >= call.number else None
+
+    could_overwrite_checkpoint = wanted_call > call.number and any(
+        gather(Path(path).resolve().parent == output.resolve())
+    )
+    detour = str(output / f"{REPEATED_PREFIX}{report.launch_id}") if could_overwrite_checkpoint else ""
+    return ResumeRequest(wanted_call, path, detour) if wanted_call >= call.number else None
 
 
 @cache

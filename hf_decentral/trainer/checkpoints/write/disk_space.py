@@ -26,7 +26,7 @@ from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.utils.log import format_with_unit, print_status
 
 logger = logging.getLogger(__name__)
-_FLOAT32 = 4
+_FLOAT32_BYTES = 4
 
 
 def check_disk_space(trainer: PluginTrainer, disks: int) -> None:
@@ -35,21 +35,31 @@ def check_disk_space(trainer: PluginTrainer, disks: int) -> None:
     count = _count_new_checkpoints(trainer)
     if count <= 0:
         return
-    size = estimate_checkpoint_bytes(trainer, disks) / 1e9
-    has_workers = worker_files.saves_workers(args) and not trainer._is_plain_ddp
-    if has_workers and args.save_only_model:
+    size_gb = estimate_checkpoint_bytes(trainer, disks) / 1e9
+    saves_worker_files = worker_files.saves_workers(args) and not trainer._is_plain_ddp
+    if saves_worker_files and args.save_only_model:
         print_status(
             "With --save_workers true, a checkpoint has each worker's state despite --save_only_model, and "
-            f"takes about {size:.3g} GB."
+            f"takes about {size_gb:.3g} GB."
         )
-    with suppress(OSError):  # the first save reports a folder that cannot be used
+
+    other_advice = ", or --save_workers false" if saves_worker_files else ""
+    # If the folder cannot be used, the first save reports that.
+    with suppress(OSError):
         disk = shutil.disk_usage(str(args.output_dir))
-        if disk.total and count * size > disk.free / 1e9:  # some network file systems report no size
+        free_gb = disk.free / 1e9
+        # Some network file systems report a total size of 0.
+        if disk.total and count * size_gb > free_gb:
             logger.warning(
                 "Checkpoints will not fit the disk: %d of about %.3g GB need %.4g GB, and %s has %.4g GB "
                 "free on %s. Make room, or set a lower --save_total_limit%s.",
-                *(count, size, count * size, args.output_dir, disk.free / 1e9, get_machine()[0]),
-                ", or --save_workers false" * has_workers,
+                count,
+                size_gb,
+                count * size_gb,
+                args.output_dir,
+                free_gb,
+                get_machine()[0],
+                other_advice,
             )
 
 
@@ -58,56 +68,77 @@ def _count_new_checkpoints(trainer: PluginTrainer) -> int:
     args = trainer.args
     state = trainer.state
     saves = int(args.save_strategy != "no")
-    is_best = args.save_strategy == "best"  # every evaluation may find a better model
-    strategy, period = (
-        (args.eval_strategy, state.eval_steps) if is_best else (args.save_strategy, state.save_steps)
-    )
+    if args.save_strategy == "best":
+        # Every evaluation may find a better model, and so lead to a save.
+        strategy = args.eval_strategy
+        period = state.eval_steps
+    else:
+        strategy = args.save_strategy
+        period = state.save_steps
+
     if strategy == "steps" and period:
         saves = math.ceil((state.max_steps - state.global_step) / period)
-    elif strategy == "epoch":  # without a length, the data count as endless epochs
+    elif strategy == "epoch":
+        # For a dataset without a length, the Trainer sets a huge number of epochs.
         epochs = state.num_train_epochs
         saves = epochs - int(state.epoch or 0) if epochs <= state.max_steps else 1
-    if (limit := args.save_total_limit or 0) <= 0:
+
+    limit = args.save_total_limit or 0
+    if limit <= 0:
         return saves
     kept = max(limit, 2) if args.metric_for_best_model else limit
     return min(saves, max(1, kept + 1 - len(list_checkpoints(Path(str(args.output_dir))))))
 
 
 def estimate_checkpoint_bytes(trainer: PluginTrainer, disks: int) -> float:
-    """Return the size of a checkpoint on each of some equal disks. Only Adam's kind of state is known."""
+    """Return a checkpoint's size on each of ``disks`` disks. Only Adam-like optimizer states are counted."""
     plugin = trainer.plugin
     args = trainer.args
     files = trainer.plugin.stock_files
-    counts = {p: get_full_shape(p).numel() for p in trainer.model.parameters() if not is_lazy(p)}
-    trained = sum(n * p.itemsize for p, n in counts.items() if p.requires_grad)
-    wide = _FLOAT32 * sum(n for p, n in counts.items() if p.requires_grad)
-    model = (
-        trained
-        if getattr(trainer.model, "peft_config", None)
-        else sum(n * p.itemsize for p, n in counts.items())
-    )
-    weights = wide if files.has_master_weights else trained
+    sizes = {p: get_full_shape(p).numel() for p in trainer.model.parameters() if not is_lazy(p)}
+    trained_bytes = sum(size * p.itemsize for p, size in sizes.items() if p.requires_grad)
+    float32_bytes = _FLOAT32_BYTES * sum(size for p, size in sizes.items() if p.requires_grad)
+    if getattr(trainer.model, "peft_config", None):
+        model_bytes = trained_bytes
+    else:
+        model_bytes = sum(size * p.itemsize for p, size in sizes.items())
+    weight_bytes = float32_bytes if files.has_master_weights else trained_bytes
+
     group = next(iter(getattr(trainer.optimizer, "param_groups", ())), dict[str, object]())
-    moments = 0 if "betas" not in group else wide / 2 if "8bit" in str(args.optim).lower() else 2 * weights
-    keeps_workers = worker_files.saves_workers(args)
-    differ = plugin.handler.replicas_differ
-    moments += weights * (get_window(group) > 1 and (keeps_workers or not differ))
-    total: float = model
-    if not args.save_only_model and not (files.replaces_optimizer_files and keeps_workers):
-        total += moments + model * (files.is_scattered and files.has_model_file and not differ)
-    if not keeps_workers or trainer._is_plain_ddp:
+    if "betas" not in group:
+        moment_bytes = 0.0
+    elif "8bit" in str(args.optim).lower():
+        moment_bytes = float32_bytes / 2
+    else:
+        moment_bytes = 2 * weight_bytes
+    saves_workers = worker_files.saves_workers(args)
+    replicas_differ = plugin.handler.replicas_differ
+    # AccumAdam has a third buffer, in which it accumulates the gradients of its window.
+    if get_window(group) > 1 and (saves_workers or not replicas_differ):
+        moment_bytes += weight_bytes
+
+    total: float = model_bytes
+    if not args.save_only_model and not (files.replaces_optimizer_files and saves_workers):
+        total += moment_bytes
+        # A sharding library writes its own copy of the model.
+        if files.is_scattered and files.has_model_file and not replicas_differ:
+            total += model_bytes
+    if not saves_workers or trainer._is_plain_ddp:
         return total
-    workers = math.ceil(plugin.handler.separate_workers / disks)
+
+    workers_per_disk = math.ceil(plugin.handler.separate_workers / disks)
     if files.needs_worker_files(disks > 1):
-        total += (weights + moments) * (workers if differ or disks > 1 else 1)
+        total += (weight_bytes + moment_bytes) * (workers_per_disk if replicas_differ or disks > 1 else 1)
     refers_to_stock_files = can_refer_to_stock_files(plugin, disks)
     if refers_to_stock_files and not args.save_only_model:
-        total -= moments  # the first node's are in optimizer.pt
-    streams = differ and (is_stream(plugin.averaging) or plugin.settings.has_auto_topology)
-    if streams and not (refers_to_stock_files and trained == wide):  # or else the model file has it
-        total += wide * (1 if files.replaces_optimizer_files else workers)
-    if not differ and is_quantized(plugin.averaging):
-        total += wide * math.ceil(plugin.handler.state.machines.num_hosts / disks)
+        # The first node's moments are stored only once, in optimizer.pt.
+        total -= moment_bytes
+    may_stream = replicas_differ and (is_stream(plugin.averaging) or plugin.settings.has_auto_topology)
+    # Streamed gossip keeps a float32 shared model, which a float32 model file can stand in for.
+    if may_stream and not (refers_to_stock_files and trained_bytes == float32_bytes):
+        total += float32_bytes * (1 if files.replaces_optimizer_files else workers_per_disk)
+    if not replicas_differ and is_quantized(plugin.averaging):
+        total += float32_bytes * math.ceil(plugin.handler.state.machines.num_hosts / disks)
     return total
 
 
@@ -117,11 +148,14 @@ def list_checkpoints(output: Path) -> dict[int, Path]:
 
 
 def warn_of_dispensable_files(output: Path) -> bool:
-    """Name the files that can go too, if a script has deleted an optimizer's; return whether it has."""
+    """If a script has deleted a checkpoint's optimizer file, name the workers' files that are useless without
+    it. Return whether it warned.
+    """
     for folder in list_checkpoints(output).values():
         if all((folder / name).is_file() for name in OPTIMIZER_FILES[:2]):
             continue
-        with suppress(OSError):  # the script may be deleting the folder
+        # The script may be deleting the folder at this moment.
+        with suppress(OSError):
             paths = [folder / name for name in list_dispensable_files(folder)]
             sizes = {path.name: path.stat().st_size for path in paths if path.is_file()}
             if sizes:
@@ -129,7 +163,9 @@ def warn_of_dispensable_files(output: Path) -> bool:
                 logger.warning(
                     "%s has lost its optimizer or schedule, so a resume no longer needs the workers' files. "
                     "To free another %s in each such checkpoint, delete %s there too.",
-                    *(folder, format_with_unit(sum(sizes.values()), "B"), " and ".join(patterns)),
+                    folder,
+                    format_with_unit(sum(sizes.values()), "B"),
+                    " and ".join(patterns),
                 )
                 return True
     return False

@@ -37,21 +37,34 @@ from hf_decentral.trainer.upstream import is_overridden
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.method_wrappers import Method
 
-_KNOWN = ("trl.",)  # whose overrides only add files
-_METHODS = "_save_optimizer_and_scheduler", "save_model", "_save", "_load_from_checkpoint", "_load_best_model"
+# TRL's overrides only add files to a checkpoint, so they do not count as custom saving code.
+_HARMLESS_OVERRIDE_MODULES = ("trl.",)
+_SAVE_AND_LOAD_METHODS = (
+    "_save_optimizer_and_scheduler",
+    "save_model",
+    "_save",
+    "_load_from_checkpoint",
+    "_load_best_model",
+)
 
 
 def would_mislead_stock_job(trainer: PluginTrainer) -> bool:
     """Return whether a job without this package would misread the state that is being saved."""
     plugin = trainer.plugin
     groups = getattr(trainer.optimizer, "param_groups", ())
-    has_windows = any("horizon" in group and get_window(group) > 1 for group in groups)
-    has_more_progress = is_stream(plugin.averaging) and worker_files.saves_workers(trainer.args)
-    return has_windows or has_more_progress or plugin.stock_files.has_foreign_names(trainer.model)
+    accumulates_over_steps = any("horizon" in group and get_window(group) > 1 for group in groups)
+    has_progress_in_worker_files = is_stream(plugin.averaging) and worker_files.saves_workers(trainer.args)
+    return (
+        accumulates_over_steps
+        or has_progress_in_worker_files
+        or plugin.stock_files.has_foreign_names(trainer.model)
+    )
 
 
 def guard_random_states(folder: Path, ranks: Sequence[int], *, is_writer: bool, is_alone: bool) -> None:
-    """Guard the random states of ``ranks``, and the files that a stock job's first process looks for.
+    """Rewrite the random states of ``ranks`` so that a job without this package stops on loading them.
+
+    The files that such a job's first process looks for are guarded too.
 
     Args:
         is_alone: whether no rank 0 on another disk will send its file to this one.
@@ -62,13 +75,14 @@ def guard_random_states(folder: Path, ranks: Sequence[int], *, is_writer: bool, 
         guard_random_state(folder / UNNUMBERED, NUMBERED.format(0))
 
 
-def _list_short_groups(trainer: PluginTrainer) -> list[dict[str, Any]]:
-    return [g for g in getattr(trainer.optimizer, "param_groups", ()) if g.get("horizon") == SHORT]
+def _list_short_horizon_groups(trainer: PluginTrainer) -> list[dict[str, Any]]:
+    groups = getattr(trainer.optimizer, "param_groups", ())
+    return [group for group in groups if group.get("horizon") == SHORT]
 
 
 def record_horizon(trainer: PluginTrainer) -> dict[str, Any]:
     """Return the manifest's entries for AccumAdam's variant for short runs, if this run follows it."""
-    groups = _list_short_groups(trainer)
+    groups = _list_short_horizon_groups(trainer)
     if not groups:
         return {}
     window = groups[0]["accum"]
@@ -76,15 +90,17 @@ def record_horizon(trainer: PluginTrainer) -> dict[str, Any]:
 
 
 def restore_horizon(trainer: PluginTrainer, folder: Path) -> None:
-    """Keep a run's rule if its checkpoint has no optimizer state, which would hold it. Collective.
+    """Restore AccumAdam's horizon and window from the manifest, if a checkpoint has no optimizer state.
+    Collective.
 
     Without the manifest's entries, the run took the horizon "steps" and the usual window. Those were the
     defaults up to 0.6.0 and 0.7.0.
     """
-    groups = _list_short_groups(trainer)
+    groups = _list_short_horizon_groups(trainer)
     settings = trainer.plugin.settings
     if not groups or settings.is_explicitly_set("horizon") or is_in_optim_args(trainer.args, "horizon"):
         return
+
     manifest = read_manifest(folder)
     saved = {}
     if lacks_optimizer_files(manifest) or has_lost_optimizer(folder):
@@ -92,11 +108,12 @@ def restore_horizon(trainer: PluginTrainer, folder: Path) -> None:
     saved = trainer.plugin.handler.gather(saved)[0]
     if not saved:
         return
+
     workers = count_gossiping_workers(trainer.plugin.handler, settings)
     default_window = choose_short_window(workers, trainer.state.max_steps)
     for group in groups:
         group["horizon"] = saved["horizon"]
-        # A window that the script has chosen stays.
+        # Only the default window is replaced; one that the script has chosen stays.
         if is_our_optimizer(trainer.args.optim) and group["accum"] == default_window:
             group["accum"] = saved["accum"]
             if ACCUM_WARMUP in group:
@@ -104,7 +121,9 @@ def restore_horizon(trainer: PluginTrainer, folder: Path) -> None:
 
 
 class TrainingStateFiles:
-    """Serves one save. The stock files are written while the model holds the workers' common weights.
+    """Writes the optimizer's, the scheduler's and the workers' state for one save.
+
+    The stock files are written while the model holds the averaged weights.
 
     Attributes:
         defers_optimizer_file: whether a DDP node gathers its moments only afterwards, when the host no
@@ -114,76 +133,95 @@ class TrainingStateFiles:
     def __init__(self, trainer: PluginTrainer, writer: CheckpointWriter | None = None) -> None:
         self._trainer = trainer
         self._writer = writer
-        self._files = trainer.plugin.stock_files
-        # A script's own method may move or copy the folder before the workers' files are there.
-        self._may_move = not writer or not is_method_defined_in(trainer, "_save_checkpoint", _KNOWN)
-        self._is_customized = self._may_move or any(is_overridden(trainer, name, _KNOWN) for name in _METHODS)
-        self.defers_optimizer_file = trainer.plugin.handler.node is not None and not self._is_customized
+        self._stock_files = trainer.plugin.stock_files
+        # A custom _save_checkpoint() may move or copy the folder before the workers' files are written.
+        self._may_move_folder = not writer or not is_method_defined_in(
+            trainer, "_save_checkpoint", _HARMLESS_OVERRIDE_MODULES
+        )
+        self._has_custom_saving = self._may_move_folder or any(
+            is_overridden(trainer, name, _HARMLESS_OVERRIDE_MODULES) for name in _SAVE_AND_LOAD_METHODS
+        )
+        self.defers_optimizer_file = trainer.plugin.handler.node is not None and not self._has_custom_saving
         self._is_optimizer_file_pending = False
-        self._in_model_file: set[int] = set()  # checksums
+        # The weights with these checksums are in the model file, so the worker's file leaves them out.
+        self._model_file_checksums: set[int] = set()
 
     def write_stock_files(self, original: Method, folder: Path) -> None:
         """Stand in for the Trainer's ``_save_optimizer_and_scheduler``."""
         trainer = self._trainer
-        files = self._files
-        keeps_stock_files = self._may_move and files.is_scattered
+        files = self._stock_files
+        keeps_stock_files = self._may_move_folder and files.is_scattered
         if self._writer and files.replaces_optimizer_files and not keeps_stock_files:
             self._replace_library_files(self._writer, folder)
         elif self.defers_optimizer_file:
             self._is_optimizer_file_pending = True
-            self._write_schedule(folder, trainer.args.should_save)
+            self._write_scheduler_state(folder, trainer.args.should_save)
         else:
-            shrinks = self._writer and not worker_files.saves_workers(trainer.args) and not keeps_stock_files
+            drops_gossip_buffers = (
+                self._writer and not worker_files.saves_workers(trainer.args) and not keeps_stock_files
+            )
             with ExitStack() as stack:
-                if shrinks:
+                if drops_gossip_buffers:
                     for handle in trainer.plugin.handles:
-                        hook = handle.optimizer.register_state_dict_post_hook(self._drop_local_state)
+                        hook = handle.optimizer.register_state_dict_post_hook(self._drop_gossip_buffers)
                         stack.enter_context(hook)
                 original(str(folder))
 
     def _replace_library_files(self, writer: CheckpointWriter, folder: Path) -> None:
         args = self._trainer.args
-        files = self._files
+        files = self._stock_files
         self._is_optimizer_file_pending = not worker_files.saves_workers(args)
-        if self._is_optimizer_file_pending and self._may_move:
+        if self._is_optimizer_file_pending and self._may_move_folder:
             self._write_unsharded_optimizer(writer)
-        # Stock FSDP1 needs its file for the best model, if the job returns to it.
-        is_needed = self._is_customized or (args.load_best_model_at_end and files.layout.get("version") == 1)
-        self._in_model_file = files.write_library_model(self._trainer.model, folder, is_needed)
+        # Stock FSDP1 loads the best model at the end from its own model file.
+        needs_library_model = self._has_custom_saving or (
+            args.load_best_model_at_end and files.layout.get("version") == 1
+        )
+        self._model_file_checksums = files.write_library_model(
+            self._trainer.model, folder, needs_library_model
+        )
         if args.should_save:
             save_guarded({}, folder / FSDP_OPTIMIZER)
-        self._write_schedule(folder, args.should_save)
+        self._write_scheduler_state(folder, args.should_save)
 
-    def _write_schedule(self, folder: Path, is_writer: bool) -> None:
+    def _write_scheduler_state(self, folder: Path, is_writer: bool) -> None:
         if is_writer:
             torch.save(self._trainer.lr_scheduler.state_dict(), folder / SCHEDULER_NAME)
 
     def write_local_files(self, writer: CheckpointWriter, local_tensors: Sequence[torch.Tensor]) -> None:
         """Add this process's state, once the model has its local weights back. Collective in the node."""
-        has_workers = worker_files.saves_workers(self._trainer.args)
-        gathers = self.defers_optimizer_file and (has_workers or self._is_optimizer_file_pending)
-        with self._trainer.plugin.handler.checkpoints.gather_moments() if gathers else nullcontext():
+        saves_workers = worker_files.saves_workers(self._trainer.args)
+        must_gather_moments = self.defers_optimizer_file and (
+            saves_workers or self._is_optimizer_file_pending
+        )
+        with (
+            self._trainer.plugin.handler.checkpoints.gather_moments()
+            if must_gather_moments
+            else nullcontext()
+        ):
             if self._is_optimizer_file_pending:
                 self._write_unsharded_optimizer(writer)
-            if has_workers:
+            if saves_workers:
                 self._write_worker_state(writer, local_tensors)
             elif self._trainer.args.save_only_model:
                 self._save_without_moments(writer)
 
     def _save_without_moments(self, writer: CheckpointWriter) -> None:
         """Write the schedule where the workers' files would hold it, and say what the checkpoints lack."""
-        keeps_schedule = self._files.needs_worker_files(writer.disks > 1)
-        if keeps_schedule:
-            self._write_schedule(writer.path, writer.is_writer)
-        lost = "moments" if keeps_schedule else "moments and the schedule"
-        warn_once(f"Checkpoints lack the optimizer's {lost}, so a resume restarts these. {EXACT_ADVICE}")
+        saves_scheduler = self._stock_files.needs_worker_files(writer.disks > 1)
+        if saves_scheduler:
+            self._write_scheduler_state(writer.path, writer.is_writer)
+        lost_state = "moments" if saves_scheduler else "moments and the schedule"
+        warn_once(
+            f"Checkpoints lack the optimizer's {lost_state}, so a resume restarts these. {EXACT_ADVICE}"
+        )
 
     def _write_worker_state(self, writer: CheckpointWriter, local_tensors: Sequence[torch.Tensor]) -> None:
         trainer = self._trainer
         plugin = self._trainer.plugin
-        if self._files.needs_worker_files(writer.disks > 1):
+        if self._stock_files.needs_worker_files(writer.disks > 1):
             state = worker_files.collect_worker_state(plugin, trainer.lr_scheduler, local_tensors)
-            deduplication.drop_shared_model(state, self._in_model_file)
+            deduplication.drop_shared_model(state, self._model_file_checksums)
             workers.write_worker_file(plugin, writer, state)
         else:
             worker_files.save_residuals(plugin, writer.path)
@@ -192,17 +230,20 @@ class TrainingStateFiles:
 
     def _write_unsharded_optimizer(self, writer: CheckpointWriter) -> None:
         self._is_optimizer_file_pending = False
-        optimizer = self._files.get_saved_optimizer(self._trainer.optimizer)
-        state = self._drop_local_state(optimizer, optimizer.state_dict())
-        state = self._files.gather_optimizer_state(state, writer.is_writer)
+        optimizer = self._stock_files.get_saved_optimizer(self._trainer.optimizer)
+        state = self._drop_gossip_buffers(optimizer, optimizer.state_dict())
+        state = self._stock_files.gather_optimizer_state(state, writer.is_writer)
         if writer.is_writer:
             write_state(state, writer.path / OPTIMIZER_NAME)
 
-    def _drop_local_state(self, _: Any, state: State) -> State:
+    def _drop_gossip_buffers(self, _: Any, state: State) -> State:
         """Return an optimizer's state without gossip's buffers, which fit only this process."""
-        from hf_decentral.optimizers.conversion import shrink_windows  # only such a save loads it
+        # Most runs never get here, so they skip this import.
+        from hf_decentral.optimizers.conversion import shrink_windows
 
         if STATE_KEY not in state:
             return state
-        state = state if worker_files.saves_workers(self._trainer.args) else shrink_windows(state)
-        return state | {STATE_KEY: state[STATE_KEY] | {"states": None, "under_way": {}}}
+        if not worker_files.saves_workers(self._trainer.args):
+            state = shrink_windows(state)
+        gossip_state = state[STATE_KEY] | {"states": None, "under_way": {}}
+        return state | {STATE_KEY: gossip_state}

@@ -1,4 +1,4 @@
-"""Keep a Trainer's position and due work, and decide when it stops and saves.
+"""Start every save of a Trainer, and stop the training after a signal's save.
 
 A callback cannot do this: its stop would end ``train()`` as if the run had finished.
 """
@@ -34,64 +34,71 @@ if TYPE_CHECKING:
     from hf_decentral.trainer.checkpoints.rescue.rescuer import LastStepRescuer
 
 logger = logging.getLogger(__name__)
-_NEED_MEAN = ("should_evaluate", "should_save")
+_FLAGS_THAT_NEED_AVERAGING = ("should_evaluate", "should_save")
 
 
 class SaveTriggers:
-    """Knows where a Trainer is, and has it save there: on schedule, after a signal, or when machines fail.
+    """Starts a Trainer's saves: on schedule, after a stop signal, or when machines fail.
+
+    It tracks the Trainer's position in the script, which each checkpoint records.
 
     Attributes:
-        trial: that of the running ``train()``, in a hyperparameter search.
+        trial: the trial of the running ``train()``, in a hyperparameter search.
         saves: how often all ranks have entered a save.
-        rescuer: follows the running ``train()``, under ``hf-decentral launch``.
+        rescuer: saves the last step if a machine fails; it exists only under ``hf-decentral launch``.
     """
 
     def __init__(self, trainer: PluginTrainer, checkpoints: TrainerCheckpoints) -> None:
         self._trainer = trainer
         self._checkpoints = checkpoints
-        self._call = TrainCall()
+        self._train_call = TrainCall()
         self._signals: StopSignalCoordinator | None = None
         self._is_stopping = False
-        # The last step that has ended, that has ended an epoch, and that has a checkpoint.
-        self._seen_step = -1
-        self._epoch_end_step = 0
-        self._saved_step = -1
-        self._postponed: frozenset[str] = frozenset()  # flags of TrainerControl, left to the resume
+        self._last_ended_step = -1
+        self._last_epoch_end_step = 0
+        self._last_saved_step = -1
+        # After a stop signal, the work of these TrainerControl flags is left to the resumed run.
+        self._postponed_flags: frozenset[str] = frozenset()
         self._choose_reason: Callable[[], SaveReason | None] = lambda: SaveReason.SCHEDULE
         self._folder_to_compare: Path | None = None
-        self._has_named_dispensable_files = False
+        self._has_warned_of_dispensable_files = False
         self.trial: Any = None
         self.saves = 0
         self.rescuer: LastStepRescuer | None = None
-        # The callback of enable_jit_checkpoint saves without asking the other workers.
-        stock: Any = trainer.pop_callback(JITCheckpointCallback)
-        if stock is not None and stock.jit_manager is not None:
-            signal.signal(signal.SIGTERM, stock.jit_manager._original_sigterm_handler or signal.SIG_DFL)
+
+        # The callback of enable_jit_checkpoint is removed, since it saves without asking the other workers.
+        jit_callback: Any = trainer.pop_callback(JITCheckpointCallback)
+        if jit_callback is not None and jit_callback.jit_manager is not None:
+            signal.signal(
+                signal.SIGTERM, jit_callback.jit_manager._original_sigterm_handler or signal.SIG_DFL
+            )
 
     @contextmanager
     def watch(self, call: TrainCall, trial: Any) -> Iterator[None]:
         """Watch for signals and lost machines during one ``train()``."""
         trainer = self._trainer
-        self._call = call
+        self._train_call = call
         self.trial = trial
-        self._seen_step = -1
-        self._epoch_end_step = 0
-        self._saved_step = -1
+        self._last_ended_step = -1
+        self._last_epoch_end_step = 0
+        self._last_saved_step = -1
         self._is_stopping = False
-        self._postponed = frozenset()
+        self._postponed_flags = frozenset()
+
         signals = StopSignalCoordinator([signal.SIGTERM] if trainer.args.enable_jit_checkpoint else [])
         with ExitStack() as stack:
             stack.callback(signals.close)
             stack.enter_context(temporarily_set_attributes(self, _signals=signals))
-            if trial is None and (folder := RescueFolder.find()):
-                from hf_decentral.trainer.checkpoints.rescue.rescuer import (
-                    LastStepRescuer,  # only `hf-decentral launch` has one
-                )
+            folder = RescueFolder.find() if trial is None else None
+            if folder:
+                # Only runs of `hf-decentral launch` have a rescue folder, so the others skip this import.
+                from hf_decentral.trainer.checkpoints.rescue.rescuer import LastStepRescuer
 
                 rescuer = LastStepRescuer(trainer, self._checkpoints, folder, call, lambda: self.position)
                 stack.enter_context(temporarily_set_attributes(self, rescuer=rescuer))
                 stack.enter_context(rescuer.watch())
             yield
+
         if signals.signals.received:
             signals.defer_signal_to_next_training()
             logger.warning(
@@ -103,21 +110,21 @@ class SaveTriggers:
 
     @property
     def position(self) -> ScriptPosition:
-        """The script's present place, for an unscheduled checkpoint."""
-        is_before_epoch_end = self._trainer.state.global_step != self._epoch_end_step
-        return self._call.position._replace(is_before_epoch_end=is_before_epoch_end, is_scheduled=False)
+        """The script's current position, as an unscheduled checkpoint would record it."""
+        is_before_epoch_end = self._trainer.state.global_step != self._last_epoch_end_step
+        return self._train_call.position._replace(is_before_epoch_end=is_before_epoch_end, is_scheduled=False)
 
     def set_place_in_epoch(self, is_before_epoch_end: bool) -> None:
         """Record whether ``on_epoch_end`` has yet to be called since the current step."""
-        self._epoch_end_step = -1 if is_before_epoch_end else self._trainer.state.global_step
+        self._last_epoch_end_step = -1 if is_before_epoch_end else self._trainer.state.global_step
 
     def begin_step_end(self) -> None:
         """Note the end of a step or an epoch. After a signal, postpone what would delay the save."""
         step = self._trainer.state.global_step
-        # After an epoch's last step a second call follows, for the epoch's own evaluation and checkpoint.
-        self.set_place_in_epoch(step != self._seen_step)
-        self._seen_step = step
-        self._call.add_to_history()
+        # The Trainer comes here twice after an epoch's last step. The second time, the epoch has ended.
+        self.set_place_in_epoch(step != self._last_ended_step)
+        self._last_ended_step = step
+        self._train_call.add_to_history()
         self._postpone_on_signal()
 
     def _postpone_on_signal(self) -> None:
@@ -125,13 +132,16 @@ class SaveTriggers:
         control = self._trainer.control
         if self._signals is None or not has_multiple_gossip_workers(self._trainer.plugin.handler):
             return
-        due = self._postponed | {flag for flag in _NEED_MEAN if getattr(control, flag)}
-        if control.should_training_stop:  # the run ends anyway
+        due_flags = self._postponed_flags | {
+            flag for flag in _FLAGS_THAT_NEED_AVERAGING if getattr(control, flag)
+        }
+        # The training ends anyway, so nothing needs to be postponed.
+        if control.should_training_stop:
             self._is_stopping = False
-        elif due and not self._is_stopping:
+        elif due_flags and not self._is_stopping:
             self._is_stopping = self._signals.should_stop()
-        self._postponed = due if self._is_stopping else frozenset()
-        for flag in due:
+        self._postponed_flags = due_flags if self._is_stopping else frozenset()
+        for flag in due_flags:
             setattr(control, flag, not self._is_stopping)
 
     def exit_if_signalled(self) -> None:
@@ -141,15 +151,20 @@ class SaveTriggers:
         if self._signals is None or epoch_end_follows or trainer.control.should_training_stop:
             return
         if self._is_stopping or self._signals.should_stop():
-            self._signals.save_and_exit(partial(self.save_unscheduled, SaveReason.SIGNAL, self._postponed))
+            self._signals.save_and_exit(
+                partial(self.save_unscheduled, SaveReason.SIGNAL, self._postponed_flags)
+            )
 
     # ---- saving ----
 
     def save_scheduled(self, write: Callable[[], None], trial: Any) -> None:
         """Save because the Trainer, a callback or the script asks for it. Collective."""
-        if reason := self._choose_reason():
-            self.save(reason, self._postponed, write, trial)
-        if isinstance(callbacks := self._trainer.callback_handler, SyncedCallbackHandler):
+        reason = self._choose_reason()
+        if reason:
+            self.save(reason, self._postponed_flags, write, trial)
+
+        callbacks = self._trainer.callback_handler
+        if isinstance(callbacks, SyncedCallbackHandler):
             callbacks.expect_save_event(self._trainer.state.global_step)
 
     @contextmanager
@@ -166,9 +181,14 @@ class SaveTriggers:
         """
         trainer = self._trainer
         args = self._trainer.args
-        if awaited := self._call.awaited:  # that one is further on
-            return Path(awaited.checkpoint)
-        if self._saved_step != trainer.state.global_step or not has_optimizer_state(trainer.plugin, args):
+        later_request = self._train_call.awaited
+        if later_request:
+            # This train() only repeats finished work, so the later call's checkpoint is the one to resume.
+            return Path(later_request.checkpoint)
+
+        if self._last_saved_step != trainer.state.global_step or not has_optimizer_state(
+            trainer.plugin, args
+        ):
             trainer.control.should_save = True
             for callback in trainer.callback_handler.callbacks:
                 if isinstance(callback, StepTimer):
@@ -190,19 +210,21 @@ class SaveTriggers:
         """
         checkpoints = self._checkpoints
         folder = self._checkpoints.get_folder(trial)
-        is_overridden = not is_method_defined_in(self._trainer, "_save_checkpoint", ())
+        has_custom_save = not is_method_defined_in(self._trainer, "_save_checkpoint", ())
         self.saves += 1
         if self.rescuer:
             self.rescuer.mark()
-        request = SaveRequest(reason, folder, trial, self.position, due, is_overridden)
+
+        request = SaveRequest(reason, folder, trial, self.position, due, has_custom_save)
         with checkpoints.begin_save(request) as save:
             outcome = checkpoints.write(save, write)
             checkpoints.commit(save, outcome)
             checkpoints.rotate(save, outcome)
+
         if outcome.has_files:
             self._folder_to_compare = folder
-        if outcome.has_state and not outcome.is_moved:
-            self._saved_step = self._trainer.state.global_step
+        if outcome.has_trainer_state and not outcome.is_folder_moved:
+            self._last_saved_step = self._trainer.state.global_step
             if self.rescuer:
                 self.rescuer.note_checkpoint()
 
@@ -210,18 +232,19 @@ class SaveTriggers:
         """Find out what the last save has written where, once its callbacks have run too. Collective."""
         folder = self._folder_to_compare
         self._folder_to_compare = None
-        if folder and self._checkpoints.is_writer and not self._has_named_dispensable_files:
-            self._has_named_dispensable_files = warn_of_dispensable_files(folder.parent)
+        if folder and self._checkpoints.is_writer and not self._has_warned_of_dispensable_files:
+            self._has_warned_of_dispensable_files = warn_of_dispensable_files(folder.parent)
         if folder and (self.rescuer or self._checkpoints.has_several_disks):
             files = self._checkpoints.compare_disks(folder)
             if self.rescuer:
                 self.rescuer.expect_files(files)
 
     def exclude_step_from_best(self, best: str | None) -> None:
-        """Keep an unscheduled checkpoint from replacing ``best``, as if undisturbed. Collective."""
+        """Keep an unscheduled checkpoint from replacing ``best``, the best checkpoint so far. Collective."""
         state = self._trainer.state
-        own = CheckpointDir("", TRAINER_PREFIX).parse_checkpoint_number(Path(best or "")) or 0
+        local_best_step = CheckpointDir("", TRAINER_PREFIX).parse_checkpoint_number(Path(best or "")) or 0
         if self._trainer.args.metric_for_best_model:
-            step = max(self._trainer.plugin.handler.gather(own))  # it decides who enters a barrier
+            # All ranks must agree on the best step, since it decides whether the Trainer enters a barrier.
+            best_step = max(self._trainer.plugin.handler.gather(local_best_step))
             if state.best_global_step == state.global_step:
-                state.best_global_step = step or None
+                state.best_global_step = best_step or None

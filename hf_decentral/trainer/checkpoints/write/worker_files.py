@@ -53,7 +53,9 @@ def collect_worker_state(
     pairs = zip(state["models"], frozen, strict=True)
     return {
         **state,
-        "models": [{n: v for n, v in values.items() if n not in names} for values, names in pairs],
+        "models": [
+            {key: tensor for key, tensor in values.items() if key not in names} for values, names in pairs
+        ],
         "frozen": [sorted(names) for names in frozen],
         "scheduler": scheduler.state_dict(),
         "scaler": None if scaler is None else scaler.state_dict(),

@@ -1,7 +1,7 @@
 """Write a Trainer's checkpoints, whatever a subclass or script makes of ``_save_checkpoint``.
 
-``SaveTriggers.save`` calls the stages in order. The Trainer's own save runs inside ``write``, and comes
-back here for the model, the optimizer and the random state.
+``SaveTriggers.save`` calls the stages in order. The Trainer's own save runs inside ``write``, and calls
+back into this module for the model, the optimizer and the random state.
 """
 
 from __future__ import annotations
@@ -50,10 +50,14 @@ logger = logging.getLogger(__name__)
 class SaveReason(Enum):
     """Why a checkpoint is saved."""
 
-    SCHEDULE = auto()  # also a callback's request, or the script's own call
+    # The Trainer's schedule, a callback or the script itself asks for the save.
+    SCHEDULE = auto()
+    # A stop signal, such as SIGTERM, has arrived.
     SIGNAL = auto()
+    # Too few hosts of an elastic run are left to continue.
     LOST_MAJORITY = auto()
-    POSTPONED = auto()  # a scheduled save that a resume makes up for
+    # A resumed run makes up for a scheduled save that a signal had postponed.
+    POSTPONED = auto()
 
     @property
     def is_scheduled(self) -> bool:
@@ -65,45 +69,46 @@ class SaveRequest(NamedTuple):
     """A checkpoint to save.
 
     Attributes:
-        due: the flags of TrainerControl whose work it leaves to its resume.
-        is_overridden: whether a subclass's or script's code runs around the stock save.
+        postponed_flags: the flags of TrainerControl, such as ``should_evaluate``, that a resume must serve.
+        has_custom_save: whether a subclass's or script's code runs around the stock save.
     """
 
     reason: SaveReason
     folder: Path
     trial: Any
     position: ScriptPosition
-    due: frozenset[str]
-    is_overridden: bool
+    postponed_flags: frozenset[str]
+    has_custom_save: bool
 
 
 class SaveOutcome(NamedTuple):
     """What a call of ``_save_checkpoint`` has done. A subclass may skip the save, or rename its folder."""
 
     has_files: bool
-    has_state: bool  # the Trainer's, which a resume needs
-    has_called_stock: bool
-    is_moved: bool
+    # A resume needs trainer_state.json.
+    has_trainer_state: bool
+    has_called_stock_save: bool
+    is_folder_moved: bool
 
 
 @dataclass
-class Save:
+class SaveInProgress:
     """The state of one save, from its beginning to the rotation.
 
     Attributes:
-        given_arguments: the user's values of the training arguments that the save overrides.
-        errors: those to raise later; None while errors are not deferred.
-        has_reached_model: whether this rank has called ``save_model``, which may be collective.
+        user_arguments: the user's values of the training arguments that the save overrides.
+        errors: the errors to raise after the collectives; None while errors are not deferred.
+        has_called_save_model: whether this rank has called ``save_model``, which may be collective.
     """
 
     request: SaveRequest
     writer: CheckpointWriter
     gather: disks.Gather
     state_files: TrainingStateFiles
-    given_arguments: dict[str, Any]
+    user_arguments: dict[str, Any]
     errors: list[Exception] | None = None
-    has_reached_model: bool = False
-    has_called_stock: bool = False
+    has_called_save_model: bool = False
+    has_called_stock_save: bool = False
 
 
 class TrainerCheckpoints:
@@ -112,35 +117,41 @@ class TrainerCheckpoints:
     A method with an argument ``original`` stands in for that method of the Trainer.
 
     Attributes:
-        is_whole_run: False where each host is a launch of its own, and takes its step from the others.
-        stock_files: those that the stock Trainer has written for the model and the optimizer.
+        is_whole_run: False in elastic training, where each host is launched separately.
+        stock_files: the names of the stock Trainer's files for the model and the optimizer.
     """
 
     def __init__(self, trainer: PluginTrainer) -> None:
         self._trainer = trainer
-        self._writers: list[int] | None = None  # the first rank of each disk; None leaves it to the Trainer
-        self._saved: list[Path] = []  # by this train()
-        self._save: Save | None = None  # the one in progress
-        self._has_written_model = self._has_warned_of_missing = False
+        # The first rank on each disk writes the shared files. With None, the Trainer chooses the ranks.
+        self._writer_ranks: list[int] | None = None
+        # Rotation needs the order in which the current train() has saved its checkpoints.
+        self._saved_folders: list[Path] = []
+        self._current_save: SaveInProgress | None = None
+        self._has_written_model = False
+        self._has_warned_of_missing_files = False
         self.is_whole_run = True
         self.stock_files = {TRAINER_STATE, *OPTIMIZER_FILES}
 
     def begin_training(self) -> None:
         """Prepare for a call of ``train()``. Collective."""
-        self._saved = []
+        self._saved_folders = []
         if self._trainer.plugin.processes > 1:
             self._find_writer_ranks()
 
     def prepare_saves(self) -> None:
-        """Check the disk once the optimizer exists, and note what a save after a machine failure needs."""
+        """Record the sharding layout, which a save after a machine failure needs, and check the disk space.
+
+        Call it once the optimizer exists.
+        """
         self._trainer.plugin.stock_files.record_sharding_layout()
         if self.is_writer:
-            check_disk_space(self._trainer, len(self._writers or [0]))
+            check_disk_space(self._trainer, len(self._writer_ranks or [0]))
 
     @property
     def is_saving(self) -> bool:
         """Whether all ranks are inside a save."""
-        return self._save is not None
+        return self._current_save is not None
 
     @property
     def is_stock(self) -> bool:
@@ -150,12 +161,12 @@ class TrainerCheckpoints:
     @property
     def is_writer(self) -> bool:
         """Whether this rank writes the shared files on its disk."""
-        return self._trainer.args.process_index in (self._writers or [0])
+        return self._trainer.args.process_index in (self._writer_ranks or [0])
 
     @property
     def has_several_disks(self) -> bool:
         """Whether more than one rank writes the shared files."""
-        return len(self._writers or ()) > 1
+        return len(self._writer_ranks or ()) > 1
 
     @property
     def is_copied_to_each_disk(self) -> bool:
@@ -163,42 +174,47 @@ class TrainerCheckpoints:
         return self.has_several_disks and not self._trainer.plugin.stock_files.is_scattered
 
     def get_folder(self, trial: Any) -> Path:
-        """Return the checkpoint of the current step."""
+        """Return the checkpoint folder of the current step."""
         directory = CheckpointDir(self._trainer._get_output_dir(trial), TRAINER_PREFIX)
         return directory.get_checkpoint_path(self._trainer.state.global_step)
 
-    def _name_writing_library(self) -> str | None:
-        """Return the sharding library that writes this run's checkpoints by itself, if any."""
+    def _get_self_saving_library(self) -> str | None:
+        """Return the name of the sharding library that writes this run's checkpoints by itself, if any."""
         is_stock = self._trainer.plugin.handler.uses_stock_all_reduce
         return self._trainer.plugin.backend.sharding if is_stock else None
 
     # ---- the stages of a save ----
 
     @contextmanager
-    def begin_save(self, request: SaveRequest) -> Iterator[Save]:
+    def begin_save(self, request: SaveRequest) -> Iterator[SaveInProgress]:
         """Yield a save whose folder is ready to be written, and upload that folder afterwards. Collective."""
         trainer = self._trainer
         args = self._trainer.args
-        uploads = list[str]()
+        folders_to_upload = list[str]()
         gather = trainer._make_desync_detecting_gather("a checkpoint")
         writer = CheckpointWriter(
             request.folder, args.process_index, gather, in_place=True, is_stock=self.is_stock
         )
-        given = {"save_only_model": args.save_only_model, "save_total_limit": args.save_total_limit}
+
+        user_arguments = {"save_only_model": args.save_only_model, "save_total_limit": args.save_total_limit}
         with (
-            self._prepare_trainer(request),
+            self._configure_trainer_for_save(request),
             suspend_model_saver(),
-            temporarily_set_attributes(trainer, _push_from_checkpoint=uploads.append),
+            temporarily_set_attributes(trainer, _push_from_checkpoint=folders_to_upload.append),
         ):
-            save = Save(request, writer, gather, TrainingStateFiles(trainer, writer), given)
-            with temporarily_set_attributes(self, _save=save):
+            save = SaveInProgress(
+                request, writer, gather, TrainingStateFiles(trainer, writer), user_arguments
+            )
+            with temporarily_set_attributes(self, _current_save=save):
                 writer.begin_save()
                 with writer.allow_slow_disks(trainer.plugin.processes):
                     yield save
-        for folder in uploads:  # earlier, the upload of output_dir would include a replaced checkpoint
+
+        # Uploads come last, since until now output_dir held the backup of an overwritten checkpoint.
+        for folder in folders_to_upload:
             trainer._push_from_checkpoint(folder)
 
-    def write(self, save: Save, save_checkpoint: Callable[[], None]) -> SaveOutcome:
+    def write(self, save: SaveInProgress, save_checkpoint: Callable[[], None]) -> SaveOutcome:
         """Call a ``_save_checkpoint``, and then write each worker's state if it has its own. Collective.
 
         Raises:
@@ -208,65 +224,79 @@ class TrainerCheckpoints:
         trainer = self._trainer
         writer = save.writer
         errors = list[Exception]()
-        if self._name_writing_library():  # no error is caught, since the others may be in its collectives
-            before = self._write_trainer_files(save, save_checkpoint)
+
+        # No error is deferred here, since the other ranks may be inside the library's collectives.
+        if self._get_self_saving_library():
+            earlier_folders = self._write_trainer_files(save, save_checkpoint)
             self._complete_unscheduled_save(save)
-            return self._gather_outcome(save, before)
-        # Frozen tensors that belong to a worker's own state.
-        diverged = [] if self.is_stock else trainer.plugin.find_diverged(trainer.model)
-        has_mean = not replicas.must_save_without_averaging(trainer.plugin.handler)
+            return self._gather_outcome(save, earlier_folders)
+
+        # Frozen tensors that differ between the workers must go into each worker's own file.
+        local_tensors = [] if self.is_stock else trainer.plugin.find_diverged(trainer.model)
+        has_averaged_model = not replicas.must_save_without_averaging(trainer.plugin.handler)
         with temporarily_set_attributes(save, errors=errors), ExitStack() as stack:
-            if not (has_mean and save.state_files.defers_optimizer_file):
+            if not (has_averaged_model and save.state_files.defers_optimizer_file):
                 stack.enter_context(trainer.plugin.handler.checkpoints.gather_moments())
-            with trainer._use_averaged_weights("a checkpoint") if has_mean else self._skip_model(save):
-                before = self._write_trainer_files(save, save_checkpoint)
-                if not errors or save.has_reached_model:
+            model_context: AbstractContextManager[object]
+            if has_averaged_model:
+                model_context = trainer._use_averaged_weights("a checkpoint")
+            else:
+                model_context = self._skip_model_save(save)
+            with model_context:
+                earlier_folders = self._write_trainer_files(save, save_checkpoint)
+                if not errors or save.has_called_save_model:
                     self._complete_unscheduled_save(save)
-            if errors and not save.has_reached_model:  # the others may wait in the Trainer's collectives
+
+            # This rank cannot report its error in a gather, since the others may wait in save_model().
+            if errors and not save.has_called_save_model:
                 with suppress(OSError):
                     if writer.is_writer:
                         writer.roll_back()
                 raise errors[0]
-            outcome = self._gather_outcome(save, before)
-            if outcome.is_moved:
+
+            outcome = self._gather_outcome(save, earlier_folders)
+            if outcome.is_folder_moved:
                 writer.leave_as_stock()
             elif outcome.has_files and not self.is_stock:
                 with self.defer_errors(), trainer.plugin.handler.checkpoints.use_local_weights():
-                    self._write_worker_state(save, diverged, has_mean)
-        self._raise_on_all_ranks(writer, errors)
+                    self._write_worker_state(save, local_tensors, has_averaged_model)
+
+        self._raise_errors_on_all_ranks(writer, errors)
         return outcome
 
-    def commit(self, save: Save, outcome: SaveOutcome) -> None:
+    def commit(self, save: SaveInProgress, outcome: SaveOutcome) -> None:
         """Complete the checkpoint on every disk, or roll back a save that wrote nothing. Collective."""
         if outcome.has_files:
             save.writer.commit(self._build_manifest(save, outcome))
         elif save.writer.is_writer:
             save.writer.roll_back()
 
-    def rotate(self, save: Save, outcome: SaveOutcome) -> None:
+    def rotate(self, save: SaveInProgress, outcome: SaveOutcome) -> None:
         """Apply ``save_total_limit`` to each disk, once the new checkpoint is complete on all. Collective."""
         trainer = self._trainer
         folder = save.request.folder
         # The stock Trainer rotates only inside its own method.
-        if outcome.has_files and outcome.has_called_stock and save.writer.is_writer:
-            self._saved.append(folder)
-            if save.request.reason.is_scheduled or not self._is_best_pending(folder):
+        if outcome.has_files and outcome.has_called_stock_save and save.writer.is_writer:
+            self._saved_folders.append(folder)
+            if save.request.reason.is_scheduled or not self._has_unmarked_best_checkpoint(folder):
                 limit = trainer.args.save_total_limit
                 best = trainer.state.best_model_checkpoint
-                rotate_checkpoints(str(folder.parent), limit, best, self._saved)
+                rotate_checkpoints(str(folder.parent), limit, best, self._saved_folders)
         if trainer.args.save_total_limit:
             save.writer.gather_after_writing(None)
 
     @contextmanager
-    def _prepare_trainer(self, request: SaveRequest) -> Iterator[None]:
+    def _configure_trainer_for_save(self, request: SaveRequest) -> Iterator[None]:
         """Have the Trainer record the position, and write all that the reason for the save needs."""
         trainer = self._trainer
         args = self._trainer.args
         reason = request.reason
-        is_checked = self.is_stock and not self._name_writing_library()
-        is_finite = not is_checked or workers.has_finite_weights(trainer.plugin)
+        # A stock checkpoint has no manifest, so its position records whether the weights are finite.
+        must_check_weights = self.is_stock and not self._get_self_saving_library()
+        is_finite = not must_check_weights or workers.has_finite_weights(trainer.plugin)
         position = request.position._replace(is_scheduled=reason.is_scheduled, is_finite=is_finite)
         control_state = position.add_to(trainer.control.state())
+
         # Without the optimizer's state a resume would silently restart the schedule.
         is_model_only = args.save_only_model and reason is SaveReason.SCHEDULE
         with (
@@ -277,7 +307,7 @@ class TrainerCheckpoints:
         ):
             yield
 
-    def _is_best_pending(self, folder: Path) -> bool:
+    def _has_unmarked_best_checkpoint(self, folder: Path) -> bool:
         """Return whether an epoch's evaluation has found a best checkpoint that only the next save marks."""
         state = self._trainer.state
         candidate = folder.with_name(f"{TRAINER_PREFIX}{state.best_global_step}")
@@ -295,56 +325,69 @@ class TrainerCheckpoints:
 
         return temporarily_set_attributes(state, save_to_json=write_unchanged, best_model_checkpoint=best)
 
-    def _write_trainer_files(self, save: Save, save_checkpoint: Callable[[], None]) -> set[Path]:
-        """Call the function with one writing rank on each disk, and return the checkpoints from before it."""
+    def _write_trainer_files(self, save: SaveInProgress, save_checkpoint: Callable[[], None]) -> set[Path]:
+        """Call ``save_checkpoint`` with one writer rank on each disk. Return the checkpoint folders that
+        existed before.
+        """
         writer = save.writer
-        before = {writer.target, *writer.target.parent.glob(f"{TRAINER_PREFIX}*")}
+        earlier_folders = {writer.target, *writer.target.parent.glob(f"{TRAINER_PREFIX}*")}
         with self.enable_writer_ranks(), self._allow_save_pretrained(), self.defer_errors():
             save_checkpoint()
         if writer.is_writer:
             writer.set_marker(True)
-        if not save.errors or save.has_reached_model:  # or else this rank is about to raise
+        # A rank that failed before save_model() raises at once, without waiting for the others.
+        if not save.errors or save.has_called_save_model:
             writer.wait_for_disks()
-        return before
+        return earlier_folders
 
-    def _complete_unscheduled_save(self, save: Save) -> None:
+    def _complete_unscheduled_save(self, save: SaveInProgress) -> None:
         """Run the stock save too, if an override has skipped the step or moved its folder. Collective."""
         trainer = self._trainer
         request = save.request
-        if request.reason.is_scheduled or not request.is_overridden:
+        if request.reason.is_scheduled or not request.has_custom_save:
             return
-        if not save.gather((save.writer.path / TRAINER_STATE).is_file())[0]:
-            stock = partial(trainer._save_stock_checkpoint, trainer.model_wrapped, request.trial)
-            has_called_stock = save.has_called_stock  # only the override's own call leads to a rotation
-            self._write_trainer_files(save, stock)
-            save.has_called_stock = has_called_stock
+        is_saved_on_rank_0 = save.gather((save.writer.path / TRAINER_STATE).is_file())[0]
+        if not is_saved_on_rank_0:
+            stock_save = partial(trainer._save_stock_checkpoint, trainer.model_wrapped, request.trial)
+            # Old checkpoints are rotated only if the override itself has called the stock save.
+            has_called_stock_save = save.has_called_stock_save
+            self._write_trainer_files(save, stock_save)
+            save.has_called_stock_save = has_called_stock_save
 
-    def _gather_outcome(self, save: Save, before: set[Path]) -> SaveOutcome:
-        """Return what the save has done on any disk, and give each disk rank 0's guard. Collective."""
+    def _gather_outcome(self, save: SaveInProgress, earlier_folders: set[Path]) -> SaveOutcome:
+        """Return what the save has done on any disk. Collective.
+
+        The same gather copies rank 0's random state to each disk, if that file has to stop a stock resume.
+        """
         writer = save.writer
-        path = writer.path / NUMBERED.format(0)
-        guard = b""
+        random_state_path = writer.path / NUMBERED.format(0)
+        guarded_file = b""
         if (
             self._trainer.args.process_index == 0
             and self.has_several_disks
-            and self._must_stop_stock_resume()
+            and self._must_prevent_stock_resume()
         ):
-            with suppress(OSError):  # the script has moved or skipped it
-                guard = path.read_bytes()
-        is_renamed = not before.issuperset(writer.target.parent.glob(f"{TRAINER_PREFIX}*"))
-        local = SaveOutcome(
-            has_files=is_renamed or writer.has_shared_files(),
-            has_state=(writer.path / TRAINER_STATE).is_file(),
-            has_called_stock=save.has_called_stock,
-            is_moved=not self.is_stock and not writer.path.is_dir(),
-        )
-        outcomes, guards = zip(*save.gather((local, guard)), strict=True)
-        if guards[0] and writer.is_writer and writer.path.is_dir() and not path.exists():
-            with self.defer_errors():
-                path.write_bytes(guards[0])
-        return SaveOutcome(*map(any, zip(*outcomes, strict=True)))
+            # The script may have moved the file, or skipped that part of the save.
+            with suppress(OSError):
+                guarded_file = random_state_path.read_bytes()
 
-    def _raise_on_all_ranks(self, writer: CheckpointWriter, errors: list[Exception]) -> None:
+        is_renamed = not earlier_folders.issuperset(writer.target.parent.glob(f"{TRAINER_PREFIX}*"))
+        local_outcome = SaveOutcome(
+            has_files=is_renamed or writer.has_shared_files(),
+            has_trainer_state=(writer.path / TRAINER_STATE).is_file(),
+            has_called_stock_save=save.has_called_stock_save,
+            is_folder_moved=not self.is_stock and not writer.path.is_dir(),
+        )
+        outcomes, guarded_files = zip(*save.gather((local_outcome, guarded_file)), strict=True)
+        if guarded_files[0] and writer.is_writer and writer.path.is_dir() and not random_state_path.exists():
+            with self.defer_errors():
+                random_state_path.write_bytes(guarded_files[0])
+
+        # Each field is True if it is True on any rank.
+        fields = [any(values) for values in zip(*outcomes, strict=True)]
+        return SaveOutcome(*fields)
+
+    def _raise_errors_on_all_ranks(self, writer: CheckpointWriter, errors: list[Exception]) -> None:
         def raise_first() -> None:
             if errors:
                 raise errors[0]
@@ -352,92 +395,104 @@ class TrainerCheckpoints:
         try:
             writer.gather_checksums(raise_first)
         except CheckpointError:
-            if self.is_stock and errors:  # a script may catch what the stock Trainer raises
+            # A stock save raises the original error, which the script may be catching.
+            if self.is_stock and errors:
                 raise errors[0] from None
             raise
 
-    def _skip_model(self, save: Save) -> AbstractContextManager[None]:
-        """Return a context in which the Trainer saves and uploads no model, since there is no mean."""
+    def _skip_model_save(self, save: SaveInProgress) -> AbstractContextManager[None]:
+        """Return a context in which the Trainer saves and uploads no model, for lack of an averaged one."""
 
         def skip(*_: object, **__: object) -> None:
-            save.has_reached_model = True
+            save.has_called_save_model = True
 
         skipped = dict.fromkeys(("save_model", "_save", "_push_from_checkpoint"), skip)
         return temporarily_set_attributes(self._trainer, **skipped)
 
-    def _write_worker_state(self, save: Save, diverged: list[Any], has_mean: bool) -> None:
+    def _write_worker_state(
+        self, save: SaveInProgress, local_tensors: list[Any], has_averaged_model: bool
+    ) -> None:
         trainer = self._trainer
         plugin = self._trainer.plugin
         scheduler = self._trainer.lr_scheduler
         writer = save.writer
-        if not has_mean:
-            worker_files.write_unaveraged_replica(plugin, writer, trainer.model, scheduler, diverged)
+        if not has_averaged_model:
+            worker_files.write_unaveraged_replica(plugin, writer, trainer.model, scheduler, local_tensors)
             config: Any = getattr(trainer.model, "config", None)
             if writer.is_writer and hasattr(config, "save_pretrained"):
                 config.save_pretrained(writer.path)
-            adapter = (getattr(trainer.model, "peft_config", None) or {}).get("default")
-            if writer.is_writer and adapter is not None:  # for hf-decentral export
-                adapter.save_pretrained(str(writer.path))
+            adapter_config = (getattr(trainer.model, "peft_config", None) or {}).get("default")
+            # `hf-decentral export` needs the adapter's config.
+            if writer.is_writer and adapter_config is not None:
+                adapter_config.save_pretrained(str(writer.path))
         else:
-            save.state_files.write_local_files(writer, diverged)
+            save.state_files.write_local_files(writer, local_tensors)
 
-    def _build_manifest(self, save: Save, outcome: SaveOutcome) -> dict[str, Any]:
+    def _build_manifest(self, save: SaveInProgress, outcome: SaveOutcome) -> dict[str, Any]:
         """Return the manifest's entries. Collective."""
         plugin = self._trainer.plugin
         writer = save.writer
         entries = {}
-        if self.is_stock or outcome.is_moved:
+        if self.is_stock or outcome.is_folder_moved:
             return {}
-        if lacks_mean := replicas.must_save_without_averaging(plugin.handler):
+
+        lacks_averaged_model = replicas.must_save_without_averaging(plugin.handler)
+        if lacks_averaged_model:
             entries = replicas.gather_worker_file_checksums(writer, plugin.processes)
-        if save.request.due or lacks_mean:
-            entries["postponed"] = sorted(save.request.due)
+        if save.request.postponed_flags or lacks_averaged_model:
+            entries["postponed"] = sorted(save.request.postponed_flags)
         manifest = workers.build_manifest(plugin, writer.path, save.gather)
         return manifest | record_horizon(self._trainer) | entries
 
     def compare_disks(self, folder: Path) -> set[str]:
-        """Return a new checkpoint's files on all disks, and note in each copy what it lacks. Collective."""
+        """Return the names of a new checkpoint's files on all disks, and record in each disk's copy which of
+        them it lacks. Collective.
+        """
         files = missing.gather_shared_files(folder, self.stock_files, self._trainer.plugin.handler.gather)
         if self.is_copied_to_each_disk and self.is_writer:
-            lacking = missing.note_missing_files(folder, files)
-            if lacking and not self._has_warned_of_missing:
-                self._has_warned_of_missing = True
+            missing_names = missing.note_missing_files(folder, files)
+            if missing_names and not self._has_warned_of_missing_files:
+                self._has_warned_of_missing_files = True
                 warn_once(
-                    f"{folder} on {get_machine()[0]} lacks {', '.join(lacking)}, which the script writes "
-                    "only on another machine. A resume sends it from there, so keep that copy."
+                    f"{folder} on {get_machine()[0]} lacks {', '.join(missing_names)}, which the script "
+                    "writes only on another machine. A resume sends it from there, so keep that copy."
                 )
         return files
 
     # ---- the parts of the stock save ----
 
     def write_stock_files(self, original: Callable[[], None]) -> None:
-        """Run the stock ``_save_checkpoint`` inside a save, which rotates later."""
-        save = cast(Save, self._save)
+        """Run the stock ``_save_checkpoint`` without its rotation, which :meth:`rotate` does later."""
+        save = cast(SaveInProgress, self._current_save)
         writer = save.writer
-        save.has_called_stock = True
-        if writer.is_writer:  # a subclass's _save may make it on only the first rank's disk
+        save.has_called_stock_save = True
+        # A subclass's _save() may create the folder only on rank 0's disk.
+        if writer.is_writer:
             writer.path.mkdir(parents=True, exist_ok=True)
         with temporarily_set_attributes(self._trainer.args, save_total_limit=None):
             original()
-        if save.request.is_overridden and writer.is_writer:  # that code may copy or upload the folder now
+        # The override may now copy or upload the folder, and the copy must not look unfinished.
+        if save.request.has_custom_save and writer.is_writer:
             writer.set_marker(False)
 
     @wraps_method(TrainerLayer.CHECKPOINTS, "save_model")
     def save_model(self, original: Method, *args: Any, **kwargs: Any) -> Any:
-        """Defer an error of ``save_model``, since the last collective of the Trainer's save follows it."""
+        """Call the Trainer's ``save_model``. Inside a save, its errors are deferred, since a collective
+        follows.
+        """
         trainer = self._trainer
-        save = self._save
+        save = self._current_save
         self._has_written_model = False
         if save:
-            save.has_reached_model = True
+            save.has_called_save_model = True
         with self._allow_save_pretrained(), self.defer_errors(), ExitStack() as stack:
-            if save and not save.request.is_overridden:
+            if save and not save.request.has_custom_save:
                 stack.callback(save.writer.wait_for_disks)
             result = original(*args, **kwargs)
+
             # Older versions of transformers call _save only on the ranks with should_save.
-            if not (
-                self._has_written_model or any(is_overridden(trainer, n) for n in ("save_model", "_save"))
-            ):
+            has_override = is_overridden(trainer, "save_model") or is_overridden(trainer, "_save")
+            if not self._has_written_model and not has_override:
                 folder = (args[0] if args else kwargs.get("output_dir")) or trainer.args.output_dir
                 if model_saver.can_save(trainer.model, folder):
                     cast(Any, trainer)._save(folder)
@@ -445,12 +500,13 @@ class TrainerCheckpoints:
 
     def _allow_save_pretrained(self) -> AbstractContextManager[None]:
         """Return a context in which the model's own saving works on every rank with ``args.should_save``."""
-        if not self._trainer.args.should_save or self._name_writing_library():
+        if not self._trainer.args.should_save or self._get_self_saving_library():
             return nullcontext()
         return allow_save_pretrained_on_any_rank(self._trainer.model)
 
     @contextmanager
     def _record_stock_files(self, folder: str | None) -> Iterator[None]:
+        """Add the files that are written to a checkpoint inside this context to ``stock_files``."""
         if not (folder and self.is_saving):
             yield
             return
@@ -459,7 +515,10 @@ class TrainerCheckpoints:
         self.stock_files |= missing.list_shared_files(Path(folder)) - before
 
     def write_model(self, original: Method, folder: str | None, state_dict: dict[str, Any] | None) -> None:
-        """Write the model on this worker's disk; in a checkpoint or if sharded, with ``args.should_save``."""
+        """Write the model on this worker's disk.
+
+        In a checkpoint, or if the model is sharded, only the ranks with ``args.should_save`` write.
+        """
         trainer = self._trainer
         self._has_written_model = True
         target = folder or trainer.args.output_dir
@@ -478,18 +537,18 @@ class TrainerCheckpoints:
     ) -> None:
         trainer = self._trainer
         args = self._trainer.args
-        # The Trainer writes training_args.bin with the model.
-        given = self._save.given_arguments if self._save else {}
-        with temporarily_set_attributes(args, **given), ExitStack() as stack:
-            if args.should_save and not self._name_writing_library():
-                plain = trainer.accelerator.unwrap_model(trainer.model, keep_torch_compile=False)
+        # The Trainer writes training_args.bin with the model, and that file must hold the user's values.
+        user_arguments = self._current_save.user_arguments if self._current_save else {}
+        with temporarily_set_attributes(args, **user_arguments), ExitStack() as stack:
+            if args.should_save and not self._get_self_saving_library():
+                unwrapped_model = trainer.accelerator.unwrap_model(trainer.model, keep_torch_compile=False)
                 stack.enter_context(self._allow_save_pretrained())
                 if args.process_index > 0 and not self.is_saving:
                     # Other hosts may write to this folder too, and save_model() need not be collective.
                     target = Path(folder or str(args.output_dir))
                     folder = str(stack.enter_context(disks.write_files_atomically(target)))
                 if state_dict is None and not trainer.plugin.handler.uses_stock_all_reduce:
-                    state_dict = plain.state_dict()
+                    state_dict = unwrapped_model.state_dict()
             with self._record_stock_files(folder):
                 original(folder, state_dict)
 
@@ -497,7 +556,11 @@ class TrainerCheckpoints:
         """Write the optimizer and the scheduler, unless only the workers' own files hold them."""
         if not replicas.must_save_without_averaging(self._trainer.plugin.handler):
             with self.defer_errors(), self._record_stock_files(folder), keep_state_dict_sharded():
-                files = self._save.state_files if self._save else TrainingStateFiles(self._trainer)
+                files = (
+                    self._current_save.state_files
+                    if self._current_save
+                    else TrainingStateFiles(self._trainer)
+                )
                 files.write_stock_files(original, Path(folder))
 
     def write_random_state(self, original: Method, folder: str) -> None:
@@ -507,18 +570,18 @@ class TrainerCheckpoints:
             original(folder)
             if args.should_save and self.has_several_disks and self.is_stock:
                 Path(folder, WORLD_SIZE_FILE).write_text(f"{args.world_size}\n", encoding="utf-8")
-            if self._must_stop_stock_resume():
-                is_alone = args.world_size == 1  # then the file has no rank in its name
+            if self._must_prevent_stock_resume():
+                # A single process saves its random state without a rank in the file's name.
+                is_alone = args.world_size == 1
                 ranks = [] if is_alone else [args.process_index]
                 guard_random_states(Path(folder), ranks, is_writer=self.is_writer, is_alone=is_alone)
 
-    def _must_stop_stock_resume(self) -> bool:
+    def _must_prevent_stock_resume(self) -> bool:
         """Return whether this save has stock files from which a stock job must not resume."""
         trainer = self._trainer
-        lacks_files = trainer.args.save_only_model or replicas.must_save_without_averaging(
-            trainer.plugin.handler
-        )
-        return not lacks_files and would_mislead_stock_job(trainer)
+        if trainer.args.save_only_model or replicas.must_save_without_averaging(trainer.plugin.handler):
+            return False
+        return would_mislead_stock_job(trainer)
 
     @contextmanager
     def defer_errors(self) -> Iterator[None]:
@@ -526,50 +589,62 @@ class TrainerCheckpoints:
         try:
             yield
         except Exception as error:
-            if self._save is None or self._save.errors is None:
+            if self._current_save is None or self._current_save.errors is None:
                 raise
-            self._save.errors.append(error)
+            self._current_save.errors.append(error)
 
     def enable_writer_ranks(self) -> AbstractContextManager[None]:
         """Make ``args.should_save`` true on the first process of each disk, and on no other."""
-        return nullcontext() if self._writers is None else self._set_should_save(self.is_writer)
+        return nullcontext() if self._writer_ranks is None else self._set_should_save(self.is_writer)
 
     @contextmanager
-    def _set_should_save(self, writes: bool) -> Iterator[None]:
+    def _set_should_save(self, should_save: bool) -> Iterator[None]:
         args = self._trainer.args
         args_class: Any = type(args)
-        if args.should_save == writes:
+        if args.should_save == should_save:
             yield
             return
-        # A property of the class, so that the pickled training_args.bin stays as the user wrote it.
-        stock = args_class.should_save
-        defines_it = "should_save" in vars(args_class)
-        args_class.should_save = property(lambda held: writes if held is args else stock.__get__(held))
+
+        stock_property = args_class.should_save
+        is_defined_on_class = "should_save" in vars(args_class)
+
+        def get_should_save(instance: Any) -> Any:
+            return should_save if instance is args else stock_property.__get__(instance)
+
+        # The class is patched, not the instance, so that training_args.bin stays as the user wrote it.
+        args_class.should_save = property(get_should_save)
         try:
             yield
         finally:
             del args_class.should_save
-            if defines_it:
-                args_class.should_save = stock
+            if is_defined_on_class:
+                args_class.should_save = stock_property
 
     def _find_writer_ranks(self) -> None:
         """Find the ranks that write to ``output_dir``, one for each disk. Collective."""
         args = self._trainer.args
         handler = self._trainer.plugin.handler
         folder = str(args.output_dir)
-        library = self._name_writing_library()
+        library = self._get_self_saving_library()
         writers = disks.elect_one_writer_per_disk(Path(folder), args.process_index, handler.gather)
-        self._writers = None if library else writers
+        self._writer_ranks = None if library else writers
         model_saver.shares_disk = not self.is_writer
+
         if args.process_index == 0 and not library:
-            one_suffices = workers.has_identical_replicas(handler)
-            model = self._trainer.model  # None between the trials of a search
-            is_everywhere = args.save_on_each_node or model is None or model_saver.can_save(model, folder)
+            is_one_disk_enough = workers.has_identical_replicas(handler)
+            # The model is None between the trials of a hyperparameter search.
+            model = self._trainer.model
+            saves_on_each_host = (
+                args.save_on_each_node or model is None or model_saver.can_save(model, folder)
+            )
             saves_model = self._trainer.plugin.stock_files.has_model_file
-            disks.warn_if_disks_not_shared(folder, len(writers), is_everywhere, one_suffices, saves_model)
+            disks.warn_if_disks_not_shared(
+                folder, len(writers), saves_on_each_host, is_one_disk_enough, saves_model
+            )
         elif args.process_index == 0 and len(writers) > 1:
             logger.warning(
                 "The machines do not share %r. %s writes its own checkpoints, which may not resume without a "
                 "shared folder.",
-                *(folder, library),
+                folder,
+                library,
             )
