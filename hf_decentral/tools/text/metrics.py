@@ -18,6 +18,7 @@ import queue
 import threading
 import urllib.request
 import warnings
+import weakref
 import zipfile
 from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass
@@ -372,6 +373,8 @@ def _read_wordnet(location: Path) -> Any:
         def open(self, file: str) -> Any:
             """Open a file of WordNet. An index is decoded at once, since nltk's streams read lines slowly."""
             stream = super().open(file)
+            if file.startswith("data."):  # nltk keeps these open, and never closes them
+                weakref.finalize(self, stream.close)
             if file not in ("index.adj", "index.adv", "index.noun", "index.verb"):
                 return stream
             with stream:

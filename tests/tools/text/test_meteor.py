@@ -86,6 +86,8 @@ def test_it_is_the_mean_of_nltks_sentences(tmp_path):
         meteor_score([cut(text) for text in texts], cut(prediction), wordnet=direct)
         for prediction, texts in zip(predictions, references, strict=True)
     ]
+    for stream in direct._data_file_map.values():  # nltk's reader never closes them
+        stream.close()
     assert scored == pytest.approx(sum(expected) / 5, abs=1e-12)
     assert expected[0] > 0 and expected[3] == 0
 
