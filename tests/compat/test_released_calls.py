@@ -10,12 +10,13 @@ import numpy as np
 import pytest
 import torch
 
-from hf_decentral import averaging, codecs, decentralize, errors, gossip, topology
-from hf_decentral.timing import Cluster, Pairs, neighbours
+from hf_decentral import averaging, codecs, decentralize, errors, gossip, timing, topology
+from hf_decentral.timing import Cluster
 from hf_decentral.timing.links import Links
 from hf_decentral.timing.measured import Work
 from hf_decentral.transport import Memory
 from tests.processes import run
+from tests.sync.allreduce.given_gradients import noise
 
 pytestmark = pytest.mark.filterwarnings("ignore:hf_decentral.* moved to:FutureWarning")
 
@@ -118,7 +119,7 @@ def test_simulated_pairs_reach_the_mean():
     from hf_decentral.cluster import Rows
 
     rows = Rows(torch.arange(4.0)[:, None], lambda x, *_: 0 * x, lambda *_: None)
-    Pairs(Cluster(), neighbours(topology.build("ring", 4)), split=True).drive(rows, updates=200)
+    timing.Pairs(Cluster(), timing.neighbours(topology.build("ring", 4)), split=True).drive(rows, updates=200)
     assert rows.x.flatten().tolist() == pytest.approx([1.5] * 4)
 
 
@@ -126,7 +127,7 @@ def meet(rank):
     from hf_decentral.cluster import Meetings
 
     x = torch.tensor([float(rank)])
-    with Meetings([x], neighbours(topology.build("ring", 2))) as meetings:
+    with Meetings([x], timing.neighbours(topology.build("ring", 2))) as meetings:
         for _ in range(3 * rank):
             with meetings.local_step():
                 x += 1
@@ -165,3 +166,13 @@ def test_an_override_under_a_released_name_takes_effect():
 def test_a_static_method_works_under_its_released_name():
     rounds = topology.build("ring", 4).list_repeating_rounds()
     assert topology.Topology.cycle("mine", rounds)(0) == rounds[0]
+
+
+def test_the_released_function_for_flat_gradients_keeps_its_residuals():
+    from hf_decentral.engine.all_reduce import mean_in_codes
+
+    gradients = noise(0, 3, 5000)
+    residuals = torch.zeros(3, 5000)
+    total = sum(mean_in_codes("int4", gradients, residuals) for _ in range(2))
+    assert residuals.abs().max() > 0.01
+    torch.testing.assert_close(total + residuals.mean(0), 2 * gradients.mean(0))

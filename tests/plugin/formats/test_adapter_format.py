@@ -349,6 +349,14 @@ def test_unmeasured_kinds_have_a_higher_step_ratio_in_the_report():
         layers = torch.nn.Sequential(*(layer(256, 256, *sizes) for _ in range(4)))
         return get_trainable_shapes(get_peft_model(layers, config(r=16, target_modules=r"\d")))
 
+    def adapt_end(name):
+        model = runs.model(n_embd=256, tie_word_embeddings=False)
+        # One LoraConfig suits either GPT-2's transposed Conv1D or a Linear, as the head is.
+        model.transformer.h[0].attn.c_attn = torch.nn.Linear(256, 768)
+        return get_trainable_shapes(
+            get_peft_model(model, LoraConfig(r=16, target_modules=["h.0.attn.c_attn", name]))
+        )
+
     lora, dora, adalora = (get_trainable_shapes(make_model(name)) for name in ("lora", "dora", "adalora"))
     without_peft = {str(k): shape for k, shape in enumerate(lora.values())}
     for shapes in lora, dora, without_peft:
@@ -356,8 +364,7 @@ def test_unmeasured_kinds_have_a_higher_step_ratio_in_the_report():
     frozen_a = {name: shape for name, shape in lora.items() if "lora_B" in name}
     with_head = lora | {"score.modules_to_save.default.weight": (8, 256)}
     loha, convolutions = adapt(LoHaConfig, torch.nn.Linear), adapt(LoraConfig, torch.nn.Conv2d, 3)
-    configs = (LoraConfig(r=16, target_modules=["c_attn", name]) for name in ("wte", "lm_head"))
-    ends = [get_trainable_shapes(get_peft_model(runs.model(n_embd=256), config)) for config in configs]
+    ends = [adapt_end("wte"), adapt_end("lm_head")]
     for shapes in adalora, frozen_a, with_head, loha, convolutions, *ends:
         assert find_adapter_rank(shapes) == 16 and not is_measured_adapter(shapes)
         assert FormatBits(shapes, 2).get_step_ratio("subbit") > 1.15  # as auto assumes

@@ -6,7 +6,6 @@ import random
 import pytest
 import torch
 
-from hf_decentral.engine.all_reduce import mean_in_codes
 from hf_decentral.errors import SettingsError
 from hf_decentral.sync.allreduce.reduction import QuantizedReducer, SimulatedAllReduce
 from hf_decentral.sync.codecs.gradients.formats import QUANTIZED, build_format
@@ -135,13 +134,6 @@ def test_tensors_for_which_factors_do_not_pay_take_more_bits(shape):
     assert compute_bits_per_element({"w": shape}, 4, build_format("int1")) == compute_bits_per_element(
         {"w": shape}, 4, build_format("int4")
     )
-
-
-def test_the_released_function_for_flat_gradients_keeps_its_residuals():
-    gradients, residuals = noise(0, 3, 5000), torch.zeros(3, 5000)
-    total = sum(mean_in_codes("int4", gradients, residuals) for _ in range(2))
-    assert residuals.abs().max() > 0.01
-    torch.testing.assert_close(total + residuals.mean(0), 2 * gradients.mean(0))
 
 
 def test_one_and_two_bits_are_refused_on_apples_gpus():
