@@ -42,7 +42,7 @@ def exchange(options: argparse.Namespace) -> None:
         pairs = zip(sent, received, strict=True)
         for transfer in [channel.start([(peer, other)], [(peer, own)]) for own, other in pairs]:
             transfer.wait()
-        channel.expect_again()
+        channel.post_receives_for_next_step()
         times[burst] = time.time() - start.item()
     dist.all_reduce(times, dist.ReduceOp.MAX)
     info, seconds = read_launch_info(), times[WARMUP:].tolist()

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from torch.utils.data import DataLoader
 
-from hf_decentral.job.checkpoint.clipping import record_clip
+from hf_decentral.job.checkpoint.clipping import record_gradient_clipping
 from hf_decentral.plugin.membership import Membership
 from hf_decentral.plugin.wrapping import warn_if_custom_method_is_skipped
 from hf_decentral.utils.log import warn_once
@@ -120,7 +120,7 @@ class TrainingLoopHelpersMixin:
         self: Plugin, original: Method, parameters: Any, max_norm: Any, *args: Any, **kwargs: Any
     ) -> Any:
         norm = original(parameters, max_norm, *args, **kwargs)
-        record_clip(self.accelerator, max_norm, norm)
+        record_gradient_clipping(self.accelerator, max_norm, norm)
         return norm
 
     @wraps_method(AcceleratorLayer.PLUGIN, "save_state")

@@ -394,6 +394,6 @@ class ElasticTrainerPatches:
         """Load the progress and callback state that another host sent."""
         vars(self._trainer.state).update({name: state[name] for name in _PROGRESS})
         vars(self._trainer.control).update(state["due"])
-        self._save_triggers.set_place_in_epoch(state["in_epoch"])
+        self._save_triggers.set_is_before_epoch_end(state["in_epoch"])
         for name, callback in self._get_stateful_callbacks().items():
             vars(callback).update(state["callbacks"].get(name, {}))

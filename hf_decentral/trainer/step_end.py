@@ -56,7 +56,7 @@ class StepEnd:
         """Log, evaluate and save as due; then save and exit if a signal has arrived."""
         check_trainer_attributes(self._trainer, TRAINING_LOOP_ATTRIBUTES)
         with self._trainer.plugin.report.time_part("logging"):
-            self._save_triggers.begin_step_end()
+            self._save_triggers.note_step_or_epoch_end()
             self._log_save_evaluate(original, *args, **kwargs)
             self._report_progress()
             self._save_triggers.exit_if_signalled()
@@ -97,7 +97,7 @@ class StepEnd:
             self._agree_after("on_save")
         if has_work and not is_stock:
             self._agree_after("on_log", "on_evaluate")
-        save_triggers.compare_disks()
+        save_triggers.compare_files_across_disks()
         if save_triggers.rescuer:
             save_triggers.rescuer.mark()
 

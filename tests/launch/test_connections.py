@@ -38,7 +38,7 @@ for sizes in ([large, 3, large, 0], [5001, large, large, large]):  # then with e
     for transfer in list(map(channel.start_all_to_all, received, sent)):
         transfer.wait()
     assert all(got[1 - rank].equal(own[rank] + 1 - 2 * rank) for got, own in zip(received, sent))
-    channel.expect_again()
+    channel.post_receives_for_next_step()
 used = sum(n - before.get(ends, 0) > 80_000 for ends, n in count_received().items())
 before, sparse = count_received(), (torch.arange(2_000_000) % 1000 == 0).float().view(2, -1)
 channel.start_all_to_all(received := torch.empty_like(sparse), sparse).wait()

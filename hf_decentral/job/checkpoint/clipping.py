@@ -29,7 +29,7 @@ _clips: WeakKeyDictionary[Optimizer, deque[tuple[Any, Any]]] = WeakKeyDictionary
 
 
 @_disable_dynamo
-def record_clip(accelerator: Accelerator, max_norm: Any, norm: Any) -> None:
+def record_gradient_clipping(accelerator: Accelerator, max_norm: Any, norm: Any) -> None:
     """Keep the result of ``clip_grad_norm_``, unless it might concern any of several optimizers."""
     if len(accelerator._optimizers) == 1 and norm is not None:
         _clips.setdefault(accelerator._optimizers[0], deque(maxlen=_RECENT_NORMS)).append((max_norm, norm))
@@ -40,7 +40,7 @@ def restore_headroom(accelerator: Accelerator, folder: Path) -> float:
     headroom = read_headroom(folder)
     for optimizer in accelerator._optimizers:
         _clips.pop(optimizer, None)
-    record_clip(accelerator, headroom, 1.0)
+    record_gradient_clipping(accelerator, headroom, 1.0)
     return headroom
 
 

@@ -34,7 +34,7 @@ from typing import Any
 from hf_decentral.errors import CheckpointError, DecentralizedError
 from hf_decentral.job.checkpoint import user_files
 from hf_decentral.job.checkpoint.disks import Gather, elect_one_writer_per_disk
-from hf_decentral.job.checkpoint.file_sums import finish_files, list_files, sync_to_disk
+from hf_decentral.job.checkpoint.file_sums import flush_and_checksum_files, list_files, sync_to_disk
 from hf_decentral.job.checkpoint.folder import (
     JIT_MARKER,
     MANIFEST,
@@ -165,7 +165,7 @@ class CheckpointWriter:
         # The staging folder gets the target's name only once it is complete.
         return self.target.exists()
 
-    def identify_replacement(self) -> str | bool:
+    def get_replacing_save_id(self) -> str | bool:
         """Return the token of the save in ``target``; without one, whether that save is complete."""
         return self._is_new_checkpoint_complete() and read_manifest(self.target).get("token", True)
 
@@ -212,7 +212,7 @@ class CheckpointWriter:
                     self.roll_back()
             raise
 
-    def set_marker(self, is_present: bool) -> None:
+    def set_unfinished_marker(self, is_present: bool) -> None:
         """Add or remove the file that marks the save as unfinished. Only for a writer.
 
         A script that copies the folder must not copy that file.
@@ -227,10 +227,10 @@ class CheckpointWriter:
             else:
                 marker.unlink()
 
-    def leave_as_stock(self) -> None:
+    def skip_manifest(self) -> None:
         """Have the commit add no manifest, since the script has moved the folder on some disk."""
         if self.is_writer:
-            self.set_marker(False)
+            self.set_unfinished_marker(False)
         self._is_stock = True
 
     def has_shared_files(self) -> bool:
@@ -277,7 +277,7 @@ class CheckpointWriter:
             last_action()
             listed = [] if self._is_stock else list_files(self.path)
             names = (name for name in listed if parse_writing_rank(name) == self._rank)
-            checksums.update(finish_files(self.path, names))
+            checksums.update(flush_and_checksum_files(self.path, names))
 
         def gather_with_sums(problem: Any) -> list[Any]:
             problems, checksums_by_rank = zip(*self.gather_after_writing((problem, checksums)), strict=True)
@@ -335,7 +335,7 @@ def write_manifest(folder: Path, metadata: dict[str, Any]) -> None:
     """Flush a checkpoint's files to the disk, and write the manifest that marks it as complete."""
     names = list_files(folder)
     known_checksums = metadata.get("crc32", {})
-    checksums = known_checksums | finish_files(
+    checksums = known_checksums | flush_and_checksum_files(
         folder, (name for name in names if name not in known_checksums)
     )
     content = {

@@ -138,11 +138,12 @@ def find_latest_checkpoint(
     deleted = find_deleted_checkpoints(directory, gather)
     common = directory.find_latest_on_all_ranks(gather, is_usable)
     own = [
-        (directory.get_recency(path), path.name) for path in directory.list_complete_checkpoints().values()
+        (directory.get_recency_key(path), path.name)
+        for path in directory.list_complete_checkpoints().values()
     ]
     for recency, name in sorted(set().union(*gather(own)), reverse=True):
         folder = directory.folder / Path(name).name
-        if common and recency <= directory.get_recency(common):
+        if common and recency <= directory.get_recency_key(common):
             break
         if name in deleted:
             if plugin.accelerator.is_main_process:
@@ -152,8 +153,8 @@ def find_latest_checkpoint(
                 )
             continue
         held = _select_one_save(gather(_LocalCopy.read(folder)))
-        can_send = held and plugin.stock_files.can_send(held[min(held)].manifest)
-        if held and (not common or (can_send and not _lacks_worker_files(held))):
+        can_send_checkpoint = held and plugin.stock_files.can_send_checkpoint(held[min(held)].manifest)
+        if held and (not common or (can_send_checkpoint and not _lacks_worker_files(held))):
             return folder
     return common
 
@@ -176,7 +177,7 @@ def share_checkpoint(plugin: CheckpointablePlugin, folder: Path, compares: bool 
         return
     manifest = held[min(held)].manifest
     lacking = [rank for rank in ranks if rank not in held]
-    if not plugin.stock_files.can_send(manifest):
+    if not plugin.stock_files.can_send_checkpoint(manifest):
         if lacking:
             raise _make_copy_by_hand_error(folder, lacking, list(held), gather(get_machine()))
         return

@@ -101,7 +101,7 @@ def index_weights(model: nn.Module) -> dict[int, Tensor]:
     return {compute_tensor_checksum(p): to_local(p).detach() for p in params if p.requires_grad}
 
 
-def drop_shared_model(state: State, saved: set[int]) -> None:
+def drop_tensors_stored_in_model_file(state: State, saved: set[int]) -> None:
     """Keep only the shapes of the shared model's tensors whose checksums are among the model file's."""
     if saved:
         for stream in list_stream_states(state):
@@ -109,7 +109,7 @@ def drop_shared_model(state: State, saved: set[int]) -> None:
             _drop_values(stream, {k: checksum for k, checksum in sums if checksum in saved})
 
 
-def drop_shared_rows(state: State, folder: Path) -> None:
+def drop_slices_stored_in_model_file(state: State, folder: Path) -> None:
     """Keep only the shapes of this process's rows of the shared model, where a model file has those rows.
 
     The files are searched by content, since they may have other names or dtypes than the model.

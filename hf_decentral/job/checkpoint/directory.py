@@ -60,7 +60,7 @@ class CheckpointDir:
         digits = path.name.removeprefix(self._name_prefix)
         return int(digits) if digits != path.name and digits.isdecimal() else None
 
-    def get_recency(self, path: Path) -> tuple[int, int, int]:
+    def get_recency_key(self, path: Path) -> tuple[int, int, int]:
         """Return a key that is highest for the latest checkpoint. It ends with the checkpoint's number."""
         number = self.parse_checkpoint_number(path) or 0
         positions = [read_position(path) if self._by_run else ScriptPosition()]
@@ -121,7 +121,7 @@ class CheckpointDir:
             target = self.folder / name
             exists = target.exists() or (name, in_place) in local_backups
             writer = CheckpointWriter(target, rank, gather, in_place)
-            replacements = set().union(*gather([writer.identify_replacement()] if exists else []))
+            replacements = set().union(*gather([writer.get_replacing_save_id()] if exists else []))
             # Only one rank on each disk acts, since a second one could delete what the first has restored.
             is_writer = rank in elect_one_writer_per_disk(self.folder, rank, gather)
             actions = [writer.recover_interrupted_save]
@@ -140,9 +140,9 @@ class CheckpointDir:
 
         Hosts without a shared disk may have stopped at different ones.
         """
-        usable = sorted(filter(is_usable, self.list_all_checkpoints().values()), key=self.get_recency)
+        usable = sorted(filter(is_usable, self.list_all_checkpoints().values()), key=self.get_recency_key)
         local_checkpoints = {
-            (folder.name, read_manifest(folder).get("token"), *self.get_recency(folder)): folder
+            (folder.name, read_manifest(folder).get("token"), *self.get_recency_key(folder)): folder
             for folder in usable
         }
         common = set.intersection(*map(set, gather(list(local_checkpoints))))

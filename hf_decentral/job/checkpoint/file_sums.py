@@ -14,7 +14,7 @@ from typing import Any
 _pending_checksums: dict[Path, int] = {}
 
 
-class SummedFile(BufferedWriter):
+class ChecksummedFile(BufferedWriter):
     """A new file that computes its CRC-32 while it is written, so that nobody reads it back."""
 
     def __init__(self, path: Path) -> None:
@@ -28,7 +28,7 @@ class SummedFile(BufferedWriter):
         return super().write(data)
 
 
-def finish_files(folder: Path, names: Iterable[str]) -> dict[str, int]:
+def flush_and_checksum_files(folder: Path, names: Iterable[str]) -> dict[str, int]:
     """Flush files to the disk, and return the CRC-32 of each."""
     sums = {}
     for name in names:

@@ -24,7 +24,7 @@ from hf_decentral.job.checkpoint.folder import (
     run_on_all_ranks,
 )
 from hf_decentral.job.checkpoint.shards import MOMENTS_ARE_LOST, SavedShard, place_shards, read_state
-from hf_decentral.job.checkpoint.snapshot import State, select_local
+from hf_decentral.job.checkpoint.snapshot import State, select_local_shard
 from hf_decentral.optimizers import conversion
 from hf_decentral.sync.gossip.registry import find_gossip_handle
 from hf_decentral.sync.handlers.base import SyncHandler
@@ -187,7 +187,7 @@ def read_mean_states(
         handle = find_gossip_handle(accelerator._optimizers[number].optimizer)
         if handle is not None and (sliced := getattr(handle.slices, "moments", None)):
             return cast(Tensor, sliced.select_rows(params[number][index], mean))
-        return cast(Tensor, select_local(params[number][index], mean))
+        return cast(Tensor, select_local_shard(params[number][index], mean))
 
     replicas = run_on_all_ranks(handler.gather, read, describe_unreadable_checkpoint(folder))
     counts = handler.gather(len(replicas))

@@ -44,15 +44,15 @@ class ModelSave:
     def wait_for_writer(self) -> None:
         """Let another worker on this disk go first, since its script may still be preparing the folder."""
         deadline = time.monotonic() + _WAIT_SECONDS
-        while self._store is not None and not self._is_done() and time.monotonic() < deadline:
+        while self._store is not None and not self._is_saved_on_this_disk() and time.monotonic() < deadline:
             time.sleep(_POLL_SECONDS)
 
     def complete(self, write: Callable[[str], object]) -> None:
         """Call ``write`` with a folder to fill, unless another worker has saved the model on this disk."""
-        while not self._is_done():
+        while not self._is_saved_on_this_disk():
             with _lock_folder(self._folder) as is_locked:
-                if is_locked and not self._is_done():
-                    self._announce(self._write(write))
+                if is_locked and not self._is_saved_on_this_disk():
+                    self._announce_written_files(self._write(write))
                     return
 
     def _write(self, write: Callable[[str], object]) -> list[str]:
@@ -66,7 +66,7 @@ class ModelSave:
         _delete_outdated_shards(self._folder, names)
         return names
 
-    def _announce(self, names: list[str]) -> None:
+    def _announce_written_files(self, names: list[str]) -> None:
         """Publish the identities of the written files, by which other workers recognize a shared disk."""
         identities = {}
         for name in names:
@@ -78,7 +78,7 @@ class ModelSave:
             if self._store is not None:
                 self._store.append(self._key, json.dumps([self._rank, self._name, identities]) + "\n")
 
-    def _is_done(self) -> bool:
+    def _is_saved_on_this_disk(self) -> bool:
         """Return whether another worker has made this save on this worker's disk."""
         saves = self._list_announced_saves() if self._rank else []
         writers = {rank for rank, name, _ in saves if name == self._name}

@@ -81,7 +81,9 @@ class ModelSaver:
         self._steps += 1
         self._save_counts.clear()
 
-    def can_save(self, model: torch.nn.Module, folder: Any, state_dict: dict[str, Any] | None = None) -> bool:
+    def should_handle_save(
+        self, model: torch.nn.Module, folder: Any, state_dict: dict[str, Any] | None = None
+    ) -> bool:
         """Return whether :meth:`save` applies. Otherwise the library saves, or reports what is wrong."""
         if not self._is_enabled or _is_suspended.get() or os.path.isfile(folder):
             return False
@@ -147,7 +149,7 @@ def _patch_save_pretrained(model_class: Any, writes_on_all_ranks: bool) -> None:
         if not (
             is_main_process
             and is_local
-            and model_saver.can_save(self, save_directory, arguments.get("state_dict"))
+            and model_saver.should_handle_save(self, save_directory, arguments.get("state_dict"))
         ):
             return original(self, save_directory, *args, **kwargs)
 
@@ -170,7 +172,7 @@ def _save_accelerator_model(
     *args: Any,
     **kwargs: Any,
 ) -> None:
-    if not model_saver.can_save(model, save_directory):
+    if not model_saver.should_handle_save(model, save_directory):
         original(model, save_directory, *args, **kwargs)
         return
     # Every rank gets the weights even if another one writes, since this is a collective under gossip.

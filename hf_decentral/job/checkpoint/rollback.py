@@ -32,7 +32,7 @@ class _Save(NamedTuple):
         manifest = read_manifest(folder)
         return cls(
             name=folder.name,
-            recency=directory.get_recency(folder),
+            recency=directory.get_recency_key(folder),
             run=position.run,
             hosts=position.hosts,
             is_complete=is_checkpoint_complete(folder),

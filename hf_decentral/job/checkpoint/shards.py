@@ -19,7 +19,7 @@ from torch import Tensor, nn, serialization
 from torch.utils._pytree import tree_any, tree_map, tree_map_only
 
 from hf_decentral.job.checkpoint import flat_shards
-from hf_decentral.job.checkpoint.file_sums import SummedFile
+from hf_decentral.job.checkpoint.file_sums import ChecksummedFile
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
 from hf_decentral.sync.replicas.parameters import is_dtensor, to_local
 from hf_decentral.utils.shard_reads import read_local_state
@@ -65,7 +65,7 @@ def write_state(state: Any, path: Path) -> None:
     # tree_map drops the modules' versions from a state dict, so an unsharded state is left alone.
     if tree_any(is_dtensor, state):
         state = tree_map_only(is_dtensor, encode, state)
-    with SummedFile(path) as file:
+    with ChecksummedFile(path) as file:
         torch.save(state, file)
 
 

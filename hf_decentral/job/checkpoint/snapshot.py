@@ -67,9 +67,9 @@ class ModelWeights:
     def select_local_state(self, items: Iterable[tuple[str, Any]]) -> State:
         """Return a state with only what this process needs of some full weights, to load it later."""
         params = read_local_state(self._model, keep_vars=True)
-        return {name: select_local(params.get(name), value) for name, value in items}
+        return {name: select_local_shard(params.get(name), value) for name, value in items}
 
-    def load_outside_model(self, state: State) -> set[str]:
+    def load_weights_kept_outside_model(self, state: State) -> set[str]:
         """Load the weights that ``load_state_dict()`` cannot reach, and return all their names."""
         return set()
 
@@ -279,7 +279,7 @@ def load_weights_non_strict(model: nn.Module, state_dict: State) -> list[str]:
     current = read_local_state(model)
     # Unlike dict(), copy() keeps the state dict's metadata with the modules' versions.
     values = copy(state_dict)
-    loaded = ModelWeights.find(model).load_outside_model(values)
+    loaded = ModelWeights.find(model).load_weights_kept_outside_model(values)
     for name in loaded:
         values.pop(name, None)
     values.update({name: shard_like_dtensor(current.get(name), value) for name, value in values.items()})
@@ -293,7 +293,7 @@ def load_weights_non_strict(model: nn.Module, state_dict: State) -> list[str]:
     return [name for name in missing if name not in loaded]
 
 
-def select_local(param: Any, full: Any) -> Any:
+def select_local_shard(param: Any, full: Any) -> Any:
     """Return this process's shard of a parameter's weights or moment, so that the rest can be freed."""
     if not (torch.is_tensor(param) and torch.is_tensor(full)) or full.shape != get_full_shape(param):
         # A tensor that does not fit is left for load_state_dict() to report.

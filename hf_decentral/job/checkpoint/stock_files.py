@@ -31,7 +31,7 @@ class StockFiles:
         optimizer_names: how the paths of a Trainer's optimizer files begin.
         reads_worker_files: whether the run can load the workers' files instead.
         follows_edits: whether edited stock files can replace the workers' files that this library writes.
-        is_scattered: whether each node writes only some of the files.
+        is_spread_over_nodes: whether each node writes only some of the files.
         has_master_weights: whether the optimizer keeps float32 weights and moments for any model.
         layout: the library's settings and names, as of the last :meth:`record_sharding_layout`.
     """
@@ -39,7 +39,7 @@ class StockFiles:
     optimizer_names: tuple[str, ...] = ("optimizer.pt",)
     reads_worker_files = True
     follows_edits = True
-    is_scattered = False
+    is_spread_over_nodes = False
     has_master_weights = False
 
     def __init__(self, accelerator: Accelerator, handler: SyncHandler) -> None:
@@ -86,7 +86,7 @@ class StockFiles:
         """Return an optimizer's ``state_dict()`` with full tensors for a receiver. Collective in the node."""
         return state
 
-    def has_foreign_names(self, model: Any) -> bool:
+    def has_nonstock_weight_names(self, model: Any) -> bool:
         """Return whether the stock job would silently skip the weights in the library's files."""
         return False
 
@@ -105,9 +105,9 @@ class StockFiles:
 
     def needs_worker_files(self, has_several_disks: bool) -> bool:
         """Return whether the stock files alone do not resume this run exactly."""
-        return self._handler.replicas_differ or (has_several_disks and self.is_scattered)
+        return self._handler.replicas_differ or (has_several_disks and self.is_spread_over_nodes)
 
-    def can_send(self, manifest: dict[str, Any]) -> bool:
+    def can_send_checkpoint(self, manifest: dict[str, Any]) -> bool:
         """Return whether another machine may get a checkpoint. Sharding libraries unpickle their files."""
         return self._accelerator.distributed_type not in SHARDING or SHARDS in manifest
 
@@ -145,7 +145,7 @@ class ForeignFiles(StockFiles):
     reads_worker_files = False
 
 
-def describe_restart(folder: Path) -> str:
+def describe_restart_from_weights(folder: Path) -> str:
     """Return the way to start a new run from a checkpoint's weights."""
     shards = folder / f"{FSDP_MODEL}_0"
     path = folder / f"{FSDP_MODEL}.bin"

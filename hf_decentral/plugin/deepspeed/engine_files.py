@@ -17,7 +17,7 @@ from hf_decentral.errors import CheckpointError
 from hf_decentral.job.checkpoint import snapshot
 from hf_decentral.job.checkpoint.convert.zero_format import COUNTERS, LATEST, find_tag_folder
 from hf_decentral.job.checkpoint.shards import read_state
-from hf_decentral.job.checkpoint.stock_files import describe_restart
+from hf_decentral.job.checkpoint.stock_files import describe_restart_from_weights
 from hf_decentral.job.checkpoint.switch import Method, Switch, convert_loaded_states
 from hf_decentral.plugin.deepspeed.nodes import NodeGroups
 from hf_decentral.plugin.deepspeed.stock_checkpoint import StockCheckpoint
@@ -34,7 +34,7 @@ def make_stock_checkpoint_error(folder: Path) -> CheckpointError:
     return CheckpointError(
         f"{folder} has no optimizer state for these nodes",
         REFUSED[ZERO]["another library's checkpoint"].reason,
-        describe_restart(folder),
+        describe_restart_from_weights(folder),
     )
 
 

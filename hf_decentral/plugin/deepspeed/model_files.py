@@ -63,7 +63,7 @@ class ZeroFiles(StockFiles):
         """Return True, since only those files have the master weights."""
         return True
 
-    def can_send(self, manifest: dict[str, Any]) -> bool:
+    def can_send_checkpoint(self, manifest: dict[str, Any]) -> bool:
         """Return whether this package, and not stock DeepSpeed, wrote a checkpoint."""
         return bool(manifest)
 

@@ -202,7 +202,7 @@ class ZeroWeights(ModelWeights):
             state[name] = full if values is None else values.clone()
         return state
 
-    def load_outside_model(self, state: State) -> set[str]:
+    def load_weights_kept_outside_model(self, state: State) -> set[str]:
         """Load the sharded parameters of a state, and return all their names. Collective inside the node."""
         stored = self._find_stored()
         saved = {

@@ -24,7 +24,7 @@ from hf_decentral.job.checkpoint.deduplication import index_weights
 from hf_decentral.job.checkpoint.edits import FSDP_OPTIMIZER, OPTIMIZER_FILES, find_edited_files
 from hf_decentral.job.checkpoint.folder import read_manifest, run_on_all_ranks
 from hf_decentral.job.checkpoint.snapshot import State, shard_like_dtensor
-from hf_decentral.job.checkpoint.stock_files import FSDP_MODEL, StockFiles, describe_restart
+from hf_decentral.job.checkpoint.stock_files import FSDP_MODEL, StockFiles, describe_restart_from_weights
 from hf_decentral.job.checkpoint.torch_files import load_on_cpu
 from hf_decentral.job.checkpoint.workers import describe_partly_loaded_checkpoint, has_differing_replicas
 from hf_decentral.optimizers import DECOUPLED, PAPERS_RULE
@@ -51,7 +51,7 @@ class FsdpFiles(StockFiles):
 
     optimizer_names = FSDP_OPTIMIZER, "optimizer_0/"
     follows_edits = False
-    is_scattered = True
+    is_spread_over_nodes = True
 
     def __init__(self, accelerator: Accelerator, handler: SyncHandler) -> None:
         super().__init__(accelerator, handler)
@@ -104,7 +104,7 @@ class FsdpFiles(StockFiles):
         }
         return state | {"state": entries}
 
-    def has_foreign_names(self, model: Any) -> bool:
+    def has_nonstock_weight_names(self, model: Any) -> bool:
         """Return whether FSDP2 saves an FSDP1 job's adapter, which FSDP1 expects under PEFT's names."""
         return was_fsdp1(self._accelerator) and is_peft_model(model) and self.has_model_file
 
@@ -193,7 +193,9 @@ class FsdpFiles(StockFiles):
         state, schedule = (load_on_cpu(folder / name) for name in OPTIMIZER_FILES[:2])
         for index, p in enumerate(get_params(optimizer)):
             entry = state["state"].get(index, {})
-            entry |= {k: snapshot.select_local(p, x).clone() for k, x in entry.items() if torch.is_tensor(x)}
+            entry |= {
+                k: snapshot.select_local_shard(p, x).clone() for k, x in entry.items() if torch.is_tensor(x)
+            }
         optimizer.load_state_dict(state)
         scheduler.load_state_dict(schedule)
 
@@ -223,7 +225,7 @@ class FsdpFiles(StockFiles):
             raise CheckpointError(
                 f"the optimizer in {folder} has groups of {saved} parameters, and this job's has {sizes}",
                 "expected the same groups, which FSDP1 keeps only with fsdp_use_orig_params",
-                describe_restart(folder),
+                describe_restart_from_weights(folder),
             )
 
 
@@ -232,7 +234,7 @@ def _find_obstacle(folder: Path, kind: str) -> tuple[str, str, str] | None:
     has_shards = (folder / f"{FSDP_MODEL}_0").is_dir()
     saved = _SHARDED if has_shards else _FULL if (folder / _MODEL_FILE).is_file() else ""
     expected = REFUSED[FSDP2]["an unsharded optimizer's checkpoint"].reason
-    restart = describe_restart(folder)
+    restart = describe_restart_from_weights(folder)
     if any(folder.glob("*/*_model_states.pt")) or any(folder.glob("*/*_optim_states.pt")):
         return f"{folder} was saved by DeepSpeed", expected, f"resume with DeepSpeed; or {restart}"
     if not saved and any((folder / name).is_file() for name in ("optimizer.pt", FSDP_OPTIMIZER)):

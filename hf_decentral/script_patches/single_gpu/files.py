@@ -88,7 +88,7 @@ class FilePatches:
         def wait_for_writer(original: Method, save: ModelSave) -> None:
             if self._is_in_script():  # or a pause of the writer would wait for this worker in turn
                 with self._bypass_patches():
-                    self._turns.wait_for_first(save._is_done)
+                    self._turns.wait_for_first(save._is_saved_on_this_disk)
             original(save)
 
         replace_method(ModelSave, "wait_for_writer", wait_for_writer)

@@ -267,7 +267,7 @@ class CollectivePipeline:
             done()
         if recurs:
             for channel in self._channels.values():
-                channel.expect_again()
+                channel.post_receives_for_next_step()
 
     def gather_in_shard_group(self, tensor: Tensor) -> Tensor:
         """Gather a small tensor from all processes that share this worker's sharded model, and return the

@@ -71,7 +71,9 @@ def save_to_slow_disk(folder):
 def fill_disk(folder):
     options = SAVES | STREAM | {"save_total_limit": 1}
     jobs.train(folder, "ZeRO-3", max_steps=2, **options)
-    fail = patch.object(file_sums.SummedFile, "write", side_effect=OSError(errno.ENOSPC, "No space left"))
+    fail = patch.object(
+        file_sums.ChecksummedFile, "write", side_effect=OSError(errno.ENOSPC, "No space left")
+    )
     with (
         runs.record_warnings() as read_warnings,
         patch("shutil.disk_usage", return_value=shutil.disk_usage(folder)._replace(free=1000)),

@@ -22,7 +22,7 @@ def _exchange(channel, rank, sizes):
     for transfer in list(map(channel.start_all_to_all, received, sent)):
         transfer.wait()
     assert all(got[peer].eq(10 * k + peer).all() for k, got in enumerate(received) for peer in (0, 1))
-    channel.expect_again()
+    channel.post_receives_for_next_step()
 
 
 def _use(rank):

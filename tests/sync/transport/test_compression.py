@@ -56,7 +56,7 @@ def _exchange_on_one_connection(rank):
             transfer.wait()
         for got, own in zip(received, sent, strict=True):
             assert got[1 - rank].equal(own[rank] + 0.5 - rank)
-        channel.expect_again()
+        channel.post_receives_for_next_step()
     dist.barrier()
 
 

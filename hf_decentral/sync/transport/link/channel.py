@@ -108,7 +108,7 @@ class Channel:
             return posted.popleft()
         return target, self.link.receive(target, peer, self._get_tag(target.nbytes), self._compresses)
 
-    def expect_again(self) -> None:
+    def post_receives_for_next_step(self) -> None:
         """Post receives for messages like those since the last call, the latest first."""
         receive_counts = self._receive_counts
         self._receive_counts = Counter()

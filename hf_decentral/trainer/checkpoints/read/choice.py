@@ -289,7 +289,7 @@ def _warn_of_incomplete_checkpoint(
     """Name the highest step that ``chosen`` passes over, unless that is an earlier run's. Collective."""
     deleted = find_deleted_checkpoints(directory, plugin.handler.gather)
     own = [
-        (number, directory.get_recency(path), is_checkpoint_complete(path))
+        (number, directory.get_recency_key(path), is_checkpoint_complete(path))
         for number, path in directory.list_all_checkpoints().items()
         if path.name not in deleted
     ]

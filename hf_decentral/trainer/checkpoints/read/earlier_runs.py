@@ -31,7 +31,7 @@ def warn_of_other_runs(output: Path, checkpoint: str | None, turn: int) -> None:
         # The advice names the checkpoint's path, since `auto` would take this run as soon as it has saved.
         print_status(
             f"This is a new run, which may replace or delete the checkpoints in {output}. To resume instead, "
-            f"put {_format_request(max(saved, key=directory.get_recency))} before the command."
+            f"put {_format_request(max(saved, key=directory.get_recency_key))} before the command."
         )
     is_highest = saved and checkpoint and saved[-1].absolute() == Path(checkpoint).absolute()
     if not is_highest:

@@ -60,7 +60,7 @@ class CheckpointLoader:
 
     def restrict_to_host(self, localize: Callable[[Any], Any]) -> None:
         """Make checkpoints this host's own, where ``localize`` turns a request into one for this host."""
-        self._checkpoints.is_whole_run = False
+        self._checkpoints.spans_all_hosts = False
         self._localize = localize
 
     @contextmanager
@@ -75,21 +75,30 @@ class CheckpointLoader:
         plugin = self._trainer.plugin
         output = Path(str(trainer.args.output_dir))
         checkpoints.begin_training()
-        with train_calls.begin_call(trainer, output, checkpoints.is_whole_run) as call, ExitStack() as stack:
-            asked = call.asked
-            if asked and asked.detour:
-                request = self._redirect_repeated_call(request, output, asked)
-                folder = asked.detour
+        with (
+            train_calls.track_train_call(trainer, output, checkpoints.spans_all_hosts) as call,
+            ExitStack() as stack,
+        ):
+            resume_request = call.resume_request
+            if resume_request and resume_request.temporary_output_dir:
+                request = self._redirect_repeated_call(request, output, resume_request)
+                folder = resume_request.temporary_output_dir
                 stack.enter_context(temporarily_set_attributes(trainer, _get_output_dir=lambda trial: folder))
             else:
-                request = self._localize(asked.checkpoint if asked and not call.awaited else request)
+                if resume_request and not call.later_resume_request:
+                    request = resume_request.checkpoint
+                request = self._localize(request)
                 folder = str(output)
 
             compares_files = checkpoints.has_several_disks and checkpoints.is_writer
             checkpoint = choice.resolve_checkpoint(
                 plugin, folder, request, checkpoints.is_stock, compares_files
             )
-            if checkpoint and not asked and read_position(Path(checkpoint)).call > call.position.call:
+            if (
+                checkpoint
+                and not resume_request
+                and read_position(Path(checkpoint)).call > call.position.call
+            ):
                 warn_once(
                     f"{checkpoint} was saved by a later train() than the one that loads it. To resume each "
                     f"call from its own checkpoint, put {RESUME_VARIABLE}=auto before the command."
@@ -110,7 +119,7 @@ class CheckpointLoader:
                 for observe in resume_observers:
                     observe(resumed, plugin.handler.gather)
             yield resumed
-        if asked and not call.awaited and checkpoints.is_writer:
+        if resume_request and not call.later_resume_request and checkpoints.is_writer:
             for repeated in output.glob(train_calls.REPEATED_PREFIX + "[0-9a-f]" * 8):
                 shutil.rmtree(repeated, ignore_errors=True)
 
@@ -152,11 +161,14 @@ class CheckpointLoader:
                 "write `fsdp_state_dict_type: FULL_STATE_DICT` under fsdp_config",
             )
 
-    def _redirect_repeated_call(self, request: Any, output: Path, asked: train_calls.ResumeRequest) -> Any:
+    def _redirect_repeated_call(
+        self, request: Any, output: Path, resume_request: train_calls.ResumeRequest
+    ) -> Any:
         """Return the request of a call that only runs again, and must not load a later one's checkpoint."""
         warn_once(
-            f"{asked.checkpoint} is of the script's train() number {asked.call}. The earlier ones run "
-            f"again, and save to {asked.detour}. To resume the first from it, set {CALL_VARIABLE}=1."
+            f"{resume_request.checkpoint} is of the script's train() number {resume_request.call}. "
+            f"The earlier ones run again, and save to {resume_request.temporary_output_dir}. "
+            f"To resume the first from it, set {CALL_VARIABLE}=1."
         )
         is_in_output = (
             request in choice.RESUME_LATEST or Path(request or "").resolve().parent == output.resolve()
@@ -211,7 +223,7 @@ class CheckpointLoader:
         folder = Path(checkpoint)
         has_several_disks = self._checkpoints.has_several_disks
         is_exact = list_saved_ranks(folder) and can_resume_exactly(plugin, read_manifest(folder))
-        is_partial = has_several_disks and plugin.stock_files.is_scattered
+        is_partial = has_several_disks and plugin.stock_files.is_spread_over_nodes
         if is_exact and is_partial and not any(folder.glob("model*.safetensors")):
             return  # the weights come with the workers' files
         plain = plugin.accelerator.unwrap_model(model or self._trainer.model, keep_torch_compile=False)

@@ -70,7 +70,7 @@ class ResumedStep:
         """Do what was due at the checkpoint, unless that is done. Collective."""
         checkpoint = self._unfinished_checkpoint
         self._unfinished_checkpoint = None
-        if checkpoint and self._checkpoints.is_whole_run:
+        if checkpoint and self._checkpoints.spans_all_hosts:
             self.restore_due_work(Path(checkpoint))
             if self._trainer.state.global_step <= self._trainer.state.max_steps:
                 self._finish_as_undisturbed(Path(checkpoint))
@@ -83,7 +83,7 @@ class ResumedStep:
         state = self._trainer.state
         manifest = read_manifest(folder)
         # Two disks may hold different stock saves of this step.
-        save_triggers.set_place_in_epoch(
+        save_triggers.set_is_before_epoch_end(
             any(trainer.plugin.handler.gather(save_triggers.position.is_before_epoch_end))
         )
         is_scheduled = read_position(folder).is_scheduled
@@ -103,7 +103,7 @@ class ResumedStep:
         borrowed = _borrow_lost_random_state(trainer, folder, self._training)
         if borrowed or manifest.get("postponed") or _ends_epoch(trainer):
             StockTrainer._load_rng_state(trainer, borrowed or str(folder))
-            with save_triggers.redirect_saves(choose_reason):
+            with save_triggers.override_save_reason(choose_reason):
                 self.do_due_work()
             _keep_random_state(trainer, self._training)
         if not is_scheduled:
@@ -114,7 +114,7 @@ class ResumedStep:
         state = self._trainer.state
         control = self._trainer.control
         control.should_training_stop = state.global_step >= state.max_steps
-        self._save_triggers.set_place_in_epoch(False)
+        self._save_triggers.set_is_before_epoch_end(False)
         if state.global_step > state.max_steps:  # the checkpoint is of a longer training
             return
         due = read_manifest(folder).get("postponed", ())
@@ -124,7 +124,7 @@ class ResumedStep:
             control.should_training_stop |= (
                 _restore_early_stopping(self._trainer) or "should_training_stop" in due
             )
-        self._save_triggers.set_place_in_epoch(read_position(folder).is_before_epoch_end)
+        self._save_triggers.set_is_before_epoch_end(read_position(folder).is_before_epoch_end)
 
     def do_due_work(self) -> None:
         """Evaluate, save and end the epoch, as far as that is due. Collective."""
@@ -132,7 +132,7 @@ class ResumedStep:
         if trainer.control.should_evaluate or trainer.control.should_save:
             self._step_end.run_outside_loop(self._ignore_keys)
         if self._save_triggers.position.is_before_epoch_end and _ends_epoch(trainer):
-            self._save_triggers.set_place_in_epoch(False)
+            self._save_triggers.set_is_before_epoch_end(False)
             trainer.control = trainer.callback_handler.on_epoch_end(
                 trainer.args, trainer.state, trainer.control
             )

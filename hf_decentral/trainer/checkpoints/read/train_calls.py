@@ -40,12 +40,12 @@ class ResumeRequest(NamedTuple):
 
     Attributes:
         checkpoint: the value of ``resume_from_checkpoint`` for the ``call``-th ``train()``.
-        detour: the folder in which an earlier call saves instead of its ``output_dir``, if it must.
+        temporary_output_dir: where an earlier call saves instead of its ``output_dir``, if it must.
     """
 
     call: int
     checkpoint: str
-    detour: str = ""
+    temporary_output_dir: str = ""
 
 
 class TrainCall(NamedTuple):
@@ -54,20 +54,21 @@ class TrainCall(NamedTuple):
     Attributes:
         number: its number among all of the script's calls, from 1.
         position: what its checkpoints record of it.
-        asked: the environment's request, if that is for this call or a later one.
+        resume_request: the environment's request, if that is for this call or a later one.
         checkpoint: the one that it resumes from.
     """
 
     number: int = 0
     position: ScriptPosition = ScriptPosition()
     output: str = ""
-    asked: ResumeRequest | None = None
+    resume_request: ResumeRequest | None = None
     checkpoint: str | None = None
 
     @property
-    def awaited(self) -> ResumeRequest | None:
+    def later_resume_request(self) -> ResumeRequest | None:
         """The request to resume a later call, while this one only runs again."""
-        return self.asked if self.asked and self.asked.call > self.number else None
+        request = self.resume_request
+        return request if request and request.call > self.number else None
 
     def add_to_history(self) -> None:
         """Count this call, once it has taken a step or has returned.
@@ -92,7 +93,7 @@ class _WorkerReport(NamedTuple):
 
 
 @contextmanager
-def begin_call(trainer: PluginTrainer, output: Path, follows_records: bool) -> Iterator[TrainCall]:
+def track_train_call(trainer: PluginTrainer, output: Path, follows_records: bool) -> Iterator[TrainCall]:
     """Yield the call of ``train()`` inside the context. Collective.
 
     Args:
@@ -129,13 +130,13 @@ def begin_call(trainer: PluginTrainer, output: Path, follows_records: bool) -> I
     )
     call = TrainCall(1 + sum(map(len, history.values())), position, str(output))
     records = saved_positions if follows_records else {}
-    call = call._replace(asked=_read_resume_request(gather, reports, output, call, records))
+    call = call._replace(resume_request=_read_resume_request(gather, reports, output, call, records))
 
     atexit.unregister(_warn_of_unused_request)
     yield call
     call.add_to_history()
-    if call.awaited:
-        atexit.register(_warn_of_unused_request, call.awaited)
+    if call.later_resume_request:
+        atexit.register(_warn_of_unused_request, call.later_resume_request)
 
 
 def _hash_training_settings(trainer: PluginTrainer) -> str:
@@ -183,7 +184,7 @@ def _read_resume_request(
     directory = CheckpointDir(output, TRAINER_PREFIX, by_run=True)
     deleted = find_deleted_checkpoints(directory, gather)
     candidates = [
-        (directory.get_recency(folder), folder.name, record.call, tuple(record.stages))
+        (directory.get_recency_key(folder), folder.name, record.call, tuple(record.stages))
         for folder, record in saved.items()
         if (is_latest and folder.name not in deleted) or str(folder) == path
     ]
@@ -207,11 +208,12 @@ def _read_resume_request(
     if saving_call > 1 and wanted_call == recorded_call:
         path = str(output / name)
 
-    could_overwrite_checkpoint = wanted_call > call.number and any(
-        gather(Path(path).resolve().parent == output.resolve())
-    )
-    detour = str(output / f"{REPEATED_PREFIX}{report.launch_id}") if could_overwrite_checkpoint else ""
-    return ResumeRequest(wanted_call, path, detour) if wanted_call >= call.number else None
+    if wanted_call < call.number:
+        return None
+    # An earlier call that runs again must not save beside the checkpoint that a later call needs.
+    if wanted_call > call.number and any(gather(Path(path).resolve().parent == output.resolve())):
+        return ResumeRequest(wanted_call, path, str(output / f"{REPEATED_PREFIX}{report.launch_id}"))
+    return ResumeRequest(wanted_call, path)
 
 
 @cache

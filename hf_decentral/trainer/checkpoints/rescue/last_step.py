@@ -30,7 +30,10 @@ from hf_decentral.sync.gossip.registry import find_gossip_handle
 from hf_decentral.sync.replicas.parameters import to_local
 from hf_decentral.sync.transport import interception
 from hf_decentral.trainer.checkpoints.rescue import unsaved_parameters
-from hf_decentral.trainer.checkpoints.write.training_state import guard_random_states, would_mislead_stock_job
+from hf_decentral.trainer.checkpoints.write.training_state import (
+    guard_against_stock_resume,
+    would_stock_trainer_misread_state,
+)
 from hf_decentral.trainer.checkpoints.write.writer import TrainerCheckpoints
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.upstream import StockTrainer
@@ -68,8 +71,8 @@ class StepProgress:
         self._state.save_to_json(str(folder / TRAINER_STATE_NAME))
         for rank in ranks:
             torch.save(self._random_state, folder / NUMBERED.format(rank))
-        if would_mislead_stock_job(self._trainer):
-            guard_random_states(folder, ranks, is_writer=True, is_alone=True)
+        if would_stock_trainer_misread_state(self._trainer):
+            guard_against_stock_resume(folder, ranks, is_writer=True, is_alone=True)
 
 
 def _get_random_state(device: torch.device) -> dict[str, Any]:

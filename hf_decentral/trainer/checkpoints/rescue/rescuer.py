@@ -97,9 +97,10 @@ class LastStepRescuer:
         obstacle = _find_obstacle(trainer, _has_local_replica(trainer))
         # Until this call has a checkpoint, the run resumes from an earlier call's.
         last = folder.read_statuses().get(os.getpid(), WorkerSaveStatus())
-        if awaited := call.awaited:
+        later_request = call.later_resume_request
+        if later_request:
             obstacle = "an earlier train() was running again"
-            last = WorkerSaveStatus(awaited.checkpoint, call=awaited.call)
+            last = WorkerSaveStatus(later_request.checkpoint, call=later_request.call)
         elif call.checkpoint:
             last = WorkerSaveStatus(call.checkpoint, call=call.number)
         problem = obstacle or "no worker that held it was left"
@@ -250,7 +251,7 @@ class LastStepRescuer:
     def note_checkpoint(self) -> None:
         """Tell the launcher that all ranks have saved the current step."""
         with self._lock:
-            if not (self._status.is_rescued or self._call.awaited):
+            if not (self._status.is_rescued or self._call.later_resume_request):
                 # A scheduled sharded checkpoint may need the lost machine's files. Under gossip it stays, as
                 # its model is the one that was evaluated.
                 needs_shards = self._is_sharded and not self._trainer.plugin.handles

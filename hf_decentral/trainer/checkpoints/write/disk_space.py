@@ -15,7 +15,7 @@ from transformers.trainer_utils import sort_checkpoints
 
 from hf_decentral.job.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
 from hf_decentral.job.checkpoint.edits import OPTIMIZER_FILES, list_dispensable_files
-from hf_decentral.job.checkpoint.workers import can_refer_to_stock_files
+from hf_decentral.job.checkpoint.workers import can_deduplicate_against_stock_files
 from hf_decentral.optimizers import get_window
 from hf_decentral.sync.codecs.gradients.formats import is_quantized
 from hf_decentral.sync.gossip.averaging import is_stream
@@ -121,7 +121,7 @@ def estimate_checkpoint_bytes(trainer: PluginTrainer, disks: int) -> float:
     if not args.save_only_model and not (files.replaces_optimizer_files and saves_workers):
         total += moment_bytes
         # A sharding library writes its own copy of the model.
-        if files.is_scattered and files.has_model_file and not replicas_differ:
+        if files.is_spread_over_nodes and files.has_model_file and not replicas_differ:
             total += model_bytes
     if not saves_workers or trainer._is_plain_ddp:
         return total
@@ -129,7 +129,7 @@ def estimate_checkpoint_bytes(trainer: PluginTrainer, disks: int) -> float:
     workers_per_disk = math.ceil(plugin.handler.separate_workers / disks)
     if files.needs_worker_files(disks > 1):
         total += (weight_bytes + moment_bytes) * (workers_per_disk if replicas_differ or disks > 1 else 1)
-    refers_to_stock_files = can_refer_to_stock_files(plugin, disks)
+    refers_to_stock_files = can_deduplicate_against_stock_files(plugin, disks)
     if refers_to_stock_files and not args.save_only_model:
         # The first node's moments are stored only once, in optimizer.pt.
         total -= moment_bytes
@@ -147,7 +147,7 @@ def list_checkpoints(output: Path) -> dict[int, Path]:
     return CheckpointDir(output, TRAINER_PREFIX).list_all_checkpoints()
 
 
-def warn_of_dispensable_files(output: Path) -> bool:
+def warn_of_unneeded_worker_files(output: Path) -> bool:
     """If a script has deleted a checkpoint's optimizer file, name the workers' files that are useless without
     it. Return whether it warned.
     """

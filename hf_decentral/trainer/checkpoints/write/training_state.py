@@ -48,7 +48,7 @@ _SAVE_AND_LOAD_METHODS = (
 )
 
 
-def would_mislead_stock_job(trainer: PluginTrainer) -> bool:
+def would_stock_trainer_misread_state(trainer: PluginTrainer) -> bool:
     """Return whether a job without this package would misread the state that is being saved."""
     plugin = trainer.plugin
     groups = getattr(trainer.optimizer, "param_groups", ())
@@ -57,11 +57,13 @@ def would_mislead_stock_job(trainer: PluginTrainer) -> bool:
     return (
         accumulates_over_steps
         or has_progress_in_worker_files
-        or plugin.stock_files.has_foreign_names(trainer.model)
+        or plugin.stock_files.has_nonstock_weight_names(trainer.model)
     )
 
 
-def guard_random_states(folder: Path, ranks: Sequence[int], *, is_writer: bool, is_alone: bool) -> None:
+def guard_against_stock_resume(
+    folder: Path, ranks: Sequence[int], *, is_writer: bool, is_alone: bool
+) -> None:
     """Rewrite the random states of ``ranks`` so that a job without this package stops on loading them.
 
     The files that such a job's first process looks for are guarded too.
@@ -150,7 +152,7 @@ class TrainingStateFiles:
         """Stand in for the Trainer's ``_save_optimizer_and_scheduler``."""
         trainer = self._trainer
         files = self._stock_files
-        keeps_stock_files = self._may_move_folder and files.is_scattered
+        keeps_stock_files = self._may_move_folder and files.is_spread_over_nodes
         if self._writer and files.replaces_optimizer_files and not keeps_stock_files:
             self._replace_library_files(self._writer, folder)
         elif self.defers_optimizer_file:
@@ -221,7 +223,7 @@ class TrainingStateFiles:
         plugin = self._trainer.plugin
         if self._stock_files.needs_worker_files(writer.disks > 1):
             state = worker_files.collect_worker_state(plugin, trainer.lr_scheduler, local_tensors)
-            deduplication.drop_shared_model(state, self._model_file_checksums)
+            deduplication.drop_tensors_stored_in_model_file(state, self._model_file_checksums)
             workers.write_worker_file(plugin, writer, state)
         else:
             worker_files.save_residuals(plugin, writer.path)

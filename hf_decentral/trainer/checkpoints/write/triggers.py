@@ -22,7 +22,7 @@ from hf_decentral.job.checkpoint.preemption import StopSignalCoordinator
 from hf_decentral.job.checkpoint.replicas import has_multiple_gossip_workers
 from hf_decentral.job.checkpoint.rescue import RescueFolder
 from hf_decentral.trainer.checkpoints.read.train_calls import TrainCall
-from hf_decentral.trainer.checkpoints.write.disk_space import warn_of_dispensable_files
+from hf_decentral.trainer.checkpoints.write.disk_space import warn_of_unneeded_worker_files
 from hf_decentral.trainer.checkpoints.write.worker_files import has_optimizer_state
 from hf_decentral.trainer.checkpoints.write.writer import SaveReason, SaveRequest, TrainerCheckpoints
 from hf_decentral.trainer.consensus import StepTimer
@@ -114,15 +114,15 @@ class SaveTriggers:
         is_before_epoch_end = self._trainer.state.global_step != self._last_epoch_end_step
         return self._train_call.position._replace(is_before_epoch_end=is_before_epoch_end, is_scheduled=False)
 
-    def set_place_in_epoch(self, is_before_epoch_end: bool) -> None:
+    def set_is_before_epoch_end(self, is_before_epoch_end: bool) -> None:
         """Record whether ``on_epoch_end`` has yet to be called since the current step."""
         self._last_epoch_end_step = -1 if is_before_epoch_end else self._trainer.state.global_step
 
-    def begin_step_end(self) -> None:
+    def note_step_or_epoch_end(self) -> None:
         """Note the end of a step or an epoch. After a signal, postpone what would delay the save."""
         step = self._trainer.state.global_step
         # The Trainer comes here twice after an epoch's last step. The second time, the epoch has ended.
-        self.set_place_in_epoch(step != self._last_ended_step)
+        self.set_is_before_epoch_end(step != self._last_ended_step)
         self._last_ended_step = step
         self._train_call.add_to_history()
         self._postpone_on_signal()
@@ -168,7 +168,7 @@ class SaveTriggers:
             callbacks.expect_save_event(self._trainer.state.global_step)
 
     @contextmanager
-    def redirect_saves(self, choose_reason: Callable[[], SaveReason | None]) -> Iterator[None]:
+    def override_save_reason(self, choose_reason: Callable[[], SaveReason | None]) -> Iterator[None]:
         """Ask a function for the reason of each scheduled save in this context; None skips the save."""
         with temporarily_set_attributes(self, _choose_reason=choose_reason):
             yield
@@ -181,7 +181,7 @@ class SaveTriggers:
         """
         trainer = self._trainer
         args = self._trainer.args
-        later_request = self._train_call.awaited
+        later_request = self._train_call.later_resume_request
         if later_request:
             # This train() only repeats finished work, so the later call's checkpoint is the one to resume.
             return Path(later_request.checkpoint)
@@ -198,7 +198,7 @@ class SaveTriggers:
             write = partial(trainer._save_checkpoint, trainer.model_wrapped, self.trial)
             self.save(reason, frozenset(due), write, self.trial)
             trainer.control = trainer.callback_handler.on_save(args, trainer.state, trainer.control)
-            self.compare_disks()
+            self.compare_files_across_disks()
         trainer._finish_current_push()
         return self._checkpoints.get_folder(self.trial)
 
@@ -228,14 +228,14 @@ class SaveTriggers:
             if self.rescuer:
                 self.rescuer.note_checkpoint()
 
-    def compare_disks(self) -> None:
+    def compare_files_across_disks(self) -> None:
         """Find out what the last save has written where, once its callbacks have run too. Collective."""
         folder = self._folder_to_compare
         self._folder_to_compare = None
         if folder and self._checkpoints.is_writer and not self._has_warned_of_dispensable_files:
-            self._has_warned_of_dispensable_files = warn_of_dispensable_files(folder.parent)
+            self._has_warned_of_dispensable_files = warn_of_unneeded_worker_files(folder.parent)
         if folder and (self.rescuer or self._checkpoints.has_several_disks):
-            files = self._checkpoints.compare_disks(folder)
+            files = self._checkpoints.compare_files_across_disks(folder)
             if self.rescuer:
                 self.rescuer.expect_files(files)
 

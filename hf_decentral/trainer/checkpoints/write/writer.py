@@ -33,9 +33,9 @@ from hf_decentral.trainer.checkpoints.write import worker_files
 from hf_decentral.trainer.checkpoints.write.disk_space import check_disk_space, rotate_checkpoints
 from hf_decentral.trainer.checkpoints.write.training_state import (
     TrainingStateFiles,
-    guard_random_states,
+    guard_against_stock_resume,
     record_horizon,
-    would_mislead_stock_job,
+    would_stock_trainer_misread_state,
 )
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.upstream import is_overridden
@@ -117,7 +117,7 @@ class TrainerCheckpoints:
     A method with an argument ``original`` stands in for that method of the Trainer.
 
     Attributes:
-        is_whole_run: False in elastic training, where each host is launched separately.
+        spans_all_hosts: False in elastic training, where each host is launched separately.
         stock_files: the names of the stock Trainer's files for the model and the optimizer.
     """
 
@@ -130,7 +130,7 @@ class TrainerCheckpoints:
         self._current_save: SaveInProgress | None = None
         self._has_written_model = False
         self._has_warned_of_missing_files = False
-        self.is_whole_run = True
+        self.spans_all_hosts = True
         self.stock_files = {TRAINER_STATE, *OPTIMIZER_FILES}
 
     def begin_training(self) -> None:
@@ -156,7 +156,7 @@ class TrainerCheckpoints:
     @property
     def is_stock(self) -> bool:
         """Whether this run's checkpoints hold only the stock Trainer's files."""
-        return self.is_whole_run and self._trainer._is_plain_ddp
+        return self.spans_all_hosts and self._trainer._is_plain_ddp
 
     @property
     def is_writer(self) -> bool:
@@ -171,7 +171,7 @@ class TrainerCheckpoints:
     @property
     def is_copied_to_each_disk(self) -> bool:
         """Whether several disks each get all the shared files."""
-        return self.has_several_disks and not self._trainer.plugin.stock_files.is_scattered
+        return self.has_several_disks and not self._trainer.plugin.stock_files.is_spread_over_nodes
 
     def get_folder(self, trial: Any) -> Path:
         """Return the checkpoint folder of the current step."""
@@ -256,7 +256,7 @@ class TrainerCheckpoints:
 
             outcome = self._gather_outcome(save, earlier_folders)
             if outcome.is_folder_moved:
-                writer.leave_as_stock()
+                writer.skip_manifest()
             elif outcome.has_files and not self.is_stock:
                 with self.defer_errors(), trainer.plugin.handler.checkpoints.use_local_weights():
                     self._write_worker_state(save, local_tensors, has_averaged_model)
@@ -334,7 +334,7 @@ class TrainerCheckpoints:
         with self.enable_writer_ranks(), self._allow_save_pretrained(), self.defer_errors():
             save_checkpoint()
         if writer.is_writer:
-            writer.set_marker(True)
+            writer.set_unfinished_marker(True)
         # A rank that failed before save_model() raises at once, without waiting for the others.
         if not save.errors or save.has_called_save_model:
             writer.wait_for_disks()
@@ -444,7 +444,7 @@ class TrainerCheckpoints:
         manifest = workers.build_manifest(plugin, writer.path, save.gather)
         return manifest | record_horizon(self._trainer) | entries
 
-    def compare_disks(self, folder: Path) -> set[str]:
+    def compare_files_across_disks(self, folder: Path) -> set[str]:
         """Return the names of a new checkpoint's files on all disks, and record in each disk's copy which of
         them it lacks. Collective.
         """
@@ -473,7 +473,7 @@ class TrainerCheckpoints:
             original()
         # The override may now copy or upload the folder, and the copy must not look unfinished.
         if save.request.has_custom_save and writer.is_writer:
-            writer.set_marker(False)
+            writer.set_unfinished_marker(False)
 
     @wraps_method(TrainerLayer.CHECKPOINTS, "save_model")
     def save_model(self, original: Method, *args: Any, **kwargs: Any) -> Any:
@@ -494,7 +494,7 @@ class TrainerCheckpoints:
             has_override = is_overridden(trainer, "save_model") or is_overridden(trainer, "_save")
             if not self._has_written_model and not has_override:
                 folder = (args[0] if args else kwargs.get("output_dir")) or trainer.args.output_dir
-                if model_saver.can_save(trainer.model, folder):
+                if model_saver.should_handle_save(trainer.model, folder):
                     cast(Any, trainer)._save(folder)
             return result
 
@@ -527,7 +527,7 @@ class TrainerCheckpoints:
             with self._set_should_save(True):
                 self._write_model_files(original, staged, state_dict)
 
-        if model_saver.can_save(trainer.model, target, state_dict):
+        if model_saver.should_handle_save(trainer.model, target, state_dict):
             model_saver.save("Trainer", target, write, trainer.args.should_save)
         else:
             self._write_model_files(original, folder, state_dict)
@@ -574,14 +574,14 @@ class TrainerCheckpoints:
                 # A single process saves its random state without a rank in the file's name.
                 is_alone = args.world_size == 1
                 ranks = [] if is_alone else [args.process_index]
-                guard_random_states(Path(folder), ranks, is_writer=self.is_writer, is_alone=is_alone)
+                guard_against_stock_resume(Path(folder), ranks, is_writer=self.is_writer, is_alone=is_alone)
 
     def _must_prevent_stock_resume(self) -> bool:
         """Return whether this save has stock files from which a stock job must not resume."""
         trainer = self._trainer
         if trainer.args.save_only_model or replicas.must_save_without_averaging(trainer.plugin.handler):
             return False
-        return would_mislead_stock_job(trainer)
+        return would_stock_trainer_misread_state(trainer)
 
     @contextmanager
     def defer_errors(self) -> Iterator[None]:
@@ -635,7 +635,7 @@ class TrainerCheckpoints:
             # The model is None between the trials of a hyperparameter search.
             model = self._trainer.model
             saves_on_each_host = (
-                args.save_on_each_node or model is None or model_saver.can_save(model, folder)
+                args.save_on_each_node or model is None or model_saver.should_handle_save(model, folder)
             )
             saves_model = self._trainer.plugin.stock_files.has_model_file
             disks.warn_if_disks_not_shared(
