@@ -51,8 +51,10 @@ SETTING_GUIDES = {
 MEMBERS = {
     "DecentralizedPlugin": (
         "attach optimizer default_optimizer averaged average_parameters distance gather mean shard batches "
-        "steps balance exit_if_preempted workers processes gossips publishes sent_bytes waited_seconds"
+        "steps balance exit_if_preempted workers processes gossips publishes sent_bytes waited_seconds "
+        "handler"
     ),
+    "SyncHandler": "gather mean",
     "DecentralizedTrainer": "train",
     "QuantizedAllReduce": "attach state_dict load_state_dict close sent_bytes waited_seconds",
     "Gossip": (
@@ -386,7 +388,7 @@ def describe_definition(title: str, definition: Definition) -> Iterator[str]:
     if isinstance(node, ast.FunctionDef):
         yield format_function(node)
     elif isinstance(node, ast.ClassDef):
-        if node.name != "Gossip":  # its constructor is internal
+        if node.name not in ("Gossip", "SyncHandler"):  # their constructors are internal
             yield format_class(definition)
     elif isinstance(node.value, ast.Subscript | ast.BinOp):  # a type's alias
         yield fence("text", f"{get_assigned_name(node)} = {ast.unparse(node.value)}")
@@ -402,7 +404,12 @@ def describe_definition(title: str, definition: Definition) -> Iterator[str]:
 def list_public_names() -> dict[str, list[str]]:
     """Return the names that docs/reference/api.md declares public, by module."""
     page = (ROOT / "docs" / "reference/api.md").read_text(encoding="utf-8")
-    modules: dict[str, list[str]] = {"hf_decentral": [], "hf_decentral.sync.gossip": ["Gossip"]}
+    # A script gets objects of these two classes without importing them.
+    modules: dict[str, list[str]] = {
+        "hf_decentral": [],
+        "hf_decentral.sync.handlers.base": ["SyncHandler"],
+        "hf_decentral.sync.gossip": ["Gossip"],
+    }
     for module, names in re.findall(r"^- `(hf_decentral[\w.]*)`: (.*(?:\n  .*)*)", page, flags=re.M):
         modules.setdefault(module, []).extend(re.findall(r"`(\w+)`", names))
     for module in ("hf_decentral.topology", "hf_decentral.sync.gossip.averaging"):

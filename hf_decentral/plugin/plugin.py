@@ -260,7 +260,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
 
     @property
     def handler(self) -> SyncHandler:
-        """The handler that synchronizes the workers: by gossip, All-Reduce, or one after the other."""
+        """The gradient-sync handler, which syncs workers by gossip, All-Reduce, or one after the other."""
         _ = self.accelerator  # this raises an error if the plugin is not attached
         return self._handler
 
