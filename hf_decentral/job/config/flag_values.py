@@ -51,7 +51,13 @@ def parse_whole_numbers(flag: str, text: str, minimum: int, advice: str) -> list
 def parse_name_list(flag: str, text: str, choices: Sequence[str]) -> list[str]:
     """Split a comma-separated list of names without validating them; ``all`` gives every ``choices`` name."""
     given = parse_list(flag, text, str, "comma-separated names, or all", f"write for example {choices[0]}")
-    return list(dict.fromkeys(name for part in given for name in (choices if part == "all" else [part])))
+    names: list[str] = []
+    for part in given:
+        if part == "all":
+            names.extend(choices)
+        else:
+            names.append(part)
+    return list(dict.fromkeys(names))
 
 
 def parse_per_worker_values(flag: str, text: str | None, example: str) -> dict[int, float]:
