@@ -32,7 +32,7 @@ from hf_decentral.plugin.devices import should_use_cpu
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.utils.log import warn_once
 
-STOCK = tuple(name.value for name in OptimizerNames)
+STOCK_OPTIMIZERS = tuple(name.value for name in OptimizerNames)
 _OPTIM_HELP = (
     "Optimizer: any name of transformers, or accumadam, accumadamw, dadam, dadamw, dsgd, dmuon. With a "
     "topology, each of them averages with neighbours."
@@ -49,19 +49,20 @@ class DecentralizedArguments(SettingFlags):
     transformers uses All-Reduce, and one of this package gossips on ``aer``.
     """
 
-    default_horizon: ClassVar[str | None] = None  # a subclass whose betas are not Adam's names their unit
+    # A subclass sets this if its betas count something else than Adam's steps, such as the paper's windows.
+    default_horizon: ClassVar[str | None] = None
 
     optim: str = option(_OPTIM_HELP, TrainingArguments.default_optim)
     embedding_scale: float | None = option(
         "Learning rate of the embeddings as a multiple of --learning_rate; in short runs with gossip try the "
         "number of workers."
     )
-    # None by default, but typed as bool, so that the flag needs no value.
+    # The default is None, but the type is bool, so that the flag needs no value.
     save_workers: bool = option(
         "Whether checkpoints hold each worker's weights, optimizer and random state besides the consensus, "
         "so that training resumes bit for bit. By default they do, except with --save_only_model."
     )
-    # The parser adds this flag only for a default of True.
+    # HfArgumentParser would add this flag itself only if save_workers were True by default.
     no_save_workers: bool = option("The same as --save_workers false.", False, kw_only=True)
     log_consensus: bool = option(
         "Whether to log an estimate of the consensus distance.",
@@ -73,19 +74,21 @@ class DecentralizedArguments(SettingFlags):
             self.save_workers = False
         set_optim_from_algorithm(self)
         name = parse_optimizer_name(self.optim)
-        resolve_training_settings(self)  # reject conflicting settings early
+        resolve_training_settings(self)  # This call rejects conflicting settings early.
         if not getattr(self, "use_cpu", False):
             self.use_cpu = should_use_cpu(getattr(self, "ddp_backend", None))
-        ours = is_our_optimizer(name)
-        # Transformers would refuse a name that it does not know.
-        self.optim = "adamw_torch" if ours else name
-        super().__post_init__()  # TrainingArguments comes next in the classes below
-        if ours:
+
+        # TrainingArguments, which follows in the subclasses, would refuse a name that it does not know.
+        is_ours = is_our_optimizer(name)
+        self.optim = "adamw_torch" if is_ours else name
+        super().__post_init__()
+        if is_ours:
             self.optim = name
+
         prepare_for_loading(self, resolve_training_settings(self))
 
     def __repr__(self) -> str:
-        return str(self)  # its __str__ hides Hub tokens
+        return str(self)  # TrainingArguments.__str__ hides Hub tokens.
 
     def set_optimizer(self, name: Any = "adamw_torch", **others: Any) -> Any:
         """Set the optimizer and its hyperparameters; also accepts this package's optimizer names."""
@@ -114,45 +117,50 @@ class DecentralizedSeq2SeqTrainingArguments(  # type: ignore[misc]
     Like the stock class, it is a child of the plain arguments, and its own methods come before theirs.
     """
 
-    # The stock dataclass comes first and has its own copy of these two: a closed list of optimizers, and a
-    # representation that shows Hub tokens.
+    # The stock dataclass comes first, so these two must be repeated. Its optim allows only stock optimizers,
+    # and its __repr__ shows Hub tokens.
     optim: str = option(_OPTIM_HELP, TrainingArguments.default_optim)
     __repr__ = DecentralizedArguments.__repr__
 
 
 def _get_optimizer_name(optim: Any) -> str:
-    return str(getattr(optim, "value", optim))  # transformers may hold a member of its enumeration
+    return str(getattr(optim, "value", optim))  # Transformers may store an OptimizerNames member.
 
 
 def set_optim_from_algorithm(args: Any) -> None:
     """Replace the default ``--optim`` by the optimizer that ``--algorithm`` implies, and warn of it."""
-    run = resolve_settings(get_settings_from_flags(args))
-    algorithm = run.build_algorithm()
+    settings = resolve_settings(get_settings_from_flags(args))
+    algorithm = settings.build_algorithm()
     if algorithm is None or _get_optimizer_name(args.optim) != str(TrainingArguments.default_optim):
         return
+
     name = algorithm.optimizer
     message = (
-        f"algorithm={run.algorithm} trains with --optim {name}; any name but {args.optim} overrides that."
+        f"algorithm={settings.algorithm} trains with --optim {name}; "
+        f"any name but {args.optim} overrides that."
     )
     changed = format_changed_adam_flags(args)
     if changed and "betas" not in table.get_optimizer_argument_names(name):
         message += f" It ignores {changed}; the algorithm's own are arguments of --averaging."
     warn_once(message)
-    args.optim = args._adopted_optim = name
+    args.optim = name
+    args._adopted_optim = name  # was_default_optimizer_replaced() reads this mark.
 
 
 def format_changed_adam_flags(args: Any) -> str:
     """Return those of Adam's flags that do not have their default values."""
-    adam = ("adam_beta1", "adam_beta2", "adam_epsilon")
-    return ", ".join(f"--{flag}" for flag in adam if getattr(args, flag) != getattr(TrainingArguments, flag))
+    flags = ("adam_beta1", "adam_beta2", "adam_epsilon")
+    changed = [flag for flag in flags if getattr(args, flag) != getattr(TrainingArguments, flag)]
+    return ", ".join(f"--{flag}" for flag in changed)
 
 
 def was_default_optimizer_replaced(args: Any) -> bool:
     """Return whether ``--algorithm`` replaced the default AdamW by an optimizer with incompatible state."""
     name = _get_optimizer_name(args.optim)
-    return name == getattr(
-        args, "_adopted_optim", None
-    ) and "amsgrad" not in table.get_optimizer_argument_names(name)
+    if name != getattr(args, "_adopted_optim", None):
+        return False
+    # Only the variants of torch's Adam take amsgrad, and they can load AdamW's state.
+    return "amsgrad" not in table.get_optimizer_argument_names(name)
 
 
 def revert_to_default_optimizer(args: Any) -> None:
@@ -169,14 +177,14 @@ def revert_to_default_optimizer(args: Any) -> None:
 def parse_optimizer_name(optim: Any) -> str:
     """Return an optimizer's name in lower case; raise if it is unknown."""
     name = _get_optimizer_name(optim).lower()
-    if name not in STOCK and name not in table.names():
-        raise unknown_name_error("optimizer --optim", optim, {*STOCK, *table.names()})
+    if name not in STOCK_OPTIMIZERS and name not in table.names():
+        raise unknown_name_error("optimizer --optim", optim, {*STOCK_OPTIMIZERS, *table.names()})
     return name
 
 
 def is_our_optimizer(optim: Any) -> bool:
     """Return whether an optimizer comes from this package (``dsgd``) and not from transformers (``sgd``)."""
-    return _get_optimizer_name(optim) not in STOCK
+    return _get_optimizer_name(optim) not in STOCK_OPTIMIZERS
 
 
 def get_optimizer_cls_and_kwargs(args: TrainingArguments) -> tuple[Any, dict[str, Any]]:
@@ -185,47 +193,80 @@ def get_optimizer_cls_and_kwargs(args: TrainingArguments) -> tuple[Any, dict[str
     Values in ``--optim_args`` override the other training arguments, but not the Trainer's decay groups.
     """
     name = parse_optimizer_name(args.optim)
-    run = resolve_training_settings(args)
-    row = table.get_optimizer_entry(name)
-    known = table.get_optimizer_argument_names(name)
-    values: dict[str, Any] = {"lr": args.learning_rate, "weight_decay": args.weight_decay}
-    adam = {"betas": (args.adam_beta1, args.adam_beta2), "eps": args.adam_epsilon}
-    steps = getattr(args, "_declared_steps", args.max_steps)  # only train() can turn epochs into steps
-    given = _parse_optim_args(args.optim_args)
-    papers_horizon = getattr(args, "default_horizon", None)  # the scripts of `reproduce` have one
-    has_custom_window = run.has_custom_window or "accum" in given
-    if not row.factory_taking_whole_model:
-        values |= {**adam, DECOUPLED: True}  # the Trainer's weight_decay is AdamW's
-        # These explicit settings were made for the usual window.
-        is_chosen_here = not papers_horizon and given.keys().isdisjoint(("horizon", ACCUM_WARMUP, STEP_SCALE))
-        workers = getattr(args, "_gossiping_workers", 1) if is_chosen_here else 1
-        values |= run.choose_window(
-            papers_horizon or choose_horizon(steps, has_custom_window), workers, steps
-        )
-    values = {setting: value for setting, value in values.items() if setting in known}
-    values |= given
-    kind = row.make
+    settings = resolve_training_settings(args)
+    entry = table.get_optimizer_entry(name)
+    accepted_names = table.get_optimizer_argument_names(name)
+    optim_args = _parse_optim_args(args.optim_args)
+    adam_kwargs = {"betas": (args.adam_beta1, args.adam_beta2), "eps": args.adam_epsilon}
+
+    kwargs: dict[str, Any] = {"lr": args.learning_rate, "weight_decay": args.weight_decay}
+    if not entry.factory_taking_whole_model:
+        kwargs |= adam_kwargs
+        kwargs[DECOUPLED] = True  # The Trainer's weight_decay is decoupled, as in AdamW.
+        kwargs |= _choose_window(args, settings, optim_args)
+    kwargs = {key: value for key, value in kwargs.items() if key in accepted_names}
+    kwargs |= optim_args
+
+    optimizer_class = entry.make
     warmup = 0
-    if name == "accumadam" and values.pop(DECOUPLED, True):
-        from hf_decentral.optimizers.accum_adam import TrainerAccumAdam
+    if name == "accumadam":
+        is_decoupled = kwargs.pop(DECOUPLED, True)
+        if is_decoupled:
+            from hf_decentral.optimizers.accum_adam import TrainerAccumAdam
 
-        kind = TrainerAccumAdam
-        if values["horizon"] != "windows" and not (papers_horizon or has_custom_window):
-            warmup = choose_warmup(values["accum"], steps, getattr(args, "_fine_tuning_batch", 0))
-        warmup = values.pop(ACCUM_WARMUP, warmup)
-    table.check_settings(name, values)
+            optimizer_class = TrainerAccumAdam
+            default_warmup = _choose_accum_warmup(args, settings, optim_args, kwargs)
+            warmup = kwargs.pop(ACCUM_WARMUP, default_warmup)
+    table.check_settings(name, kwargs)
     if warmup:
-        values[ACCUM_WARMUP] = warmup
+        kwargs[ACCUM_WARMUP] = warmup
 
-    def build_from_model(model: Any, **settings: Any) -> Any:
-        optimizer = table.build(name, model, **settings)
-        for group in optimizer.param_groups:
-            if "betas" in group:  # Muon leaves this one to AdamW
-                group.update(adam)
-        return optimizer
+    if entry.factory_taking_whole_model:
+        # The Trainer first calls a factory without arguments, and then calls the result with the model.
+        return partial(partial, partial(_build_from_model, name, adam_kwargs)), kwargs
+    return optimizer_class, kwargs
 
-    # The Trainer treats this as a factory, and calls it with the model.
-    return partial(partial, build_from_model) if row.factory_taking_whole_model else kind, values
+
+def _get_planned_steps(args: TrainingArguments) -> int:
+    """Return the run's length. ``announce_optimizer`` provides it, once train() has counted the batches."""
+    steps: int = getattr(args, "_declared_steps", args.max_steps)
+    return steps
+
+
+def _has_custom_window(settings: Settings, optim_args: dict[str, Any]) -> bool:
+    return settings.has_custom_window or "accum" in optim_args
+
+
+def _choose_window(args: TrainingArguments, settings: Settings, optim_args: dict[str, Any]) -> dict[str, Any]:
+    """Return AccumAdam's ``accum`` and ``horizon``, for the run's length and its number of workers."""
+    steps = _get_planned_steps(args)
+    script_horizon = getattr(args, "default_horizon", None)
+    horizon = script_horizon or choose_horizon(steps, _has_custom_window(settings, optim_args))
+
+    # Whoever has given one of these values has tuned it for the usual window, whatever the number of workers.
+    is_tuned = script_horizon or any(key in optim_args for key in ("horizon", ACCUM_WARMUP, STEP_SCALE))
+    workers = 1 if is_tuned else getattr(args, "_gossiping_workers", 1)
+    return settings.choose_window(horizon, workers, steps)
+
+
+def _choose_accum_warmup(
+    args: TrainingArguments, settings: Settings, optim_args: dict[str, Any], kwargs: dict[str, Any]
+) -> int:
+    """Return the default of ``accum_warmup``: 0 under the paper's rule, or if the user chose the window."""
+    if kwargs["horizon"] == "windows" or getattr(args, "default_horizon", None):
+        return 0
+    if _has_custom_window(settings, optim_args):
+        return 0
+    return choose_warmup(kwargs["accum"], _get_planned_steps(args), getattr(args, "_fine_tuning_batch", 0))
+
+
+def _build_from_model(name: str, adam_kwargs: dict[str, Any], /, model: Any, **kwargs: Any) -> Any:
+    """Build an optimizer that groups the model's parameters itself, as Muon does."""
+    optimizer = table.build(name, model, **kwargs)
+    for group in optimizer.param_groups:
+        if "betas" in group:  # Muon trains this group with AdamW.
+            group.update(adam_kwargs)
+    return optimizer
 
 
 def is_in_optim_args(args: TrainingArguments, name: str) -> bool:
@@ -253,10 +294,12 @@ def _parse_optim_args(text: str | None) -> dict[str, Any]:
 
 def resolve_training_settings(args: TrainingArguments) -> Settings:
     """Return the hf_decentral settings for a ``TrainingArguments`` object, with where each was set."""
-    run = resolve_settings(get_settings_from_flags(args))
+    settings = resolve_settings(get_settings_from_flags(args))
     if _get_optimizer_name(args.optim) in ACCUMADAM_NAMES:
-        return default_to_auto_topology(run)
-    return run if is_our_optimizer(args.optim) else default_to_all_reduce(run)
+        return default_to_auto_topology(settings)
+    if is_our_optimizer(args.optim):
+        return settings
+    return default_to_all_reduce(settings)
 
 
 def make_plugin(args: TrainingArguments) -> DecentralizedPlugin:
@@ -268,8 +311,8 @@ def make_plugin(args: TrainingArguments) -> DecentralizedPlugin:
 
 def warn_of_all_reduce_or_fsdp_fallback(plugin: DecentralizedPlugin, args: TrainingArguments) -> None:
     """Warn on rank 0 if the run falls back to All-Reduce, or if FSDP will save no model file."""
-    named = plugin.settings.is_explicitly_set("topology") or plugin.averaging != Settings.averaging
-    if not plugin.gossips and not named and plugin.workers > 1 and args.process_index == 0:
+    is_method_given = plugin.settings.is_explicitly_set("topology") or plugin.averaging != Settings.averaging
+    if not plugin.gossips and not is_method_given and plugin.workers > 1 and args.process_index == 0:
         logger.warning(
             "no topology was given, so --optim %s uses All-Reduce; with --topology aer the workers "
             "average with neighbours",

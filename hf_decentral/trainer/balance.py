@@ -33,7 +33,7 @@ from hf_decentral.sync.allreduce.reducer.sharded import explain_call_of_sharded_
 from hf_decentral.trainer.compared_workers import compare_workers_of_each_machine
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.one_worker import OneWorkerRegrouping, create_regrouping
-from hf_decentral.trainer.own_code import name_own_callback
+from hf_decentral.trainer.own_code import find_custom_callback
 from hf_decentral.trainer.padding import PaddingWatch
 from hf_decentral.trainer.same_batch import (
     count_weights_outside_model,
@@ -156,7 +156,7 @@ class BalancedTrainerPatches:
         trainer = self._trainer
         gather = trainer._make_desync_detecting_gather("the next batches of the data")
         # A script may add its callback on one worker only.
-        if not (callback := max(gather(name_own_callback(trainer, "on_substep_end")))):
+        if not (callback := max(gather(find_custom_callback(trainer, "on_substep_end")))):
             return
         advice = "move that code to on_pre_optimizer_step() or on_step_end()"
         reason = f"{callback} may read each micro-batch's gradients. To balance, {advice}"
@@ -171,7 +171,7 @@ class BalancedTrainerPatches:
     def _get_batch_samples(
         self, original: Callable[..., _Samples], iterator: Iterator[object], number: int, device: torch.device
     ) -> _Samples:
-        """Return ``number`` placeholders for the next step, or none at the end of a stream."""
+        """Return ``number`` placeholders for the next step, or none at the end of an iterable dataset."""
         try:
             step = None if self._steps is None else next(self._steps, None)
         except CannotBalanceError as reason:
@@ -185,7 +185,7 @@ class BalancedTrainerPatches:
         if step is None:
             return [], None
         if self._is_same_batch and self._started is not None:
-            # At a stream's end they are fewer. The Trainer then treats them as one worker's last batches.
+            # An iterable dataset may end with fewer. The Trainer treats those as one worker's last batches.
             number = len(step.batches) // self._started[1].workers
         batches = [
             MicroBatchPlaceholder(dict.fromkeys(self._list_counted_columns(), torch.empty(0)))

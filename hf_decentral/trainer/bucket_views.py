@@ -11,9 +11,9 @@ from hf_decentral.job.balance.heads import is_defined_in, is_method_defined_in
 from hf_decentral.sync.codecs.gradients.formats import is_quantized
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 from hf_decentral.trainer.interface import PluginTrainer
-from hf_decentral.trainer.own_code import LIBRARIES, name_own_callback, name_own_layer
+from hf_decentral.trainer.own_code import LIBRARIES, find_custom_callback, find_custom_layer
 
-# What a script can override, and the Trainer calls while gradients exist; or what creates such code.
+# A script can override these methods. They run while gradients exist, or create code that does.
 _METHODS = (
     "_inner_training_loop", "_run_epoch", "training_step", "compute_loss", "floating_point_ops",
     "_track_num_input_tokens", "_clip_grad_norm", "_get_grad_norm", "_get_learning_rate", "create_optimizer",
@@ -31,7 +31,7 @@ def use_bucket_views_if_safe(trainer: Trainer) -> None:
     plugin = cast(PluginTrainer, trainer).plugin
     ddp = trainer.accelerator.ddp_handler
     quantizes = type(plugin.handler) is AllReduceHandler and is_quantized(plugin.averaging)
-    only_gossips = not plugin.handler.reduces_gradients  # any DDP is then that inside a node
+    only_gossips = not plugin.handler.reduces_gradients  # DDP then works only inside a node.
     if ddp is None or not (quantizes or only_gossips):
         return
     # A second train() may have other callbacks, so it decides again from what the script has asked for.
@@ -41,11 +41,11 @@ def use_bucket_views_if_safe(trainer: Trainer) -> None:
 
 def _has_only_known_code(trainer: PluginTrainer) -> bool:
     """Return whether none of the script's code runs between a step's first gradient and ``zero_grad()``."""
-    if name_own_callback(trainer, *_EVENTS) or not _has_library_methods(trainer, _METHODS):
+    if find_custom_callback(trainer, *_EVENTS) or not _has_library_methods(trainer, _METHODS):
         return False
     if not _has_library_methods(trainer.model, ("zero_grad",)):
         return False
-    if trainer.args.gradient_accumulation_steps > 1 and _has_own_code_between_passes(trainer):
+    if trainer.args.gradient_accumulation_steps > 1 and _has_custom_code_between_passes(trainer):
         return False
     optimizer = getattr(trainer.optimizer, "optimizer", trainer.optimizer)
     code = [optimizer, getattr(trainer.lr_scheduler, "scheduler", trainer.lr_scheduler)]
@@ -56,12 +56,11 @@ def _has_only_known_code(trainer: PluginTrainer) -> bool:
     return all(map(_is_from_library, filter(None, code)))
 
 
-def _has_own_code_between_passes(trainer: PluginTrainer) -> bool:
+def _has_custom_code_between_passes(trainer: PluginTrainer) -> bool:
     """Return whether the script's code can see the gradients of a step's earlier micro-batches."""
-    own = name_own_callback(trainer, "on_substep_end") or name_own_layer(trainer.model)
-    return bool(own or trainer.compute_loss_func) or not _has_library_methods(
-        trainer, _METHODS_IF_ACCUMULATING
-    )
+    if find_custom_callback(trainer, "on_substep_end") or find_custom_layer(trainer.model):
+        return True
+    return bool(trainer.compute_loss_func) or not _has_library_methods(trainer, _METHODS_IF_ACCUMULATING)
 
 
 def _has_library_methods(target: object, names: Iterable[str]) -> bool:

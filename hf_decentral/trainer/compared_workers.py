@@ -24,7 +24,7 @@ from hf_decentral.job.balance.order import iterate_in_chunks
 from hf_decentral.plugin.global_batch import get_batch_size
 from hf_decentral.sync.replicas.configs import list_differences
 from hf_decentral.sync.replicas.hyperparameters import describe_training
-from hf_decentral.trainer.data import TRAINING_DATA, name_datasets
+from hf_decentral.trainer.data import TRAINING_DATA, get_datasets_by_name
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.utils.combinations import SAME_BATCH
 from hf_decentral.utils.files import get_docs_page_path
@@ -58,17 +58,19 @@ def compare_workers_of_each_machine(trainer: PluginTrainer, loader: Any) -> None
     allowed = {topic for _, _, topics in described for topic in topics}  # so that all workers decide alike
     found: list[str] = []
     refused: list[str] = []
-    for first, rank in pairs if "data" not in allowed else ():
-        found += describe_differences(data[first], data[rank], f"worker {first}", f"worker {rank}")
+    if "data" not in allowed:
+        for first, rank in pairs:
+            found += describe_differences(data[first], data[rank], f"worker {first}", f"worker {rank}")
     # A data set may store what no batch shows, such as a worker's statistics. So its samples decide.
     in_training = [text for text in found if text.startswith((TRAINING_DATA, "the tokenizer"))]
     if in_training and len(set(gather(_hash_loaded_samples(loader)))) > 1:
         refused += in_training
-    for first, rank in pairs if "arguments" not in allowed else ():
-        for label, expected, given in list_differences(arguments[first], arguments[rank]):
-            found.append(f"{label} is {given} on worker {rank}, but {expected} on worker {first}")
-            if _is_known_to_matter(label, type(trainer.args)):
-                refused.append(found[-1])
+    if "arguments" not in allowed:
+        for first, rank in pairs:
+            for label, expected, given in list_differences(arguments[first], arguments[rank]):
+                found.append(f"{label} is {given} on worker {rank}, but {expected} on worker {first}")
+                if _is_known_to_matter(label, type(trainer.args)):
+                    refused.append(found[-1])
     if refused:
         raise SettingsError(
             f"under {SAME_BATCH}, {'; '.join(refused[:_MOST_SHOWN])}",
@@ -84,7 +86,9 @@ def compare_workers_of_each_machine(trainer: PluginTrainer, loader: Any) -> None
 def _describe_worker(trainer: PluginTrainer, loader: Any) -> tuple[str, str]:
     """Return the fingerprints of this worker's data, and its hyperparameters, each as JSON."""
     stock = cast(Trainer, trainer)
-    datasets = name_datasets(stock) | {TRAINING_DATA: getattr(loader, "dataset", None)}  # no unused columns
+    datasets = get_datasets_by_name(stock) | {
+        TRAINING_DATA: getattr(loader, "dataset", None)
+    }  # no unused columns
     fingerprints = compute_fingerprints(datasets, (stock.processing_class, stock.data_collator))
     describe = partial(describe_training, [trainer.model], [stock.optimizer], [stock.lr_scheduler])
     return json.dumps(fingerprints), trainer.plugin.lifecycle.comparison.encode_arguments(describe)

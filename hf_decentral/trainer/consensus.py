@@ -27,20 +27,21 @@ class StepTimer(TrainerCallback):
 
     def __init__(self, plugin: DecentralizedPlugin) -> None:
         self.meter = ThroughputMeter(plugin)
-        self._running = False
+        self._is_running = False
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Start timing training steps, unless the timer is already running."""
-        if not self._running:
+        if not self._is_running:
             self.meter.start(state.global_step)
-            self._running = True
+            self._is_running = True
 
     def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Pause the timer before an evaluation or checkpoint; before a log entry, only update its totals."""
-        if self._running and (control.should_evaluate or control.should_save or control.should_training_stop):
+        pauses = control.should_evaluate or control.should_save or control.should_training_stop
+        if self._is_running and pauses:
             self.meter.stop(state.global_step)
-            self._running = False
-        elif self._running and control.should_log:
+            self._is_running = False
+        elif self._is_running and control.should_log:
             self.meter.update_totals(state.global_step)
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
@@ -56,16 +57,19 @@ class WorkerMetrics:
 
     def __init__(self) -> None:
         self.entry: dict[str, Any] = {}
-        self._shares: list[float] = []  # of each worker, summed over the steps since the last entry
-        self._steps = 0
-        self._before = (0.0, 0.0)
-        self._logged: object = None  # the last choice of the topology auto
+        # Each worker's share of a step's tokens is summed here, over the steps since the last log entry.
+        self._token_shares: list[float] = []
+        self._steps_since_log = 0
+        self._sent_bytes_at_start = 0.0
+        self._waited_seconds_at_start = 0.0
+        self._logged_topology: object = None  # The log names each choice of `--topology auto` once.
 
     def reset(self, plugin: DecentralizedPlugin) -> None:
         """Start counting sent bytes and waiting time."""
-        self._before = (plugin.sent_bytes, plugin.waited_seconds)
-        self._shares = []
-        self._steps = 0
+        self._sent_bytes_at_start = plugin.sent_bytes
+        self._waited_seconds_at_start = plugin.waited_seconds
+        self._token_shares = []
+        self._steps_since_log = 0
 
     def record_tokens(self, token_counts: Sequence[float]) -> None:
         """Record each worker's token count in one step.
@@ -73,8 +77,10 @@ class WorkerMetrics:
         The Trainer scales a worker's loss by its share of all tokens. The counts undo that in the log.
         """
         shares = [len(token_counts) * count / (sum(token_counts) or 1) for count in token_counts]
-        self._shares = [a + b for a, b in zip_longest(self._shares, shares, fillvalue=0.0)]
-        self._steps += 1
+        self._token_shares = [
+            total + share for total, share in zip_longest(self._token_shares, shares, fillvalue=0.0)
+        ]
+        self._steps_since_log += 1
 
     def collect(
         self, plugin: DecentralizedPlugin, losses: list[float], with_consensus_distance: bool
@@ -84,17 +90,20 @@ class WorkerMetrics:
         ``with_consensus_distance`` makes the call collective, and adds how far the workers' weights are from
         their mean. Once ``--topology auto`` has chosen a topology, the next entry also names it.
         """
-        shares = [total / self._steps for total in self._shares] or [1.0] * len(losses)
-        losses = [loss / share for loss, share in zip(losses, shares, strict=True) if share] or losses
+        if any(self._token_shares):
+            shares = [total / self._steps_since_log for total in self._token_shares]
+            # A worker without tokens has no loss, and is left out.
+            losses = [loss / share for loss, share in zip(losses, shares, strict=True) if share]
         metrics: dict[str, Any] = {"loss_worker_min": min(losses), "loss_worker_max": max(losses)}
-        self._shares = []
-        self._steps = 0
+        self._token_shares = []
+        self._steps_since_log = 0
+
         if with_consensus_distance:
             metrics["consensus_distance"] = estimate_consensus_distance(plugin)
-        metrics["sent_bytes"] = plugin.sent_bytes - self._before[0]
-        metrics["waited_seconds"] = plugin.waited_seconds - self._before[1]
-        if plugin.auto is not None and plugin.auto.chosen not in (None, self._logged):
-            self._logged = plugin.auto.chosen
+        metrics["sent_bytes"] = plugin.sent_bytes - self._sent_bytes_at_start
+        metrics["waited_seconds"] = plugin.waited_seconds - self._waited_seconds_at_start
+        if plugin.auto is not None and plugin.auto.chosen not in (None, self._logged_topology):
+            self._logged_topology = plugin.auto.chosen
             metrics |= {"topology": plugin.topology, "averaging": plugin.averaging}
         self.entry = metrics
 
@@ -110,8 +119,8 @@ class WeightAverager:
 
     def __init__(self, plugin: DecentralizedPlugin) -> None:
         self._plugin = plugin
-        self._inside = False
-        self._final: FinalWeights | None = None  # None until a training has ended
+        self._is_average_swapped_in = False
+        self._final_weights: FinalWeights | None = None  # This is None until a training has ended.
 
     @contextmanager
     def use_averaged_weights(self, model: nn.Module, operation: str) -> Iterator[None]:
@@ -119,57 +128,63 @@ class WeightAverager:
 
         After a training the average stays, so that the script also copies the model that it has evaluated.
         """
-        if operation != MODEL_SAVE:  # which one worker may call alone
+        # One worker may call save_model() alone, so that call must not remove the look-ahead offset.
+        if operation != MODEL_SAVE:
             self._plugin.handler.move_weights(model, ahead=False)
-        if (
-            self._inside
-            or not self._plugin.exchanges_parameters(model)
-            or (self._final is not None and not self._final.must_average(model, operation))
-        ):
+        if not self._must_average(model, operation):
             yield
             return
-        # Fails clearly if only some workers made this call.
+
+        # This gather raises a clear error if only some workers have made the call.
         make_desync_detecting_gather(self._plugin, operation)(None)
-        if self._final is not None and not self._is_averaged:
+        if self._final_weights is not None and not self._model_holds_average:
             self.average_parameters(model)
             yield
             return
+
         with self._plugin.averaged(model):
-            self._inside = True
+            self._is_average_swapped_in = True
             try:
                 yield
             finally:
-                self._inside = False
+                self._is_average_swapped_in = False
+
+    def _must_average(self, model: nn.Module, operation: str) -> bool:
+        if self._is_average_swapped_in or not self._plugin.exchanges_parameters(model):
+            return False
+        return self._final_weights is None or self._final_weights.must_average(model, operation)
 
     @property
-    def _is_averaged(self) -> bool:
-        return self._inside or any(handle.is_suspended for handle in self._plugin.handler.handles)
+    def _model_holds_average(self) -> bool:
+        handles = self._plugin.handler.handles
+        return self._is_average_swapped_in or any(handle.is_suspended for handle in handles)
 
     @contextmanager
     def warn_if_weights_are_read(self, model: nn.Module, event: str) -> Iterator[None]:
         """Warn if a callback in this context takes the model's weights while the workers' differ."""
         handler = self._plugin.handler
 
-        def check(module: nn.Module) -> None:
-            if self._is_averaged or all(map(handler.keeps_replicas_equal, handler.optimizers)):
+        def warn_if_weights_differ(module: nn.Module) -> None:
+            if self._model_holds_average or all(map(handler.keeps_replicas_equal, handler.optimizers)):
                 return
             if not handler.exchanges_parameters(module):
                 return
-            if self._final is None or self._final.have_changed(model):
+            if self._final_weights is None or self._final_weights.have_changed(model):
                 warn_once(
                     f"A callback's {event} took one worker's weights, by state_dict() or save_pretrained(). "
                     "Under gossip the model is the mean of all workers. Save it in on_save or on_train_end, "
                     "or call trainer.save_model(folder) on every worker."
                 )
 
-        if event == "on_train_end" and self._final is not None:
+        if event == "on_train_end" and self._final_weights is not None:
             # The Trainer may have loaded its best checkpoint, and a callback may write other weights next.
-            self._final.record(model)
+            self._final_weights.record(model)
         if not handler.replicas_differ or event in _BEFORE_FIRST_STEP:
             yield
             return
-        _report_state_dict_calls()
-        _state_dict_checks.append(check)
+
+        _watch_state_dict_calls()
+        _state_dict_checks.append(warn_if_weights_differ)
         try:
             yield
         finally:
@@ -178,29 +193,30 @@ class WeightAverager:
     def average_parameters(self, model: nn.Module) -> None:
         """Permanently replace every worker's weights by the mean. Collective."""
         self._plugin.average_parameters()
-        if self._final is not None:
-            self._final.record(model)
+        if self._final_weights is not None:
+            self._final_weights.record(model)
         elif self._plugin.exchanges_parameters(model):
-            self._final = FinalWeights(self._plugin, model)
+            self._final_weights = FinalWeights(self._plugin, model)
 
     def begin_training(self) -> None:
         """Note that the workers' weights are about to differ."""
-        self._final = None
+        self._final_weights = None
 
     def end_training(self, model: nn.Module) -> None:
         """Note that ``train()`` returns, after which one worker may save the model alone."""
-        if self._final is not None:
-            self._final.allow_lone_calls(model)
+        if self._final_weights is not None:
+            self._final_weights.allow_single_worker_calls(model)
 
 
 @cache
-def _report_state_dict_calls() -> None:
-    """Wrap ``Module.state_dict``. A hook on the model would be copied and pickled with it."""
+def _watch_state_dict_calls() -> None:
+    """Patch ``Module.state_dict``, since a hook on the model would be copied and pickled with it."""
     original = nn.Module.state_dict
 
     @wraps(original)
     def state_dict(module: nn.Module, *args: Any, **kwargs: Any) -> Any:
-        if _state_dict_checks and "destination" not in kwargs:  # state_dict() passes it to submodules
+        # Only the outermost call is checked. The calls for submodules get a destination.
+        if _state_dict_checks and "destination" not in kwargs:
             _state_dict_checks[-1](module)
         return original(module, *args, **kwargs)
 

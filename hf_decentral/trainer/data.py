@@ -1,4 +1,4 @@
-"""Split the training data between workers so that all of them take the same steps."""
+"""Check and compare the workers' data, and find the global batch and the number of steps."""
 
 from __future__ import annotations
 
@@ -40,10 +40,11 @@ def check_data_and_output_dir(args: Any, data: Any, gather: Gather) -> None:
     switch to worker 0's. A host uses its own first worker's folder instead if ``save_on_each_node`` is set,
     or if it cannot see worker 0's.
     """
-    gathered = gather((has_length(data) and len(data) == 0, args.output_dir))
-    if any(empty for empty, _ in gathered):
-        workers = ", ".join(str(worker) for worker, (empty, _) in enumerate(gathered) if empty)
-        who = f"workers {workers} of {len(gathered)}" if len(gathered) > 1 else "this run"
+    is_empty = has_length(data) and len(data) == 0
+    gathered = gather((is_empty, args.output_dir))
+    empty_ranks = [str(rank) for rank, (has_no_samples, _) in enumerate(gathered) if has_no_samples]
+    if empty_ranks:
+        who = f"workers {', '.join(empty_ranks)} of {len(gathered)}" if len(gathered) > 1 else "this run"
         raise DataError(
             f"train_dataset holds no samples ({who})",
             "at least one sample for each worker",
@@ -51,22 +52,28 @@ def check_data_and_output_dir(args: Any, data: Any, gather: Gather) -> None:
         )
     if len(gathered) == 1:
         return
-    separate = args.save_on_each_node or not os.path.isdir(gathered[0][1])  # worker 0 has created its folder
-    first = args.process_index - args.local_process_index if separate else 0
-    folder = gathered[first][1]
+
+    folders = [folder for _, folder in gathered]
+    # Worker 0 has created its folder by now, so a host that does not see that folder has another disk.
+    uses_host_folder = args.save_on_each_node or not os.path.isdir(folders[0])
+    leading_rank = args.process_index - args.local_process_index if uses_host_folder else 0
+    folder = folders[leading_rank]
     if folder != args.output_dir:
         logger.warning(
-            "output_dir is %r on this worker; using %r of worker %d", args.output_dir, folder, first
+            "output_dir is %r on this worker; using %r of worker %d", args.output_dir, folder, leading_rank
         )
         args.output_dir = folder
 
 
-def name_datasets(trainer: Trainer) -> dict[str, object]:
+def get_datasets_by_name(trainer: Trainer) -> dict[str, object]:
     """Return a Trainer's training and evaluation data sets, by their names in a message."""
     datasets: dict[str, object] = {TRAINING_DATA: trainer.train_dataset}
-    if isinstance(evaluated := trainer.eval_dataset, dict):
-        return datasets | {f"the evaluation data {name!r}": dataset for name, dataset in evaluated.items()}
-    return datasets | {"the evaluation data": evaluated}
+    if isinstance(trainer.eval_dataset, dict):
+        for name, dataset in trainer.eval_dataset.items():
+            datasets[f"the evaluation data {name!r}"] = dataset
+    else:
+        datasets["the evaluation data"] = trainer.eval_dataset
+    return datasets
 
 
 def compare_data_between_machines(trainer: Trainer) -> None:
@@ -78,41 +85,50 @@ def compare_data_between_machines(trainer: Trainer) -> None:
         describe_arguments, trainer.args, bool(trainer.accelerator._dataloaders)
     )
     model = cast(PluginTrainer, trainer).model
-    describe = partial(describe_training, [model], [trainer.optimizer], [trainer.lr_scheduler])
-    comparison.compare_data(name_datasets(trainer), tokenizers, plugin.handler.gather, describe)
+    describe_hyperparameters = partial(
+        describe_training, [model], [trainer.optimizer], [trainer.lr_scheduler]
+    )
+    comparison.compare_data(
+        get_datasets_by_name(trainer), tokenizers, plugin.handler.gather, describe_hyperparameters
+    )
 
 
 def find_global_batch(trainer: PluginTrainer, loader: object) -> BatchFactors | None:
     """Return the factors of a step's samples over all workers, unless a custom loader hides them."""
     plugin = trainer.plugin
     args = trainer.args
-    # GRPO's loader reads the rows of several steps at once.
-    is_own = is_overridden(trainer, "get_train_dataloader", ("trl.",))
-    if not (size := get_batch_size(loader) if is_own else trainer._train_batch_size):
+    # TRL's loaders do not count as custom: that of GRPO reads the samples of several steps at once.
+    has_custom_loader = is_overridden(trainer, "get_train_dataloader", ("trl.",))
+    batch_size = get_batch_size(loader) if has_custom_loader else trainer._train_batch_size
+    if not batch_size:
         return None
+
     accumulation = args.gradient_accumulation_steps
     readers = trainer.get_total_train_batch_size(args) // (trainer._train_batch_size * accumulation)
     readers = count_readers(trainer.accelerator, plugin.settings, readers, plugin.settings.same_batch)
-    return BatchFactors(size, accumulation, readers)
+    return BatchFactors(batch_size, accumulation, readers)
 
 
-def state_global_batch(trainer: PluginTrainer, loader: object) -> None:
-    """Have the report state the global batch, if it is known."""
-    if (factors := find_global_batch(trainer, loader)) is None:
+def report_global_batch(trainer: PluginTrainer, loader: object) -> None:
+    """Put the global batch into the startup message, if it is known."""
+    factors = find_global_batch(trainer, loader)
+    if factors is None:
         return
-    plugin = trainer.plugin
-    can_keep = plugin.settings.same_batch
-    if not can_keep and not plugin.settings.has_one_worker(plugin.processes):
-        from hf_decentral.trainer.same_batch import would_accept_same_batch  # it loads balance/
 
-        can_keep = would_accept_same_batch(trainer, loader)
-    batch = describe_global_batch(plugin.settings, factors, plugin.workers, can_keep)
+    plugin = trainer.plugin
+    accepts_same_batch = plugin.settings.same_batch
+    if not accepts_same_batch and not plugin.settings.has_one_worker(plugin.processes):
+        from hf_decentral.trainer.same_batch import would_accept_same_batch  # It imports job/balance/.
+
+        accepts_same_batch = would_accept_same_batch(trainer, loader)
+    batch = describe_global_batch(plugin.settings, factors, plugin.workers, accepts_same_batch)
     plugin.report.state_batch(f"Global batch: {batch}.")
 
 
 def average_token_count_in_worker(token_count: torch.Tensor, plugin: DecentralizedPlugin) -> torch.Tensor:
     """Average a token count over a worker's processes. All of them must call it."""
-    if (group := plugin.backend.get_worker_group()) is None:
+    group = plugin.backend.get_worker_group()
+    if group is None:
         return token_count
     total = token_count.to(plugin.accelerator.device, torch.float32, copy=True)
     dist.all_reduce(total, group=group)
@@ -141,9 +157,10 @@ def gather_and_compare_eval_data(trainer: PluginTrainer, loader: Any, value: obj
 def _describe_loader_size(loader: Any) -> str:
     if not has_length(loader):
         return "batches of unknown number"
-    batches = f"{len(loader)} batch{'es' * (len(loader) != 1)}"
-    rows = f" of {loader.total_dataset_length} samples" if hasattr(loader, "total_dataset_length") else ""
-    return batches + rows
+    size = "1 batch" if len(loader) == 1 else f"{len(loader)} batches"
+    if hasattr(loader, "total_dataset_length"):
+        size += f" of {loader.total_dataset_length} samples"
+    return size
 
 
 def sync_step_counts_to_shortest_loader(gather: Gather, step_counts: tuple[Any, ...]) -> tuple[Any, ...]:
@@ -152,10 +169,11 @@ def sync_step_counts_to_shortest_loader(gather: Gather, step_counts: tuple[Any, 
     The input and the result are tuples as ``Trainer.set_initial_training_values`` returns them: epochs, steps
     per epoch, examples, training samples, batch size, batches per epoch, total steps.
     """
-    gathered = gather((step_counts[5], step_counts[0], step_counts[1], step_counts[6]))
-    batches = [count for count, *_ in gathered]
-    fewest = min(gathered)
-    if fewest[0] == 0:
+    epochs, steps_per_epoch, examples, samples, batch_size, batches_per_epoch, max_steps = step_counts[:7]
+    # The number of batches comes first, so that min() finds the shortest loader.
+    gathered = gather((batches_per_epoch, epochs, steps_per_epoch, max_steps))
+    batches = [counts[0] for counts in gathered]
+    if min(batches) == 0:
         workers = [worker for worker, count in enumerate(batches) if count == 0]
         raise DataError(
             f"of {len(batches)} workers, {', '.join(map(str, workers))} found no batch to train on",
@@ -163,11 +181,12 @@ def sync_step_counts_to_shortest_loader(gather: Gather, step_counts: tuple[Any, 
             "give more data, or lower per_device_train_batch_size or the number of workers; "
             "dataloader_drop_last=True drops what does not fill a batch on every worker",
         )
-    if fewest == gathered[0] == max(gathered):
+    if min(gathered) == max(gathered):
         return step_counts
-    logger.warning("workers have %s batches; each epoch ends for all after %d", batches, fewest[0])
-    count, epochs, updates, steps = fewest
-    return (epochs, updates, *step_counts[2:5], count, steps)
+
+    batches_per_epoch, epochs, steps_per_epoch, max_steps = min(gathered)
+    logger.warning("workers have %s batches; each epoch ends for all after %d", batches, batches_per_epoch)
+    return (epochs, steps_per_epoch, examples, samples, batch_size, batches_per_epoch, max_steps)
 
 
 def warn_if_epoch_length_changed(state: Any, steps_per_epoch: int) -> None:

@@ -15,7 +15,7 @@ from hf_decentral.sync.replicas.local_tensors import is_worker_local
 from hf_decentral.sync.replicas.rendezvous import CallRendezvous
 from hf_decentral.utils.log import warn_once
 
-_record_numbers = count()
+_rendezvous_numbers = count()
 
 
 class FinalWeights:
@@ -24,18 +24,18 @@ class FinalWeights:
     def __init__(self, plugin: DecentralizedPlugin, model: nn.Module) -> None:
         self._plugin = plugin
         self._checksums = _compute_checksums(model)
-        self._versions = _list_versions(model)
-        self._name = f"final weights {next(_record_numbers)}"
+        self._parameter_versions = _list_parameter_versions(model)
+        self._rendezvous_name = f"final weights {next(_rendezvous_numbers)}"
         self._rendezvous: CallRendezvous | None = None
 
     def record(self, model: nn.Module) -> None:
         """Record new weights that all workers hold alike."""
         self._checksums = _compute_checksums(model)
-        self.allow_lone_calls(model)
+        self.allow_single_worker_calls(model)
 
-    def allow_lone_calls(self, model: nn.Module) -> None:
-        """Let one worker evaluate or save alone despite the writes so far, which only it may have made."""
-        self._versions = _list_versions(model)
+    def allow_single_worker_calls(self, model: nn.Module) -> None:
+        """Treat the writes so far as harmless, so that one worker may still evaluate or save alone."""
+        self._parameter_versions = _list_parameter_versions(model)
 
     def have_changed(self, model: nn.Module) -> bool:
         """Return whether this process holds other values. Version counters miss a write through ``.data``."""
@@ -46,16 +46,18 @@ class FinalWeights:
 
         One worker may evaluate or save alone, so a changed model waits for the others only for a while.
         """
-        if self._versions != _list_versions(model):  # after an ordinary write, every worker must call
+        # After a write that torch has counted, the script must make this call on every worker.
+        if self._parameter_versions != _list_parameter_versions(model):
             return True
         if self._plugin.handler.config.workers == 1:
             return False
+
         has_changed = self.have_changed(model)
-        if not self._plugin.backend.has_full_weights:  # no process can make the call alone
+        if not self._plugin.backend.has_full_weights:  # No process of a sharded model can call alone.
             return any(self._plugin.handler.gather(has_changed))
         if not has_changed:
             return False
-        if self._do_all_workers_call(operation):
+        if self._wait_for_all_workers_to_call(operation):
             return True
         warn_once(
             f"The script has changed the model after train(), but not every worker has both done so and "
@@ -64,28 +66,29 @@ class FinalWeights:
         )
         return False
 
-    def _do_all_workers_call(self, operation: str) -> bool:
+    def _wait_for_all_workers_to_call(self, operation: str) -> bool:
+        """Return whether all workers reach the same call of the script before a timeout."""
         if not dist.is_initialized():
             return False
         if self._rendezvous is None:
             seconds = min(GRACE_SECONDS, self._plugin.settings.comm_timeout / 4)
-            self._rendezvous = CallRendezvous(self._name, seconds)
-        with suppress(RuntimeError):  # the process that holds the store may have ended
+            self._rendezvous = CallRendezvous(self._rendezvous_name, seconds)
+        with suppress(RuntimeError):  # The process that hosts torch's store may have ended.
             return self._rendezvous.wait_at_call_site(f"{operation}/{identify_call_site()}", step=0)
         return False
 
 
-def _list_versions(model: nn.Module) -> list[int]:
-    return [p._version for p in model.parameters()]
+def _list_parameter_versions(model: nn.Module) -> list[int]:
+    return [param._version for param in model.parameters()]
 
 
 def _compute_checksums(model: nn.Module) -> list[int]:
     """Return a checksum of each tensor that is saved with the model, and that an average would change."""
-    from hf_decentral.sync.gossip.consensus import compute_checksums  # only gossip loads it
+    from hf_decentral.sync.gossip.consensus import compute_checksums  # Only gossip needs this module.
 
     tensors: list[Tensor] = list(model.parameters())
     for module in model.modules():
         buffers = module.named_buffers(recurse=False)
         tensors += [buffer for name, buffer in buffers if name not in module._non_persistent_buffers_set]
-    averaged = [t for t in tensors if (t.is_floating_point() or t.is_complex()) and not is_worker_local(t)]
-    return compute_checksums(averaged)
+    floats = [tensor for tensor in tensors if tensor.is_floating_point() or tensor.is_complex()]
+    return compute_checksums([tensor for tensor in floats if not is_worker_local(tensor)])

@@ -101,7 +101,7 @@ def restore_and_record_position(
             _shift_dataset(loader, StreamPosition(**saved["args"]), position, steps)
         elif trainer.plugin.processes > 1 and not trainer.plugin.settings.same_batch:
             warn_for_all_machines(
-                f"The checkpoint does not record its global batch. The stream continues at sample "
+                f"The checkpoint does not record its global batch. The dataset continues at sample "
                 f"{steps * global_batch:,}, which is right if that was {global_batch:,} too. {_ADVICE}."
             )
     trainer.add_callback(position)
@@ -117,12 +117,12 @@ def _shift_dataset(loader: Any, saved: StreamPosition, position: StreamPosition,
     owner = _find_dataset_owner(loader)
     if owner is None:
         warn_for_all_machines(
-            f"{change}. This loader cannot follow, so the stream continues at sample {skipped:,}. {_ADVICE}."
+            f"{change}. This loader cannot follow, so the dataset continues at sample {skipped:,}. {_ADVICE}."
         )
         return
     position.offset = wanted - skipped
     vars(owner)["dataset"] = _ShiftedDataset(owner.dataset, position.epoch, position.offset)
-    warn_for_all_machines(f"{change}. The stream continues at sample {wanted:,}.")
+    warn_for_all_machines(f"{change}. The dataset continues at sample {wanted:,}.")
 
 
 def _find_dataset_owner(loader: Any) -> Any:

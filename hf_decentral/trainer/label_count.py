@@ -25,7 +25,7 @@ def call_if_count_is_ignored(model: nn.Module, wrapped: nn.Module, callback: Cal
     if divisor is Divisor.LABELS:
         callback()
     elif divisor is None and not any(map(_is_compiled, wrapped.modules())):
-        _FirstLossCheck(model, callback)
+        _FirstLossCheck(callback).install(model)
 
 
 def _is_compiled(module: nn.Module) -> bool:
@@ -36,8 +36,10 @@ def _is_compiled(module: nn.Module) -> bool:
 class _FirstLossCheck:
     """A forward hook that looks at one training loss, and removes itself. A model can be pickled with it."""
 
-    def __init__(self, model: nn.Module, callback: Callable[[], None]) -> None:
+    def __init__(self, callback: Callable[[], None]) -> None:
         self._callback = callback
+
+    def install(self, model: nn.Module) -> None:
         self._handle = model.register_forward_hook(self, with_kwargs=True)
 
     def __call__(self, model: nn.Module, args: Any, kwargs: dict[str, Any], output: Any) -> None:

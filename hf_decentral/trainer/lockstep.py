@@ -17,20 +17,27 @@ from hf_decentral.errors import MismatchError, PeerLost
 from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 
-_FLAGS = ("should_training_stop", "should_epoch_stop", "should_save", "should_evaluate", "should_log")
-_STEP = ("on_step_begin", "on_pre_optimizer_step", "on_optimizer_step", "on_substep_end", "on_step_end")
-# The events at which workers agree, and those since the last agreement that may have set a flag.
-_AGREED_AT = {
+_CONTROL_FLAGS = ("should_training_stop", "should_epoch_stop", "should_save", "should_evaluate", "should_log")
+_EVENTS_OF_A_STEP = (
+    "on_step_begin",
+    "on_pre_optimizer_step",
+    "on_optimizer_step",
+    "on_substep_end",
+    "on_step_end",
+)
+# Workers synchronize their control flags at each key, if a callback handles one of that key's events.
+_SYNC_POINTS = {
     "on_train_begin": ("on_train_begin",),
     "on_epoch_begin": ("on_epoch_begin",),
-    "on_step_end": _STEP,
+    "on_step_end": _EVENTS_OF_A_STEP,
     "on_epoch_end": ("on_epoch_end",),
     "on_evaluate": ("on_evaluate",),
     "on_log": ("on_log",),
     "on_save": ("on_save",),
 }
-# A script may raise these on some workers only, so workers agree later, where all are known to be.
-_AGREED_LATER = ("on_evaluate", "on_log", "on_save")
+# A script may trigger these events on some workers only. So their flags are synchronized later, at a place
+# that all workers reach.
+_SYNCED_LATER = ("on_evaluate", "on_log", "on_save")
 
 
 def make_desync_detecting_gather(plugin: DecentralizedPlugin, operation: str) -> Gather:
@@ -47,10 +54,10 @@ def make_desync_detecting_gather(plugin: DecentralizedPlugin, operation: str) ->
         cause = None
         try:
             gathered = plugin.handler.gather((operation, value))
-            others = sorted({name for name, _ in gathered if name != operation})
-            if not others:
-                return [other for _, other in gathered]
-            problem = f"others were in {', '.join(others)}"
+            other_operations = sorted({name for name, _ in gathered if name != operation})
+            if not other_operations:
+                return [worker_value for _, worker_value in gathered]
+            problem = f"others were in {', '.join(other_operations)}"
         except PeerLost as error:
             if not operation.endswith("()"):
                 raise
@@ -76,8 +83,8 @@ class SyncedCallbackHandler(CallbackHandler):
     Args:
         consensus: returns a context in which the model holds the workers' average weights; None where they
             are equal anyway. ``on_save`` callbacks run in it, so that they see the weights that were saved.
-        watch_weights: returns the context of each other event, given its name.
-        prepare_update: is called last before the optimizer's step.
+        watch_weights: returns, for any other event, a context that warns if a callback reads the weights.
+        prepare_update: is called right before the optimizer's step.
     """
 
     def __init__(
@@ -96,49 +103,57 @@ class SyncedCallbackHandler(CallbackHandler):
             handler.lr_scheduler,
         )
         self._gather = gather
-        self._consensus = consensus
-        self._watch_weights = watch_weights
-        self._prepare_update = prepare_update
-        self._events: frozenset[str] = frozenset()
+        self._use_averaged_weights = consensus
+        self._warn_if_weights_are_read = watch_weights
+        self._before_optimizer_step = prepare_update
+        self._events_to_sync: frozenset[str] = frozenset()
         self._deferred_flags: set[str] = set()
-        self._saved_together: int | None = None  # the step, until its on_save
+        self._jointly_saved_step: int | None = None  # on_save clears this again.
 
     def expect_save_event(self, step: int) -> None:
         """Note that all workers have saved this step, so that its ``on_save`` may communicate."""
-        self._saved_together = step
+        self._jointly_saved_step = step
 
-    def agree_after(self, control: TrainerControl, *events: str) -> None:
+    def sync_flags_after(self, control: TrainerControl, *events: str) -> None:
         """Synchronize the control flags if a callback handles one of these events. Collective."""
-        if self._events.intersection(events):
+        if self._events_to_sync.intersection(events):
             self._sync_control_flags(control)
 
     def call_event(self, event: str, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
         """Call the callbacks, then synchronize the control flags if this event may have changed them."""
         if event == "on_train_begin":
-            self._events = frozenset().union(*self._gather(self._list_events_to_sync()))
+            self._events_to_sync = frozenset().union(*self._gather(self._list_events_to_sync()))
             self._deferred_flags = set()
-        with self._show_saved_weights(state) if event == "on_save" else self._watch_weights(event):
+
+        if event == "on_save":
+            context = self._make_on_save_context(state)
+        else:
+            context = self._warn_if_weights_are_read(event)
+        with context:
             control = super().call_event(event, args, state, control, **kwargs)
+
         if event == "on_pre_optimizer_step":
-            self._prepare_update()
+            self._before_optimizer_step()
         if event == "on_epoch_end" and state.global_step >= state.max_steps:
-            control.should_training_stop = True  # a finished run was resumed, on a stream: no step is left
-        if event == "on_substep_end" and "on_step_end" in self._events:
-            # A worker that left the window of micro-batches now would miss the exchange at its end.
-            self._deferred_flags |= {flag for flag in _FLAGS if getattr(control, flag)}
+            # On an iterable dataset, the Trainer would not stop a finished run that was resumed.
+            control.should_training_stop = True
+        if event == "on_substep_end" and "on_step_end" in self._events_to_sync:
+            # A worker that stopped between micro-batches would miss the exchange at the end of the step.
+            self._deferred_flags |= {flag for flag in _CONTROL_FLAGS if getattr(control, flag)}
             for flag in self._deferred_flags:
                 setattr(control, flag, False)
-        if event not in _AGREED_LATER:
-            self.agree_after(control, event)
+        if event not in _SYNCED_LATER:
+            self.sync_flags_after(control, event)
         return control
 
-    def _show_saved_weights(self, state: TrainerState) -> AbstractContextManager[None]:
-        follows_save = self._saved_together == state.global_step
-        self._saved_together = None
-        # The mean costs an All-Reduce of the weights, so it is taken only for a callback that can see it.
-        if self._consensus and follows_save and any(self._gather(self._has_save_callback())):
-            return self._consensus()
-        return self._watch_weights("on_save")
+    def _make_on_save_context(self, state: TrainerState) -> AbstractContextManager[None]:
+        """Return a context with the weights that were saved, if an ``on_save`` callback can see them."""
+        follows_save = self._jointly_saved_step == state.global_step
+        self._jointly_saved_step = None
+        # Averaging costs an All-Reduce of the weights, so it is skipped unless some worker has a callback.
+        if self._use_averaged_weights and follows_save and any(self._gather(self._has_save_callback())):
+            return self._use_averaged_weights()
+        return self._warn_if_weights_are_read("on_save")
 
     def _has_save_callback(self) -> bool:
         methods = (getattr(callback.on_save, "__func__", None) for callback in self.callbacks)
@@ -146,27 +161,31 @@ class SyncedCallbackHandler(CallbackHandler):
 
     def _sync_control_flags(self, control: Any) -> None:
         """Set each ``TrainerControl`` flag, such as ``should_save``, that any worker has set. Collective."""
-        flags = {flag for flag in _FLAGS if getattr(control, flag)} | self._deferred_flags
+        flags = {flag for flag in _CONTROL_FLAGS if getattr(control, flag)} | self._deferred_flags
         self._deferred_flags = set()
         for flag in set().union(*self._gather(flags)):
             setattr(control, flag, True)
 
     def _list_events_to_sync(self) -> set[str]:
         """Return the events after which this worker's callbacks may disagree with the other workers'."""
-        independent = [kind for kind in map(type, self.callbacks) if not _acts_same_on_all_workers(kind)]
-        return {
-            at
-            for at, events in _AGREED_AT.items()
-            if any(
-                getattr(kind, e) is not getattr(TrainerCallback, e) for kind in independent for e in events
-            )
-        }
+        events_to_sync = set()
+        for callback_class in map(type, self.callbacks):
+            if _acts_same_on_all_workers(callback_class):
+                continue
+            for sync_point, events in _SYNC_POINTS.items():
+                if any(_handles_event(callback_class, event) for event in events):
+                    events_to_sync.add(sync_point)
+        return events_to_sync
 
 
 def sync_control_flags_after(trainer: Trainer, *events: str) -> None:
     """Make all workers follow what a callback has decided in these events. Collective, unless plain DDP."""
     if isinstance(trainer.callback_handler, SyncedCallbackHandler):
-        trainer.callback_handler.agree_after(trainer.control, *events)
+        trainer.callback_handler.sync_flags_after(trainer.control, *events)
+
+
+def _handles_event(callback_class: type, event: str) -> bool:
+    return getattr(callback_class, event) is not getattr(TrainerCallback, event)
 
 
 def _acts_same_on_all_workers(callback_class: type) -> bool:
@@ -176,5 +195,5 @@ def _acts_same_on_all_workers(callback_class: type) -> bool:
     """
     if hasattr(callback_class, "decides_alike"):
         return bool(callback_class.decides_alike)
-    own = callback_class.__module__.startswith(("transformers.", "hf_decentral."))
-    return own and callback_class is not EarlyStoppingCallback
+    is_from_library = callback_class.__module__.startswith(("transformers.", "hf_decentral."))
+    return is_from_library and callback_class is not EarlyStoppingCallback

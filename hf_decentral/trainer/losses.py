@@ -31,8 +31,9 @@ def gather_log_figures_once(
     Args:
         on_stock_gather: is called when the stock Trainer's own code asks for the loss.
     """
-    if metrics := getattr(trainer, "_deferred_metrics", None):  # those of TRL
-        gather = partial(metrics.exchange_with, gather)
+    trl_metrics = getattr(trainer, "_deferred_metrics", None)
+    if trl_metrics:
+        gather = partial(trl_metrics.exchange_with, gather)
     losses, flops = zip(*gather((loss.item(), trainer.current_flos)), strict=True)
     stock = dict(vars(transformers.trainer))
     version = loss._version
@@ -40,13 +41,14 @@ def gather_log_figures_once(
 
     def gather_loss(tensors: object, *args: Any, **kwargs: Any) -> Any:
         on_stock_gather()
-        if tensors is not loss or loss._version != version:  # a subclass may have changed it
+        if tensors is not loss or loss._version != version:  # A subclass may have changed the loss.
             return stock["nested_gather"](tensors, *args, **kwargs)
         return loss.new_tensor(losses)
 
     def gather_flops(scalars: list[float], *args: Any, **kwargs: Any) -> Any:
         nonlocal is_counted
-        if is_counted or scalars != [trainer.current_flos]:  # a checkpoint asks again
+        # A checkpoint gathers the operation count again, and needs a real gather.
+        if is_counted or scalars != [trainer.current_flos]:
             return stock["distributed_broadcast_scalars"](scalars, *args, **kwargs)
         is_counted = True
         return torch.tensor(flops)
@@ -66,20 +68,25 @@ def warn_if_loss_scaled_by_world_size(trainer: PluginTrainer) -> None:
     """
     plugin = trainer.plugin
     args = trainer.args
-    own_loss = trainer.compute_loss_func or trainer.label_smoother or not trainer.model_accepts_loss_kwargs
-    if plugin.settings.same_batch or own_loss or type(trainer).compute_loss is not Trainer.compute_loss:
+    if plugin.settings.same_batch or not trainer.model_accepts_loss_kwargs:
+        return
+    overrides_loss = type(trainer).compute_loss is not Trainer.compute_loss
+    if overrides_loss or trainer.compute_loss_func or trainer.label_smoother:
         return
     gossips = plugin.handler.replicas_differ and plugin.workers > 1
     if plugin.processes == 1 or args.process_index or not (gossips or args.average_tokens_across_devices):
         return
+
     model = trainer.accelerator.unwrap_model(trainer.model, keep_torch_compile=False)
     head = model.get_base_model() if hasattr(model, "get_base_model") else model
-    here = "Gossip has no such factor" if gossips else "That holds for this run"
-    if (steps := args.gradient_accumulation_steps) > 1:
-        here += f". As in one process, the training loss is the sum of {steps} micro-batches, not their mean"
+    effect = "Gossip has no such factor" if gossips else "That holds for this run"
+    steps = args.gradient_accumulation_steps
+    if steps > 1:
+        effect += f". As in one process, the training loss is the sum of {steps} micro-batches, "
+        effect += "not their mean"
     message = (
         f"{type(head).__name__} ignores num_items_in_batch, so under All-Reduce transformers multiplies "
-        f"its training loss, evaluation loss and gradients by the {plugin.processes} processes. {here}. "
+        f"its training loss, evaluation loss and gradients by the {plugin.processes} processes. {effect}. "
         "To compare losses, run All-Reduce with --average_tokens_across_devices false."
     )
     call_if_count_is_ignored(model, trainer.model_wrapped, partial(warn_for_all_machines, message))

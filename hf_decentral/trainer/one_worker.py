@@ -22,7 +22,7 @@ from hf_decentral.job.balance.order import CannotBalanceError
 from hf_decentral.job.balance.shares import LossReduction
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.known_loss import TrainerLoss
-from hf_decentral.trainer.own_code import name_own_callback
+from hf_decentral.trainer.own_code import find_custom_callback
 from hf_decentral.trainer.padding import PaddingWatch
 from hf_decentral.trainer.trl import samples, table
 from hf_decentral.utils.log import PREFIX, print_status
@@ -33,7 +33,7 @@ def create_regrouping(trainer: PluginTrainer) -> OneWorkerRegrouping | None:
     """Return the regrouping of a ``train()``, or None if the script may depend on its micro-batches."""
     if trainer.args.n_gpu > 1 or trainer.plugin.backend.sharding:
         return None
-    if name_own_callback(trainer, "on_substep_end"):
+    if find_custom_callback(trainer, "on_substep_end"):
         return None
     try:
         loss = TrainerLoss(cast(Trainer, trainer), trainer.model, trainer.plugin.settings.balance_loss)

@@ -38,42 +38,49 @@ def announce_optimizer(trainer: PluginTrainer, resumes: bool) -> Iterator[None]:
     While it is built, the arguments also hold the steps, batch and workers, which choose AccumAdam's window.
     """
     report = trainer.plugin.report
-    create = trainer.create_optimizer
-    windows: list[dict[str, Any]] = []
+    create_optimizer = trainer.create_optimizer
+    built_windows: list[dict[str, Any]] = []
 
     def create_and_announce(*args: Any, **kwargs: Any) -> Any:
         if not arguments.is_our_optimizer(trainer.args.optim):
-            optimizer = create(*args, **kwargs)
-            if trainer.optimizer is not None:  # under DeepSpeed, a script's override may only return it
+            optimizer = create_optimizer(*args, **kwargs)
+            # Under DeepSpeed, a script's override may return the optimizer without storing it.
+            if trainer.optimizer is not None:
                 report.state_optimizer(name_optimizer_class(trainer.optimizer))
             return optimizer
-        batch = trainer.get_total_train_batch_size(trainer.args) if is_pretrained(trainer.model) else 0
+
+        fine_tuning_batch = 0
+        if is_pretrained(trainer.model):
+            fine_tuning_batch = trainer.get_total_train_batch_size(trainer.args)
         with temporarily_set_attributes(
             trainer.args,
             _declared_steps=trainer.state.max_steps,
-            _fine_tuning_batch=batch,
+            _fine_tuning_batch=fine_tuning_batch,
             _gossiping_workers=count_gossiping_workers(trainer.plugin.handler, trainer.plugin.settings),
         ):
-            optimizer = create(*args, **kwargs)
+            optimizer = create_optimizer(*args, **kwargs)
         _warn_if_flags_unused(trainer)
         report.state_optimizer(describe_optimizer(trainer, resumes))
-        windows[:] = _list_windows(trainer.optimizer)
+        built_windows[:] = _list_window_settings(trainer.optimizer)
         return optimizer
 
     with temporarily_set_attributes(trainer, create_optimizer=create_and_announce):
         yield
-    for wanted, loaded in zip(windows, _list_windows(trainer.optimizer), strict=False):
-        warn_if_window_was_loaded(wanted, loaded)
+
+    # By now the Trainer has loaded any checkpoint, whose window replaces the one that was built.
+    for built, loaded in zip(built_windows, _list_window_settings(trainer.optimizer), strict=False):
+        warn_if_window_was_loaded(built, loaded)
     report.warn_of_further_steps(trainer.state.max_steps)
 
 
 def declare_steps(optimizer: Any, steps: int) -> None:
     """Tell the run's length to an AccumAdam, however it is wrapped."""
-    if isinstance(inner := list_wrapped(optimizer)[-1], AccumAdam):
+    inner = list_wrapped(optimizer)[-1]
+    if isinstance(inner, AccumAdam):
         inner.declare_steps(steps)
 
 
-def _list_windows(optimizer: Any) -> list[dict[str, Any]]:
+def _list_window_settings(optimizer: Any) -> list[dict[str, Any]]:
     """Return the window's settings of each param group; nothing unless the optimizer is an AccumAdam."""
     inner = list_wrapped(optimizer)[-1]
     groups = inner.param_groups if isinstance(inner, AccumAdam) else []
@@ -81,52 +88,66 @@ def _list_windows(optimizer: Any) -> list[dict[str, Any]]:
     return [{name: group[name] for name in names if name in group} for group in groups if "accum" in group]
 
 
-def _name_other_optimizer(trainer: PluginTrainer) -> str | None:
+def _get_custom_optimizer_name(trainer: PluginTrainer) -> str | None:
     """Return the class name of the Trainer's optimizer, unless it is of the kind that ``--optim`` names."""
-    row = table.get_optimizer_entry(arguments.parse_optimizer_name(trainer.args.optim))
-    kind: Any = MuonAdamW if row.factory_taking_whole_model else row.make
+    entry = table.get_optimizer_entry(arguments.parse_optimizer_name(trainer.args.optim))
+    expected_class: Any = MuonAdamW if entry.factory_taking_whole_model else entry.make
     wrapped = list_wrapped(trainer.optimizer)
-    return None if any(isinstance(layer, kind) for layer in wrapped) else type(wrapped[-1]).__name__
+    if any(isinstance(optimizer, expected_class) for optimizer in wrapped):
+        return None
+    return type(wrapped[-1]).__name__
 
 
 def _warn_if_flags_unused(trainer: PluginTrainer) -> None:
     """Warn if the script's own optimizer is not what ``--optim``, ``--accum`` or ``--horizon`` ask for."""
-    if other := _name_other_optimizer(trainer):
+    custom_name = _get_custom_optimizer_name(trainer)
+    if custom_name:
         warn_once(
-            f"--optim {trainer.args.optim} is not used: the script gives the Trainer its own {other}. To use "
-            "it, leave building the optimizer to the Trainer."
+            f"--optim {trainer.args.optim} is not used: the script gives the Trainer its own {custom_name}. "
+            "To use it, leave building the optimizer to the Trainer."
         )
         return
-    run = trainer.plugin.settings
-    for window in _list_windows(trainer.optimizer):
+
+    settings = trainer.plugin.settings
+    for window in _list_window_settings(trainer.optimizer):
         for name, used in window.items():
-            if run.is_explicitly_set(name) and used != getattr(run, name):
-                warn_once(f"{name}={getattr(run, name)} is not used: the optimizer was built with {used}.")
+            if settings.is_explicitly_set(name) and used != getattr(settings, name):
+                given = f"{name}={getattr(settings, name)}"
+                warn_once(f"{given} is not used: the optimizer was built with {used}.")
 
 
 def describe_optimizer(trainer: PluginTrainer, resumes: bool = False) -> str:
     """Return the optimizer's name for the startup message, and each argument that acts unlike AdamW's."""
     args = trainer.args
     name = arguments.parse_optimizer_name(args.optim)
-    other = _name_other_optimizer(trainer)
-    lines = [f"the script's own {other}" if other else name]
-    if windows := _list_windows(trainer.optimizer):
+    custom_name = _get_custom_optimizer_name(trainer)
+    lines = [f"the script's own {custom_name}" if custom_name else name]
+
+    windows = _list_window_settings(trainer.optimizer)
+    if windows:
         if trainer.plugin.workers > 1:
-            lines[0] += f" with the window {' or '.join(sorted(set(map(describe_window, windows))))}"
-        rule = _describe_rule_and_default(trainer, windows)
-        # The checkpoint is read after the startup message.
-        lines.append(f"Rule: {rule} unless the checkpoint differs" if resumes else f"Rule: {rule}")
-    differences = [] if other else _list_differences_from_adamw(args, name)
-    if differences:
-        lines.append(f"Unlike in AdamW, {'; '.join(differences)}")
-    differences = _list_differences_from_ddp(trainer) if trainer.gossips else []
-    if differences:
-        lines.append(f"Unlike in DDP, {'; '.join(differences)}")
-    is_implied = trainer.gossips and not trainer.plugin.settings.is_explicitly_set("topology")
-    if is_implied and (other or name in ("adam", "adamw", "muon")):  # the other names ask for gossip
-        keeps_name = name.endswith("muon") and not other
-        wanted = "add --topology allreduce --averaging auto" if keeps_name else "use --optim adamw_torch"
-        lines.append(f"--optim {name} turns gossip on; for All-Reduce, {wanted}")
+            descriptions = sorted({describe_window(window) for window in windows})
+            lines[0] += f" with the window {' or '.join(descriptions)}"
+        rule = _describe_update_rule(trainer, windows)
+        if resumes:  # The Trainer reads the checkpoint only after the startup message.
+            rule += " unless the checkpoint differs"
+        lines.append(f"Rule: {rule}")
+
+    if not custom_name:
+        differences = _list_differences_from_adamw(args, name)
+        if differences:
+            lines.append(f"Unlike in AdamW, {'; '.join(differences)}")
+    if trainer.gossips:
+        differences = _list_differences_from_ddp(trainer)
+        if differences:
+            lines.append(f"Unlike in DDP, {'; '.join(differences)}")
+
+    # Names such as accumadam and dsgd ask for gossip. With a plain name, gossip may come as a surprise.
+    is_gossip_implied = trainer.gossips and not trainer.plugin.settings.is_explicitly_set("topology")
+    if is_gossip_implied and (custom_name or name in ("adam", "adamw", "muon")):
+        uses_muon = name.endswith("muon") and not custom_name
+        advice = "add --topology allreduce --averaging auto" if uses_muon else "use --optim adamw_torch"
+        lines.append(f"--optim {name} turns gossip on; for All-Reduce, {advice}")
     return join_lines(*(f"{line}." for line in lines)).removesuffix(".")
 
 
@@ -140,9 +161,9 @@ def _list_differences_from_ddp(trainer: PluginTrainer) -> list[str]:
     return notes
 
 
-def _describe_rule_and_default(trainer: PluginTrainer, windows: list[dict[str, Any]]) -> str:
+def _describe_update_rule(trainer: PluginTrainer, windows: list[dict[str, Any]]) -> str:
     """Return an AccumAdam's rule, and say so if the run's length has made the paper's the default."""
-    text = " or ".join(sorted(set(map(describe_rule, windows))))
+    text = " or ".join(sorted({describe_rule(window) for window in windows}))
     is_long = trainer.state.max_steps >= LONG_RUN_STEPS and not getattr(trainer.args, "default_horizon", None)
     if is_long and all(window["horizon"] == "windows" and window["accum"] > 1 for window in windows):
         text += f" (the default from {LONG_RUN_STEPS:,} steps)"
@@ -151,17 +172,18 @@ def _describe_rule_and_default(trainer: PluginTrainer, windows: list[dict[str, A
 
 def _list_differences_from_adamw(args: Any, name: str) -> list[str]:
     """Return a note for each training argument that acts otherwise in the optimizer ``name``."""
-    _, values = arguments.get_optimizer_cls_and_kwargs(args)
+    _, kwargs = arguments.get_optimizer_cls_and_kwargs(args)
     notes = []
     is_muon = name.endswith("muon")
     changed = arguments.format_changed_adam_flags(args)
-    if changed and "betas" not in values:
-        notes.append(f"{'its hidden matrices ignore' if is_muon else 'it ignores'} {changed}")
-    if is_muon and values["weight_decay"]:
+    if changed and "betas" not in kwargs:
+        subject = "its hidden matrices ignore" if is_muon else "it ignores"
+        notes.append(f"{subject} {changed}")
+    if is_muon and kwargs["weight_decay"]:
         notes.append("--weight_decay acts on all matrices and no vectors")
-    if not is_muon and values["weight_decay"] != args.weight_decay:
+    if not is_muon and kwargs["weight_decay"] != args.weight_decay:
         notes.append("--weight_decay overrides that of --optim_args")
-    if name == "dsgd" and values.get("momentum") and args.weight_decay:
+    if name == "dsgd" and kwargs.get("momentum") and args.weight_decay:
         notes.append("--weight_decay is an L2 penalty, which the momentum amplifies")
     return notes
 
@@ -170,13 +192,19 @@ def _list_differences_from_adamw(args: Any, name: str) -> list[str]:
 def warn_if_loaded_decay_differs(optimizer: Any, folder: Path) -> Iterator[None]:
     """Load an optimizer's state in this context, and warn if it brings another kind of weight decay."""
     if type(list_wrapped(optimizer)[-1]) not in (Adam, AccumAdam, TrainerAccumAdam):
-        yield  # the others have only one kind
+        yield  # The other optimizers have only one kind of weight decay.
         return
-    wanted = any(group.get(DECOUPLED) for group in optimizer.param_groups)
+    was_decoupled = any(group.get(DECOUPLED) for group in optimizer.param_groups)
+
     yield
-    if any(g.get("weight_decay") and bool(g.get(DECOUPLED)) != wanted for g in optimizer.param_groups):
-        kinds = ("an L2 penalty", "decoupled, as in AdamW")
+
+    decaying_groups = [group for group in optimizer.param_groups if group.get("weight_decay")]
+    if any(bool(group.get(DECOUPLED)) != was_decoupled for group in decaying_groups):
         warn_once(
-            f"In {folder}, weight_decay is {kinds[not wanted]}. This run keeps that; in a new run it is "
-            f"{kinds[wanted]}."
+            f"In {folder}, weight_decay is {_describe_decay(not was_decoupled)}. This run keeps that; in a "
+            f"new run it is {_describe_decay(was_decoupled)}."
         )
+
+
+def _describe_decay(is_decoupled: bool) -> str:
+    return "decoupled, as in AdamW" if is_decoupled else "an L2 penalty"

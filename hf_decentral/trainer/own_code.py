@@ -11,7 +11,7 @@ from hf_decentral.job.balance.heads import STOCK, is_defined_in, is_method_defin
 LIBRARIES = (*STOCK, "torch.", "accelerate.", "peft.", "trl.", "bitsandbytes.", "kernels.")
 
 
-def name_own_callback(trainer: Trainer, *events: str) -> str:
+def find_custom_callback(trainer: Trainer, *events: str) -> str:
     """Return the first callback method for these events that no library defines, or an empty string."""
     for callback in trainer.callback_handler.callbacks:
         for event in events:
@@ -26,7 +26,7 @@ def join_models(trainer: Trainer) -> nn.Module:
     return nn.ModuleList(model for model in models if isinstance(model, nn.Module))
 
 
-def name_own_layer(model: nn.Module) -> str:
+def find_custom_layer(model: nn.Module) -> str:
     """Return the first ``forward`` or forward hook that no library defines, or an empty string."""
     for layer in model.modules():
         if isinstance(layer, torch.jit.ScriptModule):

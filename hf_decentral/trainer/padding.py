@@ -13,7 +13,7 @@ from hf_decentral.job.balance.lengths.inputs import PaddingRule
 from hf_decentral.job.balance.shares import LossReduction
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.known_loss import TrainerLoss
-from hf_decentral.trainer.own_code import LIBRARIES, join_models, name_own_layer
+from hf_decentral.trainer.own_code import LIBRARIES, find_custom_layer, join_models
 from hf_decentral.trainer.trl import samples
 
 _DECLARE = "If it treats each sample alike in any batch, set trainer.ignores_padding = True"
@@ -100,7 +100,7 @@ def _find_obstacle(trainer: PluginTrainer, loss: TrainerLoss, models: nn.Module,
 
 
 def _name_custom_parts(models: nn.Module, hooks: list[object]) -> Iterator[str]:
-    yield name_own_layer(models)
+    yield find_custom_layer(models)
     for layer in models.modules():
         if type(layer).__module__.startswith("torch.") and not isinstance(layer, _BY_POSITION):
             yield f"the layer {type(layer).__name__}"

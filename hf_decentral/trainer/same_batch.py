@@ -63,7 +63,8 @@ class SameBatchPatches:
         accelerator = self._trainer.accelerator
         processes = count_processes_of_worker(self._trainer.plugin)
         config = accelerator.dataloader_config
-        # Without dispatching, a stream may be split by file. For one process both ways give the same rows.
+        # Without dispatching, an iterable dataset may be split by file. One process gets the same samples
+        # either way.
         dispatches = None if processes == 1 else config.dispatch_batches
         with temporarily_set_attributes(config, dispatch_batches=dispatches):
             loader = original()

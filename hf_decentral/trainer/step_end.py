@@ -43,7 +43,7 @@ class StepEnd:
         check_trainer_attributes(trainer, TRAINER_ATTRIBUTES)
         self._trainer = trainer
         self._save_triggers = save_triggers
-        self._progress = ProgressFile()
+        self._progress_file = ProgressFile()
 
     def install(self) -> None:
         """Wrap ``_maybe_log_save_evaluate``."""
@@ -58,85 +58,100 @@ class StepEnd:
         with self._trainer.plugin.report.time_part("logging"):
             self._save_triggers.note_step_or_epoch_end()
             self._log_save_evaluate(original, *args, **kwargs)
-            self._report_progress()
+            self._write_progress_file()
             self._save_triggers.exit_if_signalled()
 
-    def _report_progress(self) -> None:
+    def _write_progress_file(self) -> None:
         state = self._trainer.state
-        loss = next((line["loss"] for line in reversed(state.log_history) if "loss" in line), None)
-        self._progress.write(int(state.global_step), int(state.max_steps), loss)
+        newest_losses = (entry["loss"] for entry in reversed(state.log_history) if "loss" in entry)
+        loss = next(newest_losses, None)
+        self._progress_file.write(int(state.global_step), int(state.max_steps), loss)
 
     def run_outside_loop(self, ignore_keys_for_eval: list[str] | None) -> None:
         """Do what the Trainer's control asks for, at a step that was resumed. Collective."""
         trainer = self._trainer
         check_trainer_attributes(trainer, TRAINING_LOOP_ATTRIBUTES)
-        place = self._save_triggers.trial, trainer.state.epoch, ignore_keys_for_eval, time.time()
-        self._log_save_evaluate(self._original, trainer._tr_loss, None, trainer.model_wrapped, *place)
+        grad_norm = None
+        self._log_save_evaluate(
+            self._original,
+            trainer._tr_loss,
+            grad_norm,
+            trainer.model_wrapped,
+            self._save_triggers.trial,
+            trainer.state.epoch,
+            ignore_keys_for_eval,
+            time.time(),
+        )
 
     def _log_save_evaluate(self, original: Method, tr_loss: Tensor, *args: Any, **kwargs: Any) -> None:
         trainer = self._trainer
         save_triggers = self._save_triggers
         control = self._trainer.control
-        has_work = control.should_log or control.should_evaluate or control.should_save
-        saves = save_triggers.saves
+        is_anything_due = control.should_log or control.should_evaluate or control.should_save
+        saves_before = save_triggers.saves
         is_stock = not is_overridden(trainer, "_maybe_log_save_evaluate") and is_defined_in(original, STOCK)
+
         if save_triggers.rescuer:
-            save_triggers.rescuer.mark()  # after a machine fails, a resume repeats all that follows
+            save_triggers.rescuer.mark()  # If a machine fails, the resumed run repeats what follows.
         if trainer._deferred_metrics is not None:
             trainer._deferred_metrics.flush_before_log()
-        with self._gather_log_line(tr_loss):
+        with self._gather_log_metrics(tr_loss):
             if is_stock:
-                # Only here is it known that all workers call these two, whoever has overridden them.
+                # The stock method calls these two on all workers, so they may communicate even if a
+                # subclass has overridden them.
                 view: Any = Overlay(
-                    trainer, _evaluate=self._evaluate, _save_checkpoint=self._save_on_all_workers
+                    trainer,
+                    _evaluate=self._evaluate_and_sync_flags,
+                    _save_checkpoint=self._save_on_all_workers,
                 )
                 type(trainer)._maybe_log_save_evaluate(view, tr_loss, *args, **kwargs)
             else:
                 original(tr_loss, *args, **kwargs)
-        if save_triggers.saves > saves:
-            self._agree_after("on_save")
-        if has_work and not is_stock:
-            self._agree_after("on_log", "on_evaluate")
+
+        if save_triggers.saves > saves_before:
+            sync_control_flags_after(self._trainer, "on_save")
+        if is_anything_due and not is_stock:
+            sync_control_flags_after(self._trainer, "on_log", "on_evaluate")
         save_triggers.compare_files_across_disks()
         if save_triggers.rescuer:
             save_triggers.rescuer.mark()
 
-    def _evaluate(self, *args: Any, **kwargs: Any) -> Any:
+    def _evaluate_and_sync_flags(self, *args: Any, **kwargs: Any) -> Any:
         metrics = self._trainer._evaluate(*args, **kwargs)
-        if is_overridden(self._trainer, "_evaluate"):  # it may skip our own, which agrees too
-            self._agree_after("on_log", "on_evaluate")
+        # Our own _evaluate() synchronizes the flags, but a subclass's override may not call it.
+        if is_overridden(self._trainer, "_evaluate"):
+            sync_control_flags_after(self._trainer, "on_log", "on_evaluate")
         return metrics
 
     def _save_on_all_workers(self, model: Any, trial: Any) -> None:
         self._save_triggers.save_scheduled(partial(self._trainer._save_checkpoint, model, trial), trial)
 
     @contextmanager
-    def _gather_log_line(self, tr_loss: Tensor) -> Iterator[None]:
-        """Gather the figures of a due log line in one message, and agree on what its callbacks ask for."""
+    def _gather_log_metrics(self, tr_loss: Tensor) -> Iterator[None]:
+        """Gather the metrics of a due log entry in one message, and synchronize its callbacks' flags."""
         trainer = self._trainer
         steps = trainer.state.global_step - trainer._globalstep_last_logged
         if not trainer.control.should_log or steps <= 0 or trainer._is_plain_ddp:
             yield
             return
 
-        def log_and_agree(log: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-            line.close()  # a callback may log too, on any worker
+        def log_and_sync_flags(log: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+            # The patch is removed first, since a callback may call log() too, on only some workers.
+            log_patch.close()
             log(*args, **kwargs)
-            self._agree_after("on_log")
+            sync_control_flags_after(self._trainer, "on_log")
 
-        def expect_line() -> None:  # the stock code has gathered the loss, so all workers log next
-            line.enter_context(temporarily_set_attributes(trainer, log=partial(log_and_agree, trainer.log)))
+        def sync_after_next_log() -> None:
+            # The stock code has just gathered the loss, so all workers call log() next.
+            patched_log = partial(log_and_sync_flags, trainer.log)
+            log_patch.enter_context(temporarily_set_attributes(trainer, log=patched_log))
 
         gather = trainer._make_desync_detecting_gather("a line of the log")
         with (
-            ExitStack() as line,
-            losses.gather_log_figures_once(trainer, tr_loss, gather, expect_line) as totals,
+            ExitStack() as log_patch,
+            losses.gather_log_figures_once(trainer, tr_loss, gather, sync_after_next_log) as summed_losses,
         ):
             with_distance = getattr(trainer.args, "log_consensus", True)
-            trainer._worker_metrics.collect(
-                trainer.plugin, [total / steps for total in totals], with_distance
-            )
+            mean_losses = [total / steps for total in summed_losses]
+            trainer._worker_metrics.collect(trainer.plugin, mean_losses, with_distance)
             yield
-
-    def _agree_after(self, *events: str) -> None:
-        sync_control_flags_after(self._trainer, *events)

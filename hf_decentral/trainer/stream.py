@@ -1,6 +1,6 @@
 """Fit streamed gossip around a Trainer's steps.
 
-A fragment leaves when the next passes begin, so that the messages of a log line or an evaluation find the
+A fragment is sent when the next step begins, so that the messages of a log line or an evaluation find the
 link idle. The Trainer waits for a due fragment before the optimizer's step instead of inside it, so that a
 failed machine leaves the others with a complete step to save.
 """
@@ -21,11 +21,12 @@ from hf_decentral.utils.method_wrappers import Method, TrainerLayer, install_wra
 if TYPE_CHECKING:
     from hf_decentral.sync.gossip.handle import Gossip
 
-_PATIENT_PERIODS = 2  # until the shared model shows most of a step's effect
+# The shared model shows most of a step's effect after this many times its lag.
+_LAGS_UNTIL_VISIBLE = 2
 
 
 class StreamedGossipPatches:
-    """Times the messages of one Trainer's streamed gossip. Under any other method it does nothing."""
+    """Schedules the messages of one Trainer's streamed gossip. Under other gossip it does nothing."""
 
     def __init__(self, trainer: PluginTrainer) -> None:
         self._trainer = trainer
@@ -39,7 +40,7 @@ class StreamedGossipPatches:
         return [handle for handle in self._trainer.plugin.handles if handle.exchange.waits_before_step]
 
     def before_optimizer_step(self) -> None:
-        """Wait for the fragments that the optimizer's step applies, and hold back the one that it makes."""
+        """Wait for the fragments that the optimizer's step applies, and postpone sending the next one."""
         for handle in self._list_streaming_handles():
             handle.exchange.wait_until_step_can_run()
             self._postponed_exchanges.enter_context(handle.postpone_exchange())
@@ -52,7 +53,7 @@ class StreamedGossipPatches:
     @wraps_method(TrainerLayer.STREAM_END, "_maybe_log_save_evaluate")
     def _catch_up_after_last_step(self, original: Method, /, *args: Any, **kwargs: Any) -> Any:
         """Give the last evaluation and checkpoint the model with which training ends."""
-        self._warn_of_short_patience()
+        self._warn_if_early_stopping_is_impatient()
         if self._lag_steps and self._has_training_ended():
             self._trainer.plugin.handler.catch_up_if_ended()
         return original(*args, **kwargs)
@@ -65,8 +66,8 @@ class StreamedGossipPatches:
         try:
             yield
         finally:
-            handler.has_training_ended = lambda: True  # also for a script that saves after an exception
-        self._warn_of_lagging_best_model()
+            handler.has_training_ended = lambda: True  # A script may also save after an exception.
+        self._warn_if_best_model_lags()
 
     def _has_training_ended(self) -> bool:
         state = self._trainer.state
@@ -76,16 +77,19 @@ class StreamedGossipPatches:
     def _lag_steps(self) -> int:
         return max((handle.exchange.lag_steps for handle in self._trainer.plugin.handles), default=0)
 
-    def _warn_of_short_patience(self) -> None:
+    def _warn_if_early_stopping_is_impatient(self) -> None:
         """Warn if early stopping may take the shared model's lag for a lack of progress."""
         trainer = self._trainer
         state = self._trainer.state
         lag = self._lag_steps
         if not lag or not trainer.is_world_process_zero():
             return
-        by_steps = trainer.args.eval_strategy == "steps"
-        interval = state.eval_steps if by_steps else state.max_steps // max(1, state.num_train_epochs)
-        needed = ceil(_PATIENT_PERIODS * lag / max(1, interval))
+
+        if trainer.args.eval_strategy == "steps":
+            interval = state.eval_steps
+        else:
+            interval = state.max_steps // max(1, state.num_train_epochs)
+        needed = ceil(_LAGS_UNTIL_VISIBLE * lag / max(1, interval))
         for callback in trainer.callback_handler.callbacks:
             if isinstance(callback, EarlyStoppingCallback) and callback.early_stopping_patience < needed:
                 warn_once(
@@ -94,14 +98,15 @@ class StreamedGossipPatches:
                     f"steps. It may stop too early: set early_stopping_patience to {needed} or more."
                 )
 
-    def _warn_of_lagging_best_model(self) -> None:
+    def _warn_if_best_model_lags(self) -> None:
         """Warn if training has ended with so early a checkpoint that the lag is most of its steps."""
         trainer = self._trainer
         state = self._trainer.state
         lag = self._lag_steps
-        best = state.best_global_step if trainer.args.load_best_model_at_end else None
-        if best and best < min(state.global_step, _PATIENT_PERIODS * lag) and trainer.is_world_process_zero():
+        best_step = state.best_global_step if trainer.args.load_best_model_at_end else None
+        is_too_early = best_step and best_step < min(state.global_step, _LAGS_UNTIL_VISIBLE * lag)
+        if is_too_early and trainer.is_world_process_zero():
             warn_once(
-                f"The best checkpoint, of step {best}, holds the shared model of streamed gossip, which lags "
-                f"by about {lag} steps. hf-decentral export gives it the workers' progress."
+                f"The best checkpoint, of step {best_step}, holds the shared model of streamed gossip, which "
+                f"lags by about {lag} steps. hf-decentral export gives it the workers' progress."
             )

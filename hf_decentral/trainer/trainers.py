@@ -183,7 +183,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
 
     def _state_global_batch(self, loader: Any) -> None:
         """Put the global batch into the startup message. A subclass that batches by tokens overrides this."""
-        data.state_global_batch(cast(PluginTrainer, self), loader)
+        data.report_global_batch(cast(PluginTrainer, self), loader)
 
     # ---- evaluation and logs ----
 

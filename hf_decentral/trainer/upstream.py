@@ -17,15 +17,17 @@ if TYPE_CHECKING:
     TrainerMixin = Trainer
 else:
     TrainerMixin = object
-StockTrainer = Trainer  # for modules that load after hf_decentral.run has replaced that name
-# Whether the Trainer steps on the last batches of a stream. Earlier ones carry their gradients over.
+# Modules that load after hf_decentral.run has replaced transformers.Trainer find the stock class here.
+StockTrainer = Trainer
+# Newer Trainers take a step on the last batches of an iterable dataset, even if these are too few. Older
+# ones add their gradients to the next step.
 TAKES_INCOMPLETE_STEP = Version(transformers.__version__).release >= (5, 27, 1)
 
 
 def is_overridden(trainer: Trainer, name: str, known: tuple[str, ...] = ()) -> bool:
     """Return whether a Trainer's class replaces a stock method, other than in the ``known`` packages."""
-    found = (vars(kind)[name] for kind in type(trainer).__mro__ if name in vars(kind))
-    return not all(is_defined_in(method, (*STOCK, *known)) for method in found)
+    definitions = (vars(base)[name] for base in type(trainer).__mro__ if name in vars(base))
+    return not all(is_defined_in(method, (*STOCK, *known)) for method in definitions)
 
 
 def warn_if_loss_is_divided_twice(trainer: Trainer) -> None:

@@ -19,7 +19,7 @@ from transformers.trainer_callback import CallbackHandler, TrainerCallback, Trai
 from transformers.trainer_utils import has_length, sort_checkpoints
 
 from hf_decentral.trainer.arguments import DecentralizedArguments
-from hf_decentral.trainer.lockstep import _AGREED_AT, _FLAGS, SyncedCallbackHandler
+from hf_decentral.trainer.lockstep import _CONTROL_FLAGS, _SYNC_POINTS, SyncedCallbackHandler
 from hf_decentral.trainer.trainers import DecentralizedTrainerMixin
 from tests.versions import IS_OLD
 
@@ -189,9 +189,9 @@ def test_the_schedule_of_training_is_a_tuple_in_this_order() -> None:
 
 
 def test_wishes_of_callbacks_are_these() -> None:
-    assert {field.name for field in fields(TrainerControl)} == {*_FLAGS}
+    assert {field.name for field in fields(TrainerControl)} == {*_CONTROL_FLAGS}
     events = {name for name in vars(TrainerCallback) if name.startswith("on_")}
-    output = {*_AGREED_AT, *(event for own in _AGREED_AT.values() for event in own)}
+    output = {*_SYNC_POINTS, *(event for own in _SYNC_POINTS.values() for event in own)}
     quiet = {"on_init_end", "on_train_end", "on_prediction_step", "on_predict", "on_push_begin"}
     assert events - output <= quiet, f"callbacks have new events: {events - output - quiet}"
     assert output <= events

@@ -27,7 +27,7 @@ from hf_decentral.trainer.evaluation.limits import (
     Limit,
     compare_replicas,
     describe_replica,
-    find_limit,
+    find_evaluation_limit,
 )
 from hf_decentral.trainer.evaluation.rounds import (
     PADDING,
@@ -51,17 +51,18 @@ def run_evaluation_loop(
         return loop(dataloader, *args, **kwargs)
     from hf_decentral.trainer.evaluation.same_batch import evaluate_as_one_process, find_unsharded_loader
 
-    if (unsharded := find_unsharded_loader(trainer, dataloader, _has_stock_gather(trainer))) is None:
+    unsharded = find_unsharded_loader(trainer, dataloader, _has_stock_gather(trainer))
+    if unsharded is None:
         return _evaluate_as_ddp(trainer, loop, dataloader, *args, **kwargs)
     output = evaluate_as_one_process(trainer, lambda loader: loop(loader, *args, **kwargs), unsharded)
-    trainer.callback_handler.eval_dataloader = dataloader  # a callback may gather over it
+    trainer.callback_handler.eval_dataloader = dataloader  # A callback may gather this loader's batches.
     return output
 
 
 def _evaluate_as_ddp(
     trainer: PluginTrainer, loop: Callable[..., Any], dataloader: Any, *args: Any, **kwargs: Any
 ) -> Any:
-    """Run ``evaluation_loop`` so that the rows that pad the last batch do not count.
+    """Run ``evaluation_loop`` so that the samples that pad the last batch do not count.
 
     It communicates only if the stock loop does, since a script may run its own loop on one worker alone.
     """
@@ -69,23 +70,28 @@ def _evaluate_as_ddp(
     accelerator = trainer.accelerator
     if not _has_stock_gather(trainer):
         return loop(dataloader, *args, **kwargs)
-    # Seq2SeqTrainer counts the rows that pad the last batch, so metrics would depend on the world size.
+    # Seq2SeqTrainer counts the samples that pad the last batch, so metrics would depend on the world size.
     trainer.gather_function = partial(
         accelerator.gather_for_metrics, use_gather_object=trainer.args.eval_use_gather_object
     )
     if plugin.processes == 1 or not is_method_defined_in(trainer, "evaluation_loop", ()):
         return loop(dataloader, *args, **kwargs)
+
     with ExitStack() as patches:
         if _is_loop_known_to_gather(trainer, dataloader):
-            if (rounds := _create_rounds(trainer, dataloader)) is None:
+            rounds = _create_rounds(trainer, dataloader)
+            if rounds is None:
                 return loop(dataloader, *args, **kwargs)
             loader = _ReplayingLoader(trainer, dataloader, patches, rounds)
         else:
             loader = _ReplayingLoader(trainer, dataloader, patches)
         output = loop(loader, *args, **kwargs)
-    if (rounds := loader.rounds) is None:
+
+    rounds = loader.rounds
+    if rounds is None:
         return output
-    if (costs := rounds.costs).batches:
+    costs = rounds.costs
+    if costs.batches:
         batches = rounds.count / rounds.host_share
         metrics_seconds = time.perf_counter() - rounds.ended_at
         plugin.report.record_evaluation(batches * costs.seconds / costs.batches + metrics_seconds)
@@ -97,12 +103,12 @@ def _evaluate_as_ddp(
 def _has_stock_gather(trainer: PluginTrainer) -> bool:
     """Return whether ``gather_function`` is Accelerate's; a script's own may keep results on their worker."""
     function = getattr(trainer.gather_function, "func", trainer.gather_function)
-    given = (trainer.accelerator.gather, trainer.accelerator.gather_for_metrics)
-    return function in given or is_defined_in(function, ("accelerate.", *STOCK))
+    stock_gathers = (trainer.accelerator.gather, trainer.accelerator.gather_for_metrics)
+    return function in stock_gathers or is_defined_in(function, ("accelerate.", *STOCK))
 
 
 def _is_loop_known_to_gather(trainer: PluginTrainer, loader: Any) -> bool:
-    """Return whether the stock loop communicates; an own ``prediction_step`` may return nothing to gather."""
+    """Return whether the stock loop communicates; a custom ``prediction_step`` may return no tensors."""
     is_sharded = bool(trainer.plugin.backend.sharding)
     is_stock_step = is_method_defined_in(trainer, "prediction_step", ("trl.",))
     return is_sharded or is_stock_step or isinstance(loader, DataLoaderDispatcher)
@@ -114,21 +120,23 @@ def _create_rounds(trainer: PluginTrainer, loader: Any) -> SharedRounds | None:
         if not trainer._is_plain_ddp:
             data.gather_and_compare_eval_data(trainer, loader, None)
         return None
+
     trl_metrics = trainer._deferred_metrics
     gather = trainer._make_desync_detecting_gather("an evaluation")
-    local_limit = find_limit(trainer, loader, trl_metrics is not None and trl_metrics.is_local_in_evaluation)
+    is_local_trl = trl_metrics is not None and trl_metrics.is_local_in_evaluation
+    local_limit = find_evaluation_limit(trainer, loader, is_local_trl)
     replica = describe_replica(trainer) if local_limit.freedom is Freedom.ANYWHERE else None
     report = get_machine(), tuple(local_limit), replica, _describe_unchecked_samples(trainer, loader)
-    reports = (
-        gather(report)
-        if trainer._is_plain_ddp
-        else data.gather_and_compare_eval_data(trainer, loader, report)
-    )
+    if trainer._is_plain_ddp:
+        reports = gather(report)
+    else:
+        reports = data.gather_and_compare_eval_data(trainer, loader, report)
     machines, limits, replicas, samples = zip(*reports, strict=True)
     if all(samples):
         from hf_decentral.trainer.evaluation.stored_data import warn_of_mixed_samples
 
         warn_of_mixed_samples(samples, machines)
+
     hosts = trainer.plugin.handler.config.hosts or machines
     if len(set(hosts)) == 1:
         return None
@@ -138,6 +146,7 @@ def _create_rounds(trainer: PluginTrainer, loader: Any) -> SharedRounds | None:
     limit.announce()
     if limit.freedom is Freedom.NONE:
         return None
+
     rounds = SharedRounds(trainer, loader, gather, is_movable=limit.freedom is Freedom.ANYWHERE)
     rounds.trl_metrics = trl_metrics if limit.freedom is Freedom.ANYWHERE else None
     rounds.host_share = hosts.count(hosts[trainer.accelerator.process_index]) / len(hosts)
@@ -170,7 +179,7 @@ class _ReplayingLoader:
         self._patches = patches
         self.rounds = rounds
         self._results: list[Result] = []
-        self._gathered: list[object] = []  # what already holds all workers' rows
+        self._merged_results: list[object] = []  # These need no gather: they hold all samples.
         self._first_round = 0
         self.dataset = getattr(loader, "dataset", None)
 
@@ -198,7 +207,7 @@ class _ReplayingLoader:
 
         for inputs in iterator:
             with self._patches:
-                self._set(gather_function=record_gather)
+                self._patch_trainer(gather_function=record_gather)
                 yield inputs
             self._first_round += 1
             if has_gathered:
@@ -208,83 +217,96 @@ class _ReplayingLoader:
     def _replay_rounds(self, rounds: SharedRounds, iterator: Iterator[Any]) -> Iterator[Any]:
         self._rounds = rounds
         batches = rounds.read_batches(iterator, self._first_round)
-        if (first := next(batches, None)) is None:
+        first = next(batches, None)
+        if first is None:
             return
-        self._computed = self._rounds.compute_rounds(first, batches)
+        self._computed_rounds = self._rounds.compute_rounds(first, batches)
         self._batch = first
         while True:
             with self._patches:
-                self._patch()
+                self._patch_for_replay()
                 yield self._batch.copy_inputs_to(self._trainer.args.device)
-            self._gathered = []
-            if (following := next(self._computed, None)) is None:
+            self._merged_results = []
+            following = next(self._computed_rounds, None)
+            if following is None:
                 break
             self._batch, self._results = following
-        next(iterator, None)  # lets the loader finish
+        next(iterator, None)  # This lets Accelerate's loader run the code after its last batch.
 
-    def _patch(self) -> None:
+    def _patch_for_replay(self) -> None:
         trainer = self._trainer
         accelerator = self._trainer.accelerator
-        pad = partial(self._pad, accelerator.pad_across_processes)
+        pad = partial(self._pad_unless_gathered, accelerator.pad_across_processes)
         self._patches.enter_context(temporarily_set_attributes(accelerator, pad_across_processes=pad))
         gather = trainer.gather_function
-        self._set(prediction_step=self._replay_step, preprocess_logits_for_metrics=None)
-        self._set(gather_function=lambda value: value if self._is_gathered(value) else gather(value))
+        self._patch_trainer(prediction_step=self._replay_step, preprocess_logits_for_metrics=None)
+        self._patch_trainer(
+            gather_function=lambda value: value if self._is_gathered(value) else gather(value)
+        )
 
-    def _set(self, **attributes: object) -> None:
+    def _patch_trainer(self, **attributes: object) -> None:
         self._patches.enter_context(temporarily_set_attributes(self._trainer, **attributes))
 
     def _replay_step(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Result:
         """Return the round's loss, logits and labels."""
-        if self._batch.round == self._first_round:  # only now are the loop's model and arguments known
+        # Only this first call shows which model and arguments the stock loop passes.
+        if self._batch.round == self._first_round:
             self._patches.close()
             step = self._trainer.prediction_step
             self._rounds.step = lambda given: step(model, given, *args, **kwargs)
-            _, self._results = next(self._computed)
-            self._patch()
+            _, self._results = next(self._computed_rounds)
+            self._patch_for_replay()
         self._loader.end_of_dataloader = self._batch.is_last
         if len(self._results) == 1:
             return self._results.pop()[:3]
         losses, logits, labels, main_inputs = zip(*self._results, strict=True)
         self._results.clear()
-        if (main := get_main_input(self._trainer, inputs)) is not None:
+        main_input = get_main_input(self._trainer, inputs)
+        if main_input is not None:
             prepare = self._trainer._prepare_input
-            self._set(_prepare_input=lambda x: self._merge(main_inputs) if x is main else prepare(x))
-        # The loop repeats a batch's loss for each of its rows.
-        loss = SimpleNamespace(
-            repeat=lambda rows: self._merge([part_loss.repeat(rows) for part_loss in losses])
-        )
-        return None if losses[0] is None else loss, self._merge(logits), self._merge(labels)
 
-    def _merge(self, parts: Sequence[Any]) -> Any:
-        rows = self._loader.remainder if self._batch.is_last and self._loader.remainder > 0 else None
-        merged = _concatenate(parts, rows, self._trainer.args.device)
-        self._gathered.append(merged)
+            def prepare_or_merge(value: Any) -> Any:
+                return self._merge_worker_results(main_inputs) if value is main_input else prepare(value)
+
+            self._patch_trainer(_prepare_input=prepare_or_merge)
+
+        def repeat_losses(samples: int) -> Any:
+            return self._merge_worker_results([worker_loss.repeat(samples) for worker_loss in losses])
+
+        # The stock loop calls loss.repeat(batch_size), which has to repeat each worker's loss by itself.
+        loss = None if losses[0] is None else SimpleNamespace(repeat=repeat_losses)
+        return loss, self._merge_worker_results(logits), self._merge_worker_results(labels)
+
+    def _merge_worker_results(self, parts: Sequence[Any]) -> Any:
+        samples = self._loader.remainder if self._batch.is_last and self._loader.remainder > 0 else None
+        merged = _concatenate(parts, samples, self._trainer.args.device)
+        self._merged_results.append(merged)
         return merged
 
-    def _pad(self, pad: Callable[..., Any], tensor: Any, *args: Any, **kwargs: Any) -> Any:
+    def _pad_unless_gathered(self, pad: Callable[..., Any], tensor: Any, *args: Any, **kwargs: Any) -> Any:
         # preprocess_logits_for_metrics may have returned objects, which are gathered as they are.
         if self._is_gathered(tensor) or not all(isinstance(leaf, Tensor) for leaf in list_leaves(tensor)):
             return tensor
         return pad(tensor, *args, **kwargs)
 
     def _is_gathered(self, value: object) -> bool:
-        return any(value is merged for merged in self._gathered)
+        return any(value is merged for merged in self._merged_results)
 
 
-def _concatenate(parts: Sequence[Any], rows: int | None, device: torch.device) -> Any:
-    """Pad and join the workers' nested tensors, and keep the first ``rows``."""
-    if (first := parts[0]) is None:
+def _concatenate(parts: Sequence[Any], samples: int | None, device: torch.device) -> Any:
+    """Pad and join the workers' nested tensors, and keep the first ``samples``."""
+    first = parts[0]
+    if first is None:
         return None
     if isinstance(first, Mapping):
-        return {key: _concatenate([part[key] for part in parts], rows, device) for key in first}
+        return {key: _concatenate([part[key] for part in parts], samples, device) for key in first}
     if isinstance(first, tuple | list):
-        return honor_type(first, (_concatenate(same, rows, device) for same in zip(*parts, strict=True)))
+        return honor_type(first, (_concatenate(same, samples, device) for same in zip(*parts, strict=True)))
     tensors = torch.atleast_1d(*parts)
     lengths, *sizes = zip(*(tensor.shape for tensor in tensors), strict=True)
     joined = torch.empty((sum(lengths), *map(max, sizes)), dtype=first.dtype, device=device)
-    for place, tensor in zip(joined.split(lengths), tensors, strict=True):
-        if place.shape != tensor.shape:
-            place.fill_(PADDING)
-        place[tuple(map(slice, tensor.shape))] = tensor.detach()
-    return joined[:rows]
+    for target, tensor in zip(joined.split(lengths), tensors, strict=True):
+        if target.shape != tensor.shape:
+            target.fill_(PADDING)
+        target[tuple(map(slice, tensor.shape))] = tensor.detach()
+    return joined[:samples]

@@ -21,7 +21,7 @@ from hf_decentral.sync.replicas.handshake import check_same_on_all_workers
 from hf_decentral.sync.transport.link_test import measure_link_bandwidth, ring_all_reduce_mean_
 from hf_decentral.sync.transport.processes import get_comm_device
 from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
-from hf_decentral.trainer.evaluation.limits import KEEPS_RESULTS, Freedom, Limit, keeps_labels
+from hf_decentral.trainer.evaluation.limits import KEEPS_RESULTS, Freedom, Limit, leaves_labels_unchanged
 from hf_decentral.trainer.evaluation.plan import Costs, Delivery, Plan, make_plan
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.utils.launched import read_launch_info
@@ -84,7 +84,7 @@ class SharedRounds:
     """The rounds of one evaluation.
 
     Each worker reads only its own loader, and sends the inputs that another is to compute. So random
-    collators and streams yield the stock batches.
+    collators and iterable datasets yield the stock batches.
 
     A pass may communicate only if all workers compute their own batch of one round. Any other pass ends
     before its collective is sent, and its own rank repeats it. From then on no batch moves.
@@ -107,7 +107,7 @@ class SharedRounds:
         self._rank = trainer.accelerator.process_index
         self._device = trainer.args.device
         self._preprocess = trainer.preprocess_logits_for_metrics
-        self._keeps_labels = keeps_labels(trainer)
+        self._keeps_labels = leaves_labels_unchanged(trainer)
         self._has_ended = False
         self._needs_labels = True
         self._is_sendable = True

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from transformers import Trainer
 
 from hf_decentral.job.balance.heads import is_defined_in, is_method_defined_in
-from hf_decentral.trainer.own_code import LIBRARIES, name_own_callback
+from hf_decentral.trainer.own_code import LIBRARIES, find_custom_callback
 
 # The last two are those of context managers and static methods; what these wrap is checked too.
 _LIBRARIES = (*LIBRARIES, "contextlib", "builtins")
@@ -74,7 +74,7 @@ def list_overrides(trainer: Trainer, names: Iterable[str]) -> Iterator[str]:
 
 def _list_code_between_passes(trainer: Trainer, is_training: bool) -> Iterator[str]:
     yield from list_overrides(trainer, _IN_TRAINING_PASS if is_training else _IN_EVALUATION_PASS)
-    if callback := name_own_callback(trainer, "on_substep_end" if is_training else "on_prediction_step"):
+    if callback := find_custom_callback(trainer, "on_substep_end" if is_training else "on_prediction_step"):
         yield callback
     yield from _list_functions(trainer, ["compute_loss_func"])
     if not is_training:
@@ -83,7 +83,7 @@ def _list_code_between_passes(trainer: Trainer, is_training: bool) -> Iterator[s
 
 
 def _list_code_between_steps(trainer: Trainer, trl_class: type) -> Iterator[str]:
-    if callback := name_own_callback(trainer, *_EVENTS_BETWEEN_STEPS):
+    if callback := find_custom_callback(trainer, *_EVENTS_BETWEEN_STEPS):
         yield callback
     names = (name for name in dir(trl_class) if not name.startswith("__") and name not in _NOT_BETWEEN_STEPS)
     yield from list_overrides(trainer, (name for name in names if callable(getattr(trl_class, name))))
