@@ -30,6 +30,12 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "job.checkpoint.folder": {"is_complete": "is_checkpoint_complete"},
     "trainer.console": {"silence_if_relayed": "remove_printers_on_ssh_machine"},
+    "trainer.data": {"name_datasets": "get_datasets_by_name", "state_global_batch": "report_global_batch"},
+    "trainer.evaluation.limits": {
+        "find_limit": "find_evaluation_limit",
+        "keeps_labels": "leaves_labels_unchanged",
+    },
+    "trainer.own_code": {"name_own_callback": "find_custom_callback", "name_own_layer": "find_custom_layer"},
     "trainer.iterable_position": {"keep_stream_position": "restore_and_record_position"},
     "trainer.optimizer": {"warn_of_saved_decay": "warn_if_loaded_decay_differs"},
     "trainer.stream": {"StreamedSteps": "StreamedGossipPatches"},
@@ -262,7 +268,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "cycle": "from_rounds",
         "repeated": "list_repeating_rounds",
     },
-    "trainer.arguments": {"settle": "resolve_training_settings"},
+    "trainer.arguments": {"STOCK": "STOCK_OPTIMIZERS", "settle": "resolve_training_settings"},
     "trainer.checkpoints.write.disk_space": {
         "checkpoints": "list_checkpoints",
         "warn_of_dispensable_files": "warn_of_unneeded_worker_files",
