@@ -25,7 +25,7 @@ from hf_decentral.utils.method_wrappers import Method
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
 
-# Accelerate's names of a mesh's dimensions.
+# Accelerate uses these names for the mesh dimensions between the nodes and inside a node.
 BETWEEN = "dp_replicate"
 INSIDE = "dp_shard_cp"
 
@@ -80,7 +80,7 @@ class NodeBackend:
 
     def prepare_model(self, original: Method, model: nn.Module, **options: Any) -> Any:
         """Run the Accelerator's ``prepare_model`` for training. Collective."""
-        # evaluation_mode skips only the wrapper: device placement, autocast and compilation stay.
+        # evaluation_mode skips only the DDP wrapper: device placement, autocast and compilation stay.
         with replace_ddp_broadcast():
             return original(model, evaluation_mode=not self._handler.ddp.is_used, **options)
 

@@ -17,7 +17,7 @@ from hf_decentral.plugin.ddp_backend import DDPBackend
 if TYPE_CHECKING:
     from hf_decentral.plugin.deepspeed.nodes import NodeGroups
 
-_UNSHARDED = ("NO", "MULTI_CPU", "MULTI_GPU", "MULTI_XPU", "MULTI_NPU")
+_UNSHARDED_TYPES = ("NO", "MULTI_CPU", "MULTI_GPU", "MULTI_XPU", "MULTI_NPU")
 
 
 def choose_backend(
@@ -28,22 +28,25 @@ def choose_backend(
     Args:
         check_agreement: raises unless all processes have the same settings.
     """
-    kind = accelerator.distributed_type
-    if kind == DistributedType.FSDP:
+    distributed_type = accelerator.distributed_type
+    if distributed_type == DistributedType.FSDP:
         from hf_decentral.plugin.fsdp import backend, mesh
 
         needs_mesh = needs_nodes(settings) or (settings.look_ahead and not settings.lighthouse)
         if needs_mesh and mesh.is_flat(accelerator.parallelism_config) and dist.is_initialized():
-            check_agreement()  # a node with other settings would build no mesh, or another
+            check_agreement()  # nodes with different settings would build different meshes
             mesh.shard_inside_nodes(accelerator, settings)
         return backend.FsdpBackend(accelerator)
+
     choose_zero_groups(find_deepspeed_plugin(), settings)
-    if groups := find_zero_groups():
+    groups = find_zero_groups()
+    if groups:
         from hf_decentral.plugin.deepspeed.backend import ZeroBackend
 
         return ZeroBackend(accelerator, groups)
-    if kind not in _UNSHARDED:
-        return NodeBackend(accelerator, kind.value)
+
+    if distributed_type not in _UNSHARDED_TYPES:
+        return NodeBackend(accelerator, distributed_type.value)
     if accelerator.parallelism_config is not None:
         return NodeBackend(accelerator, "parallelism_config")
     return DDPBackend(accelerator)
@@ -52,8 +55,11 @@ def choose_backend(
 def prepare_for_loading(args: Any, settings: Settings) -> None:
     """Check the nodes before a Trainer's script loads its model, which ZeRO-3 shards at once. Collective."""
     choose_zero_groups(getattr(args, "deepspeed_plugin", None), settings)
-    kind = getattr(getattr(args, "distributed_state", None), "distributed_type", None)
-    if kind != DistributedType.MULTI_GPU or not (args.fsdp or parse_flag_from_env("ACCELERATE_USE_FSDP")):
+    state = getattr(args, "distributed_state", None)
+    distributed_type = getattr(state, "distributed_type", None)
+    if distributed_type != DistributedType.MULTI_GPU or not (
+        args.fsdp or parse_flag_from_env("ACCELERATE_USE_FSDP")
+    ):
         return  # Accelerate ignores FSDP on CPUs, and on one GPU
     has_mesh = args.parallelism_config or parse_flag_from_env("ACCELERATE_USE_PARALLELISM_CONFIG")
     if needs_nodes(settings) and not has_mesh:
@@ -63,7 +69,7 @@ def prepare_for_loading(args: Any, settings: Settings) -> None:
 
 
 def choose_zero_groups(deepspeed_plugin: Any, settings: Settings) -> None:
-    """Keep ZeRO inside each node, if the run has DeepSpeed, and gossips or compresses. Collective then."""
+    """Make ZeRO shard only inside each node, if a DeepSpeed run gossips or compresses. Collective."""
     if deepspeed_plugin is not None:
         from hf_decentral.plugin.deepspeed.nodes import choose_groups
 
@@ -72,8 +78,8 @@ def choose_zero_groups(deepspeed_plugin: Any, settings: Settings) -> None:
 
 def find_deepspeed_plugin() -> Any:
     """Return the ``DeepSpeedPlugin`` that Accelerate now uses, or None."""
-    has_any = AcceleratorState._shared_state.get("deepspeed_plugins")
-    return AcceleratorState().deepspeed_plugin if has_any else None
+    has_plugins = AcceleratorState._shared_state.get("deepspeed_plugins")
+    return AcceleratorState().deepspeed_plugin if has_plugins else None
 
 
 def find_zero_groups() -> NodeGroups | None:
@@ -87,7 +93,8 @@ def find_zero_groups() -> NodeGroups | None:
 
 def keep_optimizer_under_deepspeed(name: str, is_built_by_script: bool = True) -> None:
     """Stop DeepSpeed from replacing the optimizer that ``--optim`` names, or warn that it will."""
-    if (plugin := find_deepspeed_plugin()) is None:
+    plugin = find_deepspeed_plugin()
+    if plugin is None:
         return
     from hf_decentral.plugin.deepspeed import config
 

@@ -38,32 +38,38 @@ class CommonModel:
     It also tells the handler when their training ends.
 
     Args:
-        average_parameters: gives every worker the common model for good.
+        average_parameters: permanently replaces each worker's weights by the common ones.
 
     Attributes:
-        trains_in_eval_mode: whether the last step did, as in a loop that never calls ``model.train()``.
+        trains_in_eval_mode: whether the last step ran in eval mode, as without ``model.train()``.
         is_evaluating: whether the script reads a prepared loader for an evaluation.
     """
 
     def __init__(
         self, accelerator: Accelerator, handler: SyncHandler, average_parameters: Callable[[], None]
     ) -> None:
-        self._calls = CallIntervals()
-        self._epochs = 0
-        self._lagging_uses: dict[str, int] = {}  # the latest step, by kind
-        self._first_validated_at: int | None = None
-        self._evaluated_at: int | None = None
-        self._is_swap_periodic = True
-        self._training_loader = id(None)  # of the prepared loader that the last step read, if any
-        self._no_grad_pass_at: int | None = None  # in training mode, on the shared model
-        self._restored_without_grad_at: int | None = None
         self._accelerator = accelerator
         self._handler = handler
         self._average_parameters = average_parameters
         self.trains_in_eval_mode = False
         self.is_evaluating = False
-        self._hook: RemovableHandle | None = None
-        self._missed_passes = 0  # in a row
+
+        # These attributes help to guess whether a call comes after the last step of training.
+        self._call_intervals = CallIntervals()
+        self._completed_epochs = 0
+        self._first_validation_step: int | None = None
+        self._is_swap_periodic = True
+
+        # While the shared model is swapped in, this hook waits for the next forward pass that trains.
+        self._forward_hook: RemovableHandle | None = None
+        self._training_loader_id = id(None)  # the id tells which prepared loader the last step read
+
+        # These steps and counts decide which warnings are printed.
+        self._last_evaluation_step: int | None = None
+        self._step_of_lagging_use: dict[str, int] = {}  # the keys are "evaluation" and "save"
+        self._no_grad_pass_step: int | None = None
+        self._no_grad_restore_step: int | None = None
+        self._backward_passes_on_shared_model = 0
 
     def install(self) -> None:
         """Wrap the Accelerator's methods, and listen to the optimizers' steps."""
@@ -74,15 +80,17 @@ class CommonModel:
     def swap_in_after_epoch(self) -> None:
         """Give the models equal weights after a training loader's last batch. Collective."""
         skipped_steps.meet()
-        self._epochs += 1
-        self._swap_in(may_be_last=False)
+        self._completed_epochs += 1
+        self._swap_in_common_weights(may_be_last=False)
 
     def swap_in_for_evaluation(self, is_inside_epoch: bool) -> None:
         """Give the models equal weights for an evaluation. Collective."""
-        if self._epochs <= 1 and not self._first_validated_at and not is_inside_epoch:
-            self._first_validated_at = self._step
-        is_periodic = is_inside_epoch or self._calls.record_call("evaluation", self._step)
-        self._swap_in(may_be_last=not (is_periodic or self._step == self._first_validated_at))
+        if self._completed_epochs <= 1 and not self._first_validation_step and not is_inside_epoch:
+            self._first_validation_step = self._step
+        is_periodic = is_inside_epoch or self._call_intervals.record_call("evaluation", self._step)
+        self._swap_in_common_weights(
+            may_be_last=not (is_periodic or self._step == self._first_validation_step)
+        )
         self.record_use("evaluation")
 
     def prepare_save(self, kind: str) -> None:
@@ -92,32 +100,33 @@ class CommonModel:
         inside an epoch.
         """
         skipped_steps.meet()
-        is_periodic = self._calls.record_call(kind, self._step)
+        is_periodic = self._call_intervals.record_call(kind, self._step)
         keeps_model = self.is_model_evaluated()
         may_be_last = not is_periodic or self._is_between_epochs
         self._handler.catch_up_if_ended(may_be_last=may_be_last and not keeps_model)
-        if not keeps_model:  # else the evaluation's record covers it
+        if not keeps_model:  # a save of the evaluated model was recorded with that evaluation
             self.record_use("save")
 
     def is_model_evaluated(self) -> bool:
         """Return whether any worker has evaluated the shared model since the last step. Collective."""
         if not any(handle.exchange.lag_steps for handle in self._handler.handles):
             return False
-        return any(self._handler.gather(self._evaluated_at == self._step))
+        return any(self._handler.gather(self._last_evaluation_step == self._step))
 
     def record_use(self, kind: Literal["evaluation", "save"]) -> None:
         """Record the step if this evaluation or save uses a shared model that lags far behind the worker."""
         if kind == "evaluation":
-            self._evaluated_at = self._step
-        if self._lacks_progress():
-            self._lagging_uses[kind] = self._step
-        elif kind == "evaluation":  # unlike a later save, which may write another file, it outdates the last
-            self._lagging_uses.pop(kind, None)
+            self._last_evaluation_step = self._step
+        if self._does_shared_model_lag():
+            self._step_of_lagging_use[kind] = self._step
+        elif kind == "evaluation":
+            # A new evaluation replaces the last one, whereas a new save may write another file.
+            self._step_of_lagging_use.pop(kind, None)
 
     def warn_if_result_lags(self) -> None:
         """Warn if the script's final evaluation, save or weights were those of a lagging shared model."""
-        kinds = [kind for kind, step in self._lagging_uses.items() if step == self._step]
-        if kinds or (self._hook is not None and self._lacks_progress()):
+        kinds = [kind for kind, step in self._step_of_lagging_use.items() if step == self._step]
+        if kinds or (self._forward_hook is not None and self._does_shared_model_lag()):
             what = f"last {' and '.join(kinds)} used" if kinds else "model has ended as"
             lag = max(handle.exchange.lag_steps for handle in self._handler.handles)
             warn_once(
@@ -128,42 +137,41 @@ class CommonModel:
 
     def warn_if_evaluated_in_training_mode(self) -> None:
         """Warn, at a loader's end, if passes without gradients ran on the local weights, but no step did."""
-        if self._restored_without_grad_at == self._step:
+        if self._no_grad_restore_step == self._step:
             warn_once(
                 "Forward passes in training mode under no_grad used one worker's weights, as training does. "
                 "To evaluate the shared model of streamed gossip, call model.eval() first."
             )
 
-    def _lacks_progress(self) -> bool:
-        handles = () if self._is_inside_averaged else self._handler.handles
-        return any(handle.exchange.lacks_progress() for handle in handles)
+    def _does_shared_model_lag(self) -> bool:
+        if self._is_inside_averaged:
+            return False
+        return any(handle.exchange.lacks_progress() for handle in self._handler.handles)
 
     @property
     def expects_wait(self) -> bool:
         """Whether a call of ``wait_for_everyone()`` would now be a periodic one inside an epoch."""
-        return self._calls.is_periodic("wait", self._step) and not self._is_between_epochs
+        return self._call_intervals.is_periodic("wait", self._step) and not self._is_between_epochs
 
     @property
     def _is_between_epochs(self) -> bool:
-        loading = self._accelerator.gradient_state
-        return bool(
-            loading.end_of_dataloader or (self._accelerator._dataloaders and not loading.in_dataloader)
-        )
+        state = self._accelerator.gradient_state
+        return bool(state.end_of_dataloader or (self._accelerator._dataloaders and not state.in_dataloader))
 
     @property
     def _step(self) -> int:
         return max((handle.step for handle in self._handler.handles), default=0)
 
-    def _swap_in(self, may_be_last: bool) -> None:
+    def _swap_in_common_weights(self, may_be_last: bool) -> None:
         """Give the prepared models equal weights, at least until their training continues."""
         if self._is_inside_averaged:
-            self._average_parameters()  # of any other model
+            self._average_parameters()  # this averages the models that averaged() does not cover
             return
         is_swapped_in = self._handler.try_swap_in_common_model(may_be_last)
-        self._remove_hook()
+        self._remove_forward_hook()
         if is_swapped_in:
             self._is_swap_periodic = not may_be_last
-            self._watch_forward_passes()
+            self._install_forward_hook()
         else:
             self._average_parameters()
 
@@ -172,28 +180,31 @@ class CommonModel:
         """Wait for all workers and give them equal weights, since scripts usually save the model next."""
         original()
         skipped_steps.meet()
-        is_periodic = self._calls.record_call("wait", self._step)
-        self._swap_in(may_be_last=not is_periodic)
+        is_periodic = self._call_intervals.record_call("wait", self._step)
+        self._swap_in_common_weights(may_be_last=not is_periodic)
 
     def before_optimizer_step(self, optimizer: Optimizer) -> None:
         """Record that training continues, and whether the models are in evaluation mode at this step."""
         if optimizer in self._handler.optimizers:
-            self._calls.record_step(self._step)
-            self._training_loader = id(self._accelerator.gradient_state.active_dataloader)
+            self._call_intervals.record_step(self._step)
+            self._training_loader_id = id(self._accelerator.gradient_state.active_dataloader)
             self.trains_in_eval_mode = not any(model.training for model in self._handler.models)
-            self._remove_hook()
+            self._remove_forward_hook()
 
     @wraps_method(AcceleratorLayer.PLUGIN, "backward")
     @_disable_dynamo
     def _check_backward_pass(self, original: Method, *args: Any, **kwargs: Any) -> None:
         """Warn if forward passes keep running on the shared model, since training would hardly advance."""
-        self._missed_passes = self._missed_passes + 1 if self._hook is not None else 0
-        if self._missed_passes > 1:
+        if self._forward_hook is None:
+            self._backward_passes_on_shared_model = 0
+        else:
+            self._backward_passes_on_shared_model += 1
+        if self._backward_passes_on_shared_model > 1:
             warn_once(
                 "The gradients are those of streamed gossip's shared model, which lags behind, since a "
                 "compiled forward pass follows each accelerator.wait_for_everyone(). Call that less often."
             )
-        self._remove_hook()
+        self._remove_forward_hook()
         original(*args, **kwargs)
 
     @wraps_method(AcceleratorLayer.PLUGIN, "no_sync")
@@ -215,43 +226,44 @@ class CommonModel:
             return True
         return False if self._step < planned else None
 
-    def _watch_forward_passes(self) -> None:
+    def _install_forward_hook(self) -> None:
         """Install a hook that restores the local weights before the next forward pass that trains."""
         trained = filter(self._handler.exchanges_parameters, self._handler.models)
-        modules = {id(module) for model in trained for module in model.modules()}
-        restore = weakref.WeakMethod(self._restore_if_training)
+        module_ids = {id(module) for model in trained for module in model.modules()}
+        restore_ref = weakref.WeakMethod(self._restore_local_weights_if_training)
 
         def before_forward(module: nn.Module, _: Any) -> None:
-            if not torch.compiler.is_compiling() and id(module) in modules and (method := restore()):
-                method(module)
+            if not torch.compiler.is_compiling() and id(module) in module_ids:
+                restore = restore_ref()
+                if restore is not None:
+                    restore(module)
 
-        # A hook on the model would be copied, pickled and scripted with it.
-        self._hook = register_module_forward_pre_hook(before_forward)
+        # The hook is global, since a hook on the model would be copied, pickled and scripted with it.
+        self._forward_hook = register_module_forward_pre_hook(before_forward)
 
-    def _restore_if_training(self, module: nn.Module) -> None:
+    def _restore_local_weights_if_training(self, module: nn.Module) -> None:
         if self._is_inside_averaged:
             return
         if torch.is_grad_enabled():
             if module.training or self.trains_in_eval_mode:
-                self._warn_if_passes_differ()
+                self._warn_if_passes_used_different_weights()
                 self._restore_local_weights()
         elif module.training and not self.is_evaluating:
-            if (
-                self._may_be_inside_step
-            ):  # PPO and gradient caching compare this pass with the one that trains
-                self._restored_without_grad_at = self._step
+            if self._may_be_inside_step:
+                # PPO and gradient caching compare this pass with the one that trains.
+                self._no_grad_restore_step = self._step
                 self._restore_local_weights()
             else:
-                self._no_grad_pass_at = self._step
+                self._no_grad_pass_step = self._step
 
     @property
     def _may_be_inside_step(self) -> bool:
         """Whether a pass may belong to a step, unlike one on another loader or after the training loop."""
         loader = self._accelerator.gradient_state.active_dataloader
-        return id(loader) == self._training_loader and (loader is not None or self._is_swap_periodic)
+        return id(loader) == self._training_loader_id and (loader is not None or self._is_swap_periodic)
 
-    def _warn_if_passes_differ(self) -> None:
-        if self._no_grad_pass_at == self._step:
+    def _warn_if_passes_used_different_weights(self) -> None:
+        if self._no_grad_pass_step == self._step:
             warn_once(
                 "A forward pass in training mode under no_grad used the shared model of streamed gossip, but "
                 "the next training pass uses this worker's weights. If it was an evaluation, call "
@@ -260,14 +272,14 @@ class CommonModel:
             )
 
     def _restore_local_weights(self) -> None:
-        self._remove_hook()
+        self._remove_forward_hook()
         for handle in self._handler.handles:
             handle.exchange.restore_local_weights()
 
-    def _remove_hook(self) -> None:
-        if self._hook is not None:
-            self._hook.remove()
-            self._hook = None
+    def _remove_forward_hook(self) -> None:
+        if self._forward_hook is not None:
+            self._forward_hook.remove()
+            self._forward_hook = None
 
     def __del__(self) -> None:
-        self._remove_hook()
+        self._remove_forward_hook()

@@ -43,18 +43,18 @@ class DDPBackend(NodeBackend):
         """Prepare a model for training, with the DDP wrapper that the handler needs. Collective."""
         accelerator = self._accelerator
         handler = self._handler
-        wraps = handler.ddp.is_used
-        ddp_kwargs = accelerator.ddp_handler  # only now: a user's Trainer may set one after attach()
+        wraps_in_ddp = handler.ddp.is_used
+        ddp_kwargs = accelerator.ddp_handler  # it is read this late, since a Trainer sets it after attach()
         if handler.node is not None:
-            wraps = any(p.requires_grad for p in model.parameters())  # DDP refuses a frozen model
+            wraps_in_ddp = any(p.requires_grad for p in model.parameters())  # DDP refuses a frozen model
             ddp_kwargs = _build_node_ddp_kwargs(handler.node, ddp_kwargs)
-        elif wraps and not handler.uses_stock_all_reduce:
+        elif wraps_in_ddp and not handler.uses_stock_all_reduce:
             ddp_kwargs = build_ddp_kwargs(handler, ddp_kwargs, model)
         compiles = accelerator.state.dynamo_plugin.backend != DynamoBackend.NO
-        if (wraps and self.workers > 1) or (compiles and not is_compiled_module(model)):
+        if (wraps_in_ddp and self.workers > 1) or (compiles and not is_compiled_module(model)):
             self._clear_already_prepared_flag(model)
         with temporarily_set_attributes(accelerator, ddp_handler=ddp_kwargs), replace_ddp_broadcast():
-            return original(model, evaluation_mode=not wraps, **options)
+            return original(model, evaluation_mode=not wraps_in_ddp, **options)
 
     def _clear_already_prepared_flag(self, model: nn.Module) -> None:
         """Clear the "already prepared" mark of an evaluated model, so that it gets DDP and torch.compile."""

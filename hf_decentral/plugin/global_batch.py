@@ -1,4 +1,4 @@
-"""State a run's global batch, and tell when a script cannot follow ``same_batch`` or ``balance``."""
+"""Describe a run's global batch, and tell when a script cannot follow ``same_batch`` or ``balance``."""
 
 from __future__ import annotations
 
@@ -31,42 +31,52 @@ class BatchFactors(NamedTuple):
         return self.batch_size * self.accumulation * self.readers
 
 
-def count_readers(accelerator: Accelerator, settings: Settings, in_launch: int, is_shared: bool) -> int:
-    """Return the processes of all launches that add a batch; ``is_shared`` if ``same_batch`` applies."""
+def count_readers(
+    accelerator: Accelerator, settings: Settings, readers_in_launch: int, has_same_batch: bool
+) -> int:
+    """Return how many processes of the whole run each add a batch to the global batch."""
     if accelerator.split_batches:
         return 1
-    return in_launch if is_shared else in_launch * Membership.from_settings(settings).launches
+    return (
+        readers_in_launch
+        if has_same_batch
+        else readers_in_launch * Membership.from_settings(settings).launches
+    )
 
 
-def describe_global_batch(settings: Settings, batch: BatchFactors, workers: int, can_keep: bool) -> str:
+def describe_global_batch(
+    settings: Settings, batch: BatchFactors, workers: int, accepts_same_batch: bool
+) -> str:
     """Return the samples of a step with their factors.
 
-    It claims nothing about the script alone, which may compute those factors from the number of workers.
+    It says nothing of the script's batch on one worker, since the factors may depend on the world size.
 
     Args:
-        workers: those of this launch.
-        can_keep: whether ``same_batch`` would be accepted, which needs a Trainer.
+        workers: the number of workers in this launch.
+        accepts_same_batch: whether ``same_batch`` would be accepted, which needs a Trainer.
     """
     workers *= Membership.from_settings(settings).launches
     factors = f"batch size {batch.batch_size:,} x gradient accumulation {batch.accumulation:,}"
-    if batch.readers > 1:  # they are not called workers, since each node may yet become one
+    if batch.readers > 1:  # the text says "processes", since a whole node may later become one worker
         factors += f" x {batch.readers} processes"
-    text = f"{batch.samples:,} sample{'s' * (batch.samples != 1)} ({factors})"
+    noun = "sample" if batch.samples == 1 else "samples"
+    text = f"{batch.samples:,} {noun} ({factors})"
     if workers == 1:
         return text
     shared = f"{text}, shared by all workers"
-    if can_keep and settings.same_batch:
+    if accepts_same_batch and settings.same_batch:
         return join_lines(
             f"{shared}.", f"If the script divides its batch by WORLD_SIZE, leave out {SAME_BATCH}"
         )
     if batch.readers == 1:
         return shared
-    if not can_keep or not is_under_our_launcher():  # elsewhere the batch is that of the user's DDP job
+    # Under another launcher, the global batch is already that of the user's DDP job.
+    if not accepts_same_batch or not is_under_our_launcher():
         return text
-    kept = batch.samples // min(batch.readers, workers)
+    samples_of_one_worker = batch.samples // min(batch.readers, workers)
     return join_lines(
         f"{text}.",
-        f"Add {SAME_BATCH} to keep the global batch at {kept:,}, "
+        f"Add {SAME_BATCH} to keep the global batch at {samples_of_one_worker:,}, "
         "unless the script divides its batch by WORLD_SIZE",
     )
 
@@ -75,10 +85,10 @@ def get_batch_size(loader: object) -> int | None:
     """Return the batch size with which a DataLoader was made, prepared or not; None if it has none."""
     if not isinstance(loader, DataLoader):
         return None
-    # Under split_batches, only the shard of a stream still has the given size.
+    # Under split_batches, only an IterableDatasetShard still knows the original batch size.
     batches = loader.dataset if isinstance(loader.dataset, IterableDatasetShard) else loader.batch_sampler
     size = getattr(loader if batches is None else batches, "batch_size", None)
-    return size if isinstance(size, int) else None  # an own sampler may have one for each length
+    return size if isinstance(size, int) else None  # a custom sampler may have several sizes
 
 
 def describe_loop_batch(
@@ -90,15 +100,17 @@ def describe_loop_batch(
         prepared: the objects that the script is about to prepare.
     """
     loaders = (item for item in (*accelerator._dataloaders, *prepared) if isinstance(item, DataLoader))
-    if not (size := get_batch_size(next(loaders, None))):
+    size = get_batch_size(next(loaders, None))
+    if not size:
         return ""
+
     config = accelerator.parallelism_config
-    # While plugin.shard() prepares a loader, the Accelerator counts the processes of all launches.
+    # PartialState is asked, since inside plugin.shard() the Accelerator counts the processes of all launches.
     readers = config.dp_replicate_size * config.dp_shard_size if config else PartialState().num_processes
     workers = min(readers, replicas)
-    readers = count_readers(accelerator, settings, readers, is_shared=False)
+    readers = count_readers(accelerator, settings, readers, has_same_batch=False)
     factors = BatchFactors(size, accelerator.gradient_accumulation_steps, readers)
-    batch = describe_global_batch(settings, factors, workers, can_keep=False)
+    batch = describe_global_batch(settings, factors, workers, accepts_same_batch=False)
     return f"Global batch of the first loader: {batch}."
 
 

@@ -46,28 +46,34 @@ _WrapperRef = weakref.ref[DistributedDataParallel]
 
 
 class GradientSyncPatches:
-    """Gives each model that an Accelerator wraps in DDP a synchronizer, and is its ``Run``.
+    """Gives a ``GradientSynchronizer`` to each model that an Accelerator wraps in DDP.
 
-    ``free_memory()`` ends no averaging. It only makes the next prepared model the first of a new training.
-    Nothing that is collective may depend on whether the model of an earlier training still exists.
+    It also tells those synchronizers about the run's optimizers and workers. A "wrapper" here is a
+    ``DistributedDataParallel``, and a "training" is all that is prepared between two ``free_memory()`` calls.
+
+    A wrapper still averages its gradients after ``free_memory()``. No collective may depend on whether the
+    model of an earlier training has been garbage-collected, since that can differ between workers.
     """
 
     def __init__(
         self, accelerator: Accelerator, handler: SyncHandler, settings: Settings, backend: NodeBackend
     ) -> None:
-        # Weak, since a wrapper that the script keeps must not keep the Accelerator's other objects alive.
-        self._find_accelerator = weakref.ref(accelerator)
+        # The reference is weak, so that a model which the script keeps does not keep the Accelerator alive.
+        self._accelerator_ref = weakref.ref(accelerator)
         self._handler = handler
         self._settings = settings
-        self._shares_batch = settings.same_batch and not settings.has_one_worker(accelerator.num_processes)
-        self._wrappers: list[_WrapperRef] = []  # of the latest training
+        self._workers_share_batch = settings.same_batch and not settings.has_one_worker(
+            accelerator.num_processes
+        )
+        self._current_wrappers: list[_WrapperRef] = []
         self._earlier_wrappers: list[_WrapperRef] = []
         self._freed_optimizers: list[weakref.ref[Optimizer]] = []
-        self._resumed: list[DistributedDataParallel] = []  # held until free_memory(), as prepared ones are
-        self._is_freed = False
+        # This list keeps reused wrappers alive until free_memory(), as the Accelerator does with new ones.
+        self._reused_wrappers: list[DistributedDataParallel] = []
+        self._was_memory_freed = False
         self._is_sharded = bool(backend.sharding)
-        self._outside = OutsideWeights(handler, self._shares_batch)
-        self._join: NodeJoin | None = None
+        self._outside_weights = OutsideWeights(handler, self._workers_share_batch)
+        self._node_join: NodeJoin | None = None
 
     def install(self) -> None:
         """Wrap the Accelerator's methods, and listen to the optimizers' steps."""
@@ -83,44 +89,49 @@ class GradientSyncPatches:
 
     @property
     def _accelerator(self) -> Any:
-        return self._find_accelerator()
+        return self._accelerator_ref()
 
     def _list_synchronizers(self, refs: list[_WrapperRef]) -> list[GradientSynchronizer]:
         wrappers = _list_alive(refs) if self._handler.config.workers > 1 else []
-        return list(dict.fromkeys(filter(None, map(find_synchronizer, wrappers))))
+        synchronizers = [find_synchronizer(wrapper) for wrapper in wrappers]
+        return list(dict.fromkeys(filter(None, synchronizers)))
 
-    def _open_join(self) -> NodeJoin | None:
-        """Return the join of a new wrapper's training; None unless the node is one worker. Collective."""
-        if self._join is not None and self._is_freed:
-            self._join.close()
-            self._join = None
-        self._join = self._join or self._handler.ddp.open_join()
-        return self._join
+    def _open_node_join(self) -> NodeJoin | None:
+        """Return the ``NodeJoin`` of the current training; None unless the node is one worker. Collective."""
+        if self._node_join is not None and self._was_memory_freed:
+            self._node_join.close()
+            self._node_join = None
+        self._node_join = self._node_join or self._handler.ddp.open_join()
+        return self._node_join
 
     def _add_wrapper(self, wrapper: DistributedDataParallel) -> None:
         """Add a wrapper to the training, and drop those that it has replaced."""
-        if self._is_freed:
-            self._earlier_wrappers += self._wrappers
-            self._wrappers = []
-            self._is_freed = False
-        owner = find_synchronizer(wrapper)
-        for refs in (self._wrappers, self._earlier_wrappers):
-            for known in _list_alive(refs):
-                known_owner = find_synchronizer(known)
-                if known_owner is None or known_owner is owner or known_owner.is_retired:
-                    stop_keeping(known)
-                    refs.remove(weakref.ref(known))
-        if owner:
-            owner.runs.add(self)
-            self._wrappers.append(weakref.ref(wrapper))
+        if self._was_memory_freed:
+            self._earlier_wrappers += self._current_wrappers
+            self._current_wrappers = []
+            self._was_memory_freed = False
+        synchronizer = find_synchronizer(wrapper)
+        for refs in (self._current_wrappers, self._earlier_wrappers):
+            for known_wrapper in _list_alive(refs):
+                known_synchronizer = find_synchronizer(known_wrapper)
+                if (
+                    known_synchronizer is None
+                    or known_synchronizer is synchronizer
+                    or known_synchronizer.is_retired
+                ):
+                    stop_keeping(known_wrapper)
+                    refs.remove(weakref.ref(known_wrapper))
+        if synchronizer:
+            synchronizer.runs.add(self)
+            self._current_wrappers.append(weakref.ref(wrapper))
 
-    def _resume_freed_wrappers(self, optimized: list[Tensor]) -> None:
-        """Give the handler the wrappers that train on without ``prepare``, as in a second ``train()``."""
+    def _reuse_freed_wrappers(self, optimized: list[Tensor]) -> None:
+        """Register wrappers that are trained again without ``prepare``, as in a second ``train()``."""
         registered = list(map(unwrap_compiled, [*self._handler.models, *self._accelerator._models]))
-        for wrapper in _list_alive(self._wrappers):
+        for wrapper in _list_alive(self._current_wrappers):
             if wrapper not in registered and not set(optimized).isdisjoint(wrapper.parameters()):
                 self._handler.prepare_model(wrapper)
-                self._resumed.append(wrapper)
+                self._reused_wrappers.append(wrapper)
                 stop_keeping(wrapper)
 
     # ---- the Accelerator's methods ----
@@ -129,17 +140,20 @@ class GradientSyncPatches:
     def _prepare(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         models = [item for item in (*args, *self._accelerator._models) if isinstance(item, nn.Module)]
         optimized = [p for item in args if isinstance(item, Optimizer) for p in get_params(item)]
-        outside = select_outside_weights(optimized, models) if self._shares_batch else {}
+        outside = select_outside_weights(optimized, models) if self._workers_share_batch else {}
         if outside and self._is_sharded:
             raise make_outside_weights_error(outside)
         if not self._handler.ddp.is_used or self._is_sharded:
-            for model in models:  # these models get no new wrapper to replace an earlier one
+            # These models get no new DDP wrapper, so the synchronizer of an earlier one must be retired.
+            for model in models:
                 retire_owners(model)
+
         prepared = original(*args, **kwargs)
+
         if optimized and (type(self._handler) is AllReduceHandler or self._handler.node):
-            self._resume_freed_wrappers(optimized)
+            self._reuse_freed_wrappers(optimized)
         if outside and self._can_average_outside_weights():
-            self._outside.broadcast(outside)
+            self._outside_weights.broadcast(outside)
         return prepared
 
     @wraps_method(_LAYER, "prepare_model")
@@ -154,79 +168,86 @@ class GradientSyncPatches:
         options = accelerator.ddp_handler or DistributedDataParallelKwargs()
         is_compiled = accelerator.state.dynamo_plugin.backend != DynamoBackend.NO
 
-        def set_up(wrapper: DistributedDataParallel) -> None:
-            attach_synchronizer(wrapper, self, self._open_join())
+        def set_up_wrapper(wrapper: DistributedDataParallel) -> None:
+            attach_synchronizer(wrapper, self, self._open_node_join())
             self._add_wrapper(wrapper)
             synchronizer = find_synchronizer(wrapper)
-            if synchronizer and len(self._wrappers) > 1 and self._handler.config.workers > 1:
+            if synchronizer and len(self._current_wrappers) > 1 and self._handler.config.workers > 1:
                 # Workers that use different parameters may send two models' buckets in different orders.
                 synchronizer.averager.group = self._handler.ddp.create_process_group(wrapper)
             options.register_comm_hook(wrapper)
-            # Scripts for one GPU or for gossip expect no wrapper, except that of a compiled model.
+            # Scripts for one GPU or for gossip expect the bare model, so the wrapper must behave like it.
             if (self._settings.same_batch or self._handler.node) and synchronizer and not is_compiled:
                 wrapper.__class__ = TransparentWrapper
 
-        given = unwrap_compiled(model)
-        if isinstance(given, DistributedDataParallel) and not evaluation_mode:  # from an earlier prepare()
-            self._add_wrapper(given)
-        # Accelerate makes this call between wrapping a model and compiling it.
-        with temporarily_set_attributes(accelerator, ddp_handler=Overlay(options, register_comm_hook=set_up)):
+        uncompiled = unwrap_compiled(model)
+        if isinstance(uncompiled, DistributedDataParallel) and not evaluation_mode:
+            self._add_wrapper(uncompiled)  # an earlier prepare() has wrapped this model
+
+        # Accelerate calls register_comm_hook() after it wraps a model in DDP, and before it compiles it.
+        ddp_handler = Overlay(options, register_comm_hook=set_up_wrapper)
+        with temporarily_set_attributes(accelerator, ddp_handler=ddp_handler):
             return original(model, device_placement=device_placement, evaluation_mode=evaluation_mode)
 
     @wraps_method(_LAYER, "backward")
     @_disable_dynamo
     def _backward(self, original: Method, loss: Tensor, **kwargs: Any) -> None:
         ends_step = self._accelerator.sync_gradients
-        latest = self._list_synchronizers(self._wrappers)
-        for synchronizer in latest:
-            synchronizer.is_retired = False  # the script may return to this Accelerator after gossip
-        with self._outside.watch_training_pass(loss), ExitStack() as stack:
-            for synchronizer in self._list_synchronizers(self._wrappers + self._earlier_wrappers):
-                is_only_model = len(self._wrappers) == 1 and synchronizer in latest
+        current = self._list_synchronizers(self._current_wrappers)
+        for synchronizer in current:
+            synchronizer.is_retired = False  # a gossip run on the same model may have retired it
+        with self._outside_weights.watch_training_pass(loss), ExitStack() as stack:
+            for synchronizer in self._list_synchronizers(self._current_wrappers + self._earlier_wrappers):
+                is_only_model = len(self._current_wrappers) == 1 and synchronizer in current
                 stack.enter_context(synchronizer.declare_backward(ends_step, is_only_model))
             original(loss, **kwargs)
 
     @wraps_method(_LAYER, "unscale_gradients")
     @_disable_dynamo
     def _unscale_gradients(self, original: Method, *args: Any, **kwargs: Any) -> None:
-        """Average what is still local. Accelerate calls this before it clips."""
-        for synchronizer in self._list_synchronizers(self._wrappers):
+        """Average the gradients that are not averaged yet, since Accelerate calls this before it clips."""
+        for synchronizer in self._list_synchronizers(self._current_wrappers):
             synchronizer.average_local_gradients()
         original(*args, **kwargs)
 
     @wraps_method(_LAYER, "free_memory")
     def _free_memory(self, original: Method, *objects: Any) -> Any:
-        prepared = [held.optimizer for held in self._accelerator._optimizers]
+        prepared = [wrapped.optimizer for wrapped in self._accelerator._optimizers]
         self._freed_optimizers += map(weakref.ref, prepared)
-        for wrapper in _list_alive(self._wrappers):
+        for wrapper in _list_alive(self._current_wrappers):
             keep_with_model(wrapper, [self._accelerator, *_list_alive(self._freed_optimizers)])
-        for synchronizer in self._list_synchronizers(self._wrappers):
+        for synchronizer in self._list_synchronizers(self._current_wrappers):
             synchronizer.averager.release_memory()
-        self._resumed = []
-        self._is_freed = True
-        self._outside = OutsideWeights(self._handler, self._shares_batch)
+        self._reused_wrappers = []
+        self._was_memory_freed = True
+        self._outside_weights = OutsideWeights(self._handler, self._workers_share_batch)
         return original(*objects)
 
     # ---- optimizers ----
 
     def before_optimizer_step(self, optimizer: Optimizer) -> None:
-        """Begin to average the weights outside the model that a second optimizer is about to update."""
+        """Start averaging any weights outside the model that a second optimizer is about to update."""
         check_unconverted_state(optimizer)
-        if adopted := self._outside.adopt_if_in_loss(optimizer):
+        adopted = self._outside_weights.adopt_if_in_loss(optimizer)
+        if adopted:
             if not self._can_average_outside_weights():
                 raise make_outside_weights_error(adopted)
-            self._outside.broadcast(adopted)
-            first = self._list_synchronizers(self._wrappers)[0]
+            self._outside_weights.broadcast(adopted)
+            first = self._list_synchronizers(self._current_wrappers)[0]
             first.has_local_gradients = True
             first.average_local_gradients()
 
     def _can_average_outside_weights(self) -> bool:
-        return type(self._handler) is AllReduceHandler and bool(self._list_synchronizers(self._wrappers))
+        return type(self._handler) is AllReduceHandler and bool(
+            self._list_synchronizers(self._current_wrappers)
+        )
 
     def _list_optimizers(self) -> list[Optimizer]:
-        return list(dict.fromkeys([*self._outside.list_optimizers(), *_list_alive(self._freed_optimizers)]))
+        return list(
+            dict.fromkeys([*self._outside_weights.list_optimizers(), *_list_alive(self._freed_optimizers)])
+        )
 
-    # ---- what synchronizers ask of their run ----
+    # ---- the methods that a GradientSynchronizer calls ----
 
     @property
     def timeout(self) -> timedelta | None:
@@ -237,10 +258,10 @@ class GradientSyncPatches:
     @property
     def has_optimizers(self) -> bool:
         """Whether the script has ever given this run an optimizer."""
-        return bool(self._freed_optimizers or self._outside.list_optimizers())
+        return bool(self._freed_optimizers or self._outside_weights.list_optimizers())
 
     def has_optimizer(self, optimizer: Optimizer) -> bool:
-        """Return whether the script has given this run an optimizer, so that all workers step it."""
+        """Return whether this optimizer belongs to the run, so that all workers step it."""
         return optimizer in self._list_optimizers()
 
     def gather(self, value: Any) -> list[Any]:
@@ -275,8 +296,9 @@ class GradientSyncPatches:
 
     def find_outside_weights(self, module: nn.Module) -> dict[str, Tensor]:
         """Return the optimized weights that no wrapper has, if this is the model that averages them."""
-        is_first = [first.module for first in self._list_synchronizers(self._wrappers[:1])] == [module]
-        return self._outside.find_averaged() if is_first else {}
+        first = self._list_synchronizers(self._current_wrappers[:1])
+        is_first = bool(first) and first[0].module is module
+        return self._outside_weights.find_averaged() if is_first else {}
 
     def set_averaged_parameters(self, module: nn.Module, params: Mapping[str, Tensor]) -> None:
         """Prepare the model's communication hook for buckets of these parameters. Collective."""
@@ -284,4 +306,5 @@ class GradientSyncPatches:
 
 
 def _list_alive(refs: list[weakref.ref[_T]]) -> list[_T]:
-    return [alive for ref in refs if (alive := ref()) is not None]
+    targets = [ref() for ref in refs]
+    return [target for target in targets if target is not None]

@@ -30,7 +30,8 @@ from hf_decentral.sync.transport.places import assign_host_numbers
 from hf_decentral.sync.transport.processes import get_comm_device
 from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
 
-_LOW_LATENCY_SECONDS = 0.005  # of a small All-Reduce
+# A link has low latency if a small All-Reduce takes less than this.
+_LOW_LATENCY_SECONDS = 0.005
 _ROUND_TRIP_SAMPLES = 2
 
 
@@ -42,20 +43,22 @@ class RunLifecycle:
     """
 
     report_class = RunReport
-    _is_attached = False  # whether this launch's output is shown beside another's, which prints for the run
+    # This is True if another launch prints for the run, and this launch's output is shown beside it.
+    _is_attached = False
 
     def __init__(
         self, handler: SyncHandler, settings: Settings, accelerator: Accelerator | None = None
     ) -> None:
         self.report = self.report_class(handler, settings, accelerator.trackers if accelerator else ())
-        self.report.can_gossip = accelerator is not None  # else the script has built its DDP itself
+        # A script without an Accelerator builds its DDP wrapper itself, so it cannot gossip.
+        self.report.can_gossip = accelerator is not None
         self.comparison = MachineComparison(handler.state)
         self.report.on_end = self.comparison.compare_code
         self.handler = handler
         self._state = handler.state
         self._settings = settings
-        self._starts = 0
-        self._is_scaling_checked = False
+        self._num_starts = 0
+        self._has_checked_loss_scaling = False
 
     def start(self, model: nn.Module, device: torch.device, sharding: str = "") -> None:
         """Start a run with a model; the first call also finds the machines and their link. Collective.
@@ -64,66 +67,71 @@ class RunLifecycle:
             sharding: the name of the library, such as FSDP, that shards one model over all processes.
         """
         began = time.perf_counter()
-        self._starts += 1
+        self._num_starts += 1
         if not self._state.machines.places:
-            model_bytes = self._find_machines(model)
+            model_bytes = self._record_machines(model)
             self.handler.join_node(model)
             self.report.announce(model, device, sharding)
-            # The model's configs are all that a DDP script shows.
+            # Only the model's configs are compared here, since a plain DDP script exposes nothing else.
             self.comparison.compare(self.handler.gather, partial(describe_models, [model]))
             if self._state.machines.num_hosts > 1 and not sharding:
                 with self.handler.translate_errors():
                     self._measure_link(model_bytes, get_comm_device(device))
         self.report.start(began, device)
 
-    def _find_machines(self, model: nn.Module) -> int:
+    def _record_machines(self, model: nn.Module) -> int:
         """Record the machines, and return the bytes of the largest process's trained weights."""
         trained = (to_local(p) for p in model.parameters() if p.requires_grad and not is_lazy(p))
         size = sum(get_full_shape(p).numel() * p.itemsize for p in trained)
         gathered = self.handler.gather((get_machine(), size, uuid.uuid4().hex))
-        places, sizes, tokens = zip(*gathered, strict=True)
+        places, sizes, run_ids = zip(*gathered, strict=True)
+
         config = self.handler.config
-        hosts = config.hosts or assign_host_numbers(places[:: len(places) // config.workers])
+        processes_per_worker = len(places) // config.workers
+        hosts = config.hosts or assign_host_numbers(places[::processes_per_worker])
         rank = dist.get_rank() if len(places) > 1 else 0
-        self._state.machines = Machines(places, hosts, rank, rank == 0 and not self._is_attached, tokens[0])
+        is_reporter = rank == 0 and not self._is_attached
+        self._state.machines = Machines(places, hosts, rank, is_reporter, run_ids[0])
         return int(max(sizes))
 
     def _measure_link(self, model_bytes: int, device: torch.device) -> None:
         state = self._state
         times = []
 
-        def average_(values: Tensor) -> None:
+        def time_all_reduce(values: Tensor) -> None:
             began = time.perf_counter()
             ring_all_reduce_mean_(values)
             times.append(read_clock_after_device_sync(device) - began)
 
-        state.link = measure_link_bandwidth(average_, len(state.machines.places), model_bytes, device)
-        if times:  # else the launcher has measured a distant link
-            shortest, round_trips = zip(*self.handler.gather((min(times), self._time_store())), strict=True)
-            state.round_trip = state.round_trip or max(round_trips)
-            is_near = sum(shortest) / len(shortest) < _LOW_LATENCY_SECONDS
-            state.has_low_latency = is_near and self._settings.averaging == AUTO_FORMAT
+        state.link = measure_link_bandwidth(time_all_reduce, len(state.machines.places), model_bytes, device)
+        if not times:
+            return  # no All-Reduce was timed, because the launcher has already measured the link
 
-    def _time_store(self) -> float:
+        gathered = self.handler.gather((min(times), self._measure_store_round_trip()))
+        shortest_times, round_trips = zip(*gathered, strict=True)
+        state.round_trip = state.round_trip or max(round_trips)
+        is_fast = sum(shortest_times) / len(shortest_times) < _LOW_LATENCY_SECONDS
+        state.has_low_latency = is_fast and self._settings.averaging == AUTO_FORMAT
+
+    def _measure_store_round_trip(self) -> float:
         """Return the seconds of a round trip to the store, which the first machine serves."""
         store = self._state.machines.open_store()
         return min(timeit.repeat(lambda: store.check(["round trip"]), number=1, repeat=_ROUND_TRIP_SAMPLES))
 
     def check_prepared(self, accelerator: Accelerator) -> None:
         """Compare the machines' precision, data and arguments once a model is prepared. Collective."""
-        if self.handler.reduces_gradients and self.handler.models and not self._is_scaling_checked:
+        if self.handler.reduces_gradients and self.handler.models and not self._has_checked_loss_scaling:
             self._check_loss_scaling(accelerator.scaler is not None and accelerator.scaler.is_enabled())
-            self._is_scaling_checked = True
+            self._has_checked_loss_scaling = True
         describe = partial(self._describe_loop, accelerator)
         self.comparison.compare_loaders(accelerator._dataloaders, self.handler.gather, describe)
 
     def _check_loss_scaling(self, scales_loss: bool) -> None:
         """Refuse to average scaled gradients with unscaled ones. Collective."""
         scales = self.handler.gather(scales_loss)
-        firsts = self._state.machines.first_ranks
         if any(scales) and not all(scales):
-            ranks = scales.index(True), scales.index(False)
-            scaled, unscaled = (f"worker {k} on {firsts[k]}" if k in firsts else f"worker {k}" for k in ranks)
+            scaled = self._describe_worker(scales.index(True))
+            unscaled = self._describe_worker(scales.index(False))
             raise MismatchError(
                 f"{scaled} scales its loss for fp16, and {unscaled} does not",
                 "expected one precision on all workers, since a scaled gradient would dominate their mean",
@@ -131,23 +139,29 @@ class RunLifecycle:
                 "mixed_precision='fp16', instead of choosing by is_bf16_supported()",
             )
 
+    def _describe_worker(self, rank: int) -> str:
+        machine_names = self._state.machines.first_ranks
+        return f"worker {rank} on {machine_names[rank]}" if rank in machine_names else f"worker {rank}"
+
     def _describe_loop(self, accelerator: Accelerator) -> Description:
         return describe_loop(accelerator, list(self.handler.models), self.handler.optimizers)
 
     def check_loop(self, accelerator: Accelerator) -> None:
         """Check an Accelerator's loop before a backward pass. It waits for no worker."""
         state = self._state
-        if not (state.has_trainer and state.shares.is_balanced):  # no Trainer shares out this step
+        # same_batch needs a Trainer that divides the step's samples among the workers.
+        if not (state.has_trainer and state.shares.is_balanced):
             refuse_same_batch_in_loop(self._settings, accelerator.num_processes)
         if not state.has_trainer:  # a Trainer has compared the machines already
-            key = f"prepared/{self._starts},{len(accelerator._optimizers)},{len(accelerator._schedulers)}"
+            key = f"prepared/{self._num_starts},{len(accelerator._optimizers)},{len(accelerator._schedulers)}"
             describe = partial(self._describe_loop, accelerator)
             self.comparison.publish_prepared(key, accelerator._dataloaders, describe)
         self.check_training()
 
     def check_training(self) -> None:
-        """Warn of unused settings, further steps and differences, in each pass. It waits for no worker."""
-        if reason := explain_unused_balance(self._settings, self._state):
+        """Warn of unused settings, a high step ratio and differing machines. It waits for no worker."""
+        reason = explain_unused_balance(self._settings, self._state)
+        if reason:
             self._state.warn_of_equal_shares(reason)
         self.report.warn_of_further_steps(self._state.planned_steps)
         self.comparison.poll()

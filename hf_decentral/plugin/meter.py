@@ -93,8 +93,9 @@ class ThroughputMeter:
 
     def stop(self, step: int) -> None:
         """Pause the clock, after waiting for pending gossip communication so that it is timed too."""
-        for handle in () if stopping.is_saving_after_signal() else self._plugin.handles:
-            handle.wait_for_exchange()
+        if not stopping.is_saving_after_signal():
+            for handle in self._plugin.handles:
+                handle.wait_for_exchange()
         self.update_totals(step)
 
     def count_averaging_bytes(self, model: nn.Module) -> None:

@@ -78,17 +78,20 @@ class OutsideWeights:
         """Adopt a second optimizer that trains such weights, as for a center loss; return those weights."""
         if self._in_first_loss is None or optimizer in self.list_optimizers() or is_nested_step():
             return {}
-        # If no other pass has run since the training's, any gradient is of its loss.
+        # If the last backward pass was the training's, every gradient comes from the training loss.
         known = set(self.list_optimized())
-        has_own_pass = not self._was_last_pass_training
+        had_other_backward = not self._was_last_pass_training
         trained = [
             p
             for p in get_params(optimizer)
-            if p not in known and (p in self._in_first_loss or not (has_own_pass or p.grad is None))
+            if p not in known and (p in self._in_first_loss or not (had_other_backward or p.grad is None))
         ]
-        if weights := trained and select_outside_weights(trained, self._handler.models):
+        if not trained:
+            return {}
+        weights = select_outside_weights(trained, self._handler.models)
+        if weights:
             self._adopted[optimizer] = None
-        return weights or {}
+        return weights
 
     def broadcast(self, weights: dict[str, Tensor]) -> None:
         """Give all workers the first one's values, as DDP does for a model. Collective."""

@@ -25,46 +25,51 @@ if TYPE_CHECKING:
 
 
 def build_sync_config(
-    run: Settings, processes: int, workers: int | None = None, mesh: DeviceMesh | None = None
+    settings: Settings, processes: int, workers: int | None = None, mesh: DeviceMesh | None = None
 ) -> SyncConfig:
     """Return a handler's settings. By default each process is a worker."""
     workers = workers or processes
-    hosts = resolve_hosts_setting_for_training(run.hosts, processes)
-    hosts = hosts and hosts[:: processes // workers]
-    timeout = _resolve_comm_timeout(run)
-    return SyncConfig(workers, run.averaging, hosts, timeout, run.bucket_mb, mesh, run.look_ahead)
+    hosts = resolve_hosts_setting_for_training(settings.hosts, processes)
+    if hosts:
+        hosts = hosts[:: processes // workers]  # each worker takes the host of its first process
+    timeout = _resolve_comm_timeout(settings)
+    return SyncConfig(
+        workers, settings.averaging, hosts, timeout, settings.bucket_mb, mesh, settings.look_ahead
+    )
 
 
-def gossips_between_nodes(run: Settings, is_named: bool, config: SyncConfig) -> bool:
+def gossips_between_nodes(settings: Settings, has_topology_object: bool, config: SyncConfig) -> bool:
     """Return whether DDP is to make each node one worker. A sharding library does that by itself.
 
     Args:
-        is_named: whether the script has given a ``Topology`` object, which is built for its processes.
+        has_topology_object: whether the script gave a ``Topology``, which is built for its processes.
 
     Raises:
         SettingsError: the setting ``gossip_between`` asks for what this run cannot do.
     """
-    if config.mesh is not None or config.workers == 1 or run.gossip_between == GPUS:
+    if config.mesh is not None or config.workers == 1 or settings.gossip_between == GPUS:
         return False
     obstacles = {
-        "a switch to All-Reduce": run.strategy.switch_step is not None,
-        "a cluster file": run.cluster is not None or run.write_cluster is not None,
-        "averaging rules by name": bool(parse_per_parameter_rules(run.averaging)[1]),
+        "a switch to All-Reduce": settings.strategy.switch_step is not None,
+        "a cluster file": settings.cluster is not None or settings.write_cluster is not None,
+        "averaging rules by name": bool(parse_per_parameter_rules(settings.averaging)[1]),
     }
-    obstacle = next(filter(obstacles.get, obstacles), None)
-    if run.gossip_between is None:
-        return not (obstacle or is_named) and (run.has_auto_topology or is_stream(run.averaging))
+    obstacle = next((name for name, applies in obstacles.items() if applies), None)
+    if settings.gossip_between is None:
+        return not (obstacle or has_topology_object) and (
+            settings.has_auto_topology or is_stream(settings.averaging)
+        )
     if obstacle:
         raise make_refusal(BETWEEN_NODES, obstacle)
     return True
 
 
-def _resolve_comm_timeout(run: Settings) -> float:
+def _resolve_comm_timeout(settings: Settings) -> float:
     """Return ``comm_timeout``, by default at least as long as DDP would wait in the script's own group."""
-    drops_silent_hosts = Membership.from_settings(run).can_change
-    if run.is_explicitly_set("comm_timeout") or drops_silent_hosts or not dist.is_initialized():
-        return run.comm_timeout
-    return max(run.comm_timeout, read_default_group_timeout())
+    drops_silent_hosts = Membership.from_settings(settings).can_change
+    if settings.is_explicitly_set("comm_timeout") or drops_silent_hosts or not dist.is_initialized():
+        return settings.comm_timeout
+    return max(settings.comm_timeout, read_default_group_timeout())
 
 
 def read_default_group_timeout() -> float:
@@ -72,7 +77,7 @@ def read_default_group_timeout() -> float:
     group = dist.distributed_c10d._get_default_group()
     timeouts = [0.0]
     for device in group._device_types:
-        with suppress(AttributeError, RuntimeError):  # a backend without options, such as MPI
+        with suppress(AttributeError, RuntimeError):  # some backends, such as MPI, have no options
             timeouts.append(group._get_backend(device).options._timeout.total_seconds())
     return max(timeouts)
 
@@ -87,21 +92,24 @@ def check_workers_agree(
 ) -> None:
     """Raise a MismatchError on all workers unless they synchronize in the same way. Collective.
 
-    Workers on several hosts then shorten their small collectives, which all must begin at the same call.
+    On several hosts it also turns on the faster small collectives, which all workers must do at once.
     """
     check_all_workers_present()
-    own: dict[str, object] = {
+    local_settings: dict[str, object] = {
         **config.list_shared_settings(topology),
         "the hosts": config.hosts,
         "the balance": balance,
+        "same_batch": same_batch,
+        "gossip_between": gossip_between,
     }
-    own |= {"same_batch": same_batch, "gossip_between": gossip_between}
-    message = "the start of training", own | {"host": get_hostname_and_node_rank()}
-    calls, every = zip(*gather(message), strict=True)  # tagged like the Trainer's
+    # The message names this call, as the Trainer's messages do, to detect a worker that is in another call.
+    message = ("the start of training", local_settings | {"host": get_hostname_and_node_rank()})
+    calls, all_settings = zip(*gather(message), strict=True)
     check_same_on_all_workers("what to do next", calls)
-    for subject in own:
-        check_same_on_all_workers(subject, [repr(settings[subject]) for settings in every])
-    if len({settings["host"] for settings in every}) > 1:
+    for subject in local_settings:
+        check_same_on_all_workers(subject, [repr(settings[subject]) for settings in all_settings])
+
+    if len({settings["host"] for settings in all_settings}) > 1:
         from hf_decentral.sync.transport.small_collectives import shorten_small_collectives
 
         shorten_small_collectives()

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 
 class HandlerPatches:
-    """Tells the handler and the report of an Accelerator's backward passes, and of the end of training."""
+    """Notifies the handler and the report of an Accelerator's backward passes and the end of training."""
 
     def __init__(self, accelerator: Accelerator, lifecycle: RunLifecycle) -> None:
         self._accelerator = accelerator
@@ -45,7 +45,7 @@ class HandlerPatches:
 
     def install(self) -> None:
         """Wrap the Accelerator's methods. The Accelerator then keeps this object alive."""
-        install_wrappers(self._accelerator, self._backward, self._release_handler, self._finish_report)
+        install_wrappers(self._accelerator, self._backward, self._free_memory, self._end_training)
         install_wrappers(self._accelerator, _no_sync_in_compiled_model)
 
     @wraps_method(AcceleratorLayer.HANDLER, "backward")
@@ -57,14 +57,14 @@ class HandlerPatches:
             original(loss, **kwargs)
 
     @wraps_method(AcceleratorLayer.HANDLER, "free_memory")
-    def _release_handler(self, original: Method, *objects: Any) -> Any:
+    def _free_memory(self, original: Method, *objects: Any) -> Any:
         self._lifecycle.report.finish()
         self._handler.release_models_and_optimizers()
         return original(*objects)
 
     @wraps_method(AcceleratorLayer.HANDLER, "end_training")
-    def _finish_report(self, original: Method) -> None:
-        if sys.exc_info()[0] is not None:  # after an error, wait for no other worker
+    def _end_training(self, original: Method) -> None:
+        if sys.exc_info()[0] is not None:  # after an error, the other workers may never answer
             self._lifecycle.report.discard_statistics()
         self._lifecycle.report.finish()
         original()
@@ -89,7 +89,7 @@ class AcceleratorPatches:
         auto: the chooser for ``topology="auto"``; None for other topologies.
 
     Attributes:
-        common_model: gives the models equal weights; None where they always have them.
+        common_model: gives the workers equal weights for evaluations and saves; None under All-Reduce.
     """
 
     def __init__(
@@ -105,12 +105,12 @@ class AcceleratorPatches:
         self._handler = lifecycle.handler
         self._average_parameters = average_parameters
         self._check_agreement = check_agreement
-        self._auto = auto
+        self._topology_chooser = auto
         self._lifecycle = lifecycle
         self._backend = backend
-        self._depth = 0
+        self._prepare_depth = 0  # it is above 0 inside prepare(), which calls the other prepare methods
         self._new_models: list[nn.Module] = []
-        self._average = True
+        self._saves_average = True
         self.common_model: CommonModel | None = None
 
     def install(self) -> None:
@@ -130,19 +130,19 @@ class AcceleratorPatches:
 
     @wraps_method(AcceleratorLayer.PLUGIN, "prepare")
     def _prepare(self, original: Method, *args: Any, **kwargs: Any) -> Any:
-        has_model = any(isinstance(item, nn.Module) for item in args)
+        models = [item for item in args if isinstance(item, nn.Module)]
         self._lifecycle.report.state_loop_batch(self._accelerator, args)
-        if has_model:
-            self._check_settings_and_start_run(
-                nn.ModuleList(item for item in args if isinstance(item, nn.Module))
-            )
-        self._depth += 1
+        if models:
+            self._check_settings_and_start_run(nn.ModuleList(models))
+
+        self._prepare_depth += 1
         try:
             result = self._backend.prepare(original, *args, **kwargs)
         finally:
-            self._depth -= 1
+            self._prepare_depth -= 1
+
         self._register_prepared_objects()
-        if has_model:
+        if models:
             self._lifecycle.check_prepared(self._accelerator)
         return result
 
@@ -164,21 +164,21 @@ class AcceleratorPatches:
         device_placement: bool | None = None,
         evaluation_mode: bool = False,
     ) -> Any:
-        prepare = partial(self._prepare_with_one_autocast, original)
+        prepare = partial(self._prepare_without_double_autocast, original)
         if evaluation_mode:
             prepared = prepare(model, device_placement=device_placement, evaluation_mode=True)
         else:
-            if not self._depth:
+            if not self._prepare_depth:
                 self._check_settings_and_start_run(model)
             prepared = self._backend.prepare_model(prepare, model, device_placement=device_placement)
             self._new_models.append(prepared)
-            # Loops written for DDP call no_sync().
+            # Loops written for DDP call model.no_sync(), which a model without a DDP wrapper lacks.
             if not self._handler.uses_stock_all_reduce and not hasattr(prepared, "no_sync"):
                 prepared.no_sync = nullcontext
         self._register_prepared_objects()
         return prepared
 
-    def _prepare_with_one_autocast(self, original: Method, model: nn.Module, **options: Any) -> Any:
+    def _prepare_without_double_autocast(self, original: Method, model: nn.Module, **options: Any) -> Any:
         """Undo the autocast of an earlier ``prepare``, unless the script has wrapped ``forward`` since."""
         adds_autocast = self._accelerator.native_amp and not getattr(model, "_is_accelerate_prepared", False)
         if adds_autocast and isinstance(getattr(model.forward, "__wrapped__", None), ConvertOutputsToFp32):
@@ -187,16 +187,17 @@ class AcceleratorPatches:
 
     def _register_prepared_objects(self) -> None:
         """Register newly prepared models and optimizers with the synchronization handler. Collective."""
-        if self._depth:
+        if self._prepare_depth:
             return
         for prepared in self._accelerator._optimizers:
             if self._register_optimizer(prepared.optimizer) and prepared.scaler is not None:
                 self._add_gradient_overflow_hook(prepared)
         self._lifecycle.report.state_loop_optimizer(*self._handler.optimizers)
-        new = self._new_models
+
+        new_models = self._new_models
         self._new_models = []
-        for model in new:
-            # The handler may have the DDP wrapper of a compiled model already.
+        for model in new_models:
+            # If the model is compiled, the handler may already know the DDP wrapper inside it.
             if unwrap_compiled(model) not in map(unwrap_compiled, self._handler.models):
                 self._handler.prepare_model(model)
 
@@ -204,15 +205,16 @@ class AcceleratorPatches:
         """Register an optimizer with the synchronization handler; return True if this made it gossip."""
         if optimizer in self._handler.optimizers:
             return False
-        before = find_gossip_handle(optimizer)
+        previous_handle = find_gossip_handle(optimizer)
         models = self._accelerator._models
         self._handler.prepare_optimizer(optimizer, models)
-        if find_gossip_handle(optimizer) is before:
+        if find_gossip_handle(optimizer) is previous_handle:
             return False
-        if self._auto is not None:
-            others = (prepared.optimizer for prepared in self._accelerator._optimizers)
-            largest = max(map(count_trained_bytes, (optimizer, *others)))
-            self._auto.start_timing(optimizer, find_trained_models(optimizer, models)[0], largest)
+        if self._topology_chooser is not None:
+            others = [prepared.optimizer for prepared in self._accelerator._optimizers]
+            max_param_bytes = max(map(count_trained_bytes, [optimizer, *others]))
+            model = find_trained_models(optimizer, models)[0]
+            self._topology_chooser.start_timing(optimizer, model, max_param_bytes)
         return True
 
     def _add_gradient_overflow_hook(self, prepared_optimizer: AcceleratedOptimizer) -> None:
@@ -235,7 +237,7 @@ class AcceleratorPatches:
         if find_gossip_handle(optimizer) is not None or is_nested_step():
             return
         if optimizer in self._handler.optimizers:
-            return  # the script has removed its handle
+            return  # the script itself has turned off gossip for this optimizer
         if any(prepared.optimizer is optimizer for prepared in self._accelerator._optimizers):
             raise ParameterError(
                 "an optimizer was prepared, but no prepared model has its parameters",
@@ -246,15 +248,15 @@ class AcceleratorPatches:
         if models and self._handler.config.workers > 1:
             from hf_decentral.sync.gossip import consensus
 
-            # Equal, unless a checkpoint was loaded: then all continue from the mean.
+            # The workers' weights differ only if a checkpoint was loaded. All then continue from their mean.
             consensus.average_diverged_tensors(nn.ModuleList(models), self._handler.messages.transport)
         self._register_optimizer(optimizer)
 
     @wraps_method(AcceleratorLayer.PLUGIN, "free_memory")
     def _free_memory(self, original: Method, *objects: Any) -> Any:
         self._average_parameters()  # scripts often save the model right after this call
-        if self._auto is not None:
-            self._auto.reset()
+        if self._topology_chooser is not None:
+            self._topology_chooser.reset()
         return original(*objects)
 
     @wraps_method(AcceleratorLayer.PLUGIN, "get_state_dict")
@@ -266,14 +268,14 @@ class AcceleratorPatches:
         Collective unless ``average=False``.
         """
         warn_if_custom_method_is_skipped(self._accelerator, "get_state_dict")
-        average = self._average if average is None else average
-        plain = self._accelerator.unwrap_model(model, keep_torch_compile=False) if unwrap else model
+        average = self._saves_average if average is None else average
+        unwrapped = self._accelerator.unwrap_model(model, keep_torch_compile=False) if unwrap else model
         if not (average and self._handler.exchanges_parameters(model)):
-            return get_full_state_dict(plain, self._accelerator.is_local_main_process)
+            return get_full_state_dict(unwrapped, self._accelerator.is_local_main_process)
         for handle in self._handler.handles:
-            handle.catch_up()  # this may be the result of the run, which must not lack its last steps
+            handle.catch_up()  # this state dict may be the final model, so it must include the last steps
         with self._handler.averaged(model):
-            return clone_state_dict(get_full_state_dict(plain, self._accelerator.is_local_main_process))
+            return clone_state_dict(get_full_state_dict(unwrapped, self._accelerator.is_local_main_process))
 
     @wraps_method(AcceleratorLayer.PLUGIN, "save_model")
     def _save_model(
@@ -286,11 +288,11 @@ class AcceleratorPatches:
         **kwargs: Any,
     ) -> Any:
         """Save the model, by default the workers' mean. Collective unless ``average=False``."""
-        self._average = average
+        self._saves_average = average
         try:
             return original(model, save_directory, *args, **kwargs)
         finally:
-            self._average = True
+            self._saves_average = True
 
     @wraps_method(AcceleratorLayer.PLUGIN, "end_training")
     def _end_training(self, original: Method) -> None:
@@ -307,8 +309,9 @@ class AcceleratorPatches:
 
 def warn_if_custom_method_is_skipped(accelerator: Accelerator, name: str) -> None:
     """Warn if the script has patched or overridden a method that the plugin replaces instead of calling."""
-    # functools.wraps copies __module__, but not the globals.
-    module = getattr(getattr(type(accelerator), name), "__globals__", {}).get("__name__")
+    # The globals tell where a function was defined, even if functools.wraps has copied its __module__.
+    method = getattr(type(accelerator), name)
+    module = getattr(method, "__globals__", {}).get("__name__")
     if module != Accelerator.__module__:
         warn_once(
             f"The script has replaced Accelerator.{name}(), but the plugin uses its own version. Put that "

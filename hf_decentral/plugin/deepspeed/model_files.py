@@ -135,8 +135,10 @@ def _read_adapters(model: Any, folder: Path) -> State:
     trained = {name: p for name, p in model.named_parameters() if p.requires_grad}
     frozen = {name for name, p in model.named_parameters(remove_duplicate=False) if not p.requires_grad}
     adapters = model.active_adapters
+    if callable(adapters):  # it is a method in Transformers, and a property in PEFT
+        adapters = adapters()
     with deepspeed.zero.GatheredParameters(trained.values()):
-        for adapter in adapters() if callable(adapters) else adapters:
+        for adapter in adapters:
             source = folder / adapter if (folder / adapter).is_dir() else folder
             saved = load_file(source / "adapter_model.safetensors")
             # PEFT may add the frozen embeddings, which are not gathered.

@@ -219,6 +219,8 @@ class Partition:
 
         ZeRO clips by these norms, which it took before offloading.
         """
-        for shard, gradient in gradients if self._is_offloaded else ():
+        if not self._is_offloaded:
+            return
+        for shard, gradient in gradients:
             norm = torch.linalg.vector_norm(gradient, dtype=torch.float64)
             self._zero.norm_for_param_grads[self._zero.get_param_id(shard.param)] = norm
