@@ -322,12 +322,8 @@ class ProcessTransport:
             terms.append((tensor[0], weight))
         compute_result = partial(sum_received_payloads, request, terms, self._weighted_sum)
         wait_for_messages = cache(partial(self._wait_for_work, waits, step, payload))
-        return PendingExchange(
-            round,
-            wait_for_messages,
-            compute_result,
-            partial(sum_without_scaling, payload, terms, self._weighted_sum),
-        )
+        get_unscaled_sum = partial(sum_without_scaling, payload, terms, self._weighted_sum)
+        return PendingExchange(round, wait_for_messages, compute_result, get_unscaled_sum)
 
     def _start_hierarchical_average(
         self, request: Send, shards: ShardAssignment, step: int, bucket: int
@@ -349,9 +345,8 @@ class ProcessTransport:
         )[0]
 
         def send_and_receive(phase: int, inbox: Messages, outbox: Messages) -> None:
-            self._wait_for_work(
-                self._start_sends_and_receives(step, bucket, phase, inbox, outbox), step, payload
-            )
+            waits = self._start_sends_and_receives(step, bucket, phase, inbox, outbox)
+            self._wait_for_work(waits, step, payload)
 
         work = partial(
             run_sharded_two_host_average,

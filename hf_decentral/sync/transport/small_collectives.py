@@ -113,7 +113,8 @@ class _SmallCollectives:
         """Return a call's input, outputs and options; None if it is one for torch to run or to refuse."""
         if not is_blocking(call) or call.keywords.keys() - {"opts"}:
             return None
-        group, *args, options = *call.args, *call.keywords.values()
+        arguments = [*call.args, *call.keywords.values()]
+        group, *args, options = arguments
         is_staged = isinstance(group, StagedGroup)
         ranks = self._frames.ranks
         if options.timeout.total_seconds() >= 0 or (is_staged and group.stager.list_running_works()):
