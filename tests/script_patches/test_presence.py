@@ -18,7 +18,7 @@ def start_training(rank, last_has_package):
     if rank == 0:
         next(presence.announce_in_rendezvous(lambda: iter([(store, rank, 3)])))
     else:
-        presence._unwrap(store).wait([presence._PROBE_KEY])
+        presence._unwrap_prefix_stores(store).wait([presence._PROBE_KEY])
         time.sleep(0.2 * rank)
     if rank == 2 and not last_has_package:
         torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))

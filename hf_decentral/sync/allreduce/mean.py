@@ -210,7 +210,8 @@ class HostMean:
         """
         if formats.count_messages(self.averaging) == 1:
             return
-        for name in self.reducers if unit is None else [unit]:
+        units = list(self.reducers) if unit is None else [unit]
+        for name in units:
             if name not in self._sent_residuals:
                 self._sent_residuals.add(name)
                 reducer = self.reducers[name]

@@ -409,7 +409,8 @@ class QuantizedReducer:
     def _load_states(self, saved: Mapping[str, Tensor], estimates: bool) -> None:
         """Restore the format's state of each tile that the checkpoint has at the same position."""
         for chunk, state in self._states.items():
-            for kind, initial in (self._make_state(chunk) if estimates else state).items():
+            initial_state = self._make_state(chunk) if estimates else state
+            for kind, initial in initial_state.items():
                 full = self._zero_pad_to_full_chunk(initial)
                 for key, part in _split_state_by_parameter(chunk, kind, full).items():
                     if key in saved and saved[key].shape == part.shape:
@@ -495,8 +496,9 @@ class SimulatedAllReduce:
     def reduce_(self, gradients: Mapping[str, Tensor]) -> None:
         """Average stacked gradients over the workers, in place; each is contiguous, ``[workers, *shape]``."""
         rows = [{name: g[w].view(-1) for name, g in gradients.items()} for w in range(len(self.workers))]
-        for chunk in self.workers[0].list_residual_chunks() if self._sends_residuals else ():
-            simulate_collectives([worker.iter_residual_collectives(chunk) for worker in self.workers])
+        if self._sends_residuals:
+            for chunk in self.workers[0].list_residual_chunks():
+                simulate_collectives([worker.iter_residual_collectives(chunk) for worker in self.workers])
         for chunk in self.workers[0].chunks:
             simulate_collectives(
                 [

@@ -155,9 +155,13 @@ def make_zeros(size: int, device: torch.device) -> Tensor:
 
 def unpack_nonzero_rows(chunk: GradientChunk, tiles: Tensor, flat: dict[str, Tensor]) -> None:
     """Copy a chunk to tensors of :func:`make_zeros`. Under DDP, most rows belong to a node's other GPUs."""
-    scratch = {name: torch.empty_like(flat[name]) for name, *_ in chunk.parts} if tiles.is_cpu else flat
+    if not tiles.is_cpu:
+        chunk.unpack_from_tiles(tiles, flat)
+        return
+
+    scratch = {name: torch.empty_like(flat[name]) for name, *_ in chunk.parts}
     chunk.unpack_from_tiles(tiles, scratch)
-    for name, first, height, width in chunk.parts if tiles.is_cpu else ():
+    for name, first, height, width in chunk.parts:
         source, target = (x[name].view(-1, width)[first : first + height] for x in (scratch, flat))
         is_used = source.any(1)
         target[is_used] = source[is_used]

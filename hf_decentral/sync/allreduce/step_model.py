@@ -163,8 +163,9 @@ def measure_work_seconds(
     with torch.autocast(device.type, enabled=False):
         for _ in range(4):
             began = read_clock_after_device_sync(device)
-            for chunk in sample.list_residual_chunks() if formats.count_messages(averaging) > 1 else ():
-                _echo_collectives(sample.iter_residual_collectives(chunk), position)
+            if formats.count_messages(averaging) > 1:
+                for chunk in sample.list_residual_chunks():
+                    _echo_collectives(sample.iter_residual_collectives(chunk), position)
             for chunk in sample.chunks:
                 _echo_collectives(sample.iter_all_reduce_collectives(chunk, gradients), position)
             times.append(read_clock_after_device_sync(device) - began)

@@ -12,7 +12,8 @@ from torch import nn
 
 from hf_decentral.sync.gossip.registry import list_gossip_handles
 
-_has_training_ended = False  # since garbage was last collected
+# This is True if a training has ended since garbage was last collected.
+_has_training_ended = False
 
 
 def record_end_of_training() -> None:
@@ -25,14 +26,15 @@ def free_earlier_trainings(models: Iterable[nn.Module]) -> None:
     """Collect garbage if a training has ended, so that ``destroy_unused_groups`` finds its groups unused.
 
     Args:
-        models: those of the new training.
+        models: the models of the new training.
     """
     global _has_training_ended
     if not _has_training_ended:
         return
     _has_training_ended = False
-    # An earlier optimizer of these weights must stay on all processes, since it hands over their mean.
-    ids = {id(parameter) for model in models for parameter in model.parameters()}
-    kept = [handle for handle in list_gossip_handles() if handle.averages_any_of(ids)]
+
+    # An earlier optimizer of these weights must survive on all processes, since it still has to average them.
+    param_ids = {id(parameter) for model in models for parameter in model.parameters()}
+    kept_handles = [handle for handle in list_gossip_handles() if handle.averages_any_of(param_ids)]
     gc.collect()
-    del kept
+    del kept_handles

@@ -22,15 +22,24 @@ from hf_decentral.sync.replicas.backward import add_backward_listener, find_node
 from hf_decentral.sync.transport.interception import gather_observers, wrap_process_group_methods
 from hf_decentral.utils.log import warn_once
 
-_CHECKED_PASSES = 20  # after an All-Gather; walking a large graph takes milliseconds
-_KEPT_GATHERS = 16  # the last ones before a pass; an evaluation may run thousands
+# Only so many backward passes after an All-Gather are checked, since walking a graph takes milliseconds.
+_CHECKED_PASSES = 20
+# Only the last All-Gathers before a backward pass are kept, since an evaluation may run thousands.
+_KEPT_GATHERS = 16
 
 
-class _Gather(NamedTuple):
-    next_node: int  # autograd's sequence number of the following operation
-    samples: int  # of all workers
+class _AllGatherRecord(NamedTuple):
+    """One All-Gather of the script.
 
-    def feeds(self, nodes: set[Any]) -> bool:
+    Attributes:
+        next_node: autograd's sequence number of the operation that follows it.
+        samples: the number of gathered samples, from all workers together.
+    """
+
+    next_node: int
+    samples: int
+
+    def is_used_in_graph(self, nodes: set[Any]) -> bool:
         """Return whether the graph with these nodes seems to use the gathered samples."""
         later = [node for node in nodes if node._sequence_nr() >= self.next_node]
         results = [result for node in later if node.next_functions for result in node._input_metadata]
@@ -39,23 +48,32 @@ class _Gather(NamedTuple):
         return len(later) < len(nodes) and not sizes.isdisjoint((self.samples, 2 * self.samples))
 
 
-class _GatherWatch:
+class _AllGatherWatcher:
+    """Records the script's All-Gathers, and looks for their results in the next loss's graph."""
+
     def __init__(self) -> None:
         self.handlers: WeakSet[SyncHandler] = WeakSet()
         self.passes_left = 0
-        self._gathers: deque[_Gather] = deque(maxlen=_KEPT_GATHERS)
+        self._gathers: deque[_AllGatherRecord] = deque(maxlen=_KEPT_GATHERS)
 
     def record_gather(self, tensor: Tensor, group: dist.ProcessGroup) -> None:
         is_features = tensor.ndim > 1 and tensor.is_floating_point()
-        if self.passes_left and is_features and self._gossips() and group.size() == dist.get_world_size():
-            self._gathers.append(_Gather(torch._C._autograd._get_sequence_nr(), group.size() * len(tensor)))
+        if (
+            self.passes_left
+            and is_features
+            and self._is_any_handler_gossiping()
+            and group.size() == dist.get_world_size()
+        ):
+            self._gathers.append(
+                _AllGatherRecord(torch._C._autograd._get_sequence_nr(), group.size() * len(tensor))
+            )
             add_backward_listener(self)
 
     def watch_backward(self, losses: Sequence[Tensor]) -> AbstractContextManager[None]:
         if self._gathers:
             self.passes_left -= 1
             nodes = find_nodes_in_graph(losses)
-            if any(gather.feeds(nodes) for gather in self._gathers.copy()):
+            if any(gather.is_used_in_graph(nodes) for gather in self._gathers.copy()):
                 self.passes_left = 0
                 warn_once(
                     "The loss seems to use features that are gathered from all workers, as for in-batch "
@@ -66,21 +84,24 @@ class _GatherWatch:
             self._gathers.clear()
         return nullcontext()
 
-    def _gossips(self) -> bool:
-        return not all(all(map(held.keeps_replicas_equal, held.optimizers)) for held in self.handlers)
+    def _is_any_handler_gossiping(self) -> bool:
+        for handler in self.handlers:
+            if not all(map(handler.keeps_replicas_equal, handler.optimizers)):
+                return True
+        return False
 
 
 def watch_for_gathered_loss(handler: SyncHandler) -> None:
     """Check the first losses that follow an All-Gather, while this handler's workers gossip."""
     if handler.config.workers > 1:
-        watch = _install_watch()
+        watch = _install_all_gather_watcher()
         watch.handlers.add(handler)
         watch.passes_left = _CHECKED_PASSES
 
 
 @cache
-def _install_watch() -> _GatherWatch:
-    watch = _GatherWatch()
+def _install_all_gather_watcher() -> _AllGatherWatcher:
+    watch = _AllGatherWatcher()
     wrap_process_group_methods()
     gather_observers.append(watch.record_gather)
     return watch

@@ -26,8 +26,9 @@ from hf_decentral.sync.replicas.local_tensors import is_worker_local
 from hf_decentral.sync.replicas.parameters import find_trained_models
 from hf_decentral.utils.log import warn_once
 
-# These may be prepared again; an optimizer that the script has decentralized itself is refused.
-_decentralized: weakref.WeakSet[Optimizer] = weakref.WeakSet()
+# The optimizers that a handler has decentralized may be prepared again. One that the script has decentralized
+# itself is refused.
+_decentralized_optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
 
 
 class GossipHandler(SyncHandler):
@@ -38,38 +39,54 @@ class GossipHandler(SyncHandler):
         options: returns the arguments of ``decentralize()`` beyond ``config``, such as the topology.
 
     Attributes:
-        around_mean: returns the context of each mean of all workers, for ``topology="auto"``.
+        around_mean: returns a context that surrounds each averaging of all workers' weights, so that
+            ``topology="auto"`` can choose streamed gossip before a slow one.
     """
 
     replicas_differ = True
 
     def __init__(self, config: SyncConfig, options: Callable[[], dict[str, Any]]) -> None:
         super().__init__(config)
-        self._options = options
+        self._get_extra_options = options
         self.around_mean: Callable[[], AbstractContextManager[None]] = nullcontext
 
     def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
         """Make an optimizer gossip with its neighbours; do nothing if it trains none of the prepared
         ``models`` yet.
         """
-        if optimizer not in _decentralized:
-            if not (trained := find_trained_models(optimizer, models)):
+        if optimizer not in _decentralized_optimizers:
+            trained_models = find_trained_models(optimizer, models)
+            if not trained_models:
                 return
-            model = trained[0] if len(trained) == 1 else nn.ModuleList(trained)
-            options = vars(self.config) | self._options()
-            del options["workers"], options["look_ahead"]
-            options["averaging"] = rules.drop_rules_meant_for_other_models(
-                options["averaging"], model, models
-            )
+            model = trained_models[0] if len(trained_models) == 1 else nn.ModuleList(trained_models)
+            options = self._build_decentralize_options(model, models)
             free_earlier_trainings(models)
             self._decentralize_optimizer(optimizer, model, options)
-            _decentralized.add(optimizer)
+            _decentralized_optimizers.add(optimizer)
         super().prepare_optimizer(optimizer, models)
-        if not self.state.has_trainer and self.separate_workers > 1:  # a Trainer skips no step
-            trained = find_trained_models(optimizer, models)
-            if trained and (handle := registry.find_gossip_handle(optimizer)):
-                skipped_steps.watch(handle, trained[0], self.gather, self.config.comm_timeout)
+
+        # Only a custom loop can skip a step on some workers; a Trainer never does.
+        if not self.state.has_trainer and self.separate_workers > 1:
+            self._watch_for_skipped_steps(optimizer, models)
         watch_for_gathered_loss(self)
+
+    def _build_decentralize_options(
+        self, model: nn.Module, all_models: Sequence[nn.Module]
+    ) -> dict[str, Any]:
+        """Return the keyword arguments of ``decentralize()`` for the optimizer that trains ``model``."""
+        options = vars(self.config) | self._get_extra_options()
+        del options["workers"]
+        del options["look_ahead"]
+        options["averaging"] = rules.drop_rules_meant_for_other_models(
+            options["averaging"], model, all_models
+        )
+        return options
+
+    def _watch_for_skipped_steps(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
+        trained_models = find_trained_models(optimizer, models)
+        handle = registry.find_gossip_handle(optimizer)
+        if trained_models and handle:
+            skipped_steps.watch(handle, trained_models[0], self.gather, self.config.comm_timeout)
 
     def _decentralize_optimizer(
         self, optimizer: Optimizer, model: nn.Module, options: dict[str, Any]
@@ -83,12 +100,14 @@ class GossipHandler(SyncHandler):
         super().prepare_model(model)
         if self.config.workers == 1 or self.exchanges_parameters(model):
             return
-        # The model's optimizer may be prepared later.
-        rules.assign_averaging_rules_to_tensors(
-            model, (), rules.parse_per_parameter_rules(self.config.averaging)[1]
-        )
+
+        # The model's optimizer may be prepared later, but the rules already say which tensors stay local.
+        per_parameter_rules = rules.parse_per_parameter_rules(self.config.averaging)[1]
+        rules.assign_averaging_rules_to_tensors(model, (), per_parameter_rules)
         registry.notify_averaging_rules_changed()
-        tensors = {name: t for name, t in get_named_tensors(model).items() if not is_worker_local(t)}
+        tensors = {
+            name: tensor for name, tensor in get_named_tensors(model).items() if not is_worker_local(tensor)
+        }
         synchronize_over_transport(tensors, self.messages.transport, model)
 
     def release_models_and_optimizers(self) -> None:
@@ -105,7 +124,7 @@ class GossipHandler(SyncHandler):
         for handle in self.handles:
             handle.remove()
             handle.transport.release()
-            _decentralized.discard(handle.optimizer)
+            _decentralized_optimizers.discard(handle.optimizer)
         super().close()
 
     def before_backward(self, loss: Tensor, scaler: GradScaler | None) -> None:
@@ -124,15 +143,15 @@ class GossipHandler(SyncHandler):
     @contextmanager
     def averaged(self, model: nn.Module) -> Iterator[nn.Module]:
         """Return a context in which the model holds the mean of all workers. Collective."""
-        self._meet()
+        self._catch_up_on_skipped_steps()
         with self.around_mean():
             self._catch_up_if_ended()
             with consensus.averaged(model) if self.config.workers > 1 else nullcontext():
                 yield model
 
     def try_swap_in_common_model(self, may_be_last: bool) -> bool:
-        """Swap in a lagging common model until the next step; False without one, or a step. Collective."""
-        if not all(handle.exchange.can_swap_in_until_step for handle in self._list_lagging_handles()):
+        """Swap in streamed gossip's shared model until the next step; return whether it did. Collective."""
+        if not all(handle.exchange.can_swap_in_until_step for handle in self._list_streaming_handles()):
             return False
         if not self.catch_up_if_ended(may_be_last):
             return False
@@ -145,27 +164,33 @@ class GossipHandler(SyncHandler):
     def _average_untrained_tensors(self) -> None:
         """Average the buffers of the trained models. Other models would take too long to send."""
         trained = nn.ModuleList(filter(self.exchanges_parameters, self.models))
-        included = {id(tensor) for tensor in (*trained.parameters(), *trained.buffers())}
+        trained_ids = {id(tensor) for tensor in (*trained.parameters(), *trained.buffers())}
         for tensor in self.find_diverged_tensors(nn.ModuleList(self.models)):
-            if id(tensor) in included:
+            if id(tensor) in trained_ids:
                 consensus.average_over_workers_(tensor, self.handles[0].replica_transport)
             else:
                 warn_once(consensus.COPY_STAYS_LOCAL)
 
     def catch_up_if_ended(self, may_be_last: bool = False) -> bool:
-        """Catch up a lagging common model if no step is left, or a copy of it if none may be. Collective."""
+        """Catch up a lagging shared model if no step is left, or a copy of it if none may be. Collective."""
         with self.around_mean():
             return self._catch_up_if_ended(may_be_last)
 
     def _catch_up_if_ended(self, may_be_last: bool = False) -> bool:
-        if not (handles := self._list_lagging_handles()):
+        handles = self._list_streaming_handles()
+        if not handles:
             return False
+
         has_ended = self.has_training_ended()
+        may_be_last = may_be_last and has_ended is None
         is_signalled = stopping.is_stop_requested() or stopping.is_saving_after_signal()
-        views = self.gather((has_ended, may_be_last and has_ended is None, is_signalled))
-        has_ended, may_be_last, is_signalled = map(any, zip(*views, strict=True))
-        if is_signalled:  # no time is left, and a resume follows
+        # All processes must act alike, so a flag counts if it is set on any of them.
+        all_flags = self.gather((has_ended, may_be_last, is_signalled))
+        has_ended, may_be_last, is_signalled = (any(flags) for flags in zip(*all_flags, strict=True))
+        if is_signalled:
+            # A stop signal leaves no time to catch up, and the run will be resumed anyway.
             return True
+
         for handle in handles:
             if has_ended:
                 handle.catch_up()
@@ -173,18 +198,19 @@ class GossipHandler(SyncHandler):
                 handle.exchange.preview_catch_up()
         return not has_ended
 
-    def _list_lagging_handles(self) -> list[Gossip]:
+    def _list_streaming_handles(self) -> list[Gossip]:
+        """Return the handles of streamed gossip, whose shared model lags some steps behind the workers."""
         return [handle for handle in self.handles if handle.exchange.lag_steps and not handle.is_suspended]
 
     def average_parameters(self, model: nn.Module) -> None:
         """Give every worker the mean of all workers' values of a model, permanently. Collective."""
-        self._meet()
+        self._catch_up_on_skipped_steps()
         with self.around_mean():
             super().average_parameters(model)
 
     def find_diverged_tensors(self, model: nn.Module, whole: bool = False) -> list[Tensor]:
         """Return a model's tensors that differ between workers, after any skipped steps. Collective."""
-        self._meet()
+        self._catch_up_on_skipped_steps()
         return super().find_diverged_tensors(model, whole)
 
     def gather(self, value: Any) -> list[Any]:
@@ -192,8 +218,9 @@ class GossipHandler(SyncHandler):
         skipped_steps.meet(is_scripts=True)
         return super().gather(value)
 
-    def _meet(self) -> None:
-        if self.handles:  # else the caller sends nothing, and one worker may call it alone
+    def _catch_up_on_skipped_steps(self) -> None:
+        # Without a gossiping optimizer the caller sends nothing, so one worker may be calling it alone.
+        if self.handles:
             skipped_steps.meet()
 
     @property

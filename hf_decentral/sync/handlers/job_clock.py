@@ -23,7 +23,9 @@ from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
 
 OUTSIDE_STEPS = ("evaluation", "checkpoints", "start")
 _RECENT_STEPS = 8
-_FIRST_SAMPLES, _SAMPLE_EVERY = 20, 17  # steps that wait for a GPU; a prime, to miss the script's periods
+# A sampled step waits for the GPU. The period is a prime, so that it does not coincide with the script's.
+_FIRST_SAMPLES = 20
+_SAMPLE_EVERY = 17
 _PAUSE = 4  # passes that take this many times as long as usual have done something else, such as compile
 
 

@@ -29,13 +29,21 @@ _RECENT_STEPS = 8
 
 @dataclass(frozen=True)
 class Machines:
-    """Where the processes of this launch run. It is empty until the run starts."""
+    """Where the processes of this launch run. It is empty until the run starts.
 
-    places: Sequence[Place] = ()  # of each process
-    hosts: Sequence[int] = ()  # of each worker; the setting `hosts` overrides the places
+    Attributes:
+        places: the machine name and node rank of each process.
+        hosts: the host number of each worker. The setting ``hosts`` overrides what ``places`` implies.
+        rank: this process's rank.
+        is_reporter: whether this process prints for the run.
+        token: a random text that keeps this run's keys in the store apart from those of other runs.
+    """
+
+    places: Sequence[Place] = ()
+    hosts: Sequence[int] = ()
     rank: int = 0
-    is_reporter: bool = True  # whether this process prints for the run
-    token: str = ""  # keeps this run's keys in the store apart from those of others
+    is_reporter: bool = True
+    token: str = ""
 
     @property
     def num_hosts(self) -> int:
@@ -55,28 +63,46 @@ class Machines:
 
 @dataclass(frozen=True)
 class StockJob:
-    """How the run's library trains without this package."""
+    """How the run's library trains without this package, as a baseline for the report.
+
+    Attributes:
+        library: the name of the library, such as DDP or FSDP.
+        on_all_machines: the name of its fastest way to train on several machines.
+        most_traffic: the bytes that this way sends between machines, relative to an All-Reduce in 16 bits.
+    """
 
     library: str = "DDP"
-    on_all_machines: str = "DDP with bf16 gradients"  # the name of its fastest way there
-    most_traffic: float = 1.0  # between machines, relative to an All-Reduce in 16 bits
+    on_all_machines: str = "DDP with bf16 gradients"
+    most_traffic: float = 1.0
 
 
 @dataclass
 class Shares:
-    """How the workers share a step's batch. The balancer updates it in each step."""
+    """How the workers share a step's batch. The balancer updates it in each step.
+
+    Attributes:
+        is_balanced: whether faster workers get larger shares.
+        equal_reason: why the shares are equal, although the settings ask for balancing.
+        worker_hosts: the host number of each worker, including those of other launches.
+        by_tokens: whether the shares are counted in tokens, and not in samples.
+        has_fixed_speeds: whether the shares ignore ``equal_share_seconds``.
+        equal_share_seconds: each worker's time for an equal share; None unless speeds are measured.
+        single_pass_workers: the workers whose memory is too small for a second pass in a step.
+        pass_sizes: the size of each of this worker's passes, as a fraction of the global batch's cost.
+        pass_tokens: the padded tokens of this worker's passes in each recent step, if lengths differ.
+        pass_overhead: the fixed cost of one pass, in tokens.
+    """
 
     is_balanced: bool = False
-    equal_reason: str = ""  # why the shares are equal, although the settings ask for balancing
-    worker_hosts: Sequence[int] = ()  # over all launches
+    equal_reason: str = ""
+    worker_hosts: Sequence[int] = ()
     by_tokens: bool = False
-    has_fixed_speeds: bool = False  # whether the shares ignore equal_share_seconds
-    equal_share_seconds: dict[int, float] | None = None  # by worker; None unless speeds are measured
-    single_pass_workers: Sequence[int] = ()  # whose memory holds no second pass
-    pass_sizes: Sequence[float] = ()  # this worker's passes, as parts of the global batch's cost
-    # If samples differ in length: the padded tokens of this worker's passes in each recent step.
+    has_fixed_speeds: bool = False
+    equal_share_seconds: dict[int, float] | None = None
+    single_pass_workers: Sequence[int] = ()
+    pass_sizes: Sequence[float] = ()
     pass_tokens: deque[Sequence[int]] = field(default_factory=lambda: deque(maxlen=_RECENT_STEPS))
-    pass_overhead: float = 0.0  # in tokens
+    pass_overhead: float = 0.0
 
     def list_relative_costs(self) -> list[float]:
         """Return this worker's cost of each recent step as a multiple of their mean, the latest first."""
@@ -95,10 +121,12 @@ class RunState:
         round_trip: the seconds of the longest round trip from the first machine; 0 if it is unknown.
         has_low_latency: whether ``auto`` found the hosts as near as on a local network.
         chosen_formats: the gradient format that was chosen for each model; empty strings until then.
+        optimizer_refs: weak references to the optimizers, since a schedule may change their betas later.
         planned_steps: the run's length, or 0 if it is unknown.
         differences: phrases for how the machines differ, by "script", "data" and "arguments".
         has_other_data: whether all workers know that the machines' data differ, which rules out balancing.
         saves_after_failure: whether a Trainer is ready to write a checkpoint if another machine fails.
+        looks_ahead: whether the backend uses the look-ahead by default in other formats than ``split``.
     """
 
     machines: Machines = Machines()
@@ -111,13 +139,13 @@ class RunState:
     shares: Shares = field(default_factory=Shares)
     has_trainer: bool = False
     optimizer_types: list[type] = field(default_factory=list)
-    optimizer_refs: list[ref[Any]] = field(default_factory=list)  # since a schedule may change their betas
+    optimizer_refs: list[ref[Any]] = field(default_factory=list)
     planned_steps: int = 0
     differences: dict[str, list[str]] = field(default_factory=dict)
     has_other_data: bool = False
     saves_after_failure: bool = False
     stock: StockJob = StockJob()
-    looks_ahead: bool = True  # by default, in other formats than split
+    looks_ahead: bool = True
 
     @property
     def spans_machines(self) -> bool:
@@ -140,23 +168,30 @@ class RunState:
 
     def find_unproven_betas(self) -> tuple[float, ...] | None:
         """Return a group's betas if they rule out the formats below 4 bits; empty if it has none."""
-        optimizers = filter(None, (held() for held in self.optimizer_refs))
-        for group in (group for optimizer in optimizers for group in optimizer.param_groups):
-            betas = tuple(map(float, group.get("betas", ())))
-            # OneCycleLR and CyclicLR move beta1 between these two.
-            limits = [(group[key], *betas[1:]) for key in ("base_momentum", "max_momentum") if key in group]
-            for candidate in (betas, *limits):
-                if not are_betas_tested_below_4_bits(candidate):
-                    return betas and candidate
+        for optimizer_ref in self.optimizer_refs:
+            optimizer = optimizer_ref()
+            if not optimizer:
+                continue
+            for group in optimizer.param_groups:
+                betas = tuple(map(float, group.get("betas", ())))
+                # OneCycleLR and CyclicLR move beta1 between the values of these two keys.
+                limit_keys = [key for key in ("base_momentum", "max_momentum") if key in group]
+                limits = [(group[key], *betas[1:]) for key in limit_keys]
+                for candidate in (betas, *limits):
+                    if not are_betas_tested_below_4_bits(candidate):
+                        return candidate if betas else ()
         return None
 
     def get_run_conditions(self, link_users: float = 1.0, can_use_idle_link: bool = False) -> RunConditions:
-        """Return what the choice of a format needs, if so many senders share the link."""
+        """Return the facts from which a gradient format is chosen, if ``link_users`` share the link."""
         from hf_decentral.sync.allreduce.choice import RunConditions, are_known_optimizers
         from hf_decentral.sync.allreduce.look_ahead import is_adam
 
         betas = self.find_unproven_betas()
-        names = " and ".join(kind.__name__ for kind in self.optimizer_types)
+        names = " and ".join(optimizer_type.__name__ for optimizer_type in self.optimizer_types)
+        description = names
+        if betas:
+            description += f" with betas ({', '.join(f'{beta:g}' for beta in betas)})"
         return RunConditions(
             self.get_link_rate() / link_users,
             self.shares.is_balanced,
@@ -165,11 +200,12 @@ class RunState:
             tuple(self.shares.list_relative_costs()),
             self.planned_steps,
             betas is None and bool(names) and all(map(is_adam, self.optimizer_types)),
-            optimizer=f"{names} with betas ({', '.join(f'{beta:g}' for beta in betas)})" if betas else names,
+            optimizer=description,
         )
 
     def warn_of_equal_shares(self, reason: str) -> None:
         """Record why the workers keep equal shares despite ``balance``, and say it once."""
         if not self.shares.equal_reason and self.machines.is_reporter:
             logger.warning("balance: all workers keep equal shares, because %s.", reason)
-        self.shares.equal_reason = self.shares.equal_reason or reason
+        if not self.shares.equal_reason:
+            self.shares.equal_reason = reason

@@ -108,16 +108,16 @@ class StepStatistics:
         """Reset the step count, times and traffic to zero."""
         self._totals = TrainingTotals()
         self._ddp_bytes = 0.0
-        self._stepping = False
+        self._is_step_unrecorded = False
         self._first_optimizer_id = 0
         self._trial_totals: TrainingTotals | None = None
-        self._last: tuple[float, TrafficCounters] | None = None
-        self._computing: deque[float] = deque(maxlen=_RECENT_STEPS)
+        self._last_reading: tuple[float, TrafficCounters] | None = None
+        self._recent_compute_seconds: deque[float] = deque(maxlen=_RECENT_STEPS)
         self.tokens = TokenTotals()
         self.rows: deque[dict[int, int]] = deque(maxlen=_RECENT_STEPS)
 
     def end_trial(self) -> None:
-        """Drop the steps that only measured, but keep their totals for a run that ends with them."""
+        """Restart after the trial steps of ``auto``, but keep their totals for a run that ends with them."""
         totals = self.get_totals()
         self.reset()
         self._trial_totals = totals if totals.steps > 1 else None
@@ -131,58 +131,76 @@ class StepStatistics:
         Args:
             read_counters: a bound method that returns the traffic so far; it is held weakly.
         """
-        reader = weakref.WeakMethod(read_counters)
+        read_counters_ref = weakref.WeakMethod(read_counters)
 
         @_disable_dynamo
         def before_step(*_: Any) -> None:
-            self._stepping = self.remote is not None
+            self._is_step_unrecorded = self.remote is not None
 
         @_disable_dynamo
         def after_step(optimizer: Optimizer, *_: Any) -> None:
-            if self._stepping and (alive := reader()):  # only once if step() calls that of a base class
-                self._stepping = False
-                counters = alive()
-                if counters.waited_seconds is not None:
-                    waited = counters.waited_seconds + script_collectives.seconds
-                    counters = counters._replace(waited_seconds=waited)
-                sizes = [shard.nbytes for shard in get_trainable_shards(optimizer)]
-                self._ddp_bytes += self.passes * counters.ddp_share * sum(sizes)
-                self._first_optimizer_id = self._first_optimizer_id or id(optimizer)
-                if self._first_optimizer_id == id(optimizer):
-                    self._record_step_statistics(time.perf_counter(), counters)
-                    self.on_step()
+            # The hooks run twice if step() calls that of a base class, but the step must count once.
+            if not self._is_step_unrecorded:
+                return
+            read_live_counters = read_counters_ref()
+            if read_live_counters:
+                self._is_step_unrecorded = False
+                self._record_optimizer_step(optimizer, read_live_counters())
 
-        laps = self._time_optimizer(optimizer)
+        timing_hooks = self._register_timing_hooks(optimizer)
         return [
-            *laps,
+            *timing_hooks,
             optimizer.register_step_pre_hook(before_step),
             optimizer.register_step_post_hook(after_step),
         ]
 
-    def _time_optimizer(self, optimizer: Any) -> list[RemovableHandle]:
+    def _register_timing_hooks(self, optimizer: Any) -> list[RemovableHandle]:
         """Time an optimizer's step apart from the hooks that it has so far, in which gossip averages."""
 
-        def end_lap(part: str) -> Callable[..., None]:
-            return _disable_dynamo(lambda *_: self.clock.end_lap(part) if self.clock else None)
+        def make_lap_hook(part: str) -> Callable[..., None]:
+            @_disable_dynamo
+            def end_lap(*_: Any) -> None:
+                if self.clock:
+                    self.clock.end_lap(part)
 
-        # The first lap belongs to its context: DeepSpeed steps inside the last backward call.
-        before = [optimizer.register_step_pre_hook(end_lap(part)) for part in ("", "exchange")]
-        after = [optimizer.register_step_post_hook(end_lap(part)) for part in ("optimizer", "exchange")]
-        optimizer._optimizer_step_pre_hooks.move_to_end(before[0].id, last=False)
-        optimizer._optimizer_step_post_hooks.move_to_end(after[0].id, last=False)
-        return before + after
+            return end_lap
 
-    def _record_step_statistics(self, now: float, counters: TrafficCounters) -> None:
-        last = self._last
-        self._last = (now, counters)
+        # The time before the step gets no name, so that it counts as part of whatever surrounds the step.
+        # DeepSpeed, for example, steps inside the last backward call.
+        first_pre_hook = optimizer.register_step_pre_hook(make_lap_hook(""))
+        last_pre_hook = optimizer.register_step_pre_hook(make_lap_hook("exchange"))
+        first_post_hook = optimizer.register_step_post_hook(make_lap_hook("optimizer"))
+        last_post_hook = optimizer.register_step_post_hook(make_lap_hook("exchange"))
+        optimizer._optimizer_step_pre_hooks.move_to_end(first_pre_hook.id, last=False)
+        optimizer._optimizer_step_post_hooks.move_to_end(first_post_hook.id, last=False)
+        return [first_pre_hook, last_pre_hook, first_post_hook, last_post_hook]
+
+    def _record_optimizer_step(self, optimizer: Optimizer, counters: TrafficCounters) -> None:
+        """Count the bytes that DDP would send for this optimizer. The first optimizer also ends a step."""
+        if counters.waited_seconds is not None:
+            waited_seconds = counters.waited_seconds + script_collectives.seconds
+            counters = counters._replace(waited_seconds=waited_seconds)
+        shard_bytes = [shard.nbytes for shard in get_trainable_shards(optimizer)]
+        self._ddp_bytes += self.passes * counters.ddp_share * sum(shard_bytes)
+
+        if not self._first_optimizer_id:
+            self._first_optimizer_id = id(optimizer)
+        if self._first_optimizer_id == id(optimizer):
+            self._add_step_to_totals(time.perf_counter(), counters)
+            self.on_step()
+
+    def _add_step_to_totals(self, now: float, counters: TrafficCounters) -> None:
+        previous_reading = self._last_reading
+        self._last_reading = (now, counters)
         ddp_bytes = self._ddp_bytes
         self._ddp_bytes = 0.0
         totals = self._totals
         totals.steps += 1
-        if last is None:
+        if previous_reading is None:
             return
-        seconds = now - last[0]
-        before = last[1]
+
+        previous_time, before = previous_reading
+        seconds = now - previous_time
         totals.seconds += seconds
         totals.sent_bytes += counters.sent_bytes - before.sent_bytes
         totals.averaged_bytes += counters.averaged_bytes - before.averaged_bytes
@@ -193,7 +211,7 @@ class StepStatistics:
         else:
             waited = counters.waited_seconds - before.waited_seconds
             totals.waited_seconds += waited
-            self._computing.append(max(0.0, seconds - waited))
+            self._recent_compute_seconds.append(max(0.0, seconds - waited))
 
     def get_steps(self) -> int:
         """Return the number of steps since the last :meth:`reset`."""
@@ -201,7 +219,10 @@ class StepStatistics:
 
     def get_totals(self) -> TrainingTotals:
         """Return the steps, seconds and bytes accumulated since the last :meth:`reset`."""
-        self._totals.compute_seconds = statistics.median(self._computing) if self._computing else 0.0
-        totals = self._trial_totals if self._trial_totals and self._totals.steps < 2 else self._totals
+        recent_seconds = self._recent_compute_seconds
+        self._totals.compute_seconds = statistics.median(recent_seconds) if recent_seconds else 0.0
+        totals = self._totals
+        if self._trial_totals and totals.steps < 2:
+            totals = self._trial_totals
         totals.transfer_bytes, totals.transfer_seconds = astuple(transfer_totals)
         return totals

@@ -7,20 +7,24 @@ class TokenTotals:
     """Compares what the workers have computed with the script's own micro-batches.
 
     Attributes:
-        steps: those with samples of unequal length.
+        steps: the number of steps with samples of unequal length.
         latest: the padded tokens of the script's micro-batches in the latest of them.
     """
 
     def __init__(self) -> None:
-        self.steps = self.latest = 0
-        self._stock_tokens = self._stock_passes = self._tokens = self._passes = 0
+        self.steps = 0
+        self.latest = 0
+        self._stock_tokens = 0
+        self._stock_passes = 0
+        self._tokens = 0
+        self._passes = 0
         self._overhead = 0.0
 
     def add_step(
         self, stock_tokens: int, stock_passes: int, tokens: int, passes: int, overhead: float
     ) -> None:
         """Record a step, given this worker's overhead of a pass in tokens."""
-        self.steps = self.steps + 1
+        self.steps += 1
         self.latest = stock_tokens
         self._overhead = overhead
         self._stock_tokens += stock_tokens
@@ -36,5 +40,8 @@ class TokenTotals:
     @property
     def saved_time_share(self) -> float:
         """The part of one worker's time for the script's passes that the run's passes would save it."""
-        stock = self._stock_tokens + self._overhead * self._stock_passes
-        return max(0.0, 1 - (self._tokens + self._overhead * self._passes) / stock) if self.steps else 0.0
+        if not self.steps:
+            return 0.0
+        stock_cost = self._stock_tokens + self._overhead * self._stock_passes
+        actual_cost = self._tokens + self._overhead * self._passes
+        return max(0.0, 1 - actual_cost / stock_cost)

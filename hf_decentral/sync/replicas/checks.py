@@ -44,10 +44,11 @@ def check_parameters(
         if torch.nn.parameter.is_lazy(p) or p.device.type == "meta":
             advice = "run one forward pass, or load the weights, before decentralize()"
             raise _make_unsupported_parameter_error(get_name(p), "not initialized yet", advice)
-        own = to_local(p).data
-        if p.layout != torch.strided or type(own) is not Tensor:
-            kind = str(p.layout) if p.layout != torch.strided else f"a {type(own).__name__}"
-            raise _make_unsupported_parameter_error(get_name(p), kind, "decentralize plain parameters only")
+        local_type = type(to_local(p).data)
+        if p.layout != torch.strided or local_type is not Tensor:
+            problem = str(p.layout) if p.layout != torch.strided else f"a {local_type.__name__}"
+            advice = "decentralize plain parameters only"
+            raise _make_unsupported_parameter_error(get_name(p), problem, advice)
         if stacked_workers and (p.dim() == 0 or p.shape[0] != stacked_workers):
             raise ParameterError(
                 f"{get_name(p)} has shape {list(p.shape)}",
@@ -73,22 +74,28 @@ def _check_sharded_within_worker(p: Tensor, get_name: Describe, shard_group: Seq
 
 
 def _check_no_partial_overlap(params: Sequence[tuple[Tensor, str]]) -> None:
-    spans: dict[tuple[int, int], tuple[Tensor, str]] = {}
+    """Check that any two of these named parameters share either all of their memory or none."""
+    param_by_address_range: dict[tuple[int, int], tuple[Tensor, str]] = {}
     for p, name in params:
-        if p.numel():
-            first, other = spans.setdefault((p.data_ptr(), p.data_ptr() + _count_spanned_bytes(p)), (p, name))
-            if (first.shape, first.stride(), first.dtype) != (p.shape, p.stride(), p.dtype):
-                raise _make_memory_overlap_error(other, name)  # a transposed view of the other
-    ordered = sorted(spans)
-    for before, after in pairwise(ordered):
-        if after[0] < before[1]:
-            raise _make_memory_overlap_error(spans[before][1], spans[after][1])
+        if not p.numel():
+            continue
+        address_range = (p.data_ptr(), p.data_ptr() + _count_spanned_bytes(p))
+        first, first_name = param_by_address_range.setdefault(address_range, (p, name))
+        # The same memory in another layout, such as a transposed view, is not a tied weight.
+        if (first.shape, first.stride(), first.dtype) != (p.shape, p.stride(), p.dtype):
+            raise _make_memory_overlap_error(first_name, name)
+
+    for lower, upper in pairwise(sorted(param_by_address_range)):
+        if upper[0] < lower[1]:
+            _, lower_name = param_by_address_range[lower]
+            _, upper_name = param_by_address_range[upper]
+            raise _make_memory_overlap_error(lower_name, upper_name)
 
 
 def _count_spanned_bytes(p: Tensor) -> int:
     """Return the size in bytes of the memory range that a tensor spans, including gaps between strides."""
-    last = sum((n - 1) * stride for n, stride in zip(p.shape, p.stride(), strict=True))
-    return (last + 1) * p.element_size()
+    last_offset = sum((size - 1) * stride for size, stride in zip(p.shape, p.stride(), strict=True))
+    return (last_offset + 1) * p.element_size()
 
 
 def _make_unsupported_parameter_error(name: str, problem: str, advice: str) -> ParameterError:
@@ -128,17 +135,16 @@ def check_sharded_model(
             "expected the model too: after an evaluation FSDP2 would otherwise keep stale gathered weights",
             "call decentralize(optimizer, model=model, mesh=...)",
         )
-    present = {id(p) for p in model.parameters()}
-    if not all(id(p) in present for p in trained_params):
+    model_param_ids = {id(p) for p in model.parameters()}
+    if not all(id(p) in model_param_ids for p in trained_params):
         raise ParameterError(
             "the optimizer trains parameters that are not the model's",
             "expected those that the model has now: fully_shard() and parallelize_module() give it new ones",
             "shard the model first, then make the optimizer of model.parameters(), then call decentralize()",
         )
     for name, module in model.named_modules():
-        if getattr(module, "sparse", False) is True and any(
-            map(is_dtensor, module.parameters(recurse=False))
-        ):
+        is_sparse = getattr(module, "sparse", False) is True
+        if is_sparse and any(is_dtensor(p) for p in module.parameters(recurse=False)):
             raise ParameterError(
                 f"the layer {name!r} is sharded and has sparse gradients",
                 "expected dense ones, since FSDP2 cannot reduce others",

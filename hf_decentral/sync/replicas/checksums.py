@@ -8,7 +8,8 @@ from torch import Tensor, nn
 
 from hf_decentral.sync.transport.link.chunks import split_into_views
 
-_CHUNK_BYTES = 1 << 20  # the most that is copied from a GPU at once
+# At most so many bytes are copied from a GPU at once.
+_CHUNK_BYTES = 1 << 20
 _NUMPY_DTYPES = frozenset(
     (
         torch.bool,
@@ -28,7 +29,8 @@ def compute_tensor_checksum(tensor: Tensor) -> int:
 
     Of a DTensor it covers the local shard. It detects accidents, not forgery.
     """
-    if _is_contiguous_array(tensor):  # for a data set's small tensors, the views below cost more than hashing
+    # This shortcut matters for a data set's small tensors, where the views below cost more than the hash.
+    if _is_readable_by_numpy(tensor):
         return xxhash.xxh3_64_intdigest(tensor.numpy(force=True).data) >> 1
     checksum = xxhash.xxh3_64()
     for plain in list_plain_tensors(tensor):
@@ -38,7 +40,7 @@ def compute_tensor_checksum(tensor: Tensor) -> int:
     return checksum.intdigest() >> 1
 
 
-def _is_contiguous_array(tensor: Tensor) -> bool:
+def _is_readable_by_numpy(tensor: Tensor) -> bool:
     """Return whether NumPy can read a tensor's values from its memory, in their order."""
     is_ordinary = type(tensor) in (Tensor, nn.Parameter) and tensor.layout is torch.strided
     return is_ordinary and tensor.is_cpu and tensor.dtype in _NUMPY_DTYPES and tensor.is_contiguous()
@@ -46,7 +48,8 @@ def _is_contiguous_array(tensor: Tensor) -> bool:
 
 def list_plain_tensors(tensor: Tensor) -> list[Tensor]:
     """Return the dense tensors that hold the data of a tensor, which may be sharded, quantized or sparse."""
-    if hasattr(tensor, "__tensor_flatten__"):  # DTensor, and the weights of torchao and quanto
+    # DTensors and the weights of torchao and quanto wrap other tensors.
+    if hasattr(tensor, "__tensor_flatten__"):
         inner = (getattr(tensor, name) for name in tensor.__tensor_flatten__()[0])
         return [plain for part in inner if isinstance(part, Tensor) for plain in list_plain_tensors(part)]
     with torch._C.DisableTorchFunctionSubclass():  # bitsandbytes would wrap every view again

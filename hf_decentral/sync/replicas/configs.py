@@ -47,7 +47,10 @@ _LOCAL_TEXT = re.compile(
     re.IGNORECASE,
 )
 _HIDDEN = "..."  # stands for a value that is left out, and equals any other
-_MAX_DEPTH, _MAX_SENT, _MAX_SHOWN = 6, 4000, 100  # the last two in characters
+_MAX_DEPTH = 6
+# These two limits count characters.
+_MAX_SENT = 4000
+_MAX_SHOWN = 100
 
 
 class Difference(NamedTuple):
@@ -66,7 +69,8 @@ def find_configs(model: nn.Module) -> list[Any]:
         for name in ("config", "peft_config", "_peft_config"):  # the last: prompt learning
             held = own.get(name, {})
             by_adapter = isinstance(held, Mapping) and not hasattr(held, "to_dict")
-            for config in held.values() if by_adapter else [held]:
+            candidates = held.values() if by_adapter else [held]
+            for config in candidates:
                 if hasattr(config, "to_dict"):
                     configs[id(config)] = config
     return list(configs.values())
@@ -191,7 +195,10 @@ def _show(first: str, other: str) -> tuple[str, str]:
     end = start + _MAX_SHOWN
 
     def cut(text: str) -> str:
-        part = "..." * bool(start) + text[start:end] + "..." * (len(text) > end)
-        return "unset" if text == "null" else part
+        if text == "null":
+            return "unset"
+        prefix = "..." if start else ""
+        suffix = "..." if len(text) > end else ""
+        return prefix + text[start:end] + suffix
 
     return cut(first), cut(other)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Sequence
 from hashlib import sha256
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from torch import Tensor
 
@@ -25,6 +25,9 @@ from hf_decentral.sync.transport.processes import gather_from_all_processes
 
 T = TypeVar("T")
 SettingRows = tuple[tuple[str, str], ...]
+"""The name and value of each setting that workers compare."""
+# A process reports its settings, and the text of its error if it has one.
+_Report = tuple[SettingRows, str | None]
 
 
 def describe_parameters(params: Sequence[Tensor], get_name: Callable[[Tensor], str]) -> SettingRows:
@@ -41,11 +44,11 @@ def describe_parameters(params: Sequence[Tensor], get_name: Callable[[Tensor], s
 def broadcast_from_first_worker(transport: Transport, tensors: Sequence[Tensor]) -> None:
     """Overwrite the given tensors on every worker with worker 0's values. Collective."""
     for tensor in tensors:
-        rows = view_with_worker_axis(tensor, transport)
-        dense = rows.contiguous()
-        transport.broadcast_(dense)
-        if dense is not rows:
-            rows.copy_(dense)
+        view = view_with_worker_axis(tensor, transport)
+        contiguous = view.contiguous()
+        transport.broadcast_(contiguous)
+        if contiguous is not view:
+            view.copy_(contiguous)
 
 
 def check_worker_settings_match(
@@ -61,46 +64,63 @@ def check_worker_settings_match(
         MismatchError: the workers disagree, or another one has a problem.
         Exception: ``error``, if this worker has one.
     """
-    # Equal digests, the usual case, spare sending the description of every parameter to every worker.
+    # Usually all digests are equal, and then no worker has to send its description of every parameter.
     digest = sha256(ascii(settings).encode()).hexdigest()[:16] if error is None else None
-    if all(other and other == digest for other in gather_from_all_processes(transport, digest)):
+    digests = gather_from_all_processes(transport, digest)
+    if digest is not None and all(other == digest for other in digests):
         return
-    problem = None if error is None else str(error) or type(error).__name__
-    reports: list[tuple[SettingRows, str | None]] = transport.gather(
-        _merge_shard_settings_and_errors(transport.gather_in_shard_group((settings, problem)))
-    )
-    same_node = [k for k, name in enumerate(transport.gather(get_output_id())) if name == get_output_id()]
+
+    error_text = None
+    if error is not None:
+        error_text = str(error) or type(error).__name__
+    shard_reports = transport.gather_in_shard_group((settings, error_text))
+    reports: list[_Report] = transport.gather(_merge_shard_settings_and_errors(shard_reports))
+    # Of the workers that print to the same output, only one shows the full message.
+    output_ids = transport.gather(get_output_id())
+    same_output = [worker for worker, output_id in enumerate(output_ids) if output_id == get_output_id()]
     if error is not None:
         raise error
-    problems = {k: text for k, (_, text) in enumerate(reports) if text is not None}
-    if problems:
-        failed = MismatchError(
-            f"another worker could not begin ({join_worker_messages(problems)})",
-            "all workers begin together",
-            "fix that worker's error and start again",
-        )
-        failed.is_consequence = True
-        reporter = min(problems.keys() & same_node or same_node)
-        if reporter in problems or reporter != transport.local[0]:
-            shorten_duplicate_error(reporter, failed)
-        raise failed
-    disagreement = _find_settings_mismatch([rows for rows, _ in reports])
-    if disagreement is not None:
-        if transport.local[0] != same_node[0]:
-            shorten_duplicate_error(same_node[0], disagreement)
-        raise disagreement
+
+    error_texts = {worker: text for worker, (_, text) in enumerate(reports) if text is not None}
+    if error_texts:
+        raise _make_other_worker_failed_error(error_texts, same_output, transport.local[0])
+
+    mismatch = _find_settings_mismatch([rows for rows, _ in reports])
+    if mismatch is not None:
+        if transport.local[0] != same_output[0]:
+            shorten_duplicate_error(same_output[0], mismatch)
+        raise mismatch
 
 
-def _merge_shard_settings_and_errors(
-    processes: list[tuple[SettingRows, str | None]],
-) -> tuple[SettingRows, str | None]:
+def _make_other_worker_failed_error(
+    error_texts: dict[int, str], same_output: list[int], this_worker: int
+) -> MismatchError:
+    """Return the error of a healthy worker. It is short if another in ``same_output`` prints the cause."""
+    error = MismatchError(
+        f"another worker could not begin ({join_worker_messages(error_texts)})",
+        "all workers begin together",
+        "fix that worker's error and start again",
+    )
+    error.is_consequence = True
+    failed_on_same_output = error_texts.keys() & same_output
+    reporter = min(failed_on_same_output or same_output)
+    if reporter in error_texts or reporter != this_worker:
+        shorten_duplicate_error(reporter, error)
+    return error
+
+
+def _merge_shard_settings_and_errors(reports: list[_Report]) -> _Report:
     """Merge the ``(settings, error text)`` reports of the processes of one sharded worker into a single
     report; differing settings count as an error.
     """
-    disagreement = _find_settings_mismatch([rows for rows, _ in processes])
-    problems = [text for _, text in processes if text is not None]
-    own = str(disagreement).replace("worker", "process") if disagreement is not None else None
-    return processes[0][0], problems[0] if problems else own
+    first_settings = reports[0][0]
+    for _, error_text in reports:
+        if error_text is not None:
+            return first_settings, error_text
+    mismatch = _find_settings_mismatch([rows for rows, _ in reports])
+    if mismatch is not None:
+        return first_settings, str(mismatch).replace("worker", "process")
+    return first_settings, None
 
 
 def build_and_check_ranks_agree(
@@ -117,7 +137,8 @@ def build_and_check_ranks_agree(
     """
     try:
         value = build_fn()
-    except Exception as error:  # whatever it is, the others must not wait for this worker
+    except Exception as error:
+        # Whatever the error is, the other workers must learn of it, or they would wait for this one.
         check_worker_settings_match(transport, (), error)
         raise
     check_worker_settings_match(transport, list_settings(value))
@@ -126,21 +147,24 @@ def build_and_check_ranks_agree(
 
 def _find_settings_mismatch(settings: list[SettingRows]) -> MismatchError | None:
     """Return the error for the first setting that differs between workers, or None."""
-    first_difference: Any = next((rows for rows in zip(*settings, strict=False) if len(set(rows)) > 1), None)
-    if first_difference is None:
-        return None
-    (subject, majority), _ = Counter(first_difference).most_common(1)[0]
-    others = {
-        k: value if what == subject else f"{what}: {value}"
-        for k, (what, value) in enumerate(first_difference)
-        if (what, value) != (subject, majority)
-    }
-    return worker_mismatch_error(subject, majority, others)
+    for row_of_each_worker in zip(*settings, strict=False):
+        if len(set(row_of_each_worker)) == 1:
+            continue
+        (subject, majority_value), _ = Counter(row_of_each_worker).most_common(1)[0]
+        other_values = {}
+        for worker, (name, value) in enumerate(row_of_each_worker):
+            if name != subject:
+                other_values[worker] = f"{name}: {value}"
+            elif value != majority_value:
+                other_values[worker] = value
+        return worker_mismatch_error(subject, majority_value, other_values)
+    return None
 
 
 def check_same_on_all_workers(subject: str, values: Sequence[str]) -> None:
     """Raise a :class:`MismatchError` about ``subject`` unless ``values``, one from each worker, are all
     equal.
     """
-    if (mismatch := _find_settings_mismatch([((subject, value),) for value in values])) is not None:
+    mismatch = _find_settings_mismatch([((subject, value),) for value in values])
+    if mismatch is not None:
         raise mismatch

@@ -28,9 +28,10 @@ from hf_decentral.utils.launched import read_launch_info
 logger = logging.getLogger(__name__)
 Gather = Callable[[Any], list[Any]]
 Broadcast = Callable[[Tensor], object]
-MESSAGE_BYTES = 1 << 23  # the deadline applies to each message, so a slow link is not taken for a lost worker
-_NOTICED_SECONDS = 5.0
-# PEFT freezes these too, though they may be fresh: inactive adapters, and the unused original of a new head.
+# The deadline applies to each message, so small ones keep a slow link from looking like a lost worker.
+MESSAGE_BYTES = 1 << 23
+_LONG_TRANSFER_SECONDS = 5.0
+# PEFT freezes inactive adapters and the unused original of a new head too, but these may be freshly drawn.
 _NOT_BASE_WEIGHTS = ("lora_", "original_module.", "modules_to_save.")
 
 
@@ -43,9 +44,14 @@ def synchronize_over_transport(
     tensors: Mapping[str, Tensor], transport: Transport, model: nn.Module | None
 ) -> None:
     """Give all workers of a transport the first one's tensors. Collective."""
+
+    def broadcast(message: Tensor) -> None:
+        # A transport expects a leading axis for the workers of this process.
+        transport.broadcast_(message[None])
+
     if len(transport.local) < transport.workers:
         tensors = add_scales(tensors, model)
-        _synchronize(tensors, transport.local[0], transport.gather, lambda t: transport.broadcast_(t[None]))
+        _broadcast_differing_tensors(tensors, transport.local[0], transport.gather, broadcast)
 
 
 def synchronize_over_group(
@@ -56,27 +62,30 @@ def synchronize_over_group(
     device = next((t.device_mesh.device_type for t in tensors.values() if is_dtensor(t)), None)
 
     def broadcast(message: Tensor) -> None:
-        rings.broadcast_(staged := message.to(device), group)
+        staged = message.to(device)
+        rings.broadcast_(staged, group)
         message.copy_(staged)
 
     if dist.get_world_size(group) > 1:
         tensors = add_scales(tensors, model)
-        _synchronize(tensors, dist.get_rank(group), partial(messages.gather, group=group), broadcast)
+        _broadcast_differing_tensors(
+            tensors, dist.get_rank(group), partial(messages.gather, group=group), broadcast
+        )
 
 
 @contextmanager
 def replace_ddp_broadcast() -> Iterator[None]:
     """Make DDP's constructor send only the tensors that differ, inside this context.
 
-    ``init_sync=False`` would also drop its check of shapes, and its rules for what stays a rank's own.
+    ``init_sync=False`` would also drop its check of shapes, and its rules for which tensors stay local.
     """
-    ddp = vars(torch.nn.parallel.distributed)
-    original = ddp["_sync_module_states"]
-    ddp["_sync_module_states"] = _synchronize_ddp_module
+    ddp_globals = vars(torch.nn.parallel.distributed)
+    original = ddp_globals["_sync_module_states"]
+    ddp_globals["_sync_module_states"] = _synchronize_ddp_module
     try:
         yield
     finally:
-        ddp["_sync_module_states"] = original
+        ddp_globals["_sync_module_states"] = original
 
 
 def _synchronize_ddp_module(
@@ -92,33 +101,44 @@ def _synchronize_ddp_module(
 
 
 @torch.no_grad()
-def _synchronize(tensors: Mapping[str, Tensor], worker: int, gather: Gather, broadcast: Broadcast) -> None:
+def _broadcast_differing_tensors(
+    tensors: Mapping[str, Tensor], worker: int, gather: Gather, broadcast: Broadcast
+) -> None:
+    """Overwrite the tensors whose checksums differ from the first worker's. Collective."""
+    is_sender = worker == 0
     checksums = [compute_tensor_checksum(tensor) for tensor in tensors.values()]
-    names, receivers = compare_checksums(tensors, checksums, gather, warns=worker == 0)
+    names, receivers = compare_checksums(tensors, checksums, gather, warns=is_sender)
     if not names:
         return
-    plain = [part for name in names for part in list_plain_tensors(tensors[name])]
-    size = sum(part.nbytes for part in plain)
-    if worker == 0:
-        advise_seeding(names, size)
-    device = next((part.device for part in plain if not part.is_cpu), "cpu")
-    room = min(MESSAGE_BYTES, size + ALIGNMENT * len(plain))
-    buffer = torch.zeros(1, room, dtype=torch.uint8, device=device)
-    with TransferProgress(f"sending weights to {receivers}", size, shown=worker == 0) as progress:
-        for message, chunk in assign_chunks_to_buffers(plain, buffer):
-            for part, place in () if worker else chunk:
-                place.copy_(part)
+
+    plain_tensors = [plain for name in names for plain in list_plain_tensors(tensors[name])]
+    total_bytes = sum(plain.nbytes for plain in plain_tensors)
+    if is_sender:
+        advise_seeding(names, total_bytes)
+
+    device = next((plain.device for plain in plain_tensors if not plain.is_cpu), "cpu")
+    buffer_bytes = min(MESSAGE_BYTES, total_bytes + ALIGNMENT * len(plain_tensors))
+    buffer = torch.zeros(1, buffer_bytes, dtype=torch.uint8, device=device)
+    with TransferProgress(f"sending weights to {receivers}", total_bytes, shown=is_sender) as progress:
+        for message, views in assign_chunks_to_buffers(plain_tensors, buffer):
+            if is_sender:
+                for tensor_view, message_view in views:
+                    message_view.copy_(tensor_view)
             broadcast(message)
-            for part, place in chunk if worker else ():
-                part.copy_(place)
+            if not is_sender:
+                for tensor_view, message_view in views:
+                    tensor_view.copy_(message_view)
             wait_for_device(message)
-            progress.advance(sum(part.nbytes for part, _ in chunk))
+            progress.advance(sum(tensor_view.nbytes for tensor_view, _ in views))
 
 
 def advise_seeding(names: Sequence[str], nbytes: int) -> None:
     """Say how to avoid a long transfer of a new LoRA adapter, given the names of the tensors that differ."""
-    rate = read_launch_info().link
-    if rate and (seconds := 8 * nbytes / rate) > _NOTICED_SECONDS and all("lora_" in name for name in names):
+    bits_per_second = read_launch_info().link
+    if not bits_per_second:
+        return
+    seconds = 8 * nbytes / bits_per_second
+    if seconds > _LONG_TRANSFER_SECONDS and all("lora_" in name for name in names):
         logger.warning(
             "The machines have drawn different weights for the adapter, and sending the first one's takes "
             "about %.0f s. To skip that, call set_seed() before you create the adapter.",
@@ -147,29 +167,43 @@ def compare_checksums(
     shapes = {"the number of parameters and buffers": str(len(tensors))}
     shapes |= {f"the shape of {name!r}": _describe_shape(tensor) for name, tensor in tensors.items()}
     digest = xxhash.xxh3_64_intdigest(repr(list(shapes.values())).encode())
-    machines, digests, every = zip(*gather((get_machine(), digest, checksums)), strict=True)
+    reports = gather((get_machine(), digest, checksums))
+    machines, digests, checksums_by_worker = zip(*reports, strict=True)
     if len(set(digests)) > 1:
-        for subject, *values in zip(shapes, *gather(list(shapes.values())), strict=False):
+        shapes_by_worker = gather(list(shapes.values()))
+        for subject, *values in zip(shapes, *shapes_by_worker, strict=False):
             check_same_on_all_workers(subject, values)
-    different = {name: sums for name, *sums in zip(tensors, *every, strict=True) if len(set(sums)) > 1}
+
+    different = {}
+    for name, *tensor_checksums in zip(tensors, *checksums_by_worker, strict=True):
+        if len(set(tensor_checksums)) > 1:
+            different[name] = tensor_checksums
     if not different:
         return [], ""
     if warns:
-        _warn_of_other_base_weights(tensors, different, machines)
+        _warn_if_base_weights_differ(tensors, different, machines)
     return list(different), _name_differing_workers(different.values(), machines)
 
 
 def _describe_shape(tensor: Tensor) -> str:
     shape = f"{list(tensor.shape)} of {tensor.dtype}"
-    if kind := getattr(tensor, "quant_type", None):  # bitsandbytes' nf4 and fp4 read a code differently
-        shape += f" in {kind}"
-    if tensor.layout != torch.strided or tensor.is_quantized:  # these cannot be overwritten piece by piece
+    # The nf4 and fp4 formats of bitsandbytes read the same bytes as different values.
+    quant_type = getattr(tensor, "quant_type", None)
+    if quant_type:
+        shape += f" in {quant_type}"
+    # Sparse and quantized tensors cannot be overwritten in chunks, so they must be equal already.
+    if tensor.layout != torch.strided or tensor.is_quantized:
         return f"{shape} with the checksum {compute_tensor_checksum(tensor)}"
-    return shape + " on the meta device" * tensor.is_meta
+    return f"{shape} on the meta device" if tensor.is_meta else shape
 
 
 def _name_differing_workers(checksums: Iterable[Sequence[int]], machines: Sequence[Place]) -> str:
-    return name_ranks({k for sums in checksums for k, own in enumerate(sums) if own != sums[0]}, machines)
+    differing_workers = set()
+    for tensor_checksums in checksums:
+        for worker, checksum in enumerate(tensor_checksums):
+            if checksum != tensor_checksums[0]:
+                differing_workers.add(worker)
+    return name_ranks(differing_workers, machines)
 
 
 def list_base_weights(tensors: Mapping[str, Tensor]) -> list[str]:
@@ -178,18 +212,25 @@ def list_base_weights(tensors: Mapping[str, Tensor]) -> list[str]:
     return [name for name in frozen if not any(part in name for part in _NOT_BASE_WEIGHTS)]
 
 
-def _warn_of_other_base_weights(
+def _warn_if_base_weights_differ(
     tensors: Mapping[str, Tensor], different: Mapping[str, Sequence[int]], machines: Sequence[Place]
 ) -> None:
-    base = list_base_weights(tensors)
-    loaded = [name for name in base if name in different and None not in different[name]]
+    base_names = list_base_weights(tensors)
+    loaded_names = [name for name in base_names if name in different and None not in different[name]]
     # What differs even between the workers of one machine was drawn at random, not read from its files.
-    other = [n for n in loaded if len(set(zip(machines, different[n], strict=True))) == len(set(machines))]
-    if other:
+    names_from_other_files = [
+        name
+        for name in loaded_names
+        if len(set(zip(machines, different[name], strict=True))) == len(set(machines))
+    ]
+    if names_from_other_files:
+        first_machine_ranks = [rank for rank, machine in enumerate(machines) if machine == machines[0]]
         logger.warning(
             "The frozen weights on %s differ from those on %s, and are replaced by them (%d of %d tensors, "
             "such as %r). Load the same revision of the model on all machines, and call set_seed() before.",
-            _name_differing_workers((different[name] for name in other), machines),
-            name_ranks((k for k, machine in enumerate(machines) if machine == machines[0]), machines),
-            *(len(other), len(base), other[0]),
+            _name_differing_workers((different[name] for name in names_from_other_files), machines),
+            name_ranks(first_machine_ranks, machines),
+            len(names_from_other_files),
+            len(base_names),
+            names_from_other_files[0],
         )

@@ -9,8 +9,10 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 # The marks are attributes of the tensor, so that no lookup table is needed.
-RULE_MARK = "_hf_decentral_rule"  # the number of the tensor's rule; negative if that rule never averages
-IGNORED_MARK = "_hf_decentral_ignored"  # the model tells DDP to ignore the tensor
+RULE_MARK = "_hf_decentral_rule"
+"""The attribute with the number of a tensor's rule, which is negative if that rule never averages."""
+IGNORED_MARK = "_hf_decentral_ignored"
+"""The attribute that is True if the model tells DDP to ignore the tensor."""
 
 
 def is_worker_local(tensor: Tensor) -> bool:
@@ -19,5 +21,6 @@ def is_worker_local(tensor: Tensor) -> bool:
 
 
 def drop_worker_local(tensors: Iterable[Tensor]) -> list[Tensor]:
-    """Return the tensors that are averaged. A step asks for all its parameters, so none may cost a call."""
+    """Return those of the tensors that are averaged between workers."""
+    # This runs for all parameters in every step, so it calls no helper for each of them.
     return [t for t in tensors if getattr(t, RULE_MARK, 0) >= 0 and not getattr(t, IGNORED_MARK, False)]

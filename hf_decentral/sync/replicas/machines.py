@@ -11,8 +11,9 @@ from hf_decentral.utils.launched import read_launch_info
 def get_machine() -> Place:
     """Return this machine's name (the launcher's for it, or else the host name) and node rank."""
     info = read_launch_info()
-    (hostname, node) = get_hostname_and_node_rank()
-    return info.names[info.machine] if info.machine < len(info.names) else hostname, node
+    hostname, node_rank = get_hostname_and_node_rank()
+    name = info.names[info.machine] if info.machine < len(info.names) else hostname
+    return name, node_rank
 
 
 def name_machines(machines: Sequence[Place]) -> list[str]:

@@ -28,14 +28,16 @@ def copy_to_host(tensors: list[Tensor], group: Any) -> list[Tensor]:
     with ExitStack() as stack:
         offer: tuple[str, int, list[_Key]] = "", 0, []
         if group.rank() == 0 and hasattr(os, "memfd_create") and os.path.isdir(f"/proc/{os.getpid()}"):
-            stack.callback(os.close, file := os.memfd_create("hf_decentral weights"))
+            file = os.memfd_create("hf_decentral weights")
+            stack.callback(os.close, file)
             offer = f"/proc/{os.getpid()}/fd/{file}", os.fstat(file).st_ino, keys
         path, inode, offered = messages.gather(offer, group)[0]
         with suppress(OSError):
             if os.stat(path).st_ino == inode:  # in another container, the id is another process's
                 shared = _map_tensors(path, offered)
-        for key, x in pairs if shared and group.rank() == 0 else ():
-            shared[key].copy_(x.data)
+        if shared and group.rank() == 0:
+            for key, x in pairs:
+                shared[key].copy_(x.data)
         if not messages.gather(bool(shared), group)[0]:  # after this, all have mapped the file
             shared = {}
     return [shared[key] if key in shared else x.data.to("cpu", copy=True) for key, x in pairs]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cmath import isfinite  # also takes the sum of a complex tensor
+from cmath import isfinite  # unlike math.isfinite, it accepts complex numbers
 from collections.abc import Iterable, Sequence
 from itertools import compress
 from math import prod
@@ -22,26 +22,28 @@ if TYPE_CHECKING:
 
     from hf_decentral.sync.transport import Transport
 
-_IS_SLICE = "_hf_decentral_is_slice"
-_JOINED_ELEMENTS = 1 << 12  # up to which copying a tensor on a CPU is faster than its own sum
-_get_kind = attrgetter("dtype", "layout")
+_IS_SLICE_ATTRIBUTE = "_hf_decentral_is_slice"
+# Up to this size, copying CPU tensors into one is faster than summing each of them.
+_MAX_ELEMENTS_TO_CONCATENATE = 1 << 12
+_get_dtype_and_layout = attrgetter("dtype", "layout")
 _get_gradient = attrgetter("grad")
 
 
 def is_dtensor(tensor: Any) -> TypeGuard[DTensor]:
     """Return whether a tensor is a DTensor, of which this process may hold only a shard."""
-    return hasattr(tensor, "device_mesh")  # its class takes most of a second to import
+    # An isinstance check would import DTensor, which takes most of a second.
+    return hasattr(tensor, "device_mesh")
 
 
 def mark_as_slice(tensor: Tensor) -> Tensor:
     """Mark a plain tensor as a part of the weights that no other process of its worker sends; return it."""
-    setattr(tensor, _IS_SLICE, True)
+    setattr(tensor, _IS_SLICE_ATTRIBUTE, True)
     return tensor
 
 
 def is_sharded(tensor: Tensor) -> bool:
-    """Return whether the processes of a worker may hold different parts in a tensor's place."""
-    return is_dtensor(tensor) or hasattr(tensor, _IS_SLICE)
+    """Return whether each process of a worker may hold a different part of this tensor."""
+    return is_dtensor(tensor) or hasattr(tensor, _IS_SLICE_ATTRIBUTE)
 
 
 def to_local(tensor: Tensor) -> Tensor:
@@ -69,19 +71,25 @@ def count_ranks_holding_same_shard(p: Tensor, shard_count: int) -> int:
 
 def is_non_overlapping_and_dense(p: Tensor) -> bool:
     """Return whether a tensor fills its memory without gaps, in any order of axes."""
-    expected = 1
-    for stride, n in sorted((s, n) for s, n in zip(p.stride(), p.shape, strict=True) if n > 1):
-        if stride != expected:
+    axes = [(stride, size) for stride, size in zip(p.stride(), p.shape, strict=True) if size > 1]
+    expected_stride = 1
+    for stride, size in sorted(axes):
+        if stride != expected_stride:
             return False
-        expected *= n
+        expected_stride *= size
     return True
 
 
 def find_fsdp_modules(model: nn.Module | None) -> list[FSDPModule]:
     """Return the submodules that FSDP2 has sharded."""
-    modules = model.modules() if model is not None else ()
-    # Avoid importing FSDPModule, which takes most of a second.
-    return [cast("FSDPModule", module) for module in modules if hasattr(module, "set_reshard_after_forward")]
+    if model is None:
+        return []
+    # An isinstance check would import FSDPModule, which takes most of a second.
+    return [
+        cast("FSDPModule", module)
+        for module in model.modules()
+        if hasattr(module, "set_reshard_after_forward")
+    ]
 
 
 def reshard_fsdp_modules(modules: Iterable[FSDPModule]) -> None:
@@ -111,10 +119,12 @@ def get_trainable_params(optimizer: Optimizer) -> list[Tensor]:
 
 
 def get_trainable_shards(optimizer: Optimizer) -> list[Tensor]:
-    """Return this process's part of each of those parameters."""
-    if (slices := vars(optimizer).get("local_slices")) is not None:  # ZeRO keeps them outside the model
-        return list(slices)
-    # Every step counts them, so a plain parameter must cost no call.
+    """Return this process's shard of each parameter that an optimizer trains and averages."""
+    # ZeRO keeps its shards outside the model.
+    zero_shards = vars(optimizer).get("local_slices")
+    if zero_shards is not None:
+        return list(zero_shards)
+    # This runs in every step, so ordinary parameters skip the call of to_local().
     return [p if type(p) is nn.Parameter else to_local(p) for p in get_trainable_params(optimizer)]
 
 
@@ -133,7 +143,7 @@ def count_trained_bytes(optimizer: Optimizer) -> int:
 def get_gradients(optimizer: Optimizer) -> list[Tensor]:
     """Return the local shards of all gradients that are not None."""
     gradients = [g for g in map(_get_gradient, get_params(optimizer)) if g is not None]
-    # Every step may check them, so a plain tensor must cost no call.
+    # This may run in every step, so ordinary tensors skip the call of to_local().
     return [g if type(g) is Tensor else to_local(g) for g in gradients]
 
 
@@ -141,7 +151,9 @@ def get_gradients(optimizer: Optimizer) -> list[Tensor]:
 def unscale_gradients(optimizer: Optimizer) -> bool | None:
     """Divide the gradients by GradScaler's scale, or drop them if it found an overflow.
 
-    Return whether it found one, or None if it has not looked. Only that makes the host wait for the device.
+    Returns:
+        Whether GradScaler found an overflow, or None if it has not looked. The host waits for the device
+        only to read that flag.
     """
     found_inf = getattr(optimizer, "found_inf", None)
     scale = getattr(optimizer, "grad_scale", None)
@@ -154,8 +166,9 @@ def unscale_gradients(optimizer: Optimizer) -> bool | None:
             factor = scale.reshape(()).reciprocal().to(device)
             torch._foreach_mul_([gradient for gradient in gradients if gradient.device == device], factor)
     if found_inf is not None or scale is not None:
-        # Otherwise a fused optimizer would unscale again.
-        optimizer.found_inf = optimizer.grad_scale = None  # type: ignore[attr-defined]
+        # A fused optimizer would unscale the gradients again if these stayed set.
+        optimizer.found_inf = None  # type: ignore[attr-defined]
+        optimizer.grad_scale = None  # type: ignore[attr-defined]
     return overflowed
 
 
@@ -169,18 +182,23 @@ def drop_gradients(optimizer: Optimizer) -> None:
 @torch.no_grad()
 def all_finite(tensors: list[Tensor]) -> bool:
     """Return whether all elements of these tensors are finite."""
-    dense = [t._values() if t.is_sparse else t for t in _join_small_tensors(tensors) if t.numel()]
-    # A sum is the fastest pass over a tensor, but may overflow on finite values.
-    totals = [t.sum() for t in dense]
-    finite = (isfinite(s.item()) if type(s) is Tensor else bool(s.isfinite()) for s in totals)
-    return all(ok or bool(t.isfinite().all()) for ok, t in zip(finite, dense, strict=True))
+    nonempty = [tensor for tensor in _concatenate_small_tensors(tensors) if tensor.numel()]
+    dense = [tensor._values() if tensor.is_sparse else tensor for tensor in nonempty]
+    # A sum is the fastest pass over a tensor. All sums are started before the host waits for the first.
+    sums = [tensor.sum() for tensor in dense]
+    for tensor, total in zip(dense, sums, strict=True):
+        is_sum_finite = isfinite(total.item()) if type(total) is Tensor else bool(total.isfinite())
+        # A sum of finite values can overflow, so only the elements themselves give a sure answer.
+        if not is_sum_finite and not tensor.isfinite().all():
+            return False
+    return True
 
 
-def _join_small_tensors(tensors: list[Tensor]) -> list[Tensor]:
-    """Return tensors with the same elements, among which the small ones on the CPU are a single one."""
-    is_small = [type(t) is Tensor and t.is_cpu and t.numel() <= _JOINED_ELEMENTS for t in tensors]
+def _concatenate_small_tensors(tensors: list[Tensor]) -> list[Tensor]:
+    """Return the same elements in fewer tensors, by concatenating the small ones on the CPU."""
+    is_small = [type(t) is Tensor and t.is_cpu and t.numel() <= _MAX_ELEMENTS_TO_CONCATENATE for t in tensors]
     small = list(compress(tensors, is_small))
-    if len(small) < 2 or len(set(map(_get_kind, small))) > 1 or small[0].layout != torch.strided:
+    if len(small) < 2 or len(set(map(_get_dtype_and_layout, small))) > 1 or small[0].layout != torch.strided:
         return tensors
     others = compress(tensors, map(not_, is_small))
     return [_flatten_dense_tensors(small), *others]  # type: ignore[no-untyped-call]

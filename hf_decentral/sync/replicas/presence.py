@@ -26,10 +26,13 @@ from hf_decentral.sync.transport.messages import get_group_device
 from hf_decentral.utils.launched import is_under_our_launcher
 from hf_decentral.utils.log import PREFIX, warn_once
 
-_PATIENCE_SECONDS = 60.0  # until a worker says whom it waits for
-_GRACE_SECONDS = 20.0  # the same at the start of training
+# After so long in the rendezvous, a worker says which others it is waiting for.
+_PATIENCE_SECONDS = 60.0
+# At the start of training, it says so sooner.
+_GRACE_SECONDS = 20.0
 _POLL_SECONDS = 0.1
-_WATCH_SECONDS = 5.0  # between two looks at the launchers
+# The launchers are checked once in this period.
+_WATCH_SECONDS = 5.0
 _PROBE_KEY = "hf_decentral/probe"
 _ADVICE = (
     "give every node the same decentral_* lines in its config file, or the same DECENTRAL_* variables, and "
@@ -42,7 +45,7 @@ class _Attendance:
     """One worker's view of which workers of a new process group have announced themselves."""
 
     def __init__(self, store: Store, size: int) -> None:
-        self._store = _unwrap(store)
+        self._store = _unwrap_prefix_stores(store)
         self._size = size
         self._closed = Event()
         Thread(target=self._watch_for_absent_workers, daemon=True).start()
@@ -56,12 +59,12 @@ class _Attendance:
         deadline = time.monotonic() + _GRACE_SECONDS
         while absent := _list_absent(self._store, self._size):
             if time.monotonic() > deadline:
-                self._warn_of(absent)
+                self._warn_of_absent_workers(absent)
                 return False
             time.sleep(_POLL_SECONDS)
         return True
 
-    def _warn_of(self, absent: list[int]) -> None:
+    def _warn_of_absent_workers(self, absent: list[int]) -> None:
         warn_once(
             f"{PREFIX} still waiting for {_name_workers(absent, self._size)}. If that is not just a slow "
             f"start, read the output there, and {_ADVICE}."
@@ -72,10 +75,10 @@ class _Attendance:
         if self._closed.wait(_PATIENCE_SECONDS):
             return
         with suppress(RuntimeError, ValueError):  # the store or the group has gone
-            # A second connection, since the first may be waiting for these very workers.
+            # This needs a second connection, since the first may be waiting for these very workers.
             store = self._store.clone()  # type: ignore[attr-defined]
             if absent := _list_absent(store, self._size):
-                self._warn_of(absent)
+                self._warn_of_absent_workers(absent)
                 self._end_if_launcher_fails(store)
 
     def _end_if_launcher_fails(self, store: Store) -> None:
@@ -94,33 +97,33 @@ class _Attendance:
 
 
 def announce_in_rendezvous(
-    meet: Callable[..., Iterator[tuple[Store, int, int]]], *args: Any, **kwargs: Any
+    rendezvous: Callable[..., Iterator[tuple[Store, int, int]]], *args: Any, **kwargs: Any
 ) -> Iterator[tuple[Store, int, int]]:
-    """Run torch's rendezvous ``meet``, and announce this worker in the store that it returns."""
+    """Run torch's rendezvous ``rendezvous``, and announce this worker in the store that it returns."""
     global _attendance
     if not _has_separate_launchers():
-        yield from meet(*args, **kwargs)
+        yield from rendezvous(*args, **kwargs)
         return
-    meetings = meet(*args, **kwargs)
+    results = rendezvous(*args, **kwargs)
     timer = Timer(_PATIENCE_SECONDS, _end_if_first_launcher_is_gone)
     timer.daemon = True
     timer.start()
     try:
-        store, rank, size = next(meetings)
+        store, rank, size = next(results)
     finally:
         timer.cancel()
-    _unwrap(store).set(_make_key(rank), "")
+    _unwrap_prefix_stores(store).set(_make_key(rank), "")
     forget_attendance()
     _attendance = _Attendance(store, size)
     yield store, rank, size
-    yield from meetings
+    yield from results
 
 
 def announce_worker() -> Store | None:
     """Announce a worker whose script uses the package. Return the store, unless all are started alike."""
     if _has_separate_launchers() and dist.is_initialized():
         with suppress(RuntimeError):  # a backend without a store, such as MPI
-            store = _unwrap(dist.distributed_c10d._get_default_store())
+            store = _unwrap_prefix_stores(dist.distributed_c10d._get_default_store())
             store.set(_make_key(dist.get_rank()), "")
             return store
     return None
@@ -132,7 +135,8 @@ def check_all_workers_present() -> None:
     Raises:
         LaunchError: there are such workers.
     """
-    if (store := announce_worker()) is None:
+    store = announce_worker()
+    if store is None:
         return
     wants_probe = _attendance is not None and not _attendance.wait_for_all()
     # The first worker decides for all, so that a late one makes the same collective calls.
@@ -161,8 +165,9 @@ def _probe_absent_workers(store: Store) -> None:
             raise
         failure = error
     if absent:
+        verb = "has stopped or runs" if failure else "runs"
         raise LaunchError(
-            f"the script {'has stopped or ' * bool(failure)}runs without hf-decentral on "
+            f"the script {verb} without hf-decentral on "
             f"{_name_workers(absent, size)}, but with it on {socket.gethostname()}",
             "expected the package and its settings on all nodes",
             _ADVICE,
@@ -217,7 +222,7 @@ def _end_process(problem: str) -> NoReturn:
     os._exit(1)
 
 
-def _unwrap(store: Store) -> Store:
+def _unwrap_prefix_stores(store: Store) -> Store:
     while isinstance(store, PrefixStore):
         store = store.underlying_store
     return store
@@ -234,9 +239,15 @@ def _list_absent(store: Store, size: int) -> list[int]:
 
 def _name_workers(ranks: list[int], size: int) -> str:
     """Return a phrase such as "node 1 (workers 4, 5)". Nodes are named if their sizes fit this one's."""
-    workers = f"worker{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks))}"
+    workers = _format_numbered("worker", ranks)
     per_node = int(os.environ.get("LOCAL_WORLD_SIZE") or 1)
     if per_node * int(os.environ.get("GROUP_WORLD_SIZE") or 0) != size:
         return workers
     nodes = sorted({rank // per_node for rank in ranks})
-    return f"node{'s' * (len(nodes) > 1)} {', '.join(map(str, nodes))} ({workers})"
+    return f"{_format_numbered('node', nodes)} ({workers})"
+
+
+def _format_numbered(noun: str, numbers: list[int]) -> str:
+    """Return a phrase such as "worker 4" or "workers 4, 5"."""
+    label = f"{noun}s" if len(numbers) > 1 else noun
+    return f"{label} {', '.join(map(str, numbers))}"

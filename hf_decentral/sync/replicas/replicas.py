@@ -20,7 +20,7 @@ from hf_decentral.sync.replicas.parameters import to_local
 logger = logging.getLogger(__name__)
 _EARLY_CHECKS = (10, 50, 100)
 _CHECK_EVERY = 200
-_PARTS = 8
+_SLICES_PER_FINGERPRINT = 8
 # Unequal hardware rounds differently. Up to this share of a tensor's norm, replicas count as equal.
 _TOLERANCE = 1e-5
 _NOT_FINITE = 1e30
@@ -56,12 +56,15 @@ def compute_param_fingerprints(params: Iterable[Tensor]) -> Tensor:
     """
     rows = []
     for p in map(to_local, params):
-        parts = (torch.view_as_real(p) if p.is_complex() else p).reshape(-1).tensor_split(_PARTS)
+        parts = (
+            (torch.view_as_real(p) if p.is_complex() else p).reshape(-1).tensor_split(_SLICES_PER_FINGERPRINT)
+        )
         norms = torch.stack([torch.linalg.vector_norm(part, dtype=torch.float64) for part in parts])
         rows.append(torch.stack([norms.norm(), *(part.sum(dtype=torch.float64) for part in parts)]))
     if not rows:
-        return torch.zeros(0, 1 + _PARTS, dtype=torch.float64, device="cpu")
-    stacked = torch.stack([row.to(rows[0].device) for row in rows]).cpu()  # one wait for the device
+        return torch.zeros(0, 1 + _SLICES_PER_FINGERPRINT, dtype=torch.float64, device="cpu")
+    # The rows are stacked first, so that the host waits for the device only once.
+    stacked = torch.stack([row.to(rows[0].device) for row in rows]).cpu()
     return stacked.nan_to_num_(_NOT_FINITE, _NOT_FINITE, -_NOT_FINITE)
 
 
@@ -86,14 +89,15 @@ def find_drifted_ranks(params: Iterable[Tensor], shard: int, gather: Callable[[A
     named = {str(index): p for index, p in enumerate(params)}
     fingerprints = compute_param_fingerprints(named.values())
     digests = gather((shard, zlib.crc32(fingerprints.numpy().tobytes())))
-    if len(set(digests)) == len(dict(digests)):  # one for each shard: the usual case, in one message
+    # Usually all ranks with the same shard have the same digest, and no second message is needed.
+    if len(set(digests)) == len(dict(digests)):
         return []
     gathered = gather((shard, fingerprints))
-    first = dict(reversed(gathered))
+    first_by_shard = dict(reversed(gathered))
     return [
         rank
         for rank, (its_shard, its_fingerprints) in enumerate(gathered)
-        if find_replica_drift(named, [first[its_shard], its_fingerprints])
+        if find_replica_drift(named, [first_by_shard[its_shard], its_fingerprints])
     ]
 
 

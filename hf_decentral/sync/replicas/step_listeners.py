@@ -27,13 +27,13 @@ class UnscaleListener(Protocol):
 
 
 _unscale_listeners: weakref.WeakKeyDictionary[UnscaleListener, None] = weakref.WeakKeyDictionary()
-_listeners: weakref.WeakKeyDictionary[StepListener, None] = weakref.WeakKeyDictionary()
+_step_listeners: weakref.WeakKeyDictionary[StepListener, None] = weakref.WeakKeyDictionary()
 
 
 def add_step_listener(listener: StepListener) -> None:
     """Have a listener see every step, for as long as it exists."""
-    _register_hook()
-    _listeners[listener] = None
+    _register_global_step_hook()
+    _step_listeners[listener] = None
 
 
 def add_unscale_listener(listener: UnscaleListener) -> None:
@@ -50,18 +50,19 @@ def _wrap_unscale() -> None:
     @_disable_dynamo
     def unscale(scaler: GradScaler, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
         for listener in list(_unscale_listeners):
-            listener.before_unscale(getattr(optimizer, "optimizer", optimizer))  # inside Accelerate's
+            # Listeners know the optimizer inside Accelerate's wrapper.
+            listener.before_unscale(getattr(optimizer, "optimizer", optimizer))
         return original(scaler, optimizer, *args, **kwargs)
 
     GradScaler._unscale_grads_ = unscale  # type: ignore[assignment]
 
 
 @cache
-def _register_hook() -> None:
+def _register_global_step_hook() -> None:
     @_disable_dynamo
-    def notify(optimizer: Optimizer, args: Any, kwargs: Any) -> None:
-        for listener in list(_listeners):
+    def notify_listeners(optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+        for listener in list(_step_listeners):
             listener.before_optimizer_step(optimizer)
 
-    # Never removed: removal during garbage collection could happen while torch iterates over its hooks.
-    register_optimizer_step_pre_hook(notify)
+    # The hook is never removed, since garbage collection could do so while torch iterates over its hooks.
+    register_optimizer_step_pre_hook(notify_listeners)

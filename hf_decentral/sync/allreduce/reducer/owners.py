@@ -49,7 +49,7 @@ def set_owner(wrapper: DistributedDataParallel, owner: GradientSynchronizer) -> 
         vars(former_wrapper)[_SYNCHRONIZER] = owner
         _keep_wrapper(former_wrapper, former_wrapper, wrapper)
     params = set(map(id, wrapper.module.parameters()))
-    for _, other in _list_owners():
+    for _, other in _list_wrappers_with_synchronizers():
         if other is not owner and not params.isdisjoint(map(id, other.module.parameters())):
             other.later_sharers.add(owner)
     vars(wrapper)[_SYNCHRONIZER] = owner
@@ -58,8 +58,12 @@ def set_owner(wrapper: DistributedDataParallel, owner: GradientSynchronizer) -> 
 
 def retire_owners(module: nn.Module) -> list[tuple[DistributedDataParallel, GradientSynchronizer]]:
     """Retire each synchronizer whose parameters all belong to ``module``; return it with its wrapper."""
-    params = set(map(id, module.parameters()))
-    retired = [pair for pair in _list_owners() if params.issuperset(map(id, pair[1].module.parameters()))]
+    param_ids = set(map(id, module.parameters()))
+    retired = [
+        (wrapper, owner)
+        for wrapper, owner in _list_wrappers_with_synchronizers()
+        if param_ids.issuperset(map(id, owner.module.parameters()))
+    ]
     for _, owner in retired:
         owner.retire()
     return retired
@@ -86,9 +90,15 @@ def stop_keeping(wrapper: DistributedDataParallel) -> None:
 
 
 def _keep_wrapper(module: nn.Module, user: object, wrapper: DistributedDataParallel) -> None:
-    kept = vars(module)[_KEPT] = vars(module).get(_KEPT) or _KeptWrappers()
+    kept = vars(module).get(_KEPT) or _KeptWrappers()
+    vars(module)[_KEPT] = kept
     kept[user] = wrapper
 
 
-def _list_owners() -> list[tuple[DistributedDataParallel, GradientSynchronizer]]:
-    return [(wrapper, owner) for wrapper in _wrappers if (owner := find_synchronizer(wrapper))]
+def _list_wrappers_with_synchronizers() -> list[tuple[DistributedDataParallel, GradientSynchronizer]]:
+    pairs = []
+    for wrapper in _wrappers:
+        owner = find_synchronizer(wrapper)
+        if owner:
+            pairs.append((wrapper, owner))
+    return pairs
