@@ -293,7 +293,7 @@ class RunReport:
             worker for worker, unit in enumerate(unit_of_worker) if unit != local_unit
         )
         next_worker = (machines.rank // processes_per_worker + 1) % workers
-        self._tally.ring_leaves = next_worker in self._tally.remote
+        self._tally.ring_successor_is_remote = next_worker in self._tally.remote
         handler = self._handler()
         if handler is not None:
             handler.traffic.stopwatch.on_gpu = device.type == "cuda"

@@ -80,7 +80,7 @@ class StepStatistics:
     Attributes:
         remote: the workers to which sent bytes are counted; None, which turns counting off, until a report
             begins.
-        ring_leaves: whether the next worker in DDP's All-Reduce ring is one of ``remote``.
+        ring_successor_is_remote: whether the next worker in DDP's All-Reduce ring is one of ``remote``.
         faults: the counts of lost and joined hosts; None outside fault-tolerant training.
         others: the other live hosts' compute seconds per step by host index, in fault-tolerant training.
         rows: each live worker's samples or tokens in the recent steps, if batches are balanced.
@@ -94,7 +94,7 @@ class StepStatistics:
         self.clock: JobClock | None = None
         self.on_step: Callable[[], None] = lambda: None
         self.remote: frozenset[int] | None = None
-        self.ring_leaves = False
+        self.ring_successor_is_remote = False
         self.passes = 1
         self.faults: HostFaultCounts | None = None
         self.others: dict[int, float] = {}

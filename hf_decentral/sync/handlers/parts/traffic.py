@@ -70,7 +70,7 @@ class Traffic:
             direct_bytes += sum(transport.sent_to[peer] for peer in remote_peers)
             averaging_bytes += sum(transport.averaged_to[peer] for peer in remote_peers)
 
-        ring_factor = compute_ring_traffic_factor(workers) if tally.ring_leaves else 0.0
+        ring_factor = compute_ring_traffic_factor(workers) if tally.ring_successor_is_remote else 0.0
         sent_bytes = direct_bytes + averaging_bytes
         return TrafficCounters(sent_bytes, self.read_waited_seconds(), ring_factor, averaging_bytes)
 
