@@ -1,0 +1,62 @@
+"""The architecture page lists the wrappers and hooks that a plain gossip run really has."""
+
+import re
+from functools import partial
+
+import pytest
+
+from hf_decentral.sync.replicas.module_hooks import CopySafeModuleHook
+from hf_decentral.utils.method_wrappers import WrappedMethod
+from tests.manual import read_page, read_table
+from tests.processes import run
+from tests.trainer import runs
+
+pytestmark = [pytest.mark.processes, pytest.mark.quick]
+
+
+def find_file(function):
+    """Return the file that defines a wrapper or a hook, relative to the package's folder."""
+    function = getattr(function, "hook", function)  # torch wraps a module's pre-hook for loading.
+    if isinstance(function, CopySafeModuleHook):
+        function = function._callback
+    while isinstance(function, partial):
+        function = function.func
+    return function.__module__.removeprefix("hf_decentral.").replace(".", "/") + ".py"
+
+
+def list_wrappers_and_hooks(rank, folder):
+    trainer = runs.shallow_trainer(folder, topology="aer", optim="accumadam", max_steps=1)
+    trainer.train()
+    optimizer = trainer.optimizer.optimizer
+    objects = {
+        "trainer": trainer,
+        "accelerator": trainer.accelerator,
+        "optimizer": optimizer,
+        "model": trainer.model,
+    }
+
+    found = set()
+    for label, instance in objects.items():
+        for name, value in vars(instance).items():
+            if isinstance(value, WrappedMethod):
+                found |= {(label, name, find_file(wrapper)) for wrapper in value.wrappers.values()}
+            elif name.endswith("_hooks") and value:
+                # The table names a hook as torch's register_*() methods do.
+                kind = name.removeprefix("_optimizer").removeprefix("_").removesuffix("s")
+                found |= {(label, kind, find_file(hook)) for hook in value.values()}
+
+    pre_hooks = [getattr(hook, "__name__", "") for hook in optimizer._optimizer_step_pre_hooks.values()]
+    post_hooks = [getattr(hook, "__name__", "") for hook in optimizer._optimizer_step_post_hooks.values()]
+    return found, pre_hooks, post_hooks
+
+
+def test_the_table_has_the_wrappers_and_hooks_of_a_gossip_run(tmp_path):
+    found, pre_hooks, post_hooks = run(2, list_wrappers_and_hooks, str(tmp_path))[0]
+
+    rows = read_table("architecture.md", "optimizer")
+    listed = {(label, name, file) for [label], names, [file], _ in rows for name in names}
+    assert listed == found
+
+    named = re.search(r"Two hooks do the method:\*\* `(\w+)` and `(\w+)`", read_page("architecture.md"))
+    assert named[1] in pre_hooks
+    assert named[2] in post_hooks
