@@ -32,13 +32,13 @@ class TrafficCounters(NamedTuple):
     Attributes:
         sent_bytes: the bytes sent to remote workers so far.
         waited_seconds: the time spent waiting for communication; None if it cannot be measured.
-        ddp_share: the bytes that plain DDP would send to remote workers, per byte of gradients.
+        ring_traffic_factor: the bytes that plain DDP would send to remote workers, per byte of gradients.
         averaged_bytes: the part of ``sent_bytes`` that served to take the mean of all replicas.
     """
 
     sent_bytes: float
     waited_seconds: float | None
-    ddp_share: float
+    ring_traffic_factor: float
     averaged_bytes: float = 0.0
 
 
@@ -181,7 +181,7 @@ class StepStatistics:
             waited_seconds = counters.waited_seconds + script_collectives.seconds
             counters = counters._replace(waited_seconds=waited_seconds)
         shard_bytes = [shard.nbytes for shard in get_trainable_shards(optimizer)]
-        self._ddp_bytes += self.passes * counters.ddp_share * sum(shard_bytes)
+        self._ddp_bytes += self.passes * counters.ring_traffic_factor * sum(shard_bytes)
 
         if not self._first_optimizer_id:
             self._first_optimizer_id = id(optimizer)
