@@ -159,7 +159,9 @@ def estimate_stock_steps(
     busy = max(get_busy_seconds(totals) for unit in summary.totals for totals in unit)
     bf16_factor = 2 / summary.weight_itemsize
     shortest, _ = _estimate_ddp_step_time(summary, summary.link, busy, metrics, bf16_factor)
-    _, longest = _estimate_ddp_step_time(summary, summary.link, busy, metrics, bf16_factor * job.most_traffic)
+    _, longest = _estimate_ddp_step_time(
+        summary, summary.link, busy, metrics, bf16_factor * job.relative_traffic
+    )
     return {
         f"{job.library} on {summary.baselines.faster_name or 'one machine'}": (alone, alone),
         f"{job.on_all_machines} on all machines": (shortest, longest),
