@@ -164,7 +164,7 @@ def estimate_stock_steps(
     )
     return {
         f"{job.library} on {summary.baselines.faster_name or 'one machine'}": (alone, alone),
-        f"{job.on_all_machines} on all machines": (shortest, longest),
+        f"{job.fastest_method_name} on all machines": (shortest, longest),
     }
 
 

@@ -67,12 +67,12 @@ class StockJob:
 
     Attributes:
         library: the name of the library, such as DDP or FSDP.
-        on_all_machines: the name of its fastest way to train on several machines.
+        fastest_method_name: the name of its fastest way to train on several machines.
         relative_traffic: the bytes that this way sends between machines, relative to an All-Reduce in 16 bits.
     """
 
     library: str = "DDP"
-    on_all_machines: str = "DDP with bf16 gradients"
+    fastest_method_name: str = "DDP with bf16 gradients"
     relative_traffic: float = 1.0
 
 
