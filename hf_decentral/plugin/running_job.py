@@ -49,7 +49,7 @@ def read_job(state: RunState, optimizers: Sequence[Optimizer], hosts: Sequence[i
         about={"dtype": str(max(local, key=lambda shard: shard.numel()).dtype)} if local else {},
         steps=state.planned_steps,
         looks_ahead=state.looks_ahead,
-        has_proven_betas=state.find_unproven_betas() is None,
+        has_proven_betas=state.find_betas_untested_below_4_bits() is None,
         has_accumadam=all(issubclass(kind, AccumAdam) for kind in state.optimizer_types),
         gpus_per_worker=processes // len(hosts),
         is_sharded=shards > 1,

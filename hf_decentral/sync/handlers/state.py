@@ -166,7 +166,7 @@ class RunState:
         """Return the bits per second between hosts, or 0 if they were not measured."""
         return self.link.bits_per_second if self.link else 0.0
 
-    def find_unproven_betas(self) -> tuple[float, ...] | None:
+    def find_betas_untested_below_4_bits(self) -> tuple[float, ...] | None:
         """Return a group's betas if they rule out the formats below 4 bits; empty if it has none."""
         for optimizer_ref in self.optimizer_refs:
             optimizer = optimizer_ref()
@@ -187,7 +187,7 @@ class RunState:
         from hf_decentral.sync.allreduce.choice import RunConditions, are_known_optimizers
         from hf_decentral.sync.allreduce.look_ahead import is_adam
 
-        betas = self.find_unproven_betas()
+        betas = self.find_betas_untested_below_4_bits()
         names = " and ".join(optimizer_type.__name__ for optimizer_type in self.optimizer_types)
         description = names
         if betas:
