@@ -97,7 +97,7 @@ def create_batch_balancer(
     check_run_can_share_rows(plugin, list(handler.models), settings.same_batch)
     membership = Membership.from_settings(settings)
     plugin.lifecycle.comparison.compare_loaders(accelerator._dataloaders, gather)
-    if handler.state.has_other_data:
+    if handler.state.machines_have_different_data:
         raise CannotBalanceError("the machines have different data")
     processes = accelerator.num_processes
     hosts = membership.find_worker_hosts(handler, plugin.workers)

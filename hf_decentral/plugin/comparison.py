@@ -97,7 +97,7 @@ class MachineComparison:
         if first_ranks:
             descriptions = gather(self._describe_machine(describe) if self._is_first_rank_of_machine else {})
             self._state.differences.pop("data", None)  # a second train() may have other data
-            self._state.has_other_data = self._record_differences(
+            self._state.machines_have_different_data = self._record_differences(
                 {name: descriptions[rank] for rank, name in first_ranks.items()}
             )
 

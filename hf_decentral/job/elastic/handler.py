@@ -152,7 +152,7 @@ class ElasticHandler(SyncHandler):
             if self._local_group.run_on_first_process(lambda: state.received):
                 self._local_group.broadcast_state(state, lambda: self._membership.reset_stall_deadline())
         # Only a difference at the start counts, since a run cannot change its reader half way.
-        self.state.has_other_data = self._run_on_first_process(
+        self.state.machines_have_different_data = self._run_on_first_process(
             lambda: self._membership.status.began_with_other_data
         )
         for held in stateful.values():

@@ -124,7 +124,7 @@ class RunState:
         optimizer_refs: weak references to the optimizers, since a schedule may change their betas later.
         planned_steps: the run's length, or 0 if it is unknown.
         differences: phrases for how the machines differ, by "script", "data" and "arguments".
-        has_other_data: whether all workers know that the machines' data differ, which rules out balancing.
+        machines_have_different_data: whether all workers know that the machines' data differ, which rules out balancing.
         saves_after_failure: whether a Trainer is ready to write a checkpoint if another machine fails.
         looks_ahead: whether the backend uses the look-ahead by default in other formats than ``split``.
     """
@@ -142,7 +142,7 @@ class RunState:
     optimizer_refs: list[ref[Any]] = field(default_factory=list)
     planned_steps: int = 0
     differences: dict[str, list[str]] = field(default_factory=dict)
-    has_other_data: bool = False
+    machines_have_different_data: bool = False
     saves_after_failure: bool = False
     stock: StockJob = StockJob()
     looks_ahead: bool = True
