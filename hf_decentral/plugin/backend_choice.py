@@ -57,10 +57,10 @@ def prepare_for_loading(args: Any, settings: Settings) -> None:
     choose_zero_groups(getattr(args, "deepspeed_plugin", None), settings)
     state = getattr(args, "distributed_state", None)
     distributed_type = getattr(state, "distributed_type", None)
-    if distributed_type != DistributedType.MULTI_GPU or not (
-        args.fsdp or parse_flag_from_env("ACCELERATE_USE_FSDP")
-    ):
+    if distributed_type != DistributedType.MULTI_GPU:
         return  # Accelerate ignores FSDP on CPUs, and on one GPU
+    if not (args.fsdp or parse_flag_from_env("ACCELERATE_USE_FSDP")):
+        return
     has_mesh = args.parallelism_config or parse_flag_from_env("ACCELERATE_USE_PARALLELISM_CONFIG")
     if needs_nodes(settings) and not has_mesh:
         from hf_decentral.plugin.fsdp.mesh import check_launched_nodes

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 import torch
+from accelerate import Accelerator
 from torch import nn
 from torch.optim import Optimizer
 
@@ -16,6 +17,7 @@ from hf_decentral import topology
 from hf_decentral.errors import DecentralizedError, SettingsError, TopologyError
 from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.job.config.settings import Settings
+from hf_decentral.job.config.strategy import NODES
 from hf_decentral.job.elastic.all_reduce import ElasticAllReduce
 from hf_decentral.job.elastic.config import ElasticConfig
 from hf_decentral.job.elastic.gossip import ElasticGossip
@@ -32,7 +34,7 @@ from hf_decentral.plugin.report.start_line import describe_strategy, format_star
 from hf_decentral.plugin.report.summary import RunSummary
 from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.replicas.hyperparameters import describe_training
-from hf_decentral.utils.combinations import ELASTIC, GOSSIP, make_refusal
+from hf_decentral.utils.combinations import BETWEEN_NODES, ELASTIC, GOSSIP, make_refusal
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.log import describe_workers, join_lines
 from hf_decentral.utils.network import JOIN_TIMEOUT
@@ -46,6 +48,17 @@ def make_unsupported_error(given: str, reason: str) -> SettingsError:
 def make_elastic_refusal(other: str, given: object = "") -> DecentralizedError:
     """Return the error for a row of ``REFUSED[ELASTIC]``, with the flag that the user has given."""
     return make_refusal(ELASTIC, other, f"{given or other} was given with {get_elastic_flag()}")
+
+
+def make_elastic_lifecycle(
+    accelerator: Accelerator, settings: Settings, config: SyncConfig, has_topology_object: bool
+) -> ElasticRunLifecycle:
+    """Return the lifecycle of a fault-tolerant run, with its handler; raise if a setting rules it out."""
+    if settings.gossip_between == NODES:
+        raise make_refusal(BETWEEN_NODES, ELASTIC)
+    if has_topology_object:
+        raise make_elastic_refusal("a Topology object")
+    return ElasticRunLifecycle(make_elastic_handler(settings, config), settings, accelerator)
 
 
 def make_elastic_handler(settings: Settings, config: SyncConfig) -> ElasticHandler:
@@ -191,7 +204,7 @@ class ElasticRunLifecycle(RunLifecycle):
     def __init__(self, handler: ElasticHandler, *args: Any) -> None:
         super().__init__(handler, *args)
         self.comparison = handler.comparison = ElasticComparison(handler.state, announce)
-        self._is_attached = read_launch_info().attached
+        self._is_secondary_launch = read_launch_info().attached
 
     def _measure_link(self, model_bytes: int, device: torch.device) -> None:
         """Do nothing, since the handler measures the link once the hosts have met."""

@@ -62,9 +62,8 @@ class GradientSyncPatches:
         self._accelerator_ref = weakref.ref(accelerator)
         self._handler = handler
         self._settings = settings
-        self._workers_share_batch = settings.same_batch and not settings.has_one_worker(
-            accelerator.num_processes
-        )
+        is_alone = settings.has_one_worker(accelerator.num_processes)
+        self._workers_share_batch = settings.same_batch and not is_alone
         self._current_wrappers: list[_WrapperRef] = []
         self._earlier_wrappers: list[_WrapperRef] = []
         self._freed_optimizers: list[weakref.ref[Optimizer]] = []
@@ -113,12 +112,8 @@ class GradientSyncPatches:
         synchronizer = find_synchronizer(wrapper)
         for refs in (self._current_wrappers, self._earlier_wrappers):
             for known_wrapper in _list_alive(refs):
-                known_synchronizer = find_synchronizer(known_wrapper)
-                if (
-                    known_synchronizer is None
-                    or known_synchronizer is synchronizer
-                    or known_synchronizer.is_retired
-                ):
+                other = find_synchronizer(known_wrapper)
+                if other is None or other is synchronizer or other.is_retired:
                     stop_keeping(known_wrapper)
                     refs.remove(weakref.ref(known_wrapper))
         if synchronizer:
@@ -238,14 +233,13 @@ class GradientSyncPatches:
             first.average_local_gradients()
 
     def _can_average_outside_weights(self) -> bool:
-        return type(self._handler) is AllReduceHandler and bool(
-            self._list_synchronizers(self._current_wrappers)
-        )
+        if type(self._handler) is not AllReduceHandler:
+            return False
+        return bool(self._list_synchronizers(self._current_wrappers))
 
     def _list_optimizers(self) -> list[Optimizer]:
-        return list(
-            dict.fromkeys([*self._outside_weights.list_optimizers(), *_list_alive(self._freed_optimizers)])
-        )
+        optimizers = self._outside_weights.list_optimizers() + _list_alive(self._freed_optimizers)
+        return list(dict.fromkeys(optimizers))
 
     # ---- the methods that a GradientSynchronizer calls ----
 

@@ -44,7 +44,7 @@ class RunLifecycle:
 
     report_class = RunReport
     # This is True if another launch prints for the run, and this launch's output is shown beside it.
-    _is_attached = False
+    _is_secondary_launch = False
 
     def __init__(
         self, handler: SyncHandler, settings: Settings, accelerator: Accelerator | None = None
@@ -90,7 +90,7 @@ class RunLifecycle:
         processes_per_worker = len(places) // config.workers
         hosts = config.hosts or assign_host_numbers(places[::processes_per_worker])
         rank = dist.get_rank() if len(places) > 1 else 0
-        is_reporter = rank == 0 and not self._is_attached
+        is_reporter = rank == 0 and not self._is_secondary_launch
         self._state.machines = Machines(places, hosts, rank, is_reporter, run_ids[0])
         return int(max(sizes))
 

@@ -31,7 +31,7 @@ from hf_decentral.job.checkpoint.preemption import AccelerateLoopSignalHandler
 from hf_decentral.job.checkpoint.progress import CompletedStepCounter
 from hf_decentral.job.config.settings import Settings, SettingsKwargs
 from hf_decentral.job.config.sources import resolve_settings
-from hf_decentral.job.config.strategy import AUTO, NODES, SyncStrategy
+from hf_decentral.job.config.strategy import AUTO, SyncStrategy
 from hf_decentral.optimizers import table
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.backend_choice import choose_backend
@@ -48,7 +48,6 @@ from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.replicas.presence import announce_worker
 from hf_decentral.sync.transport import messages
 from hf_decentral.topology.base import Topology
-from hf_decentral.utils.combinations import BETWEEN_NODES, ELASTIC, make_refusal
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.method_wrappers import install_wrappers
 from hf_decentral.utils.patch_list import check_accelerator_attributes, check_patched_names
@@ -156,15 +155,9 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         config = build_sync_config(self.settings, accelerator.num_processes, self.backend.workers, self.axis)
         has_topology_object = self._topology_object is not None
         if settings.lighthouse:
-            from hf_decentral.plugin import elastic  # other runs do not load elastic/
+            from hf_decentral.plugin.elastic import make_elastic_lifecycle  # other runs do not load elastic/
 
-            if settings.gossip_between == NODES:
-                raise make_refusal(BETWEEN_NODES, ELASTIC)
-            if has_topology_object:
-                raise elastic.make_elastic_refusal("a Topology object")
-            return elastic.ElasticRunLifecycle(
-                elastic.make_elastic_handler(settings, config), settings, accelerator
-            )
+            return make_elastic_lifecycle(accelerator, settings, config, has_topology_object)
         handler = make_handler(
             self.settings, self._strategy, config, self._get_gossip_options, has_topology_object
         )

@@ -56,9 +56,9 @@ def gossips_between_nodes(settings: Settings, has_topology_object: bool, config:
     }
     obstacle = next((name for name, applies in obstacles.items() if applies), None)
     if settings.gossip_between is None:
-        return not (obstacle or has_topology_object) and (
-            settings.has_auto_topology or is_stream(settings.averaging)
-        )
+        if obstacle or has_topology_object:
+            return False
+        return settings.has_auto_topology or is_stream(settings.averaging)
     if obstacle:
         raise make_refusal(BETWEEN_NODES, obstacle)
     return True
