@@ -215,7 +215,7 @@ class GossipHandler(SyncHandler):
 
     def gather(self, value: Any) -> list[Any]:
         """Gather a value from every process, after any skipped steps. Collective."""
-        skipped_steps.meet(is_scripts=True)
+        skipped_steps.meet(is_script_collective=True)
         return super().gather(value)
 
     def _catch_up_on_skipped_steps(self) -> None:

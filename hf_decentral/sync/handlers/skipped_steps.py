@@ -212,7 +212,7 @@ class SkippedSteps:
 
     def _before_collective(self, name: str, group: dist.ProcessGroup) -> None:
         if group is dist.group.WORLD and not name.startswith(("send", "recv", "monitored")):
-            self.meet(is_scripts=True)
+            self.meet(is_script_collective=True)
             if self._is_active and name.lstrip("_").startswith(_BLOCKING_COLLECTIVES):
                 self._world_collectives += 1
 
@@ -230,11 +230,11 @@ class SkippedSteps:
     # ---- where a process catches up ----
 
     @_disable_dynamo
-    def meet(self, is_scripts: bool = False) -> None:
+    def meet(self, is_script_collective: bool = False) -> None:
         """Take the turns of the steps that other workers took before this point. Collective.
 
         Args:
-            is_scripts: whether the script's own collective follows, which may precede every step.
+            is_script_collective: whether the script's own collective follows, which may precede every step.
         """
         if not self._is_in_script_code:
             return
@@ -244,7 +244,9 @@ class SkippedSteps:
         if len(self._node) > 1:
             # The node's other processes may still need this one for further backward passes.
             announce_collective("meeting")
-        early = [attempts for attempts in all_attempts if is_scripts and attempts.record_collective()]
+        early = [
+            attempts for attempts in all_attempts if is_script_collective and attempts.record_collective()
+        ]
         if any(attempts.missed or (attempts.pending and attempts not in early) for attempts in all_attempts):
             self._take_due_turns(
                 lambda other: (step for step in other.steps if step.meetings <= meetings),
