@@ -20,7 +20,7 @@ from hf_decentral.job.elastic.configs import compute_json_hash, describe_model_c
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
 from hf_decentral.sync.replicas.local_tensors import is_worker_local
 from hf_decentral.sync.replicas.parameters import get_params
-from hf_decentral.sync.replicas.scales import add_scales
+from hf_decentral.sync.replicas.scales import include_quantization_scales
 from hf_decentral.sync.transport import messages
 
 _BYTES_PER_WEIGHT = 64  # this limit is far above the state of any common optimizer
@@ -81,7 +81,9 @@ class TrainingState:
         persistent = self._model.state_dict().keys()
         buffers = {name: buffer for name, buffer in self._model.named_buffers() if name in persistent}
         weights = dict(self._model.named_parameters()) | buffers | self._unsaved
-        return add_scales({name: t for name, t in weights.items() if not is_worker_local(t)}, self._model)
+        return include_quantization_scales(
+            {name: t for name, t in weights.items() if not is_worker_local(t)}, self._model
+        )
 
     def describe_for_comparison(self) -> dict[str, str]:
         """Return the model's layout and config and the optimizer and object types as ``{label: text}``, to

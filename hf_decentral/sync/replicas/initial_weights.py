@@ -18,7 +18,7 @@ from hf_decentral.sync.replicas.handshake import check_same_on_all_workers
 from hf_decentral.sync.replicas.machines import get_machine, name_ranks
 from hf_decentral.sync.replicas.parameters import is_dtensor
 from hf_decentral.sync.replicas.progress import TransferProgress
-from hf_decentral.sync.replicas.scales import add_scales
+from hf_decentral.sync.replicas.scales import include_quantization_scales
 from hf_decentral.sync.transport import Transport, messages
 from hf_decentral.sync.transport.link import rings
 from hf_decentral.sync.transport.link.chunks import ALIGNMENT, assign_chunks_to_buffers
@@ -50,7 +50,7 @@ def synchronize_over_transport(
         transport.broadcast_(message[None])
 
     if len(transport.local) < transport.workers:
-        tensors = add_scales(tensors, model)
+        tensors = include_quantization_scales(tensors, model)
         _broadcast_differing_tensors(tensors, transport.local[0], transport.gather, broadcast)
 
 
@@ -67,7 +67,7 @@ def synchronize_over_group(
         message.copy_(staged)
 
     if dist.get_world_size(group) > 1:
-        tensors = add_scales(tensors, model)
+        tensors = include_quantization_scales(tensors, model)
         _broadcast_differing_tensors(
             tensors, dist.get_rank(group), partial(messages.gather, group=group), broadcast
         )

@@ -8,7 +8,7 @@ from typing import Any
 from torch import Tensor, nn
 
 
-def add_scales(tensors: Mapping[str, Tensor], model: nn.Module | None) -> dict[str, Tensor]:
+def include_quantization_scales(tensors: Mapping[str, Tensor], model: nn.Module | None) -> dict[str, Tensor]:
     """Return these tensors of a model, and views of the scales of those in 4 or 8 bits."""
     layers = {} if model is None else _map_weight_ids_to_layers(model)
     result = dict(tensors)
