@@ -114,7 +114,7 @@ def _broadcast_differing_tensors(
     plain_tensors = [plain for name in names for plain in list_plain_tensors(tensors[name])]
     total_bytes = sum(plain.nbytes for plain in plain_tensors)
     if is_sender:
-        advise_seeding(names, total_bytes)
+        warn_if_adapter_is_unseeded(names, total_bytes)
 
     device = next((plain.device for plain in plain_tensors if not plain.is_cpu), "cpu")
     buffer_bytes = min(MESSAGE_BYTES, total_bytes + ALIGNMENT * len(plain_tensors))
@@ -132,7 +132,7 @@ def _broadcast_differing_tensors(
             progress.advance(sum(tensor_view.nbytes for tensor_view, _ in views))
 
 
-def advise_seeding(names: Sequence[str], nbytes: int) -> None:
+def warn_if_adapter_is_unseeded(names: Sequence[str], nbytes: int) -> None:
     """Say how to avoid a long transfer of a new LoRA adapter, given the names of the tensors that differ."""
     bits_per_second = read_launch_info().link
     if not bits_per_second:

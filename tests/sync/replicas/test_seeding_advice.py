@@ -2,7 +2,7 @@
 
 import pytest
 
-from hf_decentral.sync.replicas.initial_weights import advise_seeding
+from hf_decentral.sync.replicas.initial_weights import warn_if_adapter_is_unseeded
 from hf_decentral.utils.launched import VARIABLE, LaunchInfo
 
 
@@ -17,5 +17,5 @@ from hf_decentral.utils.launched import VARIABLE, LaunchInfo
 )
 def test_only_an_adapter_on_a_slow_link_gets_the_advice(monkeypatch, caplog, rate, names, is_advised):
     monkeypatch.setenv(VARIABLE, LaunchInfo(link=rate).to_environment()[VARIABLE])
-    advise_seeding(names, 80_000_000)
+    warn_if_adapter_is_unseeded(names, 80_000_000)
     assert ("about 32 s" in caplog.text and "set_seed()" in caplog.text) if is_advised else not caplog.text
