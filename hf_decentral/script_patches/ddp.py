@@ -32,7 +32,7 @@ from hf_decentral.sync.allreduce.reducer.owners import retire_owners
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 from hf_decentral.sync.replicas.ddp import comm_hook
 from hf_decentral.sync.replicas.initial_weights import replace_ddp_broadcast
-from hf_decentral.sync.replicas.managed_ddp import IS_DDP_MANAGED, manage_ddp
+from hf_decentral.sync.replicas.managed_ddp import IS_DDP_MANAGED, mark_ddp_as_managed
 from hf_decentral.sync.replicas.parameters import find_trained_models
 from hf_decentral.sync.transport import messages
 from hf_decentral.utils.combinations import GOSSIP, make_loop_not_fault_tolerant_error, make_refusal
@@ -40,7 +40,7 @@ from hf_decentral.utils.log import warn_once
 
 
 def _prepare_accelerate_model(original: Method, *args: Any, **kwargs: Any) -> Any:
-    with manage_ddp():
+    with mark_ddp_as_managed():
         return original(*args, **kwargs)
 
 

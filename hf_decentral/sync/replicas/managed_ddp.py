@@ -10,7 +10,7 @@ IS_DDP_MANAGED = ContextVar("is_ddp_managed", default=False)
 
 
 @contextmanager
-def manage_ddp() -> Iterator[None]:
+def mark_ddp_as_managed() -> Iterator[None]:
     """Declare that the DDP wrappers made in this context are Accelerate's or ours, not the script's."""
     token = IS_DDP_MANAGED.set(True)
     try:

@@ -25,7 +25,7 @@ from hf_decentral.sync.codecs.gradients.formats import (
     normalize_format_name,
 )
 from hf_decentral.sync.gossip import averaging
-from hf_decentral.sync.replicas.managed_ddp import manage_ddp
+from hf_decentral.sync.replicas.managed_ddp import mark_ddp_as_managed
 from hf_decentral.utils.files import advise_installing_extra
 
 if TYPE_CHECKING:
@@ -108,7 +108,9 @@ class VariantBuilderInputs:
         from torch.nn.parallel import DistributedDataParallel
 
         size = None if bucket_mb in ("", DEFAULT_BUCKET) else float(bucket_mb.removesuffix("mb"))
-        with manage_ddp():  # the workers' models are equal, and a broadcast can take minutes on a slow link
+        with (
+            mark_ddp_as_managed()
+        ):  # the workers' models are equal, and a broadcast can take minutes on a slow link
             wrapped = DistributedDataParallel(
                 self.model, bucket_cap_mb=size, init_sync=False, gradient_as_bucket_view=True
             )

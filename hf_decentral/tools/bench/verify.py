@@ -21,7 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
 from hf_decentral.sync.codecs.gradients.formats import ADAPTER_CHOICES, FORMATS, QUANTIZED, parse_format
 from hf_decentral.sync.gossip import decentralize, gossip
-from hf_decentral.sync.replicas.managed_ddp import manage_ddp
+from hf_decentral.sync.replicas.managed_ddp import mark_ddp_as_managed
 from hf_decentral.sync.replicas.parameters import to_local
 from hf_decentral.sync.transport.background import run_on_side_stream
 from hf_decentral.tools.bench.models import WorkerContext, init_worker_context
@@ -110,7 +110,7 @@ def _measure_all_reduce_error(
     ``torch.compile`` was requested and fails.
     """
     model = build(worker_context)
-    with manage_ddp():
+    with mark_ddp_as_managed():
         wrapped = DistributedDataParallel(model)
     handler = QuantizedAllReduce(
         gradient_format, _group_workers_into_fake_hosts(worker_context) if multi_worker_hosts else None
