@@ -201,7 +201,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         self.auto = TopologyChooser(
             self.settings, self.workers, accelerator.is_main_process, self._handler.state
         )
-        self.auto.on_choice = self._handler.tally.end_trial
+        self.auto.on_choice = self._handler.tally.discard_trial_steps
         self.auto.read_waited_seconds = self._handler.traffic.read_all_waited_seconds
         cast("GossipHandler", self._handler).around_mean = self.auto.avoid_slow_mean
 

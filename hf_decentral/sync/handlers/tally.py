@@ -116,7 +116,7 @@ class StepStatistics:
         self.tokens = TokenTotals()
         self.rows: deque[dict[int, int]] = deque(maxlen=_RECENT_STEPS)
 
-    def end_trial(self) -> None:
+    def discard_trial_steps(self) -> None:
         """Restart after the trial steps of ``auto``, but keep their totals for a run that ends with them."""
         totals = self.get_totals()
         self.reset()
