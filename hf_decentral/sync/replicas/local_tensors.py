@@ -17,10 +17,10 @@ IGNORED_MARK = "_hf_decentral_ignored"
 
 def is_worker_local(tensor: Tensor) -> bool:
     """Return whether a tensor stays on its worker and is never averaged."""
-    return not drop_worker_local([tensor])
+    return not exclude_worker_local_tensors([tensor])
 
 
-def drop_worker_local(tensors: Iterable[Tensor]) -> list[Tensor]:
+def exclude_worker_local_tensors(tensors: Iterable[Tensor]) -> list[Tensor]:
     """Return those of the tensors that are averaged between workers."""
     # This runs for all parameters in every step, so it calls no helper for each of them.
     return [t for t in tensors if getattr(t, RULE_MARK, 0) >= 0 and not getattr(t, IGNORED_MARK, False)]

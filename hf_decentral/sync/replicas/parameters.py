@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch._utils import _flatten_dense_tensors
 from torch.optim import Optimizer
 
-from hf_decentral.sync.replicas.local_tensors import drop_worker_local
+from hf_decentral.sync.replicas.local_tensors import exclude_worker_local_tensors
 
 if TYPE_CHECKING:
     from torch.distributed.fsdp import FSDPModule
@@ -115,7 +115,7 @@ def get_params(optimizer: Optimizer) -> list[Tensor]:
 
 def get_trainable_params(optimizer: Optimizer) -> list[Tensor]:
     """Return the parameters that an optimizer trains and averages, in the same order on every worker."""
-    return drop_worker_local([p for p in get_params(optimizer) if p.requires_grad])
+    return exclude_worker_local_tensors([p for p in get_params(optimizer) if p.requires_grad])
 
 
 def get_trainable_shards(optimizer: Optimizer) -> list[Tensor]:
