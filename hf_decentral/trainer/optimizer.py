@@ -20,7 +20,7 @@ from hf_decentral.optimizers import (
 from hf_decentral.optimizers.accum_adam import AccumAdam, TrainerAccumAdam, warn_if_window_was_loaded
 from hf_decentral.optimizers.muon_adamw import MuonAdamW
 from hf_decentral.plugin.membership import count_gossiping_workers
-from hf_decentral.plugin.report.start_line import list_wrapped, name_optimizer_class
+from hf_decentral.plugin.report.start_line import get_optimizer_class_name, list_nested_optimizers
 from hf_decentral.sync.replicas.parameters import is_pretrained
 from hf_decentral.trainer import arguments
 from hf_decentral.utils.log import join_lines, warn_once
@@ -46,7 +46,7 @@ def announce_optimizer(trainer: PluginTrainer, resumes: bool) -> Iterator[None]:
             optimizer = create_optimizer(*args, **kwargs)
             # Under DeepSpeed, a script's override may return the optimizer without storing it.
             if trainer.optimizer is not None:
-                report.state_optimizer(name_optimizer_class(trainer.optimizer))
+                report.state_optimizer(get_optimizer_class_name(trainer.optimizer))
             return optimizer
 
         fine_tuning_batch = 0
@@ -75,14 +75,14 @@ def announce_optimizer(trainer: PluginTrainer, resumes: bool) -> Iterator[None]:
 
 def declare_steps(optimizer: Any, steps: int) -> None:
     """Tell the run's length to an AccumAdam, however it is wrapped."""
-    inner = list_wrapped(optimizer)[-1]
+    inner = list_nested_optimizers(optimizer)[-1]
     if isinstance(inner, AccumAdam):
         inner.declare_steps(steps)
 
 
 def _list_window_settings(optimizer: Any) -> list[dict[str, Any]]:
     """Return the window's settings of each param group; nothing unless the optimizer is an AccumAdam."""
-    inner = list_wrapped(optimizer)[-1]
+    inner = list_nested_optimizers(optimizer)[-1]
     groups = inner.param_groups if isinstance(inner, AccumAdam) else []
     names = (*table.WINDOW, *PAPERS_RULE)
     return [{name: group[name] for name in names if name in group} for group in groups if "accum" in group]
@@ -92,7 +92,7 @@ def _get_custom_optimizer_name(trainer: PluginTrainer) -> str | None:
     """Return the class name of the Trainer's optimizer, unless it is of the kind that ``--optim`` names."""
     entry = table.get_optimizer_entry(arguments.parse_optimizer_name(trainer.args.optim))
     expected_class: Any = MuonAdamW if entry.factory_taking_whole_model else entry.make
-    wrapped = list_wrapped(trainer.optimizer)
+    wrapped = list_nested_optimizers(trainer.optimizer)
     if any(isinstance(optimizer, expected_class) for optimizer in wrapped):
         return None
     return type(wrapped[-1]).__name__
@@ -191,7 +191,7 @@ def _list_differences_from_adamw(args: Any, name: str) -> list[str]:
 @contextmanager
 def warn_if_loaded_decay_differs(optimizer: Any, folder: Path) -> Iterator[None]:
     """Load an optimizer's state in this context, and warn if it brings another kind of weight decay."""
-    if type(list_wrapped(optimizer)[-1]) not in (Adam, AccumAdam, TrainerAccumAdam):
+    if type(list_nested_optimizers(optimizer)[-1]) not in (Adam, AccumAdam, TrainerAccumAdam):
         yield  # The other optimizers have only one kind of weight decay.
         return
     was_decoupled = any(group.get(DECOUPLED) for group in optimizer.param_groups)

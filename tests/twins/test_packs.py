@@ -13,7 +13,7 @@ from transformers import PrinterCallback, TrainerCallback
 from hf_decentral import AccumAdamW, DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.job.config import settings
 from hf_decentral.optimizers import accum_members
-from hf_decentral.plugin.report.start_line import list_wrapped
+from hf_decentral.plugin.report.start_line import list_nested_optimizers
 from tests.cells import both_parts
 from tests.job.elastic import hosts
 from tests.plugin.backends import jobs
@@ -42,7 +42,7 @@ class FindPacks(TrainerCallback):
     has_packed = False
 
     def on_step_end(self, args, state, control, optimizer, **kwargs):
-        self.has_packed |= bool(list_wrapped(optimizer)[-1]._plan.batches)
+        self.has_packed |= bool(list_nested_optimizers(optimizer)[-1]._plan.batches)
 
 
 def train(trainer, checkpoint):

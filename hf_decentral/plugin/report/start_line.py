@@ -58,19 +58,19 @@ def describe_loop_optimizer(optimizer: Optimizer) -> str:
     """Return an optimizer's name, with the window and the horizon of each kind of group that has them."""
     groups = (group for group in optimizer.param_groups if "accum" in group and "horizon" in group)
     windows = dict.fromkeys(f"{describe_window(group)} and {_describe_horizon(group)}" for group in groups)
-    name = name_optimizer_class(optimizer)
+    name = get_optimizer_class_name(optimizer)
     return f"{name} with the window {', or '.join(windows)}" if windows else name
 
 
-def list_wrapped(optimizer: Any) -> list[Any]:
+def list_nested_optimizers(optimizer: Any) -> list[Any]:
     """Return an optimizer and those inside it, outermost first. Accelerate's wrapper is one example."""
     inner = getattr(optimizer, "optimizer", None)
-    return [optimizer] if inner is None or inner is optimizer else [optimizer, *list_wrapped(inner)]
+    return [optimizer] if inner is None or inner is optimizer else [optimizer, *list_nested_optimizers(inner)]
 
 
-def name_optimizer_class(optimizer: Any) -> str:
+def get_optimizer_class_name(optimizer: Any) -> str:
     """Return the class name of the optimizer that does the update, however it is wrapped."""
-    name = type(list_wrapped(get_script_optimizer(optimizer))[-1]).__name__
+    name = type(list_nested_optimizers(get_script_optimizer(optimizer))[-1]).__name__
     return "the one in DeepSpeed's config" if name == "DummyOptim" else name
 
 
