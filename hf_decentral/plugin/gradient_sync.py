@@ -27,7 +27,7 @@ from hf_decentral.sync.allreduce.reducer.join import NodeJoin
 from hf_decentral.sync.allreduce.reducer.owners import (
     find_synchronizer,
     keep_with_model,
-    retire_owners,
+    retire_synchronizers,
     stop_keeping,
 )
 from hf_decentral.sync.allreduce.reducer.synchronizer import GradientSynchronizer
@@ -141,7 +141,7 @@ class GradientSyncPatches:
         if not self._handler.ddp.is_used or self._is_sharded:
             # These models get no new DDP wrapper, so the synchronizer of an earlier one must be retired.
             for model in models:
-                retire_owners(model)
+                retire_synchronizers(model)
 
         prepared = original(*args, **kwargs)
 

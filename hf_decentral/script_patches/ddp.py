@@ -28,7 +28,7 @@ from hf_decentral.plugin.lifecycle import RunLifecycle
 from hf_decentral.plugin.sync_config import build_sync_config, check_workers_agree
 from hf_decentral.script_patches.flags import DecentralFlagExtractor
 from hf_decentral.script_patches.methods import Method, replace_method
-from hf_decentral.sync.allreduce.reducer.owners import retire_owners
+from hf_decentral.sync.allreduce.reducer.owners import retire_synchronizers
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 from hf_decentral.sync.replicas.ddp import comm_hook
 from hf_decentral.sync.replicas.initial_weights import replace_ddp_broadcast
@@ -111,7 +111,7 @@ class DDPPatches:
             call.arguments["bucket_cap_mb"] = choose_ddp_bucket_cap_mb(handler, call.arguments["module"])
         with replace_ddp_broadcast():
             original(*call.args, **call.kwargs)
-        retire_owners(model.module)  # Accelerate may have wrapped it before
+        retire_synchronizers(model.module)  # Accelerate may have wrapped it before
         self._run.start(model, model.device)
         if not handler.uses_stock_all_reduce:
             slot = _ReplaceableCommHook()

@@ -44,7 +44,7 @@ def find_synchronizer(model: nn.Module) -> GradientSynchronizer | None:
 
 def set_owner(wrapper: DistributedDataParallel, owner: GradientSynchronizer) -> None:
     """Make a new wrapper's synchronizer the owner of its parameters."""
-    for former_wrapper, former in retire_owners(wrapper.module):
+    for former_wrapper, former in retire_synchronizers(wrapper.module):
         owner.runs |= former.runs
         vars(former_wrapper)[_SYNCHRONIZER] = owner
         _keep_wrapper(former_wrapper, former_wrapper, wrapper)
@@ -56,7 +56,7 @@ def set_owner(wrapper: DistributedDataParallel, owner: GradientSynchronizer) -> 
     _wrappers.add(wrapper)
 
 
-def retire_owners(module: nn.Module) -> list[tuple[DistributedDataParallel, GradientSynchronizer]]:
+def retire_synchronizers(module: nn.Module) -> list[tuple[DistributedDataParallel, GradientSynchronizer]]:
     """Retire each synchronizer whose parameters all belong to ``module``; return it with its wrapper."""
     param_ids = set(map(id, module.parameters()))
     retired = [

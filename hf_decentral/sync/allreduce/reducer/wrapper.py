@@ -23,7 +23,7 @@ from hf_decentral.sync.allreduce.reducer.node import NodeSynchronizer
 from hf_decentral.sync.allreduce.reducer.owners import (
     find_synchronizer,
     remove_owner,
-    retire_owners,
+    retire_synchronizers,
     set_owner,
 )
 from hf_decentral.sync.allreduce.reducer.synchronizer import GradientSynchronizer
@@ -54,7 +54,7 @@ def attach_synchronizer(model: DistributedDataParallel, run: Run, join: NodeJoin
     _patch_class()
     announce_collectives_to(join)
     if model.static_graph or name_feature_of_torch_reducer(model.module):
-        retire_owners(model.module)
+        retire_synchronizers(model.module)
     else:
         # DDP's other code needs a reducer. One for a dummy tensor frees the buckets, and never runs.
         _replace_reducer(model, [torch.zeros(1, device=model.device, requires_grad=True)])
