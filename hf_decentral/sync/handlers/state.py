@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore, Store
 
 from hf_decentral.sync.codecs.gradients.formats import are_betas_tested_below_4_bits
-from hf_decentral.sync.replicas.machines import name_machines
+from hf_decentral.sync.replicas.machines import get_machine_names
 from hf_decentral.sync.transport.link_test import LinkBandwidth
 from hf_decentral.sync.transport.places import Place
 from hf_decentral.utils.launched import read_launch_info
@@ -53,7 +53,7 @@ class Machines:
     @cached_property
     def first_ranks(self) -> dict[int, str]:
         """Each machine's name by its first rank; empty on one machine."""
-        names = name_machines(self.places)
+        names = get_machine_names(self.places)
         return {names.index(name): name for name in names} if len(set(names)) > 1 else {}
 
     def open_store(self) -> Store:

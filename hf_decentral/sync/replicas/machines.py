@@ -16,7 +16,7 @@ def get_machine() -> Place:
     return name, node_rank
 
 
-def name_machines(machines: Sequence[Place]) -> list[str]:
+def get_machine_names(machines: Sequence[Place]) -> list[str]:
     """Return a name for each rank's :func:`get_machine`; machines of one name get their node rank added."""
     names = [name for name, _ in set(machines)]
     return [name if names.count(name) == 1 else f"{name} (node {node})" for name, node in machines]
@@ -25,7 +25,7 @@ def name_machines(machines: Sequence[Place]) -> list[str]:
 def name_ranks(ranks: Iterable[int], machines: Sequence[Place]) -> str:
     """Return a phrase such as "beta and worker 4 on gamma", where beta stands for all its ranks."""
     chosen = set(ranks)
-    names = name_machines(machines)
+    names = get_machine_names(machines)
     partial = {name for rank, name in enumerate(names) if rank not in chosen}
     parts = (f"worker {k} on {names[k]}" if names[k] in partial else names[k] for k in sorted(chosen))
     *first, last = dict.fromkeys(parts)
