@@ -128,6 +128,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "optimizers.conversion": {"warn_if_state_is_unconverted": "check_unconverted_state"},
     "optimizers.table": {"row": "get_optimizer_entry"},
     "utils.pictures": {"figure": "create_figure", "save": "save_figure"},
+    "plugin.backend": {"needs_nodes": "must_shard_inside_nodes"},
     "plugin.devices": {"use_cpu": "should_use_cpu"},
     "plugin.elastic": {"unsupported": "make_unsupported_error"},
     "plugin.meter": {"Meter": "ThroughputMeter", "estimate_distance": "estimate_consensus_distance"},

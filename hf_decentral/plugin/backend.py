@@ -58,7 +58,7 @@ class NodeBackend:
             from hf_decentral.job.elastic.names import get_elastic_flag  # only such a run loads elastic/
 
             raise make_refusal(ELASTIC, "sharding", f"{self.sharding} was given with {get_elastic_flag()}")
-        if self.stock_sharding and (needs_nodes(settings) or settings.look_ahead):
+        if self.stock_sharding and (must_shard_inside_nodes(settings) or settings.look_ahead):
             given = f"{self.sharding} shares one model among all {self.workers} processes"
             raise make_refusal(NOT_STOCK, "sharding across all processes", given)
         if settings.strategy.uses_gossip and settings.gossip_between == GPUS:
@@ -97,7 +97,7 @@ class NodeBackend:
         return False
 
 
-def needs_nodes(settings: Settings) -> bool:
+def must_shard_inside_nodes(settings: Settings) -> bool:
     """Return whether a sharding library must stay inside each node, or else runs as stock."""
     return (settings.strategy.uses_gossip or settings.averaging != PLAIN) and not settings.lighthouse
 

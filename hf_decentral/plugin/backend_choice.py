@@ -11,7 +11,7 @@ from accelerate.state import AcceleratorState
 from accelerate.utils import DistributedType, parse_flag_from_env
 
 from hf_decentral.job.config.settings import Settings
-from hf_decentral.plugin.backend import NodeBackend, needs_nodes
+from hf_decentral.plugin.backend import NodeBackend, must_shard_inside_nodes
 from hf_decentral.plugin.ddp_backend import DDPBackend
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ def choose_backend(
     if distributed_type == DistributedType.FSDP:
         from hf_decentral.plugin.fsdp import backend, mesh
 
-        needs_mesh = needs_nodes(settings) or (settings.look_ahead and not settings.lighthouse)
+        needs_mesh = must_shard_inside_nodes(settings) or (settings.look_ahead and not settings.lighthouse)
         if needs_mesh and mesh.is_flat(accelerator.parallelism_config) and dist.is_initialized():
             check_agreement()  # nodes with different settings would build different meshes
             mesh.shard_inside_nodes(accelerator, settings)
@@ -62,7 +62,7 @@ def prepare_for_loading(args: Any, settings: Settings) -> None:
     if not (args.fsdp or parse_flag_from_env("ACCELERATE_USE_FSDP")):
         return
     has_mesh = args.parallelism_config or parse_flag_from_env("ACCELERATE_USE_PARALLELISM_CONFIG")
-    if needs_nodes(settings) and not has_mesh:
+    if must_shard_inside_nodes(settings) and not has_mesh:
         from hf_decentral.plugin.fsdp.mesh import check_launched_nodes
 
         check_launched_nodes(settings, args.world_size)

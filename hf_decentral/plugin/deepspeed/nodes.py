@@ -20,7 +20,7 @@ from torch.distributed.device_mesh import DeviceMesh
 
 from hf_decentral.job.checkpoint.snapshot import LOCAL_RANGE
 from hf_decentral.job.config.settings import Settings
-from hf_decentral.plugin.backend import BETWEEN, INSIDE, check_node_sizes, needs_nodes
+from hf_decentral.plugin.backend import BETWEEN, INSIDE, check_node_sizes, must_shard_inside_nodes
 from hf_decentral.plugin.deepspeed import config as configs
 from hf_decentral.plugin.deepspeed.config import make_zero_refusal
 from hf_decentral.plugin.sync_config import build_sync_config
@@ -92,7 +92,7 @@ def choose_groups(config: configs.Config, settings: Settings) -> None:
     if _active is not None and groups.mpu is _active.mpu:
         groups.mpu = None  # each engine leaves its own there
     _active = None
-    if not needs_nodes(settings) or not dist.is_initialized():  # the plugin refuses the latter
+    if not must_shard_inside_nodes(settings) or not dist.is_initialized():  # the plugin refuses the latter
         return
     configs.check_settings(settings)
     configs.check_config(config)
