@@ -161,7 +161,7 @@ class ElasticRunReport(RunReport):
 
     def _start_traffic_accounting(self, *_: Any, **__: Any) -> None:
         self._unit_of_rank = [0]
-        self._tally.remote = frozenset()
+        self._tally.remote_workers = frozenset()
 
     def _count_local_and_total_workers(self, handler: Any) -> tuple[float, int]:
         return handler.config.workers, handler.config.workers * max(1, len(handler.slots))

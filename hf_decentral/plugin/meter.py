@@ -42,7 +42,9 @@ class _NetworkTraffic:
     def add_up(self, counts: Sequence[float]) -> None:
         plugin = self._plugin
         # The traffic of a library that shards one model over all processes is not counted.
-        is_counted = plugin.handler.tally.remote is not None or not plugin.handler.state.spans_machines
+        is_counted = (
+            plugin.handler.tally.remote_workers is not None or not plugin.handler.state.spans_machines
+        )
         if self._restored is not None and is_counted:
             self.total = self._restored + sum(counts) / plugin.workers
 

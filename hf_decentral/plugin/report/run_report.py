@@ -245,7 +245,7 @@ class RunReport:
 
     def start(self, began: float, device: torch.device) -> None:
         """Start counting the steps of a run that began at this ``time.perf_counter()``."""
-        if self._tally.remote is not None:
+        if self._tally.remote_workers is not None:
             atexit.unregister(_finish_reports_at_exit)
             atexit.register(_finish_reports_at_exit)
             if self not in _unfinished_reports and self._state.spans_machines:
@@ -289,11 +289,11 @@ class RunReport:
 
         self._store = machines.open_store()
         local_unit = self._unit_of_rank[machines.rank]
-        self._tally.remote = frozenset(
+        self._tally.remote_workers = frozenset(
             worker for worker, unit in enumerate(unit_of_worker) if unit != local_unit
         )
         next_worker = (machines.rank // processes_per_worker + 1) % workers
-        self._tally.ring_successor_is_remote = next_worker in self._tally.remote
+        self._tally.ring_successor_is_remote = next_worker in self._tally.remote_workers
         handler = self._handler()
         if handler is not None:
             handler.traffic.stopwatch.on_gpu = device.type == "cuda"

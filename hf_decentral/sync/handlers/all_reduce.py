@@ -295,7 +295,7 @@ class AllReduceHandler(SyncHandler):
                 # The stock All-Reduce has no communication hook that would count it.
                 self._all_reduce_counts[wrapper] = self._all_reduce_counts.get(wrapper, 0) + 1
 
-        if wrappers and self.tally.remote is not None and loss.device.type in ("cpu", "cuda"):
+        if wrappers and self.tally.remote_workers is not None and loss.device.type in ("cpu", "cuda"):
             times_itself = all(map(find_synchronizer, wrappers))
             if times_itself or time_ddp_all_reduce_wait(loss, self.traffic.stopwatch):
                 self.traffic.times_ddp = True
@@ -443,7 +443,7 @@ class _GradientTraffic(Traffic):
     def read_counters(self) -> TrafficCounters:
         sent, waited, share, averaged = super().read_counters()
         reducers = self.handler.quantized_all_reduces
-        remote = self.handler.tally.remote or ()
+        remote = self.handler.tally.remote_workers or ()
         sent += share * self.ring_bytes + sum(reducer.count_bytes_sent_to(remote) for reducer in reducers)
         return TrafficCounters(sent, waited, share, averaged)
 

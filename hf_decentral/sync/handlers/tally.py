@@ -78,9 +78,9 @@ class StepStatistics:
     run. It never communicates, and outlives the handler that feeds it.
 
     Attributes:
-        remote: the workers to which sent bytes are counted; None, which turns counting off, until a report
+        remote_workers: the workers to which sent bytes are counted; None, which turns counting off, until a report
             begins.
-        ring_successor_is_remote: whether the next worker in DDP's All-Reduce ring is one of ``remote``.
+        ring_successor_is_remote: whether the next worker in DDP's All-Reduce ring is one of ``remote_workers``.
         faults: the counts of lost and joined hosts; None outside fault-tolerant training.
         others: the other live hosts' compute seconds per step by host index, in fault-tolerant training.
         rows: each live worker's samples or tokens in the recent steps, if batches are balanced.
@@ -93,7 +93,7 @@ class StepStatistics:
     def __init__(self) -> None:
         self.clock: JobClock | None = None
         self.on_step: Callable[[], None] = lambda: None
-        self.remote: frozenset[int] | None = None
+        self.remote_workers: frozenset[int] | None = None
         self.ring_successor_is_remote = False
         self.passes = 1
         self.faults: HostFaultCounts | None = None
@@ -135,7 +135,7 @@ class StepStatistics:
 
         @_disable_dynamo
         def before_step(*_: Any) -> None:
-            self._is_step_unrecorded = self.remote is not None
+            self._is_step_unrecorded = self.remote_workers is not None
 
         @_disable_dynamo
         def after_step(optimizer: Optimizer, *_: Any) -> None:

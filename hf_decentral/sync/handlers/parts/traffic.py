@@ -63,7 +63,7 @@ class Traffic:
         for transport in (self.handler.messages.transport_if_open, *gossip_transports):
             if not isinstance(transport, ProcessTransport):
                 continue
-            remote_peers: Iterable[int] = tally.remote or ()
+            remote_peers: Iterable[int] = tally.remote_workers or ()
             if transport.workers != workers:
                 # This transport connects whole nodes, so every peer is remote.
                 remote_peers = range(transport.workers)
@@ -90,7 +90,7 @@ class Traffic:
     def time_wait(self) -> Iterator[None]:
         """Return a context whose duration counts as a wait for communication."""
         script_seconds = script_collectives.seconds
-        with nullcontext() if self.handler.tally.remote is None else self.stopwatch.time_block():
+        with nullcontext() if self.handler.tally.remote_workers is None else self.stopwatch.time_block():
             yield
         # Collectives inside the block are also timed as the script's, and must not count twice.
         script_collectives.seconds = script_seconds
