@@ -52,7 +52,7 @@ def choose_backend(
     return DDPBackend(accelerator)
 
 
-def prepare_for_loading(args: Any, settings: Settings) -> None:
+def check_nodes_before_model_loads(args: Any, settings: Settings) -> None:
     """Check the nodes before a Trainer's script loads its model, which ZeRO-3 shards at once. Collective."""
     choose_zero_groups(getattr(args, "deepspeed_plugin", None), settings)
     state = getattr(args, "distributed_state", None)

@@ -27,7 +27,7 @@ from hf_decentral.optimizers import (
     choose_warmup,
     table,
 )
-from hf_decentral.plugin.backend_choice import prepare_for_loading
+from hf_decentral.plugin.backend_choice import check_nodes_before_model_loads
 from hf_decentral.plugin.devices import should_use_cpu
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.utils.log import warn_once
@@ -85,7 +85,7 @@ class DecentralizedArguments(SettingFlags):
         if is_ours:
             self.optim = name
 
-        prepare_for_loading(self, resolve_training_settings(self))
+        check_nodes_before_model_loads(self, resolve_training_settings(self))
 
     def __repr__(self) -> str:
         return str(self)  # TrainingArguments.__str__ hides Hub tokens.
