@@ -181,7 +181,7 @@ class ElasticRunReport(RunReport):
         tally = self._tally
         slot = self._settings.slot or 0
         local_totals = tally.get_totals()
-        seconds = tally.others | {slot: local_totals.compute_seconds}
+        seconds = tally.other_hosts_seconds | {slot: local_totals.compute_seconds}
         names = {k: describe_host(k) for k in range(self._settings.slots or 1)}
         note = f", on {names[slot]}" + ("" if read_launch_info().names else f" ({socket.gethostname()})")
         return RunSummary(

@@ -153,7 +153,7 @@ class HostMembership:
             self._attempts = 0
         self._monitor.active_at = self._waiting_since = time.monotonic()
         self.status.compute_seconds = float(self._handler.tally.get_totals().compute_seconds)
-        self._handler.tally.others = {
+        self._handler.tally.other_hosts_seconds = {
             h.slot: h.compute_seconds for h in self._monitor.last_seen if h.compute_seconds
         }
         self._monitor.joins.record_hosts_lost_after_join(step, self.slots)

@@ -82,7 +82,7 @@ class StepStatistics:
             begins.
         ring_successor_is_remote: whether the next worker in DDP's All-Reduce ring is one of ``remote_workers``.
         faults: the counts of lost and joined hosts; None outside fault-tolerant training.
-        others: the other live hosts' compute seconds per step by host index, in fault-tolerant training.
+        other_hosts_seconds: the other live hosts' compute seconds per step by host index, in fault-tolerant training.
         rows: each live worker's samples or tokens in the recent steps, if batches are balanced.
         tokens: the padded tokens of the steps, if their samples differ in length.
         clock: the times for the comparison with one machine; None unless this process prints that.
@@ -97,7 +97,7 @@ class StepStatistics:
         self.ring_successor_is_remote = False
         self.passes = 1
         self.faults: HostFaultCounts | None = None
-        self.others: dict[int, float] = {}
+        self.other_hosts_seconds: dict[int, float] = {}
         self.reset()
 
     def time_part(self, part: str) -> AbstractContextManager[None]:
