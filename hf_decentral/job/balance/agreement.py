@@ -173,8 +173,8 @@ class RowAgreement:
         by_tokens = self._sharing.plan is not None
         shares = self._handler.state.shares
         if by_tokens or shares.by_tokens:
-            tally.rows.clear()  # tokens are summed, since a single step's say little
-        tally.rows.append(
+            tally.recent_batch_shares.clear()  # tokens are summed, since a single step's say little
+        tally.recent_batch_shares.append(
             self._sharing.count_recent_tokens()
             if by_tokens
             else count_rows_per_worker(self._assign_rows(sizes))

@@ -579,13 +579,13 @@ class RunReport:
         """Add each machine's share of the samples to a summary, or the reason why the shares are equal."""
         shares = self._state.shares
         equal_reason = shares.equal_reason or explain_unused_balance(self._settings, self._state)
-        if equal_reason or not self._tally.rows:
+        if equal_reason or not self._tally.recent_batch_shares:
             return replace(summary, equal_reason=equal_reason)
         from hf_decentral.plugin.report.summary import add_measured_speeds, add_row_shares
 
         summary = replace(summary, shares_count_tokens=shares.by_tokens)
         units = shares.worker_hosts if summary.unit == "machine" else self._unit_of_rank
-        summary = add_row_shares(summary, self._tally.rows, units)
+        summary = add_row_shares(summary, self._tally.recent_batch_shares, units)
         return add_measured_speeds(summary, shares, units)
 
 

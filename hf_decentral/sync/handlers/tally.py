@@ -83,7 +83,7 @@ class StepStatistics:
         ring_successor_is_remote: whether the next worker in DDP's All-Reduce ring is one of ``remote_workers``.
         faults: the counts of lost and joined hosts; None outside fault-tolerant training.
         other_hosts_seconds: the other live hosts' compute seconds per step by host index, in fault-tolerant training.
-        rows: each live worker's samples or tokens in the recent steps, if batches are balanced.
+        recent_batch_shares: each live worker's samples or tokens in the recent steps, if batches are balanced.
         tokens: the padded tokens of the steps, if their samples differ in length.
         clock: the times for the comparison with one machine; None unless this process prints that.
         passes: how many backward passes were averaged for the optimizer's step in progress.
@@ -114,7 +114,7 @@ class StepStatistics:
         self._last_reading: tuple[float, TrafficCounters] | None = None
         self._recent_compute_seconds: deque[float] = deque(maxlen=_RECENT_STEPS)
         self.tokens = TokenTotals()
-        self.rows: deque[dict[int, int]] = deque(maxlen=_RECENT_STEPS)
+        self.recent_batch_shares: deque[dict[int, int]] = deque(maxlen=_RECENT_STEPS)
 
     def discard_trial_steps(self) -> None:
         """Restart after the trial steps of ``auto``, but keep their totals for a run that ends with them."""
