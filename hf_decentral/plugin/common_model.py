@@ -79,7 +79,7 @@ class CommonModel:
 
     def swap_in_after_epoch(self) -> None:
         """Give the models equal weights after a training loader's last batch. Collective."""
-        skipped_steps.meet()
+        skipped_steps.catch_up_before_collective()
         self._completed_epochs += 1
         self._swap_in_common_weights(may_be_last=False)
 
@@ -99,7 +99,7 @@ class CommonModel:
         If that is unknown, catch up a copy of it, except after an evaluation, or for a periodic save
         inside an epoch.
         """
-        skipped_steps.meet()
+        skipped_steps.catch_up_before_collective()
         is_periodic = self._call_intervals.record_call(kind, self._step)
         keeps_model = self.is_model_evaluated()
         may_be_last = not is_periodic or self._is_between_epochs
@@ -179,7 +179,7 @@ class CommonModel:
     def _wait_for_everyone(self, original: Method) -> None:
         """Wait for all workers and give them equal weights, since scripts usually save the model next."""
         original()
-        skipped_steps.meet()
+        skipped_steps.catch_up_before_collective()
         is_periodic = self._call_intervals.record_call("wait", self._step)
         self._swap_in_common_weights(may_be_last=not is_periodic)
 

@@ -88,7 +88,7 @@ class AllRanksCallDetector(CallRendezvous):
         script.
         """
         if may_wait:  # empty turns belong before the collective
-            skipped_steps.meet(is_script_collective=True)
+            skipped_steps.catch_up_before_collective(is_script_collective=True)
         self._publish_script_progress([self._position[0] + 1, 0])
 
     @_disable_dynamo

@@ -215,13 +215,13 @@ class GossipHandler(SyncHandler):
 
     def gather(self, value: Any) -> list[Any]:
         """Gather a value from every process, after any skipped steps. Collective."""
-        skipped_steps.meet(is_script_collective=True)
+        skipped_steps.catch_up_before_collective(is_script_collective=True)
         return super().gather(value)
 
     def _catch_up_on_skipped_steps(self) -> None:
         # Without a gossiping optimizer the caller sends nothing, so one worker may be calling it alone.
         if self.handles:
-            skipped_steps.meet()
+            skipped_steps.catch_up_before_collective()
 
     @property
     def handles(self) -> list[Gossip]:

@@ -122,7 +122,7 @@ class SkippedSteps:
 
         hook = handle.optimizer.register_step_pre_hook(partial(self._before_step, number, attempts))
         handle.optimizer._optimizer_step_pre_hooks.move_to_end(hook.id, last=False)  # type: ignore[attr-defined]
-        handle.before_collective = self.meet
+        handle.before_collective = self.catch_up_before_collective
         self._publish_progress()
         add_backward_listener(self)
         interception.wrap_process_group_methods()
@@ -212,7 +212,7 @@ class SkippedSteps:
 
     def _before_collective(self, name: str, group: dist.ProcessGroup) -> None:
         if group is dist.group.WORLD and not name.startswith(("send", "recv", "monitored")):
-            self.meet(is_script_collective=True)
+            self.catch_up_before_collective(is_script_collective=True)
             if self._is_active and name.lstrip("_").startswith(_BLOCKING_COLLECTIVES):
                 self._world_collectives += 1
 
@@ -230,7 +230,7 @@ class SkippedSteps:
     # ---- where a process catches up ----
 
     @_disable_dynamo
-    def meet(self, is_script_collective: bool = False) -> None:
+    def catch_up_before_collective(self, is_script_collective: bool = False) -> None:
         """Take the turns of the steps that other workers took before this point. Collective.
 
         Args:
