@@ -112,7 +112,7 @@ class GossipHandler(SyncHandler):
 
     def release_models_and_optimizers(self) -> None:
         """Drop the references to models and optimizers, and stop following their skipped steps."""
-        skipped_steps.forget(self.handles)
+        skipped_steps.stop_watching(self.handles)
         super().release_models_and_optimizers()
 
     def close(self) -> None:
@@ -120,7 +120,7 @@ class GossipHandler(SyncHandler):
         and free the process groups.
         """
         self.traffic.keep_totals()
-        skipped_steps.forget(self.handles)
+        skipped_steps.stop_watching(self.handles)
         for handle in self.handles:
             handle.remove()
             handle.transport.release()

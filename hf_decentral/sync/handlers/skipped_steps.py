@@ -133,7 +133,7 @@ class SkippedSteps:
             atexit.register(deadlock_watch.close)
             atexit.register(self._catch_up_at_exit)
 
-    def forget(self, handles: Sequence[Gossip]) -> None:
+    def stop_watching(self, handles: Sequence[Gossip]) -> None:
         """Stop following these optimizers. All processes must do so at the same point."""
         self._optimizers = {
             number: attempts
