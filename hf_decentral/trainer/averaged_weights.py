@@ -68,5 +68,5 @@ def _train_at_look_ahead_weights(
     trainer: PluginTrainer, original: Method, /, *args: Any, **kwargs: Any
 ) -> Any:
     # A hook of the model's forward() would not suffice, since a custom compute_loss() may bypass it.
-    trainer.plugin.handler.move_weights(trainer.model, ahead=True)
+    trainer.plugin.handler.look_ahead.apply_offsets(trainer.model)
     return original(*args, **kwargs)

@@ -130,7 +130,7 @@ class WeightAverager:
         """
         # One worker may call save_model() alone, so that call must not remove the look-ahead offset.
         if operation != MODEL_SAVE:
-            self._plugin.handler.move_weights(model, ahead=False)
+            self._plugin.handler.look_ahead.remove_offsets(model)
         if not self._must_average(model, operation):
             yield
             return
