@@ -118,7 +118,7 @@ class RunLifecycle:
         store = self._state.machines.open_store()
         return min(timeit.repeat(lambda: store.check(["round trip"]), number=1, repeat=_ROUND_TRIP_SAMPLES))
 
-    def check_prepared(self, accelerator: Accelerator) -> None:
+    def compare_machines_after_prepare(self, accelerator: Accelerator) -> None:
         """Compare the machines' precision, data and arguments once a model is prepared. Collective."""
         if self.handler.reduces_gradients and self.handler.models and not self._has_checked_loss_scaling:
             self._check_loss_scaling(accelerator.scaler is not None and accelerator.scaler.is_enabled())
@@ -146,7 +146,7 @@ class RunLifecycle:
     def _describe_loop(self, accelerator: Accelerator) -> Description:
         return describe_loop(accelerator, list(self.handler.models), self.handler.optimizers)
 
-    def check_loop(self, accelerator: Accelerator) -> None:
+    def check_loop_before_backward(self, accelerator: Accelerator) -> None:
         """Check an Accelerator's loop before a backward pass. It waits for no worker."""
         state = self._state
         # same_batch needs a Trainer that divides the step's samples among the workers.
@@ -156,9 +156,9 @@ class RunLifecycle:
             key = f"prepared/{self._num_starts},{len(accelerator._optimizers)},{len(accelerator._schedulers)}"
             describe = partial(self._describe_loop, accelerator)
             self.comparison.publish_prepared(key, accelerator._dataloaders, describe)
-        self.check_training()
+        self.print_pending_warnings()
 
-    def check_training(self) -> None:
+    def print_pending_warnings(self) -> None:
         """Warn of unused settings, a high step ratio and differing machines. It waits for no worker."""
         reason = explain_unused_balance(self._settings, self._state)
         if reason:

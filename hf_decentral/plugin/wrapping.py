@@ -51,7 +51,7 @@ class HandlerPatches:
     @wraps_method(AcceleratorLayer.HANDLER, "backward")
     @_disable_dynamo
     def _backward(self, original: Method, loss: torch.Tensor, **kwargs: Any) -> None:
-        self._lifecycle.check_loop(self._accelerator)
+        self._lifecycle.check_loop_before_backward(self._accelerator)
         self._handler.before_backward(loss, self._accelerator.scaler)
         with self._handler.backward_context(self._accelerator.sync_gradients):
             original(loss, **kwargs)
@@ -143,7 +143,7 @@ class AcceleratorPatches:
 
         self._register_prepared_objects()
         if models:
-            self._lifecycle.check_prepared(self._accelerator)
+            self._lifecycle.compare_machines_after_prepare(self._accelerator)
         return result
 
     def _check_settings_and_start_run(self, model: nn.Module) -> None:

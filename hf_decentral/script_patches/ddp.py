@@ -162,4 +162,4 @@ class DDPPatches:
         if optimizer not in handler.optimizers and find_trained_models(optimizer, handler.models):
             handler.prepare_optimizer(optimizer, handler.models)
             self._run.report.state_loop_optimizer(*handler.optimizers)
-        self._run.check_training()
+        self._run.print_pending_warnings()

@@ -80,7 +80,7 @@ class PlainDDPLoopPatches:
                 self._lifecycle.start(model, accelerator.device, self._backend.sharding)
                 handler.prepare_model(model)
         if len(handler.models) > known:
-            self._lifecycle.check_prepared(accelerator)
+            self._lifecycle.compare_machines_after_prepare(accelerator)
         for held in accelerator._optimizers:
             if held.optimizer not in handler.optimizers and self._unsharded:
                 handler.prepare_optimizer(held.optimizer, handler.models)
