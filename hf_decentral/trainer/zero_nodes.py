@@ -46,7 +46,7 @@ class ZeroTrainerPatches:
         handler = self._trainer.plugin.handler
         callbacks = self._trainer.callback_handler.callbacks
         is_unread = all(type(x).__module__.startswith(_LIBRARIES) for x in (self._trainer, *callbacks))
-        handler.stays_ahead = all(handler.gather(is_unread))
+        handler.look_ahead.keeps_offsets_between_steps = all(handler.gather(is_unread))
         return prepared
 
     @wraps_method(_LAYER, "_load_best_model")
