@@ -91,9 +91,9 @@ class CommonModel:
         self._swap_in_common_weights(
             may_be_last=not (is_periodic or self._step == self._first_validation_step)
         )
-        self.record_use("evaluation")
+        self.record_evaluation_or_save("evaluation")
 
-    def prepare_save(self, kind: str) -> None:
+    def catch_up_before_save(self, kind: str) -> None:
         """Catch up streamed gossip's shared model before a save, if training has ended. Collective.
 
         If that is unknown, catch up a copy of it, except after an evaluation, or for a periodic save
@@ -105,7 +105,7 @@ class CommonModel:
         may_be_last = not is_periodic or self._is_between_epochs
         self._handler.catch_up_if_ended(may_be_last=may_be_last and not keeps_model)
         if not keeps_model:  # a save of the evaluated model was recorded with that evaluation
-            self.record_use("save")
+            self.record_evaluation_or_save("save")
 
     def is_model_evaluated(self) -> bool:
         """Return whether any worker has evaluated the shared model since the last step. Collective."""
@@ -113,7 +113,7 @@ class CommonModel:
             return False
         return any(self._handler.gather(self._last_evaluation_step == self._step))
 
-    def record_use(self, kind: Literal["evaluation", "save"]) -> None:
+    def record_evaluation_or_save(self, kind: Literal["evaluation", "save"]) -> None:
         """Record the step if this evaluation or save uses a shared model that lags far behind the worker."""
         if kind == "evaluation":
             self._last_evaluation_step = self._step
@@ -149,7 +149,7 @@ class CommonModel:
         return any(handle.exchange.lacks_progress() for handle in self._handler.handles)
 
     @property
-    def expects_wait(self) -> bool:
+    def is_periodic_wait_due(self) -> bool:
         """Whether a call of ``wait_for_everyone()`` would now be a periodic one inside an epoch."""
         return self._call_intervals.is_periodic("wait", self._step) and not self._is_between_epochs
 

@@ -130,7 +130,7 @@ class TrainingLoopHelpersMixin:
         warn_if_custom_method_is_skipped(self.accelerator, "save_state")
         with self.handler.tally.time_part("checkpoints"):
             if self._common_model is not None:
-                self._common_model.prepare_save("checkpoint")
+                self._common_model.catch_up_before_save("checkpoint")
             return save_state(self, *args, **kwargs)
 
     @wraps_method(AcceleratorLayer.PLUGIN, "load_state")

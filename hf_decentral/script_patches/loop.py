@@ -151,7 +151,7 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
             if all(are_intact):
                 self._act_on_meeting(common, set(reasons))
         if reason == "evaluation":
-            common.record_use("evaluation")
+            common.record_evaluation_or_save("evaluation")
         elif reason in _MODEL_SAVES and any(handle.exchange.lacks_progress() for handle in self.handles):
             warn_once(_LAGGING_SAVE)  # at once, since the script may return to this model as its best
 
@@ -162,7 +162,7 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
             if "end" in reasons:
                 self._average_weight_copies()
         elif reasons <= _MODEL_SAVES:
-            common.prepare_save("model")
+            common.catch_up_before_save("model")
         elif reasons == {"evaluation"}:
             self._swap_in_for_evaluation()
 
@@ -173,7 +173,7 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
 
     @wraps_method(AcceleratorLayer.UNMODIFIED_SCRIPT, "wait_for_everyone")
     def _wait_for_everyone(self, original: Method) -> None:
-        if self._common_model is not None and not self._common_model.expects_wait:
+        if self._common_model is not None and not self._common_model.is_periodic_wait_due:
             self._meet_over_lagging_model("wait")
         original()
         self._note_equal_weights()
