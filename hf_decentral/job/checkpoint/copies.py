@@ -32,7 +32,7 @@ from hf_decentral.job.checkpoint.rollback import find_deleted_checkpoints
 from hf_decentral.job.checkpoint.transfer import FileSource, is_sendable, send_checkpoint_files
 from hf_decentral.job.checkpoint.user_files import list_received_files
 from hf_decentral.job.checkpoint.workers import CheckpointablePlugin
-from hf_decentral.sync.replicas.machines import get_machine, name_ranks
+from hf_decentral.sync.replicas.machines import describe_ranks_by_machine, get_machine
 from hf_decentral.utils.log import warn_once
 
 logger = logging.getLogger(__name__)
@@ -299,8 +299,8 @@ def _make_copy_by_hand_error(
     folder: Path, lacking: list[int], holders: list[int], machines: list[Any]
 ) -> CheckpointError:
     return CheckpointError(
-        f"the checkpoint {folder} is on {name_ranks(holders, machines)}, but not complete on "
-        f"{name_ranks(lacking, machines)}",
+        f"the checkpoint {folder} is on {describe_ranks_by_machine(holders, machines)}, but not complete on "
+        f"{describe_ranks_by_machine(lacking, machines)}",
         "every machine needs it, and that of a sharded model is not sent",
         "copy that folder there, for example with rsync -a",
     )

@@ -35,7 +35,7 @@ from hf_decentral.job.checkpoint.repeats import (
 from hf_decentral.job.checkpoint.user_files import note_received_files
 from hf_decentral.job.checkpoint.workers import CUSTOM_OBJECTS
 from hf_decentral.sync.handlers.base import SyncHandler
-from hf_decentral.sync.replicas.machines import get_machine, name_ranks
+from hf_decentral.sync.replicas.machines import describe_ranks_by_machine, get_machine
 from hf_decentral.sync.replicas.progress import TransferProgress
 from hf_decentral.sync.transport.groups import get_backend_string_with_gloo, remove_nccl
 from hf_decentral.sync.transport.layout import destroy_group
@@ -87,9 +87,9 @@ def send_checkpoint_files(
     """
     machines = handler.gather(get_machine())
     me = dist.get_rank()
-    senders = name_ranks(sorted({source.rank for source in files.values()}), machines)
+    senders = describe_ranks_by_machine(sorted({source.rank for source in files.values()}), machines)
     subject = f"a part of {folder.name}" if is_addition else folder.name
-    route = f"{subject} from {senders} to {name_ranks([receiver], machines)}"
+    route = f"{subject} from {senders} to {describe_ranks_by_machine([receiver], machines)}"
     staged = folder.with_name(f".{folder.name}.receiving")
     repeats = _gather_repeats(handler, folder, files)
     chunks = {name: split_into_chunks(files[name].size, repeats[name], _CHUNK_BYTES) for name in files}

@@ -29,7 +29,7 @@ class SyncConfig:
 
     @property
     def look_ahead_share(self) -> float:
-        """The setting ``look_ahead``, or the default of the averaging."""
+        """The fraction of a step to look ahead: the setting ``look_ahead``, or else the format's default."""
         return resolve_look_ahead_setting(self.averaging, self.look_ahead)
 
     def list_shared_settings(self, topology: str) -> dict[str, str]:

@@ -96,8 +96,8 @@ def collect_status(run: str, world_collectives: int, optimizers: Iterable[Attemp
     collectives = {"world": world_collectives}
     exchanges = {}
     skipped_steps = []
-    for own in optimizers:
-        handle = own.find_handle()
+    for attempts in optimizers:
+        handle = attempts.find_handle()
         # A spare process is no member of its transport's groups.
         if handle is None or type(handle.transport) is not ProcessTransport:
             continue
@@ -106,9 +106,9 @@ def collect_status(run: str, world_collectives: int, optimizers: Iterable[Attemp
                 collectives[transport.name] = transport.collectives
         round, peers = handle.transport.find_blocking_wait()
         exchanges[handle.transport.name] = Exchanges(
-            handle.worker, own.turns, handle.step, round, list(peers)
+            handle.worker, attempts.turns, handle.step, round, list(peers)
         )
-        skipped_steps.append(own.skipped_step)
+        skipped_steps.append(attempts.skipped_step)
     return Status(run, collectives, exchanges, next(filter(None, skipped_steps), 0))
 
 
@@ -127,25 +127,30 @@ class Attempts:
     def __init__(self, handle: Gossip, model: nn.Module) -> None:
         self._handle = weakref.ref(handle)
         self.find_model = weakref.ref(model)
-        self.turns = self.missed = 0
+        self.turns = 0
+        self.missed = 0
         self.pending: PassKey | None = None
         self.follows: set[int] = set()
         self.stepped_at = -1
-        self.skipped_step = self._latest_missed_step = 0
+        self.skipped_step = 0
+        self._latest_missed_step = 0
         # The passes that a step has followed, that another attempt has followed, and only the latter.
         self._stepped = set[PassKey]()
         self._unstepped = set[PassKey]()
         self._never_stepped = set[PassKey]()
-        self._collectives = 0  # of the script, since the last pass
-        self._early: int | None = None  # the fewest of them between a pass and its step
+        self._collectives_since_pass = 0
+        # This is the fewest collectives that the script has ever run between a pass and its step.
+        self._fewest_collectives_before_step: int | None = None
 
     def find_handle(self) -> Gossip | None:
         """Return the optimizer's handle, unless it has stopped gossiping."""
-        return handle if (handle := self._handle()) in list_gossip_handles() else None
+        handle = self._handle()
+        return handle if handle in list_gossip_handles() else None
 
     def list_gradients(self) -> list[Tensor]:
         """Return the optimizer's present gradients."""
-        params = get_params(handle.optimizer) if (handle := self.find_handle()) else []
+        handle = self.find_handle()
+        params = get_params(handle.optimizer) if handle else []
         return [p.grad for p in params if p.grad is not None]
 
     def has_dropped_gradients(self) -> bool:
@@ -154,7 +159,7 @@ class Attempts:
 
     def record_pass(self, key: PassKey, is_new_attempt: bool) -> None:
         """Record a pass that gave the optimizer gradients, unless its kind is known to lead to no step."""
-        self._collectives = 0
+        self._collectives_since_pass = 0
         if key not in self._never_stepped:
             if self.pending and is_new_attempt:
                 self.missed += 1
@@ -164,15 +169,20 @@ class Attempts:
 
     def record_collective(self) -> bool:
         """Count a collective of the script, and return whether the step is known to come after it."""
-        self._collectives += 1
-        return self._collectives <= (self._early or 0)
+        self._collectives_since_pass += 1
+        return self._collectives_since_pass <= (self._fewest_collectives_before_step or 0)
 
     def record_step(self, earlier: Sequence[int]) -> None:
         """Record a step of the script, and the ``earlier`` optimizers that stepped since the last pass."""
         if self.pending:
             self._stepped.add(self.pending)
             self._never_stepped = self._unstepped - self._stepped
-            self._early = min(self._collectives, self._collectives if self._early is None else self._early)
+            self._fewest_collectives_before_step = min(
+                self._collectives_since_pass,
+                self._collectives_since_pass
+                if self._fewest_collectives_before_step is None
+                else self._fewest_collectives_before_step,
+            )
         self.follows.update(earlier)
         self.pending = None
 

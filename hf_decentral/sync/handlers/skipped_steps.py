@@ -126,8 +126,8 @@ class SkippedSteps:
         self._publish_progress()
         add_backward_listener(self)
         interception.wrap_process_group_methods()
-        if self._before_collective not in interception.waiting_observers:
-            interception.waiting_observers.insert(0, self._before_collective)
+        if self._observe_collective not in interception.waiting_observers:
+            interception.waiting_observers.insert(0, self._observe_collective)
             deadlock_watch = DeadlockWatch(self._read_status)
             deadlock_watch.start()
             atexit.register(deadlock_watch.close)
@@ -210,7 +210,7 @@ class SkippedSteps:
         self._stepped_since_backward.append(number)
         self._record_turn(self._make_step(number), call="")
 
-    def _before_collective(self, name: str, group: dist.ProcessGroup) -> None:
+    def _observe_collective(self, name: str, group: dist.ProcessGroup) -> None:
         if group is dist.group.WORLD and not name.startswith(("send", "recv", "monitored")):
             self.catch_up_before_collective(is_script_collective=True)
             if self._is_active and name.lstrip("_").startswith(_BLOCKING_COLLECTIVES):

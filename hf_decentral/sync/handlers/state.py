@@ -68,7 +68,7 @@ class StockJob:
     Attributes:
         library: the name of the library, such as DDP or FSDP.
         fastest_method_name: the name of its fastest way to train on several machines.
-        relative_traffic: the bytes that this way sends between machines, relative to an All-Reduce in 16 bits.
+        relative_traffic: that method's bytes between machines, relative to an All-Reduce in 16 bits.
     """
 
     library: str = "DDP"
@@ -124,7 +124,7 @@ class RunState:
         optimizer_refs: weak references to the optimizers, since a schedule may change their betas later.
         planned_steps: the run's length, or 0 if it is unknown.
         differences: phrases for how the machines differ, by "script", "data" and "arguments".
-        machines_have_different_data: whether all workers know that the machines' data differ, which rules out balancing.
+        machines_have_different_data: whether all workers know of such a difference, which stops balancing.
         saves_after_failure: whether a Trainer is ready to write a checkpoint if another machine fails.
         looks_ahead: whether the backend uses the look-ahead by default in other formats than ``split``.
     """

@@ -78,12 +78,12 @@ class StepStatistics:
     run. It never communicates, and outlives the handler that feeds it.
 
     Attributes:
-        remote_workers: the workers to which sent bytes are counted; None, which turns counting off, until a report
-            begins.
-        ring_successor_is_remote: whether the next worker in DDP's All-Reduce ring is one of ``remote_workers``.
+        remote_workers: the workers to which sent bytes are counted. Until a report begins it is None, which
+            turns counting off.
+        ring_successor_is_remote: whether the next worker in DDP's All-Reduce ring is one of those.
         faults: the counts of lost and joined hosts; None outside fault-tolerant training.
-        other_hosts_seconds: the other live hosts' compute seconds per step by host index, in fault-tolerant training.
-        recent_batch_shares: each live worker's samples or tokens in the recent steps, if batches are balanced.
+        other_hosts_seconds: each other live host's compute time per step, in fault-tolerant training.
+        recent_batch_shares: each live worker's samples or tokens in recent steps, if batches are balanced.
         tokens: the padded tokens of the steps, if their samples differ in length.
         clock: the times for the comparison with one machine; None unless this process prints that.
         passes: how many backward passes were averaged for the optimizer's step in progress.

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum, list_plain_tensors
 from hf_decentral.sync.replicas.handshake import check_same_on_all_workers
-from hf_decentral.sync.replicas.machines import get_machine, name_ranks
+from hf_decentral.sync.replicas.machines import describe_ranks_by_machine, get_machine
 from hf_decentral.sync.replicas.parameters import is_dtensor
 from hf_decentral.sync.replicas.progress import TransferProgress
 from hf_decentral.sync.replicas.scales import include_quantization_scales
@@ -203,7 +203,7 @@ def _name_differing_workers(checksums: Iterable[Sequence[int]], machines: Sequen
         for worker, checksum in enumerate(tensor_checksums):
             if checksum != tensor_checksums[0]:
                 differing_workers.add(worker)
-    return name_ranks(differing_workers, machines)
+    return describe_ranks_by_machine(differing_workers, machines)
 
 
 def list_base_weights(tensors: Mapping[str, Tensor]) -> list[str]:
@@ -229,7 +229,7 @@ def _warn_if_base_weights_differ(
             "The frozen weights on %s differ from those on %s, and are replaced by them (%d of %d tensors, "
             "such as %r). Load the same revision of the model on all machines, and call set_seed() before.",
             _name_differing_workers((different[name] for name in names_from_other_files), machines),
-            name_ranks(first_machine_ranks, machines),
+            describe_ranks_by_machine(first_machine_ranks, machines),
             len(names_from_other_files),
             len(base_names),
             names_from_other_files[0],

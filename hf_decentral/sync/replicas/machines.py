@@ -22,7 +22,7 @@ def get_machine_names(machines: Sequence[Place]) -> list[str]:
     return [name if names.count(name) == 1 else f"{name} (node {node})" for name, node in machines]
 
 
-def name_ranks(ranks: Iterable[int], machines: Sequence[Place]) -> str:
+def describe_ranks_by_machine(ranks: Iterable[int], machines: Sequence[Place]) -> str:
     """Return a phrase such as "beta and worker 4 on gamma", where beta stands for all its ranks."""
     chosen = set(ranks)
     names = get_machine_names(machines)

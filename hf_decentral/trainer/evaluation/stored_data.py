@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from hf_decentral.job.balance.fingerprint import Fingerprints, compute_fingerprints, describe_differences
-from hf_decentral.sync.replicas.machines import name_ranks
+from hf_decentral.sync.replicas.machines import describe_ranks_by_machine
 from hf_decentral.sync.transport.places import Place
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.log import warn_for_all_machines
@@ -26,9 +26,11 @@ def warn_of_mixed_samples(by_rank: Sequence[Fingerprints], machines: Sequence[Pl
     """Warn if workers that each evaluate a share have different samples."""
     if "data" in read_launch_info().allowed:
         return
-    first = name_ranks([0], machines)
+    first = describe_ranks_by_machine([0], machines)
     for rank, other in enumerate(by_rank):
-        for difference in describe_differences(by_rank[0], other, first, name_ranks([rank], machines)):
+        for difference in describe_differences(
+            by_rank[0], other, first, describe_ranks_by_machine([rank], machines)
+        ):
             warn_for_all_machines(
                 f"evaluation: {difference}. Each worker reads its share from its own copy, so the results "
                 "mix these. Copy the same files to all machines, sort their names, and seed every shuffle."

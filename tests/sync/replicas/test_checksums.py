@@ -8,7 +8,7 @@ import xxhash
 
 from hf_decentral.sync.replicas import checksums, progress
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum as checksum
-from hf_decentral.sync.replicas.machines import get_machine, name_ranks
+from hf_decentral.sync.replicas.machines import describe_ranks_by_machine, get_machine
 from hf_decentral.utils.launched import VARIABLE, LaunchInfo
 
 
@@ -59,7 +59,7 @@ def test_only_a_long_transfer_is_shown_and_all_are_counted(monkeypatch):
 
 def test_machines_have_distinct_names(monkeypatch):
     machines = [("a", "0"), ("a", "0"), ("b", "1"), ("b", "2")]
-    assert name_ranks([0, 1], machines) == "a"
-    assert name_ranks([1, 3], machines) == "worker 1 on a and b (node 2)"
+    assert describe_ranks_by_machine([0, 1], machines) == "a"
+    assert describe_ranks_by_machine([1, 3], machines) == "worker 1 on a and b (node 2)"
     monkeypatch.setenv(VARIABLE, LaunchInfo(["home", "rented"], [1, 1], 1).to_environment()[VARIABLE])
     assert get_machine()[0] == "rented"

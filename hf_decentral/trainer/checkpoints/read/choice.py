@@ -37,7 +37,7 @@ from hf_decentral.job.checkpoint.random_states import WORLD_SIZE_FILE
 from hf_decentral.job.checkpoint.rescue import RESUME_VARIABLE
 from hf_decentral.job.checkpoint.rollback import find_deleted_checkpoints
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.sync.replicas.machines import get_machine, name_ranks
+from hf_decentral.sync.replicas.machines import describe_ranks_by_machine, get_machine
 from hf_decentral.utils.combinations import SAME_BATCH
 from hf_decentral.utils.log import describe_workers, print_status, warn_once
 
@@ -212,10 +212,11 @@ def warn_if_world_size_changed(plugin: DecentralizedPlugin, folder: Path) -> Non
 def _name_findings(plugin: DecentralizedPlugin, findings: list[str]) -> str:
     """Return a phrase such as "step 2 on alpha; step 4 on beta" for the ranks' findings. Collective."""
     machines = plugin.handler.gather(get_machine())
-    return "; ".join(
-        f"{found} on {name_ranks((k for k, own in enumerate(findings) if own == found), machines)}"
-        for found in dict.fromkeys(filter(None, findings))
-    )
+    phrases = []
+    for finding in dict.fromkeys(filter(None, findings)):
+        ranks = [rank for rank, rank_finding in enumerate(findings) if rank_finding == finding]
+        phrases.append(f"{finding} on {describe_ranks_by_machine(ranks, machines)}")
+    return "; ".join(phrases)
 
 
 def _check_workers_agree_on_resuming(plugin: DecentralizedPlugin, folder: str) -> None:
