@@ -69,7 +69,7 @@ class MachineComparison:
 
     @property
     def _is_first_rank_of_machine(self) -> bool:
-        return self._state.machines.rank in self._state.machines.first_ranks and dist.is_initialized()
+        return self._state.machines.rank in self._state.machines.names_by_first_rank and dist.is_initialized()
 
     def compare_data(
         self, datasets: Mapping[str, object], tokenizers: Iterable[object], gather: Gather, describe: Describe
@@ -93,12 +93,12 @@ class MachineComparison:
 
     def compare(self, gather: Gather, describe: Describe) -> None:
         """Compare the code, the latest data, and the arguments that ``describe`` returns. Collective."""
-        first_ranks = self._state.machines.first_ranks
-        if first_ranks:
+        names_by_first_rank = self._state.machines.names_by_first_rank
+        if names_by_first_rank:
             descriptions = gather(self._describe_machine(describe) if self._is_first_rank_of_machine else {})
             self._state.differences.pop("data", None)  # a second train() may have other data
             self._state.machines_have_different_data = self._record_differences(
-                {name: descriptions[rank] for rank, name in first_ranks.items()}
+                {name: descriptions[rank] for rank, name in names_by_first_rank.items()}
             )
 
     def publish_prepared(self, key: str, loaders: Sequence[Any], describe: Describe) -> None:
@@ -128,7 +128,7 @@ class MachineComparison:
 
     def _compare_published_descriptions(self) -> None:
         for key in list(self._pending_keys):
-            keys = {name: f"{key}/{rank}" for rank, name in self._state.machines.first_ranks.items()}
+            keys = {name: f"{key}/{rank}" for rank, name in self._state.machines.names_by_first_rank.items()}
             with suppress(dist.DistError):
                 if not dist.is_initialized():
                     return

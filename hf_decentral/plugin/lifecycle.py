@@ -140,7 +140,7 @@ class RunLifecycle:
             )
 
     def _describe_worker(self, rank: int) -> str:
-        machine_names = self._state.machines.first_ranks
+        machine_names = self._state.machines.names_by_first_rank
         return f"worker {rank} on {machine_names[rank]}" if rank in machine_names else f"worker {rank}"
 
     def _describe_loop(self, accelerator: Accelerator) -> Description:

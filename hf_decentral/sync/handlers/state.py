@@ -51,7 +51,7 @@ class Machines:
         return len(set(self.hosts))
 
     @cached_property
-    def first_ranks(self) -> dict[int, str]:
+    def names_by_first_rank(self) -> dict[int, str]:
         """Each machine's name by its first rank; empty on one machine."""
         names = get_machine_names(self.places)
         return {names.index(name): name for name in names} if len(set(names)) > 1 else {}
