@@ -203,7 +203,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         )
         self.auto.on_choice = self._handler.tally.discard_trial_steps
         self.auto.read_waited_seconds = self._handler.traffic.read_all_waited_seconds
-        cast("GossipHandler", self._handler).around_mean = self.auto.avoid_slow_mean
+        cast("GossipHandler", self._handler).full_average_context = self.auto.avoid_slow_mean
 
     @property
     def _strategy(self) -> SyncStrategy:

@@ -39,7 +39,7 @@ class GossipHandler(SyncHandler):
         options: returns the arguments of ``decentralize()`` beyond ``config``, such as the topology.
 
     Attributes:
-        around_mean: returns a context that surrounds each averaging of all workers' weights, so that
+        full_average_context: returns a context that surrounds each averaging of all workers' weights, so that
             ``topology="auto"`` can choose streamed gossip before a slow one.
     """
 
@@ -48,7 +48,7 @@ class GossipHandler(SyncHandler):
     def __init__(self, config: SyncConfig, options: Callable[[], dict[str, Any]]) -> None:
         super().__init__(config)
         self._get_extra_options = options
-        self.around_mean: Callable[[], AbstractContextManager[None]] = nullcontext
+        self.full_average_context: Callable[[], AbstractContextManager[None]] = nullcontext
 
     def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
         """Make an optimizer gossip with its neighbours; do nothing if it trains none of the prepared
@@ -144,7 +144,7 @@ class GossipHandler(SyncHandler):
     def averaged(self, model: nn.Module) -> Iterator[nn.Module]:
         """Return a context in which the model holds the mean of all workers. Collective."""
         self._catch_up_on_skipped_steps()
-        with self.around_mean():
+        with self.full_average_context():
             self._catch_up_if_ended()
             with consensus.averaged(model) if self.config.workers > 1 else nullcontext():
                 yield model
@@ -173,7 +173,7 @@ class GossipHandler(SyncHandler):
 
     def catch_up_if_ended(self, may_be_last: bool = False) -> bool:
         """Catch up a lagging shared model if no step is left, or a copy of it if none may be. Collective."""
-        with self.around_mean():
+        with self.full_average_context():
             return self._catch_up_if_ended(may_be_last)
 
     def _catch_up_if_ended(self, may_be_last: bool = False) -> bool:
@@ -205,7 +205,7 @@ class GossipHandler(SyncHandler):
     def average_parameters(self, model: nn.Module) -> None:
         """Give every worker the mean of all workers' values of a model, permanently. Collective."""
         self._catch_up_on_skipped_steps()
-        with self.around_mean():
+        with self.full_average_context():
             super().average_parameters(model)
 
     def find_diverged_tensors(self, model: nn.Module, whole: bool = False) -> list[Tensor]:
