@@ -165,7 +165,7 @@ class AllReduceHandler(SyncHandler):
                 drift, step, f"workers {drift.replicas}", "worker 0", has_equal_states
             )
 
-    def _find_replicated_params(self, model: nn.Module) -> dict[str, nn.Parameter]:
+    def _find_replicated_params(self, model: nn.Module) -> dict[str, Tensor]:
         """Return the trained parameters that should be equal on all workers, by name."""
         gossiped_ids = {
             id(p)
