@@ -31,7 +31,7 @@ class BatchFactors(NamedTuple):
         return self.batch_size * self.accumulation * self.readers
 
 
-def count_readers(
+def count_data_parallel_processes(
     accelerator: Accelerator, settings: Settings, readers_in_launch: int, has_same_batch: bool
 ) -> int:
     """Return how many processes of the whole run each add a batch to the global batch."""
@@ -108,7 +108,7 @@ def describe_loop_batch(
     # PartialState is asked, since inside plugin.shard() the Accelerator counts the processes of all launches.
     readers = config.dp_replicate_size * config.dp_shard_size if config else PartialState().num_processes
     workers = min(readers, replicas)
-    readers = count_readers(accelerator, settings, readers, has_same_batch=False)
+    readers = count_data_parallel_processes(accelerator, settings, readers, has_same_batch=False)
     factors = BatchFactors(size, accelerator.gradient_accumulation_steps, readers)
     batch = describe_global_batch(settings, factors, workers, accepts_same_batch=False)
     return f"Global batch of the first loader: {batch}."

@@ -17,7 +17,7 @@ from hf_decentral.errors import DataError
 from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.plugin.global_batch import (
     BatchFactors,
-    count_readers,
+    count_data_parallel_processes,
     describe_global_batch,
     get_batch_size,
 )
@@ -105,7 +105,9 @@ def find_global_batch(trainer: PluginTrainer, loader: object) -> BatchFactors | 
 
     accumulation = args.gradient_accumulation_steps
     readers = trainer.get_total_train_batch_size(args) // (trainer._train_batch_size * accumulation)
-    readers = count_readers(trainer.accelerator, plugin.settings, readers, plugin.settings.same_batch)
+    readers = count_data_parallel_processes(
+        trainer.accelerator, plugin.settings, readers, plugin.settings.same_batch
+    )
     return BatchFactors(batch_size, accumulation, readers)
 
 
