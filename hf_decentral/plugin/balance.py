@@ -139,7 +139,7 @@ def check_run_can_share_rows(plugin: Plugin, models: Sequence[nn.Module], same_b
         raise CannotBalanceError(FALLS_BACK[BALANCE]["write_cluster"])
     modules = (module for model in models for module in model.modules())
     wrappers = [module for module in modules if isinstance(module, DistributedDataParallel)]
-    # The Accelerator's options tell it before a model is wrapped.
+    # Before a model is wrapped, only the Accelerator's DDP options show static_graph.
     if any(getattr(holder, "static_graph", False) for holder in (accelerator.ddp_handler, *wrappers)):
         raise CannotBalanceError(FALLS_BACK[BALANCE]["static_graph"])
     if uses_cuda_graphs(accelerator, models):

@@ -6,13 +6,20 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True)
-class _History:
-    """The calls of one kind. The defaults make a call after the first step periodic."""
+class _CallHistory:
+    """The calls of one kind. With the defaults, a call after the first step counts as periodic.
 
-    step: int  # of the latest
-    interval: int = 1  # the steps before it
-    count: int = 1  # of the calls at that step
-    usual_count: int = 1  # so many of them are periodic
+    Attributes:
+        step: the step of the latest call.
+        interval: the steps between the call before and that one.
+        count: the number of calls at that step.
+        usual_count: how many of those calls are periodic.
+    """
+
+    step: int
+    interval: int = 1
+    count: int = 1
+    usual_count: int = 1
 
 
 class CallIntervals:
@@ -24,7 +31,7 @@ class CallIntervals:
 
     def __init__(self) -> None:
         self._first_step: int | None = None
-        self._histories: dict[str, _History] = {}
+        self._histories: dict[str, _CallHistory] = {}
 
     def record_step(self, step: int) -> None:
         """Note that training continues after so many steps."""
@@ -33,21 +40,22 @@ class CallIntervals:
 
     def is_periodic(self, kind: str, step: int) -> bool:
         """Return whether a call would be periodic now. Any call before the first step counts as such."""
-        history = self._add_call(kind, step)
+        history = self._compute_history_after_call(kind, step)
         return history is None or history.count <= history.usual_count
 
     def record_call(self, kind: str, step: int) -> bool:
         """Note a call, and return whether it is periodic."""
         is_periodic = self.is_periodic(kind, step)
-        if (history := self._add_call(kind, step)) is not None:
+        history = self._compute_history_after_call(kind, step)
+        if history is not None:
             self._histories[kind] = history
         return is_periodic
 
-    def _add_call(self, kind: str, step: int) -> _History | None:
+    def _compute_history_after_call(self, kind: str, step: int) -> _CallHistory | None:
         if self._first_step is None:
             return None
-        last = self._histories.get(kind, _History(self._first_step))
+        last = self._histories.get(kind, _CallHistory(self._first_step))
         if step == last.step:
-            return _History(step, last.interval, last.count + 1, last.usual_count)
+            return _CallHistory(step, last.interval, last.count + 1, last.usual_count)
         interval = step - last.step
-        return _History(step, interval, 1, last.count if interval == last.interval else 0)
+        return _CallHistory(step, interval, 1, last.count if interval == last.interval else 0)

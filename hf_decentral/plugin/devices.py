@@ -27,15 +27,16 @@ def should_use_cpu(backend: str | None = None) -> bool:
         return not is_torch_xla_available()
     if os.environ.get("ACCELERATE_USE_CPU"):
         return bool(parse_flag_from_env("ACCELERATE_USE_CPU"))
-    # Accelerate passes use_cpu on only when it starts a single process.
+
+    # The launch file is read here, since Accelerate forwards its use_cpu only to a single process.
     config = find_launcher_config()
-    if (
-        config is not None
-        and read_launch_file(config, "accelerate launch --config_file").get("use_cpu") is True
-    ):
-        return True
+    if config is not None:
+        launch_file = read_launch_file(config, "accelerate launch --config_file")
+        if launch_file.get("use_cpu") is True:
+            return True
+
     shortage = "" if backend == "gloo" else launch.describe_gpu_oversubscription()
-    # Hosts cannot fall back on their own: they would disagree on the backend.
+    # Only a run on one host falls back to CPUs, since several hosts could disagree on the backend.
     if shortage and os.environ.get("WORLD_SIZE") == os.environ.get("LOCAL_WORLD_SIZE"):
         warn_once(f"Training on CPUs: {shortage}")
         return True
@@ -45,7 +46,8 @@ def should_use_cpu(backend: str | None = None) -> bool:
 # Accelerate 1.11 calls a CPU worker's device "cpu:0", to which torch.load cannot map a checkpoint by itself.
 try:
     torch.serialization.default_restore_location(torch.UntypedStorage(0), "cpu:0")  # type: ignore[no-untyped-call]
-except RuntimeError:  # only once: torch cannot sort two entries of one priority
+except RuntimeError:
+    # The try block keeps this from running twice, since torch cannot sort two entries of one priority.
     torch.serialization.register_package(
         97, lambda storage: None, lambda storage, location: storage if location == "cpu:0" else None
     )

@@ -34,15 +34,15 @@ class OutsideWeights:
     def __init__(self, handler: SyncHandler, shares_batch: bool) -> None:
         self._handler = handler
         self._shares_batch = shares_batch
-        self._adopted: weakref.WeakKeyDictionary[Optimizer, None] = weakref.WeakKeyDictionary()
-        self._in_first_loss: set[Tensor] | None = None
+        self._adopted_optimizers: weakref.WeakKeyDictionary[Optimizer, None] = weakref.WeakKeyDictionary()
+        self._weights_in_first_loss: set[Tensor] | None = None
         self._was_last_pass_training = False
         if shares_batch:
             add_backward_listener(self)
 
     def list_optimizers(self) -> list[Optimizer]:
         """Return the optimizers that all workers are known to step."""
-        return [*self._handler.optimizers, *self._adopted]
+        return [*self._handler.optimizers, *self._adopted_optimizers]
 
     def list_optimized(self) -> list[Tensor]:
         """Return the parameters of those optimizers."""
@@ -68,15 +68,15 @@ class OutsideWeights:
     @contextmanager
     def watch_training_pass(self, loss: Tensor) -> Iterator[None]:
         """Note a pass of the training; of the first, also the weights that no model or optimizer has."""
-        if self._shares_batch and self._in_first_loss is None:
+        if self._shares_batch and self._weights_in_first_loss is None:
             unknown = find_parameters_in_graph([loss]).difference(self.list_optimized())
-            self._in_first_loss = set(select_outside_weights(unknown, self._handler.models).values())
+            self._weights_in_first_loss = set(select_outside_weights(unknown, self._handler.models).values())
         yield
         self._was_last_pass_training = self._shares_batch
 
     def adopt_if_in_loss(self, optimizer: Optimizer) -> dict[str, Tensor]:
         """Adopt a second optimizer that trains such weights, as for a center loss; return those weights."""
-        if self._in_first_loss is None or optimizer in self.list_optimizers() or is_nested_step():
+        if self._weights_in_first_loss is None or optimizer in self.list_optimizers() or is_nested_step():
             return {}
         # If the last backward pass was the training's, every gradient comes from the training loss.
         known = set(self.list_optimized())
@@ -84,13 +84,14 @@ class OutsideWeights:
         trained = [
             p
             for p in get_params(optimizer)
-            if p not in known and (p in self._in_first_loss or not (had_other_backward or p.grad is None))
+            if p not in known
+            and (p in self._weights_in_first_loss or not (had_other_backward or p.grad is None))
         ]
         if not trained:
             return {}
         weights = select_outside_weights(trained, self._handler.models)
         if weights:
-            self._adopted[optimizer] = None
+            self._adopted_optimizers[optimizer] = None
         return weights
 
     def broadcast(self, weights: dict[str, Tensor]) -> None:

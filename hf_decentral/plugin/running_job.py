@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from typing import Any
 
 import torch
 from torch.optim import Optimizer
@@ -25,35 +26,40 @@ from hf_decentral.sync.transport.tunnel import is_tunnelled
 
 # A run does not count its micro-batches, so it suggests All-Reduce only if that wins without overlap.
 _FORWARD_SHARE = 0.99
-_THREAD_BYTES_PER_SECOND = 10e9  # assumed bandwidths of the host's memory
-_HOST_BYTES_PER_SECOND = 150e9  # assumed bandwidths of the host's memory
-_MAX_OFFLOADED_SHARE = 0.8  # of a step, for an update on the host
+# These memory bandwidths are assumed for one thread, and for a whole host.
+_THREAD_BYTES_PER_SECOND = 10e9
+_HOST_BYTES_PER_SECOND = 150e9
+_MAX_OFFLOADED_SHARE = 0.8  # an optimizer update on the CPU takes at most this share of a step
 
 
 def read_job(state: RunState, optimizers: Sequence[Optimizer], hosts: Sequence[int]) -> Job:
     """Return a run's job without its step time, given the host of each worker that gossips."""
     params = [p for optimizer in optimizers for p in get_trainable_params(optimizer)]
-    local = [shard for optimizer in optimizers for shard in get_trainable_shards(optimizer)]
+    local_shards = [shard for optimizer in optimizers for shard in get_trainable_shards(optimizer)]
     processes = len(state.machines.places) or len(hosts)
-    shards = processes // (len(state.machines.hosts) or processes)
-    size = max(1, shards * sum(shard.nbytes for shard in local))
+    processes_per_replica = processes // (len(state.machines.hosts) or processes)
+    parameter_bytes = max(1, processes_per_replica * sum(shard.nbytes for shard in local_shards))
     shapes = tuple(tuple(shape) for shape in map(get_full_shape, params) if shape.numel())
     has_matrices = any(len(shape) > 1 for shape in shapes)  # ZeRO's parameters are flat
     # A lower bound on the bandwidth already includes the latency.
     latency = 0.0 if state.link is None or state.link.is_lower_bound else state.round_trip / 2
     uses_gpu = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
+    about: dict[str, Any] = {}
+    if local_shards:
+        about["dtype"] = str(max(local_shards, key=torch.numel).dtype)
+
     return Job(
         len(hosts),
         Cluster(link=serialize_rate(state.get_link_rate() or None), latency=latency, hosts=tuple(hosts)),
-        ModelWorkload(size, _FORWARD_SHARE, shapes=shapes if has_matrices else ()),
-        about={"dtype": str(max(local, key=lambda shard: shard.numel()).dtype)} if local else {},
+        ModelWorkload(parameter_bytes, _FORWARD_SHARE, shapes=shapes if has_matrices else ()),
+        about=about,
         steps=state.planned_steps,
         looks_ahead=state.looks_ahead,
         has_proven_betas=state.find_betas_untested_below_4_bits() is None,
         has_accumadam=all(issubclass(kind, AccumAdam) for kind in state.optimizer_types),
         gpus_per_worker=processes // len(hosts),
-        is_sharded=shards > 1,
-        is_offloaded=uses_gpu and all(shard.is_cpu for shard in local),
+        is_sharded=processes_per_replica > 1,
+        is_offloaded=uses_gpu and all(shard.is_cpu for shard in local_shards),
         is_relayed=is_tunnelled(),
     )
 

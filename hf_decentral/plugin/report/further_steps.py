@@ -17,7 +17,7 @@ from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.utils.log import PREFIX, join_lines
 
 MAX_SILENT_RATIO = 1.15
-# Not flags: a loop has none, and without --optim accumadam nothing may add ours to a Trainer script.
+# The advice uses variables, since a loop has no flags, and a Trainer script may not accept ours.
 _COMPRESSED_ALL_REDUCE = "DECENTRAL_TOPOLOGY=allreduce DECENTRAL_AVERAGING=auto"
 
 
@@ -38,7 +38,7 @@ def describe_gossip_steps(handler: SyncHandler, settings: Settings, steps: int, 
         steps: the run's length, or 0 if it is unknown.
     """
     state = handler.state
-    hosts = range(len(state.nodes)) or state.machines.hosts
+    hosts = range(len(state.nodes)) if state.nodes else state.machines.hosts
     job = replace(read_job(state, handler.optimizers, hosts), steps=steps, is_fine_tuning=is_fine_tuning)
     membership = Membership.from_settings(settings)
     if membership.can_change:  # fault-tolerant gossip makes each machine one worker
@@ -50,7 +50,7 @@ def describe_gossip_steps(handler: SyncHandler, settings: Settings, steps: int, 
     topology = replace_auto_topology(settings.topology, USUAL_TOPOLOGY)
     amount = "at least" if settings.has_auto_topology else "about"
     averaging = settings.averaging
-    if handler.handles and not settings.has_auto_topology:  # the script may have given objects
+    if handler.handles and not settings.has_auto_topology:  # the script may have passed objects, not names
         topology = handler.handles[0].topology.name
         averaging = handler.handles[0].plan.averaging
     ratio = job.estimate_step_ratio(topology, averaging)
@@ -58,7 +58,7 @@ def describe_gossip_steps(handler: SyncHandler, settings: Settings, steps: int, 
         return ""
 
     length = "" if steps or is_fine_tuning else ", unless the run is long"
-    # Whoever streams has a slow link, on which other gossip is no option.
+    # A run with streamed gossip has a slow link, on which other gossip methods would be too slow.
     condition = " on a fast link" if is_stream(averaging) else ""
     without = ", and no --algorithm" if settings.algorithm else ""
     return join_lines(

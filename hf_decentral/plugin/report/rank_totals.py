@@ -7,7 +7,7 @@ import logging
 import time
 from dataclasses import asdict
 
-from torch.distributed import Store
+from torch._C._distributed_c10d import Store
 
 from hf_decentral.sync.handlers.tally import TrainingTotals
 
