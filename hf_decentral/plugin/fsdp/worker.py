@@ -49,7 +49,8 @@ class ShardedWorker:
         models = [item for item in (*items, *accelerator._models) if isinstance(item, nn.Module)]
         params = set(nn.ModuleList(models).parameters())
         optimizer = next((item for item in items if isinstance(item, Optimizer)), None)
-        trained = {p for p in (get_params(optimizer) if optimizer else ()) if p.requires_grad} & params
+        optimized = get_params(optimizer) if optimizer else ()
+        trained = {p for p in optimized if p.requires_grad} & params
         # Accelerate keeps trainable weights in fp32, unless the model has weights of 4 bits.
         is_upcast = accelerator.mixed_precision != "no" and not any(hasattr(p, "quant_state") for p in params)
         is_offloaded = isinstance(accelerator.state.fsdp_plugin.cpu_offload, CPUOffloadPolicy)

@@ -17,7 +17,13 @@ def split_last_chunks(chunks: list[GradientChunk], workers: int, is_quantized: b
     # Beside quantized chunks, the unquantized one with the vectors may be anywhere in the list.
     last = [chunk for chunk in chunks if chunk.format or not is_quantized][1:][-2:]
     split = _cut_off_last_quarter if is_quantized else _split_into_quarters
-    return [piece for chunk in chunks for piece in (split(chunk, workers) if chunk in last else [chunk])]
+    new_chunks = []
+    for chunk in chunks:
+        if chunk in last:
+            new_chunks += split(chunk, workers)
+        else:
+            new_chunks.append(chunk)
+    return new_chunks
 
 
 def _split_into_quarters(chunk: GradientChunk, workers: int) -> list[GradientChunk]:
