@@ -191,7 +191,7 @@ class GradientSyncPatches:
         current = self._list_synchronizers(self._current_wrappers)
         for synchronizer in current:
             synchronizer.is_retired = False  # a gossip run on the same model may have retired it
-        with self._outside_weights.watch_training_pass(loss), ExitStack() as stack:
+        with self._outside_weights.watch_training_backward(loss), ExitStack() as stack:
             for synchronizer in self._list_synchronizers(self._current_wrappers + self._earlier_wrappers):
                 is_only_model = len(self._current_wrappers) == 1 and synchronizer in current
                 stack.enter_context(synchronizer.declare_backward(ends_step, is_only_model))
@@ -223,7 +223,7 @@ class GradientSyncPatches:
     def before_optimizer_step(self, optimizer: Optimizer) -> None:
         """Start averaging any weights outside the model that a second optimizer is about to update."""
         check_unconverted_state(optimizer)
-        adopted = self._outside_weights.adopt_if_in_loss(optimizer)
+        adopted = self._outside_weights.adopt_optimizer_if_in_loss(optimizer)
         if adopted:
             if not self._can_average_outside_weights():
                 raise make_outside_weights_error(adopted)

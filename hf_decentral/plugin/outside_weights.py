@@ -66,7 +66,7 @@ class OutsideWeights:
         yield
 
     @contextmanager
-    def watch_training_pass(self, loss: Tensor) -> Iterator[None]:
+    def watch_training_backward(self, loss: Tensor) -> Iterator[None]:
         """Note a pass of the training; of the first, also the weights that no model or optimizer has."""
         if self._shares_batch and self._weights_in_first_loss is None:
             unknown = find_parameters_in_graph([loss]).difference(self.list_optimized())
@@ -74,7 +74,7 @@ class OutsideWeights:
         yield
         self._was_last_pass_training = self._shares_batch
 
-    def adopt_if_in_loss(self, optimizer: Optimizer) -> dict[str, Tensor]:
+    def adopt_optimizer_if_in_loss(self, optimizer: Optimizer) -> dict[str, Tensor]:
         """Adopt a second optimizer that trains such weights, as for a center loss; return those weights."""
         if self._weights_in_first_loss is None or optimizer in self.list_optimizers() or is_nested_step():
             return {}
