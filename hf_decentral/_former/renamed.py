@@ -130,6 +130,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "utils.pictures": {"figure": "create_figure", "save": "save_figure"},
     "plugin.backend": {"needs_nodes": "must_shard_inside_nodes"},
     "plugin.backend_choice": {"prepare_for_loading": "check_nodes_before_model_loads"},
+    "plugin.global_batch": {"count_readers": "count_data_parallel_processes"},
     "plugin.devices": {"use_cpu": "should_use_cpu"},
     "plugin.elastic": {"unsupported": "make_unsupported_error"},
     "plugin.meter": {"Meter": "ThroughputMeter", "estimate_distance": "estimate_consensus_distance"},
