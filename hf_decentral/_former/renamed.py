@@ -131,6 +131,13 @@ RENAMED: dict[str, dict[str, str]] = {
     "plugin.backend": {"needs_nodes": "must_shard_inside_nodes"},
     "plugin.backend_choice": {"prepare_for_loading": "check_nodes_before_model_loads"},
     "plugin.global_batch": {"count_readers": "count_data_parallel_processes"},
+    "plugin.report.run_report:RunReport": {
+        "state_batch": "announce_batch",
+        "state_loop_batch": "announce_loop_batch",
+        "state_optimizer": "announce_optimizer",
+        "state_loop_optimizer": "announce_loop_optimizers",
+        "warn_of_further_steps": "warn_if_method_needs_more_steps",
+    },
     "plugin.devices": {"use_cpu": "should_use_cpu"},
     "plugin.elastic": {"unsupported": "make_unsupported_error"},
     "plugin.meter": {"Meter": "ThroughputMeter", "estimate_distance": "estimate_consensus_distance"},

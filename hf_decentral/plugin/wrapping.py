@@ -131,7 +131,7 @@ class AcceleratorPatches:
     @wraps_method(AcceleratorLayer.PLUGIN, "prepare")
     def _prepare(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         models = [item for item in args if isinstance(item, nn.Module)]
-        self._lifecycle.report.state_loop_batch(self._accelerator, args)
+        self._lifecycle.report.announce_loop_batch(self._accelerator, args)
         if models:
             self._check_settings_and_start_run(nn.ModuleList(models))
 
@@ -192,7 +192,7 @@ class AcceleratorPatches:
         for prepared in self._accelerator._optimizers:
             if self._register_optimizer(prepared.optimizer) and prepared.scaler is not None:
                 self._add_gradient_overflow_hook(prepared)
-        self._lifecycle.report.state_loop_optimizer(*self._handler.optimizers)
+        self._lifecycle.report.announce_loop_optimizers(*self._handler.optimizers)
 
         new_models = self._new_models
         self._new_models = []

@@ -161,5 +161,5 @@ class DDPPatches:
         handler = self._run.handler
         if optimizer not in handler.optimizers and find_trained_models(optimizer, handler.models):
             handler.prepare_optimizer(optimizer, handler.models)
-            self._run.report.state_loop_optimizer(*handler.optimizers)
+            self._run.report.announce_loop_optimizers(*handler.optimizers)
         self._run.print_pending_warnings()

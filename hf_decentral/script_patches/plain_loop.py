@@ -67,7 +67,7 @@ class PlainDDPLoopPatches:
         accelerator = self._accelerator
         handler = self._handler
         known = len(handler.models)
-        self._lifecycle.report.state_loop_batch(accelerator, args)
+        self._lifecycle.report.announce_loop_batch(accelerator, args)
         with self._backend.send_only_differing_weights():
             prepared = original(*args, **kwargs)
         items = prepared if isinstance(prepared, tuple) else (prepared,)
@@ -84,7 +84,7 @@ class PlainDDPLoopPatches:
         for held in accelerator._optimizers:
             if held.optimizer not in handler.optimizers and self._unsharded:
                 handler.prepare_optimizer(held.optimizer, handler.models)
-        self._lifecycle.report.state_loop_optimizer(*accelerator._optimizers)
+        self._lifecycle.report.announce_loop_optimizers(*accelerator._optimizers)
         return prepared
 
     def _is_called_on_all_ranks(self, call_name: str) -> bool:

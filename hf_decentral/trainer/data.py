@@ -124,7 +124,7 @@ def report_global_batch(trainer: PluginTrainer, loader: object) -> None:
 
         accepts_same_batch = would_accept_same_batch(trainer, loader)
     batch = describe_global_batch(plugin.settings, factors, plugin.workers, accepts_same_batch)
-    plugin.report.state_batch(f"Global batch: {batch}.")
+    plugin.report.announce_batch(f"Global batch: {batch}.")
 
 
 def average_token_count_in_worker(token_count: torch.Tensor, plugin: DecentralizedPlugin) -> torch.Tensor:

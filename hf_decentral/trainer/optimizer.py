@@ -46,7 +46,7 @@ def announce_optimizer(trainer: PluginTrainer, resumes: bool) -> Iterator[None]:
             optimizer = create_optimizer(*args, **kwargs)
             # Under DeepSpeed, a script's override may return the optimizer without storing it.
             if trainer.optimizer is not None:
-                report.state_optimizer(get_optimizer_class_name(trainer.optimizer))
+                report.announce_optimizer(get_optimizer_class_name(trainer.optimizer))
             return optimizer
 
         fine_tuning_batch = 0
@@ -60,7 +60,7 @@ def announce_optimizer(trainer: PluginTrainer, resumes: bool) -> Iterator[None]:
         ):
             optimizer = create_optimizer(*args, **kwargs)
         _warn_if_flags_unused(trainer)
-        report.state_optimizer(describe_optimizer(trainer, resumes))
+        report.announce_optimizer(describe_optimizer(trainer, resumes))
         built_windows[:] = _list_window_settings(trainer.optimizer)
         return optimizer
 
@@ -70,7 +70,7 @@ def announce_optimizer(trainer: PluginTrainer, resumes: bool) -> Iterator[None]:
     # By now the Trainer has loaded any checkpoint, whose window replaces the one that was built.
     for built, loaded in zip(built_windows, _list_window_settings(trainer.optimizer), strict=False):
         warn_if_window_was_loaded(built, loaded)
-    report.warn_of_further_steps(trainer.state.max_steps)
+    report.warn_if_method_needs_more_steps(trainer.state.max_steps)
 
 
 def declare_steps(optimizer: Any, steps: int) -> None:

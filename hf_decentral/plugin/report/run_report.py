@@ -147,35 +147,35 @@ class RunReport:
                 print_status(self.remark)
         self._start_traffic_accounting(device, count_traffic=workers > 1 and not sharding)
 
-    def state_batch(self, sentence: str) -> None:
+    def announce_batch(self, sentence: str) -> None:
         """Add a sentence on the global batch to the startup message, or print it if it has changed since."""
         if self._unit_of_rank and self._is_reporter and sentence != self._batch_description:
             print_status(f"{PREFIX} {sentence}")
         self._batch_description = sentence
 
-    def state_loop_batch(self, accelerator: Accelerator, prepared: Iterable[object]) -> None:
+    def announce_loop_batch(self, accelerator: Accelerator, prepared: Iterable[object]) -> None:
         """Announce a loop's global batch, once the script prepares its first loader."""
         if self._state.has_trainer or self._batch_description:
             return
         handler = self._handler()
         if handler is not None:
-            self.state_batch(
+            self.announce_batch(
                 describe_loop_batch(accelerator, self._settings, prepared, handler.config.workers)
             )
 
-    def state_optimizer(self, description: str) -> None:
+    def announce_optimizer(self, description: str) -> None:
         """Put the optimizer into the startup message, or on a line of its own if that is already out."""
         if self._unit_of_rank and self._is_reporter and description != self.optimizer:
             print_status(f"{PREFIX} Optimizer: {description}.")
         self.optimizer = description
 
-    def state_loop_optimizer(self, *optimizers: torch.optim.Optimizer) -> None:
+    def announce_loop_optimizers(self, *optimizers: torch.optim.Optimizer) -> None:
         """Name the optimizers that a loop has prepared so far."""
         if optimizers and not self._state.has_trainer:
             descriptions = dict.fromkeys(describe_loop_optimizer(optimizer) for optimizer in optimizers)
-            self.state_optimizer(" and ".join(descriptions))
+            self.announce_optimizer(" and ".join(descriptions))
 
-    def warn_of_further_steps(self, steps: int) -> None:
+    def warn_if_method_needs_more_steps(self, steps: int) -> None:
         """Warn once if the run's method needs many more steps than All-Reduce to reach the same loss.
 
         Args:

@@ -81,7 +81,7 @@ class BaseTranslationTrainer(DecentralizedSeq2SeqTrainer, ABC):
         if workers > 1:
             factors += f" x {workers} processes"
         total = self.batch_tokens * accumulation * workers
-        self.plugin.report.state_batch(f"Global batch: up to {total:,} tokens ({factors}).")
+        self.plugin.report.announce_batch(f"Global batch: up to {total:,} tokens ({factors}).")
 
     def get_train_dataloader(self) -> Loader:
         """Return a loader of this worker's batches, which Accelerate does not deal again."""
