@@ -138,6 +138,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "state_loop_optimizer": "announce_loop_optimizers",
         "warn_of_further_steps": "warn_if_method_needs_more_steps",
     },
+    "plugin.balance": {"check_run_can_share_rows": "check_run_can_balance_batches"},
     "plugin.devices": {"use_cpu": "should_use_cpu"},
     "plugin.elastic": {"unsupported": "make_unsupported_error"},
     "plugin.meter": {"Meter": "ThroughputMeter", "estimate_distance": "estimate_consensus_distance"},

@@ -94,7 +94,7 @@ def create_batch_balancer(
     settings = plugin.settings
     accelerator = plugin.accelerator
     handler = plugin.handler
-    check_run_can_share_rows(plugin, list(handler.models), settings.same_batch)
+    check_run_can_balance_batches(plugin, list(handler.models), settings.same_batch)
     membership = Membership.from_settings(settings)
     plugin.lifecycle.comparison.compare_loaders(accelerator._dataloaders, gather)
     if handler.state.machines_have_different_data:
@@ -127,7 +127,7 @@ def create_batch_balancer(
     return BatchBalancer(accelerator, handler, gather, script, worker, speeds), reader
 
 
-def check_run_can_share_rows(plugin: Plugin, models: Sequence[nn.Module], same_batch: bool) -> None:
+def check_run_can_balance_batches(plugin: Plugin, models: Sequence[nn.Module], same_batch: bool) -> None:
     """Raise CannotBalanceError if the run's sharding, topology or compilation needs equal shares."""
     settings = plugin.settings
     accelerator = plugin.accelerator

@@ -25,7 +25,7 @@ from hf_decentral.job.balance.order import CannotBalanceError
 from hf_decentral.job.balance.reader import GlobalBatchReader
 from hf_decentral.job.balance.shares import count_units
 from hf_decentral.plugin.balance import (
-    check_run_can_share_rows,
+    check_run_can_balance_batches,
     count_processes_of_worker,
     make_same_batch_refusal,
     warn_of_whole_micro_batches,
@@ -115,7 +115,7 @@ def find_same_batch_refusal(trainer: PluginTrainer, loader: object) -> Decentral
     readers = plugin.processes * Membership.from_settings(plugin.settings).launches
     try:
         rule = describe_loss(trainer).rule
-        check_run_can_share_rows(plugin, [trainer.model], same_batch=True)
+        check_run_can_balance_batches(plugin, [trainer.model], same_batch=True)
         _check_all_weights_are_averaged(trainer)
         GlobalBatchReader(
             loader,
