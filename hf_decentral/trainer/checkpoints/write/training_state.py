@@ -190,7 +190,7 @@ class TrainingStateFiles:
         if is_writer:
             torch.save(self._trainer.lr_scheduler.state_dict(), folder / SCHEDULER_NAME)
 
-    def write_local_files(self, writer: CheckpointWriter, local_tensors: Sequence[torch.Tensor]) -> None:
+    def write_per_worker_files(self, writer: CheckpointWriter, local_tensors: Sequence[torch.Tensor]) -> None:
         """Add this process's state, once the model has its local weights back. Collective in the node."""
         saves_workers = worker_files.saves_workers(self._trainer.args)
         must_gather_moments = self.defers_optimizer_file and (

@@ -426,7 +426,7 @@ class TrainerCheckpoints:
             if writer.is_writer and adapter_config is not None:
                 adapter_config.save_pretrained(str(writer.path))
         else:
-            save.state_files.write_local_files(writer, local_tensors)
+            save.state_files.write_per_worker_files(writer, local_tensors)
 
     def _build_manifest(self, save: SaveInProgress, outcome: SaveOutcome) -> dict[str, Any]:
         """Return the manifest's entries. Collective."""
