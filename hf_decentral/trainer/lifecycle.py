@@ -108,7 +108,8 @@ class TrainerLifecycle:
     def _match_optimizer_to_checkpoint(self, checkpoint: str | None, gather: Gather) -> None:
         """Use the default AdamW again if ``--algorithm`` replaced it, but the checkpoint has its state."""
         args = self._trainer.args
-        if not checkpoint or self._trainer.optimizer is not None:
+        has_optimizer = self._trainer.optimizer is not None
+        if not checkpoint or has_optimizer:
             return
         if not arguments.was_default_optimizer_replaced(args):
             return
