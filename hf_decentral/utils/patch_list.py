@@ -19,14 +19,23 @@ from hf_decentral.utils.patching import temporarily_set_attributes
 
 
 class Patch(NamedTuple):
-    """A patch: its module or package here, the names that it replaces or calls, and when it can go."""
+    """One patch of another library.
+
+    Attributes:
+        home: our module or package that makes the patch.
+        names: the library's names that it replaces or calls, with spaces between them.
+        until: the condition under which the patch can be removed.
+        if_missing: what happens if the library lacks a name: "warn" or "raise". It is "ignore" if the patch
+            itself looks for the name or the version.
+    """
 
     home: str
     names: str
     until: str
-    if_missing: str = "warn"  # or "raise"; or "ignore", where the patch itself looks for the name or version
+    if_missing: str = "warn"
 
 
+# These are the values of `until` that several patches share.
 _PLUGINS = "the library takes a plugin for synchronization"
 _SCRIPTS = "unmodified scripts are no longer supported"
 _LATENCY = "these collectives take one round trip together"
@@ -39,8 +48,8 @@ _NODE_GROUP = "Accelerate and transformers give DeepSpeed a data-parallel group"
 _FSDP1 = "Accelerate drops FSDP1"
 _TUNNEL = "torch connects through forwarded ports"
 
-# By the patched module, or module:Class. Wrappers of a Trainer or Accelerator are declared where they are
-# defined (utils/method_wrappers.py), and list_patches() adds them.
+# A key is the patched module, or module:Class. Wrappers of a Trainer or Accelerator are declared where they
+# are defined (utils/method_wrappers.py), and list_patches() adds them.
 PATCHES = {
     "torch.distributed": [
         # And every other collective that ProcessGroup has.
@@ -248,7 +257,7 @@ PATCHES = {
 
 _PUBLIC = "the library has a public name for it"
 
-# By class: the private members that we use without patching them.
+# We use these private members of each class without patching them.
 PRIVATE_NAMES = {
     "accelerate.state:AcceleratorState": [Patch("plugin", "_shared_state", _PUBLIC)],
     "accelerate.state:PartialState": [Patch("script_patches", "_shared_state", _SCRIPTS)],
@@ -261,13 +270,13 @@ PRIVATE_NAMES = {
         Patch("plugin.fsdp", "_keys_to_ignore_on_save _no_split_modules", _PUBLIC)
     ],
 }
-# These exist only on instances.
+# The following attributes exist only on instances, so they are checked once there is one.
 ACCELERATOR_ATTRIBUTES = (
     Patch("plugin", "_models _optimizers _schedulers _dataloaders", _PUBLIC, "raise"),
     Patch("job.checkpoint", "_custom_objects _save_model_state_pre_hook _load_model_state_pre_hook", _PUBLIC),
 )
 TRAINER_ATTRIBUTES = Patch("trainer", "_train_batch_size", _PUBLIC, "raise")
-# Only a warning, since a subclass with a loop of its own may run without them.
+# Missing these gives only a warning, since a subclass with its own loop may run without them.
 TRAINING_LOOP_ATTRIBUTES = Patch("trainer", "_tr_loss _globalstep_last_logged", _PUBLIC)
 
 
@@ -279,7 +288,7 @@ def list_patches() -> Iterator[tuple[str, Patch]]:
         patch = Patch(package, " ".join(names), _PLUGINS)
         if not isinstance(layer, TrainerLayer):
             yield "accelerate:Accelerator", patch
-        elif layer is not TrainerLayer.TRL_METHODS:  # only some of TRL's classes have these
+        elif layer is not TrainerLayer.TRL_METHODS:  # Only some of TRL's classes have those methods.
             yield "transformers.trainer:Trainer", patch._replace(if_missing="raise")
 
 
@@ -287,7 +296,8 @@ def is_trainer_supported() -> bool:
     """Return whether transformers is new enough for our Trainer. A loop also runs with an older one."""
     import transformers
 
-    return tuple(map(int, transformers.__version__.split(".")[:2])) >= (5, 3)  # as in pyproject.toml
+    version = tuple(int(number) for number in transformers.__version__.split(".")[:2])
+    return version >= (5, 3)  # pyproject.toml has the same bound.
 
 
 def check_trainer_version() -> None:
@@ -304,14 +314,14 @@ def check_patched_names() -> None:
     """Warn of each name that an imported library lacks; raise if our Trainer is loaded and needs it."""
     private = [(owner, row) for owner, rows in PRIVATE_NAMES.items() for row in rows]
     for owner, patch in (*list_patches(), *private):
-        module, _, kind = owner.partition(":")
+        module, _, class_name = owner.partition(":")
         if patch.if_missing == "ignore" or sys.modules.get(module) is None:
             continue
         if module.startswith("transformers.") and not is_trainer_supported():
-            continue  # only a loop can run
+            continue  # Our Trainer refuses this version, and a loop needs none of these names.
         for name in patch.names.split():
             try:
-                attrgetter(f"{kind}.{name}" if kind else name)(sys.modules[module])
+                attrgetter(f"{class_name}.{name}" if class_name else name)(sys.modules[module])
             except AttributeError:
                 _report_missing_name(owner, name, patch)
 
@@ -321,7 +331,9 @@ def check_accelerator_attributes(accelerator: Any) -> None:
     owner = "accelerate:Accelerator"
     for row in ACCELERATOR_ATTRIBUTES:
         _check_attributes(accelerator, owner, row)
-    # We clear this mark to get a DDP wrapper. No object has it yet, so test whether Accelerate heeds it.
+
+    # We clear _is_accelerate_prepared to make Accelerate wrap a model in DDP. No object has that attribute
+    # yet, so check on a dummy scheduler that Accelerate still reads it.
     scheduler = SimpleNamespace(_is_accelerate_prepared=True, optimizer=None)
     with temporarily_set_attributes(accelerator, _schedulers=[]):
         prepared = type(accelerator).prepare_scheduler(accelerator, scheduler)
@@ -341,10 +353,10 @@ def _check_attributes(instance: object, owner: str, row: Patch) -> None:
 
 
 def _report_missing_name(owner: str, name: str, patch: Patch) -> None:
-    module, _, kind = owner.partition(":")
+    module, _, class_name = owner.partition(":")
     home = f"hf_decentral.{patch.home}"
     library = module.partition(".")[0]
-    given = f"{kind or module} of {library} {sys.modules[library].__version__} has no {name}"
+    given = f"{class_name or module} of {library} {sys.modules[library].__version__} has no {name}"
     advice = f"install a newer hf-decentral, or the {library} of its constraints.txt"
     if patch.if_missing == "raise" and home in sys.modules:
         raise LaunchError(given, f"{home} relies on it", advice) from None
