@@ -172,7 +172,7 @@ class LookAhead:
         return step_arguments
 
     def _restore_real_weights(self, optimizer: Optimizer) -> None:
-        """Subtract the offsets of the parameters that have a gradient, and remember the resulting weights."""
+        """Subtract the offsets of the parameters that have a gradient, and back up the resulting weights."""
         self._momentum_resets.apply_to_offsets(optimizer)
         # The dict lists a tied parameter only once.
         stepped = dict.fromkeys(p for p in get_params(optimizer) if p.grad is not None)
