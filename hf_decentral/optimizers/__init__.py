@@ -24,16 +24,17 @@ LONG_RUN_STEPS = 10_000
 STEP_SCALE = "step_scale"
 """The key of a param group that shortens AccumAdam's steps. A group without it takes unscaled steps."""
 ACCUM_WARMUP = "accum_warmup"
-"""The key of a param group with the number of first steps whose windows have one step. Without it, none."""
-_WARMUP_STEPS = 16  # at most, of a run
-_WARMUP_SHARE = 1 / 8  # at most, of a run
+"""The key of a param group that says how many first steps use a window of 1. Its default is 0."""
+# The default warm-up lasts at most this many steps, and at most this fraction of the run.
+_MAX_WARMUP_STEPS = 16
+_MAX_WARMUP_FRACTION = 1 / 8
 USUAL_WINDOW = 4
 """The default of ``accum``, except in a short run on many workers."""
-_LONGEST_WINDOW = 16  # as far as it was measured
-_FEWEST_WINDOWS = 8  # in a run
-_LARGE_BATCH = 64  # samples, as in the condition `large` of benchmarks/step_ratios.py
+_MAX_DEFAULT_WINDOW = 16  # Longer windows were not measured.
+_MIN_WINDOWS_PER_RUN = 8
+_LARGE_BATCH_SAMPLES = 64  # The condition `large` of benchmarks/step_ratios.py has this batch size.
 PAPERS_RULE = {STEP_SCALE: 1.0, ACCUM_WARMUP: 0}
-"""The values that a param group without these two keys stands for."""
+"""The defaults of these two keys of a param group, with which AccumAdam follows the paper."""
 DECOUPLED = "decoupled_weight_decay"
 """The key of a param group that gives Adam or AccumAdam the weight decay of AdamW."""
 
@@ -49,7 +50,7 @@ def choose_short_window(workers: int, steps: int) -> int:
     One of n workers has n times the noise variance of All-Reduce's gradient, and a window divides that by its
     length. So with a window of n, the steps are as long as those for which the learning rate was chosen.
     """
-    longest = min(_LONGEST_WINDOW, steps // _FEWEST_WINDOWS) if steps > 0 else _LONGEST_WINDOW
+    longest = min(_MAX_DEFAULT_WINDOW, steps // _MIN_WINDOWS_PER_RUN) if steps > 0 else _MAX_DEFAULT_WINDOW
     return max(USUAL_WINDOW, min(workers, longest))
 
 
@@ -59,15 +60,23 @@ def choose_warmup(accum: int, steps: int, global_batch: int) -> int:
     A fine-tune's first gradients are its largest. Windows reduce their share of the second moment, which
     lengthens a short run's steps until its end. That helps small batches, and harms large ones.
     """
-    warmup = min(_WARMUP_STEPS, int(_WARMUP_SHARE * steps)) if global_batch >= _LARGE_BATCH else 0
+    warmup = (
+        min(_MAX_WARMUP_STEPS, int(_MAX_WARMUP_FRACTION * steps))
+        if global_batch >= _LARGE_BATCH_SAMPLES
+        else 0
+    )
     return warmup - warmup % accum
 
 
 def describe_window(group: Mapping[str, Any]) -> str:
     """Return the window of an AccumAdam's param group, its warm-up, and the scale of its steps."""
+    text = f"accum={group['accum']}"
+    if group.get(ACCUM_WARMUP):
+        text += f" after at most {group[ACCUM_WARMUP]} steps without a window"
     scale: float = group.get(STEP_SCALE, 1.0)
-    warmup = f" after at most {group[ACCUM_WARMUP]} steps without a window" if group.get(ACCUM_WARMUP) else ""
-    return f"accum={group['accum']}{warmup}" + f", {STEP_SCALE}={scale:.2g}" * (scale != 1)
+    if scale != 1:
+        text += f", {STEP_SCALE}={scale:.2g}"
+    return text
 
 
 def describe_horizon(group: Mapping[str, Any]) -> str:
@@ -79,8 +88,8 @@ def describe_horizon(group: Mapping[str, Any]) -> str:
 def describe_rule(group: Mapping[str, Any]) -> str:
     """Return a phrase for the rule that an AccumAdam's param group follows."""
     if group["horizon"] == SHORT:
-        ours = f"our variant for runs below {LONG_RUN_STEPS:,} steps"
-        return f"horizon=short ({ours}; horizon=windows is the paper's rule)"
+        explanation = f"our variant for runs below {LONG_RUN_STEPS:,} steps"
+        return f"horizon=short ({explanation}; horizon=windows is the paper's rule)"
     return f"its betas count {describe_horizon(group)}"
 
 

@@ -31,6 +31,7 @@ Gossip may leave its average to the step, through ``AveragingOptimizer`` in ``sy
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
@@ -56,7 +57,11 @@ from hf_decentral.optimizers import (
     describe_window,
 )
 from hf_decentral.optimizers import describe_horizon as describe_horizon  # released in this module
-from hf_decentral.optimizers.accum_kernel import count_repaying_steps, is_large_enough, try_compiled_step
+from hf_decentral.optimizers.accum_kernel import (
+    count_break_even_steps,
+    is_large_enough_to_compile,
+    try_compiled_step,
+)
 from hf_decentral.optimizers.accum_members import GroupParams
 from hf_decentral.optimizers.accum_packs import PackBatch, preserve_gaps
 from hf_decentral.optimizers.accum_plan import PackPlan
@@ -65,10 +70,10 @@ from hf_decentral.optimizers.accum_rule import (
     Operands,
     State,
     StepRule,
+    get_averaging_key,
     get_kernel_device,
-    get_mixing,
 )
-from hf_decentral.optimizers.accum_sliced import step_any_tensor, step_in_slices
+from hf_decentral.optimizers.accum_sliced import step_in_slices, step_unfused
 from hf_decentral.optimizers.export_guard import allow_guarded_files
 from hf_decentral.sync.gossip.bucket import defer_interrupt
 from hf_decentral.sync.replicas.deferred import Averages, applies_deferred_averages, apply_without_update
@@ -76,7 +81,7 @@ from hf_decentral.sync.replicas.parameters import get_params
 from hf_decentral.utils.log import warn_once
 
 _get_moments = itemgetter(*MOMENTS)
-_ONE = torch.ones((), dtype=torch.int64, device="cpu")  # faster to add than a number
+_ONE = torch.ones((), dtype=torch.int64, device="cpu")  # Adding a tensor is faster than adding a Python int.
 _SMALLEST_EPS = torch.finfo(torch.float32).tiny
 
 
@@ -111,7 +116,7 @@ class AccumAdam(Optimizer):
     """
 
     _decoupled = False
-    # Not in the param groups, where torch would take it for Adam's, and where old checkpoints lack it.
+    # `fused` is no key of the param groups: torch would take it for Adam's, and old checkpoints lack it.
     fused: bool | None = None
     _declared_steps = 0
     # Gossip sets these two for one step. A copy or an unpickled optimizer starts from these defaults.
@@ -138,7 +143,8 @@ class AccumAdam(Optimizer):
             )
         self.fused = fused
         settings = {"lr": lr, "betas": betas, "eps": eps, "weight_decay": weight_decay}
-        if step_scale != 1:  # FSDP would demand the key of checkpoints that have none
+        # The default adds no key, since FSDP would refuse checkpoints that lack it.
+        if step_scale != 1:
             settings[STEP_SCALE] = step_scale
         super().__init__(params, {**settings, "accum": accum, "horizon": horizon, "foreach": foreach})
 
@@ -150,21 +156,23 @@ class AccumAdam(Optimizer):
         """Return the state as any torch optimizer does. No two of its tensors share their memory."""
         # On a DDP node, reading the state makes a thread copy these tensors. They may move only after that.
         state = super().state_dict()
-        self._plan.unpack()  # the tensors stay the same objects
+        self._plan.unpack()  # Unpacking keeps the tensor objects, so `state` stays valid.
         return state
 
     def __getstate__(self) -> dict[str, Any]:
-        if len(self.state) > 0:  # this reads the state first, as in state_dict()
+        if len(self.state) > 0:  # The state must be read before it is unpacked, as in state_dict().
             self._plan.unpack()
         return {**super().__getstate__(), "fused": self.fused, "_declared_steps": self._declared_steps}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         super().__setstate__(state)
-        for name, neutral in PAPERS_RULE.items():
-            for group in self.param_groups if name in self.defaults else ():
-                group.setdefault(name, neutral)
+        for name, default in PAPERS_RULE.items():
+            if name in self.defaults:
+                for group in self.param_groups:
+                    group.setdefault(name, default)
+
         for entry in state["state"].values():
-            if "exp_avg" in entry and "accum_grad" not in entry:  # an empty window need not be stored
+            if "exp_avg" in entry and "accum_grad" not in entry:  # A checkpoint may omit an empty window.
                 entry["accum_grad"] = torch.zeros_like(entry["exp_avg"])
 
     def declare_steps(self, steps: int) -> None:
@@ -186,16 +194,16 @@ class AccumAdam(Optimizer):
         """End the warm-up if streamed gossip has a long period, with which the longer steps help."""
         for group in self.param_groups:
             if group.get(ACCUM_WARMUP, 0) > step and period > group["accum"]:
-                group[ACCUM_WARMUP] = step + -step % group["accum"]
+                group[ACCUM_WARMUP] = math.ceil(step / group["accum"]) * group["accum"]
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Add a group of parameters; its settings are checked like those of the constructor."""
-        allow_guarded_files()  # also a stock Trainer may resume with this optimizer
+        allow_guarded_files()  # A stock Trainer must be able to load our checkpoints with this optimizer.
         super().add_param_group(param_group)
         try:
             _check_param_group(self.param_groups[-1], type(self).__name__)
         except Exception:
-            self.param_groups.pop()  # a refused group leaves nothing behind
+            self.param_groups.pop()  # A refused group must not stay in the optimizer.
             raise
 
     @applies_deferred_averages
@@ -215,63 +223,73 @@ class AccumAdam(Optimizer):
     @_disable_dynamo
     def _update(self, averages: Averages) -> None:
         """Update the parameters, and apply and remove the averages that gossip has left to this step."""
-        with defer_interrupt() if averages else nullcontext():
+        uninterrupted = defer_interrupt() if averages else nullcontext()
+        with uninterrupted:
             try:
                 groups = [self._list_updated_params(group) for group in self.param_groups]
-                fused_from = self._find_first_fused_step()
-                with self._plan.use(groups, averages):
+                first_fused_step = self._find_first_fused_step()
+                with self._plan.prepare_step(groups, averages):
                     for batch in self._plan.batches:
-                        self._update_packs(batch, averages, fused_from)
+                        self._update_packs(batch, averages, first_fused_step)
                     for index, updated in enumerate(groups):
-                        self._update_unpacked(index, updated, averages, fused_from)
+                        self._update_unpacked(index, updated, averages, first_fused_step)
             finally:
                 apply_without_update(averages)
 
-    def _update_packs(self, batch: PackBatch, averages: Averages, fused_from: float) -> None:
-        alike: dict[tuple[Any, ...], list[Operands]] = defaultdict(list)
-        gaps: dict[tuple[Any, ...], list[Tensor]] = defaultdict(list)
-        with batch.use_scratch(averages):
+    def _update_packs(self, batch: PackBatch, averages: Averages, first_fused_step: float) -> None:
+        """Update a batch of packed parameters. Packs with the same key share one call of the kernels."""
+        operands_by_key: dict[tuple[Any, ...], list[Operands]] = defaultdict(list)
+        gaps_by_key: dict[tuple[Any, ...], list[Tensor]] = defaultdict(list)
+        with batch.copy_through_scratch(averages):
             for pack, weights, gradients in batch.flat_tensors:
-                operands = pack.take_operands(weights, gradients, averages)
-                mixing = operands.average and get_mixing(operands.average)
-                kind = pack.group, pack.advance_step(), pack.may_compile, mixing
-                alike[kind].append(operands)
-                gaps[kind] += pack.list_gaps(operands.average)
-            for kind, parts in alike.items():
-                index, step, may_compile, _ = kind
-                rule = self._make_rule(self.param_groups[index], step, parts[0].parameter.dtype)
-                with preserve_gaps(gaps[kind]):
-                    _run_kernels(rule, parts, foreach=True, fused=may_compile and step >= fused_from)
+                operands = pack.make_flat_operands(weights, gradients, averages)
+                step = pack.advance_step()
+                averaging_key = None if operands.average is None else get_averaging_key(operands.average)
+                key = (pack.group_index, step, pack.may_compile, averaging_key)
+                operands_by_key[key].append(operands)
+                gaps_by_key[key] += pack.list_gaps_in_buffers(operands.average)
+
+            for key, parts in operands_by_key.items():
+                group_index, step, may_compile, _ = key
+                rule = self._make_step_rule(self.param_groups[group_index], step, parts[0].parameter.dtype)
+                with preserve_gaps(gaps_by_key[key]):
+                    _run_kernels(rule, parts, foreach=True, fused=may_compile and step >= first_fused_step)
 
     def _update_unpacked(
-        self, index: int, updated: GroupParams, averages: Averages, fused_from: float
+        self, group_index: int, updated: GroupParams, averages: Averages, first_fused_step: float
     ) -> None:
         """Update the parameters of a param group that are in no pack."""
-        group = self.param_groups[index]
-        alike: dict[tuple[Any, ...], list[Operands]] = defaultdict(list)
-        for position in self._plan.unpacked[index]:
+        group = self.param_groups[group_index]
+        operands_by_key: dict[tuple[Any, ...], list[Operands]] = defaultdict(list)
+        for position in self._plan.unpacked[group_index]:
             parameter = updated.params[position]
             state = updated.states[position]
-            step = int(state["step"].add_(_ONE))  # a parameter that is listed twice takes two steps
+            step = int(state["step"].add_(_ONE))  # A parameter that is listed twice takes two steps.
             average = averages.pop(id(parameter), None)
             operands = Operands._make((parameter, parameter.grad, *_get_moments(state), average))
-            alike[step, parameter.dtype, parameter.device, average and get_mixing(average)].append(operands)
-        for (step, dtype, *_), parameters in alike.items():
-            rule = self._make_rule(group, step, dtype)
-            _step_parameters(rule, parameters, group["foreach"] is not False, step >= fused_from)
-            # Adam's kernel does not tell autograd that it has written.
+            averaging_key = None if average is None else get_averaging_key(average)
+            operands_by_key[step, parameter.dtype, parameter.device, averaging_key].append(operands)
+
+        foreach = group["foreach"] is not False
+        for (step, dtype, _, _), parameters in operands_by_key.items():
+            rule = self._make_step_rule(group, step, dtype)
+            _update_single_params(rule, parameters, foreach, fused=step >= first_fused_step)
+            # Adam's kernel does not tell autograd that it has changed the parameters.
             increment_version([operands.parameter for operands in parameters])
 
-    def _make_rule(self, group: dict[str, Any], step: int, dtype: torch.dtype) -> StepRule:
+    def _make_step_rule(self, group: dict[str, Any], step: int, dtype: torch.dtype) -> StepRule:
         decoupled = self._decoupled or group.get(DECOUPLED, False)
-        rule = StepRule.for_step(step, group, decoupled, dtype.itemsize < 4)
-        return rule._replace(rate=rule.rate * self._gossip_lr_factor)
+        rule = StepRule.for_step(step, group, decoupled, is_16_bit=dtype.itemsize < 4)
+        return rule._replace(lr=rule.lr * self._gossip_lr_factor)
 
     def _find_first_fused_step(self) -> float:
-        """Return when to compile. No clock decides it, so a resumed run rounds as the original does."""
+        """Return the first step that uses the compiled kernel.
+
+        It does not depend on measured times, so that a resumed run rounds as the original does.
+        """
         if self.fused is not None:
             return 1 if self.fused else float("inf")
-        steps = count_repaying_steps(get_params(self))
+        steps = count_break_even_steps(get_params(self))
         return 1 if self._declared_steps >= steps else steps
 
     def _list_updated_params(self, group: dict[str, Any]) -> GroupParams:
@@ -284,22 +302,24 @@ class AccumAdam(Optimizer):
                     f"{type(self).__name__} takes dense gradients",
                     "make the layer with sparse=False",
                 )
+
         if group.get(ACCUM_WARMUP) and min(map(Tensor.element_size, params), default=4) < 4:
-            group[ACCUM_WARMUP] = 0  # 16-bit weights would round the shorter steps away
+            group[ACCUM_WARMUP] = 0  # 16-bit weights would round the warm-up's shorter steps away.
+
         # A pack's padding has no moments, so its step divides zero by eps.
         may_pack = group["foreach"] is not False and group["eps"] >= _SMALLEST_EPS
-        return GroupParams(params, self._list_states(params), may_pack)
+        return GroupParams(params, self._get_or_create_states(params), may_pack)
 
-    def _list_states(self, params: list[Tensor]) -> list[State]:
+    def _get_or_create_states(self, params: list[Tensor]) -> list[State]:
         """Return the parameters' states, which are created as zeros on first use."""
         states = [self.state[parameter] for parameter in params]
         for parameter, state in zip(params, states, strict=True):
             if not state:
-                # A scalar on the CPU, as torch keeps it: reading it never waits for a GPU.
+                # The counter stays on the CPU, as in torch, so that reading it never waits for a GPU.
                 state["step"] = torch.zeros((), dtype=torch.int64, device="cpu")
                 for name in MOMENTS:
                     state[name] = torch.zeros_like(parameter, memory_format=torch.preserve_format)
-            elif not state["step"].is_cpu:  # a resume has moved the whole state to the GPU
+            elif not state["step"].is_cpu:  # Loading a checkpoint may move the whole state to the GPU.
                 state["step"] = state["step"].cpu()
         return states
 
@@ -328,8 +348,18 @@ class AccumAdamW(AccumAdam):
         foreach: bool | None = None,
         fused: bool | None = None,
     ) -> None:
-        window: dict[str, Any] = {"accum": accum, "horizon": horizon, STEP_SCALE: step_scale}
-        super().__init__(params, lr, betas, eps, weight_decay, **window, foreach=foreach, fused=fused)
+        super().__init__(
+            params,
+            lr,
+            betas,
+            eps,
+            weight_decay,
+            accum=accum,
+            horizon=horizon,
+            step_scale=step_scale,
+            foreach=foreach,
+            fused=fused,
+        )
 
 
 class TrainerAccumAdam(AccumAdam):
@@ -337,15 +367,17 @@ class TrainerAccumAdam(AccumAdam):
 
     Args:
         accum_warmup: the number of first steps without a window, as a multiple of ``accum``. It needs the
-            horizon ``"short"`` or ``"steps"``. 16-bit weights end it, and so does a stream with a period
-            above ``accum``.
+            horizon ``"short"`` or ``"steps"``. 16-bit weights end it, and so does streamed gossip with a
+            period above ``accum``.
     """
 
     def __init__(self, params: ParamsT, *args: Any, accum_warmup: int = 0, **settings: Any) -> None:
         super().__init__(params, *args, **settings)
-        for group in self.param_groups if accum_warmup else ():
-            self.defaults[ACCUM_WARMUP] = group[ACCUM_WARMUP] = accum_warmup
-            _check_param_group(group, "AccumAdam")
+        if accum_warmup:
+            self.defaults[ACCUM_WARMUP] = accum_warmup
+            for group in self.param_groups:
+                group[ACCUM_WARMUP] = accum_warmup
+                _check_param_group(group, "AccumAdam")
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Add a group of parameters, by default with decoupled weight decay."""
@@ -355,44 +387,49 @@ class TrainerAccumAdam(AccumAdam):
 
 def warn_if_window_was_loaded(wanted: Mapping[str, Any], loaded: Mapping[str, Any]) -> None:
     """Warn if a loaded param group has replaced the run's window, scale or horizon."""
-    wanted = {**wanted, ACCUM_WARMUP: loaded.get(ACCUM_WARMUP, 0)}  # a resumed run needs no new warm-up
+    wanted = {**wanted, ACCUM_WARMUP: loaded.get(ACCUM_WARMUP, 0)}  # A resumed run needs no new warm-up.
     if any(describe(loaded) != describe(wanted) for describe in (describe_window, describe_rule)):
-        kept, new = (f"{describe_window(group)}, horizon={group['horizon']}" for group in (loaded, wanted))
+        kept = f"{describe_window(loaded)}, horizon={loaded['horizon']}"
+        new = f"{describe_window(wanted)}, horizon={wanted['horizon']}"
         warn_once(f"The checkpoint's optimizer has {kept}. This run keeps that; a new run has {new}.")
 
 
-def _step_parameters(rule: StepRule, parameters: list[Operands], foreach: bool, fused: bool) -> None:
-    """Update parameters of one step, dtype, device and kind of average, each in its fastest way."""
+def _update_single_params(rule: StepRule, parameters: list[Operands], foreach: bool, fused: bool) -> None:
+    """Update parameters of one step, dtype, device and averaging key, each in its fastest way."""
     parts = []
     has_kernels = get_kernel_device(parameters[0].parameter) is not None
     for operands in parameters:
-        part = operands.line_up() if has_kernels else None
+        part = operands.view_as_contiguous() if has_kernels else None
         if part is None:
-            step_any_tensor(rule, operands)
+            step_unfused(rule, operands)
         elif part.parameter.numel():
             parts.append(part)
     _run_kernels(rule, parts, foreach, fused)
 
 
 def _run_kernels(rule: StepRule, parts: list[Operands], foreach: bool, fused: bool) -> None:
-    """Update lined-up operands: large ones by the compiled kernel if ``fused``, and the others in slices."""
+    """Update contiguous operands: large ones by the compiled kernel if ``fused``, the others in slices."""
     if fused:
-        is_large = [is_large_enough(part.parameter) for part in parts]
+        is_large = [is_large_enough_to_compile(part.parameter) for part in parts]
         if any(is_large) and try_compiled_step(rule, list(compress(parts, is_large))):
             parts = [part for part, is_done in zip(parts, is_large, strict=True) if not is_done]
     if parts:
         step_in_slices(rule, parts, foreach)
 
 
-def _check_param_group(group: dict[str, Any], optimizer: str) -> None:
+def _check_param_group(group: dict[str, Any], optimizer_name: str) -> None:
     for name, value in (("lr", group["lr"]), ("eps", group["eps"]), ("weight_decay", group["weight_decay"])):
         if not 0 <= float(value) < float("inf"):
             raise out_of_range_error(name, value, "a finite number that is not negative", "give 0 or more")
-    if not 0 < (scale := group.get(STEP_SCALE, 1.0)) < float("inf"):
+
+    scale = group.get(STEP_SCALE, 1.0)
+    if not 0 < scale < float("inf"):
         raise out_of_range_error(STEP_SCALE, scale, "a finite number above 0", "1 takes unscaled steps")
+
     betas = group["betas"]
     if len(betas) != 2 or not all(0 <= float(beta) < 1 for beta in betas):
         raise out_of_range_error("betas", betas, "two numbers, each in [0, 1)", "Adam's are (0.9, 0.999)")
+
     accum = group["accum"]
     if isinstance(accum, bool) or not isinstance(accum, int) or accum < 1:
         raise out_of_range_error(
@@ -400,14 +437,16 @@ def _check_param_group(group: dict[str, Any], optimizer: str) -> None:
         )
     if group["horizon"] not in HORIZONS:
         raise unknown_name_error("horizon", group["horizon"], HORIZONS)
+
     warmup = group.get(ACCUM_WARMUP, 0)
     if type(warmup) is not int or warmup < 0 or warmup % accum or (warmup and group["horizon"] == "windows"):
         expected = f"a multiple of accum={accum}, with horizon='short' or 'steps'"
         raise out_of_range_error(ACCUM_WARMUP, warmup, expected, "0 turns the warm-up off")
+
     for parameter in group["params"]:
         if parameter.is_complex():
             raise ParameterError(
                 f"a parameter of shape {list(parameter.shape)} is complex",
-                f"{optimizer} takes real parameters",
+                f"{optimizer_name} takes real parameters",
                 "keep it as a real parameter with a last axis of two (torch.view_as_real)",
             )

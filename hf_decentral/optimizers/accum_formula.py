@@ -21,31 +21,31 @@ class Coefficients(NamedTuple):
     adds_sent: Any
     l2: Any
     weight_decay_factor: Any
-    step_size: Any  # the learning rate over the first moment's bias correction
-    second_correction: Any  # one over the second moment's bias correction
+    step_size: Any  # This is the learning rate over the first moment's bias correction.
+    second_correction: Any  # This is one over the second moment's bias correction.
     eps: Any
     window_share: Any  # 1 / s
     beta1: Any
-    one_minus_beta1: Any  # for a beta near 1, the kernel's float32 would get this difference wrong
+    one_minus_beta1: Any  # For a beta near 1, the kernel's float32 would get this difference wrong.
     beta2: Any
     one_minus_beta2: Any
-    momentum_weight: Any  # in the numerator; the paper's rule has beta1
-    gradient_weight: Any  # in the numerator; the paper's rule has 1 - beta1
+    momentum_weight: Any  # The numerator weighs m by this, which is beta1 in the paper's rule.
+    gradient_weight: Any  # The numerator weighs g by this, which is 1 - beta1 in the paper's rule.
     floor: Any  # 1 / K
 
 
 def compute_coefficients(rule: StepRule, average: DeferredAverage | None) -> Coefficients:
     """Return the scalars of one step, as Python floats."""
-    momentum_weight, gradient_weight, first_correction = rule.compute_numerator()
+    momentum_weight, gradient_weight, first_correction = rule.compute_numerator_weights()
     return Coefficients(
         neighbour_weight=1.0 if average is None else average.weight,
         adds_sent=float(average is not None and average.adds_sent),
-        l2=rule.l2,
-        weight_decay_factor=1 - rule.rate * rule.decay,
-        step_size=rule.rate / first_correction,
-        second_correction=1 / (1 - rule.beta2**rule.windows),
+        l2=rule.l2_penalty,
+        weight_decay_factor=1 - rule.lr * rule.decoupled_decay,
+        step_size=rule.lr / first_correction,
+        second_correction=1 / (1 - rule.beta2**rule.window_number),
         eps=rule.eps,
-        window_share=rule.share,
+        window_share=rule.window_share,
         beta1=rule.beta1,
         one_minus_beta1=1 - rule.beta1,
         beta2=rule.beta2,
@@ -72,7 +72,7 @@ def compute_step(
         is_short: whether to follow our variant for short runs instead of the paper's rule.
         commits: whether this step ends a window.
     """
-    g = torch.where(c.l2 != 0, g + c.l2 * x, g)  # a parameter may be infinite
+    g = torch.where(c.l2 != 0, g + c.l2 * x, g)  # A parameter may be infinite, and 0 * inf is NaN.
 
     # The step is Adam's, with moments that include this gradient. They are not stored.
     past = c.beta2 * v

@@ -8,16 +8,22 @@ from typing import Any, NamedTuple, cast
 
 from torch import Tensor
 
-from hf_decentral.optimizers.accum_kernel import MIN_ELEMENTS, is_large_enough
-from hf_decentral.optimizers.accum_packs import SCRATCH_BYTES, Member
-from hf_decentral.optimizers.accum_rule import MOMENTS, PLAIN_CLASSES, State, get_kernel_device, get_mixing
+from hf_decentral.optimizers.accum_kernel import MIN_ELEMENTS, is_large_enough_to_compile
+from hf_decentral.optimizers.accum_packs import SCRATCH_BYTES, PackMember
+from hf_decentral.optimizers.accum_rule import (
+    MOMENTS,
+    PLAIN_TENSOR_CLASSES,
+    State,
+    get_averaging_key,
+    get_kernel_device,
+)
 from hf_decentral.sync.gossip.bucket import count_padded_elements
 from hf_decentral.sync.replicas.deferred import Averages, DeferredAverage
 
 MAX_ELEMENTS = {"cpu": 1 << 12, "cuda": 1 << 20}
 """The largest tensor whose copies take less time than the host would spend on it."""
-_LARGEST_GAP = 1 << 14  # elements; a pack's moments have that room too
-_SHORTEST_RUN = 8  # fewer neighbours in a bucket do not repay a pack of their own
+_MAX_GAP_ELEMENTS = 1 << 14  # A gap wastes memory in each of the pack's moments.
+_MIN_ADJACENT_MEMBERS = 8  # Fewer adjacent parameters of a bucket are not worth a pack of their own.
 
 
 class GroupParams(NamedTuple):
@@ -28,64 +34,75 @@ class GroupParams(NamedTuple):
     may_pack: bool
 
 
-def list_packs(
-    group: GroupParams, averages: Averages, shared: set[int]
-) -> list[tuple[list[Member], list[int]]]:
+def choose_pack_members(
+    group: GroupParams, averages: Averages, overlapping: set[int]
+) -> list[tuple[list[PackMember], list[int]]]:
     """Return the members of each pack of a param group, and their offsets if it takes a bucket's layout.
 
     Args:
-        shared: the result of :func:`find_shared_memory`.
+        overlapping: the result of :func:`find_overlapping_params`.
     """
-    packs: list[tuple[list[Member], list[int]]] = []
-    for alike in _group_alike(group, averages, shared):
-        scattered = alike
-        if alike[0].average is not None:
+    packs: list[tuple[list[PackMember], list[int]]] = []
+    for candidates in _group_packable_params(group, averages, overlapping):
+        scattered = candidates
+        if candidates[0].average is not None:
             scattered = []
-            for run in _split_into_runs(alike):
+            for run in _split_into_adjacent_runs(candidates):
                 # The compiled kernel must take the average too, or it would round differently.
-                if len(run) >= _SHORTEST_RUN or is_large_enough(run[0].parameter):
-                    packs.append((run, list(map(_get_offset, run))))
+                if len(run) >= _MIN_ADJACENT_MEMBERS or is_large_enough_to_compile(run[0].parameter):
+                    packs.append((run, list(map(_get_bucket_offset, run))))
                 else:
                     scattered += run
         packs += [(members, []) for members in _split_by_scratch_space(scattered)]
     return [(members, offsets) for members, offsets in packs if len(members) > 1]
 
 
-def _group_alike(group: GroupParams, averages: Averages, shared: set[int]) -> list[list[Member]]:
+def _group_packable_params(
+    group: GroupParams, averages: Averages, overlapping: set[int]
+) -> list[list[PackMember]]:
     """Return the parameters that may be packed, as lists of those that can take one update."""
     if not group.may_pack:
         return []
-    by_kind: dict[tuple[Any, ...], list[Member]] = defaultdict(list)
+    by_key: dict[tuple[Any, ...], list[PackMember]] = defaultdict(list)
     for p, state in zip(group.params, group.states, strict=True):
-        member = Member(p, state, averages.get(id(p)))
-        if id(p) not in shared and _can_pack(member):
+        member = PackMember(p, state, averages.get(id(p)))
+        if id(p) not in overlapping and _can_pack(member):
             step = state["step"]
-            mixing = member.average and get_mixing(member.average)
-            by_kind[p.device, p.dtype, is_large_enough(p), int(step), step.dtype, mixing].append(member)
-    return list(by_kind.values())
+            averaging_key = None if member.average is None else get_averaging_key(member.average)
+            key = (p.device, p.dtype, is_large_enough_to_compile(p), int(step), step.dtype, averaging_key)
+            by_key[key].append(member)
+    return list(by_key.values())
 
 
-def _split_into_runs(members: Sequence[Member]) -> list[list[Member]]:
-    """Return runs of neighbours in gossip's buckets, each of which fits the scratch space."""
+def _split_into_adjacent_runs(members: Sequence[PackMember]) -> list[list[PackMember]]:
+    """Return runs of parameters that are adjacent in gossip's buckets. Each run fits the scratch space."""
     first = members[0].parameter
-    # Biases lie between a model's matrices. A gap is too small for another tensor of the compiled kernel.
-    largest_gap = min(_LARGEST_GAP, MIN_ELEMENTS[first.device.type] - 1) if is_large_enough(first) else 0
-    runs: list[list[Member]] = []
-    for member in sorted(members, key=lambda member: _get_sent(member).data_ptr()):
-        run = runs[-1] if runs else []
-        is_in_bucket = (
-            bool(run) and _get_sent(member).untyped_storage() is _get_sent(run[0]).untyped_storage()
-        )
-        is_near = is_in_bucket and _get_offset(member) - _get_end(run[-1]) <= largest_gap
-        if is_near and _get_end(member) - _get_offset(run[0]) <= _count_scratch_elements(first):
-            run.append(member)
+    max_gap = 0
+    if is_large_enough_to_compile(first):
+        # Biases lie between a model's matrices. A gap must be too small to hold a compiled tensor.
+        max_gap = min(_MAX_GAP_ELEMENTS, MIN_ELEMENTS[first.device.type] - 1)
+
+    runs: list[list[PackMember]] = []
+    for member in sorted(members, key=lambda member: _get_send_buffer(member).data_ptr()):
+        if runs and _can_extend_run(runs[-1], member, max_gap):
+            runs[-1].append(member)
         else:
             runs.append([member])
     return runs
 
 
-def _split_by_scratch_space(members: Sequence[Member]) -> Iterator[list[Member]]:
-    part: list[Member] = []
+def _can_extend_run(run: Sequence[PackMember], member: PackMember, max_gap: int) -> bool:
+    """Return whether a parameter follows a run closely in the same bucket, and both fit the scratch space."""
+    if _get_send_buffer(member).untyped_storage() is not _get_send_buffer(run[0]).untyped_storage():
+        return False
+    if _get_bucket_offset(member) - _get_bucket_end(run[-1]) > max_gap:
+        return False
+    length = _get_bucket_end(member) - _get_bucket_offset(run[0])
+    return length <= _count_scratch_elements(member.parameter)
+
+
+def _split_by_scratch_space(members: Sequence[PackMember]) -> Iterator[list[PackMember]]:
+    part: list[PackMember] = []
     filled = 0
     for member in members:
         size = count_padded_elements(member.parameter)
@@ -102,54 +119,55 @@ def _count_scratch_elements(like: Tensor) -> int:
     return SCRATCH_BYTES[like.device.type] // like.element_size()
 
 
-def _get_sent(member: Member) -> Tensor:
+def _get_send_buffer(member: PackMember) -> Tensor:
     return cast(DeferredAverage, member.average).sent
 
 
-def _get_offset(member: Member) -> int:
-    return int(_get_sent(member).storage_offset())
+def _get_bucket_offset(member: PackMember) -> int:
+    return int(_get_send_buffer(member).storage_offset())
 
 
-def _get_end(member: Member) -> int:
-    return _get_offset(member) + count_padded_elements(member.parameter)
+def _get_bucket_end(member: PackMember) -> int:
+    return _get_bucket_offset(member) + count_padded_elements(member.parameter)
 
 
-def find_shared_memory(params: Sequence[Tensor]) -> set[int]:
+def find_overlapping_params(params: Sequence[Tensor]) -> set[int]:
     """Return the ids of the parameters that overlap in memory. Their updates must follow each other."""
-    plain = [p for p in params if type(p) in PLAIN_CLASSES and p.numel()]
-    shared: set[int] = set()
-    furthest = None  # of the parameters so far, the one whose memory ends last
+    plain = [p for p in params if type(p) in PLAIN_TENSOR_CLASSES and p.numel()]
+    overlapping: set[int] = set()
+    last_ending = None  # Of the parameters seen so far, this one's memory ends last.
     end = 0
     for parameter in sorted(plain, key=Tensor.data_ptr):
         if parameter.data_ptr() < end:
-            shared |= {id(parameter), id(furthest)}
+            overlapping |= {id(parameter), id(last_ending)}
         if parameter.data_ptr() + parameter.nbytes > end:
-            furthest = parameter
+            last_ending = parameter
             end = parameter.data_ptr() + parameter.nbytes
-    return shared
+    return overlapping
 
 
-def _can_pack(member: Member) -> bool:
+def _can_pack(member: PackMember) -> bool:
     """Return whether a parameter is small, and gets the same result in a pack as by itself."""
     parameter, state, average = member
     device = get_kernel_device(parameter)
     if device is None or not 0 < parameter.numel() <= MAX_ELEMENTS[device]:
         return False
     if device == "cpu" and parameter.element_size() < 4:
-        return False  # a CPU rounds 16 bits differently after the last full vector
-    if is_large_enough(parameter) and count_padded_elements(parameter) > parameter.numel():
-        return False  # the compiled kernel leaves its last elements to the sliced step
+        return False  # A CPU rounds 16 bits differently after the last full vector.
+    if is_large_enough_to_compile(parameter) and count_padded_elements(parameter) > parameter.numel():
+        return False  # The compiled kernel leaves such a tensor's last elements to the sliced step.
+
     tensors = [parameter, cast(Tensor, parameter.grad), *(state[name] for name in MOMENTS)]
     for tensor in tensors:
-        is_plain = type(tensor) in PLAIN_CLASSES and tensor.is_contiguous()
+        is_plain = type(tensor) in PLAIN_TENSOR_CLASSES and tensor.is_contiguous()
         if not (is_plain and tensor.shape == parameter.shape and tensor.dtype == parameter.dtype):
             return False
     is_sent_flat = average is None or average.sent.is_contiguous()
-    is_movable = all(_can_move(state[name]) for name in ("step", *MOMENTS))
+    is_movable = all(_can_move_state_tensor(state[name]) for name in ("step", *MOMENTS))
     return is_sent_flat and is_movable and state["step"].dim() == 0
 
 
-def _can_move(tensor: Tensor) -> bool:
+def _can_move_state_tensor(tensor: Tensor) -> bool:
     """Return whether a state tensor may get other memory: it is no view, and no other process sees it."""
     is_shared = tensor.is_cpu and tensor.is_shared()  # type: ignore[no-untyped-call]
     return tensor.untyped_storage().nbytes() == tensor.nbytes and not is_shared and not tensor.is_inference()

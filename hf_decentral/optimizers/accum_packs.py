@@ -3,9 +3,9 @@
 The moments of a *pack* are flat tensors, of which ``optimizer.state`` holds views. Weights and gradients stay
 the script's own tensors: a step copies them into scratch space, and the weights back.
 
-Gossip's buckets keep their order, since checkpoints store them. A pack of neighbours in a bucket takes their
-layout, so its average is flat too. It may skip a few small tensors, whose places are its *gaps*. The members
-of any other pack are averaged one by one, before they are copied.
+Gossip's buckets keep their order, since checkpoints store them. A pack of parameters that are adjacent in a
+bucket takes their layout, so its average is flat too. It may skip a few small tensors, whose places are its
+*gaps*. The members of any other pack are averaged one by one, before they are copied.
 
 Every element goes through the same arithmetic as without a pack, so packing never changes a result.
 ``accum_members.py`` decides which parameters are packed, and ``accum_plan.py`` when.
@@ -24,8 +24,8 @@ from typing import NamedTuple, cast
 import torch
 from torch import Tensor
 
-from hf_decentral.optimizers.accum_kernel import is_large_enough
-from hf_decentral.optimizers.accum_rule import MOMENTS, Operands, State, get_mixing
+from hf_decentral.optimizers.accum_kernel import is_large_enough_to_compile
+from hf_decentral.optimizers.accum_rule import MOMENTS, Operands, State, get_averaging_key
 from hf_decentral.sync.gossip.bucket import count_padded_elements
 from hf_decentral.sync.replicas.deferred import Averages, DeferredAverage, add_averages, copy_for_sending
 
@@ -34,7 +34,7 @@ SCRATCH_BYTES = {"cpu": 1 << 19, "cuda": 1 << 26}
 _get_gradient = attrgetter("grad")
 
 
-class Member(NamedTuple):
+class PackMember(NamedTuple):
     """A parameter that is about to be packed."""
 
     parameter: Tensor
@@ -45,53 +45,64 @@ class Member(NamedTuple):
 class Pack:
     """Parameters of one param group, step count, device and dtype. Creating it moves their state.
 
-    It holds no state tensor or bucket alive, so a script can still free those by moving or deleting them.
+    It keeps no state tensor or bucket alive, so a script can still free those by moving or deleting them.
 
     Args:
         offsets: each member's place in gossip's bucket, if the pack is to take that layout.
 
     Attributes:
-        group: the index of the param group.
+        group_index: the index of the param group.
         may_compile: whether its parameters are large enough for the compiled kernel, which rounds
             differently. Either all are, or none.
     """
 
-    def __init__(self, group: int, members: Sequence[Member], offsets: Sequence[int] = ()) -> None:
-        self.group = group
+    def __init__(self, group_index: int, members: Sequence[PackMember], offsets: Sequence[int] = ()) -> None:
+        self.group_index = group_index
         self.params = [member.parameter for member in members]
-        self.may_compile = is_large_enough(self.params[0])
-        self._keys = list(map(id, self.params))
-        padded = list(map(count_padded_elements, self.params))
-        self._lengths = padded
+        self.may_compile = is_large_enough_to_compile(self.params[0])
+        self._param_ids = list(map(id, self.params))
+
+        padded_sizes = list(map(count_padded_elements, self.params))
+        self._lengths = padded_sizes
         if offsets:
-            self._lengths = [following - offset for offset, following in pairwise(offsets)] + padded[-1:]
+            self._lengths = [following - offset for offset, following in pairwise(offsets)]
+            self._lengths.append(padded_sizes[-1])
         self.length = sum(self._lengths)
-        # The sizes of the members and of the gaps behind them, in turn.
-        self._pieces = [n for own, room in zip(padded, self._lengths, strict=True) for n in (own, room - own)]
-        self._is_gap = [k % 2 == 1 and size > 0 for k, size in enumerate(self._pieces)]
+
+        # The segments alternate: a member, the gap after it, the next member, and so on.
+        self._segment_sizes: list[int] = []
+        self._is_gap: list[bool] = []
+        for size, length in zip(padded_sizes, self._lengths, strict=True):
+            self._segment_sizes += [size, length - size]
+            self._is_gap += [False, length > size]
+
         average = members[0].average
         self._expects_averages = average is not None
-        self._first_sent = weakref.ref(average.sent) if average is not None and offsets else None
-        # For each key of the state: the members' tensors, and the memory that they are views of.
-        self._tensors: dict[str, list[weakref.ref[Tensor]]] = {}
+        # Only a pack with a bucket's layout has this reference, by which it recognizes that bucket.
+        self._first_send_buffer = weakref.ref(average.sent) if average is not None and offsets else None
+
+        # For each key of the state, these hold the members' tensors and the memory that they are views of.
+        self._state_tensors: dict[str, list[weakref.ref[Tensor]]] = {}
         self._storages: dict[str, weakref.ref[torch.UntypedStorage]] = {}
         steps = torch.stack([member.state["step"] for member in members])
-        self._move_state(members, "step", steps.unbind())
+        self._move_state_into_views(members, "step", steps.unbind())
         for name in MOMENTS:
             flat = members[0].state[name].new_zeros(self.length)
-            self._move_state(members, name, self.split(flat))
+            self._move_state_into_views(members, name, self.split(flat))
 
-    def _move_state(self, members: Sequence[Member], name: str, views: Sequence[Tensor]) -> None:
+    def _move_state_into_views(
+        self, members: Sequence[PackMember], name: str, views: Sequence[Tensor]
+    ) -> None:
         tensors = [member.state[name] for member in members]
         torch._foreach_copy_(list(views), tensors)
-        self._tensors[name] = [weakref.ref(tensor) for tensor in tensors]
+        self._state_tensors[name] = [weakref.ref(tensor) for tensor in tensors]
         self._storages[name] = weakref.ref(views[0].untyped_storage())
         for tensor, view in zip(tensors, views, strict=True):
-            tensor.data = view  # the script may hold this object
+            tensor.data = view  # The object must stay the same, since the script may hold it.
 
     def unpack(self) -> None:
         """Give each state tensor that is still a view of this pack its own memory again."""
-        for name, references in self._tensors.items():
+        for name, references in self._state_tensors.items():
             storage = self._storages[name]()
             for reference in references:
                 tensor = reference()
@@ -106,53 +117,54 @@ class Pack:
     def is_intact(self) -> bool:
         """Return whether the flat tensors still exist, and count one step for all parameters."""
         for name, storage in self._storages.items():
-            first = self._tensors[name][0]()
+            first = self._state_tensors[name][0]()
             if first is None or first.untyped_storage() is not storage():
                 return False
-        return len(set(self._view_flat("step", len(self.params)).tolist())) == 1
+        return len(set(self._view_flat_state("step", len(self.params)).tolist())) == 1
 
-    def fits(self, averages: Averages) -> bool:
+    def matches_averages(self, averages: Averages) -> bool:
         """Return whether a step has no averages for these parameters, or has them as this pack expects."""
-        first = averages.get(self._keys[0])
+        first = averages.get(self._param_ids[0])
         if first is None:
-            return averages.keys().isdisjoint(self._keys)
-        if self._first_sent is not None:
-            return self._first_sent() is first.sent
-        if not (self._expects_averages and averages.keys() >= set(self._keys)):
+            return averages.keys().isdisjoint(self._param_ids)
+        if self._first_send_buffer is not None:
+            return self._first_send_buffer() is first.sent
+        if not (self._expects_averages and averages.keys() >= set(self._param_ids)):
             return False
-        return len(set(map(get_mixing, map(averages.__getitem__, self._keys)))) == 1
+        return len(set(map(get_averaging_key, map(averages.__getitem__, self._param_ids)))) == 1
 
-    def take_single_averages(self, averages: Averages) -> list[DeferredAverage]:
-        """Remove and return the members' averages, unless the pack has a flat one."""
-        if self._first_sent is not None or self._keys[0] not in averages:
+    def pop_member_averages(self, averages: Averages) -> list[DeferredAverage]:
+        """Remove and return each member's average, unless the pack takes them as one flat average."""
+        if self._first_send_buffer is not None or self._param_ids[0] not in averages:
             return []
-        return list(map(averages.pop, self._keys))
+        return list(map(averages.pop, self._param_ids))
 
-    def list_gaps(self, average: DeferredAverage | None) -> list[Tensor]:
+    def list_gaps_in_buffers(self, average: DeferredAverage | None) -> list[Tensor]:
         """Return the parts of a flat average's buffers that belong to other parameters."""
         if average is None or not any(self._is_gap):
             return []
-        pieces = average.sent.split_with_sizes(self._pieces)
-        pieces += average.received.split_with_sizes(self._pieces)
-        return list(compress(pieces, 2 * self._is_gap))
+        segments = average.sent.split_with_sizes(self._segment_sizes)
+        segments += average.received.split_with_sizes(self._segment_sizes)
+        return list(compress(segments, 2 * self._is_gap))
 
     def advance_step(self) -> int:
         """Count a step of all parameters, and return its number."""
-        return int(self._view_flat("step", len(self.params)).add_(1)[0])
+        return int(self._view_flat_state("step", len(self.params)).add_(1)[0])
 
-    def take_operands(self, weights: Tensor, gradients: Tensor, averages: Averages) -> Operands:
+    def make_flat_operands(self, weights: Tensor, gradients: Tensor, averages: Averages) -> Operands:
         """Return the flat operands of a step, and remove the parameters' entries from ``averages``."""
-        mean, square, window = [self._view_flat(name, self.length) for name in MOMENTS]
-        average = averages.get(self._keys[0])
+        exp_avg, exp_avg_sq, accum_grad = [self._view_flat_state(name, self.length) for name in MOMENTS]
+        average = averages.get(self._param_ids[0])
         if average is not None:
-            deque(map(averages.pop, self._keys), maxlen=0)  # a loop without Python's time for each key
+            # An empty deque consumes the map faster than a Python loop would.
+            deque(map(averages.pop, self._param_ids), maxlen=0)
             sent = average.sent.as_strided((self.length,), (1,))
             received = average.received.as_strided((self.length,), (1,))
             average = average._replace(parameter=weights, sent=sent, received=received)
-        return Operands(weights, gradients, mean, square, window, average)
+        return Operands(weights, gradients, exp_avg, exp_avg_sq, accum_grad, average)
 
-    def _view_flat(self, name: str, length: int) -> Tensor:
-        first = cast(Tensor, self._tensors[name][0]())
+    def _view_flat_state(self, name: str, length: int) -> Tensor:
+        first = cast(Tensor, self._state_tensors[name][0]())
         return first.as_strided((length,), (1,))
 
 
@@ -178,35 +190,40 @@ class PackBatch:
         self._has_padding = sum(lengths) > sum(parameter.numel() for parameter in self._params)
 
     @contextmanager
-    def use_scratch(self, averages: Averages) -> Iterator[None]:
+    def copy_through_scratch(self, averages: Averages) -> Iterator[None]:
         """Return a context in which the flat tensors hold the weights and gradients.
 
-        It applies and removes the averages that are not flat.
+        The weights are copied back at its end. It also applies and removes the averages that are not flat.
         """
-        exchanges = []
+        copies_to_send = []
         for pack, _, _ in self.flat_tensors:
-            taken = pack.take_single_averages(averages)
-            if taken:
-                params, sent, received, *_ = zip(*taken, strict=True)
-                add_averages(params, sent, received, taken[0].weight, taken[0].adds_sent)
-                exchanges.append((params, sent, received, taken[0].fills_received))
+            member_averages = pack.pop_member_averages(averages)
+            if member_averages:
+                first = member_averages[0]
+                params, sent, received, *_ = zip(*member_averages, strict=True)
+                add_averages(params, sent, received, first.weight, first.adds_sent)
+                copies_to_send.append((params, sent, received, first.fills_received))
+
         if self._has_padding:
-            self._scratch.zero_()  # a bucket's padding is sent too, and must stay zero
+            self._scratch.zero_()  # A bucket's padding is sent too, and must stay zero.
         gradients = list(map(_get_gradient, self._params))
         torch._foreach_copy_(self._weights + self._gradients, self._params + gradients)
         yield
+
         torch._foreach_copy_(self._params, self._weights)
-        for exchange in exchanges:
-            copy_for_sending(*exchange)
+        for params, sent, received, fills_received in copies_to_send:
+            copy_for_sending(params, sent, received, fills_received)
 
 
 @contextmanager
 def preserve_gaps(gaps: list[Tensor]) -> Iterator[None]:
     """Return a context after which these parts of gossip's buffers are as before, whatever a kernel wrote."""
-    kept = torch._foreach_mul(gaps, 1) if gaps else ()  # one kernel, where clone() takes one for each
+    if not gaps:
+        yield
+        return
+    backup = torch._foreach_mul(gaps, 1)  # This copies all in one kernel, where clone() takes one for each.
     yield
-    if gaps:
-        torch._foreach_copy_(gaps, kept)
+    torch._foreach_copy_(gaps, backup)
 
 
 def divide_into_batches(packs: Sequence[Pack]) -> list[PackBatch]:
@@ -222,6 +239,7 @@ def divide_into_batches(packs: Sequence[Pack]) -> list[PackBatch]:
                 break
         else:
             batches.append([pack])
+
     result = []
     for device, batches in by_device.items():
         scratch = torch.empty(2, max(map(_count_bytes, batches)), dtype=torch.uint8, device=device)

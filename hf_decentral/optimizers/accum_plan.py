@@ -18,12 +18,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hf_decentral.optimizers.accum_members import GroupParams, find_shared_memory, list_packs
+from hf_decentral.optimizers.accum_members import GroupParams, choose_pack_members, find_overlapping_params
 from hf_decentral.optimizers.accum_packs import Pack, PackBatch, divide_into_batches
 from hf_decentral.optimizers.accum_rule import MOMENTS
 from hf_decentral.sync.replicas.deferred import Averages
 
-_REPAYING_STEPS = 16  # after which a plan has saved the time that packing and unpacking take
+_BREAK_EVEN_STEPS = 16  # After this many steps, packs have saved the time that packing and unpacking take.
 _get_state_tensors = itemgetter("step", *MOMENTS)
 _get_gradient = attrgetter("grad")
 _get_shape = attrgetter("shape")
@@ -41,18 +41,18 @@ class PackPlan:
     def __init__(self) -> None:
         self.batches: list[PackBatch] = []
         self.unpacked: list[Sequence[int]] = []
-        self._packs: list[Pack] | None = None  # None until the steps are steady
-        self._is_packed: list[bool] = []  # for the updated parameters of all groups
-        self._signature: list[Any] = []
-        self._steady_steps = 0
-        self._needed_steps = 1
+        self._packs: list[Pack] | None = None  # It is None while the script still changes tensors.
+        self._is_packed: list[bool] = []  # It has an entry for each updated parameter of all groups.
+        self._fingerprint: list[Any] = []
+        self._unchanged_steps = 0
+        self._steps_before_packing = 1
         self._lock = threading.Lock()
 
     @contextmanager
-    def use(self, groups: Sequence[GroupParams], averages: Averages) -> Iterator[None]:
-        """Return a context for one step, in which the attributes fit that step."""
+    def prepare_step(self, groups: Sequence[GroupParams], averages: Averages) -> Iterator[None]:
+        """Return a context for one step, in which :attr:`batches` and :attr:`unpacked` are up to date."""
         with self._lock:
-            self._refresh(groups, averages)
+            self._repack_if_outdated(groups, averages)
             yield
 
     def unpack(self) -> None:
@@ -60,60 +60,62 @@ class PackPlan:
         # A signal handler or another thread may save in the middle of a step, which still needs the packs.
         if self._lock.acquire(blocking=False):
             try:
-                self._discard_packs()
+                self._unpack_and_back_off()
             finally:
                 self._lock.release()
 
-    def _refresh(self, groups: Sequence[GroupParams], averages: Averages) -> None:
-        is_unchanged = self._read_signature(groups) == self._signature
+    def _repack_if_outdated(self, groups: Sequence[GroupParams], averages: Averages) -> None:
+        is_unchanged = self._compute_fingerprint(groups) == self._fingerprint
         if is_unchanged and all(map(Pack.is_intact, self._packs or ())):
-            self._steady_steps += 1
+            self._unchanged_steps += 1
         else:
-            self._discard_packs()
-            self._steady_steps = 0
-            self._signature = self._read_signature(groups)
+            self._unpack_and_back_off()
+            self._unchanged_steps = 0
+            self._fingerprint = self._compute_fingerprint(groups)
+
         if self._packs is None:
             self.unpacked = [range(len(group.params)) for group in groups]
-            if self._steady_steps >= self._needed_steps:
-                self._pack(groups, averages)
-        elif not all(pack.fits(averages) for pack in self._packs):
+            if self._unchanged_steps >= self._steps_before_packing:
+                self._create_packs(groups, averages)
+        elif not all(pack.matches_averages(averages) for pack in self._packs):
             # Gossip has new buckets, or the packs are from a step without a round.
-            self._release_packs()
-            self._pack(groups, averages)
+            self._unpack_all()
+            self._create_packs(groups, averages)
 
-    def _discard_packs(self) -> None:
+    def _unpack_and_back_off(self) -> None:
         if self._packs is not None:
             # A script that keeps changing things must not pay for packing again and again.
-            has_repaid = self._steady_steps >= self._needed_steps + _REPAYING_STEPS
-            self._needed_steps = 1 if has_repaid else 2 * self._needed_steps
-            self._release_packs()
+            has_paid_off = self._unchanged_steps >= self._steps_before_packing + _BREAK_EVEN_STEPS
+            self._steps_before_packing = 1 if has_paid_off else 2 * self._steps_before_packing
+            self._unpack_all()
 
-    def _release_packs(self) -> None:
+    def _unpack_all(self) -> None:
         packs = self._packs or []
         self._packs = None
         self._is_packed = []
-        self._signature = []
+        self._fingerprint = []
         self.batches = []
         with torch.inference_mode(False), torch.no_grad():
             for pack in packs:
                 pack.unpack()
 
-    def _pack(self, groups: Sequence[GroupParams], averages: Averages) -> None:
+    def _create_packs(self, groups: Sequence[GroupParams], averages: Averages) -> None:
         params = [parameter for group in groups for parameter in group.params]
-        shared = find_shared_memory(params)
-        self._signature = []  # so that the next step starts again if this fails
+        overlapping = find_overlapping_params(params)
+        self._fingerprint = []  # If packing fails, the empty fingerprint makes the next step start again.
         self._packs = []
         with torch.inference_mode(False), torch.no_grad():
             for index, group in enumerate(groups):
-                for members, offsets in list_packs(group, averages, shared):
+                for members, offsets in choose_pack_members(group, averages, overlapping):
                     self._packs.append(Pack(index, members, offsets))
             self.batches = divide_into_batches(self._packs)
+
         packed = {id(parameter) for pack in self._packs for parameter in pack.params}
         self._is_packed = [id(parameter) in packed for parameter in params]
         self.unpacked = [[k for k, p in enumerate(group.params) if id(p) not in packed] for group in groups]
-        self._signature = self._read_signature(groups)
+        self._fingerprint = self._compute_fingerprint(groups)
 
-    def _read_signature(self, groups: Sequence[GroupParams]) -> list[Any]:
+    def _compute_fingerprint(self, groups: Sequence[GroupParams]) -> list[Any]:
         """Return everything that a script can change, and on which the packs depend."""
         params = list(chain.from_iterable([group.params for group in groups]))
         states = list(map(_get_state_tensors, chain.from_iterable([group.states for group in groups])))
@@ -124,7 +126,7 @@ class PackPlan:
             list(map(id, chain(params, *states))),
             list(map(Tensor.data_ptr, chain(packed, *compress(states, self._is_packed)))),
             list(map(_get_shape, packed)),
-            list(map(_get_dtype, gradients)),  # a parameter's new dtype shows here too
+            list(map(_get_dtype, gradients)),  # A parameter's new dtype shows in its gradient too.
             set(map(type, gradients)),
             all(map(Tensor.is_contiguous, chain(packed, gradients))),
         ]

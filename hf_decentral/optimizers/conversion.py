@@ -42,7 +42,8 @@ def compute_mean_window(state: State) -> float:
     That is the window's length, or less while the single steps of a warm-up still count in those moments.
     """
     group = state["param_groups"][0]
-    if not (warmup := group.get(ACCUM_WARMUP)):
+    warmup = group.get(ACCUM_WARMUP)
+    if not warmup:
         return get_window(group)
     step = max([warmup, *(int(entry["step"]) for entry in state["state"].values() if entry)])
     beta = float(group["betas"][1])
@@ -211,9 +212,11 @@ def convert_state(state: State, groups: list[State], noise: float = 1.0, in_plac
         before, after = (compute_mean_window(state | {"param_groups": [g]}) for g in (saved, group))
         factor = noise * before / after
         for index in saved["params"]:
-            if entry := entries.get(index):
+            entry = entries.get(index)
+            if entry:
                 moments = scale_noise(read_moments(entry, saved), factor)
                 entries[index] = write_moments(moments, int(entry["step"]), group, entry["exp_avg_sq"].dtype)
-                for name in ("exp_avg", "exp_avg_sq") if in_place else ():
-                    entries[index][name] = entry[name].copy_(entries[index][name])
+                if in_place:
+                    for name in ("exp_avg", "exp_avg_sq"):
+                        entries[index][name] = entry[name].copy_(entries[index][name])
     return state | {"state": entries, "param_groups": new_groups}

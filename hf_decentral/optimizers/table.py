@@ -1,6 +1,6 @@
 """The table of local optimizers: names become torch optimizers here, and nowhere else.
 
-A new optimizer is one row. All of them are purely local; ``decentralize`` makes any of them gossip.
+A new optimizer is one entry. All of them are purely local; ``decentralize`` makes any of them gossip.
 """
 
 from __future__ import annotations
@@ -17,32 +17,32 @@ from hf_decentral.errors import (
     out_of_range_error,
     unknown_name_error,
 )
-from hf_decentral.utils.names import NameRegistry, import_object
-from hf_decentral.utils.names import RegistryEntry as AnyRow
+from hf_decentral.utils.names import NameRegistry, RegistryEntry, import_object
 
 if TYPE_CHECKING:
     from torch import nn
     from torch.optim.optimizer import Optimizer, ParamsT
 
 WINDOW = ("accum", "horizon")
+"""The settings of AccumAdam's window, which the other optimizers do not take."""
 
 
 @dataclass(frozen=True)
-class OptimizerEntry(AnyRow):
+class OptimizerEntry(RegistryEntry):
     """One entry of the optimizer registry: the optimizer's class, its aliases, and optionally a function that
     builds it from a whole model.
     """
 
-    # Other names; `d…` is the literature's name for the decentralized form.
+    # The aliases with a leading `d` are the literature's names for the decentralized forms.
     aliases: tuple[str, ...] = ()
-    model_home: str = ""  # the dotted path of the function that builds it from a model
+    model_factory_path: str = ""  # This is the dotted path of `factory_taking_whole_model`.
 
     @property
     def factory_taking_whole_model(self) -> Callable[..., Optimizer] | None:
         """The function that builds this optimizer from a whole model, as Muon needs; None if the usual
         weight-decay param groups are enough.
         """
-        return import_object(self.model_home) if self.model_home else None
+        return import_object(self.model_factory_path) if self.model_factory_path else None
 
 
 OPTIMIZERS = NameRegistry(
@@ -56,7 +56,7 @@ OPTIMIZERS = NameRegistry(
         "muon": OptimizerEntry(
             ".optimizers.muon_adamw.build_muon",
             aliases=("dmuon",),
-            model_home=".optimizers.muon_adamw.build_muon_adamw",
+            model_factory_path=".optimizers.muon_adamw.build_muon_adamw",
         ),
     },
 )
@@ -64,7 +64,7 @@ OPTIMIZERS = NameRegistry(
 
 def names() -> list[str]:
     """Return every name that ``build`` accepts, aliases included."""
-    return [name for key, row in OPTIMIZERS.items() for name in (key, *row.aliases)]
+    return [name for key, entry in OPTIMIZERS.items() for name in (key, *entry.aliases)]
 
 
 def get_optimizer_argument_names(name: str) -> frozenset[str]:
@@ -119,28 +119,31 @@ def build(
     from torch import nn
 
     key = _resolve_optimizer_name(name)
-    row = OPTIMIZERS[key]
+    entry = OPTIMIZERS[key]
     given = {setting: value for setting, value in settings.items() if value is not None}
     check_settings(key, given)
     model = params_or_model if isinstance(params_or_model, nn.Module) else None
-    scale = _resolve_embedding_lr_scale(
-        embedding_scale, key, pregrouped=model is None or row.factory_taking_whole_model is not None
-    )
+    pregrouped = model is None or entry.factory_taking_whole_model is not None
+    scale = _resolve_embedding_lr_scale(embedding_scale, key, pregrouped)
+
     try:
         if model is None:
-            optimizer: Optimizer = row.make(params_or_model, **given)
-        elif row.factory_taking_whole_model is not None:
-            optimizer = row.factory_taking_whole_model(model, **given)
+            optimizer: Optimizer = entry.make(params_or_model, **given)
+        elif entry.factory_taking_whole_model is not None:
+            optimizer = entry.factory_taking_whole_model(model, **given)
         else:
-            decay = given.get("weight_decay", inspect.signature(row.make).parameters["weight_decay"].default)
-            optimizer = row.make(make_weight_decay_groups(model, decay), **given)
+            decay = given.get(
+                "weight_decay", inspect.signature(entry.make).parameters["weight_decay"].default
+            )
+            optimizer = entry.make(make_weight_decay_groups(model, decay), **given)
     except DecentralizedError:
         raise
-    except ValueError as error:  # torch's own refusal of a value
+    except ValueError as error:  # torch raises ValueError for a setting that is out of range.
         shown = ", ".join(f"{setting}={value!r}" for setting, value in given.items())
         raise SettingsError(
             f"{key} was given {shown}", f"torch refuses it: {error}", "correct that setting"
         ) from error
+
     if model is not None and scale != 1:
         scale_embedding_lr(optimizer, model, scale)
     return optimizer
@@ -193,22 +196,22 @@ def scale_embedding_lr(optimizer: Optimizer, model: nn.Module, scale: float) -> 
 
     To be called before the first step and before a scheduler is made.
     """
-    chosen = find_embeddings_and_head(model)
+    embedding_ids = find_embeddings_and_head(model)
     groups = list(optimizer.param_groups)
     optimizer.param_groups.clear()
     for group in groups:
-        inside = [p for p in group["params"] if id(p) in chosen]
-        outside = [p for p in group["params"] if id(p) not in chosen]
-        if outside:
-            optimizer.add_param_group({**group, "params": outside})
-        if inside:
-            optimizer.add_param_group({**group, "params": inside, "lr": group["lr"] * scale})
+        embeddings = [p for p in group["params"] if id(p) in embedding_ids]
+        others = [p for p in group["params"] if id(p) not in embedding_ids]
+        if others:
+            optimizer.add_param_group({**group, "params": others})
+        if embeddings:
+            optimizer.add_param_group({**group, "params": embeddings, "lr": group["lr"] * scale})
 
 
 def _resolve_optimizer_name(name: str) -> str:
-    typed = str(name).lower()
-    for key, row in OPTIMIZERS.items():
-        if typed in (key, *row.aliases):
+    lowercase_name = str(name).lower()
+    for key, entry in OPTIMIZERS.items():
+        if lowercase_name in (key, *entry.aliases):
             return key
     raise unknown_name_error("optimizer", name, names())
 
@@ -217,12 +220,13 @@ def find_embeddings_and_head(model: nn.Module) -> set[int]:
     """Return the ``id`` of each parameter of the model's embeddings and output head."""
     from torch import nn
 
-    head = getattr(model, "get_output_embeddings", lambda: None)()
+    get_head = getattr(model, "get_output_embeddings", None)
+    head = None if get_head is None else get_head()
     modules = [module for module in model.modules() if isinstance(module, nn.Embedding) or module is head]
     return {id(parameter) for module in modules for parameter in module.parameters()}
 
 
 def _is_matrix(param: Any) -> bool:
-    from hf_decentral.sync.replicas.parameters import get_full_shape  # this module loads without torch
+    from hf_decentral.sync.replicas.parameters import get_full_shape  # This module must load without torch.
 
     return len(get_full_shape(param)) >= 2

@@ -53,7 +53,7 @@ def resume(optimizer, fused):
 def compiled_steps(monkeypatch):
     """The windows of each step that asks for the kernel, which is then not compiled."""
     asked = []
-    monkeypatch.setattr(accum_adam, "try_compiled_step", lambda rule, _: asked.append(rule.windows))
+    monkeypatch.setattr(accum_adam, "try_compiled_step", lambda rule, _: asked.append(rule.window_number))
     return asked
 
 
@@ -147,7 +147,7 @@ def test_only_a_long_run_compiles_by_default(compiled_steps, fused, declared, co
 
 
 def test_a_run_of_unknown_length_compiles_in_the_same_step_when_resumed(compiled_steps, monkeypatch):
-    monkeypatch.setitem(accum_kernel.REPAYING_UPDATES, "cpu", 4.5 * (300 * 501 + (1 << 15)))
+    monkeypatch.setitem(accum_kernel.BREAK_EVEN_UPDATES, "cpu", 4.5 * (300 * 501 + (1 << 15)))
     optimizer = AccumAdamW(make_params(), accum=1)
     train(optimizer, range(3))
     resumed = resume(optimizer, None)
@@ -366,6 +366,6 @@ def test_a_trainer_declares_its_length(compiled_steps, monkeypatch, tmp_path, op
     trainer = runs.trainer(tmp_path, optim="accumadam", optim_args=optim_args, max_steps=steps)
     elements = sum(p.numel() for p in trainer.model.parameters())
     monkeypatch.setitem(accum_kernel.MIN_ELEMENTS, "cpu", 1)
-    monkeypatch.setitem(accum_kernel.REPAYING_UPDATES, "cpu", 2.5 * elements)
+    monkeypatch.setitem(accum_kernel.BREAK_EVEN_UPDATES, "cpu", 2.5 * elements)
     trainer.train()
     assert len(compiled_steps) == compiles * steps * len(trainer.optimizer.param_groups)
