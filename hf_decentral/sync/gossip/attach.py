@@ -88,12 +88,14 @@ def decentralize(
     _check_optimizer_and_timeout(optimizer, comm_timeout)
     transport = transport or _open_default_transport(comm_timeout, mesh)
 
-    def build() -> Gossip:  # a failure on one worker is raised on all
-        found = hosts or find_host_of_each_worker(transport)
-        plan = make_gossip_plan(topology, order, averaging, transport.workers, found, bucket_mb, delay)
+    def build_handle() -> Gossip:
+        worker_hosts = hosts or find_host_of_each_worker(transport)
+        plan = make_gossip_plan(topology, order, averaging, transport.workers, worker_hosts, bucket_mb, delay)
         return _create_gossip_handle(optimizer, model, transport, plan)
 
-    handle = build_and_check_ranks_agree(transport, build, partial(_list_settings_to_compare, model=model))
+    # If building the handle fails on one worker, all of them raise.
+    list_settings = partial(_list_settings_to_compare, model=model)
+    handle = build_and_check_ranks_agree(transport, build_handle, list_settings)
     _attach_gossip_to_optimizer(handle, model, guard)
     return optimizer
 
@@ -105,7 +107,8 @@ def gossip(optimizer: Any) -> Gossip:
     Raises:
         ParameterError: the optimizer does not gossip.
     """
-    if isinstance(handle := find_gossip_handle(optimizer), Gossip):
+    handle = find_gossip_handle(optimizer)
+    if isinstance(handle, Gossip):
         return handle
     raise ParameterError(
         f"this {type(optimizer).__name__} does not gossip",
@@ -142,26 +145,37 @@ def switch_topology(
         PeerLost: a neighbour sent nothing within the deadline.
     """
     handle = optimizer if isinstance(optimizer, Gossip) else gossip(optimizer)
-    old = handle.plan
+    old_plan = handle.plan
     transport = handle.transport
-    found = hosts or find_host_of_each_worker(transport)
+    worker_hosts = hosts or find_host_of_each_worker(transport)
 
-    def build() -> GossipPlan:
-        how = old.order.value, averaging or old.averaging, transport.workers, found, old.bucket_mb, old.delay
-        plan = make_gossip_plan(topology, *how)
-        _check_param_patterns_unchanged(plan, old)
+    def build_plan() -> GossipPlan:
+        plan = make_gossip_plan(
+            topology,
+            old_plan.order.value,
+            averaging or old_plan.averaging,
+            transport.workers,
+            worker_hosts,
+            old_plan.bucket_mb,
+            old_plan.delay,
+        )
+        _check_param_patterns_unchanged(plan, old_plan)
         plan.check_optimizer(handle.optimizer)
         if average:
             handle.apply_pending_exchange()
         return plan
 
     # Workers that are about to load a checkpoint may be at different steps.
-    now: SettingRows = (("the step at which it begins", str(handle.step)),) if average else ()
+    step_setting: SettingRows = (("the step at which it begins", str(handle.step)),) if average else ()
     plan = build_and_check_ranks_agree(
-        transport, build, lambda plan: plan.settings_all_workers_must_share + now
+        transport, build_plan, lambda plan: plan.settings_all_workers_must_share + step_setting
     )
     _create_process_groups(transport, plan)
-    handle.average_parameters() if average else handle.discard_exchange()
+
+    if average:
+        handle.average_parameters()
+    else:
+        handle.discard_exchange()
     with torch.inference_mode(False), torch.no_grad():
         handle.set_plan(plan)
     return handle
@@ -171,9 +185,9 @@ def _check_param_patterns_unchanged(plan: GossipPlan, old_plan: GossipPlan) -> N
     """Check that new gossip settings select parameters by the same name patterns (such as ``*.bias``) as the
     old ones. Each pattern has its own averaging method, and the parameters are already grouped by them.
     """
-    if [rule.name_pattern_and_averaged_flag for rule in plan.rules] != [
-        rule.name_pattern_and_averaged_flag for rule in old_plan.rules
-    ]:
+    patterns = [rule.name_pattern_and_averaged_flag for rule in plan.rules]
+    old_patterns = [rule.name_pattern_and_averaged_flag for rule in old_plan.rules]
+    if patterns != old_patterns:
         raise SettingsError(
             f"averaging={plan.averaging!r} was given in the place of {old_plan.averaging!r}",
             "expected the same patterns in the same order, with 'own' for the same of them",
@@ -214,13 +228,13 @@ def _create_process_groups(transport: Transport, plan: GossipPlan) -> None:
 
 
 def _open_default_transport(comm_timeout: float, mesh: DeviceMesh | None) -> Transport:
-    joined = dist.is_available() and dist.is_initialized()
-    if joined and dist.get_world_size() > 1:
+    has_process_group = dist.is_available() and dist.is_initialized()
+    if has_process_group and dist.get_world_size() > 1:
         return open_transport(comm_timeout, mesh)
-    world = os.environ.get("WORLD_SIZE", "1")
-    if not joined and world not in ("", "1"):
+    world_size = os.environ.get("WORLD_SIZE", "1")
+    if not has_process_group and world_size not in ("", "1"):
         raise LaunchError(
-            f"WORLD_SIZE is {world}, but torch.distributed is not initialized in this process",
+            f"WORLD_SIZE is {world_size}, but torch.distributed is not initialized in this process",
             "the processes are joined before the optimizer is decentralized",
             "make the Accelerator first (on a machine without GPU: Accelerator(cpu=True) or "
             "ACCELERATE_USE_CPU=true), or call torch.distributed.init_process_group",
@@ -237,50 +251,46 @@ def _create_gossip_handle(
             "this order averages just before the forward pass, so it needs the model",
             "pass model=..., or choose order='awc'",
         )
-    # Otherwise the model holds other tensors than the optimizer.
+
+    # While FSDP2 has gathered the parameters, the model holds other tensors than the optimizer.
     reshard_fsdp_modules(find_fsdp_modules(model))
-    for rule in find_unused_rules(model, plan.rules):
+    unused_rules = find_unused_rules(model, plan.rules)
+    if unused_rules:
         raise SettingsError(
-            f"averaging has a rule for {rule.names!r}, and no parameter has such a name",
+            f"averaging has a rule for {unused_rules[0].names!r}, and no parameter has such a name",
             "expected the name of a parameter or buffer of model=..., or a pattern",
             "look at model.named_parameters(), and write '*' for any letters, as in '*.experts.*'; with "
             "Accelerate, prepare all models that have such names in one call",
         )
     assign_averaging_rules(optimizer, model, plan.rules)
-    names = {id(p): n for n, p in model.named_parameters()} if model is not None else {}
 
-    def describe(p: Tensor) -> str:
+    names = {id(p): name for name, p in model.named_parameters()} if model is not None else {}
+
+    def describe_parameter(p: Tensor) -> str:
         if id(p) in names:
             return f"parameter {names[id(p)]!r}"
-        for g, group in enumerate(optimizer.param_groups):
-            for k, other in enumerate(group["params"]):
+        for group_index, group in enumerate(optimizer.param_groups):
+            for index, other in enumerate(group["params"]):
                 if other is p:
-                    return f"parameter {k} of group {g}"
+                    return f"parameter {index} of group {group_index}"
         return "a parameter"
 
-    check_parameters(
-        get_params(optimizer),
-        len(transport.local) if len(transport.local) > 1 else 0,
-        describe,
-        transport.shard_group,
-    )
+    stacked_workers = len(transport.local) if len(transport.local) > 1 else 0
+    check_parameters(get_params(optimizer), stacked_workers, describe_parameter, transport.shard_group)
     if find_slices(optimizer) is None:
         check_sharded_model(model, get_params(optimizer), transport.shard_group)
     plan.check_optimizer(optimizer)
-    return Gossip(optimizer, describe, transport, plan)
+    return Gossip(optimizer, describe_parameter, transport, plan)
 
 
 def _list_settings_to_compare(handle: Gossip, model: nn.Module | None) -> SettingRows:
-    optimizer = handle.optimizer
-    return (
-        *handle.plan.settings_all_workers_must_share,
-        ("the optimizer", repr(type(optimizer).__name__)),
-        *handle.slices.describe(handle.list_trainable_slices(), handle.describe_parameter),
-        *(
-            (f"the shape of {name!r}", f"{list(t.shape)} of {t.dtype}")
-            for name, t in _find_frozen_params_and_buffers(handle, model).items()
-        ),
-    )
+    """Return the settings and the tensors' shapes that must be equal on all workers."""
+    settings = list(handle.plan.settings_all_workers_must_share)
+    settings.append(("the optimizer", repr(type(handle.optimizer).__name__)))
+    settings += handle.slices.describe(handle.list_trainable_slices(), handle.describe_parameter)
+    for name, tensor in _find_frozen_params_and_buffers(handle, model).items():
+        settings.append((f"the shape of {name!r}", f"{list(tensor.shape)} of {tensor.dtype}"))
+    return tuple(settings)
 
 
 def _find_frozen_params_and_buffers(handle: Gossip, model: nn.Module | None) -> dict[str, Tensor]:
@@ -288,14 +298,14 @@ def _find_frozen_params_and_buffers(handle: Gossip, model: nn.Module | None) -> 
     averaged by gossip.
     """
     optimizer = handle.optimizer
-    trained = {id(p) for p in (*get_trainable_params(optimizer), *handle.exchanged_params)}
-    frozen = [p for p in get_params(optimizer) if id(p) not in trained]
-    named = {f"frozen parameter {k}": p for k, p in enumerate(frozen)}
+    trained_ids = {id(p) for p in (*get_trainable_params(optimizer), *handle.exchanged_params)}
+    frozen = [p for p in get_params(optimizer) if id(p) not in trained_ids]
+    by_name = {f"frozen parameter {index}": p for index, p in enumerate(frozen)}
     if model is not None:
-        known = {id(p) for p in frozen} | trained
-        named.update({n: p for n, p in model.named_parameters() if id(p) not in known})
-        named.update(model.named_buffers())
-    return {n: t for n, t in named.items() if not is_worker_local(t)}
+        listed_ids = {id(p) for p in frozen} | trained_ids
+        by_name.update({name: p for name, p in model.named_parameters() if id(p) not in listed_ids})
+        by_name.update(model.named_buffers())
+    return {name: tensor for name, tensor in by_name.items() if not is_worker_local(tensor)}
 
 
 def _attach_gossip_to_optimizer(
@@ -315,21 +325,30 @@ def _synchronize_initial_weights(handle: Gossip, model: nn.Module | None) -> Non
     exchanging the same parameters, and broadcast worker 0's weights.
     """
     _create_process_groups(handle.transport, handle.plan)
+
     optimizer = handle.optimizer
     params = get_params(optimizer)
-    own = {id(p) for p in params}
-    for other in list_gossip_handles():
-        if other is not handle and other.averages_any_of(own):
-            other.named = None  # the new handle's rules apply from now on
-            if other.lost is None:
-                other.average_parameters(model)  # keep what all have learned, not only worker 0
-            other.stop_gossip()
+    param_ids = {id(p) for p in params}
+    for older_handle in list_gossip_handles():
+        if older_handle is not handle and older_handle.averages_any_of(param_ids):
+            older_handle.named = None  # The new handle's averaging rules apply from now on.
+            if older_handle.lost is None:
+                # Without the mean, the broadcast below would keep only what worker 0 has learned.
+                older_handle.average_parameters(model)
+            older_handle.stop_gossip()
+
     if handle.workers > 1:
-        shared = [
+        tensors = [
             *get_trainable_params(optimizer),
             *_find_frozen_params_and_buffers(handle, model).values(),
         ]
-        names = {id(t): name for name, t in get_named_tensors(model).items()} if model is not None else {}
-        named = {names.get(id(t), f"parameter {k}"): t for k, t in enumerate(shared)}
-        synchronize_over_transport(named, handle.replica_transport, model)
+        names = (
+            {id(tensor): name for name, tensor in get_named_tensors(model).items()}
+            if model is not None
+            else {}
+        )
+        by_name = {
+            names.get(id(tensor), f"parameter {index}"): tensor for index, tensor in enumerate(tensors)
+        }
+        synchronize_over_transport(by_name, handle.replica_transport, model)
         handle.mark_synchronized([*params, *handle.list_trainable_slices()])

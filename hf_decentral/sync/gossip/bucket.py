@@ -27,20 +27,21 @@ from hf_decentral.sync.replicas.parameters import (
 from hf_decentral.sync.transport import PendingExchange, ProcessTransport, Send, Transport
 from hf_decentral.sync.transport.exchange import UnscaledSum
 
-MAX_BUCKETS = 32  # buckets of one dtype
-_CACHED_ROUNDS = 8
-_ALIGN_BYTES = 64  # a cache line, and the widest vector register
+MAX_BUCKETS = 32  # This limit holds for each dtype.
+_MAX_CACHED_ROUNDS = 8
+_ALIGN_BYTES = 64  # This is the size of a cache line, and of the widest vector register.
 _get_shape = attrgetter("shape")
 _get_dtype = attrgetter("dtype")
 
-Land = Callable[[Tensor, Tensor, State], None]
-"""See :attr:`Averaging.land`."""
+MergeAverage = Callable[[Tensor, Tensor, State], None]
+"""The type of :attr:`Averaging.land`, which merges a delayed average into the current parameters."""
 
 
 def count_padded_elements(parameter: Tensor, workers: int = 1) -> int:
     """Return the room that one worker's part of a parameter takes in a bucket, or in AccumAdam's pack."""
-    unit = max(1, _ALIGN_BYTES // parameter.element_size())
-    return -(-(parameter.numel() // workers) // unit) * unit
+    alignment = max(1, _ALIGN_BYTES // parameter.element_size())
+    elements = parameter.numel() // workers
+    return (elements + alignment - 1) // alignment * alignment
 
 
 class BucketTransfer:
@@ -70,9 +71,9 @@ class BucketTransfer:
         self._x = x
         self._transport = transport
         self.step = step
-        self._index = index
+        self._bucket_index = index
         self._background = background
-        self._join: Callable[..., None] | None = None
+        self._wait_for_background: Callable[..., None] | None = None
         self._pending: PendingExchange | None = None
         self.held = True
         if not held:
@@ -87,15 +88,17 @@ class BucketTransfer:
             if not self._background:
                 self._pending = self._start_send(cast("Send", next(self._exchange)))
             elif isinstance(self._transport, ProcessTransport):
-                self._join = self._transport.run_in_background(self._run_background_sends, like=self._x)
+                self._wait_for_background = self._transport.run_in_background(
+                    self._run_background_sends, like=self._x
+                )
             else:
-                self._join = self._transport.run_in_background(self._run_background_sends)
+                self._wait_for_background = self._transport.run_in_background(self._run_background_sends)
 
     def wait(self) -> None:
         """Wait until the bucket's messages are sent and received, without writing the average yet."""
         self.start_if_postponed()
-        if self._join is not None:
-            self._join()
+        if self._wait_for_background is not None:
+            self._wait_for_background()
         if self._pending is not None:
             self._pending.wait_for_transfer()
 
@@ -123,7 +126,7 @@ class BucketTransfer:
 
     def _start_send(self, request: Send) -> PendingExchange:
         with record_function("hf_decentral: begin"):
-            return self._transport.start(request, self.step, self._index)
+            return self._transport.start(request, self.step, self._bucket_index)
 
     def _run_background_sends(self) -> None:
         """Send the messages that the averaging method's generator requests, until it yields
@@ -131,7 +134,10 @@ class BucketTransfer:
         training thread.
         """
         received = None
-        while isinstance(request := self._exchange.send(received), Send):
+        while True:
+            request = self._exchange.send(received)
+            if not isinstance(request, Send):
+                return
             received = self._start_send(request).result()
 
 
@@ -143,48 +149,51 @@ class Bucket:
     to them meanwhile (a clamp, an optimizer's evaluation point, loaded weights).
 
     Args:
-        tied: the parameters, grouped so that tied ones (which share memory) are in one list.
-        stack: size of the parameters' leading worker axis; 0 if a process holds one worker.
+        tied_groups: the parameters, grouped so that tied ones (which share memory) are in one list.
+        stacked_workers: size of the parameters' leading worker axis; 0 if a process holds one worker.
         shard_count: processes per worker.
 
     Attributes:
-        copies: the number of this worker's processes that hold identical values of the bucket.
+        replica_count: the number of this worker's processes that hold identical values of the bucket.
         rule: the index of the per-parameter averaging rule that applies; 0 is the default method.
         layout: each parameter's offset in a row of ``x``, and its shape without the worker axis.
         transfer: the exchange in flight, or None.
     """
 
-    def __init__(self, tied: list[list[Tensor]], stack: int, shard_count: int = 1) -> None:
-        self.tied = tied
-        self.copies = count_ranks_holding_same_shard(tied[0][0], shard_count)
-        self.rule = get_tensor_averaging_rule_index(tied[0][0])
-        self._stack = stack
+    def __init__(self, tied_groups: list[list[Tensor]], stacked_workers: int, shard_count: int = 1) -> None:
+        self.tied_groups = tied_groups
+        self.replica_count = count_ranks_holding_same_shard(tied_groups[0][0], shard_count)
+        self.rule = get_tensor_averaging_rule_index(tied_groups[0][0])
+        self._stacked_workers = stacked_workers
         params = self._params
-        rows = stack or 1
-        offsets = []
-        total = 0
-        for p in params:
-            offsets.append(total)
-            total += count_padded_elements(p, rows)
-        shapes = [tuple(p.shape[1:] if stack else p.shape) for p in params]
-        self.layout = list(zip(offsets, shapes, strict=True))
-        # Keep each parameter's memory format, such as channels-last.
-        self._strides = [
-            p.stride()
-            if is_non_overlapping_and_dense(p) and not stack
-            else p.new_empty(shape, device="meta").stride()
-            for p, shape in zip(params, shapes, strict=True)
-        ]
-        self._shape = rows, total
         self.dtype = params[0].dtype
         self.device = params[0].device
-        self._has_infinities = not all_finite([p.detach() for p in params])
+
+        rows = stacked_workers or 1
+        row_length = 0
+        self.layout: list[tuple[int, tuple[int, ...]]] = []
+        self._strides: list[tuple[int, ...]] = []
+        for p in params:
+            shape = tuple(p.shape[1:] if stacked_workers else p.shape)
+            self.layout.append((row_length, shape))
+            row_length += count_padded_elements(p, rows)
+            if is_non_overlapping_and_dense(p) and not stacked_workers:
+                self._strides.append(p.stride())  # The copy keeps the memory format, such as channels-last.
+            else:
+                self._strides.append(p.new_empty(shape, device="meta").stride())
+        self._shape = (rows, row_length)
+
         self.transfer: BucketTransfer | None = None
+        self._has_infinities = not all_finite([p.detach() for p in params])
         # The optimizer's step can apply the average unless a parameter is tied or infinite.
-        self.can_defer_average = not self._has_infinities and all(len(same) == 1 for same in tied)
-        self._has_local_shards = any(local is not same[0] for local, same in zip(params, tied, strict=True))
-        self._received_memory: object = None
-        self._averages: dict[tuple[float, bool, bool], Averages] = {}  # for each kind of round
+        self.can_defer_average = not self._has_infinities and all(len(tied) == 1 for tied in tied_groups)
+        self._has_local_shards = any(
+            local is not tied[0] for local, tied in zip(params, tied_groups, strict=True)
+        )
+
+        # split_average() caches its results for one receive buffer, by how the round weighs that buffer.
+        self._cached_buffer_key: object = None
+        self._cached_averages: dict[tuple[float, bool, bool], Averages] = {}
 
     @cached_property
     def x(self) -> Tensor:
@@ -192,7 +201,7 @@ class Bucket:
 
         It is allocated on first use, since streamed gossip needs none.
         """
-        with torch.inference_mode(False):  # training reuses it
+        with torch.inference_mode(False):  # Training reuses this buffer, so it must be no inference tensor.
             return self._allocate_flat()
 
     @cached_property
@@ -203,20 +212,28 @@ class Bucket:
 
     def split_average(self, total: UnscaledSum, fills_received: bool) -> Averages:
         """Return each parameter's part of a finished exchange. Rounds repeat, so the result is cached."""
-        # The cached views keep their memory, so no other buffer can have that address.
-        memory = total.received.data_ptr(), total.received.dtype
-        if memory != self._received_memory or len(self._averages) > _CACHED_ROUNDS:
-            self._received_memory = memory
-            self._averages.clear()
-        mixing = total.weight, total.adds_payload, fills_received
-        if mixing not in self._averages:
-            views = zip(self.iterate_param_views(total.received), self.views, strict=True)
-            self._averages[mixing] = {
-                id(p): DeferredAverage(p, sent, received, *mixing) for ((p,), received), sent in views
+        # The cached views keep their memory alive, so no other buffer can have the same address.
+        buffer_key = (total.received.data_ptr(), total.received.dtype)
+        if buffer_key != self._cached_buffer_key or len(self._cached_averages) > _MAX_CACHED_ROUNDS:
+            self._cached_buffer_key = buffer_key
+            self._cached_averages.clear()
+
+        round_key = (total.weight, total.adds_payload, fills_received)
+        averages = self._cached_averages.get(round_key)
+        if averages is None:
+            averages = {}
+            received_views = self.iterate_param_views(total.received)
+            for ([p], received), sent in zip(received_views, self.views, strict=True):
+                averages[id(p)] = DeferredAverage(
+                    p, sent, received, total.weight, total.adds_payload, fills_received
+                )
+            self._cached_averages[round_key] = averages
+
+        if self._has_local_shards:  # FSDP2 may replace a parameter's local shard, so that is not cached.
+            return {
+                key: average._replace(parameter=to_local(average.parameter))
+                for key, average in averages.items()
             }
-        averages = self._averages[mixing]
-        if self._has_local_shards:  # FSDP2 may replace them
-            return {key: own._replace(parameter=to_local(own.parameter)) for key, own in averages.items()}
         return averages
 
     def _allocate_flat(self) -> Tensor:
@@ -230,17 +247,17 @@ class Bucket:
     @property
     def _params(self) -> list[Tensor]:
         """The local shards of the parameters, with tied ones listed once."""
-        return [to_local(same[0]) for same in self.tied]
+        return [to_local(tied[0]) for tied in self.tied_groups]
 
     def iterate_param_views(self, x: Tensor) -> Iterator[tuple[list[Tensor], Tensor]]:
         """Yield ``(tied tensors, view)`` for each parameter of the bucket, where the view is that parameter's
         slice of ``x``. ``x`` is a flat ``[rows, elements]`` tensor with the bucket's layout.
         """
-        for same, (offset, shape), stride in zip(self.tied, self.layout, self._strides, strict=True):
-            if self._stack:
-                yield same, x.as_strided((len(x), *shape), (x.shape[1], *stride), offset)
+        for tied, (offset, shape), stride in zip(self.tied_groups, self.layout, self._strides, strict=True):
+            if self._stacked_workers:
+                yield tied, x.as_strided((len(x), *shape), (x.shape[1], *stride), offset)
             else:
-                yield same, x.as_strided(shape, stride, offset)
+                yield tied, x.as_strided(shape, stride, offset)
 
     @torch.no_grad()
     def copy_from_params(self) -> None:
@@ -264,7 +281,7 @@ class Bucket:
         return not all(torch.equal(p, view) for p, view in zip(self._params, self.views, strict=True))
 
     def apply_average(
-        self, transfer: BucketTransfer, state: State, update_params_fn: Land | None = None
+        self, transfer: BucketTransfer, state: State, update_params_fn: MergeAverage | None = None
     ) -> None:
         """Wait for this bucket's exchange, and update the parameters with the resulting average.
 
@@ -283,7 +300,7 @@ class Bucket:
                     current = self.flatten_params()
                     update_params_fn(current, average, state)
                     self.copy_to_params(current)
-        except ParameterError:  # the method refused what arrived, so the next step starts a new round
+        except ParameterError:  # The method has refused what arrived, so the next step starts a new round.
             self.transfer = None
             raise
         self.transfer = None
@@ -299,57 +316,63 @@ class Bucket:
             torch._foreach_sub_(params, self.views)
             try:
                 transfer.result()
-            finally:  # if the round failed, this adds back what was sent
+            finally:  # If the round has failed, this adds back what was sent.
                 torch._foreach_add_(params, self.views)
-                for (p, view), same in zip(pairs, unchanged, strict=True):
-                    p.copy_(torch.where(same, view, p))  # inf - inf is NaN, as in a mask that is a parameter
+                # A parameter may be infinite, as in an attention mask. The subtraction has made that NaN.
+                for (p, view), is_unchanged in zip(pairs, unchanged, strict=True):
+                    p.copy_(torch.where(is_unchanged, view, p))
 
 
 class ParameterBuckets(list[Bucket]):
     """The buckets of an optimizer's parameters, separate for each device and dtype.
 
     Args:
-        stack: size of the parameters' leading worker axis; 0 if a process holds one worker.
+        stacked_workers: size of the parameters' leading worker axis; 0 if a process holds one worker.
         megabytes: approximate size of a bucket, per worker.
         shard_count: processes per worker.
     """
 
-    def __init__(self, params: Sequence[Tensor], stack: int, megabytes: float, shard_count: int = 1) -> None:
+    def __init__(
+        self, params: Sequence[Tensor], stacked_workers: int, megabytes: float, shard_count: int = 1
+    ) -> None:
         self.params = list(params)
-        self._matched: list[Any] = []  # the parameters' memory when they last matched
-        groups = split_into_buckets(params, max(1, stack), megabytes, shard_count)
-        super().__init__(Bucket(tied, stack, shard_count) for tied in groups)
+        self._last_matching_layout: list[
+            Any
+        ] = []  # It lists the addresses, shapes and dtypes of the last match.
+        bucket_contents = split_into_buckets(params, max(1, stacked_workers), megabytes, shard_count)
+        super().__init__(Bucket(tied_groups, stacked_workers, shard_count) for tied_groups in bucket_contents)
 
     def list_untied_params(self) -> list[Tensor]:
         """Return the parameters, with one for each group of tied ones."""
-        return [same[0] for bucket in self for same in bucket.tied]
+        return [tied[0] for bucket in self for tied in bucket.tied_groups]
 
     def matches_param_layout(self, params: Sequence[Tensor]) -> bool:
         """Return whether the buckets still hold these parameters, with the same shapes, dtypes and ties."""
         if list(map(id, params)) != list(map(id, self.params)):
             return False
-        local = [p if type(p) is nn.Parameter else to_local(p) for p in params]
-        # Most steps change nothing, which `map` finds out without Python's time for each tensor.
-        memory = [list(map(read, local)) for read in (Tensor.data_ptr, _get_shape, _get_dtype)]
-        if memory != self._matched and not self._has_same_shapes_and_ties():
+        local_params = [p if type(p) is nn.Parameter else to_local(p) for p in params]
+
+        # Most steps change nothing. `map` finds that out without running Python code for each tensor.
+        layout = [list(map(read, local_params)) for read in (Tensor.data_ptr, _get_shape, _get_dtype)]
+        if layout != self._last_matching_layout and not self._has_same_shapes_and_ties():
             return False
-        self._matched = memory
+        self._last_matching_layout = layout
         return True
 
     def _has_same_shapes_and_ties(self) -> bool:
         pointers = set()
         for bucket in self:
-            for same, (_, shape) in zip(bucket.tied, bucket.layout, strict=True):
-                pointer = None  # of the first among tied parameters
-                for p in map(to_local, same):
+            for tied, (_, shape) in zip(bucket.tied_groups, bucket.layout, strict=True):
+                pointer = None  # All tied parameters must share the address of the first.
+                for p in map(to_local, tied):
                     if p.dtype != bucket.dtype or p.device != bucket.device:
                         return False
-                    if (p.shape[1:] if bucket._stack else p.shape) != shape:
+                    if (p.shape[1:] if bucket._stacked_workers else p.shape) != shape:
                         return False
                     if pointer is None:
                         pointer = p.data_ptr()
                         if pointer in pointers and p.numel():
-                            return False  # tied after the buckets were built
+                            return False  # The script has tied it after the buckets were built.
                         pointers.add(pointer)
                     elif p.data_ptr() != pointer:
                         return False
@@ -367,29 +390,26 @@ def split_into_buckets(
         megabytes: approximate size of a bucket, per worker; larger if a dtype would need over 32 buckets.
         shard_count: processes per worker. Sharded and replicated parameters get separate buckets.
     """
-    kinds: dict[tuple[Any, ...], dict[tuple[int, int], list[Tensor]]] = {}
-    for k, p in enumerate(reversed(params)):  # in the order of the backward pass
-        tied = kinds.setdefault(
-            (
-                p.device,
-                p.dtype,
-                count_ranks_holding_same_shard(p, shard_count),
-                get_tensor_averaging_rule_index(p),
-            ),
-            {},
-        )
-        local_tensor = to_local(p)
-        tied.setdefault((local_tensor.data_ptr(), 0) if local_tensor.numel() else (0, k + 1), []).append(p)
+    # Only parameters of one kind can share a bucket. Those of them with the same address are tied.
+    by_kind: dict[tuple[Any, ...], dict[tuple[int, int], list[Tensor]]] = {}
+    for index, p in enumerate(reversed(params)):  # The backward pass reaches the last parameters first.
+        replica_count = count_ranks_holding_same_shard(p, shard_count)
+        kind = (p.device, p.dtype, replica_count, get_tensor_averaging_rule_index(p))
+        local = to_local(p)
+        # Empty tensors may have equal addresses without being tied.
+        address = (local.data_ptr(), 0) if local.numel() else (0, index + 1)
+        by_kind.setdefault(kind, {}).setdefault(address, []).append(p)
+
     buckets: list[list[list[Tensor]]] = []
-    for tied in kinds.values():
-        sizes = [to_local(same[0]).nbytes // workers for same in tied.values()]
+    for by_address in by_kind.values():
+        sizes = [to_local(tied[0]).nbytes // workers for tied in by_address.values()]
         limit = max(megabytes * 2**20, sum(sizes) / MAX_BUCKETS)
         filled = limit
-        for same, size in zip(tied.values(), sizes, strict=True):
+        for tied, size in zip(by_address.values(), sizes, strict=True):
             if filled >= limit:
                 buckets.append([])
                 filled = 0.0
-            buckets[-1].append(same)
+            buckets[-1].append(tied)
             filled += size
     return buckets
 
@@ -398,16 +418,17 @@ def split_into_buckets(
 def defer_interrupt() -> Iterator[None]:
     """Delay Ctrl-C to the end of the block, so that a script never saves half-updated weights."""
     if threading.current_thread() is not threading.main_thread() or signal.getsignal(signal.SIGINT) is None:
-        yield  # Python raises KeyboardInterrupt only in the main thread, from its own handler
+        yield  # Python raises KeyboardInterrupt only in the main thread, and only from its own handler.
         return
     if getattr(signal.getsignal(signal.SIGINT), "never_raises", False):
-        yield  # raising the signal again would count as a second Ctrl-C
+        yield  # Raising the signal again would count as a second Ctrl-C.
         return
-    received: list[int] = []
-    before = signal.signal(signal.SIGINT, lambda number, frame: received.append(number))
+
+    received_signals: list[int] = []
+    previous_handler = signal.signal(signal.SIGINT, lambda number, frame: received_signals.append(number))
     try:
         yield
     finally:
-        signal.signal(signal.SIGINT, before)
-        if received:
+        signal.signal(signal.SIGINT, previous_handler)
+        if received_signals:
             signal.raise_signal(signal.SIGINT)

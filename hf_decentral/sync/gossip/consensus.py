@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from itertools import zip_longest
+from itertools import chain, zip_longest
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -45,16 +45,19 @@ def compute_consensus_distance(buckets: Iterable[Bucket], transport: Transport) 
     total = 0.0
     device = None
     for bucket in buckets:
-        own = bucket.flatten_params()
-        own, device = own.float() if own.dtype in HALF_DTYPES else own, own.device
-        mean = transport.average_(own.clone())
-        squares = mean.sub_(own).abs().square().sum(1, dtype=torch.float64)
-        total += float(squares.mean()) / bucket.copies
+        local = bucket.flatten_params()
+        device = local.device
+        if local.dtype in HALF_DTYPES:
+            local = local.float()
+        mean = transport.average_(local.clone())
+        squares = mean.sub_(local).abs().square().sum(1, dtype=torch.float64)
+        total += float(squares.mean()) / bucket.replica_count
     if device is None:
         return 0.0
+
     total = sum(transport.gather_in_shard_group(total))
     squared = torch.full((len(transport.local), 1), total, dtype=torch.float64, device=device)
-    # The first process always sends slices, and so takes part in this mean.
+    # All of a worker's processes take the first one's result, since only that one is sure to send slices.
     return transport.gather_in_shard_group(float(transport.average_(squared)[0].sqrt()))[0]
 
 
@@ -107,10 +110,10 @@ def average_optimizer_state(optimizer: Optimizer, transport: Transport) -> None:
         [tree_map_only(Tensor, _make_tensor_spec, optimizer.state.get(p, {})) for p in params]
     )
     for p, *states in zip(params, *specs, strict=True):
-        latest = max(states, key=lambda state: (len(state), _get_step_count(state)))
-        for name, spec in latest.items():
-            own = optimizer.state[p].get(name)
-            optimizer.state[p][name] = _average_optimizer_state_entry(spec, own, p.device, transport)
+        most_updated = max(states, key=lambda state: (len(state), _get_step_count(state)))
+        for name, spec in most_updated.items():
+            local_value = optimizer.state[p].get(name)
+            optimizer.state[p][name] = _average_optimizer_state_entry(spec, local_value, p.device, transport)
     for group in optimizer.param_groups:
         group.update(transport.gather({k: v for k, v in group.items() if isinstance(v, int | float)})[0])
         for p in group["params"]:
@@ -158,10 +161,10 @@ def _average_optimizer_state_entry(
     Floating-point tensors are averaged, other tensors are broadcast, and scalars are taken from ``spec``,
     which describes the entry. ``local_value`` is this worker's entry, or None if it has none yet.
     """
-    if isinstance(spec, list | tuple):  # preconditioners
+    if isinstance(spec, list | tuple):  # Optimizers such as Shampoo keep lists of preconditioners.
         return type(spec)(
-            _average_optimizer_state_entry(a, b, device, transport)
-            for a, b in zip_longest(spec, local_value or ())
+            _average_optimizer_state_entry(item_spec, local_item, device, transport)
+            for item_spec, local_item in zip_longest(spec, local_value or ())
         )
     if isinstance(spec, dict):
         return {
@@ -176,7 +179,7 @@ def _average_optimizer_state_entry(
         local_value.fill_(spec.value)
     elif local_value.is_floating_point() or local_value.is_complex():
         average_over_workers_(local_value, transport)
-    else:  # quantized moments have no mean
+    else:  # Quantized moments cannot be averaged.
         transport.broadcast_(view_with_worker_axis(local_value, transport))
     return local_value
 
@@ -194,30 +197,41 @@ def find_diverged_tensors(model: nn.Module, transport: Transport, whole: bool = 
         return []
     for handle in list_gossip_handles():
         handle.match_params_to_averaging_rules()
-    exchanged = (
-        set() if whole else {id(p) for handle in list_gossip_handles() for p in handle.exchanged_params}
-    )
-    # List them again: a module may have replaced its buffers.
-    present = [t for t in (*model.parameters(), *model.buffers()) if not is_worker_local(t)]
-    tensors = [t for t in present if id(t) not in exchanged and (t.is_floating_point() or t.is_complex())]
-    # Indexed by worker, process and tensor.
+    skipped_ids = set()
+    if not whole:
+        skipped_ids = {id(p) for handle in list_gossip_handles() for p in handle.exchanged_params}
+
+    # The tensors are listed in each call, since a module may have replaced its buffers.
+    candidates = [t for t in (*model.parameters(), *model.buffers()) if not is_worker_local(t)]
+    tensors = [
+        t for t in candidates if id(t) not in skipped_ids and (t.is_floating_point() or t.is_complex())
+    ]
+    # The checksums are indexed by worker, process and tensor.
     checksums = transport.gather(transport.gather_in_shard_group(compute_checksums(tensors)))
 
-    def differs(tensor: Tensor, k: int) -> bool:
-        sums = [tuple(process[k] for process in worker) for worker in checksums]
-        has_parts = is_sharded(tensor) or partitioned.is_partitioned(tensor)
-        return len(set(sums if has_parts else sum(sums, ()))) > 1
-
-    return [tensor for k, tensor in enumerate(tensors) if differs(tensor, k)]
+    diverged = []
+    for index, tensor in enumerate(tensors):
+        by_worker = [tuple(process[index] for process in worker) for worker in checksums]
+        # The shards of one worker differ anyway, but an unsharded tensor must be equal on all processes.
+        if is_sharded(tensor) or partitioned.is_partitioned(tensor):
+            is_diverged = len(set(by_worker)) > 1
+        else:
+            is_diverged = len(set(chain.from_iterable(by_worker))) > 1
+        if is_diverged:
+            diverged.append(tensor)
+    return diverged
 
 
 def compute_checksums(tensors: Sequence[Tensor]) -> list[int]:
     """Return the sum of each tensor's bit patterns; equal tensors have equal sums."""
     stored = (partitioned.view_stored_part(t) if partitioned.is_partitioned(t) else t for t in tensors)
-    own = [to_local(t).detach() for t in stored]
-    real = [torch.view_as_real(t) if t.is_complex() else t for t in own]
+    local = [to_local(t).detach() for t in stored]
+    real = [torch.view_as_real(t) if t.is_complex() else t for t in local]
     sums = [t.view(_INT_BY_SIZE[t.itemsize]).sum() for t in real]
-    return torch.stack([s.to(sums[0].device) for s in sums]).tolist() if sums else []  # one wait for all
+    if not sums:
+        return []
+    # Reading the sums together makes the host wait for the GPU only once.
+    return torch.stack([total.to(sums[0].device) for total in sums]).tolist()
 
 
 @torch.no_grad()
@@ -235,19 +249,23 @@ def averaged(model: nn.Module) -> Iterator[nn.Module]:
     """
     fsdp_modules = find_fsdp_modules(model)
     reshard_fsdp_modules(fsdp_modules)
-    params = {id(p) for p in model.parameters()}
-    handles = list_gossip_handles()
-    owners = [handle for handle in handles if handle.averages_any_of(params)]
+    param_ids = {id(p) for p in model.parameters()}
+    all_handles = list_gossip_handles()
+    model_handles = [handle for handle in all_handles if handle.averages_any_of(param_ids)]
+
     with ExitStack() as stack:
         stack.callback(reshard_fsdp_modules, fsdp_modules)
-        for owner in owners:
-            stack.enter_context(owner.swap_in_mean())
-        # Not the oldest of all: that of an earlier run may be garbage collected on only some workers.
-        handles = owners or handles[-1:]
-        for tensor in find_diverged_tensors(model, handles[0].replica_transport) if handles else ():
-            if partitioned.is_partitioned(tensor):
-                stack.enter_context(partitioned.restore_on_exit(tensor))
-            else:
-                stack.callback(_copy_without_grad, tensor, tensor.detach().clone())
-            average_over_workers_(tensor, handles[0].replica_transport)
+        for handle in model_handles:
+            stack.enter_context(handle.swap_in_mean())
+
+        if all_handles:
+            # A model that no optimizer trains uses the newest handle's transport. An older handle may be
+            # from an earlier run, and garbage collected on only some workers.
+            transport = (model_handles[0] if model_handles else all_handles[-1]).replica_transport
+            for tensor in find_diverged_tensors(model, transport):
+                if partitioned.is_partitioned(tensor):
+                    stack.enter_context(partitioned.restore_on_exit(tensor))
+                else:
+                    stack.callback(_copy_without_grad, tensor, tensor.detach().clone())
+                average_over_workers_(tensor, transport)
         yield model

@@ -222,7 +222,8 @@ class FragmentQueue:
     ) -> Iterator[tuple[int, int, Tensor]]:
         """Yield each local owner's row, its machine, and the messages to it, ``[machines, bytes]``."""
         for row, owner in self._list_local_owners():
-            if size := owners.count_part_bytes(parts[owner]):
+            size = owners.count_part_bytes(parts[owner])
+            if size:
                 yield row, owner, collected[row, : len(self._machines) * size].view(-1, size)
 
 

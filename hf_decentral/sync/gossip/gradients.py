@@ -40,7 +40,7 @@ class BucketLearningRates:
             }
             self._step = step
         x = bucket.x
-        rates = tuple(self._rates.get(id(p), 1.0) for same in bucket.tied for p in same)
+        rates = tuple(self._rates.get(id(p), 1.0) for same in bucket.tied_groups for p in same)
         if len(set(rates)) == 1:
             return rates[0]
         before, vector = self._vectors.get(index, ((), x[0]))
@@ -80,7 +80,8 @@ def let_averaging_modify_gradients(
         arguments.append((_flatten_gradients(bucket, state), bucket.x, state))
     if method.measure is not None:
         measured = [
-            method.measure(*args) / bucket.copies for bucket, args in zip(buckets, arguments, strict=True)
+            method.measure(*args) / bucket.replica_count
+            for bucket, args in zip(buckets, arguments, strict=True)
         ]
         total = torch.stack([part.to(measured[0].device) for part in measured]).sum(0)
         total = average_within_sharded_worker(total, transport) * len(transport.shard_group)

@@ -42,7 +42,7 @@ class Gossip(GossipStep):
         super().__init__(optimizer, name, transport, plan)
         self.process = os.getpid()
         self._remove_hooks: Callable[[], None] = lambda: None
-        # Lets a worker that has skipped steps catch up with the others.
+        # The handler sets this callback, in which a worker that has skipped steps catches up with the others.
         self.before_collective: Callable[[], None] = lambda: None
         self._is_saving_alone = False
         self.exchange = _create_exchange(self)
@@ -78,13 +78,16 @@ class Gossip(GossipStep):
         with (
             torch.inference_mode(False),
             temporarily_set_attributes(self, is_turn_empty=True),
-            # A GradScaler may have set these for the step that follows.
+            # A GradScaler may have set these two attributes for the real step that follows.
             temporarily_set_attributes(self.optimizer, found_inf=None, grad_scale=None),
-            # A forward pass may have saved the weights for its backward pass.
+            # A forward pass may have saved the weights, and its backward pass would refuse a new version.
             torch.autograd._unsafe_preserve_version_counter(tuple(params)),  # type: ignore[attr-defined]
         ):
-            Optimizer.profile_hook_step(lambda _: None)(self.optimizer)
+            # torch's wrapper of step() runs the optimizer's hooks, here around an update that does nothing.
+            run_step_hooks = Optimizer.profile_hook_step(lambda _: None)
+            run_step_hooks(self.optimizer)
             self.slices.publish()
+
         for p, gradient in zip(params, gradients, strict=True):
             p.grad = gradient
 
@@ -97,7 +100,7 @@ class Gossip(GossipStep):
         behind the parameters, and the exchange overlaps with the next step's compute. Results do not change.
         Methods that cannot start late, such as push-sum and adaptive topologies, send at once.
         """
-        if self.postponed is not None:  # the outermost context sends
+        if self.postponed is not None:  # Of nested contexts, only the outermost sends.
             yield
             return
         self.postponed = []
@@ -116,11 +119,9 @@ class Gossip(GossipStep):
         worker's parameters and the mean of all workers. Collective.
         """
         self.before_collective()
-        return (
-            0.0
-            if self._is_alone
-            else consensus.compute_consensus_distance(self.wait_and_get_buckets(), self.transport)
-        )
+        if self._has_nothing_to_average:
+            return 0.0
+        return consensus.compute_consensus_distance(self.wait_and_get_buckets(), self.transport)
 
     def averaged(self, model: nn.Module) -> AbstractContextManager[nn.Module]:
         """Return a context in which the model holds the mean of all workers. Collective.
@@ -135,7 +136,7 @@ class Gossip(GossipStep):
 
         Under streamed gossip they get the shared model, after :meth:`catch_up`.
         """
-        if self._is_alone:
+        if self._has_nothing_to_average:
             return
         self.before_collective()
         with torch.inference_mode(False):
@@ -150,7 +151,7 @@ class Gossip(GossipStep):
         That model lags by about one period. This takes a few rounds of about one bit per parameter, or none
         if the last period has changed little. Under other averaging methods it does nothing.
         """
-        if not (self._is_alone or self.is_suspended):
+        if not (self._has_nothing_to_average or self.is_suspended):
             if self.exchange.lag_steps:
                 self.before_collective()
             self.exchange.catch_up()
@@ -169,12 +170,12 @@ class Gossip(GossipStep):
         """Return a context in which gossip is paused and ``optimizer.step()`` raises, for use while the model
         temporarily holds other weights, such as the mean of all workers.
         """
-        before = self.is_suspended
+        was_suspended = self.is_suspended
         self.is_suspended = True
         try:
             yield
         finally:
-            self.is_suspended = before
+            self.is_suspended = was_suspended
 
     # ---- counters and ownership ----
 
@@ -206,12 +207,12 @@ class Gossip(GossipStep):
     @property
     def exchanged_params(self) -> list[Tensor]:
         """The parameters that this optimizer averages with its neighbours."""
-        return [] if self._is_alone else self.slices.list_model_params(self.exchanged_slices)
+        return [] if self._has_nothing_to_average else self.slices.list_model_params(self.exchanged_slices)
 
     @property
     def exchanged_slices(self) -> list[Tensor]:
         """The parts of :attr:`exchanged_params` that this process sends."""
-        if self._is_alone:
+        if self._has_nothing_to_average:
             return []
         return self.list_trainable_slices() if self.buckets is None else self.buckets.params
 
@@ -224,7 +225,7 @@ class Gossip(GossipStep):
         from now on.
         """
         self.discard_exchange()
-        self._retired = True
+        self._is_superseded = True
         registry.unregister_gossip_handle(self)
 
     def remove(self) -> None:

@@ -11,6 +11,7 @@ import torch
 from torch import nn
 from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.errors import ParameterError
 from hf_decentral.rounds import Order
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 
-_SCALING = "_step_supports_amp_scaling"  # GradScaler reads this attribute of an optimizer
+_SUPPORTS_AMP_SCALING = "_step_supports_amp_scaling"  # GradScaler reads this attribute of an optimizer.
 
 
 class GossipHooks:
@@ -41,58 +42,68 @@ class GossipHooks:
     Args:
         gossip: the handle that the hooks call.
         model: the model, if it was given.
-        guard: whether to skip the optimizer's update if a gradient is not finite. None checks on the CPU
-            only, since on an accelerator the check makes the host wait for the gradients.
+        skip_nonfinite_grads: whether to skip the optimizer's update if a gradient is not finite. None checks
+            on the CPU only, since on an accelerator the check makes the host wait for the gradients.
     """
 
-    def __init__(self, gossip: Gossip, model: nn.Module | None, guard: bool | None) -> None:
+    def __init__(self, gossip: Gossip, model: nn.Module | None, skip_nonfinite_grads: bool | None) -> None:
         self._gossip = gossip
-        self._guard = guard
-        self._outermost: FrameType | None = None
-        optimizer = self._optimizer = gossip.optimizer
-        # Move it to the front, so that hooks registered earlier see unscaled gradients too.
-        first = optimizer.register_step_pre_hook(self._unscale_gradients)
-        optimizer._optimizer_step_pre_hooks.move_to_end(first.id, last=False)  # type: ignore[attr-defined]
-        self._handles: list[Any] = [
-            first,
+        self._optimizer = gossip.optimizer
+        self._skip_nonfinite_grads = skip_nonfinite_grads
+        self._outermost_step_frame: FrameType | None = None
+
+        self._hook_handles = self._register_optimizer_hooks()
+        if model is not None:
+            self._hook_handles += self._register_model_hooks(model)
+
+        # With this flag GradScaler calls step() even after an overflow, so that the round is not missed.
+        self._supported_amp_scaling: bool | None = getattr(self._optimizer, _SUPPORTS_AMP_SCALING, None)
+        setattr(self._optimizer, _SUPPORTS_AMP_SCALING, True)
+
+    def _register_optimizer_hooks(self) -> list[RemovableHandle]:
+        optimizer = self._optimizer
+        # This hook moves to the front, so that hooks registered earlier see unscaled gradients too.
+        unscale = optimizer.register_step_pre_hook(self._unscale_gradients)
+        optimizer._optimizer_step_pre_hooks.move_to_end(unscale.id, last=False)  # type: ignore[attr-defined]
+        return [
+            unscale,
             optimizer.register_step_pre_hook(self._run_gossip_before_step),
             optimizer.register_step_post_hook(self._run_gossip_after_step),
-            optimizer.register_state_dict_post_hook(
-                lambda _, optimizer_state: {**optimizer_state, STATE_KEY: gossip.state_dict()}
-            ),
+            optimizer.register_state_dict_post_hook(self._add_gossip_state),
             optimizer.register_load_state_dict_pre_hook(self._load_gossip_state),
         ]
-        if model is not None:
-            reload = model.register_load_state_dict_post_hook(
-                CopySafeModuleHook(lambda *_: gossip.after_weights_load())
-            )  # type: ignore[no-untyped-call]
-            loading = model.register_load_state_dict_pre_hook(
-                CopySafeModuleHook(lambda *_: gossip.before_weights_load())
-            )  # type: ignore[no-untyped-call]
-            self._handles += [reload, loading]
-            if gossip.plan.order is Order.CTA:
-                # Before the hook with which FSDP2 gathers the parameters.
-                average = model.register_forward_pre_hook(
-                    CopySafeModuleHook(lambda *_: gossip.average_with_neighbours()), prepend=True
-                )
-                self._handles.append(average)
-        self._scaled: bool | None = getattr(optimizer, _SCALING, None)
-        # GradScaler then calls step() even where it found an overflow, so that the round is not missed.
-        setattr(optimizer, _SCALING, True)
+
+    def _register_model_hooks(self, model: nn.Module) -> list[RemovableHandle]:
+        gossip = self._gossip
+        after_load = CopySafeModuleHook(lambda *_: gossip.after_weights_load())
+        before_load = CopySafeModuleHook(lambda *_: gossip.before_weights_load())
+        handles = [
+            model.register_load_state_dict_post_hook(after_load),  # type: ignore[no-untyped-call]
+            model.register_load_state_dict_pre_hook(before_load),  # type: ignore[no-untyped-call]
+        ]
+        if gossip.plan.order is Order.CTA:
+            # This hook must run before the one with which FSDP2 gathers the parameters.
+            before_forward = CopySafeModuleHook(lambda *_: gossip.average_with_neighbours())
+            handles.append(model.register_forward_pre_hook(before_forward, prepend=True))
+        return handles
 
     def remove(self) -> None:
         """Remove all hooks from the optimizer and the model."""
-        for handle in self._handles:
+        for handle in self._hook_handles:
             handle.remove()
-        if self._scaled is None:
-            delattr(self._optimizer, _SCALING)
+        if self._supported_amp_scaling is None:
+            delattr(self._optimizer, _SUPPORTS_AMP_SCALING)
         else:
-            setattr(self._optimizer, _SCALING, self._scaled)
+            setattr(self._optimizer, _SUPPORTS_AMP_SCALING, self._supported_amp_scaling)
 
     @_disable_dynamo
     def _unscale_gradients(self, optimizer: Optimizer, *_: Any) -> None:
-        if (overflowed := unscale_gradients(optimizer)) is not None:
+        overflowed = unscale_gradients(optimizer)
+        if overflowed is not None:
             self._gossip.overflowed = overflowed
+
+    def _add_gossip_state(self, _: Optimizer, state: dict[str, Any]) -> dict[str, Any]:
+        return {**state, STATE_KEY: self._gossip.state_dict()}
 
     def _load_gossip_state(self, _: Optimizer, state: dict[str, Any]) -> None:
         if STATE_KEY not in state:
@@ -102,12 +113,14 @@ class GossipHooks:
                 "each process with torch.save, and then pass it to gossip(optimizer).load_state_dict().",
                 STATE_KEY,
             )
+
         saved = state.get(STATE_KEY, {})
         plan = self._gossip.plan
         is_one_machine = len(group_by_host(self._gossip.workers, plan.hosts)) == 1
         leaves_stream = plan.method.stream is None and is_stream(saved.get("averaging", ""))
         leaves_bf16 = (saved.get("averaging"), plan.averaging) == ("bf16", "plain")
-        if is_one_machine and (leaves_stream or leaves_bf16):  # auto takes both only between machines
+        # topology="auto" chooses these two methods only between machines, so one machine may resume without.
+        if is_one_machine and (leaves_stream or leaves_bf16):
             saved = {**saved, "averaging": plan.averaging, "states": None}
         self._gossip.load_state_dict(saved)
 
@@ -116,22 +129,26 @@ class GossipHooks:
         self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> None:
         caller = find_optimizer_step_frame()
-        if self._outermost is not None and is_called_from(caller, self._outermost):
-            return  # step() of a class that calls super().step(): one step, one round
+        if self._outermost_step_frame is not None and is_called_from(caller, self._outermost_step_frame):
+            return  # A subclass has called super().step(), which must not start a second round.
         if not optimizer.state and is_dummy_step():
             return
-        if self._gossip.workers > 1 and (kwargs.get("closure") or any(a is not None for a in args[1:2])):
+
+        # The first positional argument is the optimizer itself.
+        has_closure = kwargs.get("closure") or (len(args) > 1 and args[1] is not None)
+        if self._gossip.workers > 1 and has_closure:
             raise ParameterError(
                 "step() was called with a closure",
                 "a decentralized optimizer averages inside step(), and the closure would see other "
                 "parameters than those that are being sent",
                 "call backward() yourself and then step() without a closure; L-BFGS cannot be decentralized",
             )
-        self._outermost = caller
-        if self._skips_nonfinite_gradients() and not all(
-            self._gossip.transport.gather_in_shard_group(all_finite(get_gradients(optimizer)))
-        ):
-            self._skip_local_update()
+        self._outermost_step_frame = caller
+
+        if self._skips_nonfinite_gradients():
+            is_finite = all_finite(get_gradients(optimizer))
+            if not all(self._gossip.transport.gather_in_shard_group(is_finite)):
+                self._skip_local_update()
 
         if self._gossip.deferral is not None:
             self._gossip.deferral.cancel()  # The last step raised, so its averages are outdated.
@@ -145,13 +162,13 @@ class GossipHooks:
     def _run_gossip_after_step(
         self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> None:
-        if find_optimizer_step_frame() is self._outermost:
-            self._outermost = None
+        if find_optimizer_step_frame() is self._outermost_step_frame:
+            self._outermost_step_frame = None
             try:
                 with torch.no_grad():
                     self._gossip.after_step()
             finally:
-                self._gossip.deferral = None  # from now on a script may write to the parameters
+                self._gossip.deferral = None  # The script may now write weights, which outdates the copies.
 
     def _create_deferral(self) -> AverageDeferral | None:
         """Return a collector of the averages that this step's update applies, or None if it cannot."""
@@ -169,15 +186,17 @@ class GossipHooks:
         """Return whether a script's hook runs between gossip's two. It must see averaged weights, and what it
         writes must be sent. This package's hooks there only count and time.
         """
-        before = list(self._optimizer._optimizer_step_pre_hooks.values())
-        after = list(self._optimizer._optimizer_step_post_hooks.values())
-        between = before[before.index(self._run_gossip_before_step) :]
-        between += after[: after.index(self._run_gossip_after_step)]
+        pre_hooks = list(self._optimizer._optimizer_step_pre_hooks.values())
+        post_hooks = list(self._optimizer._optimizer_step_post_hooks.values())
+        between = pre_hooks[pre_hooks.index(self._run_gossip_before_step) :]
+        between += post_hooks[: post_hooks.index(self._run_gossip_after_step)]
         return not all(str(getattr(hook, "__module__", "")).startswith("hf_decentral.") for hook in between)
 
     def _skips_nonfinite_gradients(self) -> bool:
-        first = self._optimizer.param_groups[0]["params"][:1]
-        return all(p.device.type == "cpu" for p in first) if self._guard is None else self._guard
+        if self._skip_nonfinite_grads is not None:
+            return self._skip_nonfinite_grads
+        params = self._optimizer.param_groups[0]["params"]
+        return not params or params[0].device.type == "cpu"
 
     def _skip_local_update(self) -> None:
         """Skip this step's local update after a non-finite gradient, by dropping all gradients; averaging

@@ -45,7 +45,7 @@ def agree_on_pending_exchanges(gather: Callable[[Any], list[Any]]) -> None:
     own_started = {key for key, transfer in transfers.items() if not transfer.held}
     started, given_up = zip(*gather((own_started, {n: h.gave_up for n, h in handles.items()})), strict=True)
     for number, handle in handles.items():
-        steps = [step for own in given_up if (step := own.get(number)) is not None]
+        steps = [by_handle[number] for by_handle in given_up if by_handle.get(number) is not None]
         if steps:
             _interrupt_transport(handle)
             handle.abandon_exchanges()

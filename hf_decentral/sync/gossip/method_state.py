@@ -38,8 +38,8 @@ class PerBucketAveragingStates:
         self._plan = plan
         self._workers = workers
         self.states: list[State] = []
-        self._missing = False
-        # Asked once for a size: torch caches pinned memory, so that of a dropped state still looks used.
+        self._checkpoint_lacked_states = False
+        # Each size is checked once: torch caches pinned memory, so that of a dropped state still looks used.
         self._can_offload = cache(_check_memory_for_offloading)
 
     @property
@@ -47,7 +47,7 @@ class PerBucketAveragingStates:
         """Whether the loaded checkpoint had no averaging state, so that the workers must average their
         weights before new state is created.
         """
-        return self._missing and not self.stateless
+        return self._checkpoint_lacked_states and not self.stateless
 
     @property
     def stateless(self) -> bool:
@@ -57,7 +57,7 @@ class PerBucketAveragingStates:
     def clear(self) -> None:
         """Drop the averaging state of all buckets."""
         self.states = []
-        self._missing = False
+        self._checkpoint_lacked_states = False
 
     def create_or_check_loaded_states(self, buckets: ParameterBuckets) -> None:
         """Create each bucket's averaging state, or validate a loaded one. Creating it needs equal weights on
@@ -68,44 +68,47 @@ class PerBucketAveragingStates:
             SettingsError: the parameters are complex, and the method needs real ones.
         """
         plans = [self._plan.get_plan_for_parameter_override(bucket.rule) for bucket in buckets]
-        if any(
-            plan.method.needs_real_parameters and b.dtype.is_complex
-            for plan, b in zip(plans, buckets, strict=True)
-        ):
-            raise make_complex_parameters_error()
+        for plan, bucket in zip(plans, buckets, strict=True):
+            if plan.method.needs_real_parameters and bucket.dtype.is_complex:
+                raise make_complex_parameters_error()
         if self.stateless:
             self.states = [State() for _ in buckets]
             return
-        loaded = any(self.states)
-        if loaded and len(self.states) != len(buckets):
+
+        is_loaded = any(self.states)
+        if is_loaded and len(self.states) != len(buckets):
             raise checkpoint_mismatch_error(f"{len(self.states)} buckets", f"{len(buckets)}")
-        if not loaded:
+        if not is_loaded:
             self.states = [State() for _ in buckets]
+
         self._choose_offloaded_states(plans, buckets)
         for plan, bucket, state in zip(plans, buckets, self.states, strict=True):
-            if plan.method.prepare is None:
-                continue
-            state.local.workers = self._workers
-            bucket.copy_from_params()
-            x = bucket.x
-            known = set(state)
-            state.update(
-                {
-                    name: _move_state_to_bucket_device(x, item)
-                    for name, item in state.items()
-                    if isinstance(item, Tensor)
-                }
-            )
-            plan.method.prepare(x, plan.topology.list_repeating_rounds() or (), bucket.layout, state)
-            if loaded and known and set(state) != known:  # diverged workers cannot start new state
-                raise checkpoint_mismatch_error("another topology", f"topology {plan.topology.name!r}")
-        if not self._workers[0]:
+            self._prepare_state(plan, bucket, state)
+
+        if self._workers[0] == 0:
             for rule in {bucket.rule for bucket in buckets}:
                 pairs = zip(buckets, self.states, strict=True)
+                pairs_of_rule = [(bucket, state) for bucket, state in pairs if bucket.rule == rule]
                 _warn_if_compression_sends_more(
-                    self._plan.get_plan_for_parameter_override(rule),
-                    [pair for pair in pairs if pair[0].rule == rule],
+                    self._plan.get_plan_for_parameter_override(rule), pairs_of_rule
                 )
+
+    def _prepare_state(self, plan: GossipPlan, bucket: Bucket, state: State) -> None:
+        """Let the averaging method fill a bucket's empty state, or check a loaded one."""
+        if plan.method.prepare is None:
+            return
+        state.local.workers = self._workers
+        bucket.copy_from_params()
+
+        loaded_keys = set(state)
+        for name, item in list(state.items()):
+            if isinstance(item, Tensor):
+                state[name] = _check_and_move_loaded_tensor(bucket.x, item)
+
+        plan.method.prepare(bucket.x, plan.topology.list_repeating_rounds() or (), bucket.layout, state)
+        # New entries need equal weights on all workers, which a resumed run does not have.
+        if loaded_keys and set(state) != loaded_keys:
+            raise checkpoint_mismatch_error("another topology", f"topology {plan.topology.name!r}")
 
     def _choose_offloaded_states(self, plans: Sequence[GossipPlan], buckets: ParameterBuckets) -> None:
         """Mark the averaging states to keep in pinned host memory instead of on the GPU, if they fit there.
@@ -117,7 +120,7 @@ class PerBucketAveragingStates:
         for plan, bucket, state in zip(plans, buckets, self.states, strict=True):
             if plan.method.offloads and bucket.x.device.type == "cuda" and len(self._workers) == 1:
                 chosen.append(state)
-                # A pair for each round, its copy for a checkpoint, and the spare pair.
+                # Each round has two vectors, which a checkpoint copies. Two more are scratch space.
                 vectors = 4 * count_stateful_rounds(plan) + 2
                 nbytes += vectors * bucket.x.numel() * get_state_dtype(bucket.x).itemsize
         for state in chosen:
@@ -139,7 +142,7 @@ class PerBucketAveragingStates:
         """Restore each parameter bucket's averaging state from a checkpoint; pass None if the checkpoint has
         none.
         """
-        self._missing = states is None
+        self._checkpoint_lacked_states = states is None
         states = states or []
         self.states = [
             State({name: item.clone() if isinstance(item, Tensor) else item for name, item in items.items()})
@@ -149,11 +152,14 @@ class PerBucketAveragingStates:
 
 def count_stateful_rounds(plan: GossipPlan) -> int:
     """Return for how many rounds a method such as CHOCO keeps state; 0 if the rounds do not repeat."""
-    return len({own.fingerprint for own in plan.topology.list_repeating_rounds() or () if not own.is_idle})
+    return len(
+        {round.fingerprint for round in plan.topology.list_repeating_rounds() or () if not round.is_idle}
+    )
 
 
 def _check_memory_for_offloading(nbytes: int) -> bool:
-    if not (fits := has_free_host_memory(nbytes)):
+    fits = has_free_host_memory(nbytes)
+    if not fits:
         logger.warning(
             "Compressed gossip keeps its copies of the weights on the GPU, since this machine does not have "
             "%s of free memory for each process. If they do not fit there, use averaging 'int8'.",
@@ -164,14 +170,14 @@ def _check_memory_for_offloading(nbytes: int) -> bool:
 
 def _warn_if_compression_sends_more(plan: GossipPlan, buckets: Sequence[tuple[Bucket, State]]) -> None:
     """Warn if compressed gossip would send more bytes per round than uncompressed averaging."""
-    message = plan.method.message
+    count_message_bytes = plan.method.message
     parameter_bytes = sum(bucket.x[0].nbytes for bucket, _ in buckets)
-    active = plan.topology.list_active_rounds()
-    if message is None or parameter_bytes < SMALL_BUCKET_BYTES or not active:
+    active_rounds = plan.topology.list_active_rounds()
+    if count_message_bytes is None or parameter_bytes < SMALL_BUCKET_BYTES or not active_rounds:
         return
-    message_bytes = sum(message(bucket.x, state) for bucket, state in buckets)
-    compressed = message_bytes * count_mean_model_copies_sent(plan.topology, active, compressed=True)
-    plain = parameter_bytes * count_mean_model_copies_sent(plan.topology, active)
+    message_bytes = sum(count_message_bytes(bucket.x, state) for bucket, state in buckets)
+    compressed = message_bytes * count_mean_model_copies_sent(plan.topology, active_rounds, compressed=True)
+    plain = parameter_bytes * count_mean_model_copies_sent(plan.topology, active_rounds)
     if compressed > plain:
         _log_compression_overhead(plan.averaging, plan.topology.name, compressed / 1e6, plain / 1e6)
 
@@ -191,16 +197,14 @@ def _log_compression_overhead(
     )
 
 
-def _move_state_to_bucket_device(flat_params: Tensor, tensor: Tensor) -> Tensor:
+def _check_and_move_loaded_tensor(flat_params: Tensor, tensor: Tensor) -> Tensor:
     """Move a loaded tensor of averaging state to the device of ``flat_params``, its bucket's flat parameters,
     after checking that their shapes fit.
     """
-    directions = tensor.dim() == 3 and len(tensor) == len(flat_params)  # the method checks their other axes
-    if (
-        not directions
-        and tensor.shape != flat_params.shape
-        and tensor.shape != (len(flat_params), flat_params.shape[1] + 1)
-    ):
+    workers, elements = flat_params.shape
+    # A state with three axes holds low-rank directions, whose other axes the method checks itself.
+    holds_directions = tensor.dim() == 3 and len(tensor) == workers
+    if not holds_directions and tensor.shape not in ((workers, elements), (workers, elements + 1)):
         raise checkpoint_mismatch_error(
             f"a bucket of {list(tensor.shape)}", f"one of {list(flat_params.shape)}"
         )
@@ -218,29 +222,33 @@ class LoadStateDictDetector:
     """
 
     def __init__(self, restored: list[int] | None = None) -> None:
-        self._restored = restored
-        self._before: list[tuple[Bucket, int]] = []
+        self._replaced_before_save = restored
+        self._checksums_before_load: list[tuple[Bucket, int]] = []
 
     def record_checksums(self, buckets: Sequence[Bucket]) -> None:
         """Record a checksum of each parameter bucket before ``model.load_state_dict``, to detect afterwards
         which ones it changed.
         """
-        if self._restored is None and not self._before:
-            self._before = [(bucket, _compute_checksum(bucket)) for bucket in buckets]
+        if self._replaced_before_save is None and not self._checksums_before_load:
+            self._checksums_before_load = [(bucket, _compute_checksum(bucket)) for bucket in buckets]
 
     def find_replaced_buckets(self) -> list[int]:
         """Return the indices of the buckets whose weights ``model.load_state_dict`` has changed since their
         checksums were recorded.
         """
-        return self._restored or [
-            k for k, (b, before) in enumerate(self._before) if _compute_checksum(b) != before
+        if self._replaced_before_save:
+            return self._replaced_before_save
+        return [
+            index
+            for index, (bucket, checksum) in enumerate(self._checksums_before_load)
+            if _compute_checksum(bucket) != checksum
         ]
 
 
 def _compute_checksum(bucket: Bucket) -> int:
-    total = 0
-    for same in bucket.tied:
-        values = to_local(same[0]).detach().cpu().contiguous().view(-1)
+    checksum = 0
+    for tied in bucket.tied_groups:
+        values = to_local(tied[0]).detach().cpu().contiguous().view(-1)
         if values.numel():
-            total = zlib.crc32(values.view(torch.uint8).numpy().data, total)
-    return total
+            checksum = zlib.crc32(values.view(torch.uint8).numpy().data, checksum)
+    return checksum

@@ -94,13 +94,14 @@ def _add_plans_for_param_patterns(plan: GossipPlan) -> GossipPlan:
             others[number] = replace(other, method=methods.build(rule.averaging))
             _check_plan_settings_compatible(others[number])
     # A method that supplies the momentum would leave worker-local parameters without any.
-    for one in (plan, *others.values()) if others or (plan.rules and plan.method.single) else ():
-        if not one.method.works_with_parameter_rules:
-            raise SettingsError(
-                f"averaging={plan.averaging!r} was given, with rules for some parameters",
-                f"expected methods that only encode weights; {one.averaging!r} changes training too",
-                "use 'plain', 'bf16', 'int8', 'int4' or another codec, or leave the rules out",
-            )
+    if others or (plan.rules and plan.method.single):
+        for each in (plan, *others.values()):
+            if not each.method.works_with_parameter_rules:
+                raise SettingsError(
+                    f"averaging={plan.averaging!r} was given, with rules for some parameters",
+                    f"expected methods that only encode weights; {each.averaging!r} changes training too",
+                    "use 'plain', 'bf16', 'int8', 'int4' or another codec, or leave the rules out",
+                )
     return replace(plan, others=others)
 
 
@@ -118,13 +119,17 @@ def _check_delay(plan: GossipPlan, delay: int) -> None:
             f"expected a whole number of steps, {least}{most}",
             f"give delay={least}, or use order='awc' for exchanges that overlap with compute",
         )
-    if plan.extra_delay_steps and not plan.method.delays:
+
+    if not plan.extra_delay_steps:
+        return
+    if not plan.method.delays:
         raise SettingsError(
             f"averaging={plan.averaging!r} was given with delay={delay}",
             f"expected delay={least}: the method's state must be that of the latest step",
             "leave delay out, or use averaging 'plain'",
         )
-    for part in (topology, *topology.phases) if plan.extra_delay_steps else ():
+
+    for part in (topology, *topology.phases):
         rounds = part.rounds(2 * (part.period or 64))
         begun = [step for step, round in enumerate(rounds) if not round.is_idle]
         closest = min((b - a for a, b in pairwise(begun)), default=delay)

@@ -21,9 +21,9 @@ HANDLE = "_hf_decentral_gossip"
 STATE_KEY = "hf_decentral"
 """The key under which ``state_dict()`` of a decentralized optimizer holds its gossip state."""
 
-_EXIT_WAIT_SECONDS = 60.0  # for a neighbour that is still computing its last step
+_EXIT_WAIT_SECONDS = 60.0  # A neighbour may still be computing its last step.
 _serial = count()
-# Numbered in order of creation, which is the same on every worker.
+# The handles are numbered in order of creation, which is the same on every worker.
 _handles: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
 
 
@@ -52,7 +52,8 @@ def find_gossip_handle(optimizer: Any) -> Any:
     the optimizer as ``.optimizer`` are accepted too.
     """
     while optimizer is not None:
-        if (handle := getattr(optimizer, HANDLE, None)) is not None:
+        handle = getattr(optimizer, HANDLE, None)
+        if handle is not None:
             return handle
         optimizer = getattr(optimizer, "optimizer", None)
     return None
@@ -71,7 +72,7 @@ def _close_at_exit() -> None:
     ends normally.
     """
     if getattr(sys, "last_type", None) is not None or not dist.is_initialized():
-        return  # after an exception the others must see a failure, not a normal end
+        return  # After an exception the other workers must see a failure, not a normal end.
     # Skip handles that have failed, and those that a forked child has inherited.
     handles = [
         handle for handle in list_gossip_handles() if handle.lost is None and handle.process == os.getpid()
@@ -80,7 +81,7 @@ def _close_at_exit() -> None:
         handle.transport.shorten_deadline(_EXIT_WAIT_SECONDS)
     for handle in handles:
         try:
-            # Transfers are held after a signal.
+            # A stop signal postpones transfers, and waiting would start them.
             if not any(transfer.held for transfer in handle.exchange.transfers.values()):
                 handle.wait_for_exchange()
             handle.transport.close(handle.step)
@@ -88,5 +89,5 @@ def _close_at_exit() -> None:
             logger.warning("the last exchange did not arrive: %s", error)
 
 
-# At import, so that it runs after the exit handlers of a run, which may still communicate.
+# Registering at import makes it run after the exit handlers of a run, which may still communicate.
 atexit.register(_close_at_exit)

@@ -73,7 +73,8 @@ class GossipStep:
         self.describe_parameter = name
         self.plan = plan
         self.slices = find_slices(optimizer) or WeightSlices()
-        self.step = self.skipped = 0
+        self.step = 0
+        self.skipped = 0
         self.overflowed = False
         self.loss: Tensor | None = None
         self.named: nn.Module | None = None
@@ -82,9 +83,12 @@ class GossipStep:
         self.deferral: AverageDeferral | None = None
         self.buckets: ParameterBuckets | None = None
         self.postponed: list[BucketTransfer] | None = None
-        self.is_suspended = self.is_turn_empty = self._retired = False
-        self._checked: list[Tensor] | None = None  # what required gradients when the buckets last matched
-        self._synchronized: dict[int, Tensor] = {}
+        self.is_suspended = False
+        self.is_turn_empty = False
+        self._is_superseded = False  # A newer optimizer may take over the parameters.
+        # While the same tensors require gradients, a step skips the slower check of which are exchanged.
+        self._last_trainable_slices: list[Tensor] | None = None
+        self._synchronized_params: dict[int, Tensor] = {}
         self._fsdp_modules: list[FSDPModule] = []
 
     @property
@@ -98,7 +102,7 @@ class GossipStep:
         return self.slices.replica_transport or self.transport
 
     @property
-    def _is_alone(self) -> bool:
+    def _has_nothing_to_average(self) -> bool:
         return self.workers == 1 and not self.plan.method.single
 
     # ---- what the hooks call ----
@@ -106,14 +110,14 @@ class GossipStep:
     def before_step(self) -> None:
         """Let the exchange prepare the parameters and gradients for the optimizer's update."""
         self._check_can_step()
-        if not self._is_alone:
+        if not self._has_nothing_to_average:
             self.slices.before_step()
             self.exchange.before_step()
             self.slices.before_update(self.exchange.writes_before_update)
 
     def after_step(self) -> None:
         """Count the step, and let the exchange start sending the updated parameters."""
-        if self._is_alone:
+        if self._has_nothing_to_average:
             self.step += 1
         else:
             self.exchange.after_step()
@@ -121,7 +125,7 @@ class GossipStep:
 
     def average_with_neighbours(self) -> None:
         """Average the current parameters with the neighbours', unless that is already done."""
-        if not (self._is_alone or self.is_suspended):
+        if not (self._has_nothing_to_average or self.is_suspended):
             self.exchange.run_round()
 
     # ---- messages in flight ----
@@ -146,8 +150,10 @@ class GossipStep:
         Raises:
             PeerLost: a neighbour sent nothing within the deadline.
         """
-        if not (self.postponed and all(each in self.postponed for each in self.exchange.transfers.values())):
-            self.exchange.wait()
+        postponed = self.postponed
+        if postponed and all(transfer in postponed for transfer in self.exchange.transfers.values()):
+            return
+        self.exchange.wait()
 
     def wait_and_get_buckets(self) -> ParameterBuckets:
         """Wait for pending messages, and return the buckets that group the exchanged parameters."""
@@ -173,21 +179,27 @@ class GossipStep:
         """Return the parameter buckets, after rebuilding them if parameters were added, frozen or changed.
         Rebuilding is collective.
         """
-        current = self.slices.list_slices([p for p in get_params(self.optimizer) if p.requires_grad])
+        trainable = self.slices.list_slices([p for p in get_params(self.optimizer) if p.requires_grad])
+        previous = self._last_trainable_slices
+        are_same_tensors = previous is not None and list(map(id, trainable)) == list(map(id, previous))
+
         buckets = self.buckets
-        checked = self._checked
-        unchanged = checked is not None and list(map(id, current)) == list(map(id, checked))
-        if buckets is None or not buckets.matches_param_layout(
-            buckets.params if unchanged else self.list_trainable_slices()
-        ):
-            if self.deferral is not None:
-                self.deferral.apply_now()
-            self.match_params_to_averaging_rules()
-            if buckets is not None:
-                self.discard_exchange()  # a delayed exchange belongs to the old buckets
-            buckets = self.buckets = self._build_buckets(self.list_trainable_slices())
-            self.mark_synchronized(buckets.params)
-        self._checked = current
+        if buckets is not None:
+            exchanged = buckets.params if are_same_tensors else self.list_trainable_slices()
+            if buckets.matches_param_layout(exchanged):
+                self._last_trainable_slices = trainable
+                return buckets
+
+        if self.deferral is not None:
+            self.deferral.apply_now()
+        self.match_params_to_averaging_rules()
+        if buckets is not None:
+            self.discard_exchange()  # A delayed exchange belongs to the old buckets.
+
+        buckets = self._build_buckets(self.list_trainable_slices())
+        self.buckets = buckets
+        self.mark_synchronized(buckets.params)
+        self._last_trainable_slices = trainable
         return buckets
 
     def _build_buckets(self, params: list[Tensor]) -> ParameterBuckets:
@@ -199,22 +211,30 @@ class GossipStep:
             ParameterError, MismatchError: a parameter cannot be exchanged, or the workers disagree.
         """
         transport = self.transport
-        old = self.buckets
-        stack = len(transport.local) if len(transport.local) > 1 else 0
+        old_buckets = self.buckets
+        stacked_workers = len(transport.local) if len(transport.local) > 1 else 0
         build_and_check_ranks_agree(
             transport,
-            partial(check_parameters, params, stack, self.describe_parameter, transport.shard_group),
+            partial(
+                check_parameters, params, stacked_workers, self.describe_parameter, transport.shard_group
+            ),
             lambda _: self.slices.describe(params, self.describe_parameter),
         )
-        kept = set(map(id, params))
-        for p in old.params if old is not None else ():
-            if id(p) not in kept:
-                consensus.average_over_workers_(p, transport)
-        broadcast_from_first_worker(transport, [p for p in params if id(p) not in self._synchronized])
+
+        if old_buckets is not None:
+            kept_ids = set(map(id, params))
+            for p in old_buckets.params:
+                if id(p) not in kept_ids:
+                    consensus.average_over_workers_(p, transport)
+        added = [p for p in params if id(p) not in self._synchronized_params]
+        broadcast_from_first_worker(transport, added)
+
         with torch.inference_mode(False), torch.no_grad():
-            buckets = ParameterBuckets(params, stack, self.plan.bucket_mb, len(transport.shard_group))
-        self.exchange.adopt_buckets(buckets, replaces_others=old is not None)
-        if old is not None:
+            buckets = ParameterBuckets(
+                params, stacked_workers, self.plan.bucket_mb, len(transport.shard_group)
+            )
+        self.exchange.adopt_buckets(buckets, replaces_others=old_buckets is not None)
+        if old_buckets is not None:
             self.slices.publish()
         return buckets
 
@@ -233,11 +253,11 @@ class GossipStep:
 
     def invalidate_parameter_cache(self) -> None:
         """Make the next step check again which parameters are exchanged and which stay local."""
-        self._checked = None
+        self._last_trainable_slices = None
 
     def mark_synchronized(self, params: list[Tensor]) -> None:
         """Record that these parameters were made equal on all workers."""
-        self._synchronized.update((id(p), p) for p in params)
+        self._synchronized_params.update((id(p), p) for p in params)
 
     # ---- failures and signals ----
 
@@ -257,7 +277,7 @@ class GossipStep:
                 "expected the script to exit after a signal",
                 "start it again, and resume from the checkpoint",
             )
-        if self._retired:
+        if self._is_superseded:
             raise ParameterError(
                 "step() was called on an optimizer whose parameters another one trains by now",
                 "a parameter is exchanged by one decentralized optimizer",
@@ -266,7 +286,8 @@ class GossipStep:
 
     def abandon_exchanges(self) -> None:
         """Abandon the pending gossip exchanges and start no new ones, so that a stopping run can save."""
-        self.gave_up = self.step if self.gave_up is None else self.gave_up
+        if self.gave_up is None:
+            self.gave_up = self.step
         for bucket in self.buckets or ():
             bucket.transfer = None
 

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 probe: Callable[[], bool] | None = None
 """Says whether this process knows of a signal; None if no signal would stop it with a checkpoint."""
 
-_saving = False
+_is_saving_after_signal = False
 
 
 def set_stop_signal_callback(is_signalled: Callable[[], bool] | None) -> None:
@@ -26,15 +26,15 @@ def is_stop_requested() -> bool:
 
 def is_saving_after_signal() -> bool:
     """Return whether the run is writing its last checkpoint after a stop signal."""
-    return _saving
+    return _is_saving_after_signal
 
 
 @contextmanager
 def saving_final_checkpoint() -> Iterator[None]:
     """Return a context that tells gossip that the last checkpoint after a stop signal is being saved."""
-    global _saving
-    _saving = True
+    global _is_saving_after_signal
+    _is_saving_after_signal = True
     try:
         yield
     finally:
-        _saving = False
+        _is_saving_after_signal = False

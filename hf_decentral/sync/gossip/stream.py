@@ -139,7 +139,8 @@ class Stream(WeightExchange):
             model.move_to_gpu_if_fits()
         self._in_flight.advance(step)
         model.edits.record_weights()
-        if fragment := self._turns.get_fragment(step):
+        fragment = self._turns.get_fragment(step)
+        if fragment:
             payload = self._in_flight.encode(model, fragment, self._outer_lr)
             self._in_flight.send(model, fragment, payload, step, can_postpone=True)
 
@@ -262,7 +263,8 @@ class Stream(WeightExchange):
             return
         self.rewrites += 1
         with self._slices.publish_on_exit(), self.use_local_weights(), self._use_params():
-            if (model := self.model) is None or self._has_caught_up:
+            model = self.model
+            if model is None or self._has_caught_up:
                 return
             if model.preview is not None:
                 self._gossip.discard_exchange()  # the preview has their content
@@ -283,7 +285,8 @@ class Stream(WeightExchange):
             self._use_params(),
             ExitStack() as stack,
         ):
-            if (model := self.model) is None or self._has_caught_up or model.preview is not None:
+            model = self.model
+            if model is None or self._has_caught_up or model.preview is not None:
                 return
             if self._is_close_enough(model):
                 return
@@ -291,7 +294,8 @@ class Stream(WeightExchange):
             self.wait()
             for weights in map(to_local, model.params):
                 stack.callback(weights.copy_, weights.to("cpu", copy=True))
-            self._run_rounds(copy := model.clone())
+            copy = model.clone()
+            self._run_rounds(copy)
             model.preview = copy.values
 
     def _run_rounds(self, model: SharedModel) -> None:

@@ -135,7 +135,7 @@ def test_an_error_in_one_bucket_leaves_the_optimizer_usable() -> None:
 
 
 def test_a_bucket_keeps_its_views_of_a_receive_buffer_until_another_arrives() -> None:
-    bucket = Bucket([[torch.zeros(2, 3)], [torch.zeros(5)]], stack=0)
+    bucket = Bucket([[torch.zeros(2, 3)], [torch.zeros(5)]], stacked_workers=0)
     first = torch.ones_like(bucket.x)
 
     def split(received, weight=0.5):

@@ -239,7 +239,9 @@ def test_parameters_that_come_later_have_rules_too() -> None:
     optimizer.step()
     assert torch.equal(new["new_head"], own)
     rules = {
-        id(p): bucket.rule for bucket in gossip(optimizer).wait_and_get_buckets() for p, *_ in bucket.tied
+        id(p): bucket.rule
+        for bucket in gossip(optimizer).wait_and_get_buckets()
+        for p, *_ in bucket.tied_groups
     }
     assert (rules[id(new["new_scale"])], rules[id(new["new"])]) == (2, 0)
     assert id(new["new_head"]) not in rules

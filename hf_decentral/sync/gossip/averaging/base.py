@@ -36,15 +36,22 @@ from hf_decentral.topology.base import Topology
 
 @dataclass
 class LocalStepInfo:
-    """The per-step information that an averaging method may read: this process's worker indices, the learning
-    rate, the losses, and whether the gradients are stale.
+    """The information about the current step that an averaging method may read.
+
+    Shapes use ``W`` for the workers in this process, and ``P`` for the elements of a bucket.
+
+    Attributes:
+        workers: the worker index of each row.
+        rate: the learning rate. It is a scalar, or ``[P]`` if the param groups differ.
+        loss: each worker's latest loss, ``[W]``, if the training loop sets it.
+        stale: whether this step's gradients were computed before the average arrived.
+        measured: the sum over all buckets of what :attr:`Averaging.measure` returned, ``[W, k]``.
     """
 
-    workers: tuple[int, ...] = (0,)  # the worker index of each row
-    rate: float | Tensor = 1.0  # the learning rate: a scalar, or `[P]` if parameter groups differ
-    loss: Tensor | None = None  # the latest loss of each, `[W]`, if the training loop sets it
-    stale: bool = False  # this step's gradients were computed before the average arrived
-    # What `measure` returned, summed over all buckets, `[W, k]`; see `Averaging`.
+    workers: tuple[int, ...] = (0,)
+    rate: float | Tensor = 1.0
+    loss: Tensor | None = None
+    stale: bool = False
     measured: Tensor | None = None
 
 
@@ -69,11 +76,11 @@ class StreamSchedule(NamedTuple):
 
     period: int
     delay: int
-    interval: int = 0  # between two turns of a matrix, if that is less than the period
+    interval: int = 0  # If it is set, a weight matrix is sent this many steps apart, and not once a period.
 
     @property
     def steps_between_turns(self) -> int:
-        """The steps from one turn of a matrix to its next."""
+        """The number of steps from one sending of a weight matrix to its next."""
         return self.interval or self.period
 
 
@@ -104,8 +111,8 @@ def combine_plan_checks(*checks: Check, push: bool = False) -> Check:
                 "other methods need rows that sum to one",
                 "choose an averaging method with push-sum, or weights that are made without push=True",
             )
-        for one in checks:
-            one(plan)
+        for check_requirement in checks:
+            check_requirement(plan)
 
     return check
 
@@ -137,7 +144,7 @@ class Averaging:
     it with ``(x, round, state)`` returns the generator that runs one round on the parameters ``x``.
     """
 
-    # The generator over `x [W, P]`, a round and the state.
+    # This generator runs one round, given the flat parameters `x [W, P]`, the round and the state.
     exchange: Callable[[Tensor, Round, State], Exchange] = plain
     # Called as `prepare(x, rounds, layout, state)` while all workers hold equal parameters: before the first
     # round, and when parameters are added or removed. `rounds` are those that will repeat. A method without
@@ -146,12 +153,12 @@ class Averaging:
     # Called with the `GossipPlan` before training; raises a SettingsError if the method would not work
     # with its order, topology or optimizer. Write it with `combine_plan_checks`.
     check: Check = _DEFAULT_CHECK
-    # Run all of it in the background, overlapped with compute; see `ResumeOnMainThread`.
+    # If set, the generator runs in the background until it yields `ResumeOnMainThread`.
     background: bool = False
     # Called as `gradient(g, x, state)` after the average and before the local step, with the gradients
     # `g [W, P]` of a bucket, which it may change; zeros where there is none.
     gradient: Callable[[Tensor, Tensor, State], None] | None = None
-    # For a `gradient` that needs a statistic of all buckets, such as the norm of the whole gradient.
+    # This hook serves a `gradient` that needs a statistic of all buckets, such as the full gradient's norm.
     # Called as `measure(g, x, state)` with every bucket before the first `gradient`; returns `[W, k]`
     # values, whose sum over the buckets is then in `state.local.measured`.
     measure: Callable[[Tensor, Tensor, State], Tensor] | None = None
@@ -161,19 +168,24 @@ class Averaging:
     # Called as `message(x, state)` for the bytes that a worker sends, for one bucket, to each receiver.
     # A method without it sends parameters, which a collective can sum on the way.
     message: Callable[[Tensor, State], int] | None = None
-    repeats: bool = False  # it keeps state for each round, so the rounds must repeat
-    # It does nothing in idle rounds, so an exchange may be in flight for several local steps.
+    # If set, the method keeps state for each round, so the topology's rounds must repeat.
+    repeats: bool = False
+    # If set, the method does nothing in idle rounds, so an exchange may be in flight for several steps.
     delays: bool = True
-    informed: bool = False  # it reads the rate or loss in `state.local`
-    single: bool = False  # it also changes a single worker's training, for example by its own momentum
-    # It writes to `x` as a round begins, before its first `yield`, and that is copied to the parameters.
+    # If set, the method reads the learning rate or the loss in `state.local`.
+    informed: bool = False
+    # If set, the method changes even a single worker's training, for example by its own momentum.
+    single: bool = False
+    # If set, the method writes to `x` before its first `yield`, and that is copied to the parameters.
     scales: bool = False
-    joins: bool = True  # a worker may join later, with parameters that it did not have before
+    # If set, a worker may join the run later, with parameters that it did not have before.
+    joins: bool = True
     # Called as `restart(x, state)` where `model.load_state_dict` has replaced the parameters, possibly on
-    # this worker only. Needed by a method that would take the jump for training progress.
+    # this worker only. A method needs it if it would mistake that jump for training progress.
     restart: Callable[[Tensor, State], None] | None = None
-    offloads: bool = False  # it keeps two vectors for each round, and follows `State.is_offloaded`
-    # Set for streamed gossip, which works on a shared model instead of buckets, and has no `exchange`.
+    # If set, the method keeps two vectors for each round, in pinned memory if `State.is_offloaded`.
+    offloads: bool = False
+    # Only streamed gossip sets this. It works on a shared model instead of buckets, and has no `exchange`.
     stream: StreamSchedule | None = None
 
     @property
@@ -195,32 +207,42 @@ class Averaging:
         empty.
         """
         if self.background and (round.is_idle or not x.shape[1]):
-            return _no_op_exchange(x)
+            return _skip_exchange(x)
         return self.exchange(x, round, state)
 
 
-def _no_op_exchange(x: Tensor) -> Exchange:
+def _skip_exchange(x: Tensor) -> Exchange:
     yield ResumeOnMainThread()
     return x
 
 
 @dataclass(frozen=True)
 class GossipPlan:
-    """The resolved gossip settings of one optimizer: topology, averaging method, order and delay."""
+    """The resolved gossip settings of one optimizer.
 
-    topology: Topology  # who averages with whom
-    averaging: str  # name of the averaging method, as saved in checkpoints
-    method: Averaging  # that method
-    order: Order  # of the average and the local step
-    bucket_mb: float = 4.0  # approximate size of a bucket, the unit of exchange, in megabytes
-    # Local steps from starting an exchange to applying it; None: 1 in adapt-while-combine, else 0.
+    Attributes:
+        topology: who averages with whom.
+        averaging: the name of the averaging method, as checkpoints store it.
+        method: the averaging method with that name.
+        order: whether the average comes before or after the optimizer's update.
+        bucket_mb: the approximate size of a bucket of parameters, in megabytes.
+        delay: the steps from starting an exchange to applying it. None means 1 under ``"awc"``, else 0.
+        rules: the rules that give some parameters another averaging method.
+        others: the plan of each of those rules, by its 1-based number.
+        optimizer: the local optimizer. It is set only while the method checks it.
+        hosts: the machine of each worker. None means one machine for each.
+    """
+
+    topology: Topology
+    averaging: str
+    method: Averaging
+    order: Order
+    bucket_mb: float = 4.0
     delay: int | None = None
-    # The rules for parameters with a plan of their own, and those plans by rule number, from 1.
     rules: tuple[ParameterAveragingRule, ...] = ()
     others: Mapping[int, GossipPlan] = field(default_factory=dict, repr=False, compare=False)
-    # The local optimizer; set only while the method checks it.
     optimizer: Optimizer | None = field(default=None, repr=False, compare=False)
-    hosts: tuple[int, ...] | None = None  # the machine of each worker; None: each has its own
+    hosts: tuple[int, ...] | None = None
 
     def get_plan_for_parameter_override(self, rule_index: int) -> GossipPlan:
         """Return the gossip settings for the parameters that override the default averaging method.
@@ -343,7 +365,9 @@ def check_sgd_without_momentum(plan: GossipPlan) -> None:
     itself.
     """
     check_optimizer_is_sgd(plan)
-    for group in plan.optimizer.param_groups if plan.optimizer is not None else ():
+    if plan.optimizer is None:
+        return
+    for group in plan.optimizer.param_groups:
         if group["momentum"]:
             momentum = float(group["momentum"])
             name = plan.averaging.partition("(")[0]
@@ -359,7 +383,9 @@ def check_update_is_lr_times_gradient(plan: GossipPlan) -> None:
     update is the learning rate times the gradient.
     """
     check_optimizer_is_sgd(plan)
-    for group in plan.optimizer.param_groups if plan.optimizer is not None else ():
+    if plan.optimizer is None:
+        return
+    for group in plan.optimizer.param_groups:
         if group["momentum"]:
             raise SettingsError(
                 f"averaging={plan.averaging!r} was given with SGD(momentum={group['momentum']:g})",

@@ -56,7 +56,8 @@ def dc_s3gd(lam: float) -> Averaging:
 
     def measure(g: Tensor, x: Tensor, state: State) -> Tensor:
         """Return the squares of ``|g|``, ``|g g D|``, ``|D|``, and of the rounding level of ``|D|``."""
-        if (moved := get_displacement(state)) is None:
+        moved = get_displacement(state)
+        if moved is None:
             return g.new_zeros((len(g), 4), dtype=torch.float64)
         length = compute_row_norms(g)
         curved = length.square() * compute_row_norms(_compute_delay_compensation(g, length, moved, state))
@@ -65,7 +66,8 @@ def dc_s3gd(lam: float) -> Averaging:
         ).square()
 
     def gradient(g: Tensor, x: Tensor, state: State) -> None:
-        if (moved := get_displacement(state)) is None or state.local.measured is None:
+        moved = get_displacement(state)
+        if moved is None or state.local.measured is None:
             return
         length, curved, moves, rounding = state.local.measured.sqrt().T.unsqueeze(2)
         # If the workers are equal, D is rounding error, which the scale would blow up to a full correction.

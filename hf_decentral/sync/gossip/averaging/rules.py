@@ -13,7 +13,6 @@ import re
 from collections.abc import Iterable, Sequence
 from collections.abc import Set as AbstractSet
 from fnmatch import fnmatchcase
-from itertools import chain
 from typing import TYPE_CHECKING, NamedTuple
 
 from hf_decentral.errors import SettingsError
@@ -23,17 +22,23 @@ from hf_decentral.utils.wrappers import unwrap_compiled
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
-_WRAPPERS = re.compile(r"\b(_orig_mod|_checkpoint_wrapped_module)\.")  # torch's wrappers, in parameter names
+# torch.compile and activation checkpointing insert these prefixes into parameter names.
+_WRAPPER_PREFIXES = re.compile(r"\b(_orig_mod|_checkpoint_wrapped_module)\.")
 
 
 class ParameterAveragingRule(NamedTuple):
     """A per-parameter override: which averaging method the parameters whose names match a glob pattern use,
     and how often.
+
+    Attributes:
+        names: the glob pattern.
+        averaging: the name of the averaging method.
+        steps: the number of steps between two rounds. With 0 the parameters are never averaged.
     """
 
-    names: str  # a shell-style pattern
-    averaging: str  # the name of a method
-    steps: int  # steps per round; 0 means never
+    names: str
+    averaging: str
+    steps: int
 
     @property
     def name_pattern_and_averaged_flag(self) -> tuple[str, bool]:
@@ -49,7 +54,7 @@ def parse_per_parameter_rules(averaging: str) -> tuple[str, tuple[ParameterAvera
     Raises:
         SettingsError: a rule cannot be read.
     """
-    method, *rest = (part.strip() for part in str(averaging).split(";"))
+    method, *rule_texts = (part.strip() for part in str(averaging).split(";"))
     method = method.lower()
     if ":" in method:
         raise SettingsError(
@@ -57,22 +62,24 @@ def parse_per_parameter_rules(averaging: str) -> tuple[str, tuple[ParameterAvera
             "expected the default method first, and then the rules, each after a semicolon",
             "write it like 'plain; *.experts.*: own'",
         )
-    return method, tuple(_parse_rule(rule, method) for rule in rest if rule)
+    return method, tuple(_parse_rule(rule, method) for rule in rule_texts if rule)
 
 
-def _parse_rule(text: str, method: str) -> ParameterAveragingRule:
-    names, _, how = (part.strip() for part in text.partition(":"))
-    how = how.lower()
-    periodic = re.fullmatch(r"every\(\s*(\d+)\s*(?:,\s*(.+))?\)", how)
-    if not names or not how or (periodic and int(periodic[1]) < 1):
+def _parse_rule(text: str, default_method: str) -> ParameterAveragingRule:
+    pattern, _, action = (part.strip() for part in text.partition(":"))
+    action = action.lower()
+    periodic = re.fullmatch(r"every\(\s*(\d+)\s*(?:,\s*(.+))?\)", action)
+    if not pattern or not action or (periodic and int(periodic[1]) < 1):
         raise SettingsError(
             f"the rule {text!r} was given in averaging",
             "expected a pattern of names, a colon, and 'own', an averaging method or 'every(steps, method)'",
             "write it like 'plain; *.experts.*: own; *.wte.*: every(8, int8)'",
         )
     if periodic:
-        return ParameterAveragingRule(names, periodic[2] or method, int(periodic[1]))
-    return ParameterAveragingRule(names, method, 0) if how == "own" else ParameterAveragingRule(names, how, 1)
+        return ParameterAveragingRule(pattern, periodic[2] or default_method, int(periodic[1]))
+    if action == "own":
+        return ParameterAveragingRule(pattern, default_method, 0)
+    return ParameterAveragingRule(pattern, action, 1)
 
 
 def assign_averaging_rules_to_tensors(
@@ -93,38 +100,48 @@ def assign_averaging_rules_to_tensors(
     if model is not None:
         mark_ddp_ignored_tensors(model)
     named = _list_named_tensors(model)
-    free = [tensor for _, tensor in named if id(tensor) not in other_param_ids]
-    alone = len(free) == len(named)  # else untrained tensors may carry another optimizer's rules
-    for tensor in (*trained_params, *(free if alone else ())):
+    unclaimed = [tensor for _, tensor in named if id(tensor) not in other_param_ids]
+
+    # If another optimizer trains a part of the model, untrained tensors may carry its rules, and keep them.
+    to_reset = list(trained_params)
+    if len(unclaimed) == len(named):
+        to_reset += unclaimed
+    for tensor in to_reset:
         vars(tensor).pop(RULE_MARK, None)
-    tied: dict[object, list[Tensor]] = {}  # tensors that share memory get the same rule
-    for tensor in (*trained_params, *free) if rules else ():
+    if not rules:
+        return
+
+    # Tensors that share memory get the same rule.
+    tied: dict[object, list[Tensor]] = {}
+    for tensor in (*trained_params, *unclaimed):
         tied.setdefault(_get_tied_tensor_key(tensor), []).append(tensor)
+
     for number, rule in enumerate(rules, 1):
-        chosen = (
-            tied.get(_get_tied_tensor_key(tensor), ())
-            for name, tensor in named
-            if fnmatchcase(name, rule.names)
-        )
-        for tensor in chain(*chosen):
-            setattr(tensor, RULE_MARK, number if rule.steps else -number)
+        mark = number if rule.steps else -number  # A negative mark keeps the tensor local to its worker.
+        for name, tensor in named:
+            if fnmatchcase(name, rule.names):
+                for tied_tensor in tied.get(_get_tied_tensor_key(tensor), ()):
+                    setattr(tied_tensor, RULE_MARK, mark)
 
 
 def mark_ddp_ignored_tensors(model: nn.Module) -> None:
     """Mark the tensors that a model lists in ``_ddp_params_and_buffers_to_ignore`` as worker-local."""
-    from torch import nn  # imported late: parsing rules must not load torch
+    from torch import nn  # Parsing rules must not load torch.
 
     model = unwrap_compiled(model)
     if isinstance(model, nn.parallel.DistributedDataParallel):
         model = model.module
-    if names := getattr(model, "_ddp_params_and_buffers_to_ignore", None):
-        ignored = {_WRAPPERS.sub("", name) for name in names}
+
+    names = getattr(model, "_ddp_params_and_buffers_to_ignore", None)
+    if names:
+        ignored = {_WRAPPER_PREFIXES.sub("", name) for name in names}
         for name, tensor in _list_named_tensors(model):
             if name in ignored:
                 setattr(tensor, IGNORED_MARK, True)
-    elif isinstance(model, nn.ModuleList):  # several models; like DDP, ignore the lists of their submodules
-        for each in model:
-            mark_ddp_ignored_tensors(each)
+    elif isinstance(model, nn.ModuleList):
+        # The list holds several models. As under DDP, only a model's own list counts, not a submodule's.
+        for listed_model in model:
+            mark_ddp_ignored_tensors(listed_model)
 
 
 def find_unused_rules(
@@ -143,34 +160,36 @@ def drop_rules_meant_for_other_models(
     """
     method, rules = parse_per_parameter_rules(averaging_spec)
     texts = [text for text in map(str.strip, averaging_spec.split(";")[1:]) if text]
-    elsewhere = {
-        rule for other in other_models for rule in set(rules).difference(find_unused_rules(other, rules))
-    }
-    dropped = elsewhere.intersection(find_unused_rules(model, rules))
-    return "; ".join(
-        (method, *(text for text, rule in zip(texts, rules, strict=True) if rule not in dropped))
-    )
+
+    used_by_others: set[ParameterAveragingRule] = set()
+    for other in other_models:
+        used_by_others |= set(rules).difference(find_unused_rules(other, rules))
+    dropped = used_by_others.intersection(find_unused_rules(model, rules))
+
+    kept_texts = [text for text, rule in zip(texts, rules, strict=True) if rule not in dropped]
+    return "; ".join([method, *kept_texts])
 
 
 def _list_named_tensors(model: nn.Module | None) -> list[tuple[str, Tensor]]:
     """Return the parameters and buffers under all their names, without torch's wrapper prefixes."""
-    from torch import nn  # imported late: parsing rules must not load torch
+    from torch import nn  # Parsing rules must not load torch.
 
     if model is None:
         return []
     parameters = model.named_parameters(remove_duplicate=False)
     named = [*parameters, *model.named_buffers(remove_duplicate=False)]
-    if isinstance(model, nn.ModuleList):  # several models of one optimizer: each has its own names too
+    if isinstance(model, nn.ModuleList):
+        # The list holds one optimizer's models. A rule may name their tensors without the list's index.
         named += [(name.partition(".")[2], tensor) for name, tensor in named]
-    return [(_WRAPPERS.sub("", name), tensor) for name, tensor in named]
+    return [(_WRAPPER_PREFIXES.sub("", name), tensor) for name, tensor in named]
 
 
 def _get_tied_tensor_key(tensor: Tensor) -> object:
     """Return a key that tied tensors share: address and shape if available, else the tensor's ``id``."""
-    import torch  # imported late: parsing rules must not load torch
+    import torch  # Parsing rules must not load torch.
 
-    plain = type(tensor.data) is torch.Tensor and tensor.layout == torch.strided
-    pointer = tensor.data_ptr() if plain else 0
+    has_plain_memory = type(tensor.data) is torch.Tensor and tensor.layout == torch.strided
+    pointer = tensor.data_ptr() if has_plain_memory else 0
     return (pointer, tensor.shape) if pointer else id(tensor)
 
 

@@ -89,7 +89,8 @@ class SlicedMoments:
     def _iterate_sliced(self) -> Iterator[tuple[int, SlicedParameter]]:
         self._division.update(get_trainable_params(self._optimizer))
         for index, p in enumerate(get_params(self._optimizer)):
-            if (entry := self._division.find(p)) is not None:
+            entry = self._division.find(p)
+            if entry is not None:
                 yield index, entry
 
     def get_local(self) -> Moments:
@@ -97,11 +98,14 @@ class SlicedMoments:
         return self._number_moments(self._read_rows())
 
     def _number_moments(self, state: dict[Tensor, Any]) -> Moments:
-        return {
-            k: {name: x for name, x in values.items() if name == _STEP or _has_rows(name, x, entry.local)}
-            for k, entry in self._iterate_sliced()
-            if _STEP in (values := state.get(entry.full, {}))
-        }
+        moments = {}
+        for index, entry in self._iterate_sliced():
+            values = state.get(entry.full, {})
+            if _STEP in values:
+                moments[index] = {
+                    name: x for name, x in values.items() if name == _STEP or _has_rows(name, x, entry.local)
+                }
+        return moments
 
     def _read_rows(self) -> defaultdict[Tensor, Any]:
         """Return the optimizer's state for this process's rows, with what the script has changed in it."""
@@ -167,7 +171,8 @@ class SlicedMoments:
         state = dict(self._rows)
         steps_on_device = {k for _, indices in offers for k in indices}
         for k, values in join_moments([moments for moments, _ in offers]).items():
-            state.pop(p := params[k], None)  # for the parameters' order
+            p = params[k]
+            state.pop(p, None)  # Inserting it again keeps the state in the parameters' order.
             state[p] = {
                 name: x.to("cpu" if name == _STEP and k not in steps_on_device else p.device, copy=True)
                 for name, x in values.items()
@@ -218,7 +223,9 @@ class SlicedMoments:
         state = self._optimizer.state
         for group in self._optimizer.param_groups:
             for index, old in enumerate(group["params"]):
-                if (entry := self._division.find(old)) is not None and (new := choose(entry)) is not old:
+                entry = self._division.find(old)
+                new = old if entry is None else choose(entry)
+                if new is not old:
                     group["params"][index] = new
                     if old in state:
                         state[new] = state.pop(old)
@@ -254,7 +261,8 @@ class SlicedMoments:
         outline = {k: (list(state), state[_STEP].cpu(), state[_STEP].is_cpu) for k, state in local.items()}
         slices: list[Moments] = []
         for local_rank, held in enumerate(self._node.gather(outline)):
-            slices.append(sliced := {})
+            sliced: Moments = {}
+            slices.append(sliced)
             for index, (names, step, is_step_on_cpu) in held.items():
                 like = entries[index].slices[local_rank]
                 sliced[index] = {_STEP: step if is_step_on_cpu else step.to(like.device)}

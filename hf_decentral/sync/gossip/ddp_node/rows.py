@@ -98,12 +98,15 @@ class RowDivision:
         new += [entry.full for entry in self._params if entry.shape != entry.full.shape]
         for p, cuts in zip(new, compute_cuts(new, self._senders), strict=True):
             padded = cuts + cuts[-1:] * (self._processes - self._senders)
-            if (entry := self.find(p)) is not None:
+            entry = self.find(p)
+            if entry is not None:
                 entry.set_cuts(padded)
                 continue
             with torch.inference_mode(False):
-                self._params.append(entry := SlicedParameter(p, padded, self._local_rank))
-            self._by_id[id(p)] = self._by_id[id(entry.local)] = entry
+                entry = SlicedParameter(p, padded, self._local_rank)
+            self._params.append(entry)
+            self._by_id[id(p)] = entry
+            self._by_id[id(entry.local)] = entry
         for entry in self._params:
             entry.refresh()
 

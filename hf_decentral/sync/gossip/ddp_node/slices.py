@@ -72,11 +72,13 @@ class DDPSlices(WeightSlices):
     def list_slices(self, params: list[Tensor]) -> list[Tensor]:
         """Return this process's rows of each parameter; one that gossip has never sent is not sliced."""
         self.refresh()
-        return [entry.local if (entry := self._division.find(p)) else p for p in params]
+        entries = map(self._division.find, params)
+        return [entry.local if entry else p for p, entry in zip(params, entries, strict=True)]
 
     def list_model_params(self, slices: list[Tensor]) -> list[Tensor]:
         """Return the parameter of each slice."""
-        return [entry.full if (entry := self._division.find(rows)) else rows for rows in slices]
+        entries = map(self._division.find, slices)
+        return [entry.full if entry else rows for rows, entry in zip(slices, entries, strict=True)]
 
     def refresh(self) -> None:
         """Update the slices of parameters that were added, resized or moved to other memory."""
@@ -84,7 +86,8 @@ class DDPSlices(WeightSlices):
 
     def list_rows(self, local_rank: int) -> list[Tensor]:
         """Return views of the weights that one process of the node sends."""
-        return [rows for entry in self._division if (rows := entry.slices[local_rank]).numel()]
+        slices = [entry.slices[local_rank] for entry in self._division]
+        return [rows for rows in slices if rows.numel()]
 
     def _list_foreign_rows(self) -> list[Tensor]:
         others = (k for k in range(len(self._node.ranks)) if k != self._node.local_rank)
@@ -96,9 +99,11 @@ class DDPSlices(WeightSlices):
     def publish(self) -> None:
         """Send this process's rows to the others of the node, and receive theirs."""
         self.refresh()
-        for local_rank in range(len(self._node.ranks)) if len(self._node.ranks) > 1 else ():
-            if rows := self.list_rows(local_rank):
-                c10d._broadcast_coalesced(self._node.group, rows, _BROADCAST_BYTES, local_rank)
+        if len(self._node.ranks) > 1:
+            for local_rank in range(len(self._node.ranks)):
+                rows = self.list_rows(local_rank)
+                if rows:
+                    c10d._broadcast_coalesced(self._node.group, rows, _BROADCAST_BYTES, local_rank)
         if self._backup is not None:
             self._swap_checksums = list(map(compute_tensor_checksum, self._list_foreign_rows()))
 
