@@ -18,7 +18,7 @@ from hf_decentral.tools.experiments.records import choose_run_folder
 from hf_decentral.tools.experiments.revisions import read_pinned_commits
 from hf_decentral.tools.text.hub import get_hub_id
 
-EVALUATIONS_PER_RUN = 10  # a run with --steps validates this many times
+EVALUATIONS = 10  # a run with --steps validates this many times
 GPT2_BATCH_SIZE = 8  # the default of pretrain_gpt2.py
 DATA_FLAGS = ("dataset", "dataset_name", "train_file")
 _FALSE_WORDS = ("false", "f", "no", "n", "0", "none")
@@ -319,7 +319,7 @@ def build_steps_flags(task: str, steps: int | None) -> dict[str, Any]:
     """
     if steps is None:
         return {}
-    return {"max_steps": steps, catalog.TASKS[task].eval_flag: max(1, steps // EVALUATIONS_PER_RUN)}
+    return {"max_steps": steps, catalog.TASKS[task].eval_flag: max(1, steps // EVALUATIONS)}
 
 
 def build_data_flags(task: str, data: str | None) -> dict[str, Any]:
