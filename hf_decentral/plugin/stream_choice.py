@@ -228,7 +228,7 @@ def _time_exchange(handle: Gossip, stream: Stream, device: torch.device, payload
     transport = handle.transport
     if not share:  # a measurement begins with this empty message, and needs an idle link
         for transfer in stream.transfers.values():
-            if not transfer.held:
+            if not transfer.is_postponed:
                 transfer.wait()
         gather_from_all_processes(transport, None)
     seconds = stream.machines.time_exchange(max(1, round(share * payload)), device, transport, handle.step)

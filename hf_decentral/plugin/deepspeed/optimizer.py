@@ -77,7 +77,7 @@ class ZeroOptimizer(Optimizer):
         """Take ZeRO's step. A gossiping node whose gradients overflow still averages, and stays in step."""
         self._update()
         if self._zero.overflow and find_gossip_handle(self) is not None:
-            self._slices.publish()
+            self._slices.copy_to_model()
             self._engine.skipped_steps += 1
             self._zero.overflow = False  # or only this node's schedule would wait
 
@@ -89,7 +89,7 @@ class ZeroOptimizer(Optimizer):
     def edit_master_weights(self) -> AbstractContextManager[None]:
         """Return a context whose changes to the master weights reach the model. Collective in the node."""
         self._slices.refresh()
-        return self._slices.publish_on_exit()
+        return self._slices.copy_to_model_on_exit()
 
     # ---- checkpoints ----
 

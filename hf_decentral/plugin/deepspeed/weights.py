@@ -91,7 +91,7 @@ class MasterSlices(WeightSlices):
             self._take_up_edits()
 
     def _take_up_edits(self) -> None:
-        """Copy the script's edits of the model to the master weights, or :meth:`publish` would undo them."""
+        """Copy the script's edits of the model to the master weights, so :meth:`copy_to_model` keeps them."""
         before = self._model_checksums
         self._model_checksums = self._compute_model_checksums()
         for k, (shard, master) in enumerate(self._partition.list_masters()):
@@ -99,7 +99,7 @@ class MasterSlices(WeightSlices):
                 in_model = shard.view_in_model().to(master.device)
                 master.copy_(torch.where(in_model == master.to(in_model.dtype), master, in_model))
 
-    def publish(self) -> None:
+    def copy_to_model(self) -> None:
         """Give the model the master weights. Collective inside the node."""
         with torch.inference_mode(False), torch.no_grad():
             self._partition.copy_masters_to_model()
@@ -220,5 +220,5 @@ class ZeroWeights(ModelWeights):
         for handle in handles:
             handle.after_weights_load()
         if self.trained:
-            self.trained[1].publish()
+            self.trained[1].copy_to_model()
         return {name for name, (shard, _) in stored.items() if id(shard.param) in loaded}

@@ -54,7 +54,7 @@ class BucketTransfer:
         step: the optimizer step that this exchange belongs to.
         index: the bucket's position among the optimizer's buckets.
         background: run the generator on a thread or a side CUDA stream, overlapped with compute.
-        held: send nothing until :meth:`start_if_postponed` or :meth:`wait` is called.
+        is_postponed: send nothing until :meth:`start_if_postponed` or :meth:`wait` is called.
     """
 
     def __init__(
@@ -65,7 +65,7 @@ class BucketTransfer:
         step: int,
         index: int,
         background: bool,
-        held: bool = False,
+        is_postponed: bool = False,
     ) -> None:
         self._exchange = exchange
         self._x = x
@@ -75,15 +75,15 @@ class BucketTransfer:
         self._background = background
         self._wait_for_background: Callable[..., None] | None = None
         self._pending: PendingExchange | None = None
-        self.held = True
-        if not held:
+        self.is_postponed = True
+        if not is_postponed:
             self.start_if_postponed()
 
     def start_if_postponed(self) -> None:
-        """Start sending the bucket, if the transfer was created with ``held=True`` and has not started."""
-        if not self.held:
+        """Start sending the bucket, if the transfer was postponed and has not started yet."""
+        if not self.is_postponed:
             return
-        self.held = False
+        self.is_postponed = False
         with torch.inference_mode(False), torch.no_grad():
             if not self._background:
                 self._pending = self._start_send(cast("Send", next(self._exchange)))

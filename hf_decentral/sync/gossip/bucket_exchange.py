@@ -119,7 +119,7 @@ class BucketExchange(WeightExchange):
         """Average the current parameters with the neighbours', unless that is already done."""
         if self._phase is not _RoundPhase.APPLIED:
             self._begin_and_apply_round()
-            self._gossip.slices.publish()
+            self._gossip.slices.copy_to_model()
 
     def _begin_and_apply_round(self) -> None:
         with torch.inference_mode(False), torch.no_grad():  # Training reuses the buffers created here.
@@ -334,7 +334,7 @@ class BucketExchange(WeightExchange):
             for bucket, mean in self._compute_means(self._gossip.wait_and_get_buckets()).items():
                 stack.callback(bucket.copy_to_params, bucket.flatten_params())
                 bucket.copy_to_params(mean.to(bucket.device))
-            self._gossip.slices.publish()
+            self._gossip.slices.copy_to_model()
             yield
 
     def end_training(self) -> None:

@@ -167,7 +167,9 @@ class FragmentQueue:
     def _prepare_transfer(
         self, exchange: Exchange, received: Tensor, step: int, bucket: int
     ) -> BucketTransfer:
-        return BucketTransfer(exchange, received, self._transport, step, bucket, background=False, held=True)
+        return BucketTransfer(
+            exchange, received, self._transport, step, bucket, background=False, is_postponed=True
+        )
 
     def _start(self, transfer: BucketTransfer, can_postpone: bool) -> None:
         if can_postpone and self._gossip.postponed is not None:

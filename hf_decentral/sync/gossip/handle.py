@@ -68,7 +68,7 @@ class Gossip(GossipStep):
         the next optimizer step.
         """
         self.exchange.apply_round()
-        self.slices.publish()
+        self.slices.copy_to_model()
 
     def take_empty_turn(self) -> None:
         """Run a step's hooks, and so its exchange, without an update. The gradients stay as they are."""
@@ -86,7 +86,7 @@ class Gossip(GossipStep):
             # torch's wrapper of step() runs the optimizer's hooks, here around an update that does nothing.
             run_step_hooks = Optimizer.profile_hook_step(lambda _: None)
             run_step_hooks(self.optimizer)
-            self.slices.publish()
+            self.slices.copy_to_model()
 
         for p, gradient in zip(params, gradients, strict=True):
             p.grad = gradient
@@ -141,7 +141,7 @@ class Gossip(GossipStep):
         self.before_collective()
         with torch.inference_mode(False):
             self.exchange.end_training()
-            self.slices.publish()
+            self.slices.copy_to_model()
             if model is not None:
                 consensus.average_diverged_tensors(model, self.replica_transport)
 
@@ -258,7 +258,7 @@ class Gossip(GossipStep):
         # Closing the stack hides an error from the exchange, which then swaps the common model in again.
         with self.slices.restore_on_exit(), closing(ExitStack()) as stack:
             stack.enter_context(self.exchange.use_local_weights())
-            self.slices.publish()
+            self.slices.copy_to_model()
             yield
 
     @contextmanager
@@ -305,7 +305,7 @@ class Gossip(GossipStep):
         Raises:
             MismatchError: it was saved with other settings.
         """
-        self.exchange.load_state_dict(self.slices.fit_state(state))
+        self.exchange.load_state_dict(self.slices.drop_mismatched_state(state))
         self.step = int(state.get("step", 0))
         self.skipped = int(state.get("skipped", 0))
 

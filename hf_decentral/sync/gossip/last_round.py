@@ -42,7 +42,7 @@ def agree_on_pending_exchanges(gather: Callable[[Any], list[Any]]) -> None:
     for handle in list(handles.values())[-1:]:
         handle.before_collective()
     transfers = {(n, k): own for n, handle in handles.items() for k, own in handle.exchange.transfers.items()}
-    own_started = {key for key, transfer in transfers.items() if not transfer.held}
+    own_started = {key for key, transfer in transfers.items() if not transfer.is_postponed}
     started, given_up = zip(*gather((own_started, {n: h.gave_up for n, h in handles.items()})), strict=True)
     for number, handle in handles.items():
         steps = [by_handle[number] for by_handle in given_up if by_handle.get(number) is not None]

@@ -73,8 +73,8 @@ class ModelSwap:
             self.write_shared_model(model, [params[k] for k in sorted(edited)])
         if model is not None:
             if any(self._transport.gather_in_shard_group(bool(edited))):
-                self._slices.publish()
-            self._slices.back_up()
+                self._slices.copy_to_model()
+            self._slices.before_swap_in()
             self._local = LocalWeights(model, skipped=edited)
             self._local.swap_out()
 
@@ -109,7 +109,7 @@ class ModelSwap:
         self._gossip.reshard()
         self._local.restore()
         self._local.keep_script_writes()
-        self._slices.restore()
+        self._slices.restore_local_weights()
 
     @contextmanager
     def use_local_weights(self, get_model: Callable[[], SharedModel | None]) -> Iterator[None]:

@@ -82,7 +82,7 @@ def _close_at_exit() -> None:
     for handle in handles:
         try:
             # A stop signal postpones transfers, and waiting would start them.
-            if not any(transfer.held for transfer in handle.exchange.transfers.values()):
+            if not any(transfer.is_postponed for transfer in handle.exchange.transfers.values()):
                 handle.wait_for_exchange()
             handle.transport.close(handle.step)
         except DecentralizedError as error:

@@ -19,7 +19,7 @@ from hf_decentral.sync.replicas.handshake import SettingRows, describe_parameter
 from hf_decentral.sync.transport import Transport
 from hf_decentral.utils.log import warn_once
 
-_ATTRIBUTE = "_hf_decentral_slices"
+_SLICES_ATTRIBUTE = "_hf_decentral_slices"
 
 
 class WeightSlices:
@@ -39,11 +39,11 @@ class WeightSlices:
 
     def attach(self, optimizer: Optimizer) -> None:
         """Make a later ``decentralize(optimizer)`` exchange these slices."""
-        setattr(optimizer, _ATTRIBUTE, self)
+        setattr(optimizer, _SLICES_ATTRIBUTE, self)
 
     def detach(self, optimizer: Optimizer) -> None:
         """Undo :meth:`attach`, for an optimizer that stops gossiping."""
-        vars(optimizer).pop(_ATTRIBUTE, None)
+        vars(optimizer).pop(_SLICES_ATTRIBUTE, None)
 
     # ---- which tensors are sent ----
 
@@ -71,27 +71,27 @@ class WeightSlices:
 
     # ---- from the slices to the model ----
 
-    def publish(self) -> None:
+    def copy_to_model(self) -> None:
         """Give the model the values that gossip has written to the slices. Collective inside the worker."""
 
     @contextmanager
-    def publish_on_exit(self) -> Iterator[None]:
-        """Return a context that calls :meth:`publish` at its end, unless an error was raised.
+    def copy_to_model_on_exit(self) -> Iterator[None]:
+        """Return a context that calls :meth:`copy_to_model` at its end, unless an error was raised.
 
         That call is collective, and the error may be this process's alone.
         """
         yield
-        self.publish()
+        self.copy_to_model()
 
     @contextmanager
     def restore_on_exit(self) -> Iterator[None]:
-        """Return a context that undoes each :meth:`publish` inside it, once the slices are as they were.
+        """Return a context that undoes each :meth:`copy_to_model` inside it, once the slices are restored.
 
         It does not communicate, since the script's code inside it may raise on only some processes.
         """
         yield
 
-    def wait_for_processes(self) -> None:
+    def wait_for_shard_group(self) -> None:
         """Wait until the worker's other processes can take the step too, if a step needs them."""
 
     def before_step(self) -> None:
@@ -103,12 +103,12 @@ class WeightSlices:
     def after_step(self, has_averaged: bool, unchanged: Container[Tensor] = ()) -> None:
         """Bring the model up to date after a step. Gossip may have averaged all but ``unchanged`` again."""
 
-    def back_up(self) -> None:
-        """Note that the slices are about to hold a common model, until :meth:`restore`."""
+    def before_swap_in(self) -> None:
+        """Note that the slices are about to hold a common model, until :meth:`restore_local_weights`."""
 
-    def restore(self) -> None:
+    def restore_local_weights(self) -> None:
         """Give the model its local weights back, as the slices have them, before a training pass."""
-        self.publish()
+        self.copy_to_model()
 
     # ---- checkpoints ----
 
@@ -116,16 +116,16 @@ class WeightSlices:
         """Return entries for the gossip state that say to which slices it belongs."""
         return {}
 
-    def fit_state(self, state: Mapping[str, Any]) -> Mapping[str, Any]:
+    def drop_mismatched_state(self, state: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return a saved gossip state, without the parts that belong to other slices than these."""
-        return drop_state_of_slices(state) if ROWS in state else state
+        return drop_averaging_state(state) if ROWS in state else state
 
 
 ROWS = "rows"
 """The key under which a gossip state lists the rows of each parameter that its process has sent."""
 
 
-def drop_state_of_slices(state: Mapping[str, Any]) -> dict[str, Any]:
+def drop_averaging_state(state: Mapping[str, Any]) -> dict[str, Any]:
     """Return a gossip state without tensors, and warn that the averaging method starts again."""
     if any(state.get("states") or ()):
         warn_once(
@@ -138,4 +138,4 @@ def drop_state_of_slices(state: Mapping[str, Any]) -> dict[str, Any]:
 
 def find_slices(optimizer: Optimizer) -> WeightSlices | None:
     """Return the slices that were attached to an optimizer, or None."""
-    return vars(optimizer).get(_ATTRIBUTE)
+    return vars(optimizer).get(_SLICES_ATTRIBUTE)

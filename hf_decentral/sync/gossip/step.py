@@ -235,7 +235,7 @@ class GossipStep:
             )
         self.exchange.adopt_buckets(buckets, replaces_others=old_buckets is not None)
         if old_buckets is not None:
-            self.slices.publish()
+            self.slices.copy_to_model()
         return buckets
 
     def reshard(self) -> None:

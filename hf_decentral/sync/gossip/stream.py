@@ -167,7 +167,7 @@ class Stream(WeightExchange):
         self._gossip.start_postponed_exchange()
         with self._gossip.handle_peer_lost():
             self._in_flight.wait_for_due(self._gossip.step + 1)
-        self._slices.wait_for_processes()
+        self._slices.wait_for_shard_group()
 
     @property
     def late_seconds(self) -> float:
@@ -208,7 +208,7 @@ class Stream(WeightExchange):
 
     def continue_from(self, model: SharedModel) -> None:
         """Continue from a model that all workers hold, instead of from their exact mean. Collective."""
-        with self._slices.publish_on_exit(), self._use_params() as params:
+        with self._slices.copy_to_model_on_exit(), self._use_params() as params:
             self.model = model
             model.edits.detect()
             self._rebuild(params)
@@ -262,7 +262,7 @@ class Stream(WeightExchange):
         if self._swap.is_changed_on_any_worker():
             return
         self.rewrites += 1
-        with self._slices.publish_on_exit(), self.use_local_weights(), self._use_params():
+        with self._slices.copy_to_model_on_exit(), self.use_local_weights(), self._use_params():
             model = self.model
             if model is None or self._has_caught_up:
                 return
@@ -280,7 +280,7 @@ class Stream(WeightExchange):
         if self._swap.is_changed_on_any_worker():
             return
         with (
-            self._slices.publish_on_exit(),
+            self._slices.copy_to_model_on_exit(),
             self.use_local_weights(),
             self._use_params(),
             ExitStack() as stack,
@@ -321,7 +321,7 @@ class Stream(WeightExchange):
         with self.use_local_weights(), self._use_params():  # a rebuild may change the weights for good
             is_rebuilt = any(self._transport.gather_in_shard_group(self.model is not model))
         if is_rebuilt:
-            self._slices.publish()
+            self._slices.copy_to_model()
         is_backed_up = self._slices.restores_slices and not self.is_swapped_in
         # Closing ends the contexts alike after an error.
         with closing(self._swap.context), ExitStack() as stack:
@@ -330,7 +330,7 @@ class Stream(WeightExchange):
             with self._use_params() as params:
                 self._swap.context.push(stack.pop_all())  # only now, since _use_params() may close it
                 self._swap.write_shared_model(self.model, params, back_up=not is_backed_up)
-            self._slices.publish()
+            self._slices.copy_to_model()
             yield
 
     def swap_in_until_step(self) -> None:
@@ -338,7 +338,7 @@ class Stream(WeightExchange):
         if self._swap.awaits_step and all(gather_from_all_processes(self._transport, self.is_swapped_in)):
             return
         self.rewrites += 1
-        with self._slices.publish_on_exit(), self._use_params() as params:
+        with self._slices.copy_to_model_on_exit(), self._use_params() as params:
             self._swap.swap_in_until_step(self.model, params)
 
     @property

@@ -16,7 +16,7 @@ from hf_decentral.sync.gossip.bucket import split_into_buckets
 from hf_decentral.sync.gossip.ddp_node.moments import SlicedMoments
 from hf_decentral.sync.gossip.ddp_node.peer_memory import open_peer_memory
 from hf_decentral.sync.gossip.ddp_node.rows import RowDivision
-from hf_decentral.sync.gossip.slices import ROWS, WeightSlices, drop_state_of_slices
+from hf_decentral.sync.gossip.slices import ROWS, WeightSlices, drop_averaging_state
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
 from hf_decentral.sync.replicas.node_copy import copy_to_host
 from hf_decentral.sync.replicas.parameters import get_params, get_trainable_params
@@ -96,7 +96,7 @@ class DDPSlices(WeightSlices):
     # ---- from the slices to the model ----
 
     @torch.no_grad()
-    def publish(self) -> None:
+    def copy_to_model(self) -> None:
         """Send this process's rows to the others of the node, and receive theirs."""
         self.refresh()
         if len(self._node.ranks) > 1:
@@ -122,7 +122,7 @@ class DDPSlices(WeightSlices):
                 if p.shape == values.shape:
                     p.data.copy_(values)
 
-    def wait_for_processes(self) -> None:
+    def wait_for_shard_group(self) -> None:
         """Wait for the node's other processes. On a GPU, the CUDA stream waits and the host does not."""
         device = get_params(self._optimizer)[0].device
         self._node.add_up(torch.zeros(1, device=device), device)
@@ -136,17 +136,17 @@ class DDPSlices(WeightSlices):
     def before_update(self, has_averaged: bool) -> None:
         """Give an optimizer that updates full parameters the averages of all rows."""
         if has_averaged and self.moments is None:
-            self.publish()
+            self.copy_to_model()
 
     def after_step(self, has_averaged: bool, unchanged: Container[Tensor] = ()) -> None:
         """Drop the slices' gradients, and exchange the changed rows among the node's processes."""
         for entry in self._division:
             entry.local.grad = None
         if has_averaged or self._is_step_sliced:
-            self.publish()
+            self.copy_to_model()
 
-    def back_up(self) -> None:
-        """Copy the other processes' rows to the host, so that :meth:`restore` needs no communication."""
+    def before_swap_in(self) -> None:
+        """Copy the other processes' rows to the host, so that restoring them needs no communication."""
         ranks = range(len(self._node.ranks))
         tagged = [(rank, rows) for rank in ranks for rows in self.list_rows(rank) if len(ranks) > 1]
         pairs = zip(tagged, copy_to_host([rows for _, rows in tagged], self._node.group), strict=True)
@@ -154,8 +154,8 @@ class DDPSlices(WeightSlices):
         self._swap_checksums = []
 
     @torch.no_grad()
-    def restore(self) -> None:
-        """Put back the rows that :meth:`back_up` copied, unless the script has overwritten them since.
+    def restore_local_weights(self) -> None:
+        """Put back the rows that :meth:`before_swap_in` copied, unless the script has overwritten them since.
 
         It does not communicate.
         """
@@ -175,14 +175,14 @@ class DDPSlices(WeightSlices):
         self.refresh()
         return {ROWS: [list(entry.local_range) for entry in self._division]}
 
-    def fit_state(self, state: Mapping[str, Any]) -> Mapping[str, Any]:
+    def drop_mismatched_state(self, state: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return what this process can use of a saved gossip state. Collective inside the node."""
         self._backup = None
         if all(self._node.gather(state.get(ROWS) == self.state_dict()[ROWS])):
             return state
         if ROWS not in state and is_stream(state.get("averaging", "")) and any(state.get("states") or ()):
             return {**state, "states": [self._slice_stream(state["states"][0])]}
-        return drop_state_of_slices(state)
+        return drop_averaging_state(state)
 
     def _slice_stream(self, stream: Mapping[str, Any]) -> dict[str, Any]:
         """Return this process's rows of a state of streamed gossip that has the full shared model.
