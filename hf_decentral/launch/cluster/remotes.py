@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import subprocess
 import threading
 from collections.abc import Sequence
@@ -67,8 +68,9 @@ class RemoteLauncher:
         self._relay.start()
 
     def _relay_output(self, client: subprocess.Popen[bytes]) -> None:
-        for line in client.stdout or ():
-            self._show(line.decode(errors="replace"))
+        with client.stdout or io.BytesIO() as stream:
+            for line in stream:
+                self._show(line.decode(errors="replace"))
 
     def _show(self, line: str) -> None:
         if text := line.rstrip().rpartition("\r")[2]:

@@ -85,14 +85,30 @@ class AgentConnection:
         self._unsent = f"{json.dumps(_read_sources())}\n"
         self._beside: subprocess.Popen[bytes] | None = None
         self._sending = threading.Lock()
+        self._receiving = threading.Lock()
         self._is_closed = threading.Event()
-        threading.Thread(target=self._send_heartbeats, daemon=True).start()
+        threading.Thread(target=self._maintain, daemon=True).start()
+
+    def _maintain(self) -> None:
+        """Send heartbeats, and close the client's pipes after :meth:`close`.
+
+        Closing a pipe waits for the thread that uses it, which :meth:`close` itself must not do.
+        """
+        self._send_heartbeats()
+        self._is_closed.wait()
+        with self._sending, suppress(OSError):  # unsent bytes have no reader any more
+            if self._client.stdin:
+                self._client.stdin.close()
+        with self._receiving:
+            if self._client.stdout:
+                self._client.stdout.close()
 
     def _send(self, line: str) -> None:
         with self._sending, suppress(OSError):  # the output says why
             message = f"{self._unsent}{line}\n"
             self._unsent = ""
-            if stream := self._client.stdin:
+            stream = self._client.stdin
+            if stream and not stream.closed:
                 stream.write(message.encode())
                 stream.flush()
 
@@ -106,8 +122,13 @@ class AgentConnection:
         return self._client.poll() is None
 
     def start_beside(self, command: Sequence[str]) -> subprocess.Popen[bytes]:
-        """Start a further client of this machine, which :meth:`close` ends too."""
+        """Start a further client of this machine, which :meth:`close` ends too.
+
+        It gets no input. The caller reads and closes its output.
+        """
         self._beside = start_client(command)
+        if self._beside.stdin:
+            self._beside.stdin.close()
         if not self.is_open():
             end_client(self._beside)
         return self._beside
@@ -120,7 +141,8 @@ class AgentConnection:
         """
         try:
             self._send(_encode_call(function, *args, **kwargs))
-            result = self._wait_for_result()
+            with self._receiving:
+                result = self._wait_for_result()
         except (KeyboardInterrupt, SystemExit):
             self.close()  # or the next call would get this one's answer
             raise
@@ -132,7 +154,10 @@ class AgentConnection:
 
     def _wait_for_result(self) -> Any:
         output = ""
-        for raw in self._client.stdout or ():
+        stream = self._client.stdout
+        if stream is None or stream.closed:
+            raise self._explain_end(output)
+        for raw in stream:
             line = raw.decode(errors="replace")
             if not line.endswith("\n"):  # the connection has ended inside it
                 output += line

@@ -53,6 +53,7 @@ class RemoteMachine:
         """Run a function of ``agent/`` there, and return its result, which is checked against its type."""
         with self._turn:
             if self._is_used and not (self._is_closed or self.is_connected):
+                _close_if_opened(self._connection)
                 self._connection = self._thread.submit(AgentConnection, self.target)
             self._is_used = True
             return self._connection.result().call(function, *args, **kwargs)

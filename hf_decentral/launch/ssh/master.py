@@ -5,6 +5,7 @@ Firewalls limit logins, and a hardware key needs a touch for each. OpenSSH calls
 
 from __future__ import annotations
 
+import io
 import socket
 import subprocess
 import tempfile
@@ -51,15 +52,14 @@ class MasterConnection:
         threading.Thread(target=self._read_output, daemon=True).start()
 
     def _read_output(self) -> None:
-        answer, output = read_marked_line(self.client, _READY)
-        if answer is None:
-            self.login.set_exception(self.target.make_login_error(output))
-            return
-        self.login.set_result(self._socket)
-        for _ in (
-            self.client.stdout or ()
-        ):  # it reports each refused connection, and would block on a full pipe
-            pass
+        with self.client.stdout or io.BytesIO() as stream:
+            answer, output = read_marked_line(self.client, _READY)
+            if answer is None:
+                self.login.set_exception(self.target.make_login_error(output))
+                return
+            self.login.set_result(self._socket)
+            for _ in stream:  # ssh reports each refused connection, and would block on a full pipe
+                pass
 
     def _run(self, *words: str, timeout: float | None = None) -> subprocess.CompletedProcess[bytes]:
         # With its master gone, ssh would otherwise connect by itself.
@@ -114,6 +114,8 @@ class MasterConnection:
     def close(self) -> None:
         """End the connection, with all its commands and forwards."""
         end_client(self.client)
+        if self.client.stdin:
+            self.client.stdin.close()
         self._folder.cleanup()
 
 

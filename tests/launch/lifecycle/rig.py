@@ -41,8 +41,8 @@ from tests.launch.lifecycle.agents import count_bytes
 REFUSED = 2
 LARGE, BELOW_LARGE_MB = 20_000, 0.01
 """The bytes of a large file, and a value of --max-copy-mb that leaves it behind."""
-MARKS = [pytest.mark.processes, pytest.mark.quick, pytest.mark.filterwarnings("ignore::ResourceWarning")]
-"""For every test. A command leaves the pipes of its ssh clients to the end of its process."""
+MARKS = [pytest.mark.processes, pytest.mark.quick]
+"""For every test."""
 SSH = """
 while [ "$1" != rented ]; do [ "$1" = -O ] && exit 0; shift; done; shift
 cd {root}/home || exit 255
