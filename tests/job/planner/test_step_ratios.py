@@ -131,7 +131,7 @@ def test_on_the_paper_s_job_the_planner_agrees_with_the_paper(plan_job, tokens):
     hours = {name: row["hours_to_same_loss"] for name, row in rows.items()}
     assert hours == pytest.approx(published, rel=0.04)
     assert "start with" not in output  # int4, which gains nothing here
-    assert "follow --steps, --step-tokens and --fine-tuning" in output
+    assert "step ratios assume AccumAdam" in output
 
 
 def test_a_short_run_on_that_cluster_stays_with_all_reduce_unless_it_fine_tunes(plan_job):
