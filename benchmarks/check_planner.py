@@ -303,7 +303,7 @@ def time_gossip(topology: str, averaging: str | None = None) -> tuple[dict[str, 
 
     time_steps(2 + TRIAL_STEPS * (topology == "auto"))
     # Two steps of aer include one exchange of each machine, which is enough if that takes long.
-    transfer = 32 * LAYERS * WIDTH**2 / plugin.handler.state.get_link_rate()
+    transfer = 32 * LAYERS * WIDTH**2 / plugin.handler.state.get_link_bandwidth()
     is_slow = not is_stream(plugin.averaging) and transfer > _TIMED_SECONDS
     if transfer > _HOPELESS_STEPS * STEP_SECONDS:
         time_steps(_BURST_STEPS)

@@ -242,7 +242,7 @@ class TopologyChooser:
     def _choose_stream_early(self, trial: StepTimingTrial) -> None:
         if trial.initial_weights is None or self._settings.write_cluster is not None:
             return
-        rate = self._state.get_link_rate()
+        rate = self._state.get_link_bandwidth()
         size = self._read_job(trial).work.parameter_bytes
         if any(gather_from_all_processes(trial.handle.transport, 0 < _SLOW_MEAN_SECONDS * rate <= 8 * size)):
             choice = self._choose_from_run(trial)
@@ -256,7 +256,7 @@ class TopologyChooser:
         """
         if self._allows_stream(trial):
             trial.initial_weights = stream_choice.copy_initial_weights(
-                trial.handle, self._state.get_link_rate()
+                trial.handle, self._state.get_link_bandwidth()
             )
 
     def _follow_step(self, trial: StepTimingTrial) -> None:

@@ -50,7 +50,7 @@ def read_job(state: RunState, optimizers: Sequence[Optimizer], hosts: Sequence[i
 
     return Job(
         len(hosts),
-        Cluster(link=serialize_rate(state.get_link_rate() or None), latency=latency, hosts=tuple(hosts)),
+        Cluster(link=serialize_rate(state.get_link_bandwidth() or None), latency=latency, hosts=tuple(hosts)),
         ModelWorkload(parameter_bytes, _FORWARD_SHARE, shapes=shapes if has_matrices else ()),
         about=about,
         steps=state.planned_steps,

@@ -155,14 +155,14 @@ class RunState:
     @property
     def upload(self) -> float:
         """The bits per second from this machine; the slower direction's unless the launcher measured both."""
-        return read_launch_info().upload or self.get_link_rate()
+        return read_launch_info().upload or self.get_link_bandwidth()
 
     @property
     def download(self) -> float:
         """The bits per second to this machine; the slower direction's unless the launcher measured both."""
-        return read_launch_info().download or self.get_link_rate()
+        return read_launch_info().download or self.get_link_bandwidth()
 
-    def get_link_rate(self) -> float:
+    def get_link_bandwidth(self) -> float:
         """Return the bits per second between hosts, or 0 if they were not measured."""
         return self.link.bits_per_second if self.link else 0.0
 
@@ -193,7 +193,7 @@ class RunState:
         if betas:
             description += f" with betas ({', '.join(f'{beta:g}' for beta in betas)})"
         return RunConditions(
-            self.get_link_rate() / link_users,
+            self.get_link_bandwidth() / link_users,
             self.shares.is_balanced,
             betas is None and are_known_optimizers(self.optimizer_types),
             can_use_idle_link,

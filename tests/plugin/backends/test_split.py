@@ -76,7 +76,7 @@ def count_messages_during_backward(folder, has_hooks):
 def choose(folder, library=jobs.UNSHARDED, bandwidth=SLOW, is_masked=False, has_memory=True, **options):
     """Return auto's format, whether the optimizer looks ahead, and the weights."""
     with (
-        patch.object(RunState, "get_link_rate", lambda _: bandwidth),
+        patch.object(RunState, "get_link_bandwidth", lambda _: bandwidth),
         patch(
             "hf_decentral.sync.allreduce.choice.has_free_host_memory", lambda _: has_memory or runs.get_node()
         ),

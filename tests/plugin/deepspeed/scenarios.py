@@ -266,7 +266,7 @@ def count_sent_bytes(folder, **options):
 def choose_automatically(folder, link=None, **options):
     """Return what auto chooses, the weights, and those of a resumed run."""
     options |= {"max_steps": 16, "gradient_accumulation_steps": 1, "logging_steps": 100}
-    slow = patch("hf_decentral.sync.handlers.state.RunState.get_link_rate", return_value=link)
+    slow = patch("hf_decentral.sync.handlers.state.RunState.get_link_bandwidth", return_value=link)
     with slow if link else nullcontext():
         trainer = make_trainer(folder, save_strategy="steps", save_steps=14, **options)
         trainer.train()

@@ -198,7 +198,7 @@ def train(folder, rate, resume=None, variant="lora", is_one_computer=lambda _: F
     args = DecentralizedTrainingArguments(**runs.settings(folder, **how))
     trainer = DecentralizedTrainer(make_model(variant), args, train_dataset=runs.Rows())
     with (
-        patch.object(RunState, "get_link_rate", lambda _: rate),
+        patch.object(RunState, "get_link_bandwidth", lambda _: rate),
         patch.object(RunReport, "_is_one_computer", is_one_computer),
         redirect_stderr(io.StringIO()) as output,
     ):

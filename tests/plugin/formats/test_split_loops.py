@@ -46,7 +46,7 @@ class Loop:
 
 @contextmanager
 def open_loop(averaging="auto", *args, **settings):
-    with patch.object(RunState, "get_link_rate", lambda _: 1e3):
+    with patch.object(RunState, "get_link_bandwidth", lambda _: 1e3):
         yield Loop(averaging, *args, **settings)
 
 
