@@ -138,7 +138,7 @@ def _review(rank, change, steps=34):
         if transfer not in arrived:
             arrived.add(transfer)
             seconds = period_seconds * transfer._x.shape[-1] / payload
-            is_probe = transfer._index > 0
+            is_probe = transfer._bucket_index > 0
             if change == "queue" and not is_probe:  # a collective has waited behind the fragment
                 seconds = 0
             elapsed.append(next(outages, 0) + (seconds if is_probe else max(0.9 * is_ahead, seconds - 1)))
