@@ -125,4 +125,4 @@ def test_the_project_uses_no_old_path():
         if not compatibility.search(path.relative_to(ROOT).as_posix())
         for match in old_path.findall(path.read_text(encoding="utf-8"))
     }
-    assert found == {("test_reduction.py", "hf_decentral.engine")}  # it tests a released function
+    assert not found

@@ -154,7 +154,7 @@ def step_after_a_hook_raised(rank, topology):
     def interrupt(*_):
         raise KeyboardInterrupt
 
-    interrupt.__module__ = "hf_decentral.timing"  # A script's own hook would turn the deferral off.
+    interrupt.__module__ = "hf_decentral.plugin"  # A script's own hook would turn the deferral off.
     with optimizer.register_step_pre_hook(interrupt), pytest.raises(KeyboardInterrupt):
         optimizer.step()
     optimizer.register_step_pre_hook(lambda *_: None)
