@@ -49,6 +49,7 @@ NAVIGATION = {
         "docs/reference/settings.md",
         "docs/reference/variables.md",
         "docs/reference/commands.md",
+        "docs/reference/reproduce.md",
         "docs/reference/api.md",
         "docs/reference/python.md",
         "docs/reference/ddp_nodes.md",

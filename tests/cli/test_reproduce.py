@@ -19,7 +19,7 @@ from hf_decentral.tools.experiments.report import load_comparison
 from hf_decentral.tools.experiments.reproduce_settings import ReproduceSettings
 from tests.cli.reproduce_command import commands, in_empty_folder, reproduce  # noqa: F401
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "guides/reproducing.md"
+DOCS = Path(__file__).resolve().parents[2] / "docs"
 
 
 def test_dry_runs_of_every_size_write_nothing():
@@ -60,8 +60,10 @@ def test_a_dry_run_notes_problems_of_the_data_and_still_prints_its_commands(flag
     assert "--output_dir" in output and os.listdir() == ["my"] * bool(files)
 
 
-def test_documented_commands_are_accepted():
-    examples = re.findall(r"^hf-decentral reproduce (.*)", PAGE.read_text().replace("\\\n", ""), flags=re.M)
+@pytest.mark.parametrize("page", ["guides/reproducing.md", "reference/reproduce.md"])
+def test_documented_commands_are_accepted(page):
+    text = (DOCS / page).read_text().replace("\\\n", "")
+    examples = re.findall(r"^hf-decentral reproduce (.*)", text, flags=re.M)
     assert examples and all(map(commands, examples))
     assert not [example for example in examples if "# The run '" in reproduce(f"--dry-run {example}")]
 
