@@ -45,7 +45,7 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING
 
-from hf_decentral._former import install
+from hf_decentral._former import install_legacy_import_hook
 from hf_decentral.utils.lazy import make_lazy_getattr
 
 if TYPE_CHECKING:
@@ -110,7 +110,8 @@ __getattr__ = make_lazy_getattr(
     },
 )
 
-install()  # this import hook keeps the names of earlier releases working
+# The hook keeps the names of earlier releases working. It must precede the import of any module that has one.
+install_legacy_import_hook()
 
 # NCCL is configured at import, since a script creates its process group before it calls this package.
 if "WORLD_SIZE" in os.environ:

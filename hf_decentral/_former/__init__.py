@@ -174,7 +174,7 @@ class _LegacyImportFinder(MetaPathFinder):
         return spec
 
 
-def install() -> None:
+def install_legacy_import_hook() -> None:
     """Install the import hook that keeps names of earlier releases working.
 
     Call it before any other module of the package is imported.

@@ -55,8 +55,12 @@ from hf_decentral.utils.patch_list import check_accelerator_attributes, check_pa
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
 
+    from hf_decentral.job.checkpoint.stock_files import StockFiles
     from hf_decentral.job.elastic.handler import ElasticHandler
     from hf_decentral.plugin.auto import TopologyChooser
+    from hf_decentral.plugin.backend import NodeBackend
+    from hf_decentral.plugin.common_model import CommonModel
+    from hf_decentral.plugin.report.run_report import RunReport
     from hf_decentral.sync.gossip import Gossip
     from hf_decentral.sync.handlers.gossip import GossipHandler
 
@@ -69,6 +73,9 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
 
     A setting that is not given here is taken from the environment (``DECENTRAL_TOPOLOGY``, ...), the file
     named by ``DECENTRAL_CONFIG``, or the file of ``accelerate launch``.
+
+    ``backend``, ``stock_files`` and the members of ``lifecycle``, ``report`` and ``auto`` are internal,
+    except for ``report.finish()`` and ``report.time_part()``.
 
     Args:
         topology: a name (``hf-decentral topology list``) or a :class:`Topology` for gossip; ``"allreduce"``
@@ -83,10 +90,21 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         progress: the counter of steps completed in :meth:`steps`, which is saved in checkpoints.
         lifecycle: starts the run and compares its machines, set by :meth:`attach`.
         report: the printer of the run's startup message and final report, set by :meth:`attach`.
+        backend: adapts DDP, FSDP or DeepSpeed, set by :meth:`attach`.
+        stock_files: reads and writes that library's checkpoint files, set by :meth:`attach`.
 
     Raises:
         SettingsError: an unknown setting, or an invalid value.
     """
+
+    # attach() sets these attributes.
+    backend: NodeBackend
+    lifecycle: RunLifecycle
+    report: RunReport
+    stock_files: StockFiles
+    _handler: SyncHandler
+    _common_model: CommonModel | None
+    _preemption: AccelerateLoopSignalHandler
 
     def __init__(self, topology: str | Topology | None = None, **settings: Unpack[SettingsKwargs]) -> None:
         self._topology_object = topology if isinstance(topology, Topology) else None
@@ -126,15 +144,15 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         self.backend.check_settings(settings)
         self.axis = self.backend.axis
 
-        # 3. Make the handler, which synchronizes the workers by gossip or All-Reduce.
-        self.lifecycle = self._make_handler_and_lifecycle(accelerator, settings)
+        # 3. Make the run's lifecycle. It holds the report, and the handler that synchronizes the workers.
+        self.lifecycle = self._make_lifecycle_with_handler(accelerator, settings)
         self._handler = self.lifecycle.handler
         self.report = self.lifecycle.report
         if not self._handler.uses_stock_all_reduce:
             launch.check_device_type_supported(accelerator)
 
         # 4. Install the wrappers through which the Accelerator calls the handler.
-        self._install(accelerator)
+        self._patch_accelerator(accelerator)
         return self
 
     def _check_can_attach(self, accelerator: Accelerator) -> None:
@@ -150,7 +168,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         launch.check_nothing_is_prepared(accelerator)
         launch.check_world_size(accelerator)
 
-    def _make_handler_and_lifecycle(self, accelerator: Accelerator, settings: Settings) -> RunLifecycle:
+    def _make_lifecycle_with_handler(self, accelerator: Accelerator, settings: Settings) -> RunLifecycle:
         """Make the run's handler, and return the lifecycle that holds it and will start the run."""
         config = build_sync_config(self.settings, accelerator.num_processes, self.backend.workers, self.axis)
         has_topology_object = self._topology_object is not None
@@ -163,8 +181,8 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         )
         return RunLifecycle(handler, settings, accelerator)
 
-    def _install(self, accelerator: Accelerator) -> None:
-        """Wrap the Accelerator's methods, one feature after the other."""
+    def _patch_accelerator(self, accelerator: Accelerator) -> None:
+        """Wrap the Accelerator's methods. ``AcceleratorLayer`` decides how the wrappers nest."""
         self.stock_files = self.backend.files_class(accelerator, self._handler)
         self._accelerator = accelerator
         setattr(accelerator, _PLUGIN, self)
@@ -173,7 +191,9 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
             self._install_topology_chooser(accelerator)
         GradientSyncPatches(accelerator, self._handler, self.settings, self.backend).install()
         model_saver.attach(accelerator)
-        # The backend comes before the next wrappers, since it may repair optimizers before they gossip.
+        # Step listeners run in the order in which they are added. Under FSDP, connect() adds one that gives
+        # an unprepared optimizer the sharded parameters. It must run before the listener of
+        # PrepareAndSavePatches, which makes that optimizer gossip.
         self.backend.connect(self._handler, self.settings)
         HandlerPatches(accelerator, self.lifecycle).install()
         patches = AcceleratorPatches(
@@ -193,7 +213,9 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         self._preemption = AccelerateLoopSignalHandler(accelerator)
 
         if accelerator.is_main_process and self._handler.replicas_differ:
-            launch.warn_of_ineffective_settings(accelerator, self.topology if self._is_topology_set else None)
+            launch.warn_of_ineffective_settings(
+                accelerator, self.topology if self._is_topology_set_by_user else None
+            )
 
     def _install_topology_chooser(self, accelerator: Accelerator) -> None:
         from hf_decentral.plugin.auto import TopologyChooser  # other runs do not load the planner
@@ -212,7 +234,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         return self.settings.strategy
 
     @property
-    def _is_topology_set(self) -> bool:
+    def _is_topology_set_by_user(self) -> bool:
         """Whether the user has chosen the topology, so that it is not the default."""
         return self._topology_object is not None or self.settings.is_explicitly_set("topology")
 
@@ -293,7 +315,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
             return True
         # A run that defaulted to "auto" on several machines may resume on one, with the same command.
         is_one_machine = len(read_launch_info().workers) == 1
-        return is_one_machine and topology in (AUTO, "complete") and not self._is_topology_set
+        return is_one_machine and topology in (AUTO, "complete") and not self._is_topology_set_by_user
 
     def restore_auto_topology(self, optimizers: Sequence[dict[str, Any]], same: bool) -> None:
         """Restore the topology that ``"auto"`` chose, before optimizer states are loaded. Collective.
