@@ -56,7 +56,7 @@ from hf_decentral.optimizers import (
     describe_rule,
     describe_window,
 )
-from hf_decentral.optimizers import describe_horizon as describe_horizon  # released in this module
+from hf_decentral.optimizers import describe_horizon as describe_horizon  # users import it from here
 from hf_decentral.optimizers.accum_kernel import (
     count_break_even_steps,
     is_large_enough_to_compile,
@@ -116,7 +116,8 @@ class AccumAdam(Optimizer):
     """
 
     _decoupled = False
-    # `fused` is no key of the param groups: torch would take it for Adam's, and old checkpoints lack it.
+    # `fused` is kept out of the param groups: torch would take it for Adam's flag, and old checkpoints
+    # lack it.
     fused: bool | None = None
     _declared_steps = 0
     # Gossip sets these two for one step. A copy or an unpickled optimizer starts from these defaults.
@@ -143,7 +144,7 @@ class AccumAdam(Optimizer):
             )
         self.fused = fused
         settings = {"lr": lr, "betas": betas, "eps": eps, "weight_decay": weight_decay}
-        # The default adds no key, since FSDP would refuse checkpoints that lack it.
+        # The default step_scale is not stored, since FSDP would refuse checkpoints that lack its key.
         if step_scale != 1:
             settings[STEP_SCALE] = step_scale
         super().__init__(params, {**settings, "accum": accum, "horizon": horizon, "foreach": foreach})
@@ -154,7 +155,8 @@ class AccumAdam(Optimizer):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state as any torch optimizer does. No two of its tensors share their memory."""
-        # On a DDP node, reading the state makes a thread copy these tensors. They may move only after that.
+        # If a node gossips as one worker, reading the state makes a thread copy its tensors. Unpacking gives
+        # them new memory, so it must come second.
         state = super().state_dict()
         self._plan.unpack()  # Unpacking keeps the tensor objects, so `state` stays valid.
         return state
@@ -172,7 +174,7 @@ class AccumAdam(Optimizer):
                     group.setdefault(name, default)
 
         for entry in state["state"].values():
-            if "exp_avg" in entry and "accum_grad" not in entry:  # A checkpoint may omit an empty window.
+            if "exp_avg" in entry and "accum_grad" not in entry:  # Saving may omit an all-zero accum_grad.
                 entry["accum_grad"] = torch.zeros_like(entry["exp_avg"])
 
     def declare_steps(self, steps: int) -> None:
@@ -190,7 +192,7 @@ class AccumAdam(Optimizer):
         """Multiply all learning rates by ``factor`` until the next call. Part of ``AveragingOptimizer``."""
         self._gossip_lr_factor = factor
 
-    def _fit_warmup_to_period(self, period: int, step: int) -> None:
+    def _end_warmup_if_stream_period_is_long(self, period: int, step: int) -> None:
         """End the warm-up if streamed gossip has a long period, with which the longer steps help."""
         for group in self.param_groups:
             if group.get(ACCUM_WARMUP, 0) > step and period > group["accum"]:
@@ -198,7 +200,9 @@ class AccumAdam(Optimizer):
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Add a group of parameters; its settings are checked like those of the constructor."""
-        allow_guarded_files()  # A stock Trainer must be able to load our checkpoints with this optimizer.
+        # Our checkpoints have files that torch.load refuses by default, so that AdamW cannot resume from
+        # AccumAdam's moments by mistake. A process that builds an AccumAdam may load them.
+        allow_guarded_files()
         super().add_param_group(param_group)
         try:
             _check_param_group(self.param_groups[-1], type(self).__name__)
@@ -217,17 +221,17 @@ class AccumAdam(Optimizer):
 
         averages = self._deferred_averages or {}
         self._deferred_averages = None
-        self._update(averages)
+        self._update_params_and_apply_averages(averages)
         return loss
 
     @_disable_dynamo
-    def _update(self, averages: Averages) -> None:
+    def _update_params_and_apply_averages(self, averages: Averages) -> None:
         """Update the parameters, and apply and remove the averages that gossip has left to this step."""
         uninterrupted = defer_interrupt() if averages else nullcontext()
         with uninterrupted:
             try:
-                groups = [self._list_updated_params(group) for group in self.param_groups]
-                first_fused_step = self._find_first_fused_step()
+                groups = [self._collect_params_with_gradients(group) for group in self.param_groups]
+                first_fused_step = self._choose_first_step_to_compile()
                 with self._plan.prepare_step(groups, averages):
                     for batch in self._plan.batches:
                         self._update_packs(batch, averages, first_fused_step)
@@ -240,7 +244,7 @@ class AccumAdam(Optimizer):
         """Update a batch of packed parameters. Packs with the same key share one call of the kernels."""
         operands_by_key: dict[tuple[Any, ...], list[Operands]] = defaultdict(list)
         gaps_by_key: dict[tuple[Any, ...], list[Tensor]] = defaultdict(list)
-        with batch.copy_through_scratch(averages):
+        with batch.hold_weights_and_grads_in_scratch(averages):
             for pack, weights, gradients in batch.flat_tensors:
                 operands = pack.make_flat_operands(weights, gradients, averages)
                 step = pack.advance_step()
@@ -273,7 +277,7 @@ class AccumAdam(Optimizer):
         foreach = group["foreach"] is not False
         for (step, dtype, _, _), parameters in operands_by_key.items():
             rule = self._make_step_rule(group, step, dtype)
-            _update_single_params(rule, parameters, foreach, fused=step >= first_fused_step)
+            _update_unpacked_operands(rule, parameters, foreach, fused=step >= first_fused_step)
             # Adam's kernel does not tell autograd that it has changed the parameters.
             increment_version([operands.parameter for operands in parameters])
 
@@ -282,7 +286,7 @@ class AccumAdam(Optimizer):
         rule = StepRule.for_step(step, group, decoupled, is_16_bit=dtype.itemsize < 4)
         return rule._replace(lr=rule.lr * self._gossip_lr_factor)
 
-    def _find_first_fused_step(self) -> float:
+    def _choose_first_step_to_compile(self) -> float:
         """Return the first step that uses the compiled kernel.
 
         It does not depend on measured times, so that a resumed run rounds as the original does.
@@ -292,7 +296,7 @@ class AccumAdam(Optimizer):
         steps = count_break_even_steps(get_params(self))
         return 1 if self._declared_steps >= steps else steps
 
-    def _list_updated_params(self, group: dict[str, Any]) -> GroupParams:
+    def _collect_params_with_gradients(self, group: dict[str, Any]) -> GroupParams:
         """Return the parameters of a param group that have a gradient, with their states."""
         params = [parameter for parameter in group["params"] if parameter.grad is not None]
         for parameter in params:
@@ -306,7 +310,7 @@ class AccumAdam(Optimizer):
         if group.get(ACCUM_WARMUP) and min(map(Tensor.element_size, params), default=4) < 4:
             group[ACCUM_WARMUP] = 0  # 16-bit weights would round the warm-up's shorter steps away.
 
-        # A pack's padding has no moments, so its step divides zero by eps.
+        # Packing joins small tensors into a flat one, padded with zeros. With eps=0 those would become NaN.
         may_pack = group["foreach"] is not False and group["eps"] >= _SMALLEST_EPS
         return GroupParams(params, self._get_or_create_states(params), may_pack)
 
@@ -394,7 +398,7 @@ def warn_if_window_was_loaded(wanted: Mapping[str, Any], loaded: Mapping[str, An
         warn_once(f"The checkpoint's optimizer has {kept}. This run keeps that; a new run has {new}.")
 
 
-def _update_single_params(rule: StepRule, parameters: list[Operands], foreach: bool, fused: bool) -> None:
+def _update_unpacked_operands(rule: StepRule, parameters: list[Operands], foreach: bool, fused: bool) -> None:
     """Update parameters of one step, dtype, device and averaging key, each in its fastest way."""
     parts = []
     has_kernels = get_kernel_device(parameters[0].parameter) is not None

@@ -21,8 +21,8 @@ from hf_decentral.sync.gossip.bucket import count_padded_elements
 from hf_decentral.sync.replicas.deferred import Averages, DeferredAverage
 
 MAX_ELEMENTS = {"cpu": 1 << 12, "cuda": 1 << 20}
-"""The largest tensor whose copies take less time than the host would spend on it."""
-_MAX_GAP_ELEMENTS = 1 << 14  # A gap wastes memory in each of the pack's moments.
+"""The largest tensor to pack. Copying a larger one takes longer than launching its kernels separately."""
+_MAX_GAP_ELEMENTS = 1 << 14  # Gaps between a pack's parameters waste memory in each of its moments.
 _MIN_ADJACENT_MEMBERS = 8  # Fewer adjacent parameters of a bucket are not worth a pack of their own.
 
 
@@ -48,12 +48,13 @@ def choose_pack_members(
         if candidates[0].average is not None:
             scattered = []
             for run in _split_into_adjacent_runs(candidates):
-                # The compiled kernel must take the average too, or it would round differently.
+                # Large parameters keep the bucket's layout even in a short run. The compiled kernel then
+                # applies gossip's average too, and rounds as it does without a pack.
                 if len(run) >= _MIN_ADJACENT_MEMBERS or is_large_enough_to_compile(run[0].parameter):
                     packs.append((run, list(map(_get_bucket_offset, run))))
                 else:
                     scattered += run
-        packs += [(members, []) for members in _split_by_scratch_space(scattered)]
+        packs += [(members, []) for members in _split_to_fit_scratch_buffer(scattered)]
     return [(members, offsets) for members, offsets in packs if len(members) > 1]
 
 
@@ -101,7 +102,7 @@ def _can_extend_run(run: Sequence[PackMember], member: PackMember, max_gap: int)
     return length <= _count_scratch_elements(member.parameter)
 
 
-def _split_by_scratch_space(members: Sequence[PackMember]) -> Iterator[list[PackMember]]:
+def _split_to_fit_scratch_buffer(members: Sequence[PackMember]) -> Iterator[list[PackMember]]:
     part: list[PackMember] = []
     filled = 0
     for member in members:
@@ -153,9 +154,11 @@ def _can_pack(member: PackMember) -> bool:
     if device is None or not 0 < parameter.numel() <= MAX_ELEMENTS[device]:
         return False
     if device == "cpu" and parameter.element_size() < 4:
-        return False  # A CPU rounds 16 bits differently after the last full vector.
+        # A CPU rounds a 16-bit tensor's last elements, which fill no SIMD vector, differently from the rest.
+        return False
     if is_large_enough_to_compile(parameter) and count_padded_elements(parameter) > parameter.numel():
-        return False  # The compiled kernel leaves such a tensor's last elements to the sliced step.
+        # Without a pack, this tensor's last elements bypass the compiled kernel, and so round differently.
+        return False
 
     tensors = [parameter, cast(Tensor, parameter.grad), *(state[name] for name in MOMENTS)]
     for tensor in tensors:

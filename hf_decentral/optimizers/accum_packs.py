@@ -78,7 +78,7 @@ class Pack:
 
         average = members[0].average
         self._expects_averages = average is not None
-        # Only a pack with a bucket's layout has this reference, by which it recognizes that bucket.
+        # A pack that is laid out like one of gossip's buckets recognizes that bucket by this reference.
         self._first_send_buffer = weakref.ref(average.sent) if average is not None and offsets else None
 
         # For each key of the state, these hold the members' tensors and the memory that they are views of.
@@ -114,7 +114,7 @@ class Pack:
         parts = zip(flat.split_with_sizes(self._lengths), self.params, strict=True)
         return [part[: parameter.numel()].view(parameter.shape) for part, parameter in parts]
 
-    def is_intact(self) -> bool:
+    def is_state_still_packed(self) -> bool:
         """Return whether the flat tensors still exist, and count one step for all parameters."""
         for name, storage in self._storages.items():
             first = self._state_tensors[name][0]()
@@ -122,7 +122,7 @@ class Pack:
                 return False
         return len(set(self._view_flat_state("step", len(self.params)).tolist())) == 1
 
-    def matches_averages(self, averages: Averages) -> bool:
+    def fits_layout_of_averages(self, averages: Averages) -> bool:
         """Return whether a step has no averages for these parameters, or has them as this pack expects."""
         first = averages.get(self._param_ids[0])
         if first is None:
@@ -190,7 +190,7 @@ class PackBatch:
         self._has_padding = sum(lengths) > sum(parameter.numel() for parameter in self._params)
 
     @contextmanager
-    def copy_through_scratch(self, averages: Averages) -> Iterator[None]:
+    def hold_weights_and_grads_in_scratch(self, averages: Averages) -> Iterator[None]:
         """Return a context in which the flat tensors hold the weights and gradients.
 
         The weights are copied back at its end. It also applies and removes the averages that are not flat.

@@ -66,7 +66,7 @@ class PackPlan:
 
     def _repack_if_outdated(self, groups: Sequence[GroupParams], averages: Averages) -> None:
         is_unchanged = self._compute_fingerprint(groups) == self._fingerprint
-        if is_unchanged and all(map(Pack.is_intact, self._packs or ())):
+        if is_unchanged and all(map(Pack.is_state_still_packed, self._packs or ())):
             self._unchanged_steps += 1
         else:
             self._unpack_and_back_off()
@@ -77,7 +77,7 @@ class PackPlan:
             self.unpacked = [range(len(group.params)) for group in groups]
             if self._unchanged_steps >= self._steps_before_packing:
                 self._create_packs(groups, averages)
-        elif not all(pack.matches_averages(averages) for pack in self._packs):
+        elif not all(pack.fits_layout_of_averages(averages) for pack in self._packs):
             # Gossip has new buckets, or the packs are from a step without a round.
             self._unpack_all()
             self._create_packs(groups, averages)

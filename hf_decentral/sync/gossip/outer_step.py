@@ -77,7 +77,7 @@ class OuterStep:
         Returns:
             The previous outer learning rate divided by the new one.
         """
-        fit_warmup = getattr(self._optimizer, "_fit_warmup_to_period", None)
+        fit_warmup = getattr(self._optimizer, "_end_warmup_if_stream_period_is_long", None)
         if fit_warmup is not None:
             fit_warmup(period, step)
         if self._scaled_optimizer is None:
