@@ -155,9 +155,11 @@ class ElasticRunReport(RunReport):
             )
         return format_start_line(sentence, run, slots > 1)
 
-    def _describe_format_bits(self, model: nn.Module, workers: int, hosts: int, device: torch.device) -> str:
+    def _describe_bits_per_parameter(
+        self, model: nn.Module, workers: int, hosts: int, device: torch.device
+    ) -> str:
         slots = self._settings.slots or 1
-        return super()._describe_format_bits(model, slots, slots, device)
+        return super()._describe_bits_per_parameter(model, slots, slots, device)
 
     def _start_traffic_accounting(self, *_: Any, **__: Any) -> None:
         self._unit_of_rank = [0]
@@ -166,18 +168,18 @@ class ElasticRunReport(RunReport):
     def _count_local_and_total_workers(self, handler: Any) -> tuple[float, int]:
         return handler.config.workers, handler.config.workers * max(1, len(handler.slots))
 
-    def _end_step(self) -> None:
+    def _record_step_and_print_estimate(self) -> None:
         """End a step. The early comparison waits while this machine trains alone."""
         handler = self._handler()
         clock = self._tally.clock
         if clock and isinstance(handler, ElasticHandler) and len(handler.slots) == 1:
             clock.recent.clear()
-        super()._end_step()
+        super()._record_step_and_print_estimate()
 
-    def _publish_totals(self, stage: str) -> None:
+    def _write_totals_to_store(self, stage: str) -> None:
         """Do nothing, since the hosts' statuses carry their times."""
 
-    def _collect_summary(self, stage: str) -> RunSummary:
+    def _summarize_totals_of_all_ranks(self, stage: str) -> RunSummary:
         tally = self._tally
         slot = self._settings.slot or 0
         local_totals = tally.get_totals()

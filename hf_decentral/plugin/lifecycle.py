@@ -71,7 +71,7 @@ class RunLifecycle:
         if not self._state.machines.places:
             model_bytes = self._record_machines(model)
             self.handler.join_node(model)
-            self.report.announce(model, device, sharding)
+            self.report.announce_run(model, device, sharding)
             # Only the model's configs are compared here, since a plain DDP script exposes nothing else.
             self.comparison.compare(self.handler.gather, partial(describe_models, [model]))
             if self._state.machines.num_hosts > 1 and not sharding:

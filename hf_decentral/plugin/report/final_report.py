@@ -54,7 +54,7 @@ def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
     times = summary.times
     if times is not None:
         faster = describe_faster_method(summary, times)
-        headline = _describe_duration_and_gain(summary, times, metrics["step_seconds"], stock_steps)
+        headline = _describe_duration_and_speedup(summary, times, metrics["step_seconds"], stock_steps)
         rows["time"] = f"{pace}; {describe_parts(times)}{_describe_mean_wait(times, metrics)}"
         pause = (metrics.get("paused_seconds", 0.0), "most of it was the pause for lost or joining machines")
         advice = advise_on_small_gain(
@@ -65,13 +65,13 @@ def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
 
     shares = _describe_batch_shares(summary)
     slowest = _describe_slowest_host(summary, metrics)
-    rows |= _describe_comparison(summary, metrics, stock_steps)
+    rows |= _build_baseline_comparison_rows(summary, metrics, stock_steps)
     rows |= {
         "of which": _describe_model_averaging_traffic(summary, metrics),
         "start": _describe_initial_transfer(metrics),
         "link": _describe_link_bandwidth(summary.link),
         "shares" if shares else "slowest": "; ".join(
-            filter(None, (shares, slowest, _explain_batch_shares(summary, metrics)))
+            filter(None, (shares, slowest, _explain_why_shares_are_unbalanced(summary, metrics)))
         ),
         "files": "; ".join(summary.differences.get("script", ())),
         "data": "; ".join(summary.differences.get("data", ())),
@@ -84,7 +84,7 @@ def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
     return "\n".join([f"{PREFIX} {headline}.", *lines])
 
 
-def _describe_duration_and_gain(
+def _describe_duration_and_speedup(
     summary: RunSummary, times: JobTimes, step_seconds: float, stock_steps: stock.StockSteps
 ) -> str:
     job = "train()" if summary.is_trainer else "training"
@@ -106,7 +106,7 @@ def _describe_mean_wait(times: JobTimes, metrics: Mapping[str, float]) -> str:
     return f" on the first worker; on average, workers wait for {metrics['wait_share']:.0%} of a step"
 
 
-def _describe_comparison(
+def _build_baseline_comparison_rows(
     summary: RunSummary, metrics: Mapping[str, float], stock_steps: stock.StockSteps
 ) -> dict[str, str]:
     """Return the rows that explain the gain, which differ with what the run is compared with."""
@@ -191,7 +191,7 @@ def _describe_batch_shares(summary: RunSummary) -> str:
     return f"{text} of the {'tokens' if summary.shares_count_tokens else 'samples'}, for {names}"
 
 
-def _explain_batch_shares(summary: RunSummary, metrics: Mapping[str, float]) -> str:
+def _explain_why_shares_are_unbalanced(summary: RunSummary, metrics: Mapping[str, float]) -> str:
     if not summary.shares or metrics.get("slowest_factor", 1) < NOTICEABLE:
         return ""
     slowest = int(metrics["slowest"])

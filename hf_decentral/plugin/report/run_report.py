@@ -48,10 +48,12 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 Figures = dict[str, float]
-# The early comparison waits for this step, by which the format is chosen and the shares have settled.
+# The run's speed is first compared with one machine's at this step. By then the gradient format is chosen,
+# and the workers' shares of the batch have settled.
 _EARLY_STEP = 15
 _EARLY_SAMPLES = 6
-# Choosing a topology resets the totals, so the other ranks also publish them a few steps after a reset.
+# At these step counts the other ranks write their totals to the store, for that comparison. The smaller one
+# is needed because choosing a topology restarts the count.
 _EARLY_PUBLISH_STEPS = (_EARLY_SAMPLES - 2, _EARLY_STEP - 3)
 _unfinished_reports: dict[RunReport, None] = {}  # the dict serves as an ordered set
 
@@ -106,7 +108,7 @@ class RunReport:
         self._has_printed_early_line = False
         self._has_warned_of_slow_link = False
 
-        # These facts of gossip are copied here, since the optimizers may be freed before the report.
+        # These gossip settings and times are copies, since the optimizers may be freed before the report.
         self._gossip_offer: GossipOffer | None = None
         self._gossip_method: tuple[Job, str, str] | None = None  # the strings name topology and averaging
         self._stream_period = 0
@@ -118,12 +120,12 @@ class RunReport:
         self._metrics_and_text: tuple[Figures, str] | None = None
 
     @property
-    def _is_reporter(self) -> bool:
+    def _prints_report(self) -> bool:
         return self._state.machines.is_reporter
 
     # ---- the startup message ----
 
-    def announce(self, model: nn.Module, device: torch.device, sharding: str = "") -> None:
+    def announce_run(self, model: nn.Module, device: torch.device, sharding: str = "") -> None:
         """Print the startup message once the machines are known, and decide whose traffic counts.
 
         Args:
@@ -133,7 +135,7 @@ class RunReport:
         machines = self._state.machines
         workers = len(machines.hosts)
         hosts = machines.num_hosts
-        if self._is_reporter:
+        if self._prints_report:
             line = self._describe_run(
                 len(self._state.nodes) or workers, len(machines.places), hosts, sharding
             )
@@ -141,7 +143,7 @@ class RunReport:
             bits = ""
             with _suppress_errors():
                 self._is_fine_tuning = is_pretrained(model)
-                bits = "" if sharding else self._describe_format_bits(model, workers, hosts, device)
+                bits = "" if sharding else self._describe_bits_per_parameter(model, workers, hosts, device)
             print_startup_message(join_lines(line, optimizer, bits, self._batch_description))
             if self.remark:
                 print_status(self.remark)
@@ -149,7 +151,7 @@ class RunReport:
 
     def announce_batch(self, sentence: str) -> None:
         """Add a sentence on the global batch to the startup message, or print it if it has changed since."""
-        if self._unit_of_rank and self._is_reporter and sentence != self._batch_description:
+        if self._unit_of_rank and self._prints_report and sentence != self._batch_description:
             print_status(f"{PREFIX} {sentence}")
         self._batch_description = sentence
 
@@ -165,7 +167,7 @@ class RunReport:
 
     def announce_optimizer(self, description: str) -> None:
         """Put the optimizer into the startup message, or on a line of its own if that is already out."""
-        if self._unit_of_rank and self._is_reporter and description != self.optimizer:
+        if self._unit_of_rank and self._prints_report and description != self.optimizer:
             print_status(f"{PREFIX} Optimizer: {description}.")
         self.optimizer = description
 
@@ -190,16 +192,18 @@ class RunReport:
         ):
             return
         self._has_estimated_step_ratio = True
-        if self._is_reporter and self._settings.strategy.switch_step is None:
+        if self._prints_report and self._settings.strategy.switch_step is None:
             with _suppress_errors():
-                warning = self._describe_further_steps(handler, steps)
+                warning = self._describe_extra_steps_to_same_loss(handler, steps)
                 if warning:
                     print_status(warning)
 
     def _describe_run(self, workers: int, processes: int, hosts: int, sharding: str) -> str:
         return describe_run(self._settings, workers, processes, hosts, sharding, self._state.nodes)
 
-    def _describe_format_bits(self, model: nn.Module, workers: int, hosts: int, device: torch.device) -> str:
+    def _describe_bits_per_parameter(
+        self, model: nn.Module, workers: int, hosts: int, device: torch.device
+    ) -> str:
         """Return a sentence on the gradient format's bits per parameter, and keep them for the report."""
         strategy = self._settings.strategy
         if hosts == 1 or not strategy.quantizes_gradients:
@@ -212,7 +216,7 @@ class RunReport:
         self._format_bits = FormatBits(shapes, workers, hosts, device.type == "cpu") if shapes else None
         return self._format_bits.describe(self._get_gradient_format()) if self._format_bits else ""
 
-    def _describe_further_steps(self, handler: SyncHandler, steps: int) -> str:
+    def _describe_extra_steps_to_same_loss(self, handler: SyncHandler, steps: int) -> str:
         has_neighbours = len(self._state.machines.hosts) > 1 or self._state.has_other_launches
         gossips = self._settings.strategy.uses_gossip and has_neighbours
         if not gossips and self._format_bits is None:
@@ -222,13 +226,13 @@ class RunReport:
         if gossips:
             return further_steps.describe_gossip_steps(handler, self._settings, steps, self._is_fine_tuning)
         if self._settings.strategy.gradient_format == AUTO_FORMAT:
-            return ""  # the step ratio is printed when the format is chosen
+            return ""  # the extra steps are printed later, when the gradient format is chosen
         return further_steps.describe_format_steps(
-            self._estimate_format_step_ratio(steps), self._get_gradient_format()
+            self._estimate_step_ratio_of_quantization(steps), self._get_gradient_format()
         )
 
-    def _estimate_format_step_ratio(self, steps: int) -> float:
-        """Return the step ratio of the run's gradient format; 1 if none is known for its optimizer."""
+    def _estimate_step_ratio_of_quantization(self, steps: int) -> float:
+        """Return how many times as many steps the gradient format needs for the same loss; 1 if unknown."""
         if self._format_bits is None:
             return 1.0
         conditions = self._state.get_run_conditions()
@@ -260,7 +264,7 @@ class RunReport:
         with self._tally.time_part(part):
             yield
 
-    def record_evaluation(self, alone_seconds: float) -> None:
+    def record_single_machine_eval_seconds(self, alone_seconds: float) -> None:
         """Note how long this machine alone would take for the evaluation that has just ended."""
         if self._tally.clock is not None:
             self._tally.clock.end_evaluation_lap(alone_seconds)
@@ -303,24 +307,24 @@ class RunReport:
 
         self._steps = 0
         self._has_printed_early_line = False
-        self._tally.on_step = self._end_step
-        if self._is_reporter and device.type in ("cpu", "cuda"):
-            self._tally.clock = JobClock(began, device, self._read_waited_seconds)
+        self._tally.on_step = self._record_step_and_print_estimate
+        if self._prints_report and device.type in ("cpu", "cuda"):
+            self._tally.clock = JobClock(began, device, self._read_sync_and_script_wait_seconds)
 
-    def _read_waited_seconds(self) -> tuple[float, float]:
+    def _read_sync_and_script_wait_seconds(self) -> tuple[float, float]:
         """Return the seconds spent waiting for other workers, and those in the script's own collectives."""
         handler = self._handler()
         if handler is not None:
             self._waited_seconds = handler.traffic.read_waited_seconds() or self._waited_seconds
         return self._waited_seconds, script_collectives.seconds
 
-    def _end_step(self) -> None:
+    def _record_step_and_print_estimate(self) -> None:
         """Estimate the step on this machine alone, and print the comparison once. It waits for no worker."""
         tally = self._tally
         self._steps += 1
-        if not self._is_reporter and tally.get_steps() in _EARLY_PUBLISH_STEPS:
+        if not self._prints_report and tally.get_step_count() in _EARLY_PUBLISH_STEPS:
             with _suppress_errors():
-                self._publish_totals("early")
+                self._write_totals_to_store("early")
         clock = tally.clock
         handler = self._handler()
         if clock is None or handler is None:
@@ -329,7 +333,7 @@ class RunReport:
         previous_format = self._chosen_format
         self._chosen_format = "".join(self._state.chosen_formats)
         # The step count returns to 1 when the run chooses a topology.
-        has_new_method = previous_format != self._chosen_format or tally.get_steps() == 1
+        has_new_method = previous_format != self._chosen_format or tally.get_step_count() == 1
 
         # If this machine trained alone, its forward and backward passes would take `scale` times as long.
         machine_workers, workers = self._count_local_and_total_workers(handler)
@@ -341,7 +345,7 @@ class RunReport:
 
         if has_new_method:
             self._record_weight_itemsize(handler)
-        self._record_gossip_facts(handler, has_new_method)
+        self._copy_gossip_state_for_report(handler, has_new_method)
 
         if self._has_printed_early_line:
             return
@@ -351,7 +355,7 @@ class RunReport:
         if self._steps >= _EARLY_STEP and len(clock.recent) >= _EARLY_SAMPLES:
             self._has_printed_early_line = True
             with _suppress_errors():
-                self._print_early_line(clock.recent)
+                self._print_early_speed_comparison(clock.recent)
 
     def _count_local_and_total_workers(self, handler: SyncHandler) -> tuple[float, int]:
         """Return this machine's speed as a multiple of this process's, and the run's number of processes."""
@@ -368,18 +372,18 @@ class RunReport:
         if shards:
             self._weight_itemsize = max(shards, key=torch.numel).itemsize
 
-    def _record_gossip_facts(self, handler: SyncHandler, has_new_method: bool) -> None:
+    def _copy_gossip_state_for_report(self, handler: SyncHandler, has_new_method: bool) -> None:
         """Copy what the report needs to know of gossip, since the optimizers may be freed before it."""
         has_new_period = False
         if self._stream_period and handler.handles:
             has_new_period = handler.handles[0].exchange.lag_steps != self._stream_period
         if has_new_method or has_new_period:
             with _suppress_errors():
-                self._record_gossip_method_and_offer(handler)
+                self._record_gossip_method_and_advice(handler)
         if self._stream_period:
             self._stream_late_seconds = sum(handle.exchange.late_seconds for handle in handler.handles)
 
-    def _record_gossip_method_and_offer(self, handler: SyncHandler) -> None:
+    def _record_gossip_method_and_advice(self, handler: SyncHandler) -> None:
         from hf_decentral.plugin.report.gossip_advice import find_gossip_offer
         from hf_decentral.plugin.running_job import read_job
 
@@ -412,10 +416,10 @@ class RunReport:
             self._has_warned_of_slow_link = True
             print_status(warning)
 
-    def _print_early_line(self, recent_steps: Sequence[JobTimes]) -> None:
+    def _print_early_speed_comparison(self, recent_steps: Sequence[JobTimes]) -> None:
         from hf_decentral.plugin.report.early_line import format_early_line
 
-        summary = self._summarize("early")
+        summary = self._build_run_summary("early")
         if summary.times is not None:
             print_status(format_early_line(summary, recent_steps))
 
@@ -449,11 +453,11 @@ class RunReport:
                 if not self._tally.get_totals().steps:
                     return {}
                 self._report_number += 1
-                if not self._is_reporter:
+                if not self._prints_report:
                     self.on_end()
-                    self._publish_totals("end")
+                    self._write_totals_to_store("end")
                 else:
-                    summary = self._summarize("end")
+                    summary = self._build_run_summary("end")
                     figures = compute_run_metrics(summary)
                     self._metrics_and_text = figures, format_report(summary, figures)
         return self._metrics_and_text[0]
@@ -473,24 +477,25 @@ class RunReport:
 
     # ---- the summary of all processes ----
 
-    def _publish_totals(self, stage: str) -> None:
+    def _write_totals_to_store(self, stage: str) -> None:
         prefix = self._get_store_prefix(stage)
         publish_totals(self._store, prefix, self._state.machines.rank, self._tally.get_totals())
 
     def _get_store_prefix(self, stage: str) -> str:
         return f"report/{self._report_number}/{stage}"
 
-    def _summarize(self, stage: str) -> RunSummary:
+    def _build_run_summary(self, stage: str) -> RunSummary:
         """Return what rank 0 knows of the run at the stage "early" or "end"."""
         tally = self._tally
         state = self._state
         strategy = self._settings.strategy
         are_waits_timed = tally.get_totals().waited_seconds is not None
         times = tally.clock.read_job_times() if tally.clock and are_waits_timed else None
-        # A user who launches each node has a stock job for them, unless same_batch marks a one-GPU script.
+        # A user who launches each node by hand could run the job there without this package, so that is the
+        # baseline. This does not hold with same_batch, which marks a script for one GPU.
         has_stock_job = not (is_under_our_launcher() or self._settings.same_batch)
         summary = replace(
-            self._collect_summary(stage),
+            self._summarize_totals_of_all_ranks(stage),
             times=times,
             job_steps=self._steps,
             offer=self._gossip_offer,
@@ -508,18 +513,18 @@ class RunReport:
             recent_steps=list(tally.clock.recent) if tally.clock else [],
             compares_with_stock=has_stock_job,
         )
-        if self._is_one_computer():
+        if self._are_machines_on_one_computer():
             summary = replace(summary, is_one_computer=True, compares_with_stock=True)
         if self._format_bits is not None:
             summary = replace(
                 summary,
                 has_smaller_format=self._format_bits.has_smaller_format(self._get_gradient_format()),
-                step_ratio=self._estimate_format_step_ratio(state.planned_steps),
+                step_ratio=self._estimate_step_ratio_of_quantization(state.planned_steps),
             )
         summary = self._add_gossip_costs(summary, stage)
         return self._add_batch_shares_to_summary(summary)
 
-    def _collect_summary(self, stage: str) -> RunSummary:
+    def _summarize_totals_of_all_ranks(self, stage: str) -> RunSummary:
         """Return a summary with the totals of all processes that have published theirs."""
         from hf_decentral.plugin.report.figures import get_one_connection_bandwidth
         from hf_decentral.plugin.report.summary import RunSummary
@@ -552,7 +557,7 @@ class RunReport:
         note = f"; no figures came from {', '.join(self._unit_names[unit] for unit in missing)}"
         return replace(summary, note=note, is_complete=False)
 
-    def _is_one_computer(self) -> bool:
+    def _are_machines_on_one_computer(self) -> bool:
         """Return whether the run's machines seem to share one computer, with no measurable link between."""
         machines = self._state.machines
         link = self._state.link
@@ -571,7 +576,7 @@ class RunReport:
         job = replace(job, is_fine_tuning=self._is_fine_tuning)
         if stage == "end" and not job.steps:
             job = replace(job, steps=self._steps)
-        waited = self._stream_late_seconds / max(1, self._tally.get_steps())
+        waited = self._stream_late_seconds / max(1, self._tally.get_step_count())
         stream = StreamCosts(job, self._stream_period, waited) if self._stream_period else None
         return replace(summary, stream=stream, step_ratio=job.estimate_step_ratio(topology, averaging))
 

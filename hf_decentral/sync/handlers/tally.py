@@ -213,7 +213,7 @@ class StepStatistics:
             totals.waited_seconds += waited
             self._recent_compute_seconds.append(max(0.0, seconds - waited))
 
-    def get_steps(self) -> int:
+    def get_step_count(self) -> int:
         """Return the number of steps since the last :meth:`reset`."""
         return self._totals.steps
 

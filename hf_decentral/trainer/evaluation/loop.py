@@ -94,7 +94,9 @@ def _evaluate_as_ddp(
     if costs.batches:
         batches = rounds.count / rounds.host_share
         metrics_seconds = time.perf_counter() - rounds.ended_at
-        plugin.report.record_evaluation(batches * costs.seconds / costs.batches + metrics_seconds)
+        plugin.report.record_single_machine_eval_seconds(
+            batches * costs.seconds / costs.batches + metrics_seconds
+        )
     if rounds.has_recomputed:
         agree_on_metrics(trainer, output.metrics)
     return output

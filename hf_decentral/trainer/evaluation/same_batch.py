@@ -72,7 +72,7 @@ def evaluate_as_one_process(
     if trainer.is_in_train:  # without a backward pass, FSDP2's root keeps gathered parameters
         reshard_fsdp_modules(find_fsdp_modules(trainer.model))
     saved_seconds = 0.0 if passes is None else passes.estimate_saved_seconds()
-    trainer.plugin.report.record_evaluation(time.perf_counter() - began + saved_seconds)
+    trainer.plugin.report.record_single_machine_eval_seconds(time.perf_counter() - began + saved_seconds)
     if local.was_called:
         agree_on_metrics(trainer, output.metrics or {})
     return output

@@ -92,7 +92,7 @@ class Traffic:
         script_seconds = script_collectives.seconds
         with nullcontext() if self.handler.tally.remote_workers is None else self.stopwatch.time_block():
             yield
-        # Collectives inside the block are also timed as the script's, and must not count twice.
+        # Collectives inside the block were also added to script_collectives, and must not count twice.
         script_collectives.seconds = script_seconds
 
     def time_backward(self, sync_gradients: bool) -> AbstractContextManager[None]:
@@ -102,8 +102,8 @@ class Traffic:
 
     def keep_totals(self) -> None:
         """Keep what the current optimizers and reducers have counted, before they are dropped."""
-        self._total_sent.store_counts(self._list_senders())
-        self._total_waited.store_counts(self._list_senders())
+        self._total_sent.add_counts_to_stored_total(self._list_senders())
+        self._total_waited.add_counts_to_stored_total(self._list_senders())
 
     def _list_senders(self) -> Sequence[object]:
         """Return the objects that count their own ``sent_bytes`` and ``waited_seconds``."""
@@ -125,7 +125,7 @@ class _RunningTotal:
         )
         return self._stored_total + float(sum(new_counts))
 
-    def store_counts(self, senders: Sequence[object]) -> None:
+    def add_counts_to_stored_total(self, senders: Sequence[object]) -> None:
         """Store what these senders have counted, before any of them is dropped."""
         self._stored_total = self.get_total(senders)
         for sender in senders:
