@@ -55,6 +55,7 @@ NAVIGATION = {
         "docs/reference/ddp_nodes.md",
         "docs/reference/fsdp.md",
         "docs/reference/deepspeed.md",
+        "docs/reference/memory.md",
         "docs/reference/other_libraries.md",
         "docs/reference/report.md",
         "docs/reference/metrics.md",

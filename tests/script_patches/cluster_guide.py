@@ -2,17 +2,31 @@
 
 import shlex
 
+import yaml
+
 from tests.manual import ROOT, read_blocks
 
 PAGE = "start/cluster.md"
-YES_BLOCK, NO_BLOCK, DDP_FILE, FSDP_BLOCK, DEEPSPEED_BLOCK = read_blocks(PAGE, "yaml")
-BLOCKS = {"yes": YES_BLOCK, "no": NO_BLOCK}
-TWO_LINES = YES_BLOCK.replace("  decentral_optim: accumadam\n", "")  # as in the shipped files
-COMMANDS = [
-    shlex.split(line, comments=True)
-    for block in read_blocks(PAGE, "bash")
-    for line in block.replace("\\\n", " ").splitlines()
-]
+
+
+def read_shell_commands(page):
+    lines = "".join(read_blocks(page, "bash")).replace("\\\n", " ").splitlines()
+    return [shlex.split(line, comments=True) for line in lines]
+
+
+def read_sharding_block(library):
+    """Return the lines that shard the model in the shipped file to which the guide sends such a job."""
+    shipped = yaml.safe_load((ROOT / f"accelerate_configs/auto_{library}.yaml").read_text())
+    lines = {name: shipped[name] for name in ("distributed_type", f"{library}_config")}
+    return yaml.safe_dump(lines, sort_keys=False)
+
+
+COMPRESSION_BLOCK, GOSSIP_BLOCK, DDP_FILE = read_blocks(PAGE, "yaml")
+BLOCKS = {"gradient compression": COMPRESSION_BLOCK, "gossip": GOSSIP_BLOCK}
+TWO_LINES = GOSSIP_BLOCK.replace("  decentral_optim: accumadam\n", "")  # as in the files auto_*.yaml
+FSDP_BLOCK = read_sharding_block("fsdp")
+DEEPSPEED_BLOCK = read_sharding_block("deepspeed")
+COMMANDS = read_shell_commands(PAGE)
 LAUNCHES = [words for words in COMMANDS if words[:2] == ["accelerate", "launch"]]
 VARIABLES = dict(zip(BLOCKS, (words[1:] for words in COMMANDS if words[0] == "export"), strict=False))
 EXAMPLE = (ROOT / "scripts/examples/train.py").read_text()

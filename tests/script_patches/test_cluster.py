@@ -14,16 +14,17 @@ from tests.launch.rig import Machines, needs_namespaces
 from tests.manual import ROOT, find_example, read_blocks, read_page
 from tests.script_patches.cluster_guide import (
     BLOCKS,
+    COMPRESSION_BLOCK,
     DDP_FILE,
     DEEPSPEED_BLOCK,
     EXAMPLE,
     FSDP_BLOCK,
+    GOSSIP_BLOCK,
     LAUNCHES,
     PAGE,
     SHARDS_ON_CPUS,
     TWO_LINES,
     VARIABLES,
-    YES_BLOCK,
 )
 from tests.versions import needs_fsdp_on_cpus
 
@@ -62,6 +63,10 @@ def read_shipped_file(library):
     return file.replace("num_processes: 8", "num_processes: 4")
 
 
+def read_published_results():
+    return read_page("guides/reproducing.md").split("## The published results")[1].split("\n## ")[0]
+
+
 def start_node(machines, node, script, lines, words, *launcher_flags, has_hook=True, file=DDP_FILE):
     """Start a command of the guide, with its config file and these further lines."""
     folder = machines.folders[node]
@@ -80,7 +85,7 @@ def test_the_guide_trains_on_two_nodes_of_two_workers(tmp_path):
     )
     with Machines(tmp_path) as machines:
         nodes = [
-            start_node(machines, node, script, YES_BLOCK, [*LAUNCHES[node], "--max_steps=20"])
+            start_node(machines, node, script, GOSSIP_BLOCK, [*LAUNCHES[node], "--max_steps=20"])
             for node, script in enumerate([SHORT_WAITS + EXAMPLE, late])
         ]
         assert [node.end() for node in nodes] == [0, 0], nodes[0].output + nodes[1].output
@@ -104,12 +109,12 @@ def test_the_guide_trains_on_two_nodes_of_two_workers(tmp_path):
 @needs_fsdp_on_cpus
 @pytest.mark.processes
 @pytest.mark.parametrize("block", ["", FSDP_BLOCK, DEEPSPEED_BLOCK], ids=["ddp", "fsdp", "deepspeed"])
-def test_the_answer_no_keeps_the_optimizer_and_chooses_a_format(tmp_path, block):
+def test_gradient_compression_keeps_the_optimizer_and_chooses_a_format(tmp_path, block):
     file = DDP_FILE.replace("distributed_type: MULTI_GPU\n", block) if block else DDP_FILE
     script = SHARDS_ON_CPUS * bool(block) + EXAMPLE
     with Machines(tmp_path) as machines:
         nodes = [
-            start_node(machines, node, script, BLOCKS["no"], [*words, "--max_steps=8"], file=file)
+            start_node(machines, node, script, COMPRESSION_BLOCK, [*words, "--max_steps=8"], file=file)
             for node, words in enumerate(LAUNCHES)
         ]
         assert [node.end() for node in nodes] == [0, 0], nodes[0].output + nodes[1].output
@@ -215,21 +220,26 @@ def test_the_shipped_files_have_the_guides_settings(library, block):
 
 
 def test_the_readme_and_the_variables_have_the_guides_blocks():
-    shown = read_blocks(ROOT / "README.md", "yaml")
-    assert shown == [f"{BLOCKS[answer]}# or: export {' '.join(VARIABLES[answer])}\n" for answer in BLOCKS]
-    for answer, block in BLOCKS.items():
+    shown = [yaml.safe_load(block) for block in read_blocks(ROOT / "README.md", "yaml")]
+    assert len(shown) == len(BLOCKS)
+    for exported in re.findall(r"export (DECENTRAL_\S+ DECENTRAL_\w+=\w+)", read_page(ROOT / "README.md")):
+        assert exported.split() in VARIABLES.values()
+    for method, block in BLOCKS.items():
+        assert yaml.safe_load(block) in shown
         lines = yaml.safe_load(block)["mpirun_config"]
-        assert VARIABLES[answer] == [f"{name.upper()}={value}" for name, value in lines.items()]
+        assert VARIABLES[method] == [f"{name.upper()}={value}" for name, value in lines.items()]
 
 
 def test_the_readme_has_the_papers_losses_and_an_example_for_a_short_run():
     readme = read_page(ROOT / "README.md")
-    assert "| validation loss | {} | {} |".format(*re.findall(r"2\.8\d{3}", read_page(PAGE))) in readme
+    losses = re.findall(r"2\.8\d{3}", read_published_results())
+    assert "| validation loss | {} | {} |".format(*losses) in readme
     assert f'horizon="{choose_horizon(100)}")' in find_example(ROOT / "README.md", "DecentralizedPlugin")
 
 
-def test_the_last_table_gives_the_method_of_every_config_file():
-    rows = [line for line in read_page(PAGE).splitlines() if re.match(r"\| `\w+\.yaml`", line)]
+def test_the_reference_gives_the_method_of_every_config_file():
+    lines = read_page("reference/settings.md").splitlines()
+    rows = [line for line in lines if re.match(r"\| `\w+\.yaml`", line)]
     methods = {name: row.split("|")[3] for row in rows for name in re.findall(r"\w+\.yaml", row)}
     assert methods.keys() == {path.name for path in (ROOT / "accelerate_configs").glob("*.yaml")}
     for name, method in methods.items():
@@ -238,9 +248,7 @@ def test_the_last_table_gives_the_method_of_every_config_file():
 
 
 def test_the_table_has_the_papers_figures():
-    rows = [line for line in read_page(PAGE).split("## The paper")[1].splitlines() if line.startswith("| ")][
-        1:6
-    ]
+    rows = [line for line in read_published_results().splitlines() if line.startswith("| ")][1:]
     tasks = [("gpt2", "val_loss"), ("gpt2", "seconds"), ("translation", "bleu"), ("translation", "seconds")]
     for row, (task, metric) in zip(rows, [*tasks, ("translation-en-fr", "bleu")], strict=True):
         results = {

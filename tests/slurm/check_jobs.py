@@ -63,9 +63,9 @@ def test_a_comparison_is_requeued_and_ends_as_an_unbroken_one(cluster, nodes):
 
 
 def test_the_cluster_guides_job_gossips_on_all_cores(cluster):
-    init, submit = (words for words in guide.COMMANDS if words[0] in ("hf-decentral", "sbatch"))
+    init, submit = guide.read_shell_commands("start/slurm.md")[:2]
     cluster.run(*init)
-    (cluster.folder / "cluster.yaml").write_text(guide.DDP_FILE + guide.YES_BLOCK)
+    (cluster.folder / "cluster.yaml").write_text(guide.DDP_FILE + guide.GOSSIP_BLOCK)
     shown = (
         "print('binding', os.environ['SLURM_CPU_BIND_TYPE'], os.environ['TORCH_NCCL_ASYNC_ERROR_HANDLING'])"
     )
