@@ -95,7 +95,7 @@ class GradientSyncPatches:
         synchronizers = [find_synchronizer(wrapper) for wrapper in wrappers]
         return list(dict.fromkeys(filter(None, synchronizers)))
 
-    def _open_node_join(self) -> NodeJoin | None:
+    def _get_or_open_node_join(self) -> NodeJoin | None:
         """Return the ``NodeJoin`` of the current training; None unless the node is one worker. Collective."""
         if self._node_join is not None and self._was_memory_freed:
             self._node_join.close()
@@ -103,7 +103,7 @@ class GradientSyncPatches:
         self._node_join = self._node_join or self._handler.ddp.open_join()
         return self._node_join
 
-    def _add_wrapper(self, wrapper: DistributedDataParallel) -> None:
+    def _track_ddp_wrapper(self, wrapper: DistributedDataParallel) -> None:
         """Add a wrapper to the training, and drop those that it has replaced."""
         if self._was_memory_freed:
             self._earlier_wrappers += self._current_wrappers
@@ -120,7 +120,7 @@ class GradientSyncPatches:
             synchronizer.runs.add(self)
             self._current_wrappers.append(weakref.ref(wrapper))
 
-    def _reuse_freed_wrappers(self, optimized: list[Tensor]) -> None:
+    def _register_retrained_ddp_wrappers(self, optimized: list[Tensor]) -> None:
         """Register wrappers that are trained again without ``prepare``, as in a second ``train()``."""
         registered = list(map(unwrap_compiled, [*self._handler.models, *self._accelerator._models]))
         for wrapper in _list_alive(self._current_wrappers):
@@ -139,14 +139,14 @@ class GradientSyncPatches:
         if outside and self._is_sharded:
             raise make_outside_weights_error(outside)
         if not self._handler.ddp.is_used or self._is_sharded:
-            # These models get no new DDP wrapper, so the synchronizer of an earlier one must be retired.
+            # These models get no new DDP wrapper, so an earlier wrapper must stop averaging their gradients.
             for model in models:
                 retire_synchronizers(model)
 
         prepared = original(*args, **kwargs)
 
         if optimized and (type(self._handler) is AllReduceHandler or self._handler.node):
-            self._reuse_freed_wrappers(optimized)
+            self._register_retrained_ddp_wrappers(optimized)
         if outside and self._can_average_outside_weights():
             self._outside_weights.broadcast(outside)
         return prepared
@@ -164,8 +164,8 @@ class GradientSyncPatches:
         is_compiled = accelerator.state.dynamo_plugin.backend != DynamoBackend.NO
 
         def set_up_wrapper(wrapper: DistributedDataParallel) -> None:
-            attach_synchronizer(wrapper, self, self._open_node_join())
-            self._add_wrapper(wrapper)
+            attach_synchronizer(wrapper, self, self._get_or_open_node_join())
+            self._track_ddp_wrapper(wrapper)
             synchronizer = find_synchronizer(wrapper)
             if synchronizer and len(self._current_wrappers) > 1 and self._handler.config.workers > 1:
                 # Workers that use different parameters may send two models' buckets in different orders.
@@ -177,7 +177,7 @@ class GradientSyncPatches:
 
         uncompiled = unwrap_compiled(model)
         if isinstance(uncompiled, DistributedDataParallel) and not evaluation_mode:
-            self._add_wrapper(uncompiled)  # an earlier prepare() has wrapped this model
+            self._track_ddp_wrapper(uncompiled)  # an earlier prepare() has wrapped this model
 
         # Accelerate calls register_comm_hook() after it wraps a model in DDP, and before it compiles it.
         ddp_handler = Overlay(options, register_comm_hook=set_up_wrapper)
@@ -274,19 +274,22 @@ class GradientSyncPatches:
         """Return whether gradients are averaged in this step, which they are not while workers gossip."""
         return self._handler.averages_gradients_of(module)
 
-    def list_optimized(self) -> list[Tensor]:
+    def list_params_of_optimizers(self) -> list[Tensor]:
         """Return the parameters of the run's optimizers."""
         return [p for optimizer in self._list_optimizers() for p in get_params(optimizer)]
 
-    def list_optimized_with(self, module: nn.Module) -> list[Tensor]:
+    def list_params_of_model_optimizers(self, module: nn.Module) -> list[Tensor]:
         """Return the parameters of those optimizers that train a model."""
         inside = set(module.parameters())
         by_optimizer = map(get_params, self._list_optimizers())
         return [p for params in by_optimizer if not inside.isdisjoint(params) for p in params]
 
-    def list_prepared(self) -> list[Tensor]:
+    def list_params_of_optimizers_and_models(self) -> list[Tensor]:
         """Return the parameters of the run's optimizers and models."""
-        return [*self.list_optimized(), *(p for model in self._handler.models for p in model.parameters())]
+        return [
+            *self.list_params_of_optimizers(),
+            *(p for model in self._handler.models for p in model.parameters()),
+        ]
 
     def find_outside_weights(self, module: nn.Module) -> dict[str, Tensor]:
         """Return the optimized weights that no wrapper has, if this is the model that averages them."""

@@ -44,7 +44,7 @@ class OutsideWeights:
         """Return the optimizers that all workers are known to step."""
         return [*self._handler.optimizers, *self._adopted_optimizers]
 
-    def list_optimized(self) -> list[Tensor]:
+    def list_params_of_optimizers(self) -> list[Tensor]:
         """Return the parameters of those optimizers."""
         return [p for optimizer in self.list_optimizers() for p in get_params(optimizer)]
 
@@ -52,7 +52,7 @@ class OutsideWeights:
         """Return the weights to average, under names that are the same on all workers."""
         models = self._handler.models
         wrappers = [m for m in map(unwrap_compiled, models) if isinstance(m, DistributedDataParallel)]
-        outside = select_outside_weights(self.list_optimized(), wrappers)
+        outside = select_outside_weights(self.list_params_of_optimizers(), wrappers)
         if self._shares_batch or self._handler.node:
             return outside
         # Accelerate leaves a model unwrapped if all of it is frozen when it is prepared.
@@ -69,7 +69,7 @@ class OutsideWeights:
     def watch_training_backward(self, loss: Tensor) -> Iterator[None]:
         """Note a pass of the training; of the first, also the weights that no model or optimizer has."""
         if self._shares_batch and self._weights_in_first_loss is None:
-            unknown = find_parameters_in_graph([loss]).difference(self.list_optimized())
+            unknown = find_parameters_in_graph([loss]).difference(self.list_params_of_optimizers())
             self._weights_in_first_loss = set(select_outside_weights(unknown, self._handler.models).values())
         yield
         self._was_last_pass_training = self._shares_batch
@@ -79,7 +79,7 @@ class OutsideWeights:
         if self._weights_in_first_loss is None or optimizer in self.list_optimizers() or is_nested_step():
             return {}
         # If the last backward pass was the training's, every gradient comes from the training loss.
-        known = set(self.list_optimized())
+        known = set(self.list_params_of_optimizers())
         had_other_backward = not self._was_last_pass_training
         trained = [
             p

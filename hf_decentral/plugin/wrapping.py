@@ -141,7 +141,7 @@ class AcceleratorPatches:
         finally:
             self._prepare_depth -= 1
 
-        self._register_prepared_objects()
+        self._register_new_objects_with_handler()
         if models:
             self._lifecycle.compare_machines_after_prepare(self._accelerator)
         return result
@@ -153,7 +153,7 @@ class AcceleratorPatches:
     @wraps_method(AcceleratorLayer.PLUGIN, "prepare_optimizer")
     def _prepare_optimizer(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         prepared = original(*args, **kwargs)
-        self._register_prepared_objects()
+        self._register_new_objects_with_handler()
         return prepared
 
     @wraps_method(AcceleratorLayer.PLUGIN, "prepare_model")
@@ -175,7 +175,7 @@ class AcceleratorPatches:
             # Loops written for DDP call model.no_sync(), which a model without a DDP wrapper lacks.
             if not self._handler.uses_stock_all_reduce and not hasattr(prepared, "no_sync"):
                 prepared.no_sync = nullcontext
-        self._register_prepared_objects()
+        self._register_new_objects_with_handler()
         return prepared
 
     def _prepare_without_double_autocast(self, original: Method, model: nn.Module, **options: Any) -> Any:
@@ -185,12 +185,12 @@ class AcceleratorPatches:
             model.forward = getattr(model, "_original_forward", model.forward)
         return original(model, **options)
 
-    def _register_prepared_objects(self) -> None:
+    def _register_new_objects_with_handler(self) -> None:
         """Register newly prepared models and optimizers with the synchronization handler. Collective."""
         if self._prepare_depth:
             return
         for prepared in self._accelerator._optimizers:
-            if self._register_optimizer(prepared.optimizer) and prepared.scaler is not None:
+            if self._register_optimizer_with_handler(prepared.optimizer) and prepared.scaler is not None:
                 self._add_gradient_overflow_hook(prepared)
         self._lifecycle.report.announce_loop_optimizers(*self._handler.optimizers)
 
@@ -201,7 +201,7 @@ class AcceleratorPatches:
             if unwrap_compiled(model) not in map(unwrap_compiled, self._handler.models):
                 self._handler.prepare_model(model)
 
-    def _register_optimizer(self, optimizer: Optimizer) -> bool:
+    def _register_optimizer_with_handler(self, optimizer: Optimizer) -> bool:
         """Register an optimizer with the synchronization handler; return True if this made it gossip."""
         if optimizer in self._handler.optimizers:
             return False
@@ -250,7 +250,7 @@ class AcceleratorPatches:
 
             # The workers' weights differ only if a checkpoint was loaded. All then continue from their mean.
             consensus.average_diverged_tensors(nn.ModuleList(models), self._handler.messages.transport)
-        self._register_optimizer(optimizer)
+        self._register_optimizer_with_handler(optimizer)
 
     @wraps_method(AcceleratorLayer.PLUGIN, "free_memory")
     def _free_memory(self, original: Method, *objects: Any) -> Any:

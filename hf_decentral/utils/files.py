@@ -88,7 +88,8 @@ def read_yaml_or_json(path: Path, on_duplicate_key: Callable[[str], None] = logg
 
 def _parse_yaml(text: str, path: Path, on_duplicate_key: Callable[[str], None]) -> Any:
     try:
-        # ConfigYamlLoader would read 6e-4 as a number, but run folders store and compare that text.
+        # A value such as 6e-4 must stay text, since run folders store and compare it as text.
+        # ConfigYamlLoader would read it as a number.
         root = _parse_yaml_to_nodes(text, _DecimalYamlLoader, path, on_duplicate_key)
         return yaml.SafeLoader("").construct_document(root)
     except (yaml.YAMLError, LookupError, AttributeError) as error:

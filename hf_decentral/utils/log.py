@@ -26,7 +26,7 @@ def print_status(line: str) -> None:
     """Log a status line at INFO, and print it on standard error if the log would not show it."""
     with clear_progress_bars():
         logger.info(line)
-        if not _does_log_show_status():
+        if not _do_info_logs_reach_console():
             sys.stderr.write(f"{line}\n")
 
 
@@ -37,7 +37,7 @@ def join_lines(*lines: str) -> str:
 
 def print_startup_message(line: str) -> None:
     """Print a run's startup message. In a script's log on the console, it stands between separator lines."""
-    is_in_script_log = _does_log_show_status() and any(map(_is_console, logging.getLogger().handlers))
+    is_in_script_log = _do_info_logs_reach_console() and any(map(_is_console, logging.getLogger().handlers))
     print_status(f"\n{_SEPARATOR}\n{line}\n{_SEPARATOR}" if is_in_script_log else line)
 
 
@@ -45,7 +45,7 @@ def _is_console(handler: logging.Handler) -> bool:
     return getattr(handler, "stream", None) in (sys.stdout, sys.stderr)
 
 
-def _does_log_show_status() -> bool:
+def _do_info_logs_reach_console() -> bool:
     """Return whether our INFO messages are logged, and no level or filter keeps them off the console."""
     record = logger.makeRecord(logger.name, logging.INFO, __file__, 0, PREFIX, (), None)
     if not (logger.isEnabledFor(logging.INFO) and logger.hasHandlers() and logger.filter(record)):

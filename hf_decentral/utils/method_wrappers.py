@@ -24,7 +24,7 @@ class TrainerLayer(IntEnum):
     CALIBRATION = auto()
     DEEPSPEED = auto()
     TRL_METHODS = auto()  # These wrappers call the class's function with a stand-in for the Trainer.
-    STREAM_START = auto()  # Streamed gossip sends only after BALANCE has agreed on a step's shares.
+    STREAM_START = auto()  # Streamed gossip sends only after BALANCE has split the batch among the workers.
     LOCKSTEP = auto()
     CHECKPOINTS = auto()
     AVERAGED_WEIGHTS = auto()
@@ -88,7 +88,7 @@ class WrappedMethod(partial[Any]):
             return self.original.call_unpatched(*args, **kwargs)
         return super().__call__(*args, **kwargs)
 
-    def apply_to(self, method: Method) -> Method:
+    def wrap_other_method(self, method: Method) -> Method:
         """Return the same wrappers around another method."""
         for _, wrapper in sorted(self.wrappers.items()):
             method = partial(wrapper, method)
@@ -112,14 +112,14 @@ class _ClassMethodCaller:
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         method = _find_method_in_class(self._target, self._name)
         is_patched = method is not self._unpatched_method
-        with self._enter_later_patch() if is_patched else nullcontext():
+        with self._mark_class_patch_as_running() if is_patched else nullcontext():
             return _bind_method(method, self._target)(*args, **kwargs)
 
     def call_unpatched(self, /, *args: Any, **kwargs: Any) -> Any:
         return _bind_method(self._unpatched_method, self._target)(*args, **kwargs)
 
     @contextmanager
-    def _enter_later_patch(self) -> Iterator[None]:
+    def _mark_class_patch_as_running(self) -> Iterator[None]:
         """Mark that a later patch is running, and give the instance a new chain for that time.
 
         A method that calls itself, as ``evaluate`` does, then passes through the wrappers again.

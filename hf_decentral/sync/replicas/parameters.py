@@ -120,7 +120,7 @@ def get_trainable_params(optimizer: Optimizer) -> list[Tensor]:
 
 def get_trainable_shards(optimizer: Optimizer) -> list[Tensor]:
     """Return this process's shard of each parameter that an optimizer trains and averages."""
-    # ZeRO keeps its shards outside the model.
+    # Under DeepSpeed ZeRO, the shards belong to the optimizer and not to the model.
     zero_shards = vars(optimizer).get("local_slices")
     if zero_shards is not None:
         return list(zero_shards)

@@ -37,13 +37,13 @@ class Run(Protocol):
     def averages_gradients(self, module: nn.Module) -> bool:
         """Return whether gradients are averaged in this step, which they are not while workers gossip."""
 
-    def list_optimized(self) -> Sequence[Tensor]:
+    def list_params_of_optimizers(self) -> Sequence[Tensor]:
         """Return the parameters of the run's optimizers."""
 
-    def list_optimized_with(self, module: nn.Module) -> Sequence[Tensor]:
+    def list_params_of_model_optimizers(self, module: nn.Module) -> Sequence[Tensor]:
         """Return the parameters of those optimizers that train a model."""
 
-    def list_prepared(self) -> Sequence[Tensor]:
+    def list_params_of_optimizers_and_models(self) -> Sequence[Tensor]:
         """Return the parameters of the run's optimizers and models."""
 
     def find_outside_weights(self, module: nn.Module) -> Mapping[str, Tensor]:

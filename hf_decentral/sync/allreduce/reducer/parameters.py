@@ -31,7 +31,7 @@ class AveragedParameters:
     def list_trainable(self) -> list[Tensor]:
         """Return the parameters that require gradients on this worker, also those not yet in ``agreed``."""
         # Walking a large model takes milliseconds, and a new parameter matters only once it is optimized.
-        optimized = list(self._run.list_optimized())
+        optimized = list(self._run.list_params_of_optimizers())
         if list(map(id, optimized)) != list(map(id, self._optimized)):
             self._optimized = optimized
             self._find_candidates()

@@ -31,6 +31,10 @@ def find_target(losses: Sequence[Tensor], module: nn.Module, run: Run) -> Target
         all(leaf.numel() == 1 for leaf in leaves) or not any(loss.any() for loss in losses)
     ):
         return Target.NOTHING
-    if not leaves.isdisjoint(run.list_optimized_with(module)):
+    if not leaves.isdisjoint(run.list_params_of_model_optimizers(module)):
         return Target.SAME_OPTIMIZER
-    return Target.UNPREPARED if leaves.isdisjoint(run.list_prepared()) else Target.PREPARED
+    return (
+        Target.UNPREPARED
+        if leaves.isdisjoint(run.list_params_of_optimizers_and_models())
+        else Target.PREPARED
+    )
