@@ -167,7 +167,7 @@ class CommonModel:
         if self._is_inside_averaged:
             self._average_parameters()  # this averages the models that averaged() does not cover
             return
-        is_swapped_in = self._handler.try_swap_in_common_model(may_be_last)
+        is_swapped_in = self._handler.try_swap_in_shared_model(may_be_last)
         self._remove_forward_hook()
         if is_swapped_in:
             self._is_swap_periodic = not may_be_last

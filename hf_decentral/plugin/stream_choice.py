@@ -71,7 +71,7 @@ def copy_initial_weights(handle: Gossip, link: float | None) -> SharedModel | No
 
     Returns None if the workers' weights differ, a host lacks the memory, or the ``link`` is fast.
     """
-    params = handle.wait_and_get_buckets().list_untied_params()
+    params = handle.wait_and_get_buckets().list_deduplicated_params()
     fits = has_free_host_memory(torch.float32.itemsize * sum(to_local(p).numel() for p in params))
     if any(gather_from_all_processes(handle.transport, not fits or (link or 0) >= _FAST_LINK)):
         return None

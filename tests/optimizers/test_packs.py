@@ -222,7 +222,9 @@ def gossip_with_habits(rank):
         packed.append(job.count_packed())
         handle = gossip(job.optimizer)
         if name != "streamed":
-            results += [bucket.x.clone() for bucket in handle.wait_and_get_buckets()]  # with their padding
+            results += [
+                bucket.flat_weights.clone() for bucket in handle.wait_and_get_buckets()
+            ]  # with their padding
         handle.remove()
         return results
 

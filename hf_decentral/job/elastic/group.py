@@ -145,13 +145,13 @@ class _GroupWaiter:
     def wait(self, waits: Waits, round: int) -> None:
         self._group.wait_for_works([work for _, work in waits])
 
-    def wait_for_job(self, get_result: Job, other_workers: tuple[int, ...]) -> Any:
+    def wait_for_background_job(self, get_result: Job, other_workers: tuple[int, ...]) -> Any:
         began = time.monotonic()
         (result,) = self._wait_for_jobs([get_result])
         self.seconds += time.monotonic() - began
         return result
 
-    def time_stream_wait(self, wait: Callable[[], T]) -> T:
+    def time_cuda_stream_wait(self, wait: Callable[[], T]) -> T:
         return wait()
 
     def close(self) -> None:
@@ -312,7 +312,7 @@ class HostGroup:
     def check_connection(self, peer: int) -> None:
         """Raise GroupBrokenError if the connection to a peer is closed."""
         with _translate_gloo_errors():
-            self._get_link().probe(peer)
+            self._get_link().check_peer_connected(peer)
 
     def close(self) -> None:
         """Close the connections to the other hosts. The background threads then end by themselves."""

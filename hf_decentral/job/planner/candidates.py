@@ -132,12 +132,19 @@ def run_trial_exchange(averaging_name: str, dtype: torch.dtype = torch.float32) 
     x = torch.zeros(2, _MATRIX_SIDE, _MATRIX_SIDE, dtype=dtype)
     bucket = ParameterBuckets([x], 2, inf)[0]
     if method.prepare is not None:
-        method.prepare(bucket.x, topology.rounds(), bucket.layout, state)
+        method.prepare(bucket.flat_weights, topology.rounds(), bucket.layout, state)
     x.copy_(_WEIGHT_STD * torch.randn(x.shape, generator=torch.Generator().manual_seed(0)))
     before = float((x[0] - x[1]).double().norm())
     bucket.copy_from_params()
     bucket.apply_average(
-        BucketTransfer(method(bucket.x, topology(0), state), bucket.x, transport, 0, 0, method.background),
+        BucketTransfer(
+            method(bucket.flat_weights, topology(0), state),
+            bucket.flat_weights,
+            transport,
+            0,
+            0,
+            method.background,
+        ),
         state,
     )
     after = float((x[0] - x[1]).double().norm())

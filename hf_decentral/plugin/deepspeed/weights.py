@@ -53,13 +53,13 @@ class MasterSlices(WeightSlices):
         """Return all parameters that ZeRO trains."""
         return list(self._rows)
 
-    def describe(self, slices: list[Tensor], get_name: Describe) -> SettingRows:
+    def describe_exchanged_params(self, slices: list[Tensor], get_name: Describe) -> SettingRows:
         """Return the full shapes of the parameters, since a node's processes hold different slices."""
         return tuple(
             (f"the shape of {get_name(p)}", f"{list(get_full_shape(p))} of {p.dtype}") for p in self._rows
         )
 
-    def has_hidden_differences(self, transport: Transport) -> bool:
+    def do_master_weights_differ(self, transport: Transport) -> bool:
         """Return whether the nodes' master weights differ. Collective."""
         local = [compute_tensor_checksum(master) for _, master in self._partition.list_masters()]
         return any(transport.gather_in_shard_group(any(other != local for other in transport.gather(local))))
@@ -107,7 +107,7 @@ class MasterSlices(WeightSlices):
             self._model_checksums = self._compute_model_checksums()
 
     @contextmanager
-    def restore_on_exit(self) -> Iterator[None]:
+    def restore_model_on_exit(self) -> Iterator[None]:
         """Return a context that gives the model its present weights back, without communicating."""
         self.refresh()
         restore_model = self._partition.back_up_model()

@@ -18,7 +18,7 @@ from hf_decentral.sync.gossip.hooks import install_hooks
 from hf_decentral.sync.gossip.machines import MachineGroups
 from hf_decentral.sync.gossip.plan import GossipPlan, Order, assign_averaging_rules, make_gossip_plan
 from hf_decentral.sync.gossip.registry import HANDLE, find_gossip_handle, list_gossip_handles
-from hf_decentral.sync.gossip.slices import find_slices
+from hf_decentral.sync.gossip.slices import find_attached_weight_slices
 from hf_decentral.sync.replicas.checks import check_parameters, check_sharded_model
 from hf_decentral.sync.replicas.handshake import SettingRows, build_and_check_ranks_agree
 from hf_decentral.sync.replicas.initial_weights import get_named_tensors, synchronize_over_transport
@@ -277,7 +277,7 @@ def _create_gossip_handle(
 
     stacked_workers = len(transport.local) if len(transport.local) > 1 else 0
     check_parameters(get_params(optimizer), stacked_workers, describe_parameter, transport.shard_group)
-    if find_slices(optimizer) is None:
+    if find_attached_weight_slices(optimizer) is None:
         check_sharded_model(model, get_params(optimizer), transport.shard_group)
     plan.check_optimizer(optimizer)
     return Gossip(optimizer, describe_parameter, transport, plan)
@@ -287,7 +287,9 @@ def _list_settings_to_compare(handle: Gossip, model: nn.Module | None) -> Settin
     """Return the settings and the tensors' shapes that must be equal on all workers."""
     settings = list(handle.plan.settings_all_workers_must_share)
     settings.append(("the optimizer", repr(type(handle.optimizer).__name__)))
-    settings += handle.slices.describe(handle.list_trainable_slices(), handle.describe_parameter)
+    settings += handle.slices.describe_exchanged_params(
+        handle.list_trainable_slices(), handle.describe_parameter
+    )
     for name, tensor in _find_frozen_params_and_buffers(handle, model).items():
         settings.append((f"the shape of {name!r}", f"{list(tensor.shape)} of {tensor.dtype}"))
     return tuple(settings)

@@ -89,10 +89,12 @@ class BucketTransfer:
                 self._pending = self._start_send(cast("Send", next(self._exchange)))
             elif isinstance(self._transport, ProcessTransport):
                 self._wait_for_background = self._transport.run_in_background(
-                    self._run_background_sends, like=self._x
+                    self._send_until_main_thread_is_needed, like=self._x
                 )
             else:
-                self._wait_for_background = self._transport.run_in_background(self._run_background_sends)
+                self._wait_for_background = self._transport.run_in_background(
+                    self._send_until_main_thread_is_needed
+                )
 
     def wait(self) -> None:
         """Wait until the bucket's messages are sent and received, without writing the average yet."""
@@ -128,7 +130,7 @@ class BucketTransfer:
         with record_function("hf_decentral: begin"):
             return self._transport.start(request, self.step, self._bucket_index)
 
-    def _run_background_sends(self) -> None:
+    def _send_until_main_thread_is_needed(self) -> None:
         """Send the messages that the averaging method's generator requests, until it yields
         ``ResumeOnMainThread``. The code after that marker may write to the bucket, so it runs later, in the
         training thread.
@@ -156,7 +158,7 @@ class Bucket:
     Attributes:
         replica_count: the number of this worker's processes that hold identical values of the bucket.
         rule: the index of the per-parameter averaging rule that applies; 0 is the default method.
-        layout: each parameter's offset in a row of ``x``, and its shape without the worker axis.
+        layout: each parameter's offset in a row of ``flat_weights``, and its shape without the worker axis.
         transfer: the exchange in flight, or None.
     """
 
@@ -165,7 +167,7 @@ class Bucket:
         self.replica_count = count_ranks_holding_same_shard(tied_groups[0][0], shard_count)
         self.rule = get_tensor_averaging_rule_index(tied_groups[0][0])
         self._stacked_workers = stacked_workers
-        params = self._params
+        params = self._local_params
         self.dtype = params[0].dtype
         self.device = params[0].device
 
@@ -191,26 +193,26 @@ class Bucket:
             local is not tied[0] for local, tied in zip(params, tied_groups, strict=True)
         )
 
-        # split_average() caches its results for one receive buffer, by how the round weighs that buffer.
+        # Rounds repeat, so the deferred averages are cached for one receive buffer, by mixing weight.
         self._cached_buffer_key: object = None
         self._cached_averages: dict[tuple[float, bool, bool], Averages] = {}
 
     @cached_property
-    def x(self) -> Tensor:
+    def flat_weights(self) -> Tensor:
         """The flat copy, ``[local workers, elements]``. It must not be written while it is in flight.
 
         It is allocated on first use, since streamed gossip needs none.
         """
         with torch.inference_mode(False):  # Training reuses this buffer, so it must be no inference tensor.
-            return self._allocate_flat()
+            return self._allocate_flat_zeros()
 
     @cached_property
-    def views(self) -> list[Tensor]:
-        """Each parameter's slice of ``x``."""
+    def flat_weight_views(self) -> list[Tensor]:
+        """Each parameter's slice of :attr:`flat_weights`."""
         with torch.inference_mode(False):
-            return [view for _, view in self.iterate_param_views(self.x)]
+            return [view for _, view in self.iterate_param_views(self.flat_weights)]
 
-    def split_average(self, total: UnscaledSum, fills_received: bool) -> Averages:
+    def split_sum_into_deferred_averages(self, total: UnscaledSum, fills_received: bool) -> Averages:
         """Return each parameter's part of a finished exchange. Rounds repeat, so the result is cached."""
         # The cached views keep their memory alive, so no other buffer can have the same address.
         buffer_key = (total.received.data_ptr(), total.received.dtype)
@@ -223,7 +225,7 @@ class Bucket:
         if averages is None:
             averages = {}
             received_views = self.iterate_param_views(total.received)
-            for ([p], received), sent in zip(received_views, self.views, strict=True):
+            for ([p], received), sent in zip(received_views, self.flat_weight_views, strict=True):
                 averages[id(p)] = DeferredAverage(
                     p, sent, received, total.weight, total.adds_payload, fills_received
                 )
@@ -236,7 +238,7 @@ class Bucket:
             }
         return averages
 
-    def _allocate_flat(self) -> Tensor:
+    def _allocate_flat_zeros(self) -> Tensor:
         return torch.zeros(self._shape, dtype=self.dtype, device=self.device)
 
     @property
@@ -245,7 +247,7 @@ class Bucket:
         return None if self.transfer is None else self.transfer.step
 
     @property
-    def _params(self) -> list[Tensor]:
+    def _local_params(self) -> list[Tensor]:
         """The local shards of the parameters, with tied ones listed once."""
         return [to_local(tied[0]) for tied in self.tied_groups]
 
@@ -262,23 +264,25 @@ class Bucket:
     @torch.no_grad()
     def copy_from_params(self) -> None:
         """Copy the current parameters into the bucket's flat send buffer."""
-        torch._foreach_copy_(self.views, self._params)
+        torch._foreach_copy_(self.flat_weight_views, self._local_params)
 
     @torch.no_grad()
     def flatten_params(self) -> Tensor:
         """Return a new flat copy of the current parameters, ``[local workers, elements]``."""
-        x = self._allocate_flat()
-        torch._foreach_copy_([view for _, view in self.iterate_param_views(x)], self._params)
+        x = self._allocate_flat_zeros()
+        torch._foreach_copy_([view for _, view in self.iterate_param_views(x)], self._local_params)
         return x
 
     @torch.no_grad()
     def copy_to_params(self, x: Tensor) -> None:
         """Overwrite the parameters with the values of a flat tensor, ``[local workers, elements]``."""
-        torch._foreach_copy_(self._params, [view for _, view in self.iterate_param_views(x)])
+        torch._foreach_copy_(self._local_params, [view for _, view in self.iterate_param_views(x)])
 
     def params_changed_since_send(self) -> bool:
         """Return whether the parameters have changed since they were sent."""
-        return not all(torch.equal(p, view) for p, view in zip(self._params, self.views, strict=True))
+        return not all(
+            torch.equal(p, view) for p, view in zip(self._local_params, self.flat_weight_views, strict=True)
+        )
 
     def apply_average(
         self, transfer: BucketTransfer, state: State, update_params_fn: MergeAverage | None = None
@@ -309,15 +313,15 @@ class Bucket:
         """Add the change that averaging made to the sent copy to each parameter: ``p = (p - sent) +
         average``. A parameter that is unchanged since sending becomes exactly the average.
         """
-        params = self._params
-        pairs = list(zip(params, self.views, strict=True)) if self._has_infinities else []
+        params = self._local_params
+        pairs = list(zip(params, self.flat_weight_views, strict=True)) if self._has_infinities else []
         unchanged = [p == view for p, view in pairs]
         with defer_interrupt():
-            torch._foreach_sub_(params, self.views)
+            torch._foreach_sub_(params, self.flat_weight_views)
             try:
                 transfer.result()
             finally:  # If the round has failed, this adds back what was sent.
-                torch._foreach_add_(params, self.views)
+                torch._foreach_add_(params, self.flat_weight_views)
                 # A parameter may be infinite, as in an attention mask. The subtraction has made that NaN.
                 for (p, view), is_unchanged in zip(pairs, unchanged, strict=True):
                     p.copy_(torch.where(is_unchanged, view, p))
@@ -342,7 +346,7 @@ class ParameterBuckets(list[Bucket]):
         bucket_contents = split_into_buckets(params, max(1, stacked_workers), megabytes, shard_count)
         super().__init__(Bucket(tied_groups, stacked_workers, shard_count) for tied_groups in bucket_contents)
 
-    def list_untied_params(self) -> list[Tensor]:
+    def list_deduplicated_params(self) -> list[Tensor]:
         """Return the parameters, with one for each group of tied ones."""
         return [tied[0] for bucket in self for tied in bucket.tied_groups]
 

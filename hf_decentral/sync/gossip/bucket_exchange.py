@@ -105,7 +105,7 @@ class BucketExchange(WeightExchange):
         adapt-then-combine), and let the averaging method correct the gradients.
         """
         self._mean_cache = None
-        self._resume_after_load()
+        self._resend_and_restart_after_load()
         are_gradients_stale = self._plan.order is Order.AWC and self._phase is not _RoundPhase.APPLIED
         if self._plan.order is not Order.ATC:
             self._begin_and_apply_round()
@@ -115,7 +115,7 @@ class BucketExchange(WeightExchange):
                 self._plan.method, buckets, self._states.states, are_gradients_stale, self._transport
             )
 
-    def run_round(self) -> None:
+    def begin_and_apply_round_if_due(self) -> None:
         """Average the current parameters with the neighbours', unless that is already done."""
         if self._phase is not _RoundPhase.APPLIED:
             self._begin_and_apply_round()
@@ -126,7 +126,7 @@ class BucketExchange(WeightExchange):
             if self._phase is _RoundPhase.NOT_STARTED:
                 self._gossip.rebuild_buckets_if_stale()
                 self.begin_round(self._gossip.step)
-            self.apply_round()
+            self.apply_round_in_flight()
 
     def after_step(self) -> None:
         """Start sending the updated parameters to the neighbours; in the adapt-then-combine order, also wait
@@ -136,20 +136,20 @@ class BucketExchange(WeightExchange):
             # Apply a delayed round first, since the next may begin in this step.
             if self._extra_delay:
                 self._phase = _RoundPhase.IN_FLIGHT
-                self.apply_round()
+                self.apply_round_in_flight()
             self.begin_round(self._gossip.step)
-            self.apply_round()
+            self.apply_round_in_flight()
             self._gossip.step += 1
             self._phase = _RoundPhase.NOT_STARTED
         else:
             self.begin_round(self._gossip.step + 1)
 
-    def peek_round(self) -> Round:
+    def get_current_round(self) -> Round:
         """Return the current step's round, without advancing an adaptive schedule."""
         step = self._gossip.step
         return self._plan.topology(step) if self._schedule is None else self._schedule.peek_round(step)
 
-    def apply_round(self) -> None:
+    def apply_round_in_flight(self) -> None:
         """Average the parameters with those received from the neighbours, each bucket as soon as it has
         arrived. A delayed exchange is applied only once its step is reached.
 
@@ -169,7 +169,7 @@ class BucketExchange(WeightExchange):
                 for index, bucket in enumerate(buckets):
                     rate = self._learning_rates.get_learning_rate(bucket, index, gossip.step)
                     states[index].local.rate = rate
-            gossip.reshard()
+            gossip.reshard_and_refresh_slices()
 
             due_buckets = []
             for bucket in buckets:
@@ -178,7 +178,7 @@ class BucketExchange(WeightExchange):
                     due_buckets.append(bucket)
             self._start_postponed_transfers_and_wait(due_buckets)
 
-            with gossip.handle_peer_lost():
+            with gossip.record_peer_lost_or_abandon():
                 for bucket, state in zip(buckets, states, strict=True):
                     if bucket not in due_buckets:
                         continue
@@ -197,14 +197,14 @@ class BucketExchange(WeightExchange):
         if buckets is None:
             buckets = gossip.rebuild_buckets_if_stale()
 
-        with gossip.handle_peer_lost():
+        with gossip.record_peer_lost_or_abandon():
             if self._plan.method.informed and gossip.loss is not None:
                 gossip.loss = consensus.average_within_sharded_worker(gossip.loss, self._transport)
             if gossip.gave_up is None:
                 for index, bucket in enumerate(buckets):
                     self._send_bucket(bucket, index, step)
             if self._schedule is not None:
-                flat_params = [bucket.x for bucket in buckets]
+                flat_params = [bucket.flat_weights for bucket in buckets]
                 replica_counts = [bucket.replica_count for bucket in buckets]
                 self._schedule.start_distance_estimate(flat_params, step, replica_counts)
 
@@ -220,13 +220,13 @@ class BucketExchange(WeightExchange):
         rounds = self._repeating_rounds.get(rule)
         if rounds:
             return rounds[step % len(rounds)]
-        return self._plan.get_plan_for_parameter_override(rule).topology(step)
+        return self._plan.get_plan_for_averaging_rule(rule).topology(step)
 
     def _send_bucket(self, bucket: Bucket, index: int, step: int) -> None:
         """Start sending a parameter bucket to the neighbours, unless its exchange from an earlier step is
         still in flight.
         """
-        plan = self._plan.get_plan_for_parameter_override(bucket.rule)
+        plan = self._plan.get_plan_for_averaging_rule(bucket.rule)
         round = self._get_gossip_round(bucket.rule, step)
         if bucket.transfer is not None:
             if not round.is_idle:  # make_gossip_plan() cannot foresee this for a topology without a period.
@@ -239,7 +239,7 @@ class BucketExchange(WeightExchange):
         if saved is not None:  # The exchange that was in flight at the checkpoint starts again.
             step = int(saved["begun"])
             round = self._get_gossip_round(bucket.rule, step)
-            bucket.x.copy_(saved["sent"])
+            bucket.flat_weights.copy_(saved["sent"])
         elif round.is_idle and plan.method.delays:  # Such a method does nothing in an idle round.
             if self._schedule is not None:
                 bucket.copy_from_params()  # The schedule estimates the workers' distance from this copy.
@@ -254,18 +254,18 @@ class BucketExchange(WeightExchange):
         if deferral is not None and is_filled:
             exchange = deferral.exchange_filled_buffer(bucket, round)
         else:
-            exchange = plan.method(bucket.x, round, state)
+            exchange = plan.method(bucket.flat_weights, round, state)
 
         # After a stop signal the round may never be used, and the resumed run sends it again.
         is_stopping = stopping.probe is not None and stopping.probe()
         is_postponed = self._can_postpone_or_drop and (is_stopping or self._gossip.postponed is not None)
         bucket.transfer = BucketTransfer(
-            exchange, bucket.x, self._transport, step, index, plan.method.background, is_postponed
+            exchange, bucket.flat_weights, self._transport, step, index, plan.method.background, is_postponed
         )
         if is_postponed and self._gossip.postponed is not None:
             self._gossip.postponed.append(bucket.transfer)
         if plan.method.scales:  # Such a method has changed the copy as the round began.
-            bucket.copy_to_params(bucket.x)
+            bucket.copy_to_params(bucket.flat_weights)
 
     # ---- messages in flight ----
 
@@ -277,7 +277,7 @@ class BucketExchange(WeightExchange):
     def wait(self) -> None:
         """Wait for all buckets in flight, and for the messages of an adaptive schedule."""
         self._start_postponed_transfers_and_wait(self._gossip.buckets or ())
-        with self._gossip.handle_peer_lost():
+        with self._gossip.record_peer_lost_or_abandon():
             for transfer in self.transfers.values():
                 transfer.wait()
             if self._schedule is not None:
@@ -296,17 +296,18 @@ class BucketExchange(WeightExchange):
             for transfer in transfers:
                 transfer.wait()
 
-        with self._gossip.handle_peer_lost():
-            if stopping.probe is not None and transfers and self.can_abandon:
+        with self._gossip.record_peer_lost_or_abandon():
+            if stopping.probe is not None and transfers and self.can_abandon_transfers:
                 self.waiting_since = time.monotonic()
                 try:
                     # Another thread does the waiting, since nothing can wake a thread that waits inside gloo.
-                    join = cast(ProcessTransport, self._transport).run_in_background(wait, due_buckets[0].x)
+                    transport = cast(ProcessTransport, self._transport)
+                    join = transport.run_in_background(wait, due_buckets[0].flat_weights)
                     join()
                 finally:
                     self.waiting_since = None
 
-    def discard(self) -> None:
+    def discard_unapplied_messages(self) -> None:
         """Forget the round in flight, so that the next step begins it again."""
         for bucket in self._gossip.buckets or ():
             bucket.transfer = None
@@ -315,23 +316,25 @@ class BucketExchange(WeightExchange):
             self._phase = _RoundPhase.NOT_STARTED
 
     @property
-    def can_abandon(self) -> bool:
+    def can_abandon_transfers(self) -> bool:
         """Whether a round can be given up. Never on a GPU, where the kernels that use it are queued."""
         on_cpu = all(bucket.device.type == "cpu" for bucket in self._gossip.buckets or ())
         return on_cpu and self._can_postpone_or_drop and isinstance(self._transport, ProcessTransport)
 
     # ---- the mean of all workers ----
 
-    def _compute_means(self, buckets: ParameterBuckets) -> dict[Bucket, Tensor]:
+    def _compute_bucket_means_over_workers(self, buckets: ParameterBuckets) -> dict[Bucket, Tensor]:
         self._mean_cache = self._mean_cache or MeanCache(self._transport)
         return self._mean_cache.compute_means(buckets)
 
     @contextmanager
-    def swap_in_common_model(self) -> Iterator[None]:
+    def swap_in_averaged_weights(self) -> Iterator[None]:
         """Return a context in which the parameters hold the workers' mean."""
-        self._gossip.reshard()
-        with self._gossip.slices.restore_on_exit(), ExitStack() as stack:
-            for bucket, mean in self._compute_means(self._gossip.wait_and_get_buckets()).items():
+        self._gossip.reshard_and_refresh_slices()
+        with self._gossip.slices.restore_model_on_exit(), ExitStack() as stack:
+            for bucket, mean in self._compute_bucket_means_over_workers(
+                self._gossip.wait_and_get_buckets()
+            ).items():
                 stack.callback(bucket.copy_to_params, bucket.flatten_params())
                 bucket.copy_to_params(mean.to(bucket.device))
             self._gossip.slices.copy_to_model()
@@ -339,17 +342,17 @@ class BucketExchange(WeightExchange):
 
     def end_training(self) -> None:
         """Give every worker the mean, and restart the averaging method from it."""
-        self._gossip.reshard()
+        self._gossip.reshard_and_refresh_slices()
         # The mean is taken before the pending round, so that it is bitwise the one that an evaluation saw.
         means = {}
         if rounds_keep_mean(self._plan):
-            means = self._compute_means(self._gossip.wait_and_get_buckets())
-        self.apply_round()
+            means = self._compute_bucket_means_over_workers(self._gossip.wait_and_get_buckets())
+        self.apply_round_in_flight()
         self._gossip.discard_exchange()
 
         buckets = self._gossip.rebuild_buckets_if_stale()
         if list(means) != list(buckets):
-            means = self._compute_means(buckets)
+            means = self._compute_bucket_means_over_workers(buckets)
         for bucket, mean in means.items():
             bucket.copy_to_params(mean.to(bucket.device))
 
@@ -365,7 +368,7 @@ class BucketExchange(WeightExchange):
             return self._gossip.buckets
         return self._gossip.rebuild_buckets_if_stale()
 
-    def adopt_buckets(self, buckets: ParameterBuckets, replaces_others: bool) -> None:
+    def fit_state_to_new_buckets(self, buckets: ParameterBuckets, replaces_others: bool) -> None:
         """Create the averaging method's state for new buckets, or check a loaded one."""
         states = self._states
         if (replaces_others and not states.stateless) or states.is_missing_from_checkpoint:
@@ -391,7 +394,7 @@ class BucketExchange(WeightExchange):
         if self._phase is _RoundPhase.IN_FLIGHT:
             self._gossip.discard_exchange()
 
-    def _resume_after_load(self) -> None:
+    def _resend_and_restart_after_load(self) -> None:
         """Resume gossip after a checkpoint or weights were loaded: resend the exchanges that were pending at
         the save, and restart the averaging method for buckets whose weights were replaced.
         """
@@ -401,7 +404,7 @@ class BucketExchange(WeightExchange):
             return
 
         method = self._plan.method
-        with self._gossip.handle_peer_lost():
+        with self._gossip.record_peer_lost_or_abandon():
             for index, bucket in enumerate(self._gossip.rebuild_buckets_if_stale()):
                 if index in self._buckets_to_resend and self._plan.order is Order.ATC:
                     self._send_bucket(bucket, index, self._gossip.step)
@@ -431,7 +434,7 @@ class BucketExchange(WeightExchange):
                 begun = bucket.pending_exchange_step
                 # What was sent is saved only if it may differ from the parameters, which are saved anyway.
                 if begun is not None and (self._extra_delay or bucket.params_changed_since_send()):
-                    in_flight[index] = {"begun": begun, "sent": bucket.x}
+                    in_flight[index] = {"begun": begun, "sent": bucket.flat_weights}
 
         schedule = {} if self._schedule is None else self._schedule.state_dict(gossip.step, is_applied)
         state: dict[str, Any] = {

@@ -256,7 +256,7 @@ def averaged(model: nn.Module) -> Iterator[nn.Module]:
     with ExitStack() as stack:
         stack.callback(reshard_fsdp_modules, fsdp_modules)
         for handle in model_handles:
-            stack.enter_context(handle.swap_in_mean())
+            stack.enter_context(handle.swap_in_averaged_weights())
 
         if all_handles:
             # A model that no optimizer trains uses the newest handle's transport. An older handle may be

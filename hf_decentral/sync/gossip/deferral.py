@@ -64,7 +64,7 @@ class AverageDeferral:
         # The next round is usually an All-Reduce too. If the step fills that round's buffer, the transport
         # need not copy the weights into it.
         fills_received = total.is_summed_in_place and total.received.dtype == bucket.dtype
-        self._averages.update(bucket.split_average(total, fills_received))
+        self._averages.update(bucket.split_sum_into_deferred_averages(total, fills_received))
         bucket.transfer = None
         self._copied_to[bucket] = total.received if fills_received else None
         return True
@@ -80,5 +80,7 @@ class AverageDeferral:
 
     def exchange_filled_buffer(self, bucket: Bucket, round: Round) -> Exchange:
         """Run the plain exchange of a bucket whose send buffer the optimizer's step has already filled."""
-        average: Tensor = yield Send(round, bucket.x, into=bucket.x, copied_to=self._copied_to[bucket])
+        average: Tensor = yield Send(
+            round, bucket.flat_weights, into=bucket.flat_weights, copied_to=self._copied_to[bucket]
+        )
         return average

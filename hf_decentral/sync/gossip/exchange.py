@@ -27,7 +27,7 @@ class WeightExchange(ABC):
     A method without a body is an event that an exchange may ignore.
 
     Attributes:
-        holds_common_model: whether each worker has the common model, so that swapping it in sends no weights.
+        has_shared_model: whether each worker has the common model, so that swapping it in sends no weights.
         waits_before_step: whether :meth:`wait_until_step_can_run` leaves a step nothing to wait for.
         writes_before_update: whether :meth:`before_step` usually changes the weights.
         writes_after_update: whether a step may change them in another way than by that and the optimizer.
@@ -37,7 +37,7 @@ class WeightExchange(ABC):
         rewrites: how often a lagging common model has made the exchange write weights between two steps.
     """
 
-    holds_common_model = False
+    has_shared_model = False
     waits_before_step = False
     writes_before_update = False
     writes_after_update = True
@@ -57,16 +57,16 @@ class WeightExchange(ABC):
         """Count the step, and start sending the updated parameters."""
 
     @abstractmethod
-    def peek_round(self) -> Round:
+    def get_current_round(self) -> Round:
         """Return who averages with whom in the current step."""
 
     def begin_round(self, step: int) -> None:
         """Start sending the parameters to this worker's neighbours of ``step``, without waiting."""
 
-    def apply_round(self) -> None:
+    def apply_round_in_flight(self) -> None:
         """Average the parameters with the round in flight now, instead of in the next step."""
 
-    def run_round(self) -> None:
+    def begin_and_apply_round_if_due(self) -> None:
         """Begin and apply the current step's round, as far as that is not done yet."""
 
     # ---- messages in flight ----
@@ -89,11 +89,11 @@ class WeightExchange(ABC):
         return 0.0
 
     @abstractmethod
-    def discard(self) -> None:
+    def discard_unapplied_messages(self) -> None:
         """Forget the messages that have not been applied."""
 
     @property
-    def can_abandon(self) -> bool:
+    def can_abandon_transfers(self) -> bool:
         """Whether one worker may give up its transfers after a stop signal, without corrupting weights."""
         return False
 
@@ -105,7 +105,7 @@ class WeightExchange(ABC):
         return 0
 
     @abstractmethod
-    def swap_in_common_model(self) -> AbstractContextManager[None]:
+    def swap_in_averaged_weights(self) -> AbstractContextManager[None]:
         """Return a context in which the parameters hold the common model. Training is not affected."""
 
     def catch_up(self) -> None:
@@ -151,7 +151,7 @@ class WeightExchange(ABC):
         """Return the buckets that group the exchanged parameters. Collective if those have changed."""
 
     @abstractmethod
-    def adopt_buckets(self, buckets: ParameterBuckets, replaces_others: bool) -> None:
+    def fit_state_to_new_buckets(self, buckets: ParameterBuckets, replaces_others: bool) -> None:
         """Fit this exchange's state to new buckets. Collective."""
 
     def before_weights_load(self) -> None:

@@ -44,8 +44,8 @@ class Gossip(GossipStep):
         self._remove_hooks: Callable[[], None] = lambda: None
         # The handler sets this callback, in which a worker that has skipped steps catches up with the others.
         self.before_collective: Callable[[], None] = lambda: None
-        self._is_saving_alone = False
-        self.exchange = _create_exchange(self)
+        self._is_in_rescue_save = False
+        self.exchange = _create_weight_exchange(self)
         registry.register_gossip_handle(self)
 
     def set_plan(self, plan: GossipPlan) -> None:
@@ -53,7 +53,7 @@ class Gossip(GossipStep):
         communicating. During training call ``switch_topology``, which also synchronizes the workers.
         """
         self.plan = plan
-        self.exchange = _create_exchange(self, self.exchange)
+        self.exchange = _create_weight_exchange(self, self.exchange)
 
     def bind_model(self, model: nn.Module | None, remove_hooks: Callable[[], None]) -> None:
         """Store the model that the optimizer trains, and the function that :meth:`remove` calls to unregister
@@ -67,17 +67,17 @@ class Gossip(GossipStep):
         """Wait for the pending exchange with the neighbours and apply it to the parameters now, instead of in
         the next optimizer step.
         """
-        self.exchange.apply_round()
+        self.exchange.apply_round_in_flight()
         self.slices.copy_to_model()
 
-    def take_empty_turn(self) -> None:
+    def exchange_without_update(self) -> None:
         """Run a step's hooks, and so its exchange, without an update. The gradients stay as they are."""
         params = get_params(self.optimizer)
         gradients = [p.grad for p in params]
         drop_gradients(self.optimizer)
         with (
             torch.inference_mode(False),
-            temporarily_set_attributes(self, is_turn_empty=True),
+            temporarily_set_attributes(self, is_step_without_update=True),
             # A GradScaler may have set these two attributes for the real step that follows.
             temporarily_set_attributes(self.optimizer, found_inf=None, grad_scale=None),
             # A forward pass may have saved the weights, and its backward pass would refuse a new version.
@@ -157,12 +157,12 @@ class Gossip(GossipStep):
             self.exchange.catch_up()
 
     @contextmanager
-    def swap_in_mean(self) -> Iterator[None]:
+    def swap_in_averaged_weights(self) -> Iterator[None]:
         """Return a context in which the exchanged parameters hold the workers' mean or, under streamed
         gossip, the shared model. Collective.
         """
         self.before_collective()
-        with self.exchange.swap_in_common_model(), self.suspend():
+        with self.exchange.swap_in_averaged_weights(), self.suspend():
             yield
 
     @contextmanager
@@ -192,7 +192,7 @@ class Gossip(GossipStep):
     @property
     def current_round(self) -> Round:
         """The gossip round of the current step: who averages with whom, and with which mixing weights."""
-        return self.exchange.peek_round()
+        return self.exchange.get_current_round()
 
     @property
     def sent_bytes(self) -> float:
@@ -256,24 +256,25 @@ class Gossip(GossipStep):
             yield
             return
         # Closing the stack hides an error from the exchange, which then swaps the common model in again.
-        with self.slices.restore_on_exit(), closing(ExitStack()) as stack:
+        with self.slices.restore_model_on_exit(), closing(ExitStack()) as stack:
             stack.enter_context(self.exchange.use_local_weights())
             self.slices.copy_to_model()
             yield
 
     @contextmanager
-    def save_alone(self) -> Iterator[None]:
+    def use_local_weights_for_rescue_save(self) -> Iterator[None]:
         """Return a context for saving this worker's replica after a failure, for all workers to resume from.
 
-        The model gets its local weights back, even if another thread still waits inside :meth:`swap_in_mean`.
-        :meth:`state_dict` leaves out the shared model and the fragments in flight.
+        The model gets its local weights back, even if another thread still waits inside
+        :meth:`swap_in_averaged_weights`. :meth:`state_dict` leaves out the shared model and the fragments in
+        flight.
         """
         self.exchange.restore_local_weights()
-        self._is_saving_alone = True
+        self._is_in_rescue_save = True
         try:
             yield
         finally:
-            self._is_saving_alone = False
+            self._is_in_rescue_save = False
 
     def before_weights_load(self) -> None:
         """Tell the exchange that ``model.load_state_dict`` is about to replace the weights."""
@@ -295,7 +296,7 @@ class Gossip(GossipStep):
             "bucket_mb": self.plan.bucket_mb,
             "delay": self.plan.delay,
             **self.slices.state_dict(),
-            **self.exchange.state_dict(is_for_all_workers=self.is_suspended or self._is_saving_alone),
+            **self.exchange.state_dict(is_for_all_workers=self.is_suspended or self._is_in_rescue_save),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -305,12 +306,12 @@ class Gossip(GossipStep):
         Raises:
             MismatchError: it was saved with other settings.
         """
-        self.exchange.load_state_dict(self.slices.drop_mismatched_state(state))
+        self.exchange.load_state_dict(self.slices.drop_state_of_other_slices(state))
         self.step = int(state.get("step", 0))
         self.skipped = int(state.get("skipped", 0))
 
 
-def _create_exchange(gossip: GossipStep, previous: WeightExchange | None = None) -> WeightExchange:
+def _create_weight_exchange(gossip: GossipStep, previous: WeightExchange | None = None) -> WeightExchange:
     """Return the exchange that an optimizer's plan asks for, to take the place of a ``previous`` one."""
     schedule = gossip.plan.method.stream
     return BucketExchange(gossip, previous) if schedule is None else Stream(gossip, schedule, previous)

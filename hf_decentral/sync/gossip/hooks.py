@@ -152,7 +152,7 @@ class GossipHooks:
 
         if self._gossip.deferral is not None:
             self._gossip.deferral.cancel()  # The last step raised, so its averages are outdated.
-        deferral = self._create_deferral()
+        deferral = self._create_deferral_if_supported()
         self._gossip.deferral = deferral
         collecting = nullcontext() if deferral is None else deferral.collect()
         with torch.no_grad(), collecting:
@@ -170,13 +170,13 @@ class GossipHooks:
             finally:
                 self._gossip.deferral = None  # The script may now write weights, which outdates the copies.
 
-    def _create_deferral(self) -> AverageDeferral | None:
+    def _create_deferral_if_supported(self) -> AverageDeferral | None:
         """Return a collector of the averages that this step's update applies, or None if it cannot."""
         gossip = self._gossip
         optimizer = self._optimizer
         if not is_averaging_optimizer(optimizer):
             return None
-        if gossip.is_turn_empty or not gossip.slices.updates_slices:
+        if gossip.is_step_without_update or not gossip.slices.updates_slices:
             return None
         if not plan_allows_deferral(gossip.plan) or self._has_custom_hooks_around_update():
             return None

@@ -22,7 +22,11 @@ def abort_slow_exchanges(seconds: float) -> None:
     """
     for handle in registry.list_gossip_handles():
         since = handle.exchange.waiting_since
-        if since is not None and time.monotonic() - since >= seconds and handle.exchange.can_abandon:
+        if (
+            since is not None
+            and time.monotonic() - since >= seconds
+            and handle.exchange.can_abandon_transfers
+        ):
             _interrupt_transport(handle)
 
 

@@ -67,7 +67,7 @@ class PerBucketAveragingStates:
             MismatchError: the loaded state belongs to other parameters or to another topology.
             SettingsError: the parameters are complex, and the method needs real ones.
         """
-        plans = [self._plan.get_plan_for_parameter_override(bucket.rule) for bucket in buckets]
+        plans = [self._plan.get_plan_for_averaging_rule(bucket.rule) for bucket in buckets]
         for plan, bucket in zip(plans, buckets, strict=True):
             if plan.method.needs_real_parameters and bucket.dtype.is_complex:
                 raise make_complex_parameters_error()
@@ -89,9 +89,7 @@ class PerBucketAveragingStates:
             for rule in {bucket.rule for bucket in buckets}:
                 pairs = zip(buckets, self.states, strict=True)
                 pairs_of_rule = [(bucket, state) for bucket, state in pairs if bucket.rule == rule]
-                _warn_if_compression_sends_more(
-                    self._plan.get_plan_for_parameter_override(rule), pairs_of_rule
-                )
+                _warn_if_compression_sends_more(self._plan.get_plan_for_averaging_rule(rule), pairs_of_rule)
 
     def _prepare_state(self, plan: GossipPlan, bucket: Bucket, state: State) -> None:
         """Let the averaging method fill a bucket's empty state, or check a loaded one."""
@@ -103,9 +101,11 @@ class PerBucketAveragingStates:
         loaded_keys = set(state)
         for name, item in list(state.items()):
             if isinstance(item, Tensor):
-                state[name] = _check_and_move_loaded_tensor(bucket.x, item)
+                state[name] = _check_and_move_loaded_tensor(bucket.flat_weights, item)
 
-        plan.method.prepare(bucket.x, plan.topology.list_repeating_rounds() or (), bucket.layout, state)
+        plan.method.prepare(
+            bucket.flat_weights, plan.topology.list_repeating_rounds() or (), bucket.layout, state
+        )
         # New entries need equal weights on all workers, which a resumed run does not have.
         if loaded_keys and set(state) != loaded_keys:
             raise checkpoint_mismatch_error("another topology", f"topology {plan.topology.name!r}")
@@ -118,11 +118,13 @@ class PerBucketAveragingStates:
         chosen = []
         nbytes = 0
         for plan, bucket, state in zip(plans, buckets, self.states, strict=True):
-            if plan.method.offloads and bucket.x.device.type == "cuda" and len(self._workers) == 1:
+            if plan.method.offloads and bucket.flat_weights.device.type == "cuda" and len(self._workers) == 1:
                 chosen.append(state)
                 # Each round has two vectors, which a checkpoint copies. Two more are scratch space.
                 vectors = 4 * count_stateful_rounds(plan) + 2
-                nbytes += vectors * bucket.x.numel() * get_state_dtype(bucket.x).itemsize
+                nbytes += (
+                    vectors * bucket.flat_weights.numel() * get_state_dtype(bucket.flat_weights).itemsize
+                )
         for state in chosen:
             state.is_offloaded = self._can_offload(nbytes)
 
@@ -171,11 +173,11 @@ def _check_memory_for_offloading(nbytes: int) -> bool:
 def _warn_if_compression_sends_more(plan: GossipPlan, buckets: Sequence[tuple[Bucket, State]]) -> None:
     """Warn if compressed gossip would send more bytes per round than uncompressed averaging."""
     count_message_bytes = plan.method.message
-    parameter_bytes = sum(bucket.x[0].nbytes for bucket, _ in buckets)
+    parameter_bytes = sum(bucket.flat_weights[0].nbytes for bucket, _ in buckets)
     active_rounds = plan.topology.list_active_rounds()
     if count_message_bytes is None or parameter_bytes < SMALL_BUCKET_BYTES or not active_rounds:
         return
-    message_bytes = sum(count_message_bytes(bucket.x, state) for bucket, state in buckets)
+    message_bytes = sum(count_message_bytes(bucket.flat_weights, state) for bucket, state in buckets)
     compressed = message_bytes * count_mean_model_copies_sent(plan.topology, active_rounds, compressed=True)
     plain = parameter_bytes * count_mean_model_copies_sent(plan.topology, active_rounds)
     if compressed > plain:

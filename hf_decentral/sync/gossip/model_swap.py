@@ -74,7 +74,7 @@ class ModelSwap:
         if model is not None:
             if any(self._transport.gather_in_shard_group(bool(edited))):
                 self._slices.copy_to_model()
-            self._slices.before_swap_in()
+            self._slices.before_shared_model_swap_in()
             self._local = LocalWeights(model, skipped=edited)
             self._local.swap_out()
 
@@ -106,7 +106,7 @@ class ModelSwap:
         """End an active :meth:`swap_in_until_step`. Weights that the script has written stay."""
         if self._local is None:
             return
-        self._gossip.reshard()
+        self._gossip.reshard_and_refresh_slices()
         self._local.restore()
         self._local.keep_script_writes()
         self._slices.restore_local_weights()
@@ -117,11 +117,11 @@ class ModelSwap:
         model = get_model()
         local = self._local if self.is_swapped_in else None
         if local is not None:
-            self._gossip.reshard()
+            self._gossip.reshard_and_refresh_slices()
             local.restore()
         yield
         if local is not None and get_model() is model:
-            self._gossip.reshard()
+            self._gossip.reshard_and_refresh_slices()
             local.swap_out()
 
     def state_dict(self, params: Sequence[Tensor]) -> SavedWeights:

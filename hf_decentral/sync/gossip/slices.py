@@ -28,7 +28,7 @@ class WeightSlices:
     Attributes:
         replica_transport: sends the model's other tensors, such as buffers; None if gossip's own can.
         updates_slices: whether the optimizer's step works on the slices, and not on full parameters.
-        restores_slices: whether :meth:`restore_on_exit` also puts the slices' values back.
+        restores_slices: whether :meth:`restore_model_on_exit` also puts the slices' values back.
         worker_shares: each worker's share of the processes; None if all have equally many.
     """
 
@@ -55,14 +55,14 @@ class WeightSlices:
         """Return the model's parameters that the worker's processes exchange, given this one's slices."""
         return slices
 
-    def describe(self, slices: list[Tensor], get_name: Describe) -> SettingRows:
+    def describe_exchanged_params(self, slices: list[Tensor], get_name: Describe) -> SettingRows:
         """Return a description of the exchanged parameters, which must be equal on all processes."""
         return describe_parameters(self.list_model_params(slices), get_name)
 
     def refresh(self) -> None:
         """Bring the slices up to date with the model's weights, before gossip reads or writes them."""
 
-    def has_hidden_differences(self, transport: Transport) -> bool:
+    def do_master_weights_differ(self, transport: Transport) -> bool:
         """Return whether the workers' slices differ, where comparing models could miss that. Collective.
 
         ZeRO's master weights, for example, may be more precise than the model's.
@@ -84,7 +84,7 @@ class WeightSlices:
         self.copy_to_model()
 
     @contextmanager
-    def restore_on_exit(self) -> Iterator[None]:
+    def restore_model_on_exit(self) -> Iterator[None]:
         """Return a context that undoes each :meth:`copy_to_model` inside it, once the slices are restored.
 
         It does not communicate, since the script's code inside it may raise on only some processes.
@@ -97,13 +97,13 @@ class WeightSlices:
     def before_step(self) -> None:
         """Prepare the slices for a step of gossip and the optimizer."""
 
-    def before_update(self, has_averaged: bool) -> None:
+    def before_optimizer_update(self, has_averaged: bool) -> None:
         """Prepare the optimizer's update, before which gossip may have averaged the slices."""
 
     def after_step(self, has_averaged: bool, unchanged: Container[Tensor] = ()) -> None:
         """Bring the model up to date after a step. Gossip may have averaged all but ``unchanged`` again."""
 
-    def before_swap_in(self) -> None:
+    def before_shared_model_swap_in(self) -> None:
         """Note that the slices are about to hold a common model, until :meth:`restore_local_weights`."""
 
     def restore_local_weights(self) -> None:
@@ -116,7 +116,7 @@ class WeightSlices:
         """Return entries for the gossip state that say to which slices it belongs."""
         return {}
 
-    def drop_mismatched_state(self, state: Mapping[str, Any]) -> Mapping[str, Any]:
+    def drop_state_of_other_slices(self, state: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return a saved gossip state, without the parts that belong to other slices than these."""
         return drop_averaging_state(state) if ROWS in state else state
 
@@ -136,6 +136,6 @@ def drop_averaging_state(state: Mapping[str, Any]) -> dict[str, Any]:
     return {**state, "states": None, "under_way": {}}
 
 
-def find_slices(optimizer: Optimizer) -> WeightSlices | None:
+def find_attached_weight_slices(optimizer: Optimizer) -> WeightSlices | None:
     """Return the slices that were attached to an optimizer, or None."""
     return vars(optimizer).get(_SLICES_ATTRIBUTE)

@@ -22,7 +22,7 @@ from hf_decentral.sync.gossip.bucket import BucketTransfer, ParameterBuckets
 from hf_decentral.sync.gossip.deferral import AverageDeferral
 from hf_decentral.sync.gossip.exchange import WeightExchange
 from hf_decentral.sync.gossip.plan import assign_averaging_rules
-from hf_decentral.sync.gossip.slices import WeightSlices, find_slices
+from hf_decentral.sync.gossip.slices import WeightSlices, find_attached_weight_slices
 from hf_decentral.sync.replicas.checks import Describe, check_parameters
 from hf_decentral.sync.replicas.handshake import (
     broadcast_from_first_worker,
@@ -62,7 +62,7 @@ class GossipStep:
         buckets: the exchanged parameters, as :meth:`rebuild_buckets_if_stale` last found them.
         postponed: the transfers that ``postpone_exchange`` holds back; None outside that context.
         is_suspended: whether the model is inside ``suspend()``.
-        is_turn_empty: whether the present step only exchanges, since the script has skipped its update.
+        is_step_without_update: whether this step only exchanges, since the script has skipped its update.
     """
 
     exchange: WeightExchange
@@ -72,7 +72,7 @@ class GossipStep:
         self.transport = transport
         self.describe_parameter = name
         self.plan = plan
-        self.slices = find_slices(optimizer) or WeightSlices()
+        self.slices = find_attached_weight_slices(optimizer) or WeightSlices()
         self.step = 0
         self.skipped = 0
         self.overflowed = False
@@ -84,7 +84,7 @@ class GossipStep:
         self.buckets: ParameterBuckets | None = None
         self.postponed: list[BucketTransfer] | None = None
         self.is_suspended = False
-        self.is_turn_empty = False
+        self.is_step_without_update = False
         self._is_superseded = False  # A newer optimizer may take over the parameters.
         # While the same tensors require gradients, a step skips the slower check of which are exchanged.
         self._last_trainable_slices: list[Tensor] | None = None
@@ -113,7 +113,7 @@ class GossipStep:
         if not self._has_nothing_to_average:
             self.slices.before_step()
             self.exchange.before_step()
-            self.slices.before_update(self.exchange.writes_before_update)
+            self.slices.before_optimizer_update(self.exchange.writes_before_update)
 
     def after_step(self) -> None:
         """Count the step, and let the exchange start sending the updated parameters."""
@@ -126,7 +126,7 @@ class GossipStep:
     def average_with_neighbours(self) -> None:
         """Average the current parameters with the neighbours', unless that is already done."""
         if not (self._has_nothing_to_average or self.is_suspended):
-            self.exchange.run_round()
+            self.exchange.begin_and_apply_round_if_due()
 
     # ---- messages in flight ----
 
@@ -138,7 +138,7 @@ class GossipStep:
         """Start sending what a stop signal or ``postpone_exchange`` has held back, without waiting."""
         if self.postponed:
             self.postponed.clear()
-        with self.handle_peer_lost():
+        with self.record_peer_lost_or_abandon():
             for transfer in self.exchange.transfers.values():
                 transfer.start_if_postponed()
 
@@ -167,7 +167,7 @@ class GossipStep:
         """
         if self.lost is None:
             self.wait_for_exchange()
-        self.exchange.discard()
+        self.exchange.discard_unapplied_messages()
 
     # ---- which parameters are exchanged ----
 
@@ -218,7 +218,7 @@ class GossipStep:
             partial(
                 check_parameters, params, stacked_workers, self.describe_parameter, transport.shard_group
             ),
-            lambda _: self.slices.describe(params, self.describe_parameter),
+            lambda _: self.slices.describe_exchanged_params(params, self.describe_parameter),
         )
 
         if old_buckets is not None:
@@ -233,12 +233,12 @@ class GossipStep:
             buckets = ParameterBuckets(
                 params, stacked_workers, self.plan.bucket_mb, len(transport.shard_group)
             )
-        self.exchange.adopt_buckets(buckets, replaces_others=old_buckets is not None)
+        self.exchange.fit_state_to_new_buckets(buckets, replaces_others=old_buckets is not None)
         if old_buckets is not None:
             self.slices.copy_to_model()
         return buckets
 
-    def reshard(self) -> None:
+    def reshard_and_refresh_slices(self) -> None:
         """Make the model's FSDP modules hold the shards that the optimizer trains, and refresh the slices."""
         reshard_fsdp_modules(self._fsdp_modules)
         self.slices.refresh()
@@ -248,7 +248,7 @@ class GossipStep:
         including new ones, and mark each with its rule.
         """
         if self.named is not None:
-            self.reshard()
+            self.reshard_and_refresh_slices()
             assign_averaging_rules(self.optimizer, self.named, self.plan.rules)
 
     def invalidate_parameter_cache(self) -> None:
@@ -292,7 +292,7 @@ class GossipStep:
             bucket.transfer = None
 
     @contextmanager
-    def handle_peer_lost(self) -> Iterator[None]:
+    def record_peer_lost_or_abandon(self) -> Iterator[None]:
         """Return a context that records a :class:`PeerLost`, so that later waits raise it at once. After a
         stop signal it abandons the exchanges instead of raising.
         """
@@ -301,7 +301,7 @@ class GossipStep:
         try:
             yield
         except PeerLost as error:
-            if not (stopping.is_stop_requested() and self.exchange.can_abandon):
+            if not (stopping.is_stop_requested() and self.exchange.can_abandon_transfers):
                 self.lost = error
                 raise
             self.abandon_exchanges()

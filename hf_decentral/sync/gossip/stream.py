@@ -52,7 +52,7 @@ class Stream(WeightExchange):
         model: the shared model; None before the first step, after a training, and on one machine.
     """
 
-    holds_common_model = True
+    has_shared_model = True
     waits_before_step = True
     can_swap_in_until_step = True
 
@@ -88,11 +88,11 @@ class Stream(WeightExchange):
         """
         if self.model is not None and not is_step:  # an evaluation may need the GPU's memory
             self.model.cache.write_back()
-        self._gossip.reshard()
-        with torch.inference_mode(False), torch.no_grad(), self._gossip.handle_peer_lost():
+        self._gossip.reshard_and_refresh_slices()
+        with torch.inference_mode(False), torch.no_grad(), self._gossip.record_peer_lost_or_abandon():
             if self._swap.awaits_step:
                 self._end_swap()
-            params = self.get_buckets().list_untied_params()
+            params = self.get_buckets().list_deduplicated_params()
             self._restore(params)
             yield params
 
@@ -123,10 +123,10 @@ class Stream(WeightExchange):
         gossip = self._gossip
         gossip.step += 1
         self._outer.after_update()
-        params = [] if gossip.buckets is None else gossip.buckets.list_untied_params()
+        params = [] if gossip.buckets is None else gossip.buckets.list_deduplicated_params()
         if len(self.machines) == gossip.workers:  # otherwise all are averaged inside the machine
             self.unchanged = frozenset(params).difference(self._in_flight.list_due_params(gossip.step))
-        with gossip.handle_peer_lost():
+        with gossip.record_peer_lost_or_abandon():
             self.machines.average_inside(params, self._transport, gossip.step)
             if self.model is not None:
                 self._take_turn(self.model, gossip.step)
@@ -144,7 +144,7 @@ class Stream(WeightExchange):
             payload = self._in_flight.encode(model, fragment, self._outer_lr)
             self._in_flight.send(model, fragment, payload, step, can_postpone=True)
 
-    def peek_round(self) -> Round:
+    def get_current_round(self) -> Round:
         """Return the current step's round, which under streamed gossip always includes all workers."""
         return self._gossip.plan.topology(self._gossip.step)
 
@@ -158,14 +158,14 @@ class Stream(WeightExchange):
     def wait(self) -> None:
         """Wait for all fragments in flight, without applying them."""
         self._gossip.start_postponed_exchange()
-        with self._gossip.handle_peer_lost():
+        with self._gossip.record_peer_lost_or_abandon():
             for transfer in self.transfers.values():
                 transfer.wait()
 
     def wait_until_step_can_run(self) -> None:
         """Wait for the fragments that the next step applies."""
         self._gossip.start_postponed_exchange()
-        with self._gossip.handle_peer_lost():
+        with self._gossip.record_peer_lost_or_abandon():
             self._in_flight.wait_for_due(self._gossip.step + 1)
         self._slices.wait_for_shard_group()
 
@@ -174,7 +174,7 @@ class Stream(WeightExchange):
         """How long steps have waited for other machines' fragments."""
         return self._in_flight.stopwatch.seconds
 
-    def discard(self) -> None:
+    def discard_unapplied_messages(self) -> None:
         """Forget the fragments in flight. If all workers do, their content is sent at its next turn."""
         self._in_flight.clear()
 
@@ -184,7 +184,7 @@ class Stream(WeightExchange):
         """Return the current parameters' buckets, of which streamed gossip uses only the order and ties."""
         return self._gossip.rebuild_buckets_if_stale()
 
-    def adopt_buckets(self, buckets: ParameterBuckets, replaces_others: bool) -> None:
+    def fit_state_to_new_buckets(self, buckets: ParameterBuckets, replaces_others: bool) -> None:
         """Rebuild the shared model for the parameters of new buckets.
 
         Raises:
@@ -193,7 +193,7 @@ class Stream(WeightExchange):
         if any(bucket.dtype.is_complex for bucket in buckets):
             raise make_complex_parameters_error()
         if self.model is not None:
-            self._rebuild(buckets.list_untied_params())
+            self._rebuild(buckets.list_deduplicated_params())
 
     def after_weights_load(self) -> None:
         """Keep the weights that the script has loaded.
@@ -311,7 +311,7 @@ class Stream(WeightExchange):
         return model.is_close_on_all_machines(len(self.machines), self._outer_lr)
 
     @contextmanager
-    def swap_in_common_model(self) -> Iterator[None]:
+    def swap_in_averaged_weights(self) -> Iterator[None]:
         """Return a context in which the parameters hold the shared model, and get their values back after."""
         # The parameters already hold the shared model, or the script's edits of it.
         if self._gossip.is_suspended or self._swap.is_changed_on_any_worker():
@@ -325,7 +325,7 @@ class Stream(WeightExchange):
         is_backed_up = self._slices.restores_slices and not self.is_swapped_in
         # Closing ends the contexts alike after an error.
         with closing(self._swap.context), ExitStack() as stack:
-            stack.enter_context(self._slices.restore_on_exit())
+            stack.enter_context(self._slices.restore_model_on_exit())
             stack.enter_context(self.use_local_weights())
             with self._use_params() as params:
                 self._swap.context.push(stack.pop_all())  # only now, since _use_params() may close it

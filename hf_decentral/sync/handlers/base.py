@@ -210,7 +210,7 @@ class SyncHandler:
         """
         return nullcontext(model)
 
-    def try_swap_in_common_model(self, may_be_last: bool) -> bool:
+    def try_swap_in_shared_model(self, may_be_last: bool) -> bool:
         """Give the trained models the weights that all workers share, until the next step. Collective.
 
         Only streamed gossip keeps such a shared model, so nothing has to be sent.
@@ -240,7 +240,7 @@ class SyncHandler:
 
         # Weights that look equal may still hide differences, such as those of higher-precision copies.
         is_averaging_needed = self.find_diverged_tensors(model, whole=True) or any(
-            handle.slices.has_hidden_differences(handle.transport) for handle in self.handles
+            handle.slices.do_master_weights_differ(handle.transport) for handle in self.handles
         )
         if is_averaging_needed:
             for handle in self.handles:
@@ -319,7 +319,7 @@ class SyncHandler:
                 raise
             transport = self._find_open_transport()
             if transport is not None:
-                raise transport.translate_error(error) from error
+                raise transport.make_peer_lost_error(error) from error
 
             other_ranks = [rank for rank in range(dist.get_world_size()) if rank != dist.get_rank()]
             status_store = WorkerStatusStore(dist.get_rank(), "before")

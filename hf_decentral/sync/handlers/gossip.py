@@ -149,7 +149,7 @@ class GossipHandler(SyncHandler):
             with consensus.averaged(model) if self.config.workers > 1 else nullcontext():
                 yield model
 
-    def try_swap_in_common_model(self, may_be_last: bool) -> bool:
+    def try_swap_in_shared_model(self, may_be_last: bool) -> bool:
         """Swap in streamed gossip's shared model until the next step; return whether it did. Collective."""
         if not all(handle.exchange.can_swap_in_until_step for handle in self._list_streaming_handles()):
             return False

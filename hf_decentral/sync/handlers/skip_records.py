@@ -104,7 +104,7 @@ def collect_status(run: str, world_collectives: int, optimizers: Iterable[Attemp
         for transport in (handle.transport, handle.replica_transport):
             if isinstance(transport, ProcessTransport):
                 collectives[transport.name] = transport.collectives
-        round, peers = handle.transport.find_blocking_wait()
+        round, peers = handle.transport.find_awaited_round_and_peers()
         exchanges[handle.transport.name] = Exchanges(
             handle.worker, attempts.turns, handle.step, round, list(peers)
         )

@@ -195,7 +195,7 @@ class SkippedSteps:
             not self._is_active
             or self._optimizers.get(number) is not attempts
             or not handle
-            or handle.is_turn_empty
+            or handle.is_step_without_update
         ):
             return
         if (attempts.stepped_at == handle.step and is_nested_step()) or (
@@ -428,7 +428,7 @@ class SkippedSteps:
         for each in self._optimizers.values():
             each.missed = max(each.missed, int(each is not attempts))
         self._record_turn(step._replace(number=attempts.turns + 1, is_waiting=False))
-        handle.take_empty_turn()
+        handle.exchange_without_update()
 
     # ---- the store ----
 

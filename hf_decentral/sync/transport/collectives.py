@@ -224,13 +224,13 @@ class CollectivePipeline:
             else:
                 previous = done = thread.submit_for(like, stage, lane=1)
         if blocks:
-            done = partial(self._waiter.wait_for_job, done, self._peers)
-        self._pending.append(partial(self._waiter.time_stream_wait, done) if like.is_cuda else done)
+            done = partial(self._waiter.wait_for_background_job, done, self._peers)
+        self._pending.append(partial(self._waiter.time_cuda_stream_wait, done) if like.is_cuda else done)
         if blocks:
             self._in_flight.append((nbytes, self._pending[-1]))
         else:  # the host must wait, not only a stream, since memory is taken when a kernel is queued
             ended = get_side_stream(like.device, lane).record_event()
-            self._in_flight.append((nbytes, partial(self._waiter.time_stream_wait, ended.synchronize)))
+            self._in_flight.append((nbytes, partial(self._waiter.time_cuda_stream_wait, ended.synchronize)))
 
     def _make_room(self, nbytes: int) -> None:
         """Wait for the oldest chunks. This runs inside backward, so it leaves all errors to :meth:`wait`."""

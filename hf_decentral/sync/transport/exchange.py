@@ -116,10 +116,10 @@ class Waiter(Protocol):
     def wait(self, waits: Waits, round: int) -> None:
         """Wait for work handles."""
 
-    def wait_for_job(self, get_result: Callable[..., T], other_workers: tuple[int, ...]) -> T:
+    def wait_for_background_job(self, get_result: Callable[..., T], other_workers: tuple[int, ...]) -> T:
         """Wait for a background job."""
 
-    def time_stream_wait(self, wait: Callable[[], T]) -> T:
+    def time_cuda_stream_wait(self, wait: Callable[[], T]) -> T:
         """Call a function that makes the current CUDA stream wait."""
 
     def close(self) -> None:
@@ -167,7 +167,7 @@ class DeadlineWaiter:
     @property
     def seconds(self) -> float:
         """Total seconds spent waiting for communication; a CUDA stream's wait counts once it has finished."""
-        self._add_finished_stream_waits()
+        self._add_seconds_of_finished_cuda_waits()
         return self._waited_seconds
 
     def close(self) -> None:
@@ -183,7 +183,7 @@ class DeadlineWaiter:
         if time.perf_counter() - start_time > self._long_wait_seconds:
             self._notes.post_waiting_status(round, peers)
 
-    def find_blocking_wait(self) -> tuple[int, tuple[int, ...]]:
+    def find_awaited_round_and_peers(self) -> tuple[int, tuple[int, ...]]:
         """Return the round and the peers for which the training thread now waits, itself or through a
         background job. The round is -1 if it waits for none. Any thread may call it.
         """
@@ -204,7 +204,7 @@ class DeadlineWaiter:
                 else:
                     work.wait()
 
-    def wait_for_job(self, get_result: Callable[..., T], other_workers: tuple[int, ...]) -> T:
+    def wait_for_background_job(self, get_result: Callable[..., T], other_workers: tuple[int, ...]) -> T:
         """Wait for a background job and return its result.
 
         The job's own communication times out by itself, so this wait has no timeout unless
@@ -226,7 +226,7 @@ class DeadlineWaiter:
             self._is_waiting_for_job = False
             self._add_wait_time(start_time)
 
-    def time_stream_wait(self, wait: Callable[[], T]) -> T:
+    def time_cuda_stream_wait(self, wait: Callable[[], T]) -> T:
         """Call a function that makes the current CUDA stream wait, and time that wait on the GPU."""
         before = torch.cuda.Event(enable_timing=True)  # type: ignore[no-untyped-call]
         after = torch.cuda.Event(enable_timing=True)  # type: ignore[no-untyped-call]
@@ -237,10 +237,10 @@ class DeadlineWaiter:
         self._waited_seconds = seconds_before
         after.record()
         self._stream_wait_events.append((before, after))
-        self._add_finished_stream_waits()
+        self._add_seconds_of_finished_cuda_waits()
         return result
 
-    def _add_finished_stream_waits(self) -> None:
+    def _add_seconds_of_finished_cuda_waits(self) -> None:
         while self._stream_wait_events and self._stream_wait_events[0][1].query():
             before, after = self._stream_wait_events.popleft()
             self._waited_seconds += before.elapsed_time(after) / 1000

@@ -80,7 +80,7 @@ def get_comm_device(device: torch.device) -> torch.device:
     return torch.device("cpu") if get_backend(device) in ("", _CPU_BACKEND) else device
 
 
-def check_can_send(tensor: Tensor, group: Any) -> None:
+def check_group_can_send_cpu_tensor(tensor: Tensor, group: Any) -> None:
     """Raise a LaunchError if a tensor is on the CPU, as under offloading, and the group lacks gloo."""
     if tensor.is_cpu and not get_backend(tensor.device, group):
         raise LaunchError(
@@ -167,9 +167,9 @@ class ProcessTransport:
         """Seconds that this process has waited for exchanges."""
         return self._waiter.seconds
 
-    def find_blocking_wait(self) -> tuple[int, tuple[int, ...]]:
+    def find_awaited_round_and_peers(self) -> tuple[int, tuple[int, ...]]:
         """Return the round that blocks the training thread, or -1, and the workers that it waits for."""
-        return self._waiter.find_blocking_wait()
+        return self._waiter.find_awaited_round_and_peers()
 
     @property
     def _process_groups(self) -> TransportGroups:
@@ -236,7 +236,7 @@ class ProcessTransport:
         if peers is None:
             peers = self._find_round_peers(round)
         if self._link is None and (peers.senders or peers.receivers):
-            check_can_send(request.payload, self._process_groups.rounds)
+            check_group_can_send_cpu_tensor(request.payload, self._process_groups.rounds)
 
         if request.gathers:
             return self._start_gather(request, peers, step, bucket)
@@ -250,7 +250,7 @@ class ProcessTransport:
         if peers.group in self._groups and request.codec is None:
             # torch's All-Reduce would take one connection, and would send half precision as float32.
             if (self._link and self._link.is_striped) or request.payload.dtype in HALF_DTYPES:
-                return self._start_sliced_average(request, peers, step, bucket)
+                return self._start_reduce_scatter_average(request, peers, step, bucket)
             return self._start_all_reduce(request, peers.group, step, bucket)
         return self._start_point_to_point(request, peers, step, bucket)
 
@@ -268,7 +268,7 @@ class ProcessTransport:
         wait_for_messages = cache(partial(self._wait_for_work, waits, step, payload))
         return PendingExchange(request.round, wait_for_messages, lambda: into)
 
-    def _start_sliced_average(
+    def _start_reduce_scatter_average(
         self, request: Send, peers: _RoundPeers, step: int, bucket: int
     ) -> PendingExchange:
         """Start averaging a payload over a group, in which each worker sums one slice and sends it to the
@@ -416,15 +416,15 @@ class ProcessTransport:
 
     def _wait_for_work(self, waits: Waits, step: int, like: Tensor) -> None:
         if like.is_cuda:
-            self._run_and_time_stream_wait(partial(self._waiter.wait, waits, step, nccl=self._uses_nccl))
+            self._run_and_time_cuda_stream_wait(partial(self._waiter.wait, waits, step, nccl=self._uses_nccl))
         else:
             self._waiter.wait(waits, step)
 
-    def _run_and_time_stream_wait(self, wait: Callable[[], T]) -> T:
+    def _run_and_time_cuda_stream_wait(self, wait: Callable[[], T]) -> T:
         """Call ``wait``, which makes the current CUDA stream wait for communication, and count that as
         waiting time unless the current stream is gossip's own side stream.
         """
-        return wait() if is_on_gossip_stream() else self._waiter.time_stream_wait(wait)
+        return wait() if is_on_gossip_stream() else self._waiter.time_cuda_stream_wait(wait)
 
     def _get_receive_buffer(
         self, bucket: int, buffer_index: int, like: Tensor, dtype: torch.dtype, length: int | None = None
@@ -442,10 +442,12 @@ class ProcessTransport:
         CUDA side stream if NCCL sends tensors on the device of ``like``, and otherwise on a thread.
         """
         if self._uses_nccl and (like is None or like.is_cuda):
-            return partial(self._run_and_time_stream_wait, run_on_side_stream(work))
+            return partial(self._run_and_time_cuda_stream_wait, run_on_side_stream(work))
         job = self._background.submit_for(like, work)
-        wait = partial(self._waiter.wait_for_job, job, self._list_other_workers())
-        return partial(self._run_and_time_stream_wait, wait) if like is not None and like.is_cuda else wait
+        wait = partial(self._waiter.wait_for_background_job, job, self._list_other_workers())
+        return (
+            partial(self._run_and_time_cuda_stream_wait, wait) if like is not None and like.is_cuda else wait
+        )
 
     def average_(self, tensor: Tensor) -> Tensor:
         """Replace a tensor by its mean over the workers, summing half precision in float32. Collective."""
@@ -462,9 +464,9 @@ class ProcessTransport:
 
     def _run_collective(self, collective: Callable[..., object], tensor: Tensor) -> None:
         group = self._process_groups.calls
-        check_can_send(tensor, group)
+        check_group_can_send_cpu_tensor(tensor, group)
         if tensor.is_cuda and self._process_groups.shared is not None:
-            group = self._get_user_process_group(tensor)
+            group = self._check_ranks_and_get_script_group(tensor)
         elif tensor.is_cuda and get_backend(tensor.device, group) == _CPU_BACKEND:
             on_host = tensor.cpu()
             with self._waiter.translate_errors(self._list_other_workers(), -1):
@@ -477,7 +479,7 @@ class ProcessTransport:
             if tensor.is_cuda:
                 torch.cuda.current_stream(tensor.device).synchronize()
 
-    def _get_user_process_group(self, tensor: Tensor) -> Any:
+    def _check_ranks_and_get_script_group(self, tensor: Tensor) -> Any:
         """Return the training script's own process group, for a blocking collective on a GPU tensor.
 
         The script may be using that group too. So this first checks that all workers have arrived here, with
@@ -520,7 +522,7 @@ class ProcessTransport:
         with self._waiter.translate_errors(self.local, -1):
             return gather(value, group)
 
-    def translate_error(self, error: Exception) -> PeerLost:
+    def make_peer_lost_error(self, error: Exception) -> PeerLost:
         """Return an error that names the lost worker, for a failed collective of torch or the script."""
         self._notes.post_waiting_status(-1, self._list_other_workers())
         return self._notes.make_peer_lost_error(

@@ -144,7 +144,7 @@ def test_another_topology_later_keeps_the_rules() -> None:
     model, optimizer = stacked("plain; head: own; scale: every(2)")
     switch_topology(optimizer, "ring")
     train_stacked(list(model.parameters()), optimizer, STEPS, WORKERS)
-    assert gossip(optimizer).plan.get_plan_for_parameter_override(3 - 1).topology.name == "every(2, ring)"
+    assert gossip(optimizer).plan.get_plan_for_averaging_rule(3 - 1).topology.name == "every(2, ring)"
     switch_topology(optimizer, "ring", "int8; head: own; scale: every(2)")
     with pytest.raises(SettingsError, match="same patterns"):
         switch_topology(optimizer, "ring", "int8")
@@ -177,7 +177,7 @@ def test_averaged_leaves_a_workers_own_alone() -> None:
 def test_seldom_rounds_change_when_the_others_do() -> None:
     _, optimizer = stacked("plain; head: every(2)", topology="then(ring, 6, complete)")
     topology, whole = (
-        gossip(optimizer).plan.get_plan_for_parameter_override(1).topology,
+        gossip(optimizer).plan.get_plan_for_averaging_rule(1).topology,
         gossip(optimizer).topology,
     )
     assert [topology(step).is_idle for step in range(12)] == [True, False] * 6

@@ -181,7 +181,7 @@ def test_a_run_takes_whole_steps_for_two_periods_also_across_a_resume():
 
 def test_the_steps_before_auto_has_chosen_are_sent_unscaled_for_two_periods():
     training = make("plain")
-    params = training.handle.wait_and_get_buckets().list_untied_params()
+    params = training.handle.wait_and_get_buckets().list_deduplicated_params()
     initial = SharedModel(params, training.handle.transport)
     mean = means(training.train(4).weights())
     restore_plan(training.optimizer, "complete", "stream(5, 3)", hosts=FOUR)

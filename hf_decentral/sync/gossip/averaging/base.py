@@ -207,11 +207,11 @@ class Averaging:
         empty.
         """
         if self.background and (round.is_idle or not x.shape[1]):
-            return _skip_exchange(x)
+            return _exchange_nothing(x)
         return self.exchange(x, round, state)
 
 
-def _skip_exchange(x: Tensor) -> Exchange:
+def _exchange_nothing(x: Tensor) -> Exchange:
     yield ResumeOnMainThread()
     return x
 
@@ -244,7 +244,7 @@ class GossipPlan:
     optimizer: Optimizer | None = field(default=None, repr=False, compare=False)
     hosts: tuple[int, ...] | None = None
 
-    def get_plan_for_parameter_override(self, rule_index: int) -> GossipPlan:
+    def get_plan_for_averaging_rule(self, rule_index: int) -> GossipPlan:
         """Return the gossip settings for the parameters that override the default averaging method.
         ``rule_index`` is the 1-based number of their override in the ``averaging`` string; 0 gives the
         default settings.

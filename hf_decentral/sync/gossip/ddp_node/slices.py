@@ -108,7 +108,7 @@ class DDPSlices(WeightSlices):
             self._swap_checksums = list(map(compute_tensor_checksum, self._list_foreign_rows()))
 
     @contextmanager
-    def restore_on_exit(self) -> Iterator[None]:
+    def restore_model_on_exit(self) -> Iterator[None]:
         """Return a context that keeps the weights in the host's memory, and puts them back at its end."""
         self.refresh()
         params = [entry.full for entry in self._division] if len(self._node.ranks) > 1 else []
@@ -133,7 +133,7 @@ class DDPSlices(WeightSlices):
         self._is_step_sliced = self.updates_slices
         self._division.slice_gradients()
 
-    def before_update(self, has_averaged: bool) -> None:
+    def before_optimizer_update(self, has_averaged: bool) -> None:
         """Give an optimizer that updates full parameters the averages of all rows."""
         if has_averaged and self.moments is None:
             self.copy_to_model()
@@ -145,7 +145,7 @@ class DDPSlices(WeightSlices):
         if has_averaged or self._is_step_sliced:
             self.copy_to_model()
 
-    def before_swap_in(self) -> None:
+    def before_shared_model_swap_in(self) -> None:
         """Copy the other processes' rows to the host, so that restoring them needs no communication."""
         ranks = range(len(self._node.ranks))
         tagged = [(rank, rows) for rank in ranks for rows in self.list_rows(rank) if len(ranks) > 1]
@@ -155,7 +155,8 @@ class DDPSlices(WeightSlices):
 
     @torch.no_grad()
     def restore_local_weights(self) -> None:
-        """Put back the rows that :meth:`before_swap_in` copied, unless the script has overwritten them since.
+        """Put back the rows that :meth:`before_shared_model_swap_in` copied, unless the script has
+        overwritten them since.
 
         It does not communicate.
         """
@@ -175,7 +176,7 @@ class DDPSlices(WeightSlices):
         self.refresh()
         return {ROWS: [list(entry.local_range) for entry in self._division]}
 
-    def drop_mismatched_state(self, state: Mapping[str, Any]) -> Mapping[str, Any]:
+    def drop_state_of_other_slices(self, state: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return what this process can use of a saved gossip state. Collective inside the node."""
         self._backup = None
         if all(self._node.gather(state.get(ROWS) == self.state_dict()[ROWS])):

@@ -104,9 +104,9 @@ class Link:
             sender = group if type(group) is dist.ProcessGroup else gloo
             return cls(sender, gloo.options._timeout)
 
-        machines = list_machines(group)
+        machines = list_machine_of_each_rank(group)
         near = [rank for rank, machine in enumerate(machines) if machine == machines[gloo.rank()]]
-        striping = stripes.start_connecting(group, gloo) if needs_stripes(group) else None
+        striping = stripes.start_connecting(group, gloo) if needs_parallel_connections(group) else None
         return cls(gloo, gloo.options._timeout, striping, near)
 
     def send(self, tensor: Tensor, peer: int, tag: int, compresses: bool = False) -> Handle:
@@ -122,9 +122,9 @@ class Link:
 
             return self._stager.submit(send_cpu_copy, [tensor], [], False)
 
-        backends = self._choose_stripes(tensor.nbytes, peer, tag, compresses)
+        backends = self._choose_backends_for_message_parts(tensor.nbytes, peer, tag, compresses)
         if not backends:
-            return cast(Handle, self._get_gloo().send([tensor], peer, tag))
+            return cast(Handle, self._get_gloo_or_raise_if_aborted().send([tensor], peer, tag))
         split = compression.compress_into_parts if compresses else torch.tensor_split
         parts = split(_view_as_bytes(tensor), len(backends))
         works = [gloo.send([part], peer, tag) for gloo, part in zip(backends, parts, strict=True)]
@@ -139,9 +139,9 @@ class Link:
 
             return self._stager.submit(receive_on_cpu, [], [tensor], False)
 
-        backends = self._choose_stripes(tensor.nbytes, peer, tag, compresses)
+        backends = self._choose_backends_for_message_parts(tensor.nbytes, peer, tag, compresses)
         if not backends:
-            return cast(Handle, self._get_gloo().recv([tensor], peer, tag))
+            return cast(Handle, self._get_gloo_or_raise_if_aborted().recv([tensor], peer, tag))
 
         def start_receives(parts: Iterable[Tensor]) -> list[Handle]:
             return [gloo.recv([part], peer, tag) for gloo, part in zip(backends, parts, strict=True)]
@@ -154,16 +154,18 @@ class Link:
             start_receives(buffer), partial(compression.decompress_from_parts, buffer, message), self.timeout
         )
 
-    def _choose_stripes(self, nbytes: int, peer: int, tag: int, compresses: bool) -> list[Any]:
+    def _choose_backends_for_message_parts(
+        self, nbytes: int, peer: int, tag: int, compresses: bool
+    ) -> list[Any]:
         """Return the backend for each part of a message; none for one that is sent as it is."""
-        gloo = self._get_gloo()
+        gloo = self._get_gloo_or_raise_if_aborted()
         striping = self._striping
         max_parts = nbytes // MIN_STRIPE_BYTES
         if max_parts < 2 or peer in self._same_machine_peers:
             return []
 
         if striping:
-            backends = self._wait_for_stripes(striping)
+            backends = self._wait_for_stripes_to_connect(striping)
         elif compresses:
             backends = [gloo]
         else:
@@ -171,26 +173,28 @@ class Link:
         num_parts = min(max_parts, len(backends))
         return [backends[(tag + part) % len(backends)] for part in range(num_parts)]
 
-    def _wait_for_stripes(self, striping: Future[list[Any]]) -> list[Any]:
+    def _wait_for_stripes_to_connect(self, striping: Future[list[Any]]) -> list[Any]:
         """Return the stripes once they have connected; raise at the deadline, or after :meth:`abort`."""
         deadline = time.monotonic() + max(self.timeout.total_seconds(), _MIN_CONNECT_SECONDS)
         while not (striping.done() or wait([striping], _POLL_SECONDS).done):
             # This raises if another thread has aborted the link.
-            self._get_gloo()
+            self._get_gloo_or_raise_if_aborted()
             if time.monotonic() > deadline:
                 raise LinkError("opening its connections timed out")
         return striping.result()
 
-    def _get_gloo(self) -> Any:
+    def _get_gloo_or_raise_if_aborted(self) -> Any:
         # It is read only once, since another thread may abort the link.
         gloo = self._gloo
         if gloo is None:
             raise LinkError("it was closed")
         return gloo
 
-    def probe(self, peer: int) -> Handle:
+    def check_peer_connected(self, peer: int) -> Handle:
         """Raise if the connection to a peer is closed, which a partly received message would not notice."""
-        return cast(Handle, self._get_gloo().recv([torch.zeros(1)], peer, tags.UNANSWERED.start))
+        return cast(
+            Handle, self._get_gloo_or_raise_if_aborted().recv([torch.zeros(1)], peer, tags.UNANSWERED.start)
+        )
 
     def abort(self) -> list[Any]:
         """Close all connections, which fails the waits here and on the peers; return their backends.
@@ -225,12 +229,12 @@ def find_gloo_backend(group: dist.ProcessGroup) -> Any:
     return backend if backend is not None and backend.name() == "gloo" else None
 
 
-def list_machines(group: dist.ProcessGroup) -> list[int]:
+def list_machine_of_each_rank(group: dist.ProcessGroup) -> list[int]:
     """Return the machine of each of a group's ranks. If it is unknown, each rank counts as one."""
     ranks = dist.get_process_group_ranks(group)
     return read_launch_info().list_machines(ranks) or ranks
 
 
-def needs_stripes(group: dist.ProcessGroup) -> bool:
+def needs_parallel_connections(group: dist.ProcessGroup) -> bool:
     """Return whether a group spans machines between which the launcher has opened several connections."""
-    return read_launch_info().connections > 1 and len(set(list_machines(group))) > 1
+    return read_launch_info().connections > 1 and len(set(list_machine_of_each_rank(group))) > 1

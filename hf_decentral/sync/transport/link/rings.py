@@ -16,7 +16,7 @@ from torch import Tensor
 
 from hf_decentral.sync.transport.link import tags
 from hf_decentral.sync.transport.link.channel import Channel
-from hf_decentral.sync.transport.link.core import Link, find_gloo_backend, needs_stripes
+from hf_decentral.sync.transport.link.core import Link, find_gloo_backend, needs_parallel_connections
 
 _MIN_BYTES = 1 << 16  # less fits into the first windows of one connection
 _channels: WeakKeyDictionary[dist.ProcessGroup, Channel] = WeakKeyDictionary()
@@ -25,7 +25,7 @@ _channels: WeakKeyDictionary[dist.ProcessGroup, Channel] = WeakKeyDictionary()
 def _find_channel(group: dist.ProcessGroup | None, nbytes: int) -> Channel | None:
     """Return a group's channel if a message of this size needs it, connecting once. Collective."""
     group = cast(dist.ProcessGroup, group or dist.group.WORLD)
-    if nbytes < _MIN_BYTES or not needs_stripes(group) or find_gloo_backend(group) is None:
+    if nbytes < _MIN_BYTES or not needs_parallel_connections(group) or find_gloo_backend(group) is None:
         return None
     if group not in _channels:
         _channels[group] = Channel(cast(Link, Link.open(group)), tags.RINGS.start)

@@ -310,7 +310,7 @@ class LastStepRescuer:
         """Return a context in which a gossiping worker's model and optimizer hold only its local state."""
         with ExitStack() as stack:
             for handle in self._trainer.plugin.handles:
-                stack.enter_context(handle.save_alone())
+                stack.enter_context(handle.use_local_weights_for_rescue_save())
             self._follow_catch_up()
             yield
 
