@@ -165,7 +165,7 @@ def switch_topology(
             handle.apply_pending_exchange()
         return plan
 
-    # Workers that are about to load a checkpoint may be at different steps.
+    # Steps are compared only with `average`, since workers about to load a checkpoint may differ in them.
     step_setting: SettingRows = (("the step at which it begins", str(handle.step)),) if average else ()
     plan = build_and_check_ranks_agree(
         transport, build_plan, lambda plan: plan.settings_all_workers_must_share + step_setting

@@ -27,7 +27,7 @@ from hf_decentral.sync.replicas.parameters import (
 from hf_decentral.sync.transport import PendingExchange, ProcessTransport, Send, Transport
 from hf_decentral.sync.transport.exchange import UnscaledSum
 
-MAX_BUCKETS = 32  # This limit holds for each dtype.
+MAX_BUCKETS = 32  # A large model gets larger buckets, so that no dtype needs more messages than this.
 _MAX_CACHED_ROUNDS = 8
 _ALIGN_BYTES = 64  # This is the size of a cache line, and of the widest vector register.
 _get_shape = attrgetter("shape")
@@ -187,7 +187,7 @@ class Bucket:
 
         self.transfer: BucketTransfer | None = None
         self._has_infinities = not all_finite([p.detach() for p in params])
-        # The optimizer's step can apply the average unless a parameter is tied or infinite.
+        # AccumAdam can apply the average inside its update, unless a parameter is tied or has infinities.
         self.can_defer_average = not self._has_infinities and all(len(tied) == 1 for tied in tied_groups)
         self._has_local_shards = any(
             local is not tied[0] for local, tied in zip(params, tied_groups, strict=True)
@@ -214,7 +214,7 @@ class Bucket:
 
     def split_sum_into_deferred_averages(self, total: UnscaledSum, fills_received: bool) -> Averages:
         """Return each parameter's part of a finished exchange. Rounds repeat, so the result is cached."""
-        # The cached views keep their memory alive, so no other buffer can have the same address.
+        # The address identifies the receive buffer, since the cached views keep its memory from being reused.
         buffer_key = (total.received.data_ptr(), total.received.dtype)
         if buffer_key != self._cached_buffer_key or len(self._cached_averages) > _MAX_CACHED_ROUNDS:
             self._cached_buffer_key = buffer_key
@@ -304,7 +304,8 @@ class Bucket:
                     current = self.flatten_params()
                     update_params_fn(current, average, state)
                     self.copy_to_params(current)
-        except ParameterError:  # The method has refused what arrived, so the next step starts a new round.
+        except ParameterError:
+            # The averaging method has refused the received weights, so the next step starts a new round.
             self.transfer = None
             raise
         self.transfer = None
@@ -320,7 +321,9 @@ class Bucket:
             torch._foreach_sub_(params, self.flat_weight_views)
             try:
                 transfer.result()
-            finally:  # If the round has failed, this adds back what was sent.
+            finally:
+                # The views now hold the average. After a failure they hold what was sent, which undoes the
+                # subtraction.
                 torch._foreach_add_(params, self.flat_weight_views)
                 # A parameter may be infinite, as in an attention mask. The subtraction has made that NaN.
                 for (p, view), is_unchanged in zip(pairs, unchanged, strict=True):
@@ -340,9 +343,8 @@ class ParameterBuckets(list[Bucket]):
         self, params: Sequence[Tensor], stacked_workers: int, megabytes: float, shard_count: int = 1
     ) -> None:
         self.params = list(params)
-        self._last_matching_layout: list[
-            Any
-        ] = []  # It lists the addresses, shapes and dtypes of the last match.
+        # The parameters' addresses, shapes and dtypes are kept, so that an unchanged model is checked fast.
+        self._last_matching_layout: list[Any] = []
         bucket_contents = split_into_buckets(params, max(1, stacked_workers), megabytes, shard_count)
         super().__init__(Bucket(tied_groups, stacked_workers, shard_count) for tied_groups in bucket_contents)
 
@@ -425,7 +427,7 @@ def defer_interrupt() -> Iterator[None]:
         yield  # Python raises KeyboardInterrupt only in the main thread, and only from its own handler.
         return
     if getattr(signal.getsignal(signal.SIGINT), "never_raises", False):
-        yield  # Raising the signal again would count as a second Ctrl-C.
+        yield  # Our handler only records the signal, and would take a repeated one for a second Ctrl-C.
         return
 
     received_signals: list[int] = []

@@ -76,7 +76,8 @@ class BucketExchange(WeightExchange):
 
         # A loaded checkpoint lists the buckets that were in flight when it was saved, by their index.
         self._buckets_to_resend: dict[int, dict[str, Any]] = {}
-        self._mean_cache: MeanCache | None = None  # The next step clears it.
+        # The workers' mean is kept until the next step, so that an evaluation and a save send it only once.
+        self._mean_cache: MeanCache | None = None
         self._load_detector: LoadStateDictDetector | None = None
         self._schedule: AdaptiveGossipSchedule | None = None
         if plan.topology.least:
@@ -89,7 +90,8 @@ class BucketExchange(WeightExchange):
             for rule, rule_plan in plans.items()
             if rule_plan.topology.period
         }
-        # A round may start late or be dropped, unless its start changes the weights or the schedule.
+        # A round may start late or be dropped, unless starting it has side effects: push-sum scales the
+        # weights, and an adaptive topology advances its schedule.
         self._can_postpone_or_drop = not any(
             rule_plan.method.scales or rule_plan.topology.least for rule_plan in plans.values()
         )
@@ -165,7 +167,7 @@ class BucketExchange(WeightExchange):
         states = self._states.states
         with torch.inference_mode(False), torch.no_grad():
             if plan.method.informed and plan.order is Order.AWC:
-                # The round began in the last step, whose learning rate is outdated.
+                # The averaging method needs this step's learning rate, but its round began in the last step.
                 for index, bucket in enumerate(buckets):
                     rate = self._learning_rates.get_learning_rate(bucket, index, gossip.step)
                     states[index].local.rate = rate
@@ -229,7 +231,9 @@ class BucketExchange(WeightExchange):
         plan = self._plan.get_plan_for_averaging_rule(bucket.rule)
         round = self._get_gossip_round(bucket.rule, step)
         if bucket.transfer is not None:
-            if not round.is_idle:  # make_gossip_plan() cannot foresee this for a topology without a period.
+            # A delayed exchange must end before the bucket's next one begins. make_gossip_plan() checks that
+            # in advance only if the topology's rounds repeat.
+            if not round.is_idle:
                 raise make_delay_too_long_error(plan.topology.name, plan.delay or 0)
             return
 
@@ -240,7 +244,7 @@ class BucketExchange(WeightExchange):
             step = int(saved["begun"])
             round = self._get_gossip_round(bucket.rule, step)
             bucket.flat_weights.copy_(saved["sent"])
-        elif round.is_idle and plan.method.delays:  # Such a method does nothing in an idle round.
+        elif round.is_idle and plan.method.delays:  # No worker communicates, so nothing is sent.
             if self._schedule is not None:
                 bucket.copy_from_params()  # The schedule estimates the workers' distance from this copy.
             return
@@ -264,7 +268,8 @@ class BucketExchange(WeightExchange):
         )
         if is_postponed and self._gossip.postponed is not None:
             self._gossip.postponed.append(bucket.transfer)
-        if plan.method.scales:  # Such a method has changed the copy as the round began.
+        if plan.method.scales:
+            # The averaging method has scaled the flat copy before sending it, and the parameters must follow.
             bucket.copy_to_params(bucket.flat_weights)
 
     # ---- messages in flight ----
@@ -343,7 +348,8 @@ class BucketExchange(WeightExchange):
     def end_training(self) -> None:
         """Give every worker the mean, and restart the averaging method from it."""
         self._gossip.reshard_and_refresh_slices()
-        # The mean is taken before the pending round, so that it is bitwise the one that an evaluation saw.
+        # The mean is taken before the round in flight is applied, so that the final weights are bitwise
+        # those of the last evaluation.
         means = {}
         if rounds_keep_mean(self._plan):
             means = self._compute_bucket_means_over_workers(self._gossip.wait_and_get_buckets())
@@ -376,7 +382,7 @@ class BucketExchange(WeightExchange):
                 consensus.average_over_workers_(p, self._transport)
             states.clear()
 
-        # A method may refuse the shards of only one process, and all must then raise.
+        # The averaging method may refuse only one process's shards. All must then raise, or they would hang.
         build_and_check_ranks_agree(
             self._transport, partial(states.create_or_check_loaded_states, buckets), lambda _: ()
         )
@@ -424,7 +430,7 @@ class BucketExchange(WeightExchange):
         gossip = self._gossip
         is_applied = self._phase is _RoundPhase.APPLIED
         replaced = [] if self._load_detector is None else self._load_detector.find_replaced_buckets()
-        # After an abandoned round the neighbours' states may disagree, so none is saved.
+        # If a stop signal has cut a round short, the workers' averaging states may disagree, so none is saved.
         states = self._states.state_dict() if gossip.gave_up is None else None
 
         in_flight = dict(self._buckets_to_resend)
@@ -454,7 +460,8 @@ class BucketExchange(WeightExchange):
         in_flight = state.get("under_way", {})
         for name, must_match in (
             ("averaging", True),
-            ("bucket_mb", any(states) or in_flight),  # The checkpoint stores both by bucket.
+            # Averaging states and weights in flight are saved by bucket, so they need the same buckets.
+            ("bucket_mb", any(states) or in_flight),
             ("delay", in_flight),
         ):
             saved_value = state.get(name, getattr(plan, name))

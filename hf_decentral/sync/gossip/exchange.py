@@ -1,9 +1,9 @@
 """The interface between a gossiping optimizer and the way in which its weights reach the other workers.
 
 There are two exchanges: ``bucket_exchange.py`` sends all weights in a round, and ``stream.py`` a fragment in
-each step. Both have a *common model*, which is equal on all workers. For buckets that is the workers' mean.
-For streamed gossip it is the shared model, which every worker holds already, but which lags behind training.
-To *swap in* the common model is to put it into the parameters, as for an evaluation or a save.
+each step. An evaluation or a save needs the *averaged weights*, which are the workers' mean. Under streamed
+gossip the *shared model* stands in for them: a copy that every worker holds, but which lags behind training.
+To *swap in* either is to put it into the parameters for a while.
 """
 
 # ruff: noqa: B027
@@ -27,14 +27,14 @@ class WeightExchange(ABC):
     A method without a body is an event that an exchange may ignore.
 
     Attributes:
-        has_shared_model: whether each worker has the common model, so that swapping it in sends no weights.
+        has_shared_model: whether each worker holds a shared model, so that swapping it in sends no weights.
         waits_before_step: whether :meth:`wait_until_step_can_run` leaves a step nothing to wait for.
         writes_before_update: whether :meth:`before_step` usually changes the weights.
         writes_after_update: whether a step may change them in another way than by that and the optimizer.
         unchanged: slices that the last :meth:`after_step` is known to have left as they were.
         can_swap_in_until_step: whether :meth:`swap_in_until_step` may replace :meth:`end_training`.
         waiting_since: when the current interruptible wait began, or None. Other threads read it.
-        rewrites: how often a lagging common model has made the exchange write weights between two steps.
+        rewrites: how often the shared model has made the exchange write weights between two steps.
     """
 
     has_shared_model = False
@@ -85,7 +85,7 @@ class WeightExchange(ABC):
 
     @property
     def late_seconds(self) -> float:
-        """How long steps have waited for the messages that update a lagging common model."""
+        """How long steps have waited for the messages that update the shared model."""
         return 0.0
 
     @abstractmethod
@@ -97,32 +97,32 @@ class WeightExchange(ABC):
         """Whether one worker may give up its transfers after a stop signal, without corrupting weights."""
         return False
 
-    # ---- the common model (all collective) ----
+    # ---- the averaged weights (all collective) ----
 
     @property
     def lag_steps(self) -> int:
-        """About how many steps the common model is behind the workers during training."""
+        """About how many steps the shared model is behind the workers during training."""
         return 0
 
     @abstractmethod
     def swap_in_averaged_weights(self) -> AbstractContextManager[None]:
-        """Return a context in which the parameters hold the common model. Training is not affected."""
+        """Return a context in which the parameters hold the averaged weights. Training is not affected."""
 
     def catch_up(self) -> None:
-        """Bring a lagging common model close to the workers' mean."""
+        """Bring the shared model close to the workers' mean."""
 
     def preview_catch_up(self) -> None:
-        """Catch up a copy of a lagging common model, which is swapped in instead until the next step."""
+        """Catch up a copy of the shared model, which is swapped in instead until the next step."""
 
     @abstractmethod
     def end_training(self) -> None:
-        """Catch up, and give every worker the common model for good."""
+        """Catch up, and give every worker the averaged weights for good."""
 
     def swap_in_until_step(self) -> None:
-        """Give the parameters the common model, for a script that does not say how long it needs it."""
+        """Give the parameters the averaged weights, for a script that does not say how long it needs them."""
         self.end_training()
 
-    # ---- while the common model is swapped in (none communicates) ----
+    # ---- while the shared model is swapped in (none communicates) ----
 
     @property
     def is_swapped_in(self) -> bool:
@@ -130,14 +130,14 @@ class WeightExchange(ABC):
         return False
 
     def restore_local_weights(self) -> None:
-        """Give the parameters this worker's local weights back, if they hold its copy of the common model."""
+        """Give the parameters this worker's local weights back, if they hold its copy of the shared model."""
 
     def use_local_weights(self) -> AbstractContextManager[None]:
         """Return a context in which the local weights replace the model of :meth:`swap_in_until_step`."""
         return nullcontext()
 
     def lacks_progress(self) -> bool:
-        """Return whether the common model is far behind this worker."""
+        """Return whether the shared model is far behind this worker."""
         return False
 
     def is_swapped_model_changed(self) -> bool:

@@ -42,7 +42,8 @@ class Gossip(GossipStep):
         super().__init__(optimizer, name, transport, plan)
         self.process = os.getpid()
         self._remove_hooks: Callable[[], None] = lambda: None
-        # The handler sets this callback, in which a worker that has skipped steps catches up with the others.
+        # A worker that has skipped optimizer steps must make up for their exchanges before a collective, or
+        # its neighbours would hang. The SyncHandler sets this callback to do so.
         self.before_collective: Callable[[], None] = lambda: None
         self._is_in_rescue_save = False
         self.exchange = _create_weight_exchange(self)
@@ -255,7 +256,7 @@ class Gossip(GossipStep):
         if not any(self.transport.gather_in_shard_group(self.exchange.is_swapped_in)):
             yield
             return
-        # Closing the stack hides an error from the exchange, which then swaps the common model in again.
+        # closing() does not pass an error on to the stack, so the shared model is swapped back in even then.
         with self.slices.restore_model_on_exit(), closing(ExitStack()) as stack:
             stack.enter_context(self.exchange.use_local_weights())
             self.slices.copy_to_model()

@@ -119,7 +119,8 @@ class GossipHooks:
         is_one_machine = len(group_by_host(self._gossip.workers, plan.hosts)) == 1
         leaves_stream = plan.method.stream is None and is_stream(saved.get("averaging", ""))
         leaves_bf16 = (saved.get("averaging"), plan.averaging) == ("bf16", "plain")
-        # topology="auto" chooses these two methods only between machines, so one machine may resume without.
+        # topology="auto" chooses streamed or bf16 gossip only between machines. So its checkpoint must also
+        # load on one machine, which uses plain gossip.
         if is_one_machine and (leaves_stream or leaves_bf16):
             saved = {**saved, "averaging": plan.averaging, "states": None}
         self._gossip.load_state_dict(saved)
@@ -168,7 +169,8 @@ class GossipHooks:
                 with torch.no_grad():
                     self._gossip.after_step()
             finally:
-                self._gossip.deferral = None  # The script may now write weights, which outdates the copies.
+                # The script may now write weights, so the send buffers that the update filled become stale.
+                self._gossip.deferral = None
 
     def _create_deferral_if_supported(self) -> AverageDeferral | None:
         """Return a collector of the averages that this step's update applies, or None if it cannot."""

@@ -104,7 +104,7 @@ class WeightSlices:
         """Bring the model up to date after a step. Gossip may have averaged all but ``unchanged`` again."""
 
     def before_shared_model_swap_in(self) -> None:
-        """Note that the slices are about to hold a common model, until :meth:`restore_local_weights`."""
+        """Note that the slices are about to hold the shared model, until :meth:`restore_local_weights`."""
 
     def restore_local_weights(self) -> None:
         """Give the model its local weights back, as the slices have them, before a training pass."""

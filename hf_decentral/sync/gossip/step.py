@@ -86,7 +86,8 @@ class GossipStep:
         self.is_suspended = False
         self.is_step_without_update = False
         self._is_superseded = False  # A newer optimizer may take over the parameters.
-        # While the same tensors require gradients, a step skips the slower check of which are exchanged.
+        # Finding the exchanged parameters is slow, so a step repeats it only if other tensors require
+        # gradients than these.
         self._last_trainable_slices: list[Tensor] | None = None
         self._synchronized_params: dict[int, Tensor] = {}
         self._fsdp_modules: list[FSDPModule] = []

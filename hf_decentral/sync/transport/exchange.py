@@ -46,7 +46,7 @@ class UnscaledSum(NamedTuple):
     received: Tensor
     weight: float
     adds_payload: bool = False
-    # True after an All-Reduce, which has summed into a `received` that held the payload at first.
+    # An All-Reduce sets this, since it sums in place: `received` held this worker's payload beforehand.
     is_summed_in_place: bool = False
 
 

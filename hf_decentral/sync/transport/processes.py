@@ -144,7 +144,7 @@ class ProcessTransport:
         self._uses_nccl = (
             torch.cuda.is_available() and get_backend(torch.device("cuda"), groups.rounds) == "nccl"
         )
-        # The link sends gossip's messages over gloo. It is None if the group has only NCCL.
+        # A Link sends point-to-point messages over gloo, so a process group with only NCCL has none.
         self._link: Link | None = None
         if groups.rounds is not None:
             self._set_gossip_process_group(groups.rounds)
@@ -201,7 +201,7 @@ class ProcessTransport:
         for phase in topology.phases:
             self.prepare(phase)
         if topology.period is None:
-            # Rounds that never repeat get no groups, and are sent point to point.
+            # Rounds that never repeat cannot be listed in advance, so they are sent point to point.
             return
 
         worker = self.local[0]
@@ -248,7 +248,7 @@ class ProcessTransport:
             )
         # An All-Reduce cannot sum payloads that a codec has encoded.
         if peers.group in self._groups and request.codec is None:
-            # torch's All-Reduce would take one connection, and would send half precision as float32.
+            # torch's All-Reduce would use only one TCP connection, and would send half precision as float32.
             if (self._link and self._link.is_striped) or request.payload.dtype in HALF_DTYPES:
                 return self._start_reduce_scatter_average(request, peers, step, bucket)
             return self._start_all_reduce(request, peers.group, step, bucket)
@@ -336,7 +336,8 @@ class ProcessTransport:
         slice_length = compute_shard_length(payload.numel(), host_workers)
         local_rank = shards.inside.index(self.local[0])
         own_length = min(slice_length, max(0, payload.numel() - local_rank * slice_length))
-        # The other slices go to their workers. This worker's sum goes back to them, and to the other host.
+        # A worker sends each slice to the worker of its host that sums it. It then sends the sum of its own
+        # slice to those workers, and to one on the other host.
         sum_receivers = host_workers if shards.across else host_workers - 1
         sent_elements = payload.numel() - own_length + sum_receivers * own_length
         self._add_sent_bytes(sent_elements * payload.element_size())
@@ -386,7 +387,7 @@ class ProcessTransport:
         tensor)`` pairs, and return their work handles. Empty tensors are skipped.
         """
         tag = tags.compute_round_tag(step, bucket, phase)
-        # The receives start first. Otherwise the two directions of a link would take turns.
+        # The receives start first. Otherwise two peers would send one after the other, and not at once.
         calls: list[tuple[Any, Tensor, int]] = [
             (dist.irecv, tensor, peer) for peer, tensor in inbox if tensor.numel()
         ]
@@ -509,7 +510,8 @@ class ProcessTransport:
         self.collectives += 1
         with self._waiter.translate_errors(self._list_other_workers(), -1):
             values = [] if groups.calls is None else gather(value, groups.calls, mailbox=groups.gathers)
-            # A spare process is in no group of workers, so its worker's first process relays the values.
+            # A process that holds no shard is left out of that gather, so its worker's first process passes
+            # the values on to it.
             return values if groups.relay is None else gather(values, groups.relay)[0]
 
     def gather_in_shard_group(self, value: T) -> list[T]:
@@ -547,8 +549,8 @@ class ProcessTransport:
         ]
         group_links = [Link.open(group, is_striped=False) for group in groups]
         for link in filter(None, [self._link, *group_links]):
-            # The groups and backends are leaked on purpose: at exit, their destructors would wait for such a
-            # message.
+            # The groups and backends are leaked on purpose: at exit, their destructors would wait for a
+            # partly sent message.
             ctypes.pythonapi.Py_IncRef(ctypes.py_object([groups, link.abort()]))
 
     def close(self, step: int) -> None:

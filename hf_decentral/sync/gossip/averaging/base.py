@@ -76,7 +76,8 @@ class StreamSchedule(NamedTuple):
 
     period: int
     delay: int
-    interval: int = 0  # If it is set, a weight matrix is sent this many steps apart, and not once a period.
+    # A weight matrix is sent every `interval` steps. With 0 it is sent every `period` steps.
+    interval: int = 0
 
     @property
     def steps_between_turns(self) -> int:
@@ -183,7 +184,8 @@ class Averaging:
     # Called as `restart(x, state)` where `model.load_state_dict` has replaced the parameters, possibly on
     # this worker only. A method needs it if it would mistake that jump for training progress.
     restart: Callable[[Tensor, State], None] | None = None
-    # If set, the method keeps two vectors for each round, in pinned memory if `State.is_offloaded`.
+    # If set, the method keeps two vectors of the bucket's size for each round. To save GPU memory, they are
+    # in pinned CPU memory if `State.is_offloaded`.
     offloads: bool = False
     # Only streamed gossip sets this. It works on a shared model instead of buckets, and has no `exchange`.
     stream: StreamSchedule | None = None

@@ -99,8 +99,9 @@ class Link:
         if gloo is None:
             return None
         if not is_striped:
-            # Load balancing observes the methods of torch's own groups, so those are used directly.
-            # A staged group would start a thread for each send, so its gloo backend is used instead.
+            # torch's own group is called directly, since load balancing patches its methods to time them.
+            # Our group that copies CUDA tensors through the CPU would start a thread for each send, so its
+            # gloo backend is called instead.
             sender = group if type(group) is dist.ProcessGroup else gloo
             return cls(sender, gloo.options._timeout)
 
