@@ -1,6 +1,6 @@
 """A pytest plugin and helpers that decide which cells of a table of tests run in CI.
 
-The other cells get the mark ``exhaustive``, and ``make exhaustive`` runs them. CONTRIBUTING.md says which
+The other cells get the mark ``exhaustive``, and ``make exhaustive`` runs them. tests/README.md says which
 cells CI must keep.
 """
 

@@ -62,7 +62,7 @@ def list_remedies(missing: Collection[str]) -> list[str]:
     if "user namespaces" in missing:
         remedies.append("User namespaces are allowed if this command succeeds: unshare --user --net true")
     if any(need.startswith(SHARED) for need in missing):
-        remedies.append('CONTRIBUTING.md says how to get the data, under "The large test data".')
+        remedies.append('tests/README.md says how to get the data, under "The large test data".')
     return remedies
 
 
