@@ -57,6 +57,7 @@ NAVIGATION = {
         "docs/reference/deepspeed.md",
         "docs/reference/memory.md",
         "docs/reference/other_libraries.md",
+        "docs/reference/combinations.md",
         "docs/reference/report.md",
         "docs/reference/metrics.md",
         "docs/reference/files.md",

@@ -14,7 +14,7 @@ from hf_decentral.utils.combinations import (
 )
 from tests.manual import DOCS
 
-PAGE = DOCS / "guides/troubleshooting.md"
+PAGE = DOCS / "reference/combinations.md"
 TRAINER, LOOP, UNMODIFIED, DDP = "Trainer", "loop with the plugin", "unmodified loop", "DDP script"
 ROWS = [
     (TRAINER,),

@@ -44,7 +44,7 @@ def run_example(rank, folder, code):
         "accelerator": accelerator(),
         "model": model.train(),
         "optimizer": torch.optim.AdamW(model.parameters(), lr=1e-2),
-        "rows": ROWS,
+        "dataset": ROWS,
         "loader": DataLoader(ROWS, batch_size=4),
         "train": train,
         "evaluate": lambda model: evaluated.append(measure_loss(model)),
@@ -66,10 +66,10 @@ def run_example(rank, folder, code):
         ("guides/your_script.md", "DecentralizedPlugin", 1, ["checkpoint", "model"]),
         ("guides/your_script.md", "DecentralizedPlugin", 2, ["checkpoint", "model"]),
         ("guides/your_script.md", "decentralize(", 2, []),
-        ("guides/your_script.md", "QuantizedAllReduce", 2, []),
+        ("reference/scripts.md", "QuantizedAllReduce", 2, []),
         ("rented/balance.md", "plugin.balance", 2, []),
         ("rented/fault_tolerance.md", "plugin.batches", 2, ["model"]),
-        ("guides/gpus.md", "fully_shard", 4, []),
+        ("reference/fsdp.md", "fully_shard", 4, []),
     ],
 )
 def test_the_example_trains_one_model(tmp_path, page, name, workers, written):

@@ -23,6 +23,7 @@ from hf_decentral.utils.network import JOIN_TIMEOUT, LIGHTHOUSE_COMM_TIMEOUT
 from tests.manual import DOCS, ROOT, make_anchor, read_blocks, read_commands, read_page, read_table
 
 BENCHMARKS = ROOT / "benchmarks"
+TESTS_README = ROOT / "tests" / "README.md"
 PAGES = [
     ROOT / "README.md",
     *sorted(DOCS.rglob("*.md")),
@@ -39,7 +40,7 @@ def anchors(page: Path) -> set[str]:
 
 
 @pytest.mark.parametrize(
-    "page", [*PAGES, ROOT / "CHANGELOG.md"], ids=lambda page: str(page.relative_to(ROOT))
+    "page", [*PAGES, ROOT / "CHANGELOG.md", TESTS_README], ids=lambda page: str(page.relative_to(ROOT))
 )
 def test_its_links_lead_somewhere(page: Path) -> None:
     text = re.sub(r"```.*?```", "", page.read_text(encoding="utf-8"), flags=re.S)
@@ -65,7 +66,9 @@ def test_every_path_that_they_name_is_there() -> None:
 
 
 @pytest.mark.parametrize(
-    "page", ["architecture.md", ROOT / "CONTRIBUTING.md"], ids=["architecture", "contributing"]
+    "page",
+    ["architecture.md", ROOT / "CONTRIBUTING.md", TESTS_README],
+    ids=["architecture", "contributing", "tests"],
 )
 def test_the_modules_that_contributors_are_sent_to_are_there(page: str | Path) -> None:
     named = re.findall(r"`([\w/]+/(?:\w+\.py)?)`", read_page(page))
@@ -164,4 +167,4 @@ def test_the_tables_have_every_format_error_and_flag_of_the_trainer() -> None:
     flags = {
         f"--{field.name}" for field in dataclasses.fields(DecentralizedArguments) if field.name not in NAMES
     }
-    assert flags <= read_first_column("guides/your_script.md", "--optim")
+    assert flags <= read_first_column("reference/scripts.md", "--optim")
