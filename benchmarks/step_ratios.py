@@ -131,7 +131,9 @@ def build_optimizer(run: Run, replicas: nn.ParameterList) -> torch.optim.Optimiz
     settings: dict[str, Any] = {"lr": run.rate, "betas": run.betas, "weight_decay": 0.0}
     if run.method in WITH_ACCUMADAM:
         settings_of_run = resolve_settings({"accum": run.window}, {})
-        window = settings_of_run.choose_window(run.horizon, min(run.machines, run.max_window), run.steps)
+        window = settings_of_run.choose_accum_and_horizon(
+            run.horizon, min(run.machines, run.max_window), run.steps
+        )
         if run.is_fine_tuning and run.window is None and run.horizon != "windows":
             window["accum_warmup"] = choose_warmup(window["accum"], run.steps, run.batch)
         optimizer = TrainerAccumAdam(replicas, step_scale=run.step_scale, **window, **settings)

@@ -477,7 +477,7 @@ NAMES: dict[str, str] = {
     "errors.sentence": "_former.removed.sentence",
     "errors.translation.nothing_to_average": "_former.removed.nothing_to_average",
     "job.checkpoint.folder.CheckpointWriter": "job.checkpoint.commit.CheckpointWriter",
-    "job.checkpoint.folder.install_checkpoint": "job.checkpoint.commit.install_checkpoint",
+    "job.checkpoint.folder.install_checkpoint": ("job.checkpoint.commit.move_staged_checkpoint_into_place"),
     "job.checkpoint.folder.write_manifest": "job.checkpoint.commit.write_manifest",
     "job.checkpoint.state.RESIDUALS": "job.checkpoint.workers.RESIDUALS",
     "job.checkpoint.switch.load_sharded_adam_states": "plugin.fsdp.files.load_sharded_adam_states",

@@ -29,8 +29,36 @@ RENAMED: dict[str, dict[str, str]] = {
         "sent_bytes": "read_sent_bytes",
     },
     "job.checkpoint.folder": {"is_complete": "is_checkpoint_complete"},
+    "job.checkpoint.commit": {"install_checkpoint": "move_staged_checkpoint_into_place"},
+    "job.config.settings:Settings": {
+        "has_custom_window": "is_accum_set_by_user",
+        "choose_window": "choose_accum_and_horizon",
+    },
+    "script_patches.flags": {"are_decentral_flags": "has_only_decentral_flags"},
+    "trainer.checkpoints.write.writer:TrainerCheckpoints": {
+        "prepare_saves": "record_layout_and_check_disk_space",
+        "get_folder": "get_current_step_folder",
+        "enable_writer_ranks": "set_should_save_on_writer_ranks",
+    },
+    "job.checkpoint.commit:CheckpointWriter": {
+        "allow_slow_disks": "wait_for_slow_disks_without_timeout",
+        "has_shared_files": "has_files_common_to_all_ranks",
+    },
+    "script_patches.patches:ScriptPatches": {"finish_run": "report_and_warn_at_script_end"},
+    "trainer.lockstep:SyncedCallbackHandler": {"expect_save_event": "note_step_saved_by_all_workers"},
+    "trainer.checkpoints.write.triggers:SaveTriggers": {
+        "exclude_step_from_best": "prevent_step_from_becoming_best"
+    },
+    "trainer.stream:StreamedGossipPatches": {"watch_training": "track_end_of_training"},
+    "script_patches.flags:DecentralFlagExtractor": {"export_flags": "export_flags_to_environment"},
     "trainer.console": {"silence_if_relayed": "remove_printers_on_ssh_machine"},
-    "trainer.data": {"name_datasets": "get_datasets_by_name", "state_global_batch": "report_global_batch"},
+    "trainer.data": {
+        "check_data_and_output_dir": "check_data_and_agree_on_output_dir",
+        "find_global_batch": "find_global_batch_factors",
+        "warn_if_position_changed": "warn_if_resumed_elsewhere_in_data",
+        "name_datasets": "get_datasets_by_name",
+        "state_global_batch": "report_global_batch",
+    },
     "trainer.evaluation.limits": {
         "find_limit": "find_evaluation_limit",
         "keeps_labels": "leaves_labels_unchanged",

@@ -158,6 +158,15 @@ PATCHES["tools.text"].append(_keep_former_text_logger)
 
 # ---- training ----
 
+_accept_old_argument_names(
+    "trainer.lockstep:SyncedCallbackHandler.__init__",
+    consensus="use_averaged_weights",
+    watch_weights="warn_if_weights_are_read",
+    prepare_update="before_optimizer_step",
+)
+_accept_old_argument_names(
+    "trainer.zero_nodes:ZeroTrainerPatches.__init__", prepare_update="before_optimizer_step"
+)
 _add_class_attribute("sync.gossip.handle:Gossip.settle", lambda self, lanes=None: self.wait_for_exchange())
 _add_class_attribute(
     "sync.gossip.handle:Gossip.flats", lambda self: [b.flatten_params() for b in self.wait_and_get_buckets()]

@@ -53,7 +53,7 @@ class DemoCommand:
         if GOSSIP in experiment.variants:
             # The script builds its optimizer itself, so it is given what `--optim accumadam` would set.
             steps = self.steps or 0
-            window = Settings().choose_window(choose_horizon(steps), self.workers, steps)
+            window = Settings().choose_accum_and_horizon(choose_horizon(steps), self.workers, steps)
             experiment = replace(experiment, variant_flags={GOSSIP: window})
         if (runs := len(experiment.variants)) > 1:
             console.out(f"# {runs} runs follow, one for each method, and then a table.", highlight=False)

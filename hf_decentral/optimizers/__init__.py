@@ -93,7 +93,7 @@ def describe_rule(group: Mapping[str, Any]) -> str:
     return f"its betas count {describe_horizon(group)}"
 
 
-def choose_horizon(declared_steps: int, has_custom_window: bool = False) -> str:
+def choose_horizon(declared_steps: int, is_accum_set_by_user: bool = False) -> str:
     """Return the horizon for betas that a script chose for Adam, given the run's length (0 if unknown).
 
     Adam's betas count steps. The paper's windows lengthen their memory, which only a long run has the time
@@ -101,4 +101,4 @@ def choose_horizon(declared_steps: int, has_custom_window: bool = False) -> str:
     """
     if declared_steps >= LONG_RUN_STEPS:
         return "windows"
-    return "steps" if has_custom_window else SHORT
+    return "steps" if is_accum_set_by_user else SHORT

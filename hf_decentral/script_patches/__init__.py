@@ -60,9 +60,9 @@ def _parse_args_allowing_decentral_flags(
     """Parse a script's arguments like ``parse_args``, but accept unknown flags if all are hf_decentral's."""
     parsed, unknown = parser.parse_known_args(*args, **kwargs)
     if unknown:
-        from hf_decentral.script_patches.flags import are_decentral_flags, check_flag_values
+        from hf_decentral.script_patches.flags import check_flag_values, has_only_decentral_flags
 
-        if not are_decentral_flags(unknown):
+        if not has_only_decentral_flags(unknown):
             return original(parser, *args, **kwargs)  # argparse reports the unknown flags.
         check_flag_values(unknown)
     return parsed
@@ -154,7 +154,7 @@ def _patch_libraries_for_script(
             return  # The script has only passed the flag on, for example to torchrun.
         should_warn = _should_warn_of_unused_settings(marker)
         if should_warn or has_imported_library:
-            apply_patches_once().finish_run(should_warn)
+            apply_patches_once().report_and_warn_at_script_end(should_warn)
         if should_warn and not has_had_process_group.is_set():
             with exit_without_traceback():
                 apply_patches_once().fail_if_workers_trained_apart()

@@ -124,7 +124,7 @@ class DDPPatches:
         """Check the settings, and create the gradient handler and lifecycle that all the script's models
         share. Collective.
         """
-        self._flags.export_flags()
+        self._flags.export_flags_to_environment()
         run = default_to_all_reduce(resolve_settings({}))
         workers = dist.get_world_size()
         if run.lighthouse:

@@ -17,7 +17,8 @@ from importlib.util import find_spec
 from types import ModuleType
 from typing import Any
 
-# Importing these packages does not start the patching. Scripts use dotenv to set their variables.
+# Importing these packages does not apply the patches. dotenv is among them, since a script uses it to set
+# environment variables, which must happen first.
 _NOT_LIBRARIES = sys.stdlib_module_names | {"dotenv"}
 _TRAINING_LIBRARIES = {"hf_decentral", "transformers", "peft", "trl"}
 # Unsloth must be imported before transformers, but it subclasses the Trainer during that import. So the
@@ -61,16 +62,16 @@ class FirstLibraryImport:
     def _import(
         self, name: str, globals: Any = None, locals: Any = None, fromlist: Any = (), level: int = 0
     ) -> ModuleType:
-        with self._intercept_import("" if level else name):
+        with self._run_callback_on_first_library_import("" if level else name):
             return self._stock_import(name, globals, locals, fromlist, level)
 
     def _import_module(self, name: str, package: str | None = None) -> ModuleType:
         imported = package if name.startswith(".") else name
-        with self._intercept_import(imported or ""):
+        with self._run_callback_on_first_library_import(imported or ""):
             return self._stock_import_module(name, package)
 
     @contextmanager
-    def _intercept_import(self, name: str) -> Iterator[None]:
+    def _run_callback_on_first_library_import(self, name: str) -> Iterator[None]:
         """Surround one import, and run the callback first if this is the first import of a library."""
         package = name.partition(".")[0]
         is_importing_torch = "torch" in sys.modules and not self._is_torch_imported

@@ -55,17 +55,17 @@ class DecentralFlagExtractor:
             if name in declared or is_abbreviation:
                 del self._unclaimed_flags[name]
 
-    def _ignore_script_declared_flags(self) -> None:
+    def _ignore_flags_of_known_parsers(self) -> None:
         for parser in self._parsers:
             self.ignore_flags_declared_by(parser)
 
-    def export_flags(self) -> dict[str, str]:
+    def export_flags_to_environment(self) -> dict[str, str]:
         """Export hf_decentral's command-line flags as environment variables, and return those in effect.
 
         A flag that the script's own parser declares is left to the script. So is one whose value our
         setting does not take, since the script may read it by fire, click or ``sys.argv``.
         """
-        self._ignore_script_declared_flags()
+        self._ignore_flags_of_known_parsers()
         flags = {
             name: value for name, value in self._unclaimed_flags.items() if _is_valid_flag_value(name, value)
         }
@@ -83,7 +83,7 @@ class DecentralFlagExtractor:
 
     def warn_of_unused_flags(self) -> None:
         """Warn about command-line flags that neither the script's parsers nor hf_decentral have taken."""
-        self._ignore_script_declared_flags()
+        self._ignore_flags_of_known_parsers()
         invalid = {
             name: value
             for name, value in self._unclaimed_flags.items()
@@ -135,7 +135,7 @@ def _is_valid_flag_value(name: str, value: str) -> bool:
     return True
 
 
-def are_decentral_flags(argv: Sequence[str]) -> bool:
+def has_only_decentral_flags(argv: Sequence[str]) -> bool:
     """Return whether these command-line arguments consist only of hf_decentral's flags and their values."""
     words = []
     for argument in argv:

@@ -47,8 +47,8 @@ def convert_to_accumadam(
     optimizer.__class__ = AccumAdamW if decoupled else AccumAdam
     optimizer._patch_step_function()  # torch adds the step hooks to a class when it is first constructed
     vars(optimizer).pop("_step_supports_amp_scaling", None)  # of fused=True
-    horizon = choose_horizon(0, settings.has_custom_window)  # a loop declares no length
-    window = settings.choose_window(horizon, count_gossiping())
+    horizon = choose_horizon(0, settings.is_accum_set_by_user)  # a loop declares no length
+    window = settings.choose_accum_and_horizon(horizon, count_gossiping())
     optimizer.defaults.update(window, fused=None)
     for group in groups:
         group.update(window, fused=None)

@@ -84,14 +84,14 @@ class ScriptPatches:
         if is_trainer_supported():
             from hf_decentral.trainer.arguments import DecentralizedArguments
 
-            replace_method(DecentralizedArguments, "__post_init__", self._init_training_args)
+            replace_method(DecentralizedArguments, "__post_init__", self._init_training_args_with_flags)
         EarlyZeroGroups(self._resolve_launch_settings, lambda: self._has_training_args)
-        replace_method(PartialState, "__init__", _init_partial_state)
+        replace_method(PartialState, "__init__", _init_partial_state_on_cpu_if_needed)
         for name in ("prepare", "prepare_model", "prepare_optimizer"):
             replace_method(Accelerator, name, self._attach_plugin_and_prepare)
         for loader in (DataLoaderShard, DataLoaderDispatcher):
-            replace_method(loader, "__iter__", self._iterate_loader)
-        replace_method(BaseProcess, "run", self._run_forked_process)
+            replace_method(loader, "__iter__", self._iterate_loader_with_averaging)
+        replace_method(BaseProcess, "run", self._run_forked_process_and_report)
         self._ddp_patches = DDPPatches(flags)
 
         self._hub_variables_at_import = _read_hub_env_variables()
@@ -99,9 +99,9 @@ class ScriptPatches:
         self._progress_file = ProgressFile()
         self._steps_by_optimizer_id = Counter[int]()
         register_optimizer_step_pre_hook(self._refuse_same_batch_without_trainer)
-        register_optimizer_step_post_hook(self._on_optimizer_step)
+        register_optimizer_step_post_hook(self._count_step_and_check_script)
 
-    def finish_run(self, must_use_settings: bool = True) -> None:
+    def report_and_warn_at_script_end(self, must_use_settings: bool = True) -> None:
         """Print the report at the script's end, and warn of unused settings and of unaveraged weights."""
         finish_reports()
         if must_use_settings and not self._has_forked_worker_finished[0]:
@@ -121,30 +121,30 @@ class ScriptPatches:
                 "pass the model, optimizer and loader through accelerator.prepare(), or use one worker",
             )
 
-    def _run_forked_process(self, original: Method, process: BaseProcess) -> None:
-        """Run a forked process, and call :meth:`finish_run` in it if it trained.
+    def _run_forked_process_and_report(self, original: Method, process: BaseProcess) -> None:
+        """Run a forked process, and call :meth:`report_and_warn_at_script_end` in it if it trained.
 
         A forked worker, such as one of ``notebook_launcher``, never reaches the end of the script.
         """
         original(process)
         if self._training_pid == os.getpid():  # A DataLoader's worker is a fork too, but does not train.
-            self.finish_run()
+            self.report_and_warn_at_script_end()
             self._has_forked_worker_finished[0] = True
 
     def _list_live_plugins(self) -> list[UnmodifiedScriptPlugin]:
         plugins = [reference() for reference in self._plugins]
         return [plugin for plugin in plugins if plugin is not None]
 
-    def _init_training_args(self, original: Method, args: Any) -> None:
+    def _init_training_args_with_flags(self, original: Method, args: Any) -> None:
         self._has_training_args = True
-        flags = self._flags.export_flags()
+        flags = self._flags.export_flags_to_environment()
         args.optim = flags.get("optim", args.optim)
-        # The algorithm is needed already, because it selects the default optimizer.
+        # --algorithm is set before the arguments are initialized, since it selects their default optimizer.
         args.algorithm = args.algorithm or flags.get("algorithm")
         original(args)
 
     def _resolve_launch_settings(self) -> Settings:
-        flags = self._flags.export_flags()
+        flags = self._flags.export_flags_to_environment()
         settings = resolve_settings({})
         if _asks_for_accumadam(flags):
             return default_to_auto_topology(settings)
@@ -157,7 +157,7 @@ class ScriptPatches:
         has_model_or_optimizer = any(isinstance(item, nn.Module | Optimizer) for item in objects)
         if has_model_or_optimizer and accelerator not in self._seen_accelerators:
             self._seen_accelerators.add(accelerator)
-            # Creating a process group marks the process too, but a single worker creates none.
+            # This is usually done when the process group is created, but a single worker creates none.
             mark_as_training_process(True)
             self._is_settings_use_checked = True
             self._training_pid = os.getpid()
@@ -165,7 +165,7 @@ class ScriptPatches:
             if hasattr(accelerator, _PLUGIN):
                 self._warn_if_optim_flag_unused(self._flags.applied)
                 self._flags.warn_of_unused_flags()
-            elif self._attach_plugin(accelerator):
+            elif self._try_attach_plugin(accelerator):
                 # Attaching has wrapped this method, and the current call needs those wrappers too. Calling
                 # the method again would run a script's own patch of it twice.
                 resume_call = partial(self._attach_plugin_and_prepare, original, accelerator)
@@ -181,9 +181,9 @@ class ScriptPatches:
         with keep_accumadam(objects, convert):
             return original(accelerator, *args, **kwargs)
 
-    def _attach_plugin(self, accelerator: Accelerator) -> bool:
+    def _try_attach_plugin(self, accelerator: Accelerator) -> bool:
         """Apply the launch settings to a loop's Accelerator, and return whether its methods were wrapped."""
-        flags = self._flags.export_flags()
+        flags = self._flags.export_flags_to_environment()
         has_called_decentralize = list_gossip_handles() and not self._plugins and not self._has_training_args
         if has_called_decentralize:
             self._warn_if_optim_flag_unused(flags)
@@ -228,7 +228,7 @@ class ScriptPatches:
     def _register_plugin(self, plugin: UnmodifiedScriptPlugin) -> None:
         """Make this the script's current plugin, and report ``eval()`` and ``state_dict()`` calls to it."""
         if not self._plugins:
-            replace_method(nn.Module, "eval", self._set_eval_mode)
+            replace_method(nn.Module, "eval", self._record_and_call_model_eval)
             for name in ("state_dict", "__getstate__"):
                 replace_method(nn.Module, name, self._get_state_dict_warn_if_unaveraged)
         for earlier_plugin in self._list_live_plugins():
@@ -237,7 +237,7 @@ class ScriptPatches:
         self._plugins.append(weakref.ref(plugin))
         self._latest_plugin = plugin
 
-    def _iterate_loader(self, original: Method, loader: Any) -> Iterator[Any]:
+    def _iterate_loader_with_averaging(self, original: Method, loader: Any) -> Iterator[Any]:
         batches: Iterator[Any] = original(loader)
         # A prefetching thread runs ahead of the optimizer and must not touch the weights.
         if self._latest_plugin is None or threading.current_thread() is not threading.main_thread():
@@ -252,7 +252,7 @@ class ScriptPatches:
         other_plugins = [reference for reference in self._plugins if reference() is not owner]
         return owner.iterate_loader_with_averaging(batches, other_plugins)
 
-    def _set_eval_mode(self, original: Method, model: nn.Module) -> Any:
+    def _record_and_call_model_eval(self, original: Method, model: nn.Module) -> Any:
         for plugin in self._list_live_plugins():
             plugin.record_eval_call(model)
         return original(model)
@@ -291,7 +291,7 @@ class ScriptPatches:
             refuse_same_batch_in_loop(resolve_settings({}), int(os.environ.get("WORLD_SIZE") or 1))
 
     @_disable_dynamo
-    def _on_optimizer_step(self, optimizer: Optimizer, *_: Any) -> None:
+    def _count_step_and_check_script(self, optimizer: Optimizer, *_: Any) -> None:
         if not self._has_training_args:  # A Trainer writes the progress file itself, with the loss.
             self._steps_by_optimizer_id[id(optimizer)] += 1
             self._progress_file.write(max(self._steps_by_optimizer_id.values()))
@@ -373,7 +373,9 @@ def _refuse_decentralized_checkpoint(models: list[nn.Module], folder: str) -> No
         )
 
 
-def _init_partial_state(original: Method, state: PartialState, cpu: bool = False, **kwargs: Any) -> None:
+def _init_partial_state_on_cpu_if_needed(
+    original: Method, state: PartialState, cpu: bool = False, **kwargs: Any
+) -> None:
     """Run ``PartialState.__init__``, in CPU mode if the workers are to train on CPUs.
 
     The choice is made this late because the script may set CUDA_VISIBLE_DEVICES first.

@@ -49,7 +49,8 @@ class DecentralizedArguments(SettingFlags):
     transformers uses All-Reduce, and one of this package gossips on ``aer``.
     """
 
-    # A subclass sets this if its betas count something else than Adam's steps, such as the paper's windows.
+    # This is AccumAdam's default `horizon`. A subclass sets it if its betas were not tuned for Adam's single
+    # steps, but, as in the paper, for windows of `accum` steps.
     default_horizon: ClassVar[str | None] = None
 
     optim: str = option(_OPTIM_HELP, TrainingArguments.default_optim)
@@ -117,13 +118,13 @@ class DecentralizedSeq2SeqTrainingArguments(  # type: ignore[misc]
     Like the stock class, it is a child of the plain arguments, and its own methods come before theirs.
     """
 
-    # The stock dataclass comes first, so these two must be repeated. Its optim allows only stock optimizers,
-    # and its __repr__ shows Hub tokens.
+    # optim and __repr__ are repeated, since those of the stock base class would win: its optim allows only
+    # stock optimizers, and its __repr__ shows Hub tokens.
     optim: str = option(_OPTIM_HELP, TrainingArguments.default_optim)
     __repr__ = DecentralizedArguments.__repr__
 
 
-def _get_optimizer_name(optim: Any) -> str:
+def _optim_to_string(optim: Any) -> str:
     return str(getattr(optim, "value", optim))  # Transformers may store an OptimizerNames member.
 
 
@@ -131,7 +132,7 @@ def set_optim_from_algorithm(args: Any) -> None:
     """Replace the default ``--optim`` by the optimizer that ``--algorithm`` implies, and warn of it."""
     settings = resolve_settings(get_settings_from_flags(args))
     algorithm = settings.build_algorithm()
-    if algorithm is None or _get_optimizer_name(args.optim) != str(TrainingArguments.default_optim):
+    if algorithm is None or _optim_to_string(args.optim) != str(TrainingArguments.default_optim):
         return
 
     name = algorithm.optimizer
@@ -156,7 +157,7 @@ def format_changed_adam_flags(args: Any) -> str:
 
 def was_default_optimizer_replaced(args: Any) -> bool:
     """Return whether ``--algorithm`` replaced the default AdamW by an optimizer with incompatible state."""
-    name = _get_optimizer_name(args.optim)
+    name = _optim_to_string(args.optim)
     if name != getattr(args, "_adopted_optim", None):
         return False
     # Only the variants of torch's Adam take amsgrad, and they can load AdamW's state.
@@ -169,14 +170,14 @@ def revert_to_default_optimizer(args: Any) -> None:
     This is for checkpoints of release c773a21, which used AdamW whatever ``--algorithm`` was.
     """
     warn_once(
-        f"The checkpoint holds the state of AdamW, which replaces --optim {_get_optimizer_name(args.optim)}."
+        f"The checkpoint holds the state of AdamW, which replaces --optim {_optim_to_string(args.optim)}."
     )
     args.optim = OptimizerNames(TrainingArguments.default_optim)
 
 
 def parse_optimizer_name(optim: Any) -> str:
     """Return an optimizer's name in lower case; raise if it is unknown."""
-    name = _get_optimizer_name(optim).lower()
+    name = _optim_to_string(optim).lower()
     if name not in STOCK_OPTIMIZERS and name not in table.names():
         raise unknown_name_error("optimizer --optim", optim, {*STOCK_OPTIMIZERS, *table.names()})
     return name
@@ -184,7 +185,7 @@ def parse_optimizer_name(optim: Any) -> str:
 
 def is_our_optimizer(optim: Any) -> bool:
     """Return whether an optimizer comes from this package (``dsgd``) and not from transformers (``sgd``)."""
-    return _get_optimizer_name(optim) not in STOCK_OPTIMIZERS
+    return _optim_to_string(optim) not in STOCK_OPTIMIZERS
 
 
 def get_optimizer_cls_and_kwargs(args: TrainingArguments) -> tuple[Any, dict[str, Any]]:
@@ -203,7 +204,7 @@ def get_optimizer_cls_and_kwargs(args: TrainingArguments) -> tuple[Any, dict[str
     if not entry.factory_taking_whole_model:
         kwargs |= adam_kwargs
         kwargs[DECOUPLED] = True  # The Trainer's weight_decay is decoupled, as in AdamW.
-        kwargs |= _choose_window(args, settings, optim_args)
+        kwargs |= _choose_accum_and_horizon(args, settings, optim_args)
     kwargs = {key: value for key, value in kwargs.items() if key in accepted_names}
     kwargs |= optim_args
 
@@ -223,7 +224,7 @@ def get_optimizer_cls_and_kwargs(args: TrainingArguments) -> tuple[Any, dict[str
 
     if entry.factory_taking_whole_model:
         # The Trainer first calls a factory without arguments, and then calls the result with the model.
-        return partial(partial, partial(_build_from_model, name, adam_kwargs)), kwargs
+        return partial(partial, partial(_build_optimizer_from_model, name, adam_kwargs)), kwargs
     return optimizer_class, kwargs
 
 
@@ -233,20 +234,23 @@ def _get_planned_steps(args: TrainingArguments) -> int:
     return steps
 
 
-def _has_custom_window(settings: Settings, optim_args: dict[str, Any]) -> bool:
-    return settings.has_custom_window or "accum" in optim_args
+def _is_accum_set_by_user(settings: Settings, optim_args: dict[str, Any]) -> bool:
+    return settings.is_accum_set_by_user or "accum" in optim_args
 
 
-def _choose_window(args: TrainingArguments, settings: Settings, optim_args: dict[str, Any]) -> dict[str, Any]:
+def _choose_accum_and_horizon(
+    args: TrainingArguments, settings: Settings, optim_args: dict[str, Any]
+) -> dict[str, Any]:
     """Return AccumAdam's ``accum`` and ``horizon``, for the run's length and its number of workers."""
     steps = _get_planned_steps(args)
     script_horizon = getattr(args, "default_horizon", None)
-    horizon = script_horizon or choose_horizon(steps, _has_custom_window(settings, optim_args))
+    horizon = script_horizon or choose_horizon(steps, _is_accum_set_by_user(settings, optim_args))
 
-    # Whoever has given one of these values has tuned it for the usual window, whatever the number of workers.
+    # A user who has set one of these values has tuned it for the default `accum`, so `accum` must not then
+    # change with the number of workers.
     is_tuned = script_horizon or any(key in optim_args for key in ("horizon", ACCUM_WARMUP, STEP_SCALE))
     workers = 1 if is_tuned else getattr(args, "_gossiping_workers", 1)
-    return settings.choose_window(horizon, workers, steps)
+    return settings.choose_accum_and_horizon(horizon, workers, steps)
 
 
 def _choose_accum_warmup(
@@ -255,12 +259,12 @@ def _choose_accum_warmup(
     """Return the default of ``accum_warmup``: 0 under the paper's rule, or if the user chose the window."""
     if kwargs["horizon"] == "windows" or getattr(args, "default_horizon", None):
         return 0
-    if _has_custom_window(settings, optim_args):
+    if _is_accum_set_by_user(settings, optim_args):
         return 0
     return choose_warmup(kwargs["accum"], _get_planned_steps(args), getattr(args, "_fine_tuning_batch", 0))
 
 
-def _build_from_model(name: str, adam_kwargs: dict[str, Any], /, model: Any, **kwargs: Any) -> Any:
+def _build_optimizer_from_model(name: str, adam_kwargs: dict[str, Any], /, model: Any, **kwargs: Any) -> Any:
     """Build an optimizer that groups the model's parameters itself, as Muon does."""
     optimizer = table.build(name, model, **kwargs)
     for group in optimizer.param_groups:
@@ -295,7 +299,7 @@ def _parse_optim_args(text: str | None) -> dict[str, Any]:
 def resolve_training_settings(args: TrainingArguments) -> Settings:
     """Return the hf_decentral settings for a ``TrainingArguments`` object, with where each was set."""
     settings = resolve_settings(get_settings_from_flags(args))
-    if _get_optimizer_name(args.optim) in ACCUMADAM_NAMES:
+    if _optim_to_string(args.optim) in ACCUMADAM_NAMES:
         return default_to_auto_topology(settings)
     if is_our_optimizer(args.optim):
         return settings
@@ -316,7 +320,7 @@ def warn_of_all_reduce_or_fsdp_fallback(plugin: DecentralizedPlugin, args: Train
         logger.warning(
             "no topology was given, so --optim %s uses All-Reduce; with --topology aer the workers "
             "average with neighbours",
-            _get_optimizer_name(args.optim),
+            _optim_to_string(args.optim),
         )
     if plugin.axis is not None and not plugin.stock_files.has_model_file and args.process_index == 0:
         logger.warning(

@@ -35,12 +35,13 @@ class BatchLockstep:
 
     def install(self) -> None:
         """Wrap ``get_batch_samples``."""
-        # This is no override, since Unsloth and axolotl read the method's source and replace it in the class.
+        # The instance's method is wrapped instead of overridden, since Unsloth and axolotl read the method's
+        # source and replace it in the class.
         install_wrappers(self._trainer, self._get_batches_in_lockstep)
 
     def begin_training(self) -> None:
         """Forget where the data of an earlier ``train()`` has ended."""
-        self._end_of_data = EndOfDataSynchronizer(self._make_gather(), self._trainer.args)
+        self._end_of_data = EndOfDataSynchronizer(self._make_gather_for_batches(), self._trainer.args)
 
     def make_shardable(self, dataset: Any, is_training: bool) -> Any:
         """Return the dataset, wrapped if Accelerate has to split it by sample instead of by file."""
@@ -52,7 +53,7 @@ class BatchLockstep:
             return dataset
         return make_dataset_evenly_shardable(dataset, plugin.processes)
 
-    def choose_start(
+    def choose_start_epoch_and_batch(
         self,
         stock_start: tuple[int, int],
         checkpoint: str | None,
@@ -71,7 +72,7 @@ class BatchLockstep:
         if trainer.args.max_steps <= 0:
             data.warn_if_epoch_length_changed(trainer.state, per_epoch)
         elif not is_length_unknown:
-            data.warn_if_position_changed(trainer.state, per_epoch)
+            data.warn_if_resumed_elsewhere_in_data(trainer.state, per_epoch)
 
         self._start = stock_start
         if is_length_unknown and stock_start != (0, 0) and not trainer._is_plain_ddp:
@@ -84,13 +85,15 @@ class BatchLockstep:
         """Make an iterable dataset continue at the checkpoint's sample, even at another global batch."""
         restore_and_record_position(self._trainer, loader, checkpoint, self._start)
 
-    def count_tokens(self, original: Callable[..., Any], batches: list[Any], device: torch.device) -> Any:
+    def count_items_in_batch_with_timeout(
+        self, original: Callable[..., Any], batches: list[Any], device: torch.device
+    ) -> Any:
         """Run the stock ``_get_num_items_in_batch``, whose gather gets a timeout unless this is plain DDP."""
         trainer = self._trainer
         if trainer._is_plain_ddp:
             with trainer.plugin.handler.traffic.time_wait():
                 return original(batches, device)
-        gather = self._make_gather()
+        gather = self._make_gather_for_batches()
 
         def gather_counts(count: torch.Tensor) -> torch.Tensor:
             self._tokens_by_worker = gather(count.tolist())
@@ -114,7 +117,8 @@ class BatchLockstep:
         if not has_length(trainer.callback_handler.train_dataloader):
             epoch_iterator = iter(self._end_of_data.take_batches(epoch_iterator, num_batches))
 
-        self._tokens_by_worker = []  # The stock method fills this through count_tokens(), if it gathers.
+        # The stock method fills this list through count_items_in_batch_with_timeout(), if it gathers.
+        self._tokens_by_worker = []
         batches, num_items = original(epoch_iterator, num_batches, *args, **kwargs)
         if self._tokens_by_worker:
             trainer._worker_metrics.record_tokens(self._tokens_by_worker)
@@ -122,5 +126,5 @@ class BatchLockstep:
             num_items = data.average_token_count_in_worker(num_items, trainer.plugin)
         return batches, num_items
 
-    def _make_gather(self) -> Gather:
+    def _make_gather_for_batches(self) -> Gather:
         return self._trainer._make_desync_detecting_gather("the next batches of the data")

@@ -107,7 +107,7 @@ class WorkerMetrics:
             metrics |= {"topology": plugin.topology, "averaging": plugin.averaging}
         self.entry = metrics
 
-    def pop_entry(self) -> dict[str, Any]:
+    def pop_log_entry(self) -> dict[str, Any]:
         """Return the collected metrics, and clear them so that they are logged once."""
         entry = self.entry
         self.entry = {}
@@ -124,7 +124,7 @@ class WeightAverager:
 
     @contextmanager
     def use_averaged_weights(self, model: nn.Module, operation: str) -> Iterator[None]:
-        """Give the model the workers' average weights in this context. Collective unless already equal.
+        """Give the model the averaged weights in this context. Collective unless already equal.
 
         After a training the average stays, so that the script also copies the model that it has evaluated.
         """
@@ -177,13 +177,14 @@ class WeightAverager:
                 )
 
         if event == "on_train_end" and self._final_weights is not None:
-            # The Trainer may have loaded its best checkpoint, and a callback may write other weights next.
+            # The final weights are recorded again, since the Trainer may have loaded its best checkpoint, and
+            # a callback may change them next.
             self._final_weights.record(model)
         if not handler.replicas_differ or event in _BEFORE_FIRST_STEP:
             yield
             return
 
-        _watch_state_dict_calls()
+        _patch_state_dict_to_run_checks()
         _state_dict_checks.append(warn_if_weights_differ)
         try:
             yield
@@ -209,7 +210,7 @@ class WeightAverager:
 
 
 @cache
-def _watch_state_dict_calls() -> None:
+def _patch_state_dict_to_run_checks() -> None:
     """Patch ``Module.state_dict``, since a hook on the model would be copied and pickled with it."""
     original = nn.Module.state_dict
 

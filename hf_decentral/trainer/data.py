@@ -33,7 +33,7 @@ logger = logging.getLogger(__name__)
 TRAINING_DATA = "the training data"
 
 
-def check_data_and_output_dir(args: Any, data: Any, gather: Gather) -> None:
+def check_data_and_agree_on_output_dir(args: Any, data: Any, gather: Gather) -> None:
     """Check that every worker has training data, and agree on one ``output_dir``. Collective.
 
     Workers may start with different folders, for example if the name contains the current time. All then
@@ -93,11 +93,11 @@ def compare_data_between_machines(trainer: Trainer) -> None:
     )
 
 
-def find_global_batch(trainer: PluginTrainer, loader: object) -> BatchFactors | None:
+def find_global_batch_factors(trainer: PluginTrainer, loader: object) -> BatchFactors | None:
     """Return the factors of a step's samples over all workers, unless a custom loader hides them."""
     plugin = trainer.plugin
     args = trainer.args
-    # TRL's loaders do not count as custom: that of GRPO reads the samples of several steps at once.
+    # The batch size of TRL's loaders is not used, since GRPO's reads the samples of several steps at once.
     has_custom_loader = is_overridden(trainer, "get_train_dataloader", ("trl.",))
     batch_size = get_batch_size(loader) if has_custom_loader else trainer._train_batch_size
     if not batch_size:
@@ -113,14 +113,15 @@ def find_global_batch(trainer: PluginTrainer, loader: object) -> BatchFactors | 
 
 def report_global_batch(trainer: PluginTrainer, loader: object) -> None:
     """Put the global batch into the startup message, if it is known."""
-    factors = find_global_batch(trainer, loader)
+    factors = find_global_batch_factors(trainer, loader)
     if factors is None:
         return
 
     plugin = trainer.plugin
     accepts_same_batch = plugin.settings.same_batch
     if not accepts_same_batch and not plugin.settings.has_one_worker(plugin.processes):
-        from hf_decentral.trainer.same_batch import would_accept_same_batch  # It imports job/balance/.
+        # The import is local, since it loads job/balance/, which the other runs do not need.
+        from hf_decentral.trainer.same_batch import would_accept_same_batch
 
         accepts_same_batch = would_accept_same_batch(trainer, loader)
     batch = describe_global_batch(plugin.settings, factors, plugin.workers, accepts_same_batch)
@@ -203,7 +204,7 @@ def warn_if_epoch_length_changed(state: Any, steps_per_epoch: int) -> None:
         )  # fmt: skip
 
 
-def warn_if_position_changed(state: TrainerState, steps_per_epoch: int) -> None:
+def warn_if_resumed_elsewhere_in_data(state: TrainerState, steps_per_epoch: int) -> None:
     """Warn if a resumed run of a fixed number of steps continues elsewhere in the data than it stopped."""
     step = state.global_step
     epoch = state.epoch or 0

@@ -31,7 +31,7 @@ class InstalledFeatures(NamedTuple):
     """The features that the Trainer's overrides call."""
 
     batches: BatchLockstep
-    checkpointing: CheckpointPatches
+    checkpoint_patches: CheckpointPatches
     streamed_gossip: StreamedGossipPatches | None
 
 
@@ -45,7 +45,7 @@ def install_before_init(trainer: PluginTrainer) -> None:
 
 
 def install_features(
-    trainer: PluginTrainer, batches: BatchLockstep, checkpoints: TrainerCheckpoints
+    trainer: PluginTrainer, batches: BatchLockstep, checkpoint_saver: TrainerCheckpoints
 ) -> InstalledFeatures:
     """Install each feature that this run needs, once the Trainer has its Accelerator and its plugin."""
     plugin = trainer.plugin
@@ -58,25 +58,27 @@ def install_features(
     remove_printers_on_ssh_machine(trainer.callback_handler.callbacks)
     batches.install()
     install_evaluation_loop(trainer)
-    checkpointing = CheckpointPatches(trainer, checkpoints)
-    checkpointing.install()
+    checkpoint_patches = CheckpointPatches(trainer, checkpoint_saver)
+    checkpoint_patches.install()
 
-    # Gossip and gradient compression need these.
+    # The next features serve runs that replace DDP's All-Reduce; only under gossip do the replicas differ.
+    # The look-ahead is for runs that reduce gradients, which includes an elastic run with plain DDP.
     streamed_gossip = None
     if replicas_differ:
         streamed_gossip = StreamedGossipPatches(trainer)
         streamed_gossip.install()
-    before_step = streamed_gossip.before_optimizer_step if streamed_gossip else _do_nothing
-    if replaces_ddp and find_zero_groups():
+    before_step = streamed_gossip.receive_fragments_and_postpone_send if streamed_gossip else _do_nothing
+    has_zero_groups = replaces_ddp and bool(find_zero_groups())
+    if has_zero_groups:
         from hf_decentral.trainer.zero_nodes import ZeroTrainerPatches
 
-        ZeroTrainerPatches(trainer, before_step).install(checkpointing.loader)
-        before_step = _do_nothing  # DeepSpeed steps inside backward, before the callbacks could call it.
+        ZeroTrainerPatches(trainer, before_step).install(checkpoint_patches.loader)
     if replaces_ddp:
-        _install_synced_callbacks(trainer, before_step)
+        # DeepSpeed steps inside backward, before any callback, so ZeroTrainerPatches calls before_step there.
+        _install_synced_callbacks(trainer, _do_nothing if has_zero_groups else before_step)
         averaged_weights.install_for_evaluation_and_saving(trainer)
     if replicas_differ:
-        checkpointing.install_around_override()
+        checkpoint_patches.wrap_outermost_save_checkpoint()
     if plugin.handler.reduces_gradients and (replaces_ddp or plugin.elastic):
         averaged_weights.install_look_ahead(trainer)
 
@@ -95,9 +97,9 @@ def install_features(
         ElasticTrainerPatches(
             trainer,
             plugin.elastic,
-            checkpointing.loader,
-            checkpointing.save_triggers,
-            checkpointing.resumed_step,
+            checkpoint_patches.loader,
+            checkpoint_patches.save_triggers,
+            checkpoint_patches.resumed_step,
         ).install()
     if splits_one_batch:
         from hf_decentral.trainer.same_batch import SameBatchPatches
@@ -105,7 +107,7 @@ def install_features(
         SameBatchPatches(trainer).install()
 
     reporting.install_timers(trainer)
-    return InstalledFeatures(batches, checkpointing, streamed_gossip)
+    return InstalledFeatures(batches, checkpoint_patches, streamed_gossip)
 
 
 def _install_synced_callbacks(trainer: PluginTrainer, before_optimizer_step: Callable[[], None]) -> None:

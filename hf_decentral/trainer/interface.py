@@ -31,7 +31,7 @@ class PluginTrainer(TrainerMixin):
     _use_averaged_weights: Callable[[str], AbstractContextManager[None]]
     _save_stock_checkpoint: Callable[..., None]
     _deferred_metrics: DeferredMetrics | None
-    _state_global_batch: Callable[[Any], None]
+    _report_global_batch: Callable[[Any], None]
     _weight_averager: WeightAverager
     _worker_metrics: WorkerMetrics
     _make_desync_detecting_gather: Callable[[str], Gather]

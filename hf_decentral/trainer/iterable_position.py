@@ -18,7 +18,7 @@ from transformers.trainer_callback import ExportableState, TrainerCallback
 from transformers.trainer_utils import has_length
 
 from hf_decentral.job.checkpoint.position import read_position
-from hf_decentral.trainer.data import find_global_batch
+from hf_decentral.trainer.data import find_global_batch_factors
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.utils.combinations import SAME_BATCH
 from hf_decentral.utils.log import warn_for_all_machines
@@ -87,7 +87,7 @@ def restore_and_record_position(
     trainer.pop_callback(StreamPosition)
     if has_length(loader):
         return
-    factors = find_global_batch(trainer, loader)
+    factors = find_global_batch_factors(trainer, loader)
     if factors is None:
         return
 

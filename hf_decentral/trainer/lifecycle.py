@@ -20,7 +20,9 @@ from hf_decentral.utils.method_wrappers import Method
 
 
 class TrainerLifecycle:
-    """Takes one Trainer through each of its ``train()`` calls. ``original`` is always the stock method.
+    """Takes one Trainer through each of its ``train()`` calls.
+
+    ``original`` is the method of the class after the mixin: the stock one, or an override such as TRL's.
 
     It keeps no reference to the plugin, since each trial of a hyperparameter search attaches a new one.
     """
@@ -28,7 +30,7 @@ class TrainerLifecycle:
     def __init__(self, trainer: PluginTrainer, features: InstalledFeatures) -> None:
         self._trainer = trainer
         self._batches = features.batches
-        self._checkpointing = features.checkpointing
+        self._checkpoint_patches = features.checkpoint_patches
         self._streamed_gossip = features.streamed_gossip
         self._residuals = QuantizationResidualCache()
         self._has_compared_settings = False
@@ -43,15 +45,15 @@ class TrainerLifecycle:
             gather: Gather = trainer.plugin.handler.gather
         else:
             gather = trainer._make_desync_detecting_gather("train()")
-        data.check_data_and_output_dir(trainer.args, trainer.train_dataset, gather)
+        data.check_data_and_agree_on_output_dir(trainer.args, trainer.train_dataset, gather)
         declare_checkpoint_folder(str(trainer.args.output_dir), trainer.args.save_total_limit)
         if trainer.model_init is not None:
             trainer.plugin.handler.close()  # The stock Trainer will replace the model and the optimizer.
 
         try:
-            with self._checkpointing.loader.resume(resume_from_checkpoint) as call:
+            with self._checkpoint_patches.loader.resume(resume_from_checkpoint) as call:
                 self._match_optimizer_to_checkpoint(call.checkpoint, gather)
-                self._reset_after_earlier_calls(call.checkpoint)
+                self._begin_train_call(call.checkpoint)
                 with trainer.plugin.translate_errors(), self._watch_training(call, *args, **kwargs):
                     result = original(call.checkpoint, *args, **kwargs)
             report_metrics = trainer.plugin.report.finish(log=False)
@@ -67,7 +69,7 @@ class TrainerLifecycle:
         from hf_decentral.trainer.optimizer import announce_optimizer, declare_steps  # It imports AccumAdam.
 
         trainer = self._trainer
-        trainer._state_global_batch(loader)
+        trainer._report_global_batch(loader)
         self._batches.resume_iterable_dataset(loader, checkpoint)
         if trainer.accelerator.device.type == "cuda" and not trainer._is_plain_ddp:
             from hf_decentral.trainer.bucket_views import use_bucket_views_if_safe
@@ -86,21 +88,21 @@ class TrainerLifecycle:
         losses.warn_if_loss_scaled_by_world_size(trainer)
         self._residuals.restore(plugin.handler, trainer.model)
         trainer._worker_metrics.reset(plugin)
-        self._checkpointing.writer.prepare_saves()
+        self._checkpoint_patches.saver.record_layout_and_check_disk_space()
         return prepared
 
     def finalize_training(self, original: Method, /, *args: Any, **kwargs: Any) -> Any:
         """Finish training, leaving the averaged weights (or the best checkpoint) in every worker's model."""
         trainer = self._trainer
         # The first epoch finishes a resumed step, but a resumed run may have had no epoch left.
-        self._checkpointing.resumed_step.finish()
-        self._checkpointing.loader.share_best_checkpoint()
+        self._checkpoint_patches.resumed_step.finish()
+        self._checkpoint_patches.loader.share_best_checkpoint()
         if not trainer._is_plain_ddp:
             warn_if_replicas_differ(trainer.plugin, "At the end of training")
             trainer._weight_averager.average_parameters(trainer.model)
 
         # With save_total_limit=1 the stock method deletes a checkpoint, which has to happen on each disk.
-        with self._checkpointing.writer.enable_writer_ranks():
+        with self._checkpoint_patches.saver.set_should_save_on_writer_ranks():
             result = original(*args, **kwargs)
         trainer._weight_averager.end_training(trainer.model)
         return result
@@ -116,8 +118,11 @@ class TrainerLifecycle:
         if any(gather(states.must_keep_adam(Path(checkpoint), args.optim))):
             arguments.revert_to_default_optimizer(args)
 
-    def _reset_after_earlier_calls(self, checkpoint: str | None) -> None:
-        """Drop what an earlier training or evaluation has left, so that the model is wrapped again."""
+    def _begin_train_call(self, checkpoint: str | None) -> None:
+        """Set up the state of one ``train()``, the first included.
+
+        What an earlier training or evaluation has left is dropped, so that the model is wrapped again.
+        """
         trainer = self._trainer
         if trainer._is_plain_ddp:
             # The stock Trainer would train a model that an evaluation has compiled as it is, without DDP.
@@ -136,7 +141,9 @@ class TrainerLifecycle:
         """Tell the features that ``train()`` runs in this context. It passes its own arguments on."""
         with ExitStack() as stack:
             if self._streamed_gossip is not None:
-                stack.enter_context(self._streamed_gossip.watch_training())
-            stack.enter_context(self._checkpointing.resumed_step.watch(call.checkpoint, ignore_keys_for_eval))
-            stack.enter_context(self._checkpointing.save_triggers.watch(call, trial))
+                stack.enter_context(self._streamed_gossip.track_end_of_training())
+            stack.enter_context(
+                self._checkpoint_patches.resumed_step.watch(call.checkpoint, ignore_keys_for_eval)
+            )
+            stack.enter_context(self._checkpoint_patches.save_triggers.watch(call, trial))
             yield

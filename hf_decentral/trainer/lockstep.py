@@ -81,19 +81,20 @@ class SyncedCallbackHandler(CallbackHandler):
     callbacks of transformers make the same decision on every worker.
 
     Args:
-        consensus: returns a context in which the model holds the workers' average weights; None where they
-            are equal anyway. ``on_save`` callbacks run in it, so that they see the weights that were saved.
-        watch_weights: returns, for any other event, a context that warns if a callback reads the weights.
-        prepare_update: is called right before the optimizer's step.
+        use_averaged_weights: returns a context in which the model holds the averaged weights; None if all
+            workers' weights are equal. ``on_save`` callbacks run in it, so that they see the saved weights.
+        warn_if_weights_are_read: returns, for any other event, a context that warns if a callback reads the
+            weights.
+        before_optimizer_step: is called right before the optimizer's step.
     """
 
     def __init__(
         self,
         handler: CallbackHandler,
         gather: Gather,
-        consensus: Callable[[], AbstractContextManager[None]] | None,
-        watch_weights: Callable[[str], AbstractContextManager[None]],
-        prepare_update: Callable[[], None] = lambda: None,
+        use_averaged_weights: Callable[[], AbstractContextManager[None]] | None,
+        warn_if_weights_are_read: Callable[[str], AbstractContextManager[None]],
+        before_optimizer_step: Callable[[], None] = lambda: None,
     ) -> None:
         super().__init__(
             handler.callbacks,
@@ -103,14 +104,14 @@ class SyncedCallbackHandler(CallbackHandler):
             handler.lr_scheduler,
         )
         self._gather = gather
-        self._use_averaged_weights = consensus
-        self._warn_if_weights_are_read = watch_weights
-        self._before_optimizer_step = prepare_update
+        self._use_averaged_weights = use_averaged_weights
+        self._warn_if_weights_are_read = warn_if_weights_are_read
+        self._before_optimizer_step = before_optimizer_step
         self._events_to_sync: frozenset[str] = frozenset()
         self._deferred_flags: set[str] = set()
-        self._jointly_saved_step: int | None = None  # on_save clears this again.
+        self._jointly_saved_step: int | None = None  # on_save may average only after a save of all workers.
 
-    def expect_save_event(self, step: int) -> None:
+    def note_step_saved_by_all_workers(self, step: int) -> None:
         """Note that all workers have saved this step, so that its ``on_save`` may communicate."""
         self._jointly_saved_step = step
 
@@ -126,7 +127,7 @@ class SyncedCallbackHandler(CallbackHandler):
             self._deferred_flags = set()
 
         if event == "on_save":
-            context = self._make_on_save_context(state)
+            context = self._use_saved_weights_for_on_save(state)
         else:
             context = self._warn_if_weights_are_read(event)
         with context:
@@ -146,7 +147,7 @@ class SyncedCallbackHandler(CallbackHandler):
             self.sync_flags_after(control, event)
         return control
 
-    def _make_on_save_context(self, state: TrainerState) -> AbstractContextManager[None]:
+    def _use_saved_weights_for_on_save(self, state: TrainerState) -> AbstractContextManager[None]:
         """Return a context with the weights that were saved, if an ``on_save`` callback can see them."""
         follows_save = self._jointly_saved_step == state.global_step
         self._jointly_saved_step = None

@@ -17,7 +17,7 @@ def add_metrics_to_log(trainer: PluginTrainer, logs: dict[str, float]) -> Iterat
     """Add this package's metrics to ``logs``, which the Trainer logs in this context."""
     unprinted: dict[str, float] = {}
     if "loss" in logs:
-        worker_metrics = trainer._worker_metrics.pop_entry()
+        worker_metrics = trainer._worker_metrics.pop_log_entry()
         if trainer.gossips:
             logs.update(worker_metrics)
         else:

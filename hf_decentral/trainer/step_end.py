@@ -56,7 +56,7 @@ class StepEnd:
         """Log, evaluate and save as due; then save and exit if a signal has arrived."""
         check_trainer_attributes(self._trainer, TRAINING_LOOP_ATTRIBUTES)
         with self._trainer.plugin.report.time_part("logging"):
-            self._save_triggers.note_step_or_epoch_end()
+            self._save_triggers.update_position_and_check_signal()
             self._log_save_evaluate(original, *args, **kwargs)
             self._write_progress_file()
             self._save_triggers.exit_if_signalled()

@@ -21,7 +21,8 @@ from hf_decentral.utils.method_wrappers import Method, TrainerLayer, install_wra
 if TYPE_CHECKING:
     from hf_decentral.sync.gossip.handle import Gossip
 
-# The shared model shows most of a step's effect after this many times its lag.
+# Streamed gossip's shared model lags behind the workers. It shows most of a step's effect after this many
+# times that lag.
 _LAGS_UNTIL_VISIBLE = 2
 
 
@@ -34,12 +35,14 @@ class StreamedGossipPatches:
 
     def install(self) -> None:
         """Wrap the methods that begin and end a step."""
-        install_wrappers(self._trainer, self._send_postponed_fragments, self._catch_up_after_last_step)
+        install_wrappers(
+            self._trainer, self._send_postponed_fragments, self._update_shared_model_after_last_step
+        )
 
     def _list_streaming_handles(self) -> list[Gossip]:
         return [handle for handle in self._trainer.plugin.handles if handle.exchange.waits_before_step]
 
-    def before_optimizer_step(self) -> None:
+    def receive_fragments_and_postpone_send(self) -> None:
         """Wait for the fragments that the optimizer's step applies, and postpone sending the next one."""
         for handle in self._list_streaming_handles():
             handle.exchange.wait_until_step_can_run()
@@ -51,7 +54,7 @@ class StreamedGossipPatches:
         return original(*args, **kwargs)
 
     @wraps_method(TrainerLayer.STREAM_END, "_maybe_log_save_evaluate")
-    def _catch_up_after_last_step(self, original: Method, /, *args: Any, **kwargs: Any) -> Any:
+    def _update_shared_model_after_last_step(self, original: Method, /, *args: Any, **kwargs: Any) -> Any:
         """Give the last evaluation and checkpoint the model with which training ends."""
         self._warn_if_early_stopping_is_impatient()
         if self._lag_steps and self._has_training_ended():
@@ -59,7 +62,7 @@ class StreamedGossipPatches:
         return original(*args, **kwargs)
 
     @contextmanager
-    def watch_training(self) -> Iterator[None]:
+    def track_end_of_training(self) -> Iterator[None]:
         """Return the context of one ``train()``, in which the Trainer's state says when training ends."""
         handler = self._trainer.plugin.handler
         handler.has_training_ended = self._has_training_ended

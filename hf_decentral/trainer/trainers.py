@@ -2,6 +2,11 @@
 
 Each override calls the module that owns its job. features.py lists the wrappers that a run sets on the
 instance besides. With plain All-Reduce, or one worker, training is that of the stock Trainer.
+
+Two attributes serve checkpoints. ``_checkpoint_saver`` writes the files. ``_checkpoint_patches`` decides when
+to save, and loads. After a machine failure, checkpoints/rescue/last_step.py copies the Trainer and replaces
+only the saver of these two. So the overrides that write files must use ``_checkpoint_saver`` directly:
+``_checkpoint_patches.saver`` would still belong to the original Trainer.
 """
 
 from __future__ import annotations
@@ -60,11 +65,11 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         trainer = cast(PluginTrainer, self)
-        # The constructor of a base class may already call the overrides that use these.
+        # These attributes come first, since a base class's constructor may call the overrides that use them.
         self._worker_metrics = WorkerMetrics()
         self._deferred_metrics: DeferredMetrics | None = None
         self._decentral_batches = BatchLockstep(trainer)
-        self._decentral_checkpoints = TrainerCheckpoints(trainer)
+        self._checkpoint_saver = TrainerCheckpoints(trainer)
         features.install_before_init(trainer)
 
         super().__init__(*args, **kwargs)
@@ -72,8 +77,8 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
             upstream.check_accelerate_prepares_model(self)
         upstream.warn_if_loss_is_divided_twice(self)
 
-        installed = features.install_features(trainer, self._decentral_batches, self._decentral_checkpoints)
-        self._checkpoint_patches = installed.checkpointing
+        installed = features.install_features(trainer, self._decentral_batches, self._checkpoint_saver)
+        self._checkpoint_patches = installed.checkpoint_patches
         self._decentral_lifecycle = TrainerLifecycle(trainer, installed)
 
     def create_accelerator_and_postprocess(self) -> None:
@@ -95,7 +100,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         return lambda value: lockstep.make_desync_detecting_gather(self.plugin, operation)(value)
 
     def _use_averaged_weights(self, operation: str) -> AbstractContextManager[None]:
-        return use_averaged_weights(cast(PluginTrainer, self), self._decentral_checkpoints, operation)
+        return use_averaged_weights(cast(PluginTrainer, self), self._checkpoint_saver, operation)
 
     # ---- training ----
 
@@ -174,14 +179,16 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         stock_start = super()._init_training_state(
             max_steps, num_update_steps_per_epoch, num_train_epochs, resume_from_checkpoint, trial
         )
-        return self._decentral_batches.choose_start(
+        return self._decentral_batches.choose_start_epoch_and_batch(
             stock_start, resume_from_checkpoint, max_steps, num_train_epochs, num_update_steps_per_epoch
         )
 
     def _get_num_items_in_batch(self, batch_samples: list[Any], device: torch.device) -> Any:
-        return self._decentral_batches.count_tokens(super()._get_num_items_in_batch, batch_samples, device)
+        return self._decentral_batches.count_items_in_batch_with_timeout(
+            super()._get_num_items_in_batch, batch_samples, device
+        )
 
-    def _state_global_batch(self, loader: Any) -> None:
+    def _report_global_batch(self, loader: Any) -> None:
         """Put the global batch into the startup message. A subclass that batches by tokens overrides this."""
         data.report_global_batch(cast(PluginTrainer, self), loader)
 
@@ -201,22 +208,25 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
     # ---- checkpoints ----
 
     def _save_checkpoint(self, model: Any, trial: Any = None, *args: Any, **kwargs: Any) -> None:
-        # All workers reach the stock method, so a save can begin here. An override may skip it on some.
+        # This begins the save unless it has begun further out, as wrap_outermost_save_checkpoint() arranges
+        # under gossip. Without that wrapper, a script's direct call begins its save only here.
         self._checkpoint_patches.run_inside_save(self._save_stock_checkpoint, model, trial, *args, **kwargs)
 
     def _save_stock_checkpoint(self, *args: Any, **kwargs: Any) -> None:
-        self._decentral_checkpoints.write_stock_files(partial(super()._save_checkpoint, *args, **kwargs))
+        self._checkpoint_saver.write_stock_files(partial(super()._save_checkpoint, *args, **kwargs))
 
     def _save(self, output_dir: str | None = None, state_dict: dict[str, Any] | None = None) -> None:
         if output_dir:
-            declare_output_folder(output_dir)  # The launcher must know a folder outside args.output_dir too.
-        self._decentral_checkpoints.write_model(super()._save, output_dir, state_dict)
+            # `hf-decentral launch` collects results from the declared folders, and this one may lie outside
+            # args.output_dir, which train() has declared.
+            declare_output_folder(output_dir)
+        self._checkpoint_saver.write_model(super()._save, output_dir, state_dict)
 
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
-        self._decentral_checkpoints.write_optimizer(super()._save_optimizer_and_scheduler, output_dir)
+        self._checkpoint_saver.write_optimizer(super()._save_optimizer_and_scheduler, output_dir)
 
     def _save_rng_state(self, output_dir: str) -> None:
-        self._decentral_checkpoints.write_random_state(super()._save_rng_state, output_dir)
+        self._checkpoint_saver.write_random_state(super()._save_rng_state, output_dir)
 
     @_skip_override_under_plain_ddp
     def _load_from_checkpoint(self, resume_from_checkpoint: str, model: Any = None) -> None:
@@ -239,6 +249,7 @@ class DecentralizedTrainer(DecentralizedTrainerMixin, Trainer):
     """
 
 
-# Child and parent in upstream's order, so that a script's patch of its Trainer class holds for this one too.
+# This class inherits from DecentralizedTrainer as Seq2SeqTrainer does from Trainer, so that a script's patch
+# of its Trainer class applies to both.
 class DecentralizedSeq2SeqTrainer(Seq2SeqTrainer, DecentralizedTrainer):
     """The ``Seq2SeqTrainer`` version of :class:`DecentralizedTrainer`; it generates with averaged weights."""

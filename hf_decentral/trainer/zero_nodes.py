@@ -24,12 +24,12 @@ class ZeroTrainerPatches:
     """Patches one Trainer.
 
     Args:
-        prepare_update: what gossip does before an optimizer's step, which DeepSpeed takes inside backward.
+        before_optimizer_step: what gossip does before the step, which DeepSpeed takes inside backward.
     """
 
-    def __init__(self, trainer: Any, prepare_update: Callable[[], None]) -> None:
+    def __init__(self, trainer: Any, before_optimizer_step: Callable[[], None]) -> None:
         self._trainer = trainer
-        self._prepare_update = prepare_update
+        self._before_optimizer_step = before_optimizer_step
 
     def install(self, loader: CheckpointLoader) -> None:
         """Wrap the methods that save and load weights; ``loader`` takes the place of DeepSpeed's loading."""
@@ -41,7 +41,7 @@ class ZeroTrainerPatches:
         with temporarily_set_attributes(transformers.trainer, deepspeed_load_checkpoint=self._load_weights):
             prepared = original(*args, **kwargs)
         for handle in self._trainer.plugin.handles:
-            handle.optimizer.before_step = self._prepare_update
+            handle.optimizer.before_step = self._before_optimizer_step
         # If none of the script's code reads the weights, the look-ahead can spare a gather in each step.
         handler = self._trainer.plugin.handler
         callbacks = self._trainer.callback_handler.callbacks

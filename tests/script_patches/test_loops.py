@@ -67,7 +67,7 @@ def _patched(rank, options, scenarios, folder):
     logging.getLogger("hf_decentral").addHandler(log)
     for scenario in scenarios:
         value = scenario(folder / scenario.__name__)
-        patches.finish_run()
+        patches.report_and_warn_at_script_end()
         results[scenario] = value, " ".join(record.getMessage() for record in log.buffer)
         log.flush()
     return results

@@ -11,7 +11,7 @@ from hf_decentral import AccumAdam, AccumAdamW, DecentralizedPlugin
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.optimizers.conversion import check_unconverted_state
-from hf_decentral.script_patches.flags import are_decentral_flags
+from hf_decentral.script_patches.flags import has_only_decentral_flags
 from hf_decentral.script_patches.optimizer import convert_to_accumadam
 from hf_decentral.utils.log import warn_once
 from tests.plugin import loops
@@ -164,7 +164,7 @@ def test_another_optimizer_stays_with_a_warning(caplog):
     ],
 )
 def test_which_unknown_flags_a_script_is_spared(words, ours):
-    assert are_decentral_flags(words.split()) == ours
+    assert has_only_decentral_flags(words.split()) == ours
 
 
 LOOP = """

@@ -155,8 +155,8 @@ def test_flags_that_the_script_declares_stay_its_own(monkeypatch):
     parser.add_argument("--accum")
     flags = DecentralFlagExtractor({}, ["--accum", "8", "--topology", "ring"])
     flags.ignore_flags_declared_by(parser)
-    assert flags.export_flags() == {"topology": "ring"}
-    assert DecentralFlagExtractor({}, ["--order", "3"]).export_flags() == {}
+    assert flags.export_flags_to_environment() == {"topology": "ring"}
+    assert DecentralFlagExtractor({}, ["--order", "3"]).export_flags_to_environment() == {}
     assert os.environ == {"DECENTRAL_TOPOLOGY": "ring"}
     with pytest.raises(SettingsError, match="Did you mean '--topology'"):
         DecentralFlagExtractor({"topolgy": "ring"}, [])

@@ -19,6 +19,6 @@ def test_the_translation_script_counts_windows_by_default(tmp_path, monkeypatch,
 def test_the_paper_recipes_count_windows(name):
     recipe = yaml.safe_load((ROOT / "scripts" / "recipes" / f"{name}.yaml").read_text(encoding="utf-8"))
     assert (
-        resolve_settings({"horizon": recipe.get("horizon")}, {}).choose_window("steps")["horizon"]
+        resolve_settings({"horizon": recipe.get("horizon")}, {}).choose_accum_and_horizon("steps")["horizon"]
         == "windows"
     )

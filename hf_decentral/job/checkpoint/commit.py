@@ -89,7 +89,7 @@ class CheckpointWriter:
         self._token = ""
         self.wait_for_disks: Callable[[], None] = lambda: None
         self._checksums: dict[str, int] | None = None
-        # A stock save writes into the target as it is, if the script has created that folder.
+        # If the script has created the target folder, a stock save keeps it, as the stock Trainer would.
         self._uses_existing_folder = False
         # A rollback must know whether the previous checkpoint was backed up, whether the target folder is
         # this save's, and whether the commit has finished.
@@ -112,7 +112,7 @@ class CheckpointWriter:
         self.run_on_all_ranks(action if self.is_writer else lambda: None)
 
     @contextmanager
-    def allow_slow_disks(self, processes: int) -> Iterator[None]:
+    def wait_for_slow_disks_without_timeout(self, processes: int) -> Iterator[None]:
         """Return a context, for after :meth:`begin_save`, in which a rank that writes causes no timeout."""
         # The import is local, since the launcher uses this module without loading torch.
         from hf_decentral.job.checkpoint.slow_disks import DiskBarrier
@@ -144,8 +144,8 @@ class CheckpointWriter:
             return
 
         if self._in_place and self.target.exists() and not was_save_interrupted(self.target):
-            # While the staging folder exists, the overwrite counts as unfinished. A stock folder has no other
-            # marker.
+            # The empty staging folder marks the overwrite as unfinished, since the stock Trainer's
+            # checkpoints have no manifest whose absence would show that.
             self._staging_folder.mkdir()
             self._back_up_previous_checkpoint()
         shutil.rmtree(self.path, ignore_errors=True)
@@ -165,7 +165,7 @@ class CheckpointWriter:
         # The staging folder gets the target's name only once it is complete.
         return self.target.exists()
 
-    def get_replacing_save_id(self) -> str | bool:
+    def get_id_of_save_in_target(self) -> str | bool:
         """Return the token of the save in ``target``; without one, whether that save is complete."""
         return self._is_new_checkpoint_complete() and read_manifest(self.target).get("token", True)
 
@@ -191,7 +191,8 @@ class CheckpointWriter:
         """
         if self._backup_folder.exists():
             if self._in_place:
-                # The marker comes first, since a partly deleted checkpoint could pass for a complete one.
+                # The staging folder marks the target as unfinished first, since a partly deleted checkpoint
+                # could pass for a complete one.
                 self._staging_folder.mkdir(exist_ok=True)
             shutil.rmtree(self.target, ignore_errors=True)
 
@@ -227,13 +228,13 @@ class CheckpointWriter:
             else:
                 marker.unlink()
 
-    def skip_manifest(self) -> None:
+    def omit_manifest_from_commit(self) -> None:
         """Have the commit add no manifest, since the script has moved the folder on some disk."""
         if self.is_writer:
             self.set_unfinished_marker(False)
         self._is_stock = True
 
-    def has_shared_files(self) -> bool:
+    def has_files_common_to_all_ranks(self) -> bool:
         """Return whether the new folder holds more than the token and single ranks' files."""
         return any(p.name != self._token and parse_file_rank(p.name) is None for p in self.path.glob("*"))
 
@@ -306,7 +307,7 @@ class CheckpointWriter:
 
     def _delete_previous_checkpoint(self) -> None:
         """Delete the checkpoint that was overwritten, after moving the user's own files to the new one."""
-        # Only the link is removed, since the user keeps its files elsewhere.
+        # If the old checkpoint was a symbolic link, the folder that it points to is the user's, and stays.
         if self._backup_folder.is_symlink():
             self._backup_folder.unlink(missing_ok=True)
         if not self._backup_folder.exists():
@@ -349,7 +350,7 @@ def write_manifest(folder: Path, metadata: dict[str, Any]) -> None:
     manifest.rename(folder / MANIFEST)
 
 
-def install_checkpoint(staged: Path, target: Path, is_addition: bool = False) -> None:
+def move_staged_checkpoint_into_place(staged: Path, target: Path, is_addition: bool = False) -> None:
     """Move the checkpoint ``staged`` to ``target``, which does not count as complete meanwhile.
 
     An earlier or unfinished save there is replaced, and the user's own files are kept.

@@ -121,7 +121,7 @@ class CheckpointDir:
             target = self.folder / name
             exists = target.exists() or (name, in_place) in local_backups
             writer = CheckpointWriter(target, rank, gather, in_place)
-            replacements = set().union(*gather([writer.get_replacing_save_id()] if exists else []))
+            replacements = set().union(*gather([writer.get_id_of_save_in_target()] if exists else []))
             # Only one rank on each disk acts, since a second one could delete what the first has restored.
             is_writer = rank in elect_one_writer_per_disk(self.folder, rank, gather)
             actions = [writer.recover_interrupted_save]

@@ -53,7 +53,8 @@ class ModelSaver:
         self._is_enabled = False
         self._rank = 0
         self._steps = 0
-        # The saves since the last optimizer step are counted by folder and kind.
+        # The saves since the last optimizer step are counted by folder and kind, so that the ranks give the
+        # same save the same name without communicating.
         self._save_counts = Counter[tuple[str, str]]()
         self._step_hook: object = None
 
@@ -70,10 +71,12 @@ class ModelSaver:
         transformers = sys.modules.get("transformers")
         if transformers:
             lacks_rank_check = not hasattr(transformers.PreTrainedModel, "should_save_on_this_rank")
-            _patch_save_pretrained(transformers.PreTrainedModel, writes_on_all_ranks=lacks_rank_check)
+            _route_save_pretrained_to_model_saver(
+                transformers.PreTrainedModel, writes_on_all_ranks=lacks_rank_check
+            )
         peft = sys.modules.get("peft")
         if peft:
-            _patch_save_pretrained(peft.PeftModel, writes_on_all_ranks=True)
+            _route_save_pretrained_to_model_saver(peft.PeftModel, writes_on_all_ranks=True)
 
     @_disable_dynamo
     def _count_step(self, *_: object) -> None:
@@ -81,7 +84,7 @@ class ModelSaver:
         self._steps += 1
         self._save_counts.clear()
 
-    def should_handle_save(
+    def can_take_over_save(
         self, model: torch.nn.Module, folder: Any, state_dict: dict[str, Any] | None = None
     ) -> bool:
         """Return whether :meth:`save` applies. Otherwise the library saves, or reports what is wrong."""
@@ -136,7 +139,7 @@ def suspend_model_saver() -> Iterator[None]:
 
 
 @cache
-def _patch_save_pretrained(model_class: Any, writes_on_all_ranks: bool) -> None:
+def _route_save_pretrained_to_model_saver(model_class: Any, writes_on_all_ranks: bool) -> None:
     """Patch the class, since a script also saves models that it makes after training, as by merging."""
     original = model_class.save_pretrained
     signature = inspect.signature(original)
@@ -149,7 +152,7 @@ def _patch_save_pretrained(model_class: Any, writes_on_all_ranks: bool) -> None:
         if not (
             is_main_process
             and is_local
-            and model_saver.should_handle_save(self, save_directory, arguments.get("state_dict"))
+            and model_saver.can_take_over_save(self, save_directory, arguments.get("state_dict"))
         ):
             return original(self, save_directory, *args, **kwargs)
 
@@ -172,7 +175,7 @@ def _save_accelerator_model(
     *args: Any,
     **kwargs: Any,
 ) -> None:
-    if not model_saver.should_handle_save(model, save_directory):
+    if not model_saver.can_take_over_save(model, save_directory):
         original(model, save_directory, *args, **kwargs)
         return
     # Every rank gets the weights even if another one writes, since this is a collective under gossip.
@@ -203,7 +206,8 @@ def allow_save_pretrained_on_any_rank(model: torch.nn.Module) -> Iterator[None]:
     with _saving_lock:
         _active_saves_by_module.update(map(id, modules))
         for module in modules:
-            # The method gets is_main_process, which bool() returns unchanged.
+            # save_pretrained() passes is_main_process to this method. bool() returns it as it is, whereas
+            # the stock method would also check the rank.
             vars(module)["should_save_on_this_rank"] = bool
     try:
         yield

@@ -102,7 +102,7 @@ def save_state(
         warn_if_disks_not_shared(
             str(target.parent), saving.disks, False, has_identical_replicas(plugin.handler)
         )
-    with saving.allow_slow_disks(accelerator.num_processes):
+    with saving.wait_for_slow_disks_without_timeout(accelerator.num_processes):
         with plugin.handler.checkpoints.gather_moments():
             metadata = _write_checkpoint_files(plugin, saving, safe_serialization)
         metadata["fingerprint"] = snapshot.build_compatibility_fingerprint(accelerator)

@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from hf_decentral.job.checkpoint.commit import install_checkpoint
+from hf_decentral.job.checkpoint.commit import move_staged_checkpoint_into_place
 from hf_decentral.job.checkpoint.folder import (
     MANIFEST,
     RECEIVED,
@@ -200,6 +200,6 @@ def _verify_and_install(
         else:
             unsent = content["files"].keys() - files.keys()  # loading decides whether they are needed
             verify_file_checksums(staged, files, True, unsent)
-    install_checkpoint(staged, folder, is_addition)
+    move_staged_checkpoint_into_place(staged, folder, is_addition)
     if not manifest:
         note_received_files(folder, files)

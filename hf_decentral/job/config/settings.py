@@ -197,11 +197,13 @@ class Settings:
         return None if self.algorithm is None else import_algorithms_module().build(self.algorithm)
 
     @property
-    def has_custom_window(self) -> bool:
+    def is_accum_set_by_user(self) -> bool:
         """Whether the user has set ``accum``. Without ``sources``, any value but the default counts."""
         return self.is_explicitly_set("accum") or self.accum != Settings.accum
 
-    def choose_window(self, default_horizon: str, workers: int = 1, steps: int = 0) -> dict[str, Any]:
+    def choose_accum_and_horizon(
+        self, default_horizon: str, workers: int = 1, steps: int = 0
+    ) -> dict[str, Any]:
         """Return ``accum`` and ``horizon`` for an AccumAdam that replaces a script's Adam.
 
         Args:
@@ -211,7 +213,7 @@ class Settings:
         """
         if self.is_explicitly_set("horizon"):
             return {"accum": self.accum, "horizon": self.horizon}
-        if default_horizon == SHORT and not self.has_custom_window:
+        if default_horizon == SHORT and not self.is_accum_set_by_user:
             return {"accum": choose_short_window(workers, steps), "horizon": SHORT}
         return {"accum": self.accum, "horizon": default_horizon}
 

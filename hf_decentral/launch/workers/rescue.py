@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from hf_decentral.job.checkpoint.commit import CheckpointWriter, install_checkpoint
+from hf_decentral.job.checkpoint.commit import CheckpointWriter, move_staged_checkpoint_into_place
 from hf_decentral.job.checkpoint.folder import read_manifest
 from hf_decentral.job.checkpoint.rescue import (
     CALL_VARIABLE,
@@ -98,7 +98,7 @@ def _commit(status: WorkerSaveStatus) -> WorkerSaveStatus:
     target = Path(status.staged).with_name(Path(status.path).name)
     try:
         CheckpointWriter(target, 0, lambda value: [value], in_place=True).recover_interrupted_save()
-        install_checkpoint(Path(status.staged), target)
+        move_staged_checkpoint_into_place(Path(status.staged), target)
     except OSError as error:
         return replace(
             status, path="", step=0, is_rescued=False, problem=f"{status.staged} was not renamed ({error})"

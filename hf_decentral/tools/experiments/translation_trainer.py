@@ -74,7 +74,7 @@ class BaseTranslationTrainer(DecentralizedSeq2SeqTrainer, ABC):
         batches_per_step = self.args.world_size * self.args.gradient_accumulation_steps
         return int(max(1, self.args.max_tokens // batches_per_step))
 
-    def _state_global_batch(self, loader: Any) -> None:
+    def _report_global_batch(self, loader: Any) -> None:
         accumulation = self.args.gradient_accumulation_steps
         workers = self.args.world_size
         factors = f"{self.batch_tokens:,} a batch x gradient accumulation {accumulation:,}"

@@ -21,28 +21,28 @@ class CheckpointPatches:
     """Holds the objects that save and resume one Trainer, and installs their wrappers.
 
     Attributes:
-        writer: writes a checkpoint's files.
+        saver: writes a checkpoint's files.
         loader: chooses a checkpoint and loads it.
         save_triggers: decides when to save.
         resumed_step: does the evaluation or save that was still due at the loaded checkpoint.
     """
 
-    def __init__(self, trainer: PluginTrainer, writer: TrainerCheckpoints) -> None:
+    def __init__(self, trainer: PluginTrainer, saver: TrainerCheckpoints) -> None:
         self._trainer = trainer
-        self.writer = writer
-        self.loader = CheckpointLoader(trainer, writer)
-        self.save_triggers = SaveTriggers(trainer, writer)
+        self.saver = saver
+        self.loader = CheckpointLoader(trainer, saver)
+        self.save_triggers = SaveTriggers(trainer, saver)
         self._step_end = StepEnd(trainer, self.save_triggers)
-        self.resumed_step = ResumedStep(trainer, writer, self.save_triggers, self._step_end)
+        self.resumed_step = ResumedStep(trainer, saver, self.save_triggers, self._step_end)
 
     def install(self) -> None:
         """Wrap the end of a step, and the methods that save and load the model's weights."""
         self._step_end.install()
         install_wrappers(
-            self._trainer, self.writer.save_model, self.loader.load_any_weights, self.loader.load_best_weights
+            self._trainer, self.saver.save_model, self.loader.load_any_weights, self.loader.load_best_weights
         )
 
-    def install_around_override(self) -> None:
+    def wrap_outermost_save_checkpoint(self) -> None:
         """Make a subclass's ``_save_checkpoint`` see the averaged weights, also if the script calls it."""
         install_wrappers(self._trainer, self.run_inside_save)
 
@@ -50,9 +50,14 @@ class CheckpointPatches:
     def run_inside_save(
         self, original: Method, model: Any, trial: Any = None, *args: Any, **kwargs: Any
     ) -> None:
-        """Run a ``_save_checkpoint``. If the script has called it directly, begin a save on all workers."""
+        """Run a ``_save_checkpoint`` inside a save of all workers, beginning one unless it has begun.
+
+        Under gossip, one call passes here twice. The wrapper on the instance comes first, so that a
+        subclass's override runs with the averaged weights. The mixin's ``_save_checkpoint`` follows, and then
+        finds the save begun; it is needed for the runs that have no such wrapper.
+        """
         write = partial(original, model, trial, *args, **kwargs)
-        if self.writer.is_saving:
+        if self.saver.is_saving:
             write()
         else:
             self.save_triggers.save_scheduled(write, trial)

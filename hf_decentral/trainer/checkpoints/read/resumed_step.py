@@ -107,7 +107,7 @@ class ResumedStep:
                 self.do_due_work()
             _keep_random_state(trainer, self._training)
         if not is_scheduled:
-            save_triggers.exclude_step_from_best(read_state_entry(folder, "best_model_checkpoint"))
+            save_triggers.prevent_step_from_becoming_best(read_state_entry(folder, "best_model_checkpoint"))
 
     def restore_due_work(self, folder: Path) -> None:
         """Set the Trainer's control and callbacks as they were at a checkpoint."""

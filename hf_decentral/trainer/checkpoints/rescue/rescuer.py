@@ -23,7 +23,7 @@ from transformers.trainer_callback import DefaultFlowCallback, TrainerControl
 
 from hf_decentral.errors import PeerLost
 from hf_decentral.job.balance.heads import is_method_defined_in
-from hf_decentral.job.checkpoint.commit import CheckpointWriter, install_checkpoint
+from hf_decentral.job.checkpoint.commit import CheckpointWriter, move_staged_checkpoint_into_place
 from hf_decentral.job.checkpoint.folder import (
     LACKS,
     RESCUED,
@@ -261,7 +261,7 @@ class LastStepRescuer:
                 self._report_checkpoint()
 
     def _report_checkpoint(self, **changes: Any) -> None:
-        folder = self._checkpoints.get_folder(None)
+        folder = self._checkpoints.get_current_step_folder(None)
         step = self._trainer.state.global_step
         self._report(path=str(folder), step=step, call=self._call.number, **changes)
 
@@ -319,7 +319,7 @@ class LastStepRescuer:
         step = self._trainer.state.global_step
         if any(other.is_rescued and other.step >= step for other in self._folder.read_statuses().values()):
             return
-        target = self._checkpoints.get_folder(None)
+        target = self._checkpoints.get_current_step_folder(None)
         if self._report_partial(target.with_name(PARTIAL_PREFIX + target.name)):  # by another worker here
             return
         if len(self._pids) > 1:
@@ -352,7 +352,9 @@ class LastStepRescuer:
         if LACKS not in read_manifest(staged):
             self._report_checkpoint(is_rescued=True, **self._estimate_resume_costs(staged))
             return
-        install_checkpoint(staged, partial_save := target.with_name(PARTIAL_PREFIX + target.name))
+        move_staged_checkpoint_into_place(
+            staged, partial_save := target.with_name(PARTIAL_PREFIX + target.name)
+        )
         self._report_partial(partial_save)
 
     def _estimate_resume_costs(self, staged: Path) -> dict[str, Any]:
@@ -397,7 +399,7 @@ class LastStepRescuer:
             write_model_and_optimizer(trainer, writer.path)
         saved = self._status.call, self._status.step
         if rank == 0 and saved == (self._call.number, trainer.state.global_step):
-            fsdp_shards.keep_model_files(self._checkpoints.get_folder(None), writer.path)
+            fsdp_shards.keep_model_files(self._checkpoints.get_current_step_folder(None), writer.path)
         if self._expected_files is None and self._skipped:
             entries[SKIPPED] = self._skipped
         elif lacking := (self._expected_files or set()) - list_shared_files(writer.path):

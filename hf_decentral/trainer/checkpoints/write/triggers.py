@@ -118,16 +118,16 @@ class SaveTriggers:
         """Record whether ``on_epoch_end`` has yet to be called since the current step."""
         self._last_epoch_end_step = -1 if is_before_epoch_end else self._trainer.state.global_step
 
-    def note_step_or_epoch_end(self) -> None:
+    def update_position_and_check_signal(self) -> None:
         """Note the end of a step or an epoch. After a signal, postpone what would delay the save."""
         step = self._trainer.state.global_step
         # The Trainer comes here twice after an epoch's last step. The second time, the epoch has ended.
         self.set_is_before_epoch_end(step != self._last_ended_step)
         self._last_ended_step = step
         self._train_call.add_to_history()
-        self._postpone_on_signal()
+        self._postpone_eval_and_save_if_signalled()
 
-    def _postpone_on_signal(self) -> None:
+    def _postpone_eval_and_save_if_signalled(self) -> None:
         """Leave gossip's due evaluation or checkpoint to the resume, since averaging takes too long."""
         control = self._trainer.control
         if self._signals is None or not has_multiple_gossip_workers(self._trainer.plugin.handler):
@@ -135,7 +135,7 @@ class SaveTriggers:
         due_flags = self._postponed_flags | {
             flag for flag in _FLAGS_THAT_NEED_AVERAGING if getattr(control, flag)
         }
-        # The training ends anyway, so nothing needs to be postponed.
+        # A run that ends at this step is not resumed, so it evaluates and saves now despite a signal.
         if control.should_training_stop:
             self._is_stopping = False
         elif due_flags and not self._is_stopping:
@@ -165,7 +165,7 @@ class SaveTriggers:
 
         callbacks = self._trainer.callback_handler
         if isinstance(callbacks, SyncedCallbackHandler):
-            callbacks.expect_save_event(self._trainer.state.global_step)
+            callbacks.note_step_saved_by_all_workers(self._trainer.state.global_step)
 
     @contextmanager
     def override_save_reason(self, choose_reason: Callable[[], SaveReason | None]) -> Iterator[None]:
@@ -194,13 +194,13 @@ class SaveTriggers:
                 if isinstance(callback, StepTimer):
                     callback.on_step_end(args, trainer.state, trainer.control)
             if "should_save" not in due:
-                self.exclude_step_from_best(trainer.state.best_model_checkpoint)
+                self.prevent_step_from_becoming_best(trainer.state.best_model_checkpoint)
             write = partial(trainer._save_checkpoint, trainer.model_wrapped, self.trial)
             self.save(reason, frozenset(due), write, self.trial)
             trainer.control = trainer.callback_handler.on_save(args, trainer.state, trainer.control)
             self.compare_files_across_disks()
         trainer._finish_current_push()
-        return self._checkpoints.get_folder(self.trial)
+        return self._checkpoints.get_current_step_folder(self.trial)
 
     def save(self, reason: SaveReason, due: frozenset[str], write: Callable[[], None], trial: Any) -> None:
         """Save the current step with all ranks. Every such save passes here once. Collective.
@@ -209,7 +209,7 @@ class SaveTriggers:
             write: a call of ``_save_checkpoint``, which may be a script's own.
         """
         checkpoints = self._checkpoints
-        folder = self._checkpoints.get_folder(trial)
+        folder = self._checkpoints.get_current_step_folder(trial)
         has_custom_save = not is_method_defined_in(self._trainer, "_save_checkpoint", ())
         self.saves += 1
         if self.rescuer:
@@ -239,7 +239,7 @@ class SaveTriggers:
             if self.rescuer:
                 self.rescuer.expect_files(files)
 
-    def exclude_step_from_best(self, best: str | None) -> None:
+    def prevent_step_from_becoming_best(self, best: str | None) -> None:
         """Keep an unscheduled checkpoint from replacing ``best``, the best checkpoint so far. Collective."""
         state = self._trainer.state
         local_best_step = CheckpointDir("", TRAINER_PREFIX).parse_checkpoint_number(Path(best or "")) or 0

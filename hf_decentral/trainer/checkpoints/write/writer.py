@@ -85,7 +85,7 @@ class SaveOutcome(NamedTuple):
     """What a call of ``_save_checkpoint`` has done. A subclass may skip the save, or rename its folder."""
 
     has_files: bool
-    # A resume needs trainer_state.json.
+    # This field is separate, since a folder without trainer_state.json cannot be resumed.
     has_trainer_state: bool
     has_called_stock_save: bool
     is_folder_moved: bool
@@ -137,9 +137,9 @@ class TrainerCheckpoints:
         """Prepare for a call of ``train()``. Collective."""
         self._saved_folders = []
         if self._trainer.plugin.processes > 1:
-            self._find_writer_ranks()
+            self._elect_writer_rank_per_disk()
 
-    def prepare_saves(self) -> None:
+    def record_layout_and_check_disk_space(self) -> None:
         """Record the sharding layout, which a save after a machine failure needs, and check the disk space.
 
         Call it once the optimizer exists.
@@ -173,7 +173,7 @@ class TrainerCheckpoints:
         """Whether several disks each get all the shared files."""
         return self.has_several_disks and not self._trainer.plugin.stock_files.is_spread_over_nodes
 
-    def get_folder(self, trial: Any) -> Path:
+    def get_current_step_folder(self, trial: Any) -> Path:
         """Return the checkpoint folder of the current step."""
         directory = CheckpointDir(self._trainer._get_output_dir(trial), TRAINER_PREFIX)
         return directory.get_checkpoint_path(self._trainer.state.global_step)
@@ -198,7 +198,7 @@ class TrainerCheckpoints:
 
         user_arguments = {"save_only_model": args.save_only_model, "save_total_limit": args.save_total_limit}
         with (
-            self._configure_trainer_for_save(request),
+            self._override_trainer_settings_for_save(request),
             suspend_model_saver(),
             temporarily_set_attributes(trainer, _push_from_checkpoint=folders_to_upload.append),
         ):
@@ -207,7 +207,7 @@ class TrainerCheckpoints:
             )
             with temporarily_set_attributes(self, _current_save=save):
                 writer.begin_save()
-                with writer.allow_slow_disks(trainer.plugin.processes):
+                with writer.wait_for_slow_disks_without_timeout(trainer.plugin.processes):
                     yield save
 
         # Uploads come last, since until now output_dir held the backup of an overwritten checkpoint.
@@ -227,8 +227,8 @@ class TrainerCheckpoints:
 
         # No error is deferred here, since the other ranks may be inside the library's collectives.
         if self._get_self_saving_library():
-            earlier_folders = self._write_trainer_files(save, save_checkpoint)
-            self._complete_unscheduled_save(save)
+            earlier_folders = self._call_save_checkpoint_on_each_disk(save, save_checkpoint)
+            self._run_stock_save_if_override_skipped(save)
             return self._gather_outcome(save, earlier_folders)
 
         # Frozen tensors that differ between the workers must go into each worker's own file.
@@ -241,11 +241,11 @@ class TrainerCheckpoints:
             if has_averaged_model:
                 model_context = trainer._use_averaged_weights("a checkpoint")
             else:
-                model_context = self._skip_model_save(save)
+                model_context = self._disable_model_save_and_upload(save)
             with model_context:
-                earlier_folders = self._write_trainer_files(save, save_checkpoint)
+                earlier_folders = self._call_save_checkpoint_on_each_disk(save, save_checkpoint)
                 if not errors or save.has_called_save_model:
-                    self._complete_unscheduled_save(save)
+                    self._run_stock_save_if_override_skipped(save)
 
             # This rank cannot report its error in a gather, since the others may wait in save_model().
             if errors and not save.has_called_save_model:
@@ -256,7 +256,7 @@ class TrainerCheckpoints:
 
             outcome = self._gather_outcome(save, earlier_folders)
             if outcome.is_folder_moved:
-                writer.skip_manifest()
+                writer.omit_manifest_from_commit()
             elif outcome.has_files and not self.is_stock:
                 with self.defer_errors(), trainer.plugin.handler.checkpoints.use_local_weights():
                     self._write_worker_state(save, local_tensors, has_averaged_model)
@@ -275,10 +275,10 @@ class TrainerCheckpoints:
         """Apply ``save_total_limit`` to each disk, once the new checkpoint is complete on all. Collective."""
         trainer = self._trainer
         folder = save.request.folder
-        # The stock Trainer rotates only inside its own method.
+        # An override that skips the stock _save_checkpoint deletes no old checkpoints in a stock run either.
         if outcome.has_files and outcome.has_called_stock_save and save.writer.is_writer:
             self._saved_folders.append(folder)
-            if save.request.reason.is_scheduled or not self._has_unmarked_best_checkpoint(folder):
+            if save.request.reason.is_scheduled or not self._is_best_checkpoint_unrecorded(folder):
                 limit = trainer.args.save_total_limit
                 best = trainer.state.best_model_checkpoint
                 rotate_checkpoints(str(folder.parent), limit, best, self._saved_folders)
@@ -286,34 +286,36 @@ class TrainerCheckpoints:
             save.writer.gather_after_writing(None)
 
     @contextmanager
-    def _configure_trainer_for_save(self, request: SaveRequest) -> Iterator[None]:
+    def _override_trainer_settings_for_save(self, request: SaveRequest) -> Iterator[None]:
         """Have the Trainer record the position, and write all that the reason for the save needs."""
         trainer = self._trainer
         args = self._trainer.args
         reason = request.reason
-        # A stock checkpoint has no manifest, so its position records whether the weights are finite.
+        # A resume must know whether the weights are finite. A stock checkpoint has no manifest to say so,
+        # so the flag goes into trainer_state.json, with the script's position.
         must_check_weights = self.is_stock and not self._get_self_saving_library()
         is_finite = not must_check_weights or workers.has_finite_weights(trainer.plugin)
         position = request.position._replace(is_scheduled=reason.is_scheduled, is_finite=is_finite)
         control_state = position.add_to(trainer.control.state())
 
-        # Without the optimizer's state a resume would silently restart the schedule.
+        # save_only_model holds only for the saves that the script asks for. Any other save is needed for a
+        # resume, which would silently restart the optimizer and the learning rate without their state.
         is_model_only = args.save_only_model and reason is SaveReason.SCHEDULE
         with (
             temporarily_set_attributes(trainer.control, state=lambda: control_state),
             trainer.plugin.report.time_part("checkpoints"),
             temporarily_set_attributes(args, save_only_model=is_model_only),
-            nullcontext() if reason.is_scheduled else self._keep_best_checkpoint(),
+            nullcontext() if reason.is_scheduled else self._freeze_best_model_checkpoint(),
         ):
             yield
 
-    def _has_unmarked_best_checkpoint(self, folder: Path) -> bool:
+    def _is_best_checkpoint_unrecorded(self, folder: Path) -> bool:
         """Return whether an epoch's evaluation has found a best checkpoint that only the next save marks."""
         state = self._trainer.state
         candidate = folder.with_name(f"{TRAINER_PREFIX}{state.best_global_step}")
         return candidate.is_dir() and candidate.name != Path(state.best_model_checkpoint or "").name
 
-    def _keep_best_checkpoint(self) -> AbstractContextManager[None]:
+    def _freeze_best_model_checkpoint(self) -> AbstractContextManager[None]:
         """Return a context in which a save does not change ``best_model_checkpoint``."""
         state = self._trainer.state
         best = state.best_model_checkpoint
@@ -325,22 +327,29 @@ class TrainerCheckpoints:
 
         return temporarily_set_attributes(state, save_to_json=write_unchanged, best_model_checkpoint=best)
 
-    def _write_trainer_files(self, save: SaveInProgress, save_checkpoint: Callable[[], None]) -> set[Path]:
+    def _call_save_checkpoint_on_each_disk(
+        self, save: SaveInProgress, save_checkpoint: Callable[[], None]
+    ) -> set[Path]:
         """Call ``save_checkpoint`` with one writer rank on each disk. Return the checkpoint folders that
         existed before.
         """
         writer = save.writer
         earlier_folders = {writer.target, *writer.target.parent.glob(f"{TRAINER_PREFIX}*")}
-        with self.enable_writer_ranks(), self._allow_save_pretrained(), self.defer_errors():
+        with (
+            self.set_should_save_on_writer_ranks(),
+            self._allow_save_pretrained_on_writers(),
+            self.defer_errors(),
+        ):
             save_checkpoint()
         if writer.is_writer:
             writer.set_unfinished_marker(True)
-        # A rank that failed before save_model() raises at once, without waiting for the others.
+        # A rank that failed before save_model() must not wait here: the others may be waiting for it in a
+        # collective of save_model(), so all would hang. It raises in write() instead.
         if not save.errors or save.has_called_save_model:
             writer.wait_for_disks()
         return earlier_folders
 
-    def _complete_unscheduled_save(self, save: SaveInProgress) -> None:
+    def _run_stock_save_if_override_skipped(self, save: SaveInProgress) -> None:
         """Run the stock save too, if an override has skipped the step or moved its folder. Collective."""
         trainer = self._trainer
         request = save.request
@@ -351,7 +360,7 @@ class TrainerCheckpoints:
             stock_save = partial(trainer._save_stock_checkpoint, trainer.model_wrapped, request.trial)
             # Old checkpoints are rotated only if the override itself has called the stock save.
             has_called_stock_save = save.has_called_stock_save
-            self._write_trainer_files(save, stock_save)
+            self._call_save_checkpoint_on_each_disk(save, stock_save)
             save.has_called_stock_save = has_called_stock_save
 
     def _gather_outcome(self, save: SaveInProgress, earlier_folders: set[Path]) -> SaveOutcome:
@@ -373,7 +382,7 @@ class TrainerCheckpoints:
 
         is_renamed = not earlier_folders.issuperset(writer.target.parent.glob(f"{TRAINER_PREFIX}*"))
         local_outcome = SaveOutcome(
-            has_files=is_renamed or writer.has_shared_files(),
+            has_files=is_renamed or writer.has_files_common_to_all_ranks(),
             has_trainer_state=(writer.path / TRAINER_STATE).is_file(),
             has_called_stock_save=save.has_called_stock_save,
             is_folder_moved=not self.is_stock and not writer.path.is_dir(),
@@ -383,7 +392,7 @@ class TrainerCheckpoints:
             with self.defer_errors():
                 random_state_path.write_bytes(guarded_files[0])
 
-        # Each field is True if it is True on any rank.
+        # A field counts if it is True on any rank, since an override may write on only some of them.
         fields = [any(values) for values in zip(*outcomes, strict=True)]
         return SaveOutcome(*fields)
 
@@ -400,7 +409,7 @@ class TrainerCheckpoints:
                 raise errors[0] from None
             raise
 
-    def _skip_model_save(self, save: SaveInProgress) -> AbstractContextManager[None]:
+    def _disable_model_save_and_upload(self, save: SaveInProgress) -> AbstractContextManager[None]:
         """Return a context in which the Trainer saves and uploads no model, for lack of an averaged one."""
 
         def skip(*_: object, **__: object) -> None:
@@ -485,7 +494,7 @@ class TrainerCheckpoints:
         self._has_written_model = False
         if save:
             save.has_called_save_model = True
-        with self._allow_save_pretrained(), self.defer_errors(), ExitStack() as stack:
+        with self._allow_save_pretrained_on_writers(), self.defer_errors(), ExitStack() as stack:
             if save and not save.request.has_custom_save:
                 stack.callback(save.writer.wait_for_disks)
             result = original(*args, **kwargs)
@@ -494,18 +503,18 @@ class TrainerCheckpoints:
             has_override = is_overridden(trainer, "save_model") or is_overridden(trainer, "_save")
             if not self._has_written_model and not has_override:
                 folder = (args[0] if args else kwargs.get("output_dir")) or trainer.args.output_dir
-                if model_saver.should_handle_save(trainer.model, folder):
+                if model_saver.can_take_over_save(trainer.model, folder):
                     cast(Any, trainer)._save(folder)
             return result
 
-    def _allow_save_pretrained(self) -> AbstractContextManager[None]:
+    def _allow_save_pretrained_on_writers(self) -> AbstractContextManager[None]:
         """Return a context in which the model's own saving works on every rank with ``args.should_save``."""
         if not self._trainer.args.should_save or self._get_self_saving_library():
             return nullcontext()
         return allow_save_pretrained_on_any_rank(self._trainer.model)
 
     @contextmanager
-    def _record_stock_files(self, folder: str | None) -> Iterator[None]:
+    def _record_written_file_names(self, folder: str | None) -> Iterator[None]:
         """Add the files that are written to a checkpoint inside this context to ``stock_files``."""
         if not (folder and self.is_saving):
             yield
@@ -525,14 +534,14 @@ class TrainerCheckpoints:
 
         def write(staged: str) -> None:
             with self._set_should_save(True):
-                self._write_model_files(original, staged, state_dict)
+                self._call_stock_model_save(original, staged, state_dict)
 
-        if model_saver.should_handle_save(trainer.model, target, state_dict):
+        if model_saver.can_take_over_save(trainer.model, target, state_dict):
             model_saver.save("Trainer", target, write, trainer.args.should_save)
         else:
-            self._write_model_files(original, folder, state_dict)
+            self._call_stock_model_save(original, folder, state_dict)
 
-    def _write_model_files(
+    def _call_stock_model_save(
         self, original: Method, folder: str | None, state_dict: dict[str, Any] | None
     ) -> None:
         trainer = self._trainer
@@ -542,20 +551,20 @@ class TrainerCheckpoints:
         with temporarily_set_attributes(args, **user_arguments), ExitStack() as stack:
             if args.should_save and not self._get_self_saving_library():
                 unwrapped_model = trainer.accelerator.unwrap_model(trainer.model, keep_torch_compile=False)
-                stack.enter_context(self._allow_save_pretrained())
+                stack.enter_context(self._allow_save_pretrained_on_writers())
                 if args.process_index > 0 and not self.is_saving:
                     # Other hosts may write to this folder too, and save_model() need not be collective.
                     target = Path(folder or str(args.output_dir))
                     folder = str(stack.enter_context(disks.write_files_atomically(target)))
                 if state_dict is None and not trainer.plugin.handler.uses_stock_all_reduce:
                     state_dict = unwrapped_model.state_dict()
-            with self._record_stock_files(folder):
+            with self._record_written_file_names(folder):
                 original(folder, state_dict)
 
     def write_optimizer(self, original: Method, folder: str) -> None:
         """Write the optimizer and the scheduler, unless only the workers' own files hold them."""
         if not replicas.must_save_without_averaging(self._trainer.plugin.handler):
-            with self.defer_errors(), self._record_stock_files(folder), keep_state_dict_sharded():
+            with self.defer_errors(), self._record_written_file_names(folder), keep_state_dict_sharded():
                 files = (
                     self._current_save.state_files
                     if self._current_save
@@ -571,7 +580,7 @@ class TrainerCheckpoints:
             if args.should_save and self.has_several_disks and self.is_stock:
                 Path(folder, WORLD_SIZE_FILE).write_text(f"{args.world_size}\n", encoding="utf-8")
             if self._must_prevent_stock_resume():
-                # A single process saves its random state without a rank in the file's name.
+                # A single process has no numbered file to guard: the Trainer omits the rank from its name.
                 is_alone = args.world_size == 1
                 ranks = [] if is_alone else [args.process_index]
                 guard_against_stock_resume(Path(folder), ranks, is_writer=self.is_writer, is_alone=is_alone)
@@ -593,7 +602,7 @@ class TrainerCheckpoints:
                 raise
             self._current_save.errors.append(error)
 
-    def enable_writer_ranks(self) -> AbstractContextManager[None]:
+    def set_should_save_on_writer_ranks(self) -> AbstractContextManager[None]:
         """Make ``args.should_save`` true on the first process of each disk, and on no other."""
         return nullcontext() if self._writer_ranks is None else self._set_should_save(self.is_writer)
 
@@ -620,7 +629,7 @@ class TrainerCheckpoints:
             if is_defined_on_class:
                 args_class.should_save = stock_property
 
-    def _find_writer_ranks(self) -> None:
+    def _elect_writer_rank_per_disk(self) -> None:
         """Find the ranks that write to ``output_dir``, one for each disk. Collective."""
         args = self._trainer.args
         handler = self._trainer.plugin.handler
@@ -635,7 +644,7 @@ class TrainerCheckpoints:
             # The model is None between the trials of a hyperparameter search.
             model = self._trainer.model
             saves_on_each_host = (
-                args.save_on_each_node or model is None or model_saver.should_handle_save(model, folder)
+                args.save_on_each_node or model is None or model_saver.can_take_over_save(model, folder)
             )
             saves_model = self._trainer.plugin.stock_files.has_model_file
             disks.warn_if_disks_not_shared(
