@@ -51,6 +51,14 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "trainer.stream:StreamedGossipPatches": {"watch_training": "track_end_of_training"},
     "script_patches.flags:DecentralFlagExtractor": {"export_flags": "export_flags_to_environment"},
+    "plugin.gradient_sync": {"GradientSyncPatches": "DDPSynchronizerPatches"},
+    "plugin.wrapping": {
+        "AcceleratorPatches": "PrepareAndSavePatches",
+        "HandlerPatches": "BackwardAndReportPatches",
+    },
+    "optimizers.accum_packs": {"preserve_gaps": "restore_buffer_gaps_on_exit"},
+    "utils.log": {"warn_for_all_machines": "warn_once_per_terminal"},
+    "sync.replicas.parameters": {"mark_as_slice": "mark_as_sharded"},
     "trainer.console": {"silence_if_relayed": "remove_printers_on_ssh_machine"},
     "trainer.data": {
         "check_data_and_output_dir": "check_data_and_agree_on_output_dir",

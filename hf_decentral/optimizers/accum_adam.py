@@ -63,7 +63,7 @@ from hf_decentral.optimizers.accum_kernel import (
     try_compiled_step,
 )
 from hf_decentral.optimizers.accum_members import GroupParams
-from hf_decentral.optimizers.accum_packs import PackBatch, preserve_gaps
+from hf_decentral.optimizers.accum_packs import PackBatch, restore_buffer_gaps_on_exit
 from hf_decentral.optimizers.accum_plan import PackPlan
 from hf_decentral.optimizers.accum_rule import (
     MOMENTS,
@@ -256,8 +256,10 @@ class AccumAdam(Optimizer):
             for key, parts in operands_by_key.items():
                 group_index, step, may_compile, _ = key
                 rule = self._make_step_rule(self.param_groups[group_index], step, parts[0].parameter.dtype)
-                with preserve_gaps(gaps_by_key[key]):
-                    _run_kernels(rule, parts, foreach=True, fused=may_compile and step >= first_fused_step)
+                with restore_buffer_gaps_on_exit(gaps_by_key[key]):
+                    _update_contiguous_operands(
+                        rule, parts, foreach=True, fused=may_compile and step >= first_fused_step
+                    )
 
     def _update_unpacked(
         self, group_index: int, updated: GroupParams, averages: Averages, first_fused_step: float
@@ -408,10 +410,10 @@ def _update_unpacked_operands(rule: StepRule, parameters: list[Operands], foreac
             step_unfused(rule, operands)
         elif part.parameter.numel():
             parts.append(part)
-    _run_kernels(rule, parts, foreach, fused)
+    _update_contiguous_operands(rule, parts, foreach, fused)
 
 
-def _run_kernels(rule: StepRule, parts: list[Operands], foreach: bool, fused: bool) -> None:
+def _update_contiguous_operands(rule: StepRule, parts: list[Operands], foreach: bool, fused: bool) -> None:
     """Update contiguous operands: large ones by the compiled kernel if ``fused``, the others in slices."""
     if fused:
         is_large = [is_large_enough_to_compile(part.parameter) for part in parts]

@@ -216,7 +216,7 @@ class PackBatch:
 
 
 @contextmanager
-def preserve_gaps(gaps: list[Tensor]) -> Iterator[None]:
+def restore_buffer_gaps_on_exit(gaps: list[Tensor]) -> Iterator[None]:
     """Return a context after which these parts of gossip's buffers are as before, whatever a kernel wrote."""
     if not gaps:
         yield

@@ -44,7 +44,7 @@ from hf_decentral.plugin.lifecycle import RunLifecycle
 from hf_decentral.plugin.membership import Membership
 from hf_decentral.utils.combinations import BALANCE, FALLS_BACK, SAME_BATCH, make_refusal
 from hf_decentral.utils.files import get_docs_page_path
-from hf_decentral.utils.log import warn_for_all_machines
+from hf_decentral.utils.log import warn_once_per_terminal
 from hf_decentral.utils.patching import temporarily_set_attributes
 
 _COLLECTIVES = ("wait_for_everyone", "save_state")
@@ -154,7 +154,9 @@ def count_processes_of_worker(plugin: Plugin) -> int:
 def warn_of_whole_micro_batches(rule: SplitRule) -> None:
     """Say why micro-batches are not split, and what would allow it."""
     advice = rule.advice and f" To split them, {rule.advice}."
-    warn_for_all_machines(f"balance: only whole micro-batches are shared out, because {rule.reason}.{advice}")
+    warn_once_per_terminal(
+        f"balance: only whole micro-batches are shared out, because {rule.reason}.{advice}"
+    )
 
 
 def _announce_split_rule(plugin: Plugin, rule: SplitRule, accumulation: int, membership: Membership) -> None:
@@ -308,7 +310,7 @@ class BalancedLoader:
         accumulation = plugin.accelerator.gradient_accumulation_steps
         started = create_batch_balancer(plugin, self.loader, plugin.handler.gather, script, accumulation)
         if not (rule.reason or self._count or plugin.settings.balance_loss):
-            warn_for_all_machines(_ASSUMED_MEAN)
+            warn_once_per_terminal(_ASSUMED_MEAN)
         return started
 
 

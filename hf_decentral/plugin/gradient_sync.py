@@ -45,7 +45,7 @@ _LAYER = AcceleratorLayer.GRADIENT_SYNC
 _WrapperRef = weakref.ref[DistributedDataParallel]
 
 
-class GradientSyncPatches:
+class DDPSynchronizerPatches:
     """Gives a ``GradientSynchronizer`` to each model that an Accelerator wraps in DDP.
 
     It also tells those synchronizers about the run's optimizers and workers. A "wrapper" here is a

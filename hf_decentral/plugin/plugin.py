@@ -35,13 +35,13 @@ from hf_decentral.job.config.strategy import AUTO, SyncStrategy
 from hf_decentral.optimizers import table
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.backend_choice import choose_backend
-from hf_decentral.plugin.gradient_sync import GradientSyncPatches
+from hf_decentral.plugin.gradient_sync import DDPSynchronizerPatches
 from hf_decentral.plugin.handler_choice import make_handler
 from hf_decentral.plugin.lifecycle import RunLifecycle
 from hf_decentral.plugin.loop_mixin import TrainingLoopHelpersMixin
 from hf_decentral.plugin.objects import gather_objects
 from hf_decentral.plugin.sync_config import build_sync_config, check_workers_agree
-from hf_decentral.plugin.wrapping import AcceleratorPatches, HandlerPatches
+from hf_decentral.plugin.wrapping import BackwardAndReportPatches, PrepareAndSavePatches
 from hf_decentral.sync.codecs.gradients.formats import PLAIN
 from hf_decentral.sync.gossip.registry import STATE_KEY
 from hf_decentral.sync.handlers.base import SyncHandler
@@ -189,14 +189,14 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
 
         if self.settings.has_auto_topology:
             self._install_topology_chooser(accelerator)
-        GradientSyncPatches(accelerator, self._handler, self.settings, self.backend).install()
+        DDPSynchronizerPatches(accelerator, self._handler, self.settings, self.backend).install()
         model_saver.attach(accelerator)
         # Step listeners run in the order in which they are added. Under FSDP, connect() adds one that gives
         # an unprepared optimizer the sharded parameters. It must run before the listener of
         # PrepareAndSavePatches, which makes that optimizer gossip.
         self.backend.connect(self._handler, self.settings)
-        HandlerPatches(accelerator, self.lifecycle).install()
-        patches = AcceleratorPatches(
+        BackwardAndReportPatches(accelerator, self.lifecycle).install()
+        patches = PrepareAndSavePatches(
             accelerator,
             self.lifecycle,
             self.average_parameters,

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from hf_decentral.plugin.common_model import CommonModel
 
 
-class HandlerPatches:
+class BackwardAndReportPatches:
     """Notifies the handler and the report of an Accelerator's backward passes and the end of training."""
 
     def __init__(self, accelerator: Accelerator, lifecycle: RunLifecycle) -> None:
@@ -76,7 +76,7 @@ def _no_sync_in_compiled_model(original: Method, model: nn.Module) -> Any:
     return original(model if hasattr(model, "no_sync") else unwrap_compiled(model))
 
 
-class AcceleratorPatches:
+class PrepareAndSavePatches:
     """Patches one Accelerator's methods so that they synchronize the workers through the run's handler.
 
     Optimizers are registered with the handler at the end of ``prepare``, when models are on their device. One

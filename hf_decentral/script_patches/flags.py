@@ -15,7 +15,7 @@ from hf_decentral.job.config.sources import (
     read_raw_settings_with_sources,
 )
 from hf_decentral.job.config.variables import get_setting_variable
-from hf_decentral.utils.log import warn_for_all_machines
+from hf_decentral.utils.log import warn_once_per_terminal
 
 NAMES = ("optim", *settings.NAMES)
 GOSSIP_OPTIMIZERS = {"accumadam", "accumadamw", "dadam", "dadamw", "dsgd", "dmuon"}
@@ -70,7 +70,7 @@ class DecentralFlagExtractor:
             name: value for name, value in self._unclaimed_flags.items() if _is_valid_flag_value(name, value)
         }
         if _has_unambiguous_decentral_flag(flags):
-            warn_for_all_machines(
+            warn_once_per_terminal(
                 f"The script does not declare {_format_flags(flags)}; hf_decentral takes it."
             )
             self.applied = flags | self.applied
@@ -90,12 +90,12 @@ class DecentralFlagExtractor:
             if not _is_valid_flag_value(name, value)
         }
         if invalid:
-            warn_for_all_machines(
+            warn_once_per_terminal(
                 f"{_format_flags(invalid)} is left to the script: hf_decentral has no such value."
             )
         unused = {name: value for name, value in self._unclaimed_flags.items() if name not in invalid}
         if unused:
-            warn_for_all_machines(
+            warn_once_per_terminal(
                 f"{_format_flags(unused)} has no effect unless the script reads it. To pass it to "
                 "hf_decentral, put `-m hf_decentral.run` and the flag before the script's name."
             )

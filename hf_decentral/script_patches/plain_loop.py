@@ -18,10 +18,10 @@ from hf_decentral.job.checkpoint.disks import elect_one_writer_per_disk, warn_if
 from hf_decentral.job.checkpoint.model_saves import model_saver
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.plugin.backend_choice import choose_backend
-from hf_decentral.plugin.gradient_sync import GradientSyncPatches
+from hf_decentral.plugin.gradient_sync import DDPSynchronizerPatches
 from hf_decentral.plugin.lifecycle import RunLifecycle
 from hf_decentral.plugin.sync_config import build_sync_config
-from hf_decentral.plugin.wrapping import HandlerPatches
+from hf_decentral.plugin.wrapping import BackwardAndReportPatches
 from hf_decentral.script_patches.rendezvous import AllRanksCallDetector
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 from hf_decentral.sync.handlers.skipped_steps import GRACE_SECONDS
@@ -50,8 +50,8 @@ class PlainDDPLoopPatches:
         self._unsharded = not self._backend.sharding
         if settings.look_ahead and not self._unsharded:
             warn_once("look_ahead is not used: a sharded model in plain All-Reduce is left to Accelerate.")
-        GradientSyncPatches(accelerator, self._handler, settings, self._backend).install()
-        HandlerPatches(accelerator, self._lifecycle).install()
+        DDPSynchronizerPatches(accelerator, self._handler, settings, self._backend).install()
+        BackwardAndReportPatches(accelerator, self._lifecycle).install()
         self._rendezvous: AllRanksCallDetector | None = None
         if processes > 1 and self._unsharded:
             grace = min(GRACE_SECONDS, settings.comm_timeout / 4)

@@ -44,7 +44,7 @@ from hf_decentral.trainer.same_batch import (
 )
 from hf_decentral.trainer.trl.samples import count_missing_tokens
 from hf_decentral.utils.combinations import ELASTIC, SAME_BATCH
-from hf_decentral.utils.log import warn_for_all_machines
+from hf_decentral.utils.log import warn_once_per_terminal
 from hf_decentral.utils.method_wrappers import TrainerLayer, install_wrappers, wraps_method
 from hf_decentral.utils.patching import temporarily_set_attributes
 
@@ -163,7 +163,7 @@ class BalancedTrainerPatches:
         if not self._is_same_batch:
             fall_back_unless_elastic(self._membership, reason)
         flag = SAME_BATCH if self._is_same_batch else ELASTIC
-        warn_for_all_machines(
+        warn_once_per_terminal(
             f"balance: {callback} sees no gradients with {flag}. If it reads them, {advice}."
         )
 

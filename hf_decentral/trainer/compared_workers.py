@@ -29,7 +29,7 @@ from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.utils.combinations import SAME_BATCH
 from hf_decentral.utils.files import get_docs_page_path
 from hf_decentral.utils.launched import read_launch_info
-from hf_decentral.utils.log import warn_for_all_machines
+from hf_decentral.utils.log import warn_once_per_terminal
 from hf_decentral.utils.seeding import iterate_with_own_seed
 
 _LOADED_SAMPLES = 256
@@ -78,7 +78,7 @@ def compare_workers_of_each_machine(trainer: PluginTrainer, loader: Any) -> None
             _ADVICE,
         )
     if found:
-        warn_for_all_machines(
+        warn_once_per_terminal(
             f"The workers of a machine differ: {'; '.join(found[:_MOST_SHOWN])}. {_ADVICE}."
         )
 

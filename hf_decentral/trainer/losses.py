@@ -15,7 +15,7 @@ from transformers import Trainer
 from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.label_count import call_if_count_is_ignored
-from hf_decentral.utils.log import warn_for_all_machines
+from hf_decentral.utils.log import warn_once_per_terminal
 from hf_decentral.utils.patching import temporarily_set_attributes
 
 
@@ -89,4 +89,4 @@ def warn_if_loss_scaled_by_world_size(trainer: PluginTrainer) -> None:
         f"its training loss, evaluation loss and gradients by the {plugin.processes} processes. {effect}. "
         "To compare losses, run All-Reduce with --average_tokens_across_devices false."
     )
-    call_if_count_is_ignored(model, trainer.model_wrapped, partial(warn_for_all_machines, message))
+    call_if_count_is_ignored(model, trainer.model_wrapped, partial(warn_once_per_terminal, message))

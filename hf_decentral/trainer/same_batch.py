@@ -37,7 +37,7 @@ from hf_decentral.sync.replicas.parameters import find_fsdp_modules, reshard_fsd
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.known_loss import TrainerLoss
 from hf_decentral.utils.combinations import ELASTIC, SAME_BATCH, make_refusal
-from hf_decentral.utils.log import PREFIX, print_status, warn_for_all_machines
+from hf_decentral.utils.log import PREFIX, print_status, warn_once_per_terminal
 from hf_decentral.utils.method_wrappers import TrainerLayer, install_wrappers, wraps_method
 from hf_decentral.utils.patching import Overlay, temporarily_set_attributes
 
@@ -184,7 +184,7 @@ def warn_of_limits_to_sharing(trainer: PluginTrainer, loader: DataLoader[object]
             "over one machine is an upper bound."
         )
     if parts < workers:
-        warn_for_all_machines(
+        warn_once_per_terminal(
             f"{SAME_BATCH}: a step has {parts} parts to share out, so {workers - parts} of the {workers} "
             "workers add nothing to it. Use fewer workers, or a larger batch."
         )
@@ -193,7 +193,7 @@ def warn_of_limits_to_sharing(trainer: PluginTrainer, loader: DataLoader[object]
 
 def warn_of_communication(reason: str) -> None:
     """Warn that the passes see the other workers, which one worker alone does not have."""
-    warn_for_all_machines(
+    warn_once_per_terminal(
         f"{SAME_BATCH}: {reason}. If that brings other workers' samples into the loss, it is not the loss of "
         "one worker alone. If it needs equally many samples on all workers, give dataloader_drop_last=True."
     )
@@ -207,7 +207,7 @@ def _warn_of_global_random_state(loader: DataLoader[object]) -> None:
     rows = getattr(batches, "sampler", batches)
     if not isinstance(rows, SeedableRandomSampler | SequentialSampler):
         cure = " use_seedable_sampler avoids that." if isinstance(rows, RandomSampler) else ""
-        warn_for_all_machines(
+        warn_once_per_terminal(
             f"{SAME_BATCH}: if {type(rows).__name__} shuffles with the global random state, the samples may "
             f"come in another order than on one worker alone.{cure}"
         )

@@ -74,7 +74,7 @@ def warn_once(message: str) -> None:
         logger.warning(message)
 
 
-def warn_for_all_machines(message: str) -> None:
+def warn_once_per_terminal(message: str) -> None:
     """Log a warning that holds on all machines alike, once in each terminal of the run."""
     if not read_launch_info().attached:
         warn_once(message)

@@ -327,13 +327,13 @@ def test_a_save_in_the_middle_of_a_step_loses_nothing(monkeypatch):
     """A script's signal handler may save at any time."""
     expected = train_with_habit(Job(), clamp_weights, "once")
     job = Job()
-    run_kernels = accum_adam._run_kernels
+    run_kernels = accum_adam._update_contiguous_operands
 
     def save_and_run(*args, **kwargs):
         job.optimizer.state_dict()
         run_kernels(*args, **kwargs)
 
-    monkeypatch.setattr(accum_adam, "_run_kernels", save_and_run)
+    monkeypatch.setattr(accum_adam, "_update_contiguous_operands", save_and_run)
     torch.testing.assert_close(train_with_habit(job, clamp_weights, "once"), expected, rtol=0, atol=0)
 
 

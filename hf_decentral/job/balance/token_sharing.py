@@ -30,7 +30,7 @@ from hf_decentral.job.balance.shares import (
 )
 from hf_decentral.sync.handlers.state import Shares
 from hf_decentral.sync.handlers.token_totals import TokenTotals
-from hf_decentral.utils.log import warn_for_all_machines
+from hf_decentral.utils.log import warn_once_per_terminal
 
 _FEWEST_STEPS = 6
 _RECENT_STEPS = 16
@@ -189,7 +189,7 @@ class TokenSharing:
 
     def _end(self, reason: str) -> None:
         self.phase = Phase.ENDED
-        warn_for_all_machines(f"balance: steps are shared by samples and not by tokens, because {reason}.")
+        warn_once_per_terminal(f"balance: steps are shared by samples and not by tokens, because {reason}.")
 
     def record_step(
         self,

@@ -344,7 +344,7 @@ class ElasticHandler(SyncHandler):
         while self._hooks:
             self._hooks.pop().remove()
         if hasattr(self, "_membership"):
-            self.traffic.keep_totals()
+            self.traffic.save_counts_of_current_senders()
             self._membership.close()
             del self._membership
         atexit.unregister(self.leave)

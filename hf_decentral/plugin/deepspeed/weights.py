@@ -20,7 +20,7 @@ from hf_decentral.sync.gossip.slices import WeightSlices
 from hf_decentral.sync.replicas.checks import Describe
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
 from hf_decentral.sync.replicas.handshake import SettingRows
-from hf_decentral.sync.replicas.parameters import get_full_shape, mark_as_slice
+from hf_decentral.sync.replicas.parameters import get_full_shape, mark_as_sharded
 from hf_decentral.sync.transport import Transport, messages
 
 
@@ -31,7 +31,7 @@ class MasterSlices(WeightSlices):
         self._partition = partition
         self._rows: dict[Tensor, list[Tensor]] = {
             shard.param: [
-                mark_as_slice(nn.Parameter(view)) for view in shard.split_into_rows(master).values()
+                mark_as_sharded(nn.Parameter(view)) for view in shard.split_into_rows(master).values()
             ]
             for shard, master in partition.list_masters()
         }

@@ -20,7 +20,7 @@ from hf_decentral.sync.replicas.moment_floor import raise_second_moment
 from hf_decentral.sync.replicas.parameters import (
     find_fsdp_modules,
     is_sharded,
-    mark_as_slice,
+    mark_as_sharded,
     reshard_fsdp_modules,
     to_local,
     view_with_worker_axis,
@@ -77,7 +77,7 @@ def average_over_workers_(tensor: Tensor, transport: Transport) -> None:
     """
     if partitioned.is_partitioned(tensor):
         with partitioned.edit_stored_part(tensor) as part:
-            average_over_workers_(mark_as_slice(part), transport)
+            average_over_workers_(mark_as_sharded(part), transport)
         return
     rows = view_with_worker_axis(tensor, transport)
     mean = transport.average_(rows.clone(memory_format=torch.contiguous_format))

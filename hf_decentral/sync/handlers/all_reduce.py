@@ -370,7 +370,7 @@ class AllReduceHandler(SyncHandler):
         """Stop averaging the current models' gradients, and free their quantization residuals and process
         groups.
         """
-        self.traffic.keep_totals()
+        self.traffic.save_counts_of_current_senders()
         for reducer in self.quantized_all_reduces:
             reducer.close()
         for model in self.models:

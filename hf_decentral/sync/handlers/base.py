@@ -125,7 +125,7 @@ class SyncHandler:
     def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
         """Register a new optimizer for synchronization; ``models`` are all models prepared so far."""
         expose_inner_step_hooks(optimizer)
-        self._step_hooks += self.tally.watch_optimizer(optimizer, self.traffic.read_counters)
+        self._step_hooks += self.tally.register_statistics_hooks(optimizer, self.traffic.read_counters)
         self.optimizers.append(optimizer)
         self.state.optimizer_types = [type(get_script_optimizer(prepared)) for prepared in self.optimizers]
         self.state.optimizer_refs = [weakref.ref(prepared) for prepared in self.optimizers]
@@ -144,7 +144,7 @@ class SyncHandler:
 
     def release_models_and_optimizers(self) -> None:
         """Drop the references to models and optimizers. Their hooks stay, so the caller can train on."""
-        self.traffic.keep_totals()
+        self.traffic.save_counts_of_current_senders()
         while self._step_hooks:
             self._step_hooks.pop().remove()
         if self.models:

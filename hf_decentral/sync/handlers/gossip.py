@@ -119,7 +119,7 @@ class GossipHandler(SyncHandler):
         """Stop gossip: finish the pending parameter exchanges, remove the gossip hooks from the optimizers,
         and free the process groups.
         """
-        self.traffic.keep_totals()
+        self.traffic.save_counts_of_current_senders()
         skipped_steps.stop_watching(self.handles)
         for handle in self.handles:
             handle.remove()

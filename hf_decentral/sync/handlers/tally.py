@@ -122,7 +122,7 @@ class StepStatistics:
         self.reset()
         self._trial_totals = totals if totals.steps > 1 else None
 
-    def watch_optimizer(
+    def register_statistics_hooks(
         self, optimizer: Optimizer, read_counters: Callable[[], TrafficCounters]
     ) -> list[RemovableHandle]:
         """Register step hooks that record an optimizer's traffic and step times, and return their handles.

@@ -35,7 +35,7 @@ def is_dtensor(tensor: Any) -> TypeGuard[DTensor]:
     return hasattr(tensor, "device_mesh")
 
 
-def mark_as_slice(tensor: Tensor) -> Tensor:
+def mark_as_sharded(tensor: Tensor) -> Tensor:
     """Mark a plain tensor as a part of the weights that no other process of its worker sends; return it."""
     setattr(tensor, _IS_SLICE_ATTRIBUTE, True)
     return tensor

@@ -28,7 +28,7 @@ from hf_decentral.trainer.evaluation.unsharded import UnshardedLoader, unshard_l
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.trl import table as trl_table
 from hf_decentral.utils.combinations import SAME_BATCH
-from hf_decentral.utils.log import warn_for_all_machines
+from hf_decentral.utils.log import warn_once_per_terminal
 from hf_decentral.utils.patching import Overlay, temporarily_set_attributes
 
 _NOT_COMBINING = ("barrier", "monitored_barrier", "broadcast", "scatter")
@@ -46,7 +46,7 @@ def find_unsharded_loader(
         cause = "its custom loader may hold only one worker's samples"
     else:
         return unsharded
-    warn_for_all_machines(
+    warn_once_per_terminal(
         f"{SAME_BATCH}: an evaluation has DDP's results, not one worker's, because {cause}."
     )
     return None
@@ -159,7 +159,7 @@ def _predict_as_one_process(
 
 def _warn_of_collective(name: str) -> None:
     if not name.startswith(_NOT_COMBINING):
-        warn_for_all_machines(
+        warn_once_per_terminal(
             f"{SAME_BATCH}: an evaluation calls torch.distributed, but every worker has all of its samples. "
             "If it sums or lists their results over the workers, each counts several times. The "
             "Accelerator's gather() and reduce() avoid that."

@@ -30,7 +30,7 @@ from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.trl.table import TOKENS
 from hf_decentral.utils.combinations import SAME_BATCH
 from hf_decentral.utils.launched import read_launch_info
-from hf_decentral.utils.log import warn_for_all_machines
+from hf_decentral.utils.log import warn_once_per_terminal
 from hf_decentral.utils.patching import temporarily_set_attributes
 
 _LOCAL_BANDWIDTH = 4e9  # in bit/s, assumed for serialized results inside a machine
@@ -40,7 +40,7 @@ _COMMUNICATES = "the model communicates in its pass"
 
 def warn_of_repeated_passes(cause: str) -> None:
     """Say once why an evaluation is no faster than on one worker."""
-    warn_for_all_machines(
+    warn_once_per_terminal(
         f"evaluation: under {SAME_BATCH} every worker computes all batches, because {cause}."
     )
 

@@ -8,7 +8,7 @@ from hf_decentral.job.balance.fingerprint import Fingerprints, compute_fingerpri
 from hf_decentral.sync.replicas.machines import describe_ranks_by_machine
 from hf_decentral.sync.transport.places import Place
 from hf_decentral.utils.launched import read_launch_info
-from hf_decentral.utils.log import warn_for_all_machines
+from hf_decentral.utils.log import warn_once_per_terminal
 
 
 def describe_samples(loader: object) -> Fingerprints:
@@ -31,7 +31,7 @@ def warn_of_mixed_samples(by_rank: Sequence[Fingerprints], machines: Sequence[Pl
         for difference in describe_differences(
             by_rank[0], other, first, describe_ranks_by_machine([rank], machines)
         ):
-            warn_for_all_machines(
+            warn_once_per_terminal(
                 f"evaluation: {difference}. Each worker reads its share from its own copy, so the results "
                 "mix these. Copy the same files to all machines, sort their names, and seed every shuffle."
             )

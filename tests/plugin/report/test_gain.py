@@ -157,7 +157,7 @@ def test_the_early_line_waits_until_a_lost_machine_is_back(monkeypatch):
     )
     handler, model = make_elastic_handler(settings, SyncConfig(1)), torch.nn.Linear(1, 1)
     lifecycle, optimizer = ElasticRunLifecycle(handler, settings), torch.optim.SGD(model.parameters())
-    handler.tally.watch_optimizer(optimizer, handler.traffic.read_counters)
+    handler.tally.register_statistics_hooks(optimizer, handler.traffic.read_counters)
     lifecycle.start(model, torch.device("cpu"))
     counts = []
     for handler.slots in ([0], [0, 1]):

@@ -94,7 +94,7 @@ def first_loss(folder, **how):
     rows = [{"input_ids": [k % 4], "labels": k % 2} for k in range(4)]
     args = DecentralizedTrainingArguments(**runs.settings(folder, max_steps=1, logging_steps=1, **how))
     trainer = DecentralizedTrainer(model, args, train_dataset=rows)
-    with patch.object(losses, "warn_for_all_machines") as warn:
+    with patch.object(losses, "warn_once_per_terminal") as warn:
         trainer.train()
     return trainer.state.log_history[0]["loss"], "average_tokens_across_devices" in str(warn.call_args_list)
 

@@ -16,7 +16,7 @@ from torch.nn import functional
 from hf_decentral.job.balance.lengths.plan import BatchLengths, SampleGroup
 from hf_decentral.job.balance.losses import IGNORED_LABEL
 from hf_decentral.job.balance.shares import LossReduction
-from hf_decentral.utils.log import warn_for_all_machines
+from hf_decentral.utils.log import warn_once_per_terminal
 
 _IDS = "input_ids"
 _MASK = "attention_mask"
@@ -49,7 +49,7 @@ class PaddingRule(NamedTuple):
 
     def warn_of_obstacle(self) -> None:
         """Say once why samples are not regrouped."""
-        warn_for_all_machines(f"balance: samples keep their padding, because {self.obstacle}.")
+        warn_once_per_terminal(f"balance: samples keep their padding, because {self.obstacle}.")
 
 
 def count_tokens(inputs: object) -> int:

@@ -12,7 +12,7 @@ from itertools import pairwise
 import torch
 from torch import Tensor, nn
 
-from hf_decentral.sync.replicas.parameters import mark_as_slice
+from hf_decentral.sync.replicas.parameters import mark_as_sharded
 
 
 class SlicedParameter:
@@ -30,7 +30,7 @@ class SlicedParameter:
     def __init__(self, full: Tensor, cuts: Sequence[int], local_rank: int) -> None:
         self.full = full
         self._local_rank = local_rank
-        self.local = mark_as_slice(nn.Parameter(full.new_empty(0)))
+        self.local = mark_as_sharded(nn.Parameter(full.new_empty(0)))
         self.set_cuts(cuts)
 
     def set_cuts(self, cuts: Sequence[int]) -> None:

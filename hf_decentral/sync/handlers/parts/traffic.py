@@ -100,7 +100,7 @@ class Traffic:
         communicates = sync_gradients or self.handler.replicas_differ
         return self.handler.tally.time_part("backward" if communicates else "local backward")
 
-    def keep_totals(self) -> None:
+    def save_counts_of_current_senders(self) -> None:
         """Keep what the current optimizers and reducers have counted, before they are dropped."""
         self._total_sent.add_counts_to_stored_total(self._list_senders())
         self._total_waited.add_counts_to_stored_total(self._list_senders())
