@@ -81,7 +81,7 @@ class CommonModel:
         """Give the models equal weights after a training loader's last batch. Collective."""
         skipped_steps.catch_up_before_collective()
         self._completed_epochs += 1
-        self._swap_in_common_weights(may_be_last=False)
+        self._swap_in_common_weights(may_be_final_model=False)
 
     def swap_in_for_evaluation(self, is_inside_epoch: bool) -> None:
         """Give the models equal weights for an evaluation. Collective."""
@@ -89,7 +89,7 @@ class CommonModel:
             self._first_validation_step = self._step
         is_periodic = is_inside_epoch or self._call_intervals.record_call("evaluation", self._step)
         self._swap_in_common_weights(
-            may_be_last=not (is_periodic or self._step == self._first_validation_step)
+            may_be_final_model=not (is_periodic or self._step == self._first_validation_step)
         )
         self.record_evaluation_or_save("evaluation")
 
@@ -102,8 +102,8 @@ class CommonModel:
         skipped_steps.catch_up_before_collective()
         is_periodic = self._call_intervals.record_call(kind, self._step)
         keeps_model = self.is_model_evaluated()
-        may_be_last = not is_periodic or self._is_between_epochs
-        self._handler.catch_up_if_ended(may_be_last=may_be_last and not keeps_model)
+        may_be_final_model = not is_periodic or self._is_between_epochs
+        self._handler.catch_up_if_ended(may_be_final_model=may_be_final_model and not keeps_model)
         if not keeps_model:  # a save of the evaluated model was recorded with that evaluation
             self.record_evaluation_or_save("save")
 
@@ -162,15 +162,15 @@ class CommonModel:
     def _step(self) -> int:
         return max((handle.step for handle in self._handler.handles), default=0)
 
-    def _swap_in_common_weights(self, may_be_last: bool) -> None:
+    def _swap_in_common_weights(self, may_be_final_model: bool) -> None:
         """Give the prepared models equal weights, at least until their training continues."""
         if self._is_inside_averaged:
             self._average_parameters()  # this averages the models that averaged() does not cover
             return
-        is_swapped_in = self._handler.try_swap_in_shared_model(may_be_last)
+        is_swapped_in = self._handler.try_swap_in_shared_model(may_be_final_model)
         self._remove_forward_hook()
         if is_swapped_in:
-            self._is_swap_periodic = not may_be_last
+            self._is_swap_periodic = not may_be_final_model
             self._install_forward_hook()
         else:
             self._average_parameters()
@@ -181,7 +181,7 @@ class CommonModel:
         original()
         skipped_steps.catch_up_before_collective()
         is_periodic = self._call_intervals.record_call("wait", self._step)
-        self._swap_in_common_weights(may_be_last=not is_periodic)
+        self._swap_in_common_weights(may_be_final_model=not is_periodic)
 
     def before_optimizer_step(self, optimizer: Optimizer) -> None:
         """Record that training continues, and whether the models are in evaluation mode at this step."""

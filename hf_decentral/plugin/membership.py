@@ -44,4 +44,4 @@ def count_gossiping_workers(handler: SyncHandler, settings: Settings) -> int:
     if membership.can_change:  # fault-tolerant gossip makes each machine one worker
         return membership.launches
     predict = getattr(handler, "predict_separate_workers", None)  # only a handler of DDP nodes has it
-    return handler.separate_workers if predict is None else int(predict())
+    return handler.num_separate_workers if predict is None else int(predict())

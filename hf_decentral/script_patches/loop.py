@@ -158,7 +158,7 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
     def _act_on_meeting(self, common: CommonModel, reasons: set[_Reason]) -> None:
         if len(reasons) > 1:
             keeps_model = bool(reasons & {*_MODEL_SAVES, "save_state"}) and common.is_model_evaluated()
-            self.handler.catch_up_if_ended(may_be_last=not keeps_model)
+            self.handler.catch_up_if_ended(may_be_final_model=not keeps_model)
             if "end" in reasons:
                 self._average_weight_copies()
         elif reasons <= _MODEL_SAVES:
@@ -424,7 +424,7 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
         self._meet_over_lagging_model("save_state")
         if self._is_called_on_all_ranks("state"):
             self._saved_at = self._total_optimizer_steps
-            if self.handler.catch_up_if_ended():
+            if self.handler.try_postpone_catch_up():
                 self._warn_of_local_copies()
             else:
                 self._average_weight_copies()

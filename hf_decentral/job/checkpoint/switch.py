@@ -63,7 +63,7 @@ class Switch(NamedTuple):
     def read(cls, folder: Path, plugin: CheckpointablePlugin, headroom: float) -> Switch:
         """Return the change from a checkpoint to this run."""
         saved = Method.read(folder)
-        current = Method(plugin.topology, plugin.handler.separate_workers)
+        current = Method(plugin.topology, plugin.handler.num_separate_workers)
         if plugin.handler.state.has_other_launches:  # this host does not know how many workers they have
             saved = saved._replace(workers=current.workers)
         return cls(saved, current, headroom)

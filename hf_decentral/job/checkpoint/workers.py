@@ -415,7 +415,7 @@ def restore_worker_states(
             folder,
             describe_workers(len(saved), get_saved_world_size(manifest)[1], saved),
             lost_files_note,
-            describe_workers(plugin.handler.separate_workers, plugin.accelerator.num_processes, nodes),
+            describe_workers(plugin.handler.num_separate_workers, plugin.accelerator.num_processes, nodes),
             starting_point,
             "" if has_file_for_each_rank(plugin, manifest) else f"; {reset} are reset",
         )

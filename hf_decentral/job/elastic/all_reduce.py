@@ -114,15 +114,15 @@ class ElasticAllReduce(ElasticHandler):
         """Return the mean of ``count``, this step's number of tokens, over the live hosts. Collective."""
         return fmean(row[0] for row in self.gather_between_hosts([[count]]))
 
-    def gather_between_hosts(self, rows: list[list[float]]) -> list[list[float]]:
-        """Return the equally long ``rows`` of all live hosts, in the order of their slots. Collective.
+    def gather_between_hosts(self, local_vectors: list[list[float]]) -> list[list[float]]:
+        """Return the equally long vectors of all live hosts, in the order of their slots. Collective.
 
         If a host fails meanwhile, the remaining hosts retry together, so that their later collectives still
         match.
         """
 
         def attempt() -> list[list[float]]:
-            own = torch.tensor(rows, dtype=torch.float64, device="cpu")
+            own = torch.tensor(local_vectors, dtype=torch.float64, device="cpu")
             return list(
                 self._membership.wait_for_jobs([self._membership.group.start_all_gather(own)])[0]
                 .flatten(0, 1)

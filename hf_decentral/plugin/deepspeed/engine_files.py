@@ -125,7 +125,7 @@ class EngineFiles:
                 self._engine.lr_scheduler.load_state_dict(saved["lr_scheduler"])
         if _loads_optimizer(given):
             current = (
-                Method(handle.plan.topology.name, self._handler.separate_workers) if handle else Method()
+                Method(handle.plan.topology.name, self._handler.num_separate_workers) if handle else Method()
             )
             with convert_loaded_states([self.optimizer], Switch(Method(), current)):
                 stock.load_optimizer(self.optimizer)

@@ -81,7 +81,7 @@ class SyncHandler:
         # This callback returns whether this worker has taken its last step, or None if that is unknown.
         self.has_training_ended: Callable[[], bool | None] = lambda: None
 
-        # Each of these objects does one side job, and has a file in parts/.
+        # The handler delegates to these helpers, which are defined in parts/.
         self.traffic = Traffic(self)
         self.messages = SmallMessages(self)
         self.ddp = DDPGroup(self)
@@ -101,13 +101,13 @@ class SyncHandler:
         return True
 
     @property
-    def separate_workers(self) -> int:
+    def num_separate_workers(self) -> int:
         """The number of workers, where the replicas of a node that gossips as one count once."""
         return len(self.state.nodes) or self.config.workers
 
     # ---- setup and teardown: all collective ----
 
-    def join_node(self, model: nn.Module) -> None:
+    def group_processes_into_node(self, model: nn.Module) -> None:
         """Set :attr:`node`, once the machines are known and before the first model is wrapped."""
 
     def prepare_ddp(self, model: DistributedDataParallel) -> None:
@@ -210,24 +210,34 @@ class SyncHandler:
         """
         return nullcontext(model)
 
-    def try_swap_in_shared_model(self, may_be_last: bool) -> bool:
+    def try_swap_in_shared_model(self, may_be_final_model: bool) -> bool:
         """Give the trained models the weights that all workers share, until the next step. Collective.
 
         Only streamed gossip keeps such a shared model, so nothing has to be sent.
+
+        Args:
+            may_be_final_model: as for :meth:`catch_up_if_ended`.
 
         Returns:
             False if equal weights need :meth:`average_parameters`, as they do at the end of a training.
         """
         return False
 
-    def catch_up_if_ended(self, may_be_last: bool = False) -> bool:
+    def catch_up_if_ended(self, may_be_final_model: bool = False) -> None:
         """If no step is left, bring streamed gossip's lagging shared model close to the mean. Collective.
 
         Args:
-            may_be_last: whether to catch up a copy of it, if the end of training is unknown.
+            may_be_final_model: whether the weights that the caller is about to evaluate or save may be the
+                run's result. If the end of training is unknown, a copy of the shared model then catches up.
+        """
+        self.try_postpone_catch_up(may_be_final_model)
+
+    def try_postpone_catch_up(self, may_be_final_model: bool = False) -> bool:
+        """Do what :meth:`catch_up_if_ended` does, and return whether the catch-up was postponed. Collective.
 
         Returns:
-            Whether training may continue with a lagging shared model, so that no full model should be sent.
+            True if the shared model keeps lagging, so that no full model should be sent. False if it has
+            caught up, or if the run has no streamed gossip.
         """
         return False
 
@@ -238,7 +248,7 @@ class SyncHandler:
             if handle.exchange.is_swapped_in:
                 handle.exchange.restore_local_weights()
 
-        # Weights that look equal may still hide differences, such as those of higher-precision copies.
+        # Even if the workers' weights are equal, their higher-precision copies of them may differ.
         is_averaging_needed = self.find_diverged_tensors(model, whole=True) or any(
             handle.slices.do_master_weights_differ(handle.transport) for handle in self.handles
         )
@@ -305,9 +315,16 @@ class SyncHandler:
         """Return the mean of a number over all processes, bitwise equal on all. Collective."""
         return fmean(self.gather(value))
 
-    def gather_between_hosts(self, rows: list[list[float]]) -> list[list[float]]:
-        """Return ``rows`` of equal length, with those of a fault-tolerant run's other hosts. Collective."""
-        return rows
+    def gather_between_hosts(self, local_vectors: list[list[float]]) -> list[list[float]]:
+        """Return the given vectors together with those of a fault-tolerant run's other hosts. Collective.
+
+        Any other run has a single launch, so it gets the given vectors back.
+
+        Args:
+            local_vectors: equally long lists of numbers from this launch, such as one for each worker with
+                its speed and label counts.
+        """
+        return local_vectors
 
     @contextmanager
     def translate_errors(self) -> Iterator[None]:
@@ -327,7 +344,7 @@ class SyncHandler:
             raise status_store.make_peer_lost_error(other_ranks, -1, cause) from error
 
     def _find_open_transport(self) -> ProcessTransport | None:
-        # A gossiping optimizer's transport is preferred, since it knows in which round the others wait.
+        # A gossiping optimizer's transport is preferred, since it knows in which step the other workers wait.
         for handle in self.handles:
             if isinstance(handle.transport, ProcessTransport):
                 return handle.transport

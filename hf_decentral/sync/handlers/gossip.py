@@ -66,7 +66,7 @@ class GossipHandler(SyncHandler):
         super().prepare_optimizer(optimizer, models)
 
         # Only a custom loop can skip a step on some workers; a Trainer never does.
-        if not self.state.has_trainer and self.separate_workers > 1:
+        if not self.state.has_trainer and self.num_separate_workers > 1:
             self._watch_for_skipped_steps(optimizer, models)
         watch_for_gathered_loss(self)
 
@@ -101,7 +101,8 @@ class GossipHandler(SyncHandler):
         if self.config.workers == 1 or self.exchanges_parameters(model):
             return
 
-        # The model's optimizer may be prepared later, but the rules already say which tensors stay local.
+        # The broadcast must skip tensors that the `averaging` setting keeps local to each worker. They are
+        # marked here, since the model's optimizer may be prepared only later.
         per_parameter_rules = rules.parse_per_parameter_rules(self.config.averaging)[1]
         rules.assign_averaging_rules_to_tensors(model, (), per_parameter_rules)
         registry.notify_averaging_rules_changed()
@@ -143,17 +144,17 @@ class GossipHandler(SyncHandler):
     @contextmanager
     def averaged(self, model: nn.Module) -> Iterator[nn.Module]:
         """Return a context in which the model holds the mean of all workers. Collective."""
-        self._catch_up_on_skipped_steps()
+        self._make_up_for_skipped_steps()
         with self.full_average_context():
-            self._catch_up_if_ended()
+            self._try_postpone_catch_up()  # after the last step, this makes the shared model catch up
             with consensus.averaged(model) if self.config.workers > 1 else nullcontext():
                 yield model
 
-    def try_swap_in_shared_model(self, may_be_last: bool) -> bool:
+    def try_swap_in_shared_model(self, may_be_final_model: bool) -> bool:
         """Swap in streamed gossip's shared model until the next step; return whether it did. Collective."""
         if not all(handle.exchange.can_swap_in_until_step for handle in self._list_streaming_handles()):
             return False
-        if not self.catch_up_if_ended(may_be_last):
+        if not self.try_postpone_catch_up(may_be_final_model):
             return False
         with torch.inference_mode(False), torch.no_grad():
             for handle in self.handles:
@@ -171,30 +172,30 @@ class GossipHandler(SyncHandler):
             else:
                 warn_once(consensus.COPY_STAYS_LOCAL)
 
-    def catch_up_if_ended(self, may_be_last: bool = False) -> bool:
-        """Catch up a lagging shared model if no step is left, or a copy of it if none may be. Collective."""
+    def try_postpone_catch_up(self, may_be_final_model: bool = False) -> bool:
+        """Catch up the shared model if no step is left; return whether it keeps lagging. Collective."""
         with self.full_average_context():
-            return self._catch_up_if_ended(may_be_last)
+            return self._try_postpone_catch_up(may_be_final_model)
 
-    def _catch_up_if_ended(self, may_be_last: bool = False) -> bool:
+    def _try_postpone_catch_up(self, may_be_final_model: bool = False) -> bool:
         handles = self._list_streaming_handles()
         if not handles:
             return False
 
         has_ended = self.has_training_ended()
-        may_be_last = may_be_last and has_ended is None
+        may_be_final_model = may_be_final_model and has_ended is None
         is_signalled = stopping.is_stop_requested() or stopping.is_saving_after_signal()
         # All processes must act alike, so a flag counts if it is set on any of them.
-        all_flags = self.gather((has_ended, may_be_last, is_signalled))
-        has_ended, may_be_last, is_signalled = (any(flags) for flags in zip(*all_flags, strict=True))
+        all_flags = self.gather((has_ended, may_be_final_model, is_signalled))
+        has_ended, may_be_final_model, is_signalled = (any(flags) for flags in zip(*all_flags, strict=True))
         if is_signalled:
-            # A stop signal leaves no time to catch up, and the run will be resumed anyway.
+            # A stop signal leaves no time to update the shared model, and the run will be resumed anyway.
             return True
 
         for handle in handles:
             if has_ended:
                 handle.catch_up()
-            elif may_be_last:
+            elif may_be_final_model:
                 handle.exchange.preview_catch_up()
         return not has_ended
 
@@ -204,13 +205,13 @@ class GossipHandler(SyncHandler):
 
     def average_parameters(self, model: nn.Module) -> None:
         """Give every worker the mean of all workers' values of a model, permanently. Collective."""
-        self._catch_up_on_skipped_steps()
+        self._make_up_for_skipped_steps()
         with self.full_average_context():
             super().average_parameters(model)
 
     def find_diverged_tensors(self, model: nn.Module, whole: bool = False) -> list[Tensor]:
         """Return a model's tensors that differ between workers, after any skipped steps. Collective."""
-        self._catch_up_on_skipped_steps()
+        self._make_up_for_skipped_steps()
         return super().find_diverged_tensors(model, whole)
 
     def gather(self, value: Any) -> list[Any]:
@@ -218,7 +219,7 @@ class GossipHandler(SyncHandler):
         skipped_steps.catch_up_before_collective(is_script_collective=True)
         return super().gather(value)
 
-    def _catch_up_on_skipped_steps(self) -> None:
+    def _make_up_for_skipped_steps(self) -> None:
         # Without a gossiping optimizer the caller sends nothing, so one worker may be calling it alone.
         if self.handles:
             skipped_steps.catch_up_before_collective()

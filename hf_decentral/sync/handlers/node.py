@@ -44,16 +44,16 @@ class NodeGossipHandler(GossipHandler):
         self.checkpoints = _NodeCheckpointSupport(self)
 
     def predict_separate_workers(self) -> int:
-        """Return :attr:`separate_workers`, also before :meth:`join_node` has seen a model. Collective."""
+        """Return :attr:`num_separate_workers`, also before :meth:`group_processes_into_node` has seen a model. Collective."""
         if self.state.machines.places or self.config.workers == 1:
-            return self.separate_workers
+            return self.num_separate_workers
         nodes = find_nodes(self.config.hosts or assign_host_numbers(self.gather(get_machine())))
         return len(nodes) if self._are_workers(nodes) else self.config.workers
 
     def _are_workers(self, nodes: NodeRanks) -> bool:
         return len(nodes) < self.config.workers and (len(nodes) > 1 or self._is_required)
 
-    def join_node(self, model: nn.Module) -> None:
+    def group_processes_into_node(self, model: nn.Module) -> None:
         """Make this process's node one worker, if the run and its first model allow it. Collective."""
         nodes = find_nodes(tuple(self.state.machines.hosts))
         if not self._are_workers(nodes):

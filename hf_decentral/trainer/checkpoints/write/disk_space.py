@@ -126,7 +126,7 @@ def estimate_checkpoint_bytes(trainer: PluginTrainer, disks: int) -> float:
     if not saves_workers or trainer._is_plain_ddp:
         return total
 
-    workers_per_disk = math.ceil(plugin.handler.separate_workers / disks)
+    workers_per_disk = math.ceil(plugin.handler.num_separate_workers / disks)
     if files.needs_worker_files(disks > 1):
         total += (weight_bytes + moment_bytes) * (workers_per_disk if replicas_differ or disks > 1 else 1)
     refers_to_stock_files = can_deduplicate_against_stock_files(plugin, disks)
