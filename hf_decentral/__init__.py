@@ -110,7 +110,7 @@ __getattr__ = make_lazy_getattr(
     },
 )
 
-# The hook keeps the names of earlier releases working. It must precede the import of any module that has one.
+# This hook keeps the names of earlier releases working, in each module that is imported after it.
 install_legacy_import_hook()
 
 # NCCL is configured at import, since a script creates its process group before it calls this package.

@@ -199,7 +199,7 @@ def train(folder, rate, resume=None, variant="lora", is_one_computer=lambda _: F
     trainer = DecentralizedTrainer(make_model(variant), args, train_dataset=runs.Rows())
     with (
         patch.object(RunState, "get_link_bandwidth", lambda _: rate),
-        patch.object(RunReport, "_is_one_computer", is_one_computer),
+        patch.object(RunReport, "_are_machines_on_one_computer", is_one_computer),
         redirect_stderr(io.StringIO()) as output,
     ):
         trainer.train(resume_from_checkpoint=resume)
@@ -266,7 +266,7 @@ def test_auto_uses_an_idle_link_from_a_steps_first_pass_on_and_resumes_exactly(t
 
 def report_with_each_optimizer(rank, folder):
     how = {"hosts": "1,1", "averaging": "subbit", "max_steps": 3}
-    how["is_one_computer"] = RunReport._is_one_computer  # decided by the host names
+    how["is_one_computer"] = RunReport._are_machines_on_one_computer  # decided by the host names
     lifecycle.measure_link_bandwidth = lambda *_: LinkBandwidth(1e9, True)  # as on idle cores
     on_one_computer = train(folder, SLOW, **how)[1]
     socket.gethostname = lambda: f"host{rank}"
