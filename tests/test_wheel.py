@@ -36,6 +36,8 @@ def unpacked(tmp_path_factory: pytest.TempPathFactory) -> Path:
         "_scripts/pretrain_gpt2.py",
         "_scripts/recipes/gpt2_tiny.yaml",
         "_accelerate_configs/decentralized_aer.yaml",
+        "_accelerate_configs/gossip.yaml",
+        "_accelerate_configs/gradient_compression.yaml",
         "tools/text/tiny/text.txt",
         "tools/text/tiny/NOTICE.md",
         "text/tiny/text.txt",  # the released path

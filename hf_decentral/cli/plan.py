@@ -27,7 +27,7 @@ WIDTH = 80  # characters per line
 
 @dataclass(frozen=True)
 class PlanCommand(PlanSettings):
-    """Predict when All-Reduce and decentralized configurations reach the same loss, and recommend one.
+    """Estimate what gossip and gradient compression gain for a job, and recommend one, or no change.
 
     For a cluster that you have measured (`hf-decentral calibrate`):
 
@@ -43,13 +43,13 @@ class PlanCommand(PlanSettings):
     hf-decentral plan --params 42M --rank 16 --step-seconds 9 --accumulation 4 --same-batch --hosts 2
     --link 200mbit --uplink 20mbit --round-trip 0.05
 
-    The output begins with the lines to add, and their gain over the best stock choice: the fastest of one
-    machine, DDP with or without bf16 gradients, and hybrid sharding. Below a gain of 3 %, it says "Change
-    nothing". The lines either change the optimizer to AccumAdam or keep it, and a further line gives the gain
-    of the other choice. The row auto is the gossip of topology=auto: plain, in bf16 or streamed. A model that
-    does not fit --gpu-memory is sharded.
+    The output begins with the method, the lines to add, and their gain over the best stock choice: the
+    fastest of one machine, DDP with or without bf16 gradients, and hybrid sharding. Below a gain of 3 %, it
+    says "Change nothing". A further line gives the gain of the other method. In the table, allreduce with a
+    format is gradient compression. The row auto is the gossip of topology=auto: plain, in bf16 or streamed. A
+    model that does not fit --gpu-memory is sharded.
 
-    Decentralized configurations need more steps for All-Reduce's loss. For the paper's method, their number
+    Gossip needs more steps than All-Reduce for the same loss. For the paper's method, their number
     follows from --fine-tuning, and from the tokens per parameter that --steps and --step-tokens give.
     --prices replaces the built-in step ratios with custom ones. The most specific name wins: aer+int4, aer,
     gossip+int4, gossip.

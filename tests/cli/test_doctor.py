@@ -72,7 +72,7 @@ def test_a_healthy_machine(tmp_path: Path):
         ({}, "no topology is named, so unmodified scripts and the Trainer keep stock DDP;"),
         (
             {"DECENTRAL_AVERAGING": "int4"},
-            "no topology is named, so unmodified scripts and the Trainer use All-Reduce in int4;",
+            "no topology is named, so unmodified scripts and the Trainer use gradient compression in int4;",
         ),
         ({"DECENTRAL_TOPOLOGY": "ring"}, "topology=ring (environment)"),
     ],

@@ -277,7 +277,8 @@ def test_all_weights_on_a_slow_link_get_streamed_gossip(typed, tmp_path: Path):
     path, launch = tmp_path / "plan.json", tmp_path / "launch.yaml"
     code, out, _ = typed(*job.split(), "--json", str(path), "--write", str(launch))
     assert code == 0 and "recommended: streamed gossip, with" in out
-    assert "must not change: All-Reduce in split, with a speedup of 0.07" in out and "Give --steps" in out
+    assert "the other method: gradient compression in split, with a speedup of 0.07" in out
+    assert "Give --steps" in out
     speedup = json.loads(path.read_text())["speedup_over_one_machine"]
     assert speedup == pytest.approx(2 / estimate_stream_ratio(Training(), 30), rel=0.05)
     settings = yaml.safe_load(launch.read_text())["mpirun_config"]
@@ -311,15 +312,16 @@ def test_it_says_plainly_that_gossip_cannot_win(typed):
 
 
 @pytest.mark.parametrize(
-    ("link", "other_answer"),
+    ("link", "method", "other_method"),
     [
-        ("100mbit", "if the optimizer must not change: All-Reduce in split, with a speedup of 0."),
-        ("2gbit", "with AccumAdam instead: streamed gossip, with a speedup of 1."),
+        ("100mbit", "gossip", "gradient compression in split, with a speedup of 0."),
+        ("2gbit", "gradient compression", "streamed gossip, with a speedup of 1."),
     ],
 )
-def test_it_gives_the_gain_of_the_other_answer(typed, link, other_answer):
+def test_it_names_its_method_and_gives_the_gain_of_the_other(typed, link, method, other_method):
     _, out, _ = typed("--params", "1B", "--hosts", "2", "--link", link, "--step-seconds", "4")
-    assert other_answer in out
+    assert f", use {method}. Add these lines" in out
+    assert f"the other method: {other_method}" in out
 
 
 @pytest.mark.parametrize(("flags", "averaging"), [("", "auto"), ("--averaging int4,int2", "int2")])

@@ -117,6 +117,14 @@ def format_method_name(prediction: Prediction | Recommendation | ScalingPoint) -
     )
 
 
+def name_method_in_advice(prediction: Prediction) -> str:
+    """Return the method's name with its format or topology, such as ``"gradient compression in int4"``."""
+    if prediction.topology == ALLREDUCE and prediction.codec != PLAIN:
+        return f"gradient compression in {prediction.codec}"
+    name = format_method_name(prediction)
+    return name if prediction.topology in (ALLREDUCE, AUTO) else f"gossip on {name}"
+
+
 def format_launch_flags(prediction: Prediction) -> str:
     """Return the command-line flags that select this configuration."""
     words = [
@@ -353,8 +361,9 @@ def _suggest_all_reduce(chosen: Prediction, reduced: Sequence[Prediction]) -> st
     share = best.loss_adjusted_step_seconds / chosen.loss_adjusted_step_seconds
     if share > CLEARLY_SOONER:
         return ""
+    name = name_method_in_advice(best)
     return (
-        f". {format_method_name(best)} should reach that loss {1 / share:.2f} times as fast. To take it, "
+        f". {name[0].upper()}{name[1:]} should reach that loss {1 / share:.2f} times as fast. To take it, "
         f"launch with your usual optimizer and {format_launch_flags(best)}, or with these lines under "
         f"mpirun_config:\n  decentral_topology: {best.topology}\n  decentral_averaging: {best.codec}"
     )

@@ -19,8 +19,8 @@ from hf_decentral.job.planner.planning import (
     PlannerResult,
     Recommendation,
     format_launch_flags,
-    format_method_name,
     make_recommendation,
+    name_method_in_advice,
 )
 from hf_decentral.job.planner.predict import Prediction, predict_step_time, shift_profile_by_uncertainty
 from hf_decentral.sync.chooser.ranking import CLEARLY_SOONER, TIE_RATIO
@@ -143,13 +143,14 @@ class Verdict:
         if row.ddp_bucket_mb is not None:
             flag = f", and give your script --ddp_bucket_cap_mb {row.ddp_bucket_mb}"
         return [
-            f"To reach {self._describe_gain()}, add these lines to each machine's accelerate config{flag}:",
+            f"To reach {self._describe_gain()}, use {_name_method_kind(row)}. "
+            f"Add these lines to each machine's accelerate config{flag}:",
             "",
             "mpirun_config:",
             *format_setting_lines(balanced, self.advice),
             "",
-            f"recommended: {_name_method(row)}, {cost}{self._describe_risk()}",
-            *self._describe_other_answer(),
+            f"recommended: {name_method_in_advice(row)}, {cost}{self._describe_risk()}",
+            *self._describe_other_method(),
             *stock,
         ]
 
@@ -171,14 +172,14 @@ class Verdict:
         gain = f"the same loss {self.speedup:.2f} times as fast"
         return f"{gain} as the best stock choice ({self.stock[0].name}), {length}"
 
-    def _describe_other_answer(self) -> list[str]:
-        """Return what the job gains with the opposite answer to "may the optimizer change?"."""
-        keeps_optimizer = self.plan.recommendation.topology == ALLREDUCE
-        row = self.plan.find_automatic_row(gossips=keeps_optimizer)
+    def _describe_other_method(self) -> list[str]:
+        """Return what the job gains with the other of the two methods, gossip and gradient compression."""
+        is_other_gossip = self.plan.recommendation.topology == ALLREDUCE
+        row = self.plan.find_automatic_row(gossips=is_other_gossip)
         if row is None or row.missing_bytes:
             return []
-        case = "with AccumAdam instead" if keeps_optimizer else "if the optimizer must not change"
-        return [f"{case}: {_name_method(row)}, with a speedup of {self.compute_speedup(row):.2f}"]
+        name = name_method_in_advice(row)
+        return [f"the other method: {name}, with a speedup of {self.compute_speedup(row):.2f}"]
 
     def _describe_risk(self) -> str:
         """Return a warning if the stock job wins at either end of the figures' uncertainty."""
@@ -191,11 +192,14 @@ class Verdict:
         return f". Within these figures' uncertainty it may lose {percent} %, so calibrate"
 
 
-def _name_method(row: Prediction) -> str:
-    return ("" if row.topology in (ALLREDUCE, AUTO) else "gossip on ") + format_method_name(row)
+def _name_method_kind(row: Prediction) -> str:
+    """Return the manual's name for a row's method, without its topology or format."""
+    if row.topology != ALLREDUCE:
+        return "gossip"
+    return "uncompressed All-Reduce" if row.codec == PLAIN else "gradient compression"
 
 
 def _name_with_flags(row: Prediction) -> str:
     """Return a method's name, and the flags that select it in a Trainer script."""
     topology = f"--topology {AUTO} " if row.topology == AUTO else ""  # only our launcher implies it
-    return f"{_name_method(row)} ({topology}{format_launch_flags(row)})"
+    return f"{name_method_in_advice(row)} ({topology}{format_launch_flags(row)})"

@@ -133,7 +133,8 @@ def advise_on_late_stream(is_automatic: bool) -> str:
 
 def advise_on_full_link(keeps_topology: bool, has_smaller_format: bool = True) -> str:
     """Return the advice for a run that waits for its own bytes."""
-    smaller = "a smaller --averaging" if keeps_topology else "--topology allreduce --averaging int4"
+    compression = "gradient compression with --topology allreduce --averaging int4"
+    smaller = "a smaller --averaging" if keeps_topology else compression
     cure = f"{_ACCUMULATE} or {smaller if has_smaller_format else 'fewer trained parameters'}"
     loss = read_launch_info().loss
     if loss:

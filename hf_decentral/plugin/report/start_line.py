@@ -99,10 +99,10 @@ def _describe_all_reduce(strategy: SyncStrategy, several_hosts: bool) -> str:
     plain = "average gradients by plain All-Reduce"
     name = strategy.gradient_format
     if name == AUTO_FORMAT:
-        chosen = f"average gradients by All-Reduce, in the format that {name} chooses"
+        chosen = f"use gradient compression, in the format that {name} chooses"
         return chosen if several_hosts else plain
     if strategy.quantizes_gradients and several_hosts:
-        return f"average gradients by All-Reduce, in {name} between machines"
+        return f"use gradient compression, in {name} between machines"
     if strategy.quantizes_gradients:
         return f"{plain}; nothing is quantized, since {name} applies between machines"
     return plain if name == PLAIN else f"average gradients by All-Reduce in {name}"

@@ -185,7 +185,9 @@ def check_settings(environment: Mapping[str, str]) -> Iterator[CheckResult]:
         state = run.describe()
         if not run.is_explicitly_set("topology"):
             usual = default_to_all_reduce(run)
-            kept = "keep stock DDP" if usual.averaging == "plain" else f"use All-Reduce in {usual.averaging}"
+            kept = "keep stock DDP"
+            if usual.averaging != "plain":
+                kept = f"use gradient compression in {usual.averaging}"
             state = (
                 f"no topology is named, so unmodified scripts and the Trainer {kept}; with "
                 f"DecentralizedPlugin() or --optim accumadam: {state}"

@@ -53,7 +53,7 @@ GRADIENT_BYTES = 4 * 256 * 256
         (
             INT4,
             (3, 3, 2),
-            "3 workers on 2 machines average gradients by All-Reduce, in int4 between machines.",
+            "3 workers on 2 machines use gradient compression, in int4 between machines.",
         ),
         (
             INT4,
@@ -64,8 +64,8 @@ GRADIENT_BYTES = 4 * 256 * 256
         (
             {"topology": "then(ring, 5, allreduce)", "averaging": "int2", "accum": 4, "hosts": "1,1"},
             (2, 2, 2),
-            "2 workers on 2 machines gossip on ring with int4 averaging for 5 steps, then average gradients "
-            "by All-Reduce, in int2 between machines.\n  Settings: hosts=1,1.",
+            "2 workers on 2 machines gossip on ring with int4 averaging for 5 steps, then use gradient "
+            "compression, in int2 between machines.\n  Settings: hosts=1,1.",
         ),
         (
             {"topology": "auto"},
@@ -95,7 +95,7 @@ def test_a_loops_accumadam_is_named_with_its_window_and_horizon():
 def test_the_start_line_with_a_lighthouse():
     settings = resolve_settings({**INT4, "lighthouse": "192.0.2.1:1", "slot": 1, "slots": 3}, {})
     assert ElasticRunReport(SyncHandler(SyncConfig(1)), settings)._describe_run(1, 1, 1, "") == (
-        "hf-decentral: up to 3 machines with 1 worker each average gradients by All-Reduce, in int4 between "
+        "hf-decentral: up to 3 machines with 1 worker each use gradient compression, in int4 between "
         "machines.\n  This is slot 1 of the lighthouse at 192.0.2.1:1."
     )
 

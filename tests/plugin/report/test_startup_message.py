@@ -26,7 +26,10 @@ RATIOS = (
     table.StepRatio(table.GRADIENTS, 1, 0, 1.5, ""),
     table.StepRatio(table.GRADIENTS, 1, 1, 1.0, ""),
 )
-ALL_REDUCE = "use your usual optimizer with DECENTRAL_TOPOLOGY=allreduce DECENTRAL_AVERAGING=auto."
+ALL_REDUCE = (
+    "use your usual optimizer with gradient compression: "
+    "DECENTRAL_TOPOLOGY=allreduce DECENTRAL_AVERAGING=auto."
+)
 RUNS = {
     "gpus": {"optim": "accumadam"},
     "fine-tune": {"optim": "accumadam"},

@@ -1,0 +1,46 @@
+"""The config files of the two methods hold the manual's blocks, and train on two emulated nodes."""
+
+import pytest
+import yaml
+from safetensors.torch import load_file
+
+from tests import warm
+from tests.launch.rig import Machines, needs_namespaces
+from tests.manual import ROOT, read_blocks
+
+CONFIGS = ROOT / "accelerate_configs"
+EXAMPLE = ROOT / "scripts/examples/train.py"
+
+
+@pytest.mark.parametrize("method", ["gossip", "gradient_compression"])
+def test_a_file_is_the_ddp_job_with_a_block_of_the_guide(method):
+    file = yaml.safe_load((CONFIGS / f"{method}.yaml").read_text())
+    ddp_job = yaml.safe_load((CONFIGS / "auto_ddp.yaml").read_text())
+    blocks = [yaml.safe_load(block) for block in read_blocks("start/cluster.md", "yaml")]
+    assert file in [ddp_job | block for block in blocks if block.keys() == {"mpirun_config"}]
+    assert (file["mpirun_config"]["decentral_topology"] == "auto") == (method == "gossip")
+
+
+@needs_namespaces
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    ("method", "phrases"),
+    [
+        ("gossip", ["choose how to gossip", "accumadam", "topology auto: "]),
+        ("gradient_compression", ["use gradient compression", "adamw", "auto chose "]),
+    ],
+)
+def test_a_file_trains_an_unmodified_script_on_two_nodes(tmp_path, method, phrases):
+    file = (CONFIGS / f"{method}.yaml").read_text()
+    launch = [warm.PYTHON, "-m", "accelerate.commands.launch", "--config_file=job.yaml", "--num_processes=2"]
+    script = [str(EXAMPLE), "--output_dir=out", "--max_steps=13"]
+    with Machines(tmp_path) as machines:
+        nodes = []
+        for rank, folder in enumerate(machines.folders):
+            (folder / "job.yaml").write_text(file.replace("192.0.2.1", machines.address(0)))
+            nodes.append(machines.start(rank, [*launch, f"--machine_rank={rank}", *script]))
+        assert [node.end() for node in nodes] == [0, 0], nodes[0].output + nodes[1].output
+    for phrase in ("2 workers on 2 machines", *phrases):
+        assert phrase in nodes[0].output.lower(), nodes[0].output
+    first, second = (load_file(folder / "out/model.safetensors") for folder in machines.folders)
+    assert all(first[name].equal(second[name]) for name in first)
