@@ -223,7 +223,7 @@ def gossip_with_habits(rank):
         handle = gossip(job.optimizer)
         if name != "streamed":
             results += [
-                bucket.flat_weights.clone() for bucket in handle.wait_and_get_buckets()
+                bucket.flat_copy.clone() for bucket in handle.wait_and_get_buckets()
             ]  # with their padding
         handle.remove()
         return results

@@ -132,14 +132,14 @@ def run_trial_exchange(averaging_name: str, dtype: torch.dtype = torch.float32) 
     x = torch.zeros(2, _MATRIX_SIDE, _MATRIX_SIDE, dtype=dtype)
     bucket = ParameterBuckets([x], 2, inf)[0]
     if method.prepare is not None:
-        method.prepare(bucket.flat_weights, topology.rounds(), bucket.layout, state)
+        method.prepare(bucket.flat_copy, topology.rounds(), bucket.layout, state)
     x.copy_(_WEIGHT_STD * torch.randn(x.shape, generator=torch.Generator().manual_seed(0)))
     before = float((x[0] - x[1]).double().norm())
     bucket.copy_from_params()
     bucket.apply_average(
         BucketTransfer(
-            method(bucket.flat_weights, topology(0), state),
-            bucket.flat_weights,
+            method(bucket.flat_copy, topology(0), state),
+            bucket.flat_copy,
             transport,
             0,
             0,

@@ -158,7 +158,7 @@ class Bucket:
     Attributes:
         replica_count: the number of this worker's processes that hold identical values of the bucket.
         rule: the index of the per-parameter averaging rule that applies; 0 is the default method.
-        layout: each parameter's offset in a row of ``flat_weights``, and its shape without the worker axis.
+        layout: each parameter's offset in a row of ``flat_copy``, and its shape without the worker axis.
         transfer: the exchange in flight, or None.
     """
 
@@ -198,7 +198,7 @@ class Bucket:
         self._cached_averages: dict[tuple[float, bool, bool], Averages] = {}
 
     @cached_property
-    def flat_weights(self) -> Tensor:
+    def flat_copy(self) -> Tensor:
         """The flat copy, ``[local workers, elements]``. It must not be written while it is in flight.
 
         It is allocated on first use, since streamed gossip needs none.
@@ -207,10 +207,10 @@ class Bucket:
             return self._allocate_flat_zeros()
 
     @cached_property
-    def flat_weight_views(self) -> list[Tensor]:
-        """Each parameter's slice of :attr:`flat_weights`."""
+    def flat_copy_views(self) -> list[Tensor]:
+        """Each parameter's slice of :attr:`flat_copy`."""
         with torch.inference_mode(False):
-            return [view for _, view in self.iterate_param_views(self.flat_weights)]
+            return [view for _, view in self.iterate_param_views(self.flat_copy)]
 
     def split_sum_into_deferred_averages(self, total: UnscaledSum, fills_received: bool) -> Averages:
         """Return each parameter's part of a finished exchange. Rounds repeat, so the result is cached."""
@@ -225,7 +225,7 @@ class Bucket:
         if averages is None:
             averages = {}
             received_views = self.iterate_param_views(total.received)
-            for ([p], received), sent in zip(received_views, self.flat_weight_views, strict=True):
+            for ([p], received), sent in zip(received_views, self.flat_copy_views, strict=True):
                 averages[id(p)] = DeferredAverage(
                     p, sent, received, total.weight, total.adds_payload, fills_received
                 )
@@ -264,7 +264,7 @@ class Bucket:
     @torch.no_grad()
     def copy_from_params(self) -> None:
         """Copy the current parameters into the bucket's flat send buffer."""
-        torch._foreach_copy_(self.flat_weight_views, self._local_params)
+        torch._foreach_copy_(self.flat_copy_views, self._local_params)
 
     @torch.no_grad()
     def flatten_params(self) -> Tensor:
@@ -281,7 +281,7 @@ class Bucket:
     def params_changed_since_send(self) -> bool:
         """Return whether the parameters have changed since they were sent."""
         return not all(
-            torch.equal(p, view) for p, view in zip(self._local_params, self.flat_weight_views, strict=True)
+            torch.equal(p, view) for p, view in zip(self._local_params, self.flat_copy_views, strict=True)
         )
 
     def apply_average(
@@ -315,16 +315,16 @@ class Bucket:
         average``. A parameter that is unchanged since sending becomes exactly the average.
         """
         params = self._local_params
-        pairs = list(zip(params, self.flat_weight_views, strict=True)) if self._has_infinities else []
+        pairs = list(zip(params, self.flat_copy_views, strict=True)) if self._has_infinities else []
         unchanged = [p == view for p, view in pairs]
         with defer_interrupt():
-            torch._foreach_sub_(params, self.flat_weight_views)
+            torch._foreach_sub_(params, self.flat_copy_views)
             try:
                 transfer.result()
             finally:
                 # The views now hold the average. After a failure they hold what was sent, which undoes the
                 # subtraction.
-                torch._foreach_add_(params, self.flat_weight_views)
+                torch._foreach_add_(params, self.flat_copy_views)
                 # A parameter may be infinite, as in an attention mask. The subtraction has made that NaN.
                 for (p, view), is_unchanged in zip(pairs, unchanged, strict=True):
                     p.copy_(torch.where(is_unchanged, view, p))

@@ -206,7 +206,7 @@ class BucketExchange(WeightExchange):
                 for index, bucket in enumerate(buckets):
                     self._send_bucket(bucket, index, step)
             if self._schedule is not None:
-                flat_params = [bucket.flat_weights for bucket in buckets]
+                flat_params = [bucket.flat_copy for bucket in buckets]
                 replica_counts = [bucket.replica_count for bucket in buckets]
                 self._schedule.start_distance_estimate(flat_params, step, replica_counts)
 
@@ -243,7 +243,7 @@ class BucketExchange(WeightExchange):
         if saved is not None:  # The exchange that was in flight at the checkpoint starts again.
             step = int(saved["begun"])
             round = self._get_gossip_round(bucket.rule, step)
-            bucket.flat_weights.copy_(saved["sent"])
+            bucket.flat_copy.copy_(saved["sent"])
         elif round.is_idle and plan.method.delays:  # No worker communicates, so nothing is sent.
             if self._schedule is not None:
                 bucket.copy_from_params()  # The schedule estimates the workers' distance from this copy.
@@ -258,19 +258,19 @@ class BucketExchange(WeightExchange):
         if deferral is not None and is_filled:
             exchange = deferral.exchange_filled_buffer(bucket, round)
         else:
-            exchange = plan.method(bucket.flat_weights, round, state)
+            exchange = plan.method(bucket.flat_copy, round, state)
 
         # After a stop signal the round may never be used, and the resumed run sends it again.
         is_stopping = stopping.probe is not None and stopping.probe()
         is_postponed = self._can_postpone_or_drop and (is_stopping or self._gossip.postponed is not None)
         bucket.transfer = BucketTransfer(
-            exchange, bucket.flat_weights, self._transport, step, index, plan.method.background, is_postponed
+            exchange, bucket.flat_copy, self._transport, step, index, plan.method.background, is_postponed
         )
         if is_postponed and self._gossip.postponed is not None:
             self._gossip.postponed.append(bucket.transfer)
         if plan.method.scales:
             # The averaging method has scaled the flat copy before sending it, and the parameters must follow.
-            bucket.copy_to_params(bucket.flat_weights)
+            bucket.copy_to_params(bucket.flat_copy)
 
     # ---- messages in flight ----
 
@@ -307,7 +307,7 @@ class BucketExchange(WeightExchange):
                 try:
                     # Another thread does the waiting, since nothing can wake a thread that waits inside gloo.
                     transport = cast(ProcessTransport, self._transport)
-                    join = transport.run_in_background(wait, due_buckets[0].flat_weights)
+                    join = transport.run_in_background(wait, due_buckets[0].flat_copy)
                     join()
                 finally:
                     self.waiting_since = None
@@ -430,7 +430,7 @@ class BucketExchange(WeightExchange):
         gossip = self._gossip
         is_applied = self._phase is _RoundPhase.APPLIED
         replaced = [] if self._load_detector is None else self._load_detector.find_replaced_buckets()
-        # If a stop signal has cut a round short, the workers' averaging states may disagree, so none is saved.
+        # If a stop signal has cut a round short, the averaging states may disagree, so none is saved.
         states = self._states.state_dict() if gossip.gave_up is None else None
 
         in_flight = dict(self._buckets_to_resend)
@@ -440,7 +440,7 @@ class BucketExchange(WeightExchange):
                 begun = bucket.pending_exchange_step
                 # What was sent is saved only if it may differ from the parameters, which are saved anyway.
                 if begun is not None and (self._extra_delay or bucket.params_changed_since_send()):
-                    in_flight[index] = {"begun": begun, "sent": bucket.flat_weights}
+                    in_flight[index] = {"begun": begun, "sent": bucket.flat_copy}
 
         schedule = {} if self._schedule is None else self._schedule.state_dict(gossip.step, is_applied)
         state: dict[str, Any] = {

@@ -81,6 +81,6 @@ class AverageDeferral:
     def exchange_filled_buffer(self, bucket: Bucket, round: Round) -> Exchange:
         """Run the plain exchange of a bucket whose send buffer the optimizer's step has already filled."""
         average: Tensor = yield Send(
-            round, bucket.flat_weights, into=bucket.flat_weights, copied_to=self._copied_to[bucket]
+            round, bucket.flat_copy, into=bucket.flat_copy, copied_to=self._copied_to[bucket]
         )
         return average

@@ -39,7 +39,7 @@ class BucketLearningRates:
                 for p in self._slices.list_slices(group["params"])
             }
             self._step = step
-        x = bucket.flat_weights
+        x = bucket.flat_copy
         rates = tuple(self._rates.get(id(p), 1.0) for same in bucket.tied_groups for p in same)
         if len(set(rates)) == 1:
             return rates[0]
@@ -77,7 +77,7 @@ def let_averaging_modify_gradients(
     for bucket, state in zip(buckets, states, strict=True):
         bucket.copy_from_params()
         state.local.stale = grads_are_stale
-        arguments.append((_flatten_gradients(bucket, state), bucket.flat_weights, state))
+        arguments.append((_flatten_gradients(bucket, state), bucket.flat_copy, state))
     if method.measure is not None:
         measured = [
             method.measure(*args) / bucket.replica_count
@@ -97,7 +97,7 @@ def let_averaging_modify_gradients(
 
 def _flatten_gradients(bucket: Bucket, state: State) -> Tensor:
     """Return a flat copy of a bucket's gradients, ``[local workers, elements]``; missing ones are zero."""
-    x = bucket.flat_weights
+    x = bucket.flat_copy
     g: Tensor | None = state.scratch.get("gradient")
     if g is None or g.shape != x.shape or g.device != x.device:
         g = state.scratch["gradient"] = torch.zeros_like(x)

@@ -101,10 +101,10 @@ class PerBucketAveragingStates:
         loaded_keys = set(state)
         for name, item in list(state.items()):
             if isinstance(item, Tensor):
-                state[name] = _check_and_move_loaded_tensor(bucket.flat_weights, item)
+                state[name] = _check_and_move_loaded_tensor(bucket.flat_copy, item)
 
         plan.method.prepare(
-            bucket.flat_weights, plan.topology.list_repeating_rounds() or (), bucket.layout, state
+            bucket.flat_copy, plan.topology.list_repeating_rounds() or (), bucket.layout, state
         )
         # New entries need equal weights on all workers, which a resumed run does not have.
         if loaded_keys and set(state) != loaded_keys:
@@ -118,13 +118,11 @@ class PerBucketAveragingStates:
         chosen = []
         nbytes = 0
         for plan, bucket, state in zip(plans, buckets, self.states, strict=True):
-            if plan.method.offloads and bucket.flat_weights.device.type == "cuda" and len(self._workers) == 1:
+            if plan.method.offloads and bucket.flat_copy.device.type == "cuda" and len(self._workers) == 1:
                 chosen.append(state)
                 # Each round has two vectors, which a checkpoint copies. Two more are scratch space.
                 vectors = 4 * count_stateful_rounds(plan) + 2
-                nbytes += (
-                    vectors * bucket.flat_weights.numel() * get_state_dtype(bucket.flat_weights).itemsize
-                )
+                nbytes += vectors * bucket.flat_copy.numel() * get_state_dtype(bucket.flat_copy).itemsize
         for state in chosen:
             state.is_offloaded = self._can_offload(nbytes)
 
@@ -173,11 +171,11 @@ def _check_memory_for_offloading(nbytes: int) -> bool:
 def _warn_if_compression_sends_more(plan: GossipPlan, buckets: Sequence[tuple[Bucket, State]]) -> None:
     """Warn if compressed gossip would send more bytes per round than uncompressed averaging."""
     count_message_bytes = plan.method.message
-    parameter_bytes = sum(bucket.flat_weights[0].nbytes for bucket, _ in buckets)
+    parameter_bytes = sum(bucket.flat_copy[0].nbytes for bucket, _ in buckets)
     active_rounds = plan.topology.list_active_rounds()
     if count_message_bytes is None or parameter_bytes < SMALL_BUCKET_BYTES or not active_rounds:
         return
-    message_bytes = sum(count_message_bytes(bucket.flat_weights, state) for bucket, state in buckets)
+    message_bytes = sum(count_message_bytes(bucket.flat_copy, state) for bucket, state in buckets)
     compressed = message_bytes * count_mean_model_copies_sent(plan.topology, active_rounds, compressed=True)
     plain = parameter_bytes * count_mean_model_copies_sent(plan.topology, active_rounds)
     if compressed > plain:

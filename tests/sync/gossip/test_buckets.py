@@ -136,7 +136,7 @@ def test_an_error_in_one_bucket_leaves_the_optimizer_usable() -> None:
 
 def test_a_bucket_keeps_its_views_of_a_receive_buffer_until_another_arrives() -> None:
     bucket = Bucket([[torch.zeros(2, 3)], [torch.zeros(5)]], stacked_workers=0)
-    first = torch.ones_like(bucket.flat_weights)
+    first = torch.ones_like(bucket.flat_copy)
 
     def split(received, weight=0.5):
         return bucket.split_sum_into_deferred_averages(
@@ -146,5 +146,5 @@ def test_a_bucket_keeps_its_views_of_a_receive_buffer_until_another_arrives() ->
     assert split(first) is split(first[0])
     assert {average.weight for average in split(first, 0.25).values()} == {0.25}
     del first  # its address is free for the next, unless the views keep it
-    views = [average.received for average in split(torch.full_like(bucket.flat_weights, 2)).values()]
+    views = [average.received for average in split(torch.full_like(bucket.flat_copy, 2)).values()]
     assert [view.tolist() for view in views] == [[[2] * 3] * 2, [2] * 5]

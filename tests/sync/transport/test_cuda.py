@@ -150,7 +150,7 @@ def billion(topology, **options):
         handle = gossip(decentralize(optimizer, topology, hosts=APART[:2], **options))
         optimizer.step()
         seen = observed(gpu, handle, optimizer.step)
-        assert sum(bucket.flat_weights.numel() for bucket in handle.wait_and_get_buckets()) > 1e9
+        assert sum(bucket.flat_copy.numel() for bucket in handle.wait_and_get_buckets()) > 1e9
         handle.remove()
     return seen
 

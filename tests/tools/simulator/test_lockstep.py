@@ -200,7 +200,7 @@ def test_bytes_are_those_of_the_rounds():
     """A ring of six sends the parameters to two neighbours in every step; what travels is counted too."""
     of_one = 9 * 8
     atc = simulated(SimulationSettings(problem(), plain("atc"), "ring", WORKERS, 2))
-    padded = atc.handle.wait_and_get_buckets()[0].flat_weights.shape[1] * 8
+    padded = atc.handle.wait_and_get_buckets()[0].flat_copy.shape[1] * 8
     assert atc.sent_bytes == STEPS * 2 * padded
     awc = simulated(SimulationSettings(problem(), plain("awc"), "ring", WORKERS, 2))
     assert awc.sent_bytes == (STEPS + 1) * 2 * padded
