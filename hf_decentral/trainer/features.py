@@ -68,14 +68,16 @@ def install_features(
         streamed_gossip = StreamedGossipPatches(trainer)
         streamed_gossip.install()
     before_step = streamed_gossip.receive_fragments_and_postpone_send if streamed_gossip else _do_nothing
-    has_zero_groups = replaces_ddp and bool(find_zero_groups())
-    if has_zero_groups:
+    if replaces_ddp and find_zero_groups():
         from hf_decentral.trainer.zero_nodes import ZeroTrainerPatches
 
+        # DeepSpeed steps inside backward, before any callback, so these patches call before_step instead.
         ZeroTrainerPatches(trainer, before_step).install(checkpoint_patches.loader)
+        before_step_in_callbacks: Callable[[], None] = _do_nothing
+    else:
+        before_step_in_callbacks = before_step
     if replaces_ddp:
-        # DeepSpeed steps inside backward, before any callback, so ZeroTrainerPatches calls before_step there.
-        _install_synced_callbacks(trainer, _do_nothing if has_zero_groups else before_step)
+        _install_synced_callbacks(trainer, before_step_in_callbacks)
         averaged_weights.install_for_evaluation_and_saving(trainer)
     if replicas_differ:
         checkpoint_patches.wrap_outermost_save_checkpoint()
