@@ -73,7 +73,10 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "trainer.own_code": {"name_own_callback": "find_custom_callback", "name_own_layer": "find_custom_layer"},
     "trainer.iterable_position": {"keep_stream_position": "restore_and_record_position"},
-    "trainer.optimizer": {"warn_of_saved_decay": "warn_if_loaded_decay_differs"},
+    "trainer.optimizer": {
+        "declare_steps": "tell_accumadam_total_steps",
+        "warn_of_saved_decay": "warn_if_loaded_decay_differs",
+    },
     "trainer.stream": {"StreamedSteps": "StreamedGossipPatches"},
     "job.checkpoint.clipping": {"record_clip": "record_gradient_clipping"},
     "job.checkpoint.deduplication": {

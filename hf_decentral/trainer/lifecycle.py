@@ -66,7 +66,8 @@ class TrainerLifecycle:
 
     def prepare_training(self, original: Method, max_steps: int, loader: Any, checkpoint: str | None) -> Any:
         """Prepare the model and the optimizer, print the startup message, and compare the machines' data."""
-        from hf_decentral.trainer.optimizer import announce_optimizer, declare_steps  # It imports AccumAdam.
+        # The import is local, since it loads AccumAdam.
+        from hf_decentral.trainer.optimizer import announce_optimizer, tell_accumadam_total_steps
 
         trainer = self._trainer
         trainer._report_global_batch(loader)
@@ -81,7 +82,7 @@ class TrainerLifecycle:
 
         plugin = trainer.plugin
         plugin.handler.state.planned_steps = max_steps
-        declare_steps(trainer.optimizer, max_steps)
+        tell_accumadam_total_steps(trainer.optimizer, max_steps)
         # accelerator.prepare() would start the run too, but a second train() does not call it.
         plugin.lifecycle.start(trainer.model, trainer.accelerator.device)
         data.compare_data_between_machines(trainer)

@@ -61,26 +61,26 @@ def announce_optimizer(trainer: PluginTrainer, resumes: bool) -> Iterator[None]:
             optimizer = create_optimizer(*args, **kwargs)
         _warn_if_flags_unused(trainer)
         report.announce_optimizer(describe_optimizer(trainer, resumes))
-        built_windows[:] = _list_window_settings(trainer.optimizer)
+        built_windows[:] = _list_accumadam_group_settings(trainer.optimizer)
         return optimizer
 
     with temporarily_set_attributes(trainer, create_optimizer=create_and_announce):
         yield
 
     # By now the Trainer has loaded any checkpoint, whose window replaces the one that was built.
-    for built, loaded in zip(built_windows, _list_window_settings(trainer.optimizer), strict=False):
+    for built, loaded in zip(built_windows, _list_accumadam_group_settings(trainer.optimizer), strict=False):
         warn_if_window_was_loaded(built, loaded)
     report.warn_if_method_needs_more_steps(trainer.state.max_steps)
 
 
-def declare_steps(optimizer: Any, steps: int) -> None:
+def tell_accumadam_total_steps(optimizer: Any, steps: int) -> None:
     """Tell the run's length to an AccumAdam, however it is wrapped."""
     inner = list_nested_optimizers(optimizer)[-1]
     if isinstance(inner, AccumAdam):
         inner.declare_steps(steps)
 
 
-def _list_window_settings(optimizer: Any) -> list[dict[str, Any]]:
+def _list_accumadam_group_settings(optimizer: Any) -> list[dict[str, Any]]:
     """Return the window's settings of each param group; nothing unless the optimizer is an AccumAdam."""
     inner = list_nested_optimizers(optimizer)[-1]
     groups = inner.param_groups if isinstance(inner, AccumAdam) else []
@@ -109,7 +109,7 @@ def _warn_if_flags_unused(trainer: PluginTrainer) -> None:
         return
 
     settings = trainer.plugin.settings
-    for window in _list_window_settings(trainer.optimizer):
+    for window in _list_accumadam_group_settings(trainer.optimizer):
         for name, used in window.items():
             if settings.is_explicitly_set(name) and used != getattr(settings, name):
                 given = f"{name}={getattr(settings, name)}"
@@ -123,7 +123,7 @@ def describe_optimizer(trainer: PluginTrainer, resumes: bool = False) -> str:
     custom_name = _get_custom_optimizer_name(trainer)
     lines = [f"the script's own {custom_name}" if custom_name else name]
 
-    windows = _list_window_settings(trainer.optimizer)
+    windows = _list_accumadam_group_settings(trainer.optimizer)
     if windows:
         if trainer.plugin.workers > 1:
             descriptions = sorted({describe_window(window) for window in windows})
