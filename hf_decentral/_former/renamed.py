@@ -59,6 +59,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "optimizers.accum_packs": {"preserve_gaps": "restore_buffer_gaps_on_exit"},
     "utils.log": {"warn_for_all_machines": "warn_once_per_terminal"},
     "sync.replicas.parameters": {"mark_as_slice": "mark_as_sharded"},
+    "optimizers.accum_adam": {"warn_if_window_was_loaded": "warn_if_checkpoint_overrides_settings"},
     "trainer.console": {"silence_if_relayed": "remove_printers_on_ssh_machine"},
     "trainer.data": {
         "check_data_and_output_dir": "check_data_and_agree_on_output_dir",

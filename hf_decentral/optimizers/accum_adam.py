@@ -391,7 +391,7 @@ class TrainerAccumAdam(AccumAdam):
         super().add_param_group(param_group)
 
 
-def warn_if_window_was_loaded(wanted: Mapping[str, Any], loaded: Mapping[str, Any]) -> None:
+def warn_if_checkpoint_overrides_settings(wanted: Mapping[str, Any], loaded: Mapping[str, Any]) -> None:
     """Warn if a loaded param group has replaced the run's window, scale or horizon."""
     wanted = {**wanted, ACCUM_WARMUP: loaded.get(ACCUM_WARMUP, 0)}  # A resumed run needs no new warm-up.
     if any(describe(loaded) != describe(wanted) for describe in (describe_window, describe_rule)):

@@ -12,7 +12,7 @@ from torch.optim import Adam, AdamW, Optimizer
 from hf_decentral.job.checkpoint.switch import Method, Switch
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.optimizers import choose_horizon, conversion, describe_rule, describe_window
-from hf_decentral.optimizers.accum_adam import AccumAdam, AccumAdamW, warn_if_window_was_loaded
+from hf_decentral.optimizers.accum_adam import AccumAdam, AccumAdamW, warn_if_checkpoint_overrides_settings
 from hf_decentral.utils.log import warn_once
 
 _UNSUPPORTED = ("amsgrad", "maximize", "capturable", "differentiable")
@@ -78,7 +78,7 @@ def _convert_adam_state(
 
 def _warn_of_loaded_window(optimizer: Optimizer) -> None:
     for group in optimizer.param_groups:
-        warn_if_window_was_loaded(optimizer.defaults, group)
+        warn_if_checkpoint_overrides_settings(optimizer.defaults, group)
 
 
 def _rebind_scheduler_step_wrapper(optimizer: Optimizer) -> None:

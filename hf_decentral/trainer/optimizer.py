@@ -17,7 +17,11 @@ from hf_decentral.optimizers import (
     describe_window,
     table,
 )
-from hf_decentral.optimizers.accum_adam import AccumAdam, TrainerAccumAdam, warn_if_window_was_loaded
+from hf_decentral.optimizers.accum_adam import (
+    AccumAdam,
+    TrainerAccumAdam,
+    warn_if_checkpoint_overrides_settings,
+)
 from hf_decentral.optimizers.muon_adamw import MuonAdamW
 from hf_decentral.plugin.membership import count_gossiping_workers
 from hf_decentral.plugin.report.start_line import get_optimizer_class_name, list_nested_optimizers
@@ -69,7 +73,7 @@ def announce_optimizer(trainer: PluginTrainer, resumes: bool) -> Iterator[None]:
 
     # By now the Trainer has loaded any checkpoint, whose window replaces the one that was built.
     for built, loaded in zip(built_windows, _list_accumadam_group_settings(trainer.optimizer), strict=False):
-        warn_if_window_was_loaded(built, loaded)
+        warn_if_checkpoint_overrides_settings(built, loaded)
     report.warn_if_method_needs_more_steps(trainer.state.max_steps)
 
 
