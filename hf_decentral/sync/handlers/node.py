@@ -44,7 +44,7 @@ class NodeGossipHandler(GossipHandler):
         self.checkpoints = _NodeCheckpointSupport(self)
 
     def predict_separate_workers(self) -> int:
-        """Return :attr:`num_separate_workers`, also before the processes are grouped into nodes. Collective."""
+        """Return :attr:`num_separate_workers`, also before the nodes are formed. Collective."""
         if self.state.machines.places or self.config.workers == 1:
             return self.num_separate_workers
         nodes = find_nodes(self.config.hosts or assign_host_numbers(self.gather(get_machine())))
