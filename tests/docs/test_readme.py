@@ -31,7 +31,6 @@ COMMANDS = [
     for line in block.replace("\\\n", " ").splitlines()
     if not line.startswith("#")
 ]
-EXAMPLES = ("DecentralizedPlugin", "DecentralizedTrainer")
 TOKENS = (torch.arange(32)[:, None] + torch.arange(8)) % 32
 
 
@@ -93,6 +92,19 @@ def measure_loss(model):
         return model.eval()(TOKENS, labels=TOKENS).loss.item()
 
 
+def apply_diff(sign):
+    """Return the README's loop before (``-``) or after (``+``) its change."""
+    [diff] = read_blocks(ROOT / "README.md", "diff")
+    return "".join(f"{line[2:]}\n" for line in diff.splitlines() if line[:1] in ("", " ", sign))
+
+
+EXAMPLES = {
+    "stock loop": apply_diff("-"),
+    "plugin": apply_diff("+"),
+    "trainer": find_example(ROOT / "README.md", "DecentralizedTrainer"),
+}
+
+
 def run_example(rank, folder, code):
     """Run the code with only the two names that the README leaves to the reader.
 
@@ -110,9 +122,9 @@ def run_example(rank, folder, code):
 @pytest.mark.processes
 @pytest.mark.parametrize("workers", [1, 2])
 @pytest.mark.parametrize("name", EXAMPLES)
-def test_the_python_saves_a_model_trained_with_accumadam(tmp_path, name, workers):
-    code = find_example(ROOT / "README.md", name)
-    assert run(workers, run_example, str(tmp_path), code) == [True] * workers
+def test_the_python_saves_a_trained_model(tmp_path, name, workers):
+    uses_accumadam = name != "stock loop"
+    assert run(workers, run_example, str(tmp_path), EXAMPLES[name]) == [uses_accumadam] * workers
     model = build_model()
     before = measure_loss(model)
     # Not strict, since the file has only one of the two tied weights.
@@ -122,8 +134,7 @@ def test_the_python_saves_a_model_trained_with_accumadam(tmp_path, name, workers
 
 
 def test_every_block_of_python_is_run():
-    tested = [find_example(ROOT / "README.md", name) for name in EXAMPLES]
-    assert read_blocks(ROOT / "README.md", "python") == tested
+    assert read_blocks(ROOT / "README.md", "python") == [EXAMPLES["trainer"]]
 
 
 def test_the_first_screen_has_the_demo_the_tests_and_the_main_limit():

@@ -11,7 +11,7 @@ from hf_decentral.optimizers import choose_horizon
 from hf_decentral.tools.experiments.paper import PUBLISHED
 from tests import warm
 from tests.launch.rig import Machines, needs_namespaces
-from tests.manual import ROOT, find_example, read_blocks, read_page
+from tests.manual import ROOT, read_blocks, read_page
 from tests.script_patches.cluster_guide import (
     BLOCKS,
     COMPRESSION_BLOCK,
@@ -234,7 +234,7 @@ def test_the_readme_has_the_papers_losses_and_an_example_for_a_short_run():
     readme = read_page(ROOT / "README.md")
     losses = re.findall(r"2\.8\d{3}", read_published_results())
     assert "| validation loss | {} | {} |".format(*losses) in readme
-    assert f'horizon="{choose_horizon(100)}")' in find_example(ROOT / "README.md", "DecentralizedPlugin")
+    assert f'horizon="{choose_horizon(100)}")' in read_blocks(ROOT / "README.md", "diff")[0]
 
 
 def test_the_reference_gives_the_method_of_every_config_file():
