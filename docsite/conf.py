@@ -58,6 +58,7 @@ NAVIGATION = {
         "docs/reference/memory.md",
         "docs/reference/other_libraries.md",
         "docs/reference/combinations.md",
+        "docs/reference/planner.md",
         "docs/reference/report.md",
         "docs/reference/metrics.md",
         "docs/reference/files.md",

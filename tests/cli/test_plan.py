@@ -48,7 +48,7 @@ def file(tmp_path: Path) -> str:
 
 def test_the_manuals_estimates_are_the_planners(typed):
     section = (
-        read_page("guides/choosing.md").partition("## Estimates for typical jobs")[2].partition("\n## ")[0]
+        read_page("reference/planner.md").partition("## Estimates for typical jobs")[2].partition("\n## ")[0]
     )
     jobs = [line.replace("`", "").split("|")[2:-1] for line in section.splitlines() if line.startswith("|")]
     [with_subbit] = re.findall(r"the first line's speedup becomes (\d\.\d)", section)

@@ -18,14 +18,10 @@ from hf_decentral.job.planner.links import NetworkCostModel
 from hf_decentral.job.planner.measured import ClusterProfile, ModelWorkload
 from tests import warm
 from tests.manual import ROOT, read_blocks, read_commands, read_page
-from tests.script_patches.cluster_guide import BLOCKS
 from tests.scripts.launches import environment
 
-PAGE = "guides/choosing.md"
-PLANS = [words for words in read_commands(PAGE) if words[0] == "plan"]
-SHOWN = [block for block in read_blocks(PAGE, "text") if "best stock choice" in block]
-README_JOBS = re.findall(r"^\|.*\| (\d+) (\w)bit/s \| (.*?) \|", read_page(ROOT / "README.md"), flags=re.M)
-OTHERS, README_PLANS = PLANS[len(SHOWN) : -len(README_JOBS)], PLANS[-len(README_JOBS) :]
+GUIDE = "guides/choosing.md"
+PAGE = "reference/planner.md"
 
 
 def plan(words):
@@ -34,22 +30,23 @@ def plan(words):
     return result.output
 
 
-@pytest.mark.parametrize("number", range(3))
-def test_a_command_prints_what_its_page_shows(number):
-    output = " ".join(plan(PLANS[number]).split())
-    for part in SHOWN[number].split("...\n"):
+def read_plans(page):
+    return [words for words in read_commands(page) if words[0] == "plan"]
+
+
+@pytest.mark.parametrize("page", [GUIDE, PAGE])
+def test_the_first_command_prints_what_its_page_shows(page):
+    [shown] = [block for block in read_blocks(page, "text") if "best stock choice" in block]
+    output = " ".join(plan(read_plans(page)[0]).split())
+    for part in shown.split("...\n"):
         assert " ".join(part.split()) in output
 
 
-@pytest.mark.parametrize("row", range(4))
-def test_the_planner_gives_the_readmes_answer_for_each_of_its_jobs(row):
-    (bandwidth, unit, answer), words = README_JOBS[row], README_PLANS[row]
-    assert len(README_JOBS) == 4 and f"{bandwidth}{unit.lower()}bit" in words
-    output = plan(words)
-    if answer in BLOCKS:
-        assert output.startswith("To reach") and BLOCKS[answer] in output
-    else:
-        assert output.startswith("Change nothing:") and answer == "leave the job as it is"
+def test_the_planner_overrates_the_job_with_a_high_learning_rate_as_the_guide_says():
+    high_learning_rate = "--params 1.7M --step-seconds 0.67 --same-batch --steps 600 --fine-tuning"
+    output = plan(f"plan --hosts 2 --link 500kbit --round-trip 0.05 {high_learning_rate}".split())
+    [speedup] = re.findall(r"it expects a speedup of\s([\d.]+),", read_page(GUIDE))
+    assert output.startswith(f"To reach the same loss {speedup} times as fast")
 
 
 @pytest.mark.processes
@@ -64,7 +61,8 @@ def test_the_other_commands_run_after_its_calibration(tmp_path, monkeypatch):
     content = json.loads((tmp_path / "cluster.json").read_text())
     named = re.findall(r"\b(cluster|work|about)\.(\w+)", CalibrateCommand.__doc__)
     assert named and not [key for part, key in named if key not in content[part]]
-    assert OTHERS and all(map(plan, OTHERS))
+    others = read_plans(PAGE)[1:]
+    assert others and all(map(plan, others))
 
 
 def test_the_runtime_model_of_exchanges():

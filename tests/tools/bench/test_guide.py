@@ -12,7 +12,7 @@ from tests.tools.bench.typed import read
 
 
 def test_its_commands_are_valid():
-    commands = [words for verb, *words in read_commands("guides/choosing.md") if verb == "bench"]
+    commands = [words for verb, *words in read_commands("reference/planner.md") if verb == "bench"]
     assert commands
     for words in commands:
         settings = read("bench", words)
