@@ -244,7 +244,10 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
         for model in self._list_gossiping_models():
             with self._suppress_state_dict_warning():
                 averaged = self._weight_copies.average_copies(
-                    model, self.accelerator._models, self.handles[0].replica_transport, announces=is_link_slow
+                    model,
+                    self.accelerator._models,
+                    self.handles[0].transport_for_unsliced_tensors,
+                    announces=is_link_slow,
                 )
             if not averaged:
                 warn_once(

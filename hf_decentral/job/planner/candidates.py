@@ -135,7 +135,7 @@ def run_trial_exchange(averaging_name: str, dtype: torch.dtype = torch.float32) 
         method.prepare(bucket.flat_copy, topology.rounds(), bucket.layout, state)
     x.copy_(_WEIGHT_STD * torch.randn(x.shape, generator=torch.Generator().manual_seed(0)))
     before = float((x[0] - x[1]).double().norm())
-    bucket.copy_from_params()
+    bucket.copy_params_to_send_buffer()
     bucket.apply_average(
         BucketTransfer(
             method(bucket.flat_copy, topology(0), state),

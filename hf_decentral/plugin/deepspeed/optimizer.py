@@ -88,7 +88,7 @@ class ZeroOptimizer(Optimizer):
 
     def edit_master_weights(self) -> AbstractContextManager[None]:
         """Return a context whose changes to the master weights reach the model. Collective in the node."""
-        self._slices.refresh()
+        self._slices.refresh_from_model()
         return self._slices.copy_to_model_on_exit()
 
     # ---- checkpoints ----

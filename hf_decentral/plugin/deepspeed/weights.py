@@ -59,7 +59,7 @@ class MasterSlices(WeightSlices):
             (f"the shape of {get_name(p)}", f"{list(get_full_shape(p))} of {p.dtype}") for p in self._rows
         )
 
-    def do_master_weights_differ(self, transport: Transport) -> bool:
+    def master_weights_differ_across_workers(self, transport: Transport) -> bool:
         """Return whether the nodes' master weights differ. Collective."""
         local = [compute_tensor_checksum(master) for _, master in self._partition.list_masters()]
         return any(transport.gather_in_shard_group(any(other != local for other in transport.gather(local))))
@@ -70,13 +70,13 @@ class MasterSlices(WeightSlices):
         self._is_in_step = True
         self._model_checksums = None
         try:
-            self.refresh()
+            self.refresh_from_model()
             with self._partition.gather_after_step():
                 yield
         finally:
             self._is_in_step = False
 
-    def refresh(self) -> None:
+    def refresh_from_model(self) -> None:
         """Point the slices at ZeRO's buffers again, if those have moved.
 
         Outside a step, also copy the script's edits of the model into the master weights.
@@ -109,7 +109,7 @@ class MasterSlices(WeightSlices):
     @contextmanager
     def restore_model_on_exit(self) -> Iterator[None]:
         """Return a context that gives the model its present weights back, without communicating."""
-        self.refresh()
+        self.refresh_from_model()
         restore_model = self._partition.back_up_model()
         try:
             yield
@@ -117,9 +117,9 @@ class MasterSlices(WeightSlices):
             with torch.inference_mode(False), torch.no_grad():
                 restore_model()
                 self._model_checksums = None
-                self.refresh()
+                self.refresh_from_model()
 
-    def after_step(self, has_averaged: bool, unchanged: Container[Tensor] = ()) -> None:
+    def copy_changed_slices_to_model(self, has_averaged: bool, unchanged: Container[Tensor] = ()) -> None:
         """Copy those master weights to the model again that gossip has changed since ZeRO's step."""
         if has_averaged:
             skipped = {p for p, slices in self._rows.items() if all(rows in unchanged for rows in slices)}
@@ -214,11 +214,11 @@ class ZeroWeights(ModelWeights):
         loaded = {id(stored[name][0].param) for name in found}
         handles = [handle for handle in list_gossip_handles() if handle.averages_any_of(loaded)]
         for handle in handles:
-            handle.before_weights_load()
+            handle.record_checksums_before_load()
         for name, values in found.items():
             stored[name][1].copy_(values)
         for handle in handles:
-            handle.after_weights_load()
+            handle.protect_loaded_weights_from_overwrite()
         if self.trained:
             self.trained[1].copy_to_model()
         return {name for name, (shard, _) in stored.items() if id(shard.param) in loaded}

@@ -94,7 +94,7 @@ def decentralize(
         return _create_gossip_handle(optimizer, model, transport, plan)
 
     # If building the handle fails on one worker, all of them raise.
-    list_settings = partial(_list_settings_to_compare, model=model)
+    list_settings = partial(_list_settings_workers_must_share, model=model)
     handle = build_and_check_ranks_agree(transport, build_handle, list_settings)
     _attach_gossip_to_optimizer(handle, model, guard)
     return optimizer
@@ -165,7 +165,8 @@ def switch_topology(
             handle.apply_pending_exchange()
         return plan
 
-    # Steps are compared only with `average`, since workers about to load a checkpoint may differ in them.
+    # Workers must be at the same step only if they average now. Otherwise they may be about to load a
+    # checkpoint, which sets the step.
     step_setting: SettingRows = (("the step at which it begins", str(handle.step)),) if average else ()
     plan = build_and_check_ranks_agree(
         transport, build_plan, lambda plan: plan.settings_all_workers_must_share + step_setting
@@ -252,7 +253,8 @@ def _create_gossip_handle(
             "pass model=..., or choose order='awc'",
         )
 
-    # While FSDP2 has gathered the parameters, the model holds other tensors than the optimizer.
+    # FSDP2's gathered parameters are not the tensors that the optimizer holds. So the model is resharded
+    # before its parameters are matched with the optimizer's.
     reshard_fsdp_modules(find_fsdp_modules(model))
     unused_rules = find_unused_rules(model, plan.rules)
     if unused_rules:
@@ -283,7 +285,7 @@ def _create_gossip_handle(
     return Gossip(optimizer, describe_parameter, transport, plan)
 
 
-def _list_settings_to_compare(handle: Gossip, model: nn.Module | None) -> SettingRows:
+def _list_settings_workers_must_share(handle: Gossip, model: nn.Module | None) -> SettingRows:
     """Return the settings and the tensors' shapes that must be equal on all workers."""
     settings = list(handle.plan.settings_all_workers_must_share)
     settings.append(("the optimizer", repr(type(handle.optimizer).__name__)))
@@ -316,13 +318,13 @@ def _attach_gossip_to_optimizer(
     """Start gossip for an optimizer: make the workers' weights equal, then attach the :class:`Gossip` handle
     and its step hooks. Collective.
     """
-    _synchronize_initial_weights(handle, model)
+    _connect_workers_and_broadcast_weights(handle, model)
     setattr(handle.optimizer, HANDLE, handle)
     install_hooks(handle, model, skip_nonfinite_grads)
 
 
 @torch.no_grad()
-def _synchronize_initial_weights(handle: Gossip, model: nn.Module | None) -> None:
+def _connect_workers_and_broadcast_weights(handle: Gossip, model: nn.Module | None) -> None:
     """Prepare the workers for gossip: open the topology's process groups, stop older optimizers from
     exchanging the same parameters, and broadcast worker 0's weights.
     """
@@ -337,7 +339,7 @@ def _synchronize_initial_weights(handle: Gossip, model: nn.Module | None) -> Non
             if older_handle.lost is None:
                 # Without the mean, the broadcast below would keep only what worker 0 has learned.
                 older_handle.average_parameters(model)
-            older_handle.stop_gossip()
+            older_handle.stop_gossip_and_forbid_steps()
 
     if handle.workers > 1:
         tensors = [
@@ -352,5 +354,5 @@ def _synchronize_initial_weights(handle: Gossip, model: nn.Module | None) -> Non
         by_name = {
             names.get(id(tensor), f"parameter {index}"): tensor for index, tensor in enumerate(tensors)
         }
-        synchronize_over_transport(by_name, handle.replica_transport, model)
-        handle.mark_synchronized([*params, *handle.list_trainable_slices()])
+        synchronize_over_transport(by_name, handle.transport_for_unsliced_tensors, model)
+        handle.mark_params_equal_on_all_workers([*params, *handle.list_trainable_slices()])

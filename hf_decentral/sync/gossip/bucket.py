@@ -193,7 +193,8 @@ class Bucket:
             local is not tied[0] for local, tied in zip(params, tied_groups, strict=True)
         )
 
-        # Rounds repeat, so the deferred averages are cached for one receive buffer, by mixing weight.
+        # The averages that AccumAdam applies are views of the receive buffer. Later steps reuse that buffer
+        # and the same mixing weights, so the views are cached.
         self._cached_buffer_key: object = None
         self._cached_averages: dict[tuple[float, bool, bool], Averages] = {}
 
@@ -214,7 +215,8 @@ class Bucket:
 
     def split_sum_into_deferred_averages(self, total: UnscaledSum, fills_received: bool) -> Averages:
         """Return each parameter's part of a finished exchange. Rounds repeat, so the result is cached."""
-        # The address identifies the receive buffer, since the cached views keep its memory from being reused.
+        # An equal address means the same receive buffer: the cached views keep the old buffer alive, so no
+        # other tensor can get its address.
         buffer_key = (total.received.data_ptr(), total.received.dtype)
         if buffer_key != self._cached_buffer_key or len(self._cached_averages) > _MAX_CACHED_ROUNDS:
             self._cached_buffer_key = buffer_key
@@ -231,7 +233,7 @@ class Bucket:
                 )
             self._cached_averages[round_key] = averages
 
-        if self._has_local_shards:  # FSDP2 may replace a parameter's local shard, so that is not cached.
+        if self._has_local_shards:  # FSDP2 may replace a local shard, so each call looks it up again.
             return {
                 key: average._replace(parameter=to_local(average.parameter))
                 for key, average in averages.items()
@@ -242,7 +244,7 @@ class Bucket:
         return torch.zeros(self._shape, dtype=self.dtype, device=self.device)
 
     @property
-    def pending_exchange_step(self) -> int | None:
+    def pending_exchange_start_step(self) -> int | None:
         """The step of this bucket's exchange that has started but is not applied yet, or None."""
         return None if self.transfer is None else self.transfer.step
 
@@ -262,7 +264,7 @@ class Bucket:
                 yield tied, x.as_strided(shape, stride, offset)
 
     @torch.no_grad()
-    def copy_from_params(self) -> None:
+    def copy_params_to_send_buffer(self) -> None:
         """Copy the current parameters into the bucket's flat send buffer."""
         torch._foreach_copy_(self.flat_copy_views, self._local_params)
 
@@ -322,10 +324,11 @@ class Bucket:
             try:
                 transfer.result()
             finally:
-                # The views now hold the average. After a failure they hold what was sent, which undoes the
-                # subtraction.
+                # The send buffer now holds the average. After a failed exchange it still holds the sent
+                # weights, so adding it undoes the subtraction above.
                 torch._foreach_add_(params, self.flat_copy_views)
-                # A parameter may be infinite, as in an attention mask. The subtraction has made that NaN.
+                # Infinite elements, as in an attention mask, became NaN above (inf - inf). So elements that
+                # are unchanged since sending are set to the average directly.
                 for (p, view), is_unchanged in zip(pairs, unchanged, strict=True):
                     p.copy_(torch.where(is_unchanged, view, p))
 
@@ -360,12 +363,12 @@ class ParameterBuckets(list[Bucket]):
 
         # Most steps change nothing. `map` finds that out without running Python code for each tensor.
         layout = [list(map(read, local_params)) for read in (Tensor.data_ptr, _get_shape, _get_dtype)]
-        if layout != self._last_matching_layout and not self._has_same_shapes_and_ties():
+        if layout != self._last_matching_layout and not self._are_shapes_and_ties_unchanged():
             return False
         self._last_matching_layout = layout
         return True
 
-    def _has_same_shapes_and_ties(self) -> bool:
+    def _are_shapes_and_ties_unchanged(self) -> bool:
         pointers = set()
         for bucket in self:
             for tied, (_, shape) in zip(bucket.tied_groups, bucket.layout, strict=True):
@@ -396,7 +399,8 @@ def split_into_buckets(
         megabytes: approximate size of a bucket, per worker; larger if a dtype would need over 32 buckets.
         shard_count: processes per worker. Sharded and replicated parameters get separate buckets.
     """
-    # Only parameters of one kind can share a bucket. Those of them with the same address are tied.
+    # Parameters share a bucket only if their device, dtype, replication and averaging rule are equal. Within
+    # such a group, parameters with the same memory address are tied.
     by_kind: dict[tuple[Any, ...], dict[tuple[int, int], list[Tensor]]] = {}
     for index, p in enumerate(reversed(params)):  # The backward pass reaches the last parameters first.
         replica_count = count_ranks_holding_same_shard(p, shard_count)
@@ -427,7 +431,7 @@ def defer_interrupt() -> Iterator[None]:
         yield  # Python raises KeyboardInterrupt only in the main thread, and only from its own handler.
         return
     if getattr(signal.getsignal(signal.SIGINT), "never_raises", False):
-        yield  # Our handler only records the signal, and would take a repeated one for a second Ctrl-C.
+        yield  # This package's stop handler only sets a flag, so it cannot interrupt the block.
         return
 
     received_signals: list[int] = []

@@ -74,7 +74,8 @@ class BucketExchange(WeightExchange):
             self._learning_rates = previous._learning_rates
             self._phase = previous._phase
 
-        # A loaded checkpoint lists the buckets that were in flight when it was saved, by their index.
+        # These buckets were in flight when the loaded checkpoint was saved, so they must be sent again. The
+        # keys are bucket indices.
         self._buckets_to_resend: dict[int, dict[str, Any]] = {}
         # The workers' mean is kept until the next step, so that an evaluation and a save send it only once.
         self._mean_cache: MeanCache | None = None
@@ -83,7 +84,8 @@ class BucketExchange(WeightExchange):
         if plan.topology.least:
             self._schedule = AdaptiveGossipSchedule(plan.topology, self._transport)
 
-        # Each averaging rule gets one period of its rounds, so that a step only looks its round up.
+        # A periodic topology's rounds are computed once here, for each averaging rule, so that no step has to
+        # build its round.
         plans = {0: plan, **plan.others}
         self._repeating_rounds = {
             rule: rule_plan.topology.rounds()
@@ -102,12 +104,12 @@ class BucketExchange(WeightExchange):
 
     # ---- a step ----
 
-    def before_step(self) -> None:
+    def prepare_params_for_update(self) -> None:
         """Prepare the optimizer's update: average the parameters with the neighbours' (unless the order is
         adapt-then-combine), and let the averaging method correct the gradients.
         """
         self._mean_cache = None
-        self._resend_and_restart_after_load()
+        self._resume_exchanges_after_load()
         are_gradients_stale = self._plan.order is Order.AWC and self._phase is not _RoundPhase.APPLIED
         if self._plan.order is not Order.ATC:
             self._begin_and_apply_round()
@@ -130,12 +132,12 @@ class BucketExchange(WeightExchange):
                 self.begin_round(self._gossip.step)
             self.apply_round_in_flight()
 
-    def after_step(self) -> None:
+    def start_sending_updated_params(self) -> None:
         """Start sending the updated parameters to the neighbours; in the adapt-then-combine order, also wait
         for theirs and average.
         """
         if self._plan.order is Order.ATC:
-            # Apply a delayed round first, since the next may begin in this step.
+            # A round from an earlier step is applied first, since its bucket may be sent again now.
             if self._extra_delay:
                 self._phase = _RoundPhase.IN_FLIGHT
                 self.apply_round_in_flight()
@@ -175,12 +177,12 @@ class BucketExchange(WeightExchange):
 
             due_buckets = []
             for bucket in buckets:
-                begun = bucket.pending_exchange_step
+                begun = bucket.pending_exchange_start_step
                 if begun is not None and gossip.step >= begun + self._extra_delay:
                     due_buckets.append(bucket)
             self._start_postponed_transfers_and_wait(due_buckets)
 
-            with gossip.record_peer_lost_or_abandon():
+            with gossip.record_peer_loss_or_abandon_if_stopping():
                 for bucket, state in zip(buckets, states, strict=True):
                     if bucket not in due_buckets:
                         continue
@@ -199,7 +201,7 @@ class BucketExchange(WeightExchange):
         if buckets is None:
             buckets = gossip.rebuild_buckets_if_stale()
 
-        with gossip.record_peer_lost_or_abandon():
+        with gossip.record_peer_loss_or_abandon_if_stopping():
             if self._plan.method.informed and gossip.loss is not None:
                 gossip.loss = consensus.average_within_sharded_worker(gossip.loss, self._transport)
             if gossip.gave_up is None:
@@ -244,12 +246,12 @@ class BucketExchange(WeightExchange):
             step = int(saved["begun"])
             round = self._get_gossip_round(bucket.rule, step)
             bucket.flat_copy.copy_(saved["sent"])
-        elif round.is_idle and plan.method.delays:  # No worker communicates, so nothing is sent.
+        elif round.is_idle and plan.method.delays:  # The topology sends nothing in this step.
             if self._schedule is not None:
-                bucket.copy_from_params()  # The schedule estimates the workers' distance from this copy.
+                bucket.copy_params_to_send_buffer()  # The schedule estimates divergence from this copy.
             return
         elif not is_filled:
-            bucket.copy_from_params()
+            bucket.copy_params_to_send_buffer()
 
         state = self._states.states[index]
         if plan.method.informed:
@@ -260,7 +262,8 @@ class BucketExchange(WeightExchange):
         else:
             exchange = plan.method(bucket.flat_copy, round, state)
 
-        # After a stop signal the round may never be used, and the resumed run sends it again.
+        # After a stop signal the run may exit before it needs this round, so sending is postponed. A resumed
+        # run sends the round itself.
         is_stopping = stopping.probe is not None and stopping.probe()
         is_postponed = self._can_postpone_or_drop and (is_stopping or self._gossip.postponed is not None)
         bucket.transfer = BucketTransfer(
@@ -282,7 +285,7 @@ class BucketExchange(WeightExchange):
     def wait(self) -> None:
         """Wait for all buckets in flight, and for the messages of an adaptive schedule."""
         self._start_postponed_transfers_and_wait(self._gossip.buckets or ())
-        with self._gossip.record_peer_lost_or_abandon():
+        with self._gossip.record_peer_loss_or_abandon_if_stopping():
             for transfer in self.transfers.values():
                 transfer.wait()
             if self._schedule is not None:
@@ -301,7 +304,7 @@ class BucketExchange(WeightExchange):
             for transfer in transfers:
                 transfer.wait()
 
-        with self._gossip.record_peer_lost_or_abandon():
+        with self._gossip.record_peer_loss_or_abandon_if_stopping():
             if stopping.probe is not None and transfers and self.can_abandon_transfers:
                 self.waiting_since = time.monotonic()
                 try:
@@ -345,7 +348,7 @@ class BucketExchange(WeightExchange):
             self._gossip.slices.copy_to_model()
             yield
 
-    def end_training(self) -> None:
+    def adopt_averaged_weights(self) -> None:
         """Give every worker the mean, and restart the averaging method from it."""
         self._gossip.reshard_and_refresh_slices()
         # The mean is taken before the round in flight is applied, so that the final weights are bitwise
@@ -387,7 +390,7 @@ class BucketExchange(WeightExchange):
             self._transport, partial(states.create_or_check_loaded_states, buckets), lambda _: ()
         )
 
-    def before_weights_load(self) -> None:
+    def record_checksums_before_load(self) -> None:
         """Record checksums of the weights before ``model.load_state_dict``, so that a stateful averaging
         method can restart if the load changes them.
         """
@@ -395,12 +398,12 @@ class BucketExchange(WeightExchange):
             self._load_detector = self._load_detector or LoadStateDictDetector()
             self._load_detector.record_checksums(self._gossip.buckets or ())
 
-    def after_weights_load(self) -> None:
+    def protect_loaded_weights_from_overwrite(self) -> None:
         """Discard the pending exchange after ``model.load_state_dict``, since it carries the old weights."""
         if self._phase is _RoundPhase.IN_FLIGHT:
             self._gossip.discard_exchange()
 
-    def _resend_and_restart_after_load(self) -> None:
+    def _resume_exchanges_after_load(self) -> None:
         """Resume gossip after a checkpoint or weights were loaded: resend the exchanges that were pending at
         the save, and restart the averaging method for buckets whose weights were replaced.
         """
@@ -410,7 +413,7 @@ class BucketExchange(WeightExchange):
             return
 
         method = self._plan.method
-        with self._gossip.record_peer_lost_or_abandon():
+        with self._gossip.record_peer_loss_or_abandon_if_stopping():
             for index, bucket in enumerate(self._gossip.rebuild_buckets_if_stale()):
                 if index in self._buckets_to_resend and self._plan.order is Order.ATC:
                     self._send_bucket(bucket, index, self._gossip.step)
@@ -437,8 +440,9 @@ class BucketExchange(WeightExchange):
         # Inside averaged() the checkpoint holds the mean, for which nothing is in flight.
         if not gossip.is_suspended:
             for index, bucket in enumerate(gossip.buckets or ()):
-                begun = bucket.pending_exchange_step
-                # What was sent is saved only if it may differ from the parameters, which are saved anyway.
+                begun = bucket.pending_exchange_start_step
+                # The sent weights are saved only if they may differ from the parameters, since otherwise a
+                # resumed run can send the saved parameters.
                 if begun is not None and (self._extra_delay or bucket.params_changed_since_send()):
                     in_flight[index] = {"begun": begun, "sent": bucket.flat_copy}
 

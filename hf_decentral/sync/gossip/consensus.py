@@ -261,7 +261,9 @@ def averaged(model: nn.Module) -> Iterator[nn.Module]:
         if all_handles:
             # A model that no optimizer trains uses the newest handle's transport. An older handle may be
             # from an earlier run, and garbage collected on only some workers.
-            transport = (model_handles[0] if model_handles else all_handles[-1]).replica_transport
+            transport = (
+                model_handles[0] if model_handles else all_handles[-1]
+            ).transport_for_unsliced_tensors
             for tensor in find_diverged_tensors(model, transport):
                 if partitioned.is_partitioned(tensor):
                     stack.enter_context(partitioned.restore_on_exit(tensor))

@@ -29,10 +29,10 @@ class WeightExchange(ABC):
     Attributes:
         has_shared_model: whether each worker holds a shared model, so that swapping it in sends no weights.
         waits_before_step: whether :meth:`wait_until_step_can_run` leaves a step nothing to wait for.
-        writes_before_update: whether :meth:`before_step` usually changes the weights.
+        writes_before_update: whether :meth:`prepare_params_for_update` usually changes the weights.
         writes_after_update: whether a step may change them in another way than by that and the optimizer.
-        unchanged: slices that the last :meth:`after_step` is known to have left as they were.
-        can_swap_in_until_step: whether :meth:`swap_in_until_step` may replace :meth:`end_training`.
+        unchanged: slices that the last :meth:`start_sending_updated_params` is known to have left unchanged.
+        can_swap_in_until_step: whether :meth:`swap_in_until_step` may replace :meth:`adopt_averaged_weights`.
         waiting_since: when the current interruptible wait began, or None. Other threads read it.
         rewrites: how often the shared model has made the exchange write weights between two steps.
     """
@@ -49,11 +49,11 @@ class WeightExchange(ABC):
     # ---- a step ----
 
     @abstractmethod
-    def before_step(self) -> None:
+    def prepare_params_for_update(self) -> None:
         """Prepare the parameters and gradients for the optimizer's update."""
 
     @abstractmethod
-    def after_step(self) -> None:
+    def start_sending_updated_params(self) -> None:
         """Count the step, and start sending the updated parameters."""
 
     @abstractmethod
@@ -115,12 +115,12 @@ class WeightExchange(ABC):
         """Catch up a copy of the shared model, which is swapped in instead until the next step."""
 
     @abstractmethod
-    def end_training(self) -> None:
+    def adopt_averaged_weights(self) -> None:
         """Catch up, and give every worker the averaged weights for good."""
 
     def swap_in_until_step(self) -> None:
         """Give the parameters the averaged weights, for a script that does not say how long it needs them."""
-        self.end_training()
+        self.adopt_averaged_weights()
 
     # ---- while the shared model is swapped in (none communicates) ----
 
@@ -154,10 +154,10 @@ class WeightExchange(ABC):
     def fit_state_to_new_buckets(self, buckets: ParameterBuckets, replaces_others: bool) -> None:
         """Fit this exchange's state to new buckets. Collective."""
 
-    def before_weights_load(self) -> None:
+    def record_checksums_before_load(self) -> None:
         """Note that ``model.load_state_dict`` is about to run."""
 
-    def after_weights_load(self) -> None:
+    def protect_loaded_weights_from_overwrite(self) -> None:
         """Note that ``model.load_state_dict`` has run."""
 
     # ---- checkpoints ----

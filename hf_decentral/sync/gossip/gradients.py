@@ -75,7 +75,7 @@ def let_averaging_modify_gradients(
         return
     arguments = []
     for bucket, state in zip(buckets, states, strict=True):
-        bucket.copy_from_params()
+        bucket.copy_params_to_send_buffer()
         state.local.stale = grads_are_stale
         arguments.append((_flatten_gradients(bucket, state), bucket.flat_copy, state))
     if method.measure is not None:

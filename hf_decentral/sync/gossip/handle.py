@@ -56,7 +56,7 @@ class Gossip(GossipStep):
         self.plan = plan
         self.exchange = _create_weight_exchange(self, self.exchange)
 
-    def bind_model(self, model: nn.Module | None, remove_hooks: Callable[[], None]) -> None:
+    def store_model_and_hook_remover(self, model: nn.Module | None, remove_hooks: Callable[[], None]) -> None:
         """Store the model that the optimizer trains, and the function that :meth:`remove` calls to unregister
         the gossip hooks.
         """
@@ -79,9 +79,10 @@ class Gossip(GossipStep):
         with (
             torch.inference_mode(False),
             temporarily_set_attributes(self, is_step_without_update=True),
-            # A GradScaler may have set these two attributes for the real step that follows.
+            # A GradScaler may have set these for the next real step, so they are hidden from this one.
             temporarily_set_attributes(self.optimizer, found_inf=None, grad_scale=None),
-            # A forward pass may have saved the weights, and its backward pass would refuse a new version.
+            # Averaging writes the weights in place. Their version counters are kept, or a pending backward
+            # pass would raise that its saved weights were modified.
             torch.autograd._unsafe_preserve_version_counter(tuple(params)),  # type: ignore[attr-defined]
         ):
             # torch's wrapper of step() runs the optimizer's hooks, here around an update that does nothing.
@@ -141,10 +142,10 @@ class Gossip(GossipStep):
             return
         self.before_collective()
         with torch.inference_mode(False):
-            self.exchange.end_training()
+            self.exchange.adopt_averaged_weights()
             self.slices.copy_to_model()
             if model is not None:
-                consensus.average_diverged_tensors(model, self.replica_transport)
+                consensus.average_diverged_tensors(model, self.transport_for_unsliced_tensors)
 
     def catch_up(self) -> None:
         """Bring the shared model of streamed gossip close to the workers' mean. Collective.
@@ -221,7 +222,7 @@ class Gossip(GossipStep):
         """Return whether this optimizer averages any of the given parameters, a set of their ``id()``."""
         return any(id(p) in params for p in self.exchanged_params)
 
-    def stop_gossip(self) -> None:
+    def stop_gossip_and_forbid_steps(self) -> None:
         """Stop this optimizer's gossip with the neighbours, because another optimizer trains its parameters
         from now on.
         """
@@ -256,7 +257,8 @@ class Gossip(GossipStep):
         if not any(self.transport.gather_in_shard_group(self.exchange.is_swapped_in)):
             yield
             return
-        # closing() does not pass an error on to the stack, so the shared model is swapped back in even then.
+        # closing() hides an error from the stack's contexts, so they swap the shared model back in even if
+        # the caller's block raises.
         with self.slices.restore_model_on_exit(), closing(ExitStack()) as stack:
             stack.enter_context(self.exchange.use_local_weights())
             self.slices.copy_to_model()
@@ -277,13 +279,13 @@ class Gossip(GossipStep):
         finally:
             self._is_in_rescue_save = False
 
-    def before_weights_load(self) -> None:
+    def record_checksums_before_load(self) -> None:
         """Tell the exchange that ``model.load_state_dict`` is about to replace the weights."""
-        self.exchange.before_weights_load()
+        self.exchange.record_checksums_before_load()
 
-    def after_weights_load(self) -> None:
+    def protect_loaded_weights_from_overwrite(self) -> None:
         """Tell the exchange that ``model.load_state_dict`` has replaced the weights."""
-        self.exchange.after_weights_load()
+        self.exchange.protect_loaded_weights_from_overwrite()
 
     def state_dict(self) -> dict[str, Any]:
         """Return this worker's gossip state (step count, averaging state, pending exchanges) for an exact
@@ -307,7 +309,7 @@ class Gossip(GossipStep):
         Raises:
             MismatchError: it was saved with other settings.
         """
-        self.exchange.load_state_dict(self.slices.drop_state_of_other_slices(state))
+        self.exchange.load_state_dict(self.slices.drop_state_saved_for_other_slices(state))
         self.step = int(state.get("step", 0))
         self.skipped = int(state.get("skipped", 0))
 

@@ -56,7 +56,8 @@ class GossipHooks:
         if model is not None:
             self._hook_handles += self._register_model_hooks(model)
 
-        # With this flag GradScaler calls step() even after an overflow, so that the round is not missed.
+        # With this flag GradScaler calls step() even after an overflow. Otherwise this worker would skip the
+        # step's exchange, and its neighbours would wait for it.
         self._supported_amp_scaling: bool | None = getattr(self._optimizer, _SUPPORTS_AMP_SCALING, None)
         setattr(self._optimizer, _SUPPORTS_AMP_SCALING, True)
 
@@ -75,8 +76,8 @@ class GossipHooks:
 
     def _register_model_hooks(self, model: nn.Module) -> list[RemovableHandle]:
         gossip = self._gossip
-        after_load = CopySafeModuleHook(lambda *_: gossip.after_weights_load())
-        before_load = CopySafeModuleHook(lambda *_: gossip.before_weights_load())
+        after_load = CopySafeModuleHook(lambda *_: gossip.protect_loaded_weights_from_overwrite())
+        before_load = CopySafeModuleHook(lambda *_: gossip.record_checksums_before_load())
         handles = [
             model.register_load_state_dict_post_hook(after_load),  # type: ignore[no-untyped-call]
             model.register_load_state_dict_pre_hook(before_load),  # type: ignore[no-untyped-call]
@@ -153,7 +154,7 @@ class GossipHooks:
 
         if self._gossip.deferral is not None:
             self._gossip.deferral.cancel()  # The last step raised, so its averages are outdated.
-        deferral = self._create_deferral_if_supported()
+        deferral = self._create_average_deferral_if_supported()
         self._gossip.deferral = deferral
         collecting = nullcontext() if deferral is None else deferral.collect()
         with torch.no_grad(), collecting:
@@ -169,10 +170,11 @@ class GossipHooks:
                 with torch.no_grad():
                     self._gossip.after_step()
             finally:
-                # The script may now write weights, so the send buffers that the update filled become stale.
+                # AccumAdam's update has copied the weights into the send buffers. The script may change the
+                # weights from now on, so later rounds must not reuse those copies.
                 self._gossip.deferral = None
 
-    def _create_deferral_if_supported(self) -> AverageDeferral | None:
+    def _create_average_deferral_if_supported(self) -> AverageDeferral | None:
         """Return a collector of the averages that this step's update applies, or None if it cannot."""
         gossip = self._gossip
         optimizer = self._optimizer
@@ -217,4 +219,4 @@ class GossipHooks:
 
 def install_hooks(gossip: Gossip, model: nn.Module | None, skip_nonfinite_grads: bool | None) -> None:
     """Register the optimizer and model hooks that run gossip in every optimizer step."""
-    gossip.bind_model(model, GossipHooks(gossip, model, skip_nonfinite_grads).remove)
+    gossip.store_model_and_hook_remover(model, GossipHooks(gossip, model, skip_nonfinite_grads).remove)

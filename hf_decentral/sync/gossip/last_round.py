@@ -52,7 +52,7 @@ def agree_on_pending_exchanges(gather: Callable[[Any], list[Any]]) -> None:
         steps = [by_handle[number] for by_handle in given_up if by_handle.get(number) is not None]
         if steps:
             _interrupt_transport(handle)
-            handle.abandon_exchanges()
+            handle.abandon_current_and_future_exchanges()
         if steps and handle.worker == 0:
             logger.warning(
                 "The exchange of step %d did not arrive in time after the signal, so the last steps were not "

@@ -69,7 +69,7 @@ class PerBucketAveragingStates:
         """
         plans = [self._plan.get_plan_for_averaging_rule(bucket.rule) for bucket in buckets]
         for plan, bucket in zip(plans, buckets, strict=True):
-            if plan.method.needs_real_parameters and bucket.dtype.is_complex:
+            if plan.method.rejects_complex_parameters and bucket.dtype.is_complex:
                 raise make_complex_parameters_error()
         if self.stateless:
             self.states = [State() for _ in buckets]
@@ -96,7 +96,7 @@ class PerBucketAveragingStates:
         if plan.method.prepare is None:
             return
         state.local.workers = self._workers
-        bucket.copy_from_params()
+        bucket.copy_params_to_send_buffer()
 
         loaded_keys = set(state)
         for name, item in list(state.items()):

@@ -74,7 +74,7 @@ class ModelSwap:
         if model is not None:
             if any(self._transport.gather_in_shard_group(bool(edited))):
                 self._slices.copy_to_model()
-            self._slices.before_shared_model_swap_in()
+            self._slices.back_up_other_ranks_slices()
             self._local = LocalWeights(model, skipped=edited)
             self._local.swap_out()
 

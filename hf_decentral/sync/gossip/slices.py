@@ -26,13 +26,13 @@ class WeightSlices:
     """Maps one optimizer's parameters to the tensors that gossip sends. By default they are the same.
 
     Attributes:
-        replica_transport: sends the model's other tensors, such as buffers; None if gossip's own can.
+        transport_for_unsliced_tensors: sends tensors such as buffers; None if gossip's transport can.
         updates_slices: whether the optimizer's step works on the slices, and not on full parameters.
         restores_slices: whether :meth:`restore_model_on_exit` also puts the slices' values back.
         worker_shares: each worker's share of the processes; None if all have equally many.
     """
 
-    replica_transport: Transport | None = None
+    transport_for_unsliced_tensors: Transport | None = None
     updates_slices = True
     restores_slices = False
     worker_shares: list[float] | None = None
@@ -59,10 +59,10 @@ class WeightSlices:
         """Return a description of the exchanged parameters, which must be equal on all processes."""
         return describe_parameters(self.list_model_params(slices), get_name)
 
-    def refresh(self) -> None:
+    def refresh_from_model(self) -> None:
         """Bring the slices up to date with the model's weights, before gossip reads or writes them."""
 
-    def do_master_weights_differ(self, transport: Transport) -> bool:
+    def master_weights_differ_across_workers(self, transport: Transport) -> bool:
         """Return whether the workers' slices differ, where comparing models could miss that. Collective.
 
         ZeRO's master weights, for example, may be more precise than the model's.
@@ -94,16 +94,16 @@ class WeightSlices:
     def wait_for_shard_group(self) -> None:
         """Wait until the worker's other processes can take the step too, if a step needs them."""
 
-    def before_step(self) -> None:
+    def assign_gradients_to_slices(self) -> None:
         """Prepare the slices for a step of gossip and the optimizer."""
 
-    def before_optimizer_update(self, has_averaged: bool) -> None:
+    def copy_averages_to_unsliced_params(self, has_averaged: bool) -> None:
         """Prepare the optimizer's update, before which gossip may have averaged the slices."""
 
-    def after_step(self, has_averaged: bool, unchanged: Container[Tensor] = ()) -> None:
+    def copy_changed_slices_to_model(self, has_averaged: bool, unchanged: Container[Tensor] = ()) -> None:
         """Bring the model up to date after a step. Gossip may have averaged all but ``unchanged`` again."""
 
-    def before_shared_model_swap_in(self) -> None:
+    def back_up_other_ranks_slices(self) -> None:
         """Note that the slices are about to hold the shared model, until :meth:`restore_local_weights`."""
 
     def restore_local_weights(self) -> None:
@@ -116,7 +116,7 @@ class WeightSlices:
         """Return entries for the gossip state that say to which slices it belongs."""
         return {}
 
-    def drop_state_of_other_slices(self, state: Mapping[str, Any]) -> Mapping[str, Any]:
+    def drop_state_saved_for_other_slices(self, state: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return a saved gossip state, without the parts that belong to other slices than these."""
         return drop_averaging_state(state) if ROWS in state else state
 

@@ -86,8 +86,8 @@ class GossipStep:
         self.is_suspended = False
         self.is_step_without_update = False
         self._is_superseded = False  # A newer optimizer may take over the parameters.
-        # Finding the exchanged parameters is slow, so a step repeats it only if other tensors require
-        # gradients than these.
+        # Finding the exchanged parameters is slow, so a step searches again only if the tensors that require
+        # gradients differ from this list.
         self._last_trainable_slices: list[Tensor] | None = None
         self._synchronized_params: dict[int, Tensor] = {}
         self._fsdp_modules: list[FSDPModule] = []
@@ -98,9 +98,9 @@ class GossipStep:
         return self.transport.workers
 
     @property
-    def replica_transport(self) -> Transport:
+    def transport_for_unsliced_tensors(self) -> Transport:
         """The connection for the model's tensors that gossip does not send, such as buffers."""
-        return self.slices.replica_transport or self.transport
+        return self.slices.transport_for_unsliced_tensors or self.transport
 
     @property
     def _has_nothing_to_average(self) -> bool:
@@ -112,17 +112,19 @@ class GossipStep:
         """Let the exchange prepare the parameters and gradients for the optimizer's update."""
         self._check_can_step()
         if not self._has_nothing_to_average:
-            self.slices.before_step()
-            self.exchange.before_step()
-            self.slices.before_optimizer_update(self.exchange.writes_before_update)
+            self.slices.assign_gradients_to_slices()
+            self.exchange.prepare_params_for_update()
+            self.slices.copy_averages_to_unsliced_params(self.exchange.writes_before_update)
 
     def after_step(self) -> None:
         """Count the step, and let the exchange start sending the updated parameters."""
         if self._has_nothing_to_average:
             self.step += 1
         else:
-            self.exchange.after_step()
-            self.slices.after_step(self.exchange.writes_after_update, self.exchange.unchanged)
+            self.exchange.start_sending_updated_params()
+            self.slices.copy_changed_slices_to_model(
+                self.exchange.writes_after_update, self.exchange.unchanged
+            )
 
     def average_with_neighbours(self) -> None:
         """Average the current parameters with the neighbours', unless that is already done."""
@@ -139,7 +141,7 @@ class GossipStep:
         """Start sending what a stop signal or ``postpone_exchange`` has held back, without waiting."""
         if self.postponed:
             self.postponed.clear()
-        with self.record_peer_lost_or_abandon():
+        with self.record_peer_loss_or_abandon_if_stopping():
             for transfer in self.exchange.transfers.values():
                 transfer.start_if_postponed()
 
@@ -199,7 +201,7 @@ class GossipStep:
 
         buckets = self._build_buckets(self.list_trainable_slices())
         self.buckets = buckets
-        self.mark_synchronized(buckets.params)
+        self.mark_params_equal_on_all_workers(buckets.params)
         self._last_trainable_slices = trainable
         return buckets
 
@@ -242,7 +244,7 @@ class GossipStep:
     def reshard_and_refresh_slices(self) -> None:
         """Make the model's FSDP modules hold the shards that the optimizer trains, and refresh the slices."""
         reshard_fsdp_modules(self._fsdp_modules)
-        self.slices.refresh()
+        self.slices.refresh_from_model()
 
     def match_params_to_averaging_rules(self) -> None:
         """Match the per-parameter averaging rules against the names of the model's parameters and buffers,
@@ -256,7 +258,7 @@ class GossipStep:
         """Make the next step check again which parameters are exchanged and which stay local."""
         self._last_trainable_slices = None
 
-    def mark_synchronized(self, params: list[Tensor]) -> None:
+    def mark_params_equal_on_all_workers(self, params: list[Tensor]) -> None:
         """Record that these parameters were made equal on all workers."""
         self._synchronized_params.update((id(p), p) for p in params)
 
@@ -285,7 +287,7 @@ class GossipStep:
                 "step the optimizer that was decentralized last, or give each its own parameters",
             )
 
-    def abandon_exchanges(self) -> None:
+    def abandon_current_and_future_exchanges(self) -> None:
         """Abandon the pending gossip exchanges and start no new ones, so that a stopping run can save."""
         if self.gave_up is None:
             self.gave_up = self.step
@@ -293,7 +295,7 @@ class GossipStep:
             bucket.transfer = None
 
     @contextmanager
-    def record_peer_lost_or_abandon(self) -> Iterator[None]:
+    def record_peer_loss_or_abandon_if_stopping(self) -> Iterator[None]:
         """Return a context that records a :class:`PeerLost`, so that later waits raise it at once. After a
         stop signal it abandons the exchanges instead of raising.
         """
@@ -305,4 +307,4 @@ class GossipStep:
             if not (stopping.is_stop_requested() and self.exchange.can_abandon_transfers):
                 self.lost = error
                 raise
-            self.abandon_exchanges()
+            self.abandon_current_and_future_exchanges()

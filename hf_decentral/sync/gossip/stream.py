@@ -89,7 +89,11 @@ class Stream(WeightExchange):
         if self.model is not None and not is_step:  # an evaluation may need the GPU's memory
             self.model.cache.write_back()
         self._gossip.reshard_and_refresh_slices()
-        with torch.inference_mode(False), torch.no_grad(), self._gossip.record_peer_lost_or_abandon():
+        with (
+            torch.inference_mode(False),
+            torch.no_grad(),
+            self._gossip.record_peer_loss_or_abandon_if_stopping(),
+        ):
             if self._swap.awaits_step:
                 self._end_swap()
             params = self.get_buckets().list_deduplicated_params()
@@ -98,7 +102,7 @@ class Stream(WeightExchange):
 
     # ---- a step ----
 
-    def before_step(self) -> None:
+    def prepare_params_for_update(self) -> None:
         """Restore the local weights, create the shared model if needed, and set the outer learning rate."""
         self._gossip.start_postponed_exchange()
         with self._use_params(is_step=True) as params:
@@ -118,7 +122,7 @@ class Stream(WeightExchange):
             if factor != 1 and self.model is not None:
                 self.model.scale_unsent(factor, self._in_flight.iterate_sent_chunks())
 
-    def after_step(self) -> None:
+    def start_sending_updated_params(self) -> None:
         """Average the weights inside the machine, apply the due fragments, and start sending the next."""
         gossip = self._gossip
         gossip.step += 1
@@ -126,7 +130,7 @@ class Stream(WeightExchange):
         params = [] if gossip.buckets is None else gossip.buckets.list_deduplicated_params()
         if len(self.machines) == gossip.workers:  # otherwise all are averaged inside the machine
             self.unchanged = frozenset(params).difference(self._in_flight.list_due_params(gossip.step))
-        with gossip.record_peer_lost_or_abandon():
+        with gossip.record_peer_loss_or_abandon_if_stopping():
             self.machines.average_inside(params, self._transport, gossip.step)
             if self.model is not None:
                 self._take_turn(self.model, gossip.step)
@@ -158,14 +162,14 @@ class Stream(WeightExchange):
     def wait(self) -> None:
         """Wait for all fragments in flight, without applying them."""
         self._gossip.start_postponed_exchange()
-        with self._gossip.record_peer_lost_or_abandon():
+        with self._gossip.record_peer_loss_or_abandon_if_stopping():
             for transfer in self.transfers.values():
                 transfer.wait()
 
     def wait_until_step_can_run(self) -> None:
         """Wait for the fragments that the next step applies."""
         self._gossip.start_postponed_exchange()
-        with self._gossip.record_peer_lost_or_abandon():
+        with self._gossip.record_peer_loss_or_abandon_if_stopping():
             self._in_flight.wait_for_due(self._gossip.step + 1)
         self._slices.wait_for_shard_group()
 
@@ -195,7 +199,7 @@ class Stream(WeightExchange):
         if self.model is not None:
             self._rebuild(buckets.list_deduplicated_params())
 
-    def after_weights_load(self) -> None:
+    def protect_loaded_weights_from_overwrite(self) -> None:
         """Keep the weights that the script has loaded.
 
         If they are the shared model of a loaded checkpoint, put that checkpoint's local weights in place.
@@ -381,7 +385,7 @@ class Stream(WeightExchange):
         """Return whether the script has written or converted weights since :meth:`swap_in_until_step`."""
         return self._swap.is_changed()
 
-    def end_training(self) -> None:
+    def adopt_averaged_weights(self) -> None:
         """Catch up, and give every worker the shared model for good."""
         self.restore_local_weights()
         self.catch_up()
@@ -426,7 +430,7 @@ class Stream(WeightExchange):
         saved_turns = build(before).stream, self._loaded.get("owners", 0)
         if self._loaded and saved_turns != (self.schedule, self.machines.owners):
             self._loaded["sent"] = {}  # cut for another schedule; their rows are sent at their next turn
-        self.after_weights_load()  # the script may have loaded its model first
+        self.protect_loaded_weights_from_overwrite()  # the script may have loaded its model first
 
     def _restore(self, params: Sequence[Tensor]) -> None:
         """Build the shared model from a loaded checkpoint, if any, and resend its fragments in flight."""

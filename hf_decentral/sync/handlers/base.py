@@ -250,7 +250,7 @@ class SyncHandler:
 
         # Even if the workers' weights are equal, their higher-precision copies of them may differ.
         is_averaging_needed = self.find_diverged_tensors(model, whole=True) or any(
-            handle.slices.do_master_weights_differ(handle.transport) for handle in self.handles
+            handle.slices.master_weights_differ_across_workers(handle.transport) for handle in self.handles
         )
         if is_averaging_needed:
             for handle in self.handles:
@@ -272,7 +272,7 @@ class SyncHandler:
         # The import is local, since only runs that gossip need this module.
         from hf_decentral.sync.gossip import consensus
 
-        return consensus.find_diverged_tensors(model, handles[0].replica_transport, whole)
+        return consensus.find_diverged_tensors(model, handles[0].transport_for_unsliced_tensors, whole)
 
     @property
     def handles(self) -> list[Gossip]:

@@ -168,7 +168,7 @@ class GossipHandler(SyncHandler):
         trained_ids = {id(tensor) for tensor in (*trained.parameters(), *trained.buffers())}
         for tensor in self.find_diverged_tensors(nn.ModuleList(self.models)):
             if id(tensor) in trained_ids:
-                consensus.average_over_workers_(tensor, self.handles[0].replica_transport)
+                consensus.average_over_workers_(tensor, self.handles[0].transport_for_unsliced_tensors)
             else:
                 warn_once(consensus.COPY_STAYS_LOCAL)
 

@@ -101,7 +101,7 @@ def collect_status(run: str, world_collectives: int, optimizers: Iterable[Attemp
         # A spare process is no member of its transport's groups.
         if handle is None or type(handle.transport) is not ProcessTransport:
             continue
-        for transport in (handle.transport, handle.replica_transport):
+        for transport in (handle.transport, handle.transport_for_unsliced_tensors):
             if isinstance(transport, ProcessTransport):
                 collectives[transport.name] = transport.collectives
         round, peers = handle.transport.find_awaited_round_and_peers()

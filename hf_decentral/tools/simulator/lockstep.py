@@ -234,7 +234,7 @@ class LockstepSimulation:
         self.handle.wait_for_exchange()
         # A round that is still in flight is sent again on resume.
         sent_again = any(
-            bucket.pending_exchange_step == self.transport.latest
+            bucket.pending_exchange_start_step == self.transport.latest
             for bucket in self.handle.wait_and_get_buckets()
         )
         return {

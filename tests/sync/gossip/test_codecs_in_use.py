@@ -61,7 +61,7 @@ def one_worker(worker: int) -> dict[tuple[str, str], list[Tensor]]:
                 )
                 train_one(params, optimizer, STEPS[topology], worker)
                 values[averaging, topology] = [p.detach().clone() for p in params]
-                gossip(optimizer).stop_gossip()
+                gossip(optimizer).stop_gossip_and_forbid_steps()
     return values
 
 
@@ -92,7 +92,7 @@ def interrupted(worker: int) -> dict[str, list[Tensor]]:
             train_one(params, optimizer, 3, worker)
             file = io.BytesIO()
             torch.save({"optimizer": optimizer.state_dict(), "params": [p.data for p in params]}, file)
-            gossip(optimizer).stop_gossip()
+            gossip(optimizer).stop_gossip_and_forbid_steps()
             file.seek(0)
             saved = torch.load(file, weights_only=True)
             params, optimizer = adam_on_aer(averaging, transport)
@@ -101,7 +101,7 @@ def interrupted(worker: int) -> dict[str, list[Tensor]]:
             optimizer.load_state_dict(saved["optimizer"])
             train_one(params, optimizer, 3, worker)
             values[averaging] = [p.detach().clone() for p in params]
-            gossip(optimizer).stop_gossip()
+            gossip(optimizer).stop_gossip_and_forbid_steps()
     return values
 
 

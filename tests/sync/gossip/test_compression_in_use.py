@@ -75,7 +75,7 @@ def trained(worker: int, case: str, bucket_mb: float, stop: bool, transport: Tra
     if stop:
         file = io.BytesIO()
         torch.save({"optimizer": optimizer.state_dict(), "params": copies(params)}, file)
-        gossip(optimizer).stop_gossip()
+        gossip(optimizer).stop_gossip_and_forbid_steps()
         file.seek(0)
         saved = torch.load(file, weights_only=True)
         params, optimizer = one(case, bucket_mb, transport)
@@ -84,7 +84,7 @@ def trained(worker: int, case: str, bucket_mb: float, stop: bool, transport: Tra
         optimizer.load_state_dict(saved["optimizer"])
     train_one(params, optimizer, 3, worker)
     values = copies(params)
-    gossip(optimizer).stop_gossip()
+    gossip(optimizer).stop_gossip_and_forbid_steps()
     return values
 
 

@@ -48,7 +48,7 @@ def one_worker(worker: int) -> list[list[Tensor]]:
                 optimizer = decentralize(OPTIMIZERS[name](params), build(topology), order=order, **how)
                 train_one(params, optimizer, count_steps(topology), worker)
                 results.append([p.detach().clone() for p in params])
-                gossip(optimizer).stop_gossip()
+                gossip(optimizer).stop_gossip_and_forbid_steps()
     return results
 
 

@@ -39,7 +39,7 @@ def one_worker(worker: int, hosts: list[int]) -> list[tuple[list[Tensor], float]
             train_one(params, optimizer, STEPS, worker)
             gossip(optimizer).apply_pending_exchange()
             results.append(([p.detach().clone() for p in params], gossip(optimizer).sent_bytes - before))
-            gossip(optimizer).stop_gossip()
+            gossip(optimizer).stop_gossip_and_forbid_steps()
     return results
 
 

@@ -79,7 +79,7 @@ def train(
         gossip(optimizer).loss = loss
         optimizer.step()
     distance = gossip(optimizer).distance()
-    gossip(optimizer).stop_gossip()
+    gossip(optimizer).stop_gossip_and_forbid_steps()
     own = [p.to_local()[None] if isinstance(p, DTensor) else p for p in params]
     return torch.cat([x.detach().flatten(1) for x in own], 1), distance
 

@@ -99,7 +99,7 @@ def many_rounds(worker: int, topology: str, transport: ProcessTransport) -> floa
         x.grad = torch.zeros(64)
         optimizer.step()
     gossip(optimizer).apply_pending_exchange()
-    gossip(optimizer).stop_gossip()
+    gossip(optimizer).stop_gossip_and_forbid_steps()
     return float(x.detach().sub(3.0).abs().max())
 
 

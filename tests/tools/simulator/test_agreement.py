@@ -106,7 +106,7 @@ def train_each(
             {k: p.detach().clone() for k, p in model.named_parameters()},
             gossip(optimizer).sent_bytes - before,
         )
-        gossip(optimizer).stop_gossip()
+        gossip(optimizer).stop_gossip_and_forbid_steps()
     return values
 
 

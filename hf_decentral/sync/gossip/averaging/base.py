@@ -76,7 +76,7 @@ class StreamSchedule(NamedTuple):
 
     period: int
     delay: int
-    # A weight matrix is sent every `interval` steps. With 0 it is sent every `period` steps.
+    # Each weight matrix is sent once in `interval` steps, or once in `period` steps if `interval` is 0.
     interval: int = 0
 
     @property
@@ -145,47 +145,51 @@ class Averaging:
     it with ``(x, round, state)`` returns the generator that runs one round on the parameters ``x``.
     """
 
-    # This generator runs one round, given the flat parameters `x [W, P]`, the round and the state.
+    # This generator runs one round of gossip. Here and below, `x` holds the flattened parameters of one
+    # bucket, with the shape `[W, P]`: the workers in this process, and the elements of the bucket.
     exchange: Callable[[Tensor, Round, State], Exchange] = plain
-    # Called as `prepare(x, rounds, layout, state)` while all workers hold equal parameters: before the first
-    # round, and when parameters are added or removed. `rounds` are those that will repeat. A method without
-    # it is stateless.
+    # `prepare(x, rounds, layout, state)` creates the method's state while all workers hold equal parameters:
+    # before the first round, and when parameters are added or removed. `rounds` is one period of the
+    # topology. A method without this hook is stateless.
     prepare: Callable[[Tensor, Sequence[Round], Sequence[Span], State], None] | None = None
-    # Called with the `GossipPlan` before training; raises a SettingsError if the method would not work
-    # with its order, topology or optimizer. Write it with `combine_plan_checks`.
+    # `check(plan)` runs before training, and raises a SettingsError if the method would not work with the
+    # plan's order, topology or optimizer. Write it with `combine_plan_checks`.
     check: Check = _DEFAULT_CHECK
-    # If set, the generator runs in the background until it yields `ResumeOnMainThread`.
+    # If set, `exchange` runs on a background thread or CUDA stream until it yields `ResumeOnMainThread`.
     background: bool = False
-    # Called as `gradient(g, x, state)` after the average and before the local step, with the gradients
-    # `g [W, P]` of a bucket, which it may change; zeros where there is none.
+    # `gradient(g, x, state)` may change a bucket's gradients `g [W, P]` in place, after the averaging and
+    # before the optimizer's update. A parameter without a gradient has zeros in `g`.
     gradient: Callable[[Tensor, Tensor, State], None] | None = None
     # This hook serves a `gradient` that needs a statistic of all buckets, such as the full gradient's norm.
     # Called as `measure(g, x, state)` with every bucket before the first `gradient`; returns `[W, k]`
     # values, whose sum over the buckets is then in `state.local.measured`.
     measure: Callable[[Tensor, Tensor, State], Tensor] | None = None
-    # If an exchange is in flight for several steps, called as `land(x, arrived, state)` to merge the result
-    # into parameters that have changed since; None adds `arrived - sent`.
+    # `land(x, arrived, state)` merges an average that arrives several steps late into the parameters, which
+    # have changed meanwhile. Without this hook, `arrived - sent` is added to them.
     land: Callable[[Tensor, Tensor, State], None] | None = None
-    # Called as `message(x, state)` for the bytes that a worker sends, for one bucket, to each receiver.
-    # A method without it sends parameters, which a collective can sum on the way.
+    # `message(x, state)` returns how many bytes of one bucket a worker sends to each receiver. A method
+    # without this hook sends the parameters themselves, so an All-Reduce can sum them.
     message: Callable[[Tensor, State], int] | None = None
     # If set, the method keeps state for each round, so the topology's rounds must repeat.
     repeats: bool = False
-    # If set, the method does nothing in idle rounds, so an exchange may be in flight for several steps.
+    # If set, the method has no work in steps in which the topology sends nothing. So an exchange may stay in
+    # flight during such steps, and be applied later.
     delays: bool = True
     # If set, the method reads the learning rate or the loss in `state.local`.
     informed: bool = False
     # If set, the method changes even a single worker's training, for example by its own momentum.
     single: bool = False
-    # If set, the method writes to `x` before its first `yield`, and that is copied to the parameters.
+    # If set, the method rescales the bucket's copy of the parameters before sending it, as push-sum does. The
+    # rescaled values are then copied back to the model's parameters.
     scales: bool = False
-    # If set, a worker may join the run later, with parameters that it did not have before.
+    # If set, a simulated worker may join mid-run, which makes its parameters jump to its neighbours' mean.
+    # Methods that would mistake that jump for training progress turn this off.
     joins: bool = True
-    # Called as `restart(x, state)` where `model.load_state_dict` has replaced the parameters, possibly on
-    # this worker only. A method needs it if it would mistake that jump for training progress.
+    # `restart(x, state)` resets the method's state after `model.load_state_dict`, possibly on this worker
+    # only. A method needs it if it would mistake the jump in the parameters for training progress.
     restart: Callable[[Tensor, State], None] | None = None
-    # If set, the method keeps two vectors of the bucket's size for each round. To save GPU memory, they are
-    # in pinned CPU memory if `State.is_offloaded`.
+    # If set, the method's state is large (two copies of the bucket for each round of the topology), so it is
+    # kept in pinned CPU memory when the model is on a GPU.
     offloads: bool = False
     # Only streamed gossip sets this. It works on a shared model instead of buckets, and has no `exchange`.
     stream: StreamSchedule | None = None
@@ -199,7 +203,7 @@ class Averaging:
         return not (any(hooks) or self.informed or self.single or self.scales or self.stream)
 
     @property
-    def needs_real_parameters(self) -> bool:
+    def rejects_complex_parameters(self) -> bool:
         """Whether the method rejects complex parameters, as do all that keep state or change gradients."""
         return self.prepare is not None or self.gradient is not None or self.stream is not None
 
@@ -284,7 +288,7 @@ class GossipPlan:
             )
         self.method.check(replace(self, optimizer=optimizer))
         params = (p for group in optimizer.param_groups for p in group["params"])
-        if self.method.needs_real_parameters and any(p.is_complex() for p in params):
+        if self.method.rejects_complex_parameters and any(p.is_complex() for p in params):
             raise make_complex_parameters_error()
         for plan in self.others.values():
             plan.check_optimizer(optimizer)

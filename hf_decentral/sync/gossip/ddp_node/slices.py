@@ -31,15 +31,19 @@ class DDPSlices(WeightSlices):
     """The rows of one optimizer's parameters that this process sends for its node.
 
     Args:
-        replica_transport: joins all processes of the run.
+        transport_for_unsliced_tensors: joins all processes of the run.
         slices_moments: whether each process updates only its rows. Otherwise all take the same full step.
     """
 
     def __init__(
-        self, optimizer: Optimizer, node: Node, replica_transport: Transport, slices_moments: bool
+        self,
+        optimizer: Optimizer,
+        node: Node,
+        transport_for_unsliced_tensors: Transport,
+        slices_moments: bool,
     ) -> None:
         sizes = list(map(len, node.all_ranks))
-        self.replica_transport = replica_transport
+        self.transport_for_unsliced_tensors = transport_for_unsliced_tensors
         self.worker_shares = [size / sum(sizes) for size in sizes]
         self.restores_slices = len(node.ranks) > 1
         self._optimizer = optimizer
@@ -71,7 +75,7 @@ class DDPSlices(WeightSlices):
 
     def list_slices(self, params: list[Tensor]) -> list[Tensor]:
         """Return this process's rows of each parameter; one that gossip has never sent is not sliced."""
-        self.refresh()
+        self.refresh_from_model()
         entries = map(self._division.find, params)
         return [entry.local if entry else p for p, entry in zip(params, entries, strict=True)]
 
@@ -80,7 +84,7 @@ class DDPSlices(WeightSlices):
         entries = map(self._division.find, slices)
         return [entry.full if entry else rows for rows, entry in zip(slices, entries, strict=True)]
 
-    def refresh(self) -> None:
+    def refresh_from_model(self) -> None:
         """Update the slices of parameters that were added, resized or moved to other memory."""
         self._division.update(get_trainable_params(self._optimizer))
 
@@ -98,7 +102,7 @@ class DDPSlices(WeightSlices):
     @torch.no_grad()
     def copy_to_model(self) -> None:
         """Send this process's rows to the others of the node, and receive theirs."""
-        self.refresh()
+        self.refresh_from_model()
         if len(self._node.ranks) > 1:
             for local_rank in range(len(self._node.ranks)):
                 rows = self.list_rows(local_rank)
@@ -110,7 +114,7 @@ class DDPSlices(WeightSlices):
     @contextmanager
     def restore_model_on_exit(self) -> Iterator[None]:
         """Return a context that keeps the weights in the host's memory, and puts them back at its end."""
-        self.refresh()
+        self.refresh_from_model()
         params = [entry.full for entry in self._division] if len(self._node.ranks) > 1 else []
         kept = copy_to_host(params, self._node.group) if params else []
         checksums = self._swap_checksums
@@ -127,25 +131,25 @@ class DDPSlices(WeightSlices):
         device = get_params(self._optimizer)[0].device
         self._node.add_up(torch.zeros(1, device=device), device)
 
-    def before_step(self) -> None:
+    def assign_gradients_to_slices(self) -> None:
         """Give each slice its rows of the gradient."""
-        self.refresh()
+        self.refresh_from_model()
         self._is_step_sliced = self.updates_slices
         self._division.slice_gradients()
 
-    def before_optimizer_update(self, has_averaged: bool) -> None:
+    def copy_averages_to_unsliced_params(self, has_averaged: bool) -> None:
         """Give an optimizer that updates full parameters the averages of all rows."""
         if has_averaged and self.moments is None:
             self.copy_to_model()
 
-    def after_step(self, has_averaged: bool, unchanged: Container[Tensor] = ()) -> None:
+    def copy_changed_slices_to_model(self, has_averaged: bool, unchanged: Container[Tensor] = ()) -> None:
         """Drop the slices' gradients, and exchange the changed rows among the node's processes."""
         for entry in self._division:
             entry.local.grad = None
         if has_averaged or self._is_step_sliced:
             self.copy_to_model()
 
-    def before_shared_model_swap_in(self) -> None:
+    def back_up_other_ranks_slices(self) -> None:
         """Copy the other processes' rows to the host, so that restoring them needs no communication."""
         ranks = range(len(self._node.ranks))
         tagged = [(rank, rows) for rank in ranks for rows in self.list_rows(rank) if len(ranks) > 1]
@@ -155,14 +159,14 @@ class DDPSlices(WeightSlices):
 
     @torch.no_grad()
     def restore_local_weights(self) -> None:
-        """Put back the rows that :meth:`before_shared_model_swap_in` copied, unless the script has
+        """Put back the rows that :meth:`back_up_other_ranks_slices` copied, unless the script has
         overwritten them since.
 
         It does not communicate.
         """
         backup = self._backup or []
         self._backup = None
-        self.refresh()
+        self.refresh_from_model()
         for rows, kept, checksum in zip(
             self._list_foreign_rows(), backup, self._swap_checksums, strict=False
         ):
@@ -173,10 +177,10 @@ class DDPSlices(WeightSlices):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the range of rows that this process sends of each parameter."""
-        self.refresh()
+        self.refresh_from_model()
         return {ROWS: [list(entry.local_range) for entry in self._division]}
 
-    def drop_state_of_other_slices(self, state: Mapping[str, Any]) -> Mapping[str, Any]:
+    def drop_state_saved_for_other_slices(self, state: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return what this process can use of a saved gossip state. Collective inside the node."""
         self._backup = None
         if all(self._node.gather(state.get(ROWS) == self.state_dict()[ROWS])):

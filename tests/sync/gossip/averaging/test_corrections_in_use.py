@@ -77,7 +77,7 @@ def one_worker(worker: int) -> list[list[Tensor]]:
                 train_one(params, optimizer, 0, STEPS[topology], worker)
                 assert len(gossip(optimizer).wait_and_get_buckets()) == 3
                 results[case] = [p.detach().clone() for p in params]
-                gossip(optimizer).stop_gossip()
+                gossip(optimizer).stop_gossip_and_forbid_steps()
     return [results[case] for case in CASES]
 
 
@@ -116,7 +116,7 @@ def trained(worker: int, method: str, stop: bool, **how: Any) -> list[Tensor]:
     if stop:
         file = io.BytesIO()
         torch.save({"optimizer": optimizer.state_dict(), "params": [p.data for p in params]}, file)
-        gossip(optimizer).stop_gossip()
+        gossip(optimizer).stop_gossip_and_forbid_steps()
         file.seek(0)
         saved = torch.load(file, weights_only=True)
         params = [torch.nn.Parameter(p) for p in parameters(torch.float64)]
@@ -126,7 +126,7 @@ def trained(worker: int, method: str, stop: bool, **how: Any) -> list[Tensor]:
         optimizer.load_state_dict(saved["optimizer"])
     train_one(params, optimizer, 3, 6, worker)
     values = [p.detach().clone() for p in params]
-    gossip(optimizer).stop_gossip()
+    gossip(optimizer).stop_gossip_and_forbid_steps()
     return values
 
 

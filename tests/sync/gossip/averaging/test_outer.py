@@ -231,7 +231,7 @@ def one_worker(worker: int) -> dict[str, list[Tensor]]:
             decentralize(optimizer, averaging=name, transport=transport, **{"order": "atc", **how})
             train_one(params, optimizer, 3 * H, worker)
             values[name] = [p.detach().clone() for p in params]
-            gossip(optimizer).stop_gossip()
+            gossip(optimizer).stop_gossip_and_forbid_steps()
     return values
 
 
