@@ -20,7 +20,7 @@ MOVED_PROPERTIES = {
 }
 MOVED_METHODS = {
     "read_traffic_counters": "traffic.read_counters",
-    "read_all_waited_seconds": "traffic.read_all_waited_seconds",
+    "read_all_waited_seconds": "traffic.read_waited_seconds_including_script",
     "time_communication_wait": "traffic.time_wait",
     "time_backward": "traffic.time_backward",
     "find_worker_hosts": "messages.find_worker_hosts",

@@ -59,7 +59,10 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "optimizers.accum_packs": {"preserve_gaps": "restore_buffer_gaps_on_exit"},
     "utils.log": {"warn_for_all_machines": "warn_once_per_terminal"},
-    "sync.replicas.parameters": {"mark_as_slice": "mark_as_sharded"},
+    "sync.replicas.parameters": {
+        "is_pretrained": "has_pretrained_weights",
+        "mark_as_slice": "mark_as_sharded",
+    },
     "optimizers.accum_adam": {"warn_if_window_was_loaded": "warn_if_checkpoint_overrides_settings"},
     "trainer.console": {"silence_if_relayed": "remove_printers_on_ssh_machine"},
     "trainer.data": {
@@ -157,6 +160,9 @@ RENAMED: dict[str, dict[str, str]] = {
         "refresh": "refresh_from_model",
     },
     "sync.gossip.slices": {"find_slices": "find_attached_weight_slices"},
+    "sync.handlers.parts.traffic:Traffic": {
+        "read_all_waited_seconds": "read_waited_seconds_including_script"
+    },
     "sync.handlers.switch": {"then_idle": "build_gossip_phase"},
     "errors": {
         "expectation": "get_expectation",
@@ -199,6 +205,7 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "optimizers.conversion": {"warn_if_state_is_unconverted": "check_unconverted_state"},
     "optimizers.table": {"row": "get_optimizer_entry"},
+    "utils.method_wrappers:_ClassMethodCaller": {"call_unpatched": "call_method_from_before_patch"},
     "utils.pictures": {"figure": "create_figure", "save": "save_figure"},
     "plugin.backend": {"needs_nodes": "must_shard_inside_nodes"},
     "plugin.backend_choice": {"prepare_for_loading": "check_nodes_before_model_loads"},

@@ -70,7 +70,7 @@ class RunLifecycle:
         self._num_starts += 1
         if not self._state.machines.places:
             model_bytes = self._record_machines(model)
-            self.handler.group_processes_into_node(model)
+            self.handler.group_node_processes_into_one_worker(model)
             self.report.announce_run(model, device, sharding)
             # Only the model's configs are compared here, since a plain DDP script exposes nothing else.
             self.comparison.compare(self.handler.gather, partial(describe_models, [model]))

@@ -224,7 +224,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
             self.settings, self.workers, accelerator.is_main_process, self._handler.state
         )
         self.auto.on_choice = self._handler.tally.discard_trial_steps
-        self.auto.read_waited_seconds = self._handler.traffic.read_all_waited_seconds
+        self.auto.read_waited_seconds = self._handler.traffic.read_waited_seconds_including_script
         cast("GossipHandler", self._handler).full_average_context = self.auto.avoid_slow_mean
 
     @property

@@ -427,7 +427,7 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
         self._meet_over_lagging_model("save_state")
         if self._is_called_on_all_ranks("state"):
             self._saved_at = self._total_optimizer_steps
-            if self.handler.try_postpone_catch_up():
+            if self.handler.try_keep_shared_model_lagging():
                 self._warn_of_local_copies()
             else:
                 self._average_weight_copies()

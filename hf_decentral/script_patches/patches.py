@@ -170,7 +170,7 @@ class ScriptPatches:
                 # the method again would run a script's own patch of it twice.
                 resume_call = partial(self._attach_plugin_and_prepare, original, accelerator)
                 wrapped_method = getattr(accelerator, original.__name__)
-                return wrapped_method.wrap_other_method(resume_call)(*args, **kwargs)
+                return wrapped_method.apply_same_wrappers_to(resume_call)(*args, **kwargs)
 
         if accelerator not in self._optimizer_converters:
             return original(accelerator, *args, **kwargs)

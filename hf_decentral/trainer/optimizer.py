@@ -25,7 +25,7 @@ from hf_decentral.optimizers.accum_adam import (
 from hf_decentral.optimizers.muon_adamw import MuonAdamW
 from hf_decentral.plugin.membership import count_gossiping_workers
 from hf_decentral.plugin.report.start_line import get_optimizer_class_name, list_nested_optimizers
-from hf_decentral.sync.replicas.parameters import is_pretrained
+from hf_decentral.sync.replicas.parameters import has_pretrained_weights
 from hf_decentral.trainer import arguments
 from hf_decentral.utils.log import join_lines, warn_once
 from hf_decentral.utils.patching import temporarily_set_attributes
@@ -54,7 +54,7 @@ def announce_optimizer(trainer: PluginTrainer, resumes: bool) -> Iterator[None]:
             return optimizer
 
         fine_tuning_batch = 0
-        if is_pretrained(trainer.model):
+        if has_pretrained_weights(trainer.model):
             fine_tuning_batch = trainer.get_total_train_batch_size(trainer.args)
         with temporarily_set_attributes(
             trainer.args,

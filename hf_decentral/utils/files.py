@@ -80,7 +80,7 @@ def read_yaml_or_json(path: Path, on_duplicate_key: Callable[[str], None] = logg
     except ValueError:
         return _parse_yaml(text, path, on_duplicate_key)
 
-    _list_nested_values(content)  # This raises if the content exceeds the limits.
+    _check_limits_and_list_nested_values(content)  # This raises if the content exceeds the limits.
     for message in duplicate_key_messages:
         on_duplicate_key(message)
     return content
@@ -93,7 +93,7 @@ def _parse_yaml(text: str, path: Path, on_duplicate_key: Callable[[str], None]) 
         root = _parse_yaml_to_nodes(text, _DecimalYamlLoader, path, on_duplicate_key)
         return yaml.SafeLoader("").construct_document(root)
     except (yaml.YAMLError, LookupError, AttributeError) as error:
-        # PyYAML raises the last two for a value that does not fit its tag, such as `!!bool maybe`.
+        # PyYAML raises LookupError or AttributeError if a value does not fit its tag, as in `!!bool maybe`.
         raise ValueError(f"no valid YAML: {' '.join(str(error).split())}") from error
 
 
@@ -147,8 +147,8 @@ def _parse_yaml_to_nodes(
     if root is None:
         raise ValueError("it is empty")
 
-    # An alias repeats a node, whose keys should be reported only once.
-    for node in dict.fromkeys(_list_nested_values(root)):
+    # A YAML alias lists the same node again. Repeats are dropped, so each duplicate key is reported once.
+    for node in dict.fromkeys(_check_limits_and_list_nested_values(root)):
         if isinstance(node, yaml.MappingNode):
             keys = (key.value for key, _ in node.value if isinstance(key, yaml.ScalarNode))
             for message in _describe_duplicate_keys(path, keys):
@@ -156,7 +156,7 @@ def _parse_yaml_to_nodes(
     return root
 
 
-def _list_nested_values(root: Any) -> list[Any]:
+def _check_limits_and_list_nested_values(root: Any) -> list[Any]:
     """Return every value nested in a YAML node or in parsed JSON; raise ValueError if they are too deep or
     too many.
     """
@@ -266,7 +266,7 @@ def check_writable(path: Path) -> None:
         if path.is_dir():
             raise not_writable_error(path, "it is a folder")
         if path.is_file() or not path.exists():  # A device or a pipe needs no new file.
-            # Permissions are not enough: some file systems accept no new files at all.
+            # A file is really created, since some file systems refuse new files whatever the permissions say.
             tempfile.TemporaryFile(dir=path.resolve().parent).close()
     except OSError as error:
         raise not_writable_error(path, str(error)) from error

@@ -31,8 +31,8 @@ class TrainerLayer(IntEnum):
     OPTIMIZER_MODE = auto()  # A schedule-free optimizer must change the weights before they are averaged.
     TRL_METRICS = auto()
     BALANCE = auto()
-    ELASTIC = auto()  # Elastic training chooses the position in the data that BALANCE reads from.
-    SAME_BATCH = auto()  # same_batch undoes the loader's sharding among the workers.
+    ELASTIC = auto()  # It is outside BALANCE, since it sets the data position that BALANCE reads from.
+    SAME_BATCH = auto()  # The same_batch setting undoes the loader's sharding, so all read one batch.
     STREAM_END = auto()
     TIMING = auto()
 
@@ -40,7 +40,7 @@ class TrainerLayer(IntEnum):
 class AcceleratorLayer(IntEnum):
     """The features that wrap an Accelerator's methods, from the innermost to the outermost."""
 
-    GRADIENT_SYNC = auto()  # These wrappers extend the DDP options that PLUGIN sets.
+    GRADIENT_SYNC = auto()  # It is inside PLUGIN, since it extends the DDP options that PLUGIN sets.
     BACKEND = auto()
     MODEL_SAVES = auto()
     HANDLER = auto()
@@ -64,7 +64,7 @@ class Declaration(NamedTuple):
     package: str
 
 
-# A wrapper is added here when its module is imported.
+# @wraps_method records each wrapper function here, when the wrapper's module is imported.
 DECLARATIONS: dict[Method, Declaration] = {}
 
 
@@ -85,10 +85,10 @@ class WrappedMethod(partial[Any]):
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         """Run the wrappers, unless they are running already and a later patch of the class calls back."""
         if isinstance(self.original, _ClassMethodCaller) and self.original.is_in_later_patch:
-            return self.original.call_unpatched(*args, **kwargs)
+            return self.original.call_method_from_before_patch(*args, **kwargs)
         return super().__call__(*args, **kwargs)
 
-    def wrap_other_method(self, method: Method) -> Method:
+    def apply_same_wrappers_to(self, method: Method) -> Method:
         """Return the same wrappers around another method."""
         for _, wrapper in sorted(self.wrappers.items()):
             method = partial(wrapper, method)
@@ -115,7 +115,7 @@ class _ClassMethodCaller:
         with self._mark_class_patch_as_running() if is_patched else nullcontext():
             return _bind_method(method, self._target)(*args, **kwargs)
 
-    def call_unpatched(self, /, *args: Any, **kwargs: Any) -> Any:
+    def call_method_from_before_patch(self, /, *args: Any, **kwargs: Any) -> Any:
         return _bind_method(self._unpatched_method, self._target)(*args, **kwargs)
 
     @contextmanager
@@ -148,7 +148,7 @@ def wraps_method(layer: Layer, *names: str) -> Callable[[_Wrapper], _Wrapper]:
 
     def declare_wrapper(wrapper: _Wrapper) -> _Wrapper:
         parts = wrapper.__module__.removeprefix("hf_decentral.").split(".")
-        # These three folders only group subpackages.
+        # job/, sync/ and tools/ only group subpackages, so the name includes the next level: "sync.gossip".
         package = ".".join(parts[:2]) if parts[0] in ("job", "sync", "tools") else parts[0]
         DECLARATIONS[wrapper] = Declaration(layer, names, package)
         return wrapper
@@ -189,7 +189,8 @@ def _build_wrapper_chain(
         method = WrappedMethod(wrapper, method)
         method.original = original
         method.wrappers = wrappers
-        # inspect.signature() reads these, and so do our checks of whether a script has replaced a method.
+        # inspect.signature() reads __name__ and __wrapped__, and so do our checks of whether a script has
+        # replaced a method.
         method.__name__ = name
         method.__wrapped__ = wrapped
     return method
@@ -208,5 +209,5 @@ def _find_method_in_class(target: object, name: str) -> Any:
 
 
 def _bind_method(method: Any, target: object) -> Any:
-    # A mock, or another object's bound method, gets no ``self``.
+    # A class attribute without __get__, such as a mock, is called as it is, without ``self``.
     return method.__get__(target, type(target)) if hasattr(method, "__get__") else method

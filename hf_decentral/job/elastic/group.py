@@ -312,7 +312,7 @@ class HostGroup:
     def check_connection(self, peer: int) -> None:
         """Raise GroupBrokenError if the connection to a peer is closed."""
         with _translate_gloo_errors():
-            self._get_link().check_peer_connected(peer)
+            self._get_link().raise_if_peer_disconnected(peer)
 
     def close(self) -> None:
         """Close the connections to the other hosts. The background threads then end by themselves."""

@@ -344,7 +344,7 @@ class ElasticHandler(SyncHandler):
         while self._hooks:
             self._hooks.pop().remove()
         if hasattr(self, "_membership"):
-            self.traffic.save_counts_of_current_senders()
+            self.traffic.store_sent_bytes_and_waited_seconds()
             self._membership.close()
             del self._membership
         atexit.unregister(self.leave)
@@ -368,7 +368,7 @@ class _HostTraffic(Traffic):
     def read_waited_seconds(self) -> float:
         return self.waited_seconds
 
-    def _list_senders(self) -> Sequence[object]:
+    def _list_objects_that_count_traffic(self) -> Sequence[object]:
         return [self.handler._membership] if hasattr(self.handler, "_membership") else []
 
 

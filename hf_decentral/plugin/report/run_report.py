@@ -33,7 +33,7 @@ from hf_decentral.plugin.report.start_line import describe_loop_optimizer, descr
 from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT, PLAIN, is_quantized
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.handlers.tally import TrainingTotals
-from hf_decentral.sync.replicas.parameters import get_trainable_shards, is_pretrained
+from hf_decentral.sync.replicas.parameters import get_trainable_shards, has_pretrained_weights
 from hf_decentral.sync.replicas.progress import transfer_totals
 from hf_decentral.sync.transport.script_totals import script_collectives
 from hf_decentral.utils.launched import is_under_our_launcher
@@ -142,7 +142,7 @@ class RunReport:
             optimizer = f"Optimizer: {self.optimizer}." if self.optimizer else ""
             bits = ""
             with _suppress_errors():
-                self._is_fine_tuning = is_pretrained(model)
+                self._is_fine_tuning = has_pretrained_weights(model)
                 bits = "" if sharding else self._describe_bits_per_parameter(model, workers, hosts, device)
             print_startup_message(join_lines(line, optimizer, bits, self._batch_description))
             if self.remark:

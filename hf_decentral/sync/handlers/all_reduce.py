@@ -370,7 +370,7 @@ class AllReduceHandler(SyncHandler):
         """Stop averaging the current models' gradients, and free their quantization residuals and process
         groups.
         """
-        self.traffic.save_counts_of_current_senders()
+        self.traffic.store_sent_bytes_and_waited_seconds()
         for reducer in self.quantized_all_reduces:
             reducer.close()
         for model in self.models:
@@ -451,7 +451,7 @@ class _GradientTraffic(Traffic):
         is_timed = self.times_ddp or (self.handler.quantized_all_reduces and not self.ring_bytes)
         return super().read_waited_seconds() if is_timed else None
 
-    def _list_senders(self) -> Sequence[object]:
+    def _list_objects_that_count_traffic(self) -> Sequence[object]:
         return [*self.handler.handles, *self.handler.quantized_all_reduces]
 
 

@@ -28,8 +28,8 @@ from hf_decentral.sync.handlers.parts.traffic import Traffic
 from hf_decentral.sync.handlers.state import RunState
 from hf_decentral.sync.handlers.tally import StepStatistics
 from hf_decentral.sync.replicas.parameters import (
-    expose_inner_step_hooks,
     find_trained_models,
+    forward_step_hooks_to_inner_optimizer,
     get_script_optimizer,
 )
 from hf_decentral.sync.transport import ProcessTransport, messages
@@ -55,7 +55,7 @@ class SyncHandler:
     values, such as a validation loss, through :meth:`gather` and :meth:`mean`.
     """
 
-    # The defaults of this class suit workers that all hold equal weights.
+    # These defaults describe workers that all hold equal weights, as under DDP; subclasses override them.
     replicas_differ = False
     """Whether each worker has its own weights, loss and optimizer state."""
     reduces_gradients = False
@@ -107,7 +107,7 @@ class SyncHandler:
 
     # ---- setup and teardown: all collective ----
 
-    def group_processes_into_node(self, model: nn.Module) -> None:
+    def group_node_processes_into_one_worker(self, model: nn.Module) -> None:
         """Set :attr:`node`, once the machines are known and before the first model is wrapped."""
 
     def prepare_ddp(self, model: DistributedDataParallel) -> None:
@@ -124,7 +124,7 @@ class SyncHandler:
 
     def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
         """Register a new optimizer for synchronization; ``models`` are all models prepared so far."""
-        expose_inner_step_hooks(optimizer)
+        forward_step_hooks_to_inner_optimizer(optimizer)
         self._step_hooks += self.tally.register_statistics_hooks(optimizer, self.traffic.read_counters)
         self.optimizers.append(optimizer)
         self.state.optimizer_types = [type(get_script_optimizer(prepared)) for prepared in self.optimizers]
@@ -144,7 +144,7 @@ class SyncHandler:
 
     def release_models_and_optimizers(self) -> None:
         """Drop the references to models and optimizers. Their hooks stay, so the caller can train on."""
-        self.traffic.save_counts_of_current_senders()
+        self.traffic.store_sent_bytes_and_waited_seconds()
         while self._step_hooks:
             self._step_hooks.pop().remove()
         if self.models:
@@ -230,9 +230,9 @@ class SyncHandler:
             may_be_final_model: whether the weights that the caller is about to evaluate or save may be the
                 run's result. If the end of training is unknown, a copy of the shared model then catches up.
         """
-        self.try_postpone_catch_up(may_be_final_model)
+        self.try_keep_shared_model_lagging(may_be_final_model)
 
-    def try_postpone_catch_up(self, may_be_final_model: bool = False) -> bool:
+    def try_keep_shared_model_lagging(self, may_be_final_model: bool = False) -> bool:
         """Do what :meth:`catch_up_if_ended` does, and return whether the catch-up was postponed. Collective.
 
         Returns:
@@ -248,7 +248,8 @@ class SyncHandler:
             if handle.exchange.is_swapped_in:
                 handle.exchange.restore_local_weights()
 
-        # Even if the workers' weights are equal, their higher-precision copies of them may differ.
+        # The float32 master weights are compared too, since they may differ between workers even if the
+        # model's lower-precision weights are equal.
         is_averaging_needed = self.find_diverged_tensors(model, whole=True) or any(
             handle.slices.master_weights_differ_across_workers(handle.transport) for handle in self.handles
         )

@@ -26,8 +26,8 @@ from hf_decentral.sync.replicas.local_tensors import is_worker_local
 from hf_decentral.sync.replicas.parameters import find_trained_models
 from hf_decentral.utils.log import warn_once
 
-# The optimizers that a handler has decentralized may be prepared again. One that the script has decentralized
-# itself is refused.
+# An optimizer in this set already gossips, so preparing it again skips decentralize(). That call refuses any
+# other optimizer that already gossips, such as one that the script has set up.
 _decentralized_optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
 
 
@@ -67,7 +67,7 @@ class GossipHandler(SyncHandler):
 
         # Only a custom loop can skip a step on some workers; a Trainer never does.
         if not self.state.has_trainer and self.num_separate_workers > 1:
-            self._watch_for_skipped_steps(optimizer, models)
+            self._start_tracking_skipped_optimizer_steps(optimizer, models)
         watch_for_gathered_loss(self)
 
     def _build_decentralize_options(
@@ -82,7 +82,9 @@ class GossipHandler(SyncHandler):
         )
         return options
 
-    def _watch_for_skipped_steps(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
+    def _start_tracking_skipped_optimizer_steps(
+        self, optimizer: Optimizer, models: Sequence[nn.Module]
+    ) -> None:
         trained_models = find_trained_models(optimizer, models)
         handle = registry.find_gossip_handle(optimizer)
         if trained_models and handle:
@@ -120,7 +122,7 @@ class GossipHandler(SyncHandler):
         """Stop gossip: finish the pending parameter exchanges, remove the gossip hooks from the optimizers,
         and free the process groups.
         """
-        self.traffic.save_counts_of_current_senders()
+        self.traffic.store_sent_bytes_and_waited_seconds()
         skipped_steps.stop_watching(self.handles)
         for handle in self.handles:
             handle.remove()
@@ -146,7 +148,7 @@ class GossipHandler(SyncHandler):
         """Return a context in which the model holds the mean of all workers. Collective."""
         self._make_up_for_skipped_steps()
         with self.full_average_context():
-            self._try_postpone_catch_up()  # after the last step, this makes the shared model catch up
+            self._catch_up_shared_model_or_keep_lag()  # The lag ends only after the last training step.
             with consensus.averaged(model) if self.config.workers > 1 else nullcontext():
                 yield model
 
@@ -154,7 +156,7 @@ class GossipHandler(SyncHandler):
         """Swap in streamed gossip's shared model until the next step; return whether it did. Collective."""
         if not all(handle.exchange.can_swap_in_until_step for handle in self._list_streaming_handles()):
             return False
-        if not self.try_postpone_catch_up(may_be_final_model):
+        if not self.try_keep_shared_model_lagging(may_be_final_model):
             return False
         with torch.inference_mode(False), torch.no_grad():
             for handle in self.handles:
@@ -172,12 +174,12 @@ class GossipHandler(SyncHandler):
             else:
                 warn_once(consensus.COPY_STAYS_LOCAL)
 
-    def try_postpone_catch_up(self, may_be_final_model: bool = False) -> bool:
+    def try_keep_shared_model_lagging(self, may_be_final_model: bool = False) -> bool:
         """Catch up the shared model if no step is left; return whether it keeps lagging. Collective."""
         with self.full_average_context():
-            return self._try_postpone_catch_up(may_be_final_model)
+            return self._catch_up_shared_model_or_keep_lag(may_be_final_model)
 
-    def _try_postpone_catch_up(self, may_be_final_model: bool = False) -> bool:
+    def _catch_up_shared_model_or_keep_lag(self, may_be_final_model: bool = False) -> bool:
         handles = self._list_streaming_handles()
         if not handles:
             return False
@@ -220,7 +222,8 @@ class GossipHandler(SyncHandler):
         return super().gather(value)
 
     def _make_up_for_skipped_steps(self) -> None:
-        # Without a gossiping optimizer the caller sends nothing, so one worker may be calling it alone.
+        # Making up for skipped steps needs all workers. Without a gossiping optimizer, a script may average
+        # or compare weights on one worker alone, which must not wait for the others.
         if self.handles:
             skipped_steps.catch_up_before_collective()
 

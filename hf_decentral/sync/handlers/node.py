@@ -53,7 +53,7 @@ class NodeGossipHandler(GossipHandler):
     def _are_workers(self, nodes: NodeRanks) -> bool:
         return len(nodes) < self.config.workers and (len(nodes) > 1 or self._is_required)
 
-    def group_processes_into_node(self, model: nn.Module) -> None:
+    def group_node_processes_into_one_worker(self, model: nn.Module) -> None:
         """Make this process's node one worker, if the run and its first model allow it. Collective."""
         nodes = find_nodes(tuple(self.state.machines.hosts))
         if not self._are_workers(nodes):

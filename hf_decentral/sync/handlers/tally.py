@@ -165,8 +165,9 @@ class StepStatistics:
 
             return end_lap
 
-        # The time before the step gets no name, so that it counts as part of whatever surrounds the step.
-        # DeepSpeed, for example, steps inside the last backward call.
+        # Each hook adds the time since the previous one to the named part of the job. The first has no name,
+        # so its time stays with the part that is running, such as DeepSpeed's last backward call, which
+        # steps.
         first_pre_hook = optimizer.register_step_pre_hook(make_lap_hook(""))
         last_pre_hook = optimizer.register_step_pre_hook(make_lap_hook("exchange"))
         first_post_hook = optimizer.register_step_post_hook(make_lap_hook("optimizer"))

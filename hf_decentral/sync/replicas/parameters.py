@@ -23,7 +23,8 @@ if TYPE_CHECKING:
     from hf_decentral.sync.transport import Transport
 
 _IS_SLICE_ATTRIBUTE = "_hf_decentral_is_slice"
-# Up to this size, copying CPU tensors into one is faster than summing each of them.
+# all_finite() sums each tensor. For CPU tensors up to this size, it is faster to concatenate them and sum
+# once.
 _MAX_ELEMENTS_TO_CONCATENATE = 1 << 12
 _get_dtype_and_layout = attrgetter("dtype", "layout")
 _get_gradient = attrgetter("grad")
@@ -103,7 +104,7 @@ def get_script_optimizer(optimizer: Optimizer) -> Optimizer:
     return cast(Optimizer, vars(optimizer).get("flat_optimizer", optimizer))
 
 
-def is_pretrained(model: nn.Module) -> bool:
+def has_pretrained_weights(model: nn.Module) -> bool:
     """Return whether ``from_pretrained`` has loaded weights. A new model may have a ``name_or_path`` too."""
     return any("_weight_conversions" in vars(module) for module in model.modules())
 
@@ -184,11 +185,12 @@ def all_finite(tensors: list[Tensor]) -> bool:
     """Return whether all elements of these tensors are finite."""
     nonempty = [tensor for tensor in _concatenate_small_tensors(tensors) if tensor.numel()]
     dense = [tensor._values() if tensor.is_sparse else tensor for tensor in nonempty]
-    # A sum is the fastest pass over a tensor. All sums are started before the host waits for the first.
+    # A NaN or inf makes the sum non-finite, and summing is faster than isfinite(). All sums are queued on the
+    # device before the CPU waits for the first.
     sums = [tensor.sum() for tensor in dense]
     for tensor, total in zip(dense, sums, strict=True):
         is_sum_finite = isfinite(total.item()) if type(total) is Tensor else bool(total.isfinite())
-        # A sum of finite values can overflow, so only the elements themselves give a sure answer.
+        # Finite values can overflow when summed, so a non-finite sum is confirmed element by element.
         if not is_sum_finite and not tensor.isfinite().all():
             return False
     return True
@@ -212,7 +214,7 @@ def view_with_worker_axis(tensor: Tensor, transport: Transport) -> Tensor:
     return tensor.detach() if len(transport.local) > 1 else tensor.detach().unsqueeze(0)
 
 
-def expose_inner_step_hooks(optimizer: Any) -> None:
+def forward_step_hooks_to_inner_optimizer(optimizer: Any) -> None:
     """Let a wrapper without step hooks, as DeepSpeed's optimizers are, register them on the one inside."""
     inner = optimizer
     while not hasattr(inner, "_optimizer_step_pre_hooks") and hasattr(inner, "optimizer"):

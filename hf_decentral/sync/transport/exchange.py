@@ -142,7 +142,7 @@ class DeadlineWaiter:
         self._deadline_seconds = deadline_seconds
         self._enforces_deadline = timed
         self._waited_seconds = 0.0
-        # Each wait of a CUDA stream lies between a pair of events, which time it once it has finished.
+        # Two CUDA events surround each wait of a stream. Their distance is read once the GPU has passed both.
         self._stream_wait_events: deque[tuple[Any, Any]] = deque()
         self._training_thread_id = threading.get_ident()
         self._pid = os.getpid()
@@ -152,8 +152,8 @@ class DeadlineWaiter:
         self._is_waiting_for_job = False
         self._long_wait_seconds = min(NOTE_SECONDS, deadline_seconds / 4)
 
-        # A queue stands in for an Event. Garbage collection could set an Event in the thread that holds its
-        # lock, and deadlock.
+        # A queue tells the thread to stop. A threading.Event could deadlock, if garbage collection sets it in
+        # the thread that already holds its lock.
         self._close_requests: SimpleQueue[None] = SimpleQueue()
         weakref.finalize(self, self._close_requests.put, None).atexit = False
         self._watcher = threading.Thread(
@@ -200,7 +200,11 @@ class DeadlineWaiter:
         for peers, work in waits:
             with record_function("hf_decentral: wait"), self.translate_errors(peers, round):
                 if self._enforces_deadline and not nccl:
-                    work.wait(timedelta(seconds=min(self._deadline_seconds, self._get_seconds_left())))
+                    work.wait(
+                        timedelta(
+                            seconds=min(self._deadline_seconds, self._get_seconds_to_shortened_deadline())
+                        )
+                    )
                 else:
                     work.wait()
 
@@ -215,10 +219,10 @@ class DeadlineWaiter:
         self._is_waiting_for_job = threading.get_ident() == self._training_thread_id
         try:
             # The wait polls, since another thread may shorten the deadline meanwhile.
-            while self._get_seconds_left() > _POLL_SECONDS:
+            while self._get_seconds_to_shortened_deadline() > _POLL_SECONDS:
                 with suppress(FutureTimeout):
                     return get_result(_POLL_SECONDS)
-            return get_result(self._get_seconds_left())
+            return get_result(self._get_seconds_to_shortened_deadline())
         except FutureTimeout as error:
             _, round, peers = min(list(self._active_waits.values()), default=(start_time, -1, other_workers))
             raise self._notes.make_peer_lost_error(peers, round, "this process ends") from error
@@ -249,7 +253,7 @@ class DeadlineWaiter:
         """Make current and future waits for other workers time out ``seconds`` from now."""
         self._shortened_deadline = time.perf_counter() + seconds
 
-    def _get_seconds_left(self) -> float:
+    def _get_seconds_to_shortened_deadline(self) -> float:
         # The result stays positive, since gloo reads a timeout of 0 as no timeout.
         return max(0.001, self._shortened_deadline - time.perf_counter())
 

@@ -40,7 +40,8 @@ _LENGTH = struct.Struct("<Q")
 _HEADER = struct.Struct("<Q?")
 # A message's first bytes are sent with its header, so that most gathers take one packet.
 _INLINE_BYTES = 1015
-# Up to this size, low latency matters more than the cost of a copy for each receiver.
+# Messages up to this size go directly to every rank, which has less latency than a ring but needs a copy for
+# each receiver.
 _SMALL_BYTES = 2**16
 _DTYPES = {str(dtype): dtype for dtype in vars(torch).values() if isinstance(dtype, torch.dtype)}
 _SUPPORTED_TYPES_TEXT = (
@@ -64,8 +65,8 @@ def _deserialize_array(parts: list[Any]) -> Any:
     return flat.reshape(shape)
 
 
-# Each tag has a type, a function that converts it to simpler values, and one that converts them back.
-# Subclasses precede their bases.
+# Under its name in the JSON message, each entry has a type, a function that converts it to simpler values,
+# and one that converts them back. The first match wins, so subclasses precede their bases.
 _TAGGED_TYPES: dict[str, tuple[type, Callable[[Any], Any], Callable[[Any], Any]]] = {
     "size": (torch.Size, list, torch.Size),
     "tuple": (tuple, list, tuple),
@@ -125,12 +126,12 @@ def _rebuild_dataclass_or_enum(module: str, name: str, values: list[Any]) -> Any
     return record
 
 
-def _to_json(value: Any, tensors: dict[str, Tensor]) -> Any:
+def _to_jsonable_extracting_tensors(value: Any, tensors: dict[str, Tensor]) -> Any:
     value_type = type(value)
     if value is None or value_type in (bool, int, float, str):
         return value
     if isinstance(value, list):
-        return [_to_json(item, tensors) for item in value]
+        return [_to_jsonable_extracting_tensors(item, tensors) for item in value]
     if isinstance(value, Tensor):
         # Tensors are copied and sent as bytes, since safetensors lacks some dtypes, and refuses views and
         # shared memory.
@@ -141,11 +142,11 @@ def _to_json(value: Any, tensors: dict[str, Tensor]) -> Any:
 
     names = _list_field_names(value_type)
     if names is not None:
-        fields = [_to_json(getattr(value, name), tensors) for name in names]
+        fields = [_to_jsonable_extracting_tensors(getattr(value, name), tensors) for name in names]
         return {"record": [value_type.__module__, value_type.__qualname__, fields]}
     for tag, (base, simplify, _) in _TAGGED_TYPES.items():
         if isinstance(value, base):
-            return {tag: _to_json(simplify(value), tensors)}
+            return {tag: _to_jsonable_extracting_tensors(simplify(value), tensors)}
     if isinstance(value, int | float | str):
         return value
     raise TypeError(f"a {value_type.__qualname__} cannot be sent")
@@ -154,7 +155,7 @@ def _to_json(value: Any, tensors: dict[str, Tensor]) -> Any:
 def encode(value: Any) -> bytes:
     """Serialize a value; raise TypeError for one that only pickle could send."""
     tensors: dict[str, Tensor] = {}
-    text = json.dumps(_to_json(value, tensors), separators=(",", ":")).encode()
+    text = json.dumps(_to_jsonable_extracting_tensors(value, tensors), separators=(",", ":")).encode()
     nonempty_tensors = {key: tensor for key, tensor in tensors.items() if tensor.numel()}
     return b"".join(
         (_LENGTH.pack(len(text)), text, safetensors.torch.save(nonempty_tensors) if nonempty_tensors else b"")
@@ -268,7 +269,8 @@ def _all_gather_small_tensor(tensor: Tensor, group: Any = None) -> Tensor:
     received = tensor.new_zeros((dist.get_world_size(group), *tensor.shape))
     if tensor.is_cpu:
         dist.all_to_all_single(received, tensor.expand_as(received).contiguous(), group=group)
-    # An All-Reduce lets NCCL use a tree, which needs no buffers for every peer.
+    # On a GPU, an All-Reduce of rows that are otherwise 0 does the gather. Unlike an all-to-all, it needs no
+    # NCCL buffers for every peer.
     else:
         received[dist.get_rank(group)] = tensor
         dist.all_reduce(received, group=group)

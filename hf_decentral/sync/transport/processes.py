@@ -139,7 +139,7 @@ class ProcessTransport:
 
         self._groups: dict[tuple[int, ...], Any] = {}
         self._shard_assignments: dict[str, ShardAssignment] = {}
-        # The peers of each prepared round are cached under the round's fingerprint.
+        # prepare() caches whom this worker sends to and receives from in each round, by the round's hash.
         self._peers_by_round: dict[str, _RoundPeers] = {}
         self._uses_nccl = (
             torch.cuda.is_available() and get_backend(torch.device("cuda"), groups.rounds) == "nccl"
@@ -147,7 +147,7 @@ class ProcessTransport:
         # A Link sends point-to-point messages over gloo, so a process group with only NCCL has none.
         self._link: Link | None = None
         if groups.rounds is not None:
-            self._set_gossip_process_group(groups.rounds)
+            self._connect_gossip_process_group(groups.rounds)
 
         self.name = f"{next(_transport_numbers)}.{self._layout.shard}"
         self.collectives = 0
@@ -181,7 +181,7 @@ class ProcessTransport:
             )
         return self._owned_groups
 
-    def _set_gossip_process_group(self, group: Any) -> None:
+    def _connect_gossip_process_group(self, group: Any) -> None:
         self._owned_groups = replace(self._process_groups, rounds=group)
         self._groups[tuple(range(self.workers))] = group
         self._link = Link.open(group)
@@ -197,11 +197,12 @@ class ProcessTransport:
         need none, since they send point to point.
         """
         if tuple(range(self.workers)) not in self._groups:
-            self._set_gossip_process_group(self._process_groups.new_group(range(self.workers)))
+            self._connect_gossip_process_group(self._process_groups.new_group(range(self.workers)))
         for phase in topology.phases:
             self.prepare(phase)
         if topology.period is None:
-            # Rounds that never repeat cannot be listed in advance, so they are sent point to point.
+            # This topology never repeats, so its groups cannot be created in advance. Its rounds use
+            # point-to-point messages instead.
             return
 
         worker = self.local[0]
@@ -231,7 +232,7 @@ class ProcessTransport:
         """
         round = request.round
         bucket = bucket if lane is None else lane
-        # A fingerprint takes time to compute, so it is read only if rounds have been prepared.
+        # Hashing a round takes time, so the lookup is skipped while the cache is empty.
         peers = self._peers_by_round.get(round.fingerprint) if self._peers_by_round else None
         if peers is None:
             peers = self._find_round_peers(round)
@@ -248,7 +249,8 @@ class ProcessTransport:
             )
         # An All-Reduce cannot sum payloads that a codec has encoded.
         if peers.group in self._groups and request.codec is None:
-            # torch's All-Reduce would use only one TCP connection, and would send half precision as float32.
+            # Our reduce-scatter replaces torch's All-Reduce where that is slower: it uses only one TCP
+            # connection, and sends half precision as float32.
             if (self._link and self._link.is_striped) or request.payload.dtype in HALF_DTYPES:
                 return self._start_reduce_scatter_average(request, peers, step, bucket)
             return self._start_all_reduce(request, peers.group, step, bucket)
@@ -274,7 +276,8 @@ class ProcessTransport:
         """Start averaging a payload over a group, in which each worker sums one slice and sends it to the
         rest.
         """
-        # Two workers send as many bytes without slicing, and need only one message each.
+        # Between two workers, swapping whole payloads costs the same bytes as a reduce-scatter and an
+        # all-gather, and takes one message each instead of two.
         if len(peers.group) == 2:
             return self._start_point_to_point(request, peers, step, bucket)
         return self._start_hierarchical_average(request, ShardAssignment(peers.group, (), 0.0), step, bucket)
@@ -314,7 +317,7 @@ class ProcessTransport:
             step, bucket, 0, list(zip(senders, inbox, strict=True)), outbox
         )
 
-        # The terms of the weighted sum follow the order of their senders, as the inbox does.
+        # round.rows lists the senders in the same order as the inbox, so each takes the next buffer.
         received = iter(inbox)
         terms = []
         for peer, weight in round.rows[worker]:
@@ -369,7 +372,7 @@ class ProcessTransport:
         )
 
     def _add_sent_bytes(self, sent: float) -> None:
-        # Both the training thread and a background thread start exchanges.
+        # The lock is needed because both the training thread and a background thread start exchanges.
         with self._counter_lock:
             self.sent_bytes += sent
 
@@ -467,7 +470,7 @@ class ProcessTransport:
         group = self._process_groups.calls
         check_group_can_send_cpu_tensor(tensor, group)
         if tensor.is_cuda and self._process_groups.shared is not None:
-            group = self._check_ranks_and_get_script_group(tensor)
+            group = self._check_equal_sizes_and_get_script_group(tensor)
         elif tensor.is_cuda and get_backend(tensor.device, group) == _CPU_BACKEND:
             on_host = tensor.cpu()
             with self._waiter.translate_errors(self._list_other_workers(), -1):
@@ -476,11 +479,12 @@ class ProcessTransport:
             return
         with self._waiter.translate_errors(self._list_other_workers(), -1):
             collective(tensor, group=group)
-            # NCCL's timeout runs from the moment of queueing, so a whole model's tensors must not queue up.
+            # NCCL's timeout starts when a collective is queued. Waiting for each one keeps the last tensors
+            # of a large model from timing out in the queue.
             if tensor.is_cuda:
                 torch.cuda.current_stream(tensor.device).synchronize()
 
-    def _check_ranks_and_get_script_group(self, tensor: Tensor) -> Any:
+    def _check_equal_sizes_and_get_script_group(self, tensor: Tensor) -> Any:
         """Return the training script's own process group, for a blocking collective on a GPU tensor.
 
         The script may be using that group too. So this first checks that all workers have arrived here, with
@@ -510,8 +514,8 @@ class ProcessTransport:
         self.collectives += 1
         with self._waiter.translate_errors(self._list_other_workers(), -1):
             values = [] if groups.calls is None else gather(value, groups.calls, mailbox=groups.gathers)
-            # A process that holds no shard is left out of that gather, so its worker's first process passes
-            # the values on to it.
+            # A process that holds no shard of the model takes no part in the gather above, so its worker's
+            # first process passes the values on to it.
             return values if groups.relay is None else gather(values, groups.relay)[0]
 
     def gather_in_shard_group(self, value: T) -> list[T]:
@@ -542,7 +546,8 @@ class ProcessTransport:
         as :meth:`gather` keep working.
         Any thread may call it.
         """
-        # A wait for a partly sent message does not notice a closed connection, so it must time out.
+        # A wait for a partly sent message does not notice a closed connection, so the deadline is set to now
+        # to end such waits.
         self.shorten_deadline(0.0)
         groups = [
             group for members, group in list(self._groups.items()) if group and self.local[0] in members

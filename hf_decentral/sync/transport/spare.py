@@ -26,7 +26,7 @@ from hf_decentral.sync.transport.wire import Send
 class SpareTransport(ProcessTransport):
     """The transport of a spare process, whose tensors are empty."""
 
-    def _set_gossip_process_group(self, group: Any) -> None:
+    def _connect_gossip_process_group(self, group: Any) -> None:
         self._groups[tuple(range(self.workers))] = group  # None, since this process is no member
 
     def start(self, request: Send, step: int, bucket: int = 0, *, lane: int | None = None) -> PendingExchange:

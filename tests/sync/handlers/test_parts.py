@@ -52,7 +52,7 @@ def test_overrides_are_called_in_a_step_and_can_extend_the_released_members():
     with handler.backward_context(True):
         torch.ones(1, requires_grad=True).backward()
     assert calls == [True] and handler.traffic.read_counters()[:2] == (5.0, 2.0)
-    assert handler.traffic.read_all_waited_seconds() >= 2.0 and handler.sent_bytes == 0
+    assert handler.traffic.read_waited_seconds_including_script() >= 2.0 and handler.sent_bytes == 0
     assert AllReduceHandler(SyncConfig(1)).waited_seconds == 0
 
 

@@ -45,12 +45,12 @@ class Traffic:
     @property
     def sent_bytes(self) -> float:
         """Bytes that this process has sent."""
-        return self._total_sent.get_total(self._list_senders())
+        return self._total_sent.get_total(self._list_objects_that_count_traffic())
 
     @property
     def waited_seconds(self) -> float:
         """Seconds that this process has waited for others."""
-        return self._total_waited.get_total(self._list_senders())
+        return self._total_waited.get_total(self._list_objects_that_count_traffic())
 
     def read_counters(self) -> TrafficCounters:
         """Return the bytes that this process has sent to remote workers, and the seconds it has waited."""
@@ -82,7 +82,7 @@ class Traffic:
             seconds += message_transport.waited_seconds
         return seconds
 
-    def read_all_waited_seconds(self) -> float:
+    def read_waited_seconds_including_script(self) -> float:
         """Return this process's waits in exchanges, and in the Trainer's or script's collectives."""
         return (self.read_waited_seconds() or 0.0) + script_collectives.seconds
 
@@ -100,12 +100,12 @@ class Traffic:
         communicates = sync_gradients or self.handler.replicas_differ
         return self.handler.tally.time_part("backward" if communicates else "local backward")
 
-    def save_counts_of_current_senders(self) -> None:
+    def store_sent_bytes_and_waited_seconds(self) -> None:
         """Keep what the current optimizers and reducers have counted, before they are dropped."""
-        self._total_sent.add_counts_to_stored_total(self._list_senders())
-        self._total_waited.add_counts_to_stored_total(self._list_senders())
+        self._total_sent.add_counts_to_stored_total(self._list_objects_that_count_traffic())
+        self._total_waited.add_counts_to_stored_total(self._list_objects_that_count_traffic())
 
-    def _list_senders(self) -> Sequence[object]:
+    def _list_objects_that_count_traffic(self) -> Sequence[object]:
         """Return the objects that count their own ``sent_bytes`` and ``waited_seconds``."""
         return self.handler.handles
 

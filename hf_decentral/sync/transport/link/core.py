@@ -99,9 +99,9 @@ class Link:
         if gloo is None:
             return None
         if not is_striped:
-            # torch's own group is called directly, since load balancing patches its methods to time them.
-            # Our group that copies CUDA tensors through the CPU would start a thread for each send, so its
-            # gloo backend is called instead.
+            # Messages go through a plain ProcessGroup itself, since load balancing patches its methods to
+            # time them. Our subclass that copies CUDA tensors through the CPU would start a thread for each
+            # send, so it is bypassed for its gloo backend.
             sender = group if type(group) is dist.ProcessGroup else gloo
             return cls(sender, gloo.options._timeout)
 
@@ -185,13 +185,13 @@ class Link:
         return striping.result()
 
     def _get_gloo_or_raise_if_aborted(self) -> Any:
-        # It is read only once, since another thread may abort the link.
+        # self._gloo is read only once, since another thread may set it to None by aborting the link.
         gloo = self._gloo
         if gloo is None:
             raise LinkError("it was closed")
         return gloo
 
-    def check_peer_connected(self, peer: int) -> Handle:
+    def raise_if_peer_disconnected(self, peer: int) -> Handle:
         """Raise if the connection to a peer is closed, which a partly received message would not notice."""
         return cast(
             Handle, self._get_gloo_or_raise_if_aborted().recv([torch.zeros(1)], peer, tags.UNANSWERED.start)
