@@ -37,6 +37,13 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "script_patches.flags": {"are_decentral_flags": "has_only_decentral_flags"},
     "trainer.checkpoints.write.writer:TrainerCheckpoints": {
+        "begin_training": "reset_saves_and_elect_writers",
+        "is_stock": "has_only_stock_files",
+        "begin_save": "open_save_and_upload_after",
+        "write": "write_checkpoint_files",
+        "commit": "commit_or_roll_back",
+        "rotate": "delete_old_checkpoints",
+        "compare_disks": "gather_file_names_and_note_missing",
         "prepare_saves": "record_layout_and_check_disk_space",
         "get_folder": "get_current_step_folder",
         "enable_writer_ranks": "set_should_save_on_writer_ranks",
@@ -48,9 +55,12 @@ RENAMED: dict[str, dict[str, str]] = {
     "script_patches.patches:ScriptPatches": {"finish_run": "report_and_warn_at_script_end"},
     "trainer.lockstep:SyncedCallbackHandler": {"expect_save_event": "note_step_saved_by_all_workers"},
     "trainer.checkpoints.write.triggers:SaveTriggers": {
-        "exclude_step_from_best": "prevent_step_from_becoming_best"
+        "watch": "watch_signals_and_lost_machines",
+        "position": "script_position",
+        "compare_disks": "note_missing_and_unneeded_files",
+        "exclude_step_from_best": "prevent_step_from_becoming_best",
     },
-    "trainer.stream:StreamedGossipPatches": {"watch_training": "track_end_of_training"},
+    "trainer.stream:StreamedGossipPatches": {"watch_training": "tell_handler_when_training_ends"},
     "script_patches.flags:DecentralFlagExtractor": {"export_flags": "export_flags_to_environment"},
     "plugin.gradient_sync": {"GradientSyncPatches": "DDPSynchronizerPatches"},
     "plugin.wrapping": {
@@ -64,9 +74,17 @@ RENAMED: dict[str, dict[str, str]] = {
         "mark_as_slice": "mark_as_sharded",
     },
     "optimizers.accum_adam": {"warn_if_window_was_loaded": "warn_if_checkpoint_overrides_settings"},
+    "trainer.consensus:WorkerMetrics": {
+        "reset": "reset_counters",
+        "record_tokens": "record_token_shares",
+        "collect": "prepare_log_entry",
+    },
     "trainer.console": {"silence_if_relayed": "remove_printers_on_ssh_machine"},
     "trainer.data": {
-        "check_data_and_output_dir": "check_data_and_agree_on_output_dir",
+        "compare_data_between_machines": "warn_if_data_or_hyperparameters_differ",
+        "average_token_count_in_worker": "average_token_count_over_worker_ranks",
+        "check_same_eval_data": "check_same_eval_data_size",
+        "check_data_and_output_dir": "check_has_samples_and_sync_output_dir",
         "find_global_batch": "find_global_batch_factors",
         "warn_if_position_changed": "warn_if_resumed_elsewhere_in_data",
         "name_datasets": "get_datasets_by_name",
@@ -79,8 +97,9 @@ RENAMED: dict[str, dict[str, str]] = {
     "trainer.own_code": {"name_own_callback": "find_custom_callback", "name_own_layer": "find_custom_layer"},
     "trainer.iterable_position": {"keep_stream_position": "restore_and_record_position"},
     "trainer.optimizer": {
+        "announce_optimizer": "configure_and_announce_optimizer",
         "declare_steps": "tell_accumadam_total_steps",
-        "warn_of_saved_decay": "warn_if_loaded_decay_differs",
+        "warn_of_saved_decay": "warn_if_weight_decay_kind_changes",
     },
     "trainer.stream": {"StreamedSteps": "StreamedGossipPatches"},
     "job.checkpoint.clipping": {"record_clip": "record_gradient_clipping"},

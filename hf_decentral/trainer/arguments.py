@@ -58,7 +58,7 @@ class DecentralizedArguments(SettingFlags):
         "Learning rate of the embeddings as a multiple of --learning_rate; in short runs with gossip try the "
         "number of workers."
     )
-    # The default is None, but the type is bool, so that the flag needs no value.
+    # The default is None, but the type is bool, so that HfArgumentParser accepts a bare --save_workers.
     save_workers: bool = option(
         "Whether checkpoints hold each worker's weights, optimizer and random state besides the consensus, "
         "so that training resumes bit for bit. By default they do, except with --save_only_model."
@@ -79,7 +79,8 @@ class DecentralizedArguments(SettingFlags):
         if not getattr(self, "use_cpu", False):
             self.use_cpu = should_use_cpu(getattr(self, "ddp_backend", None))
 
-        # TrainingArguments, which follows in the subclasses, would refuse a name that it does not know.
+        # super().__post_init__() is that of TrainingArguments, which refuses this package's optimizer names.
+        # So it is shown a stock name.
         is_ours = is_our_optimizer(name)
         self.optim = "adamw_torch" if is_ours else name
         super().__post_init__()
@@ -223,13 +224,14 @@ def get_optimizer_cls_and_kwargs(args: TrainingArguments) -> tuple[Any, dict[str
         kwargs[ACCUM_WARMUP] = warmup
 
     if entry.factory_taking_whole_model:
-        # The Trainer first calls a factory without arguments, and then calls the result with the model.
+        # The Trainer calls an optimizer factory twice: without arguments, and then the result with the model.
+        # The outer partial absorbs the first call.
         return partial(partial, partial(_build_optimizer_from_model, name, adam_kwargs)), kwargs
     return optimizer_class, kwargs
 
 
 def _get_planned_steps(args: TrainingArguments) -> int:
-    """Return the run's length. ``announce_optimizer`` provides it, once train() has counted the batches."""
+    """Return the run's length. It is set on ``args`` while ``train()`` builds the optimizer."""
     steps: int = getattr(args, "_declared_steps", args.max_steps)
     return steps
 
@@ -246,8 +248,8 @@ def _choose_accum_and_horizon(
     script_horizon = getattr(args, "default_horizon", None)
     horizon = script_horizon or choose_horizon(steps, _is_accum_set_by_user(settings, optim_args))
 
-    # A user who has set one of these values has tuned it for the default `accum`, so `accum` must not then
-    # change with the number of workers.
+    # A user who has set the horizon, the warm-up or the step scale has tuned it for the default `accum`. So
+    # `accum` is then chosen as for one worker, and does not change with the number of workers.
     is_tuned = script_horizon or any(key in optim_args for key in ("horizon", ACCUM_WARMUP, STEP_SCALE))
     workers = 1 if is_tuned else getattr(args, "_gossiping_workers", 1)
     return settings.choose_accum_and_horizon(horizon, workers, steps)

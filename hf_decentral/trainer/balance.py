@@ -237,7 +237,7 @@ class BalancedTrainerPatches:
             del inputs["attention_mask"]  # if the script has none, the Trainer counts in another way
         inputs.update(_concatenate_inputs(computed, self._list_counted_columns()))
         if not trainer.plugin.handler.replicas_differ and self._launches == 1:
-            trainer._worker_metrics.record_tokens(balancer.labels_by_worker)
+            trainer._worker_metrics.record_token_shares(balancer.labels_by_worker)
         return total
 
     def _compute_loss_as_alone(self) -> AbstractContextManager[None]:

@@ -30,16 +30,17 @@ class BatchLockstep:
 
     def __init__(self, trainer: PluginTrainer) -> None:
         self._trainer = trainer
-        self._start = (0, 0)  # train() starts in this epoch, and skips so many of its batches.
+        # This pair is the epoch in which train() starts, and the number of its batches to skip.
+        self._start = (0, 0)
         self._tokens_by_worker: list[int] = []
 
-    def install(self) -> None:
+    def wrap_get_batch_samples(self) -> None:
         """Wrap ``get_batch_samples``."""
         # The instance's method is wrapped instead of overridden, since Unsloth and axolotl read the method's
         # source and replace it in the class.
         install_wrappers(self._trainer, self._get_batches_in_lockstep)
 
-    def begin_training(self) -> None:
+    def forget_end_of_data(self) -> None:
         """Forget where the data of an earlier ``train()`` has ended."""
         self._end_of_data = EndOfDataSynchronizer(self._make_gather_for_batches(), self._trainer.args)
 
@@ -47,7 +48,8 @@ class BatchLockstep:
         """Return the dataset, wrapped if Accelerate has to split it by sample instead of by file."""
         plugin = self._trainer.plugin
         if plugin.settings.same_batch and not is_training and hasattr(dataset, "n_shards"):
-            # To evaluate as one process does, the workers must restore the order of the samples.
+            # With --same_batch, evaluation must see the samples in a single process's order. The workers can
+            # restore that order if the dataset is split by sample instead of by file.
             return SampleShardedDataset(dataset)
         if self._trainer._is_plain_ddp:
             return dataset
@@ -117,13 +119,14 @@ class BatchLockstep:
         if not has_length(trainer.callback_handler.train_dataloader):
             epoch_iterator = iter(self._end_of_data.take_batches(epoch_iterator, num_batches))
 
-        # The stock method fills this list through count_items_in_batch_with_timeout(), if it gathers.
+        # If the stock get_batch_samples gathers the workers' token counts,
+        # count_items_in_batch_with_timeout() stores them in this list.
         self._tokens_by_worker = []
         batches, num_items = original(epoch_iterator, num_batches, *args, **kwargs)
         if self._tokens_by_worker:
-            trainer._worker_metrics.record_tokens(self._tokens_by_worker)
+            trainer._worker_metrics.record_token_shares(self._tokens_by_worker)
         if trainer.plugin.handler.replicas_differ and isinstance(num_items, torch.Tensor):
-            num_items = data.average_token_count_in_worker(num_items, trainer.plugin)
+            num_items = data.average_token_count_over_worker_ranks(num_items, trainer.plugin)
         return batches, num_items
 
     def _make_gather_for_batches(self) -> Gather:

@@ -64,14 +64,14 @@ class WorkerMetrics:
         self._waited_seconds_at_start = 0.0
         self._logged_topology: object = None  # The log names each choice of `--topology auto` once.
 
-    def reset(self, plugin: DecentralizedPlugin) -> None:
+    def reset_counters(self, plugin: DecentralizedPlugin) -> None:
         """Start counting sent bytes and waiting time."""
         self._sent_bytes_at_start = plugin.sent_bytes
         self._waited_seconds_at_start = plugin.waited_seconds
         self._token_shares = []
         self._steps_since_log = 0
 
-    def record_tokens(self, token_counts: Sequence[float]) -> None:
+    def record_token_shares(self, token_counts: Sequence[float]) -> None:
         """Record each worker's token count in one step.
 
         The Trainer scales a worker's loss by its share of all tokens. The counts undo that in the log.
@@ -82,7 +82,7 @@ class WorkerMetrics:
         ]
         self._steps_since_log += 1
 
-    def collect(
+    def prepare_log_entry(
         self, plugin: DecentralizedPlugin, losses: list[float], with_consensus_distance: bool
     ) -> None:
         """Set :attr:`entry`, given each worker's mean loss since the last one.
@@ -128,7 +128,8 @@ class WeightAverager:
 
         After a training the average stays, so that the script also copies the model that it has evaluated.
         """
-        # One worker may call save_model() alone, so that call must not remove the look-ahead offset.
+        # Between steps the weights may hold a look-ahead offset, which evaluation must not see. save_model()
+        # leaves it in place, since one worker may make that call alone.
         if operation != MODEL_SAVE:
             self._plugin.handler.look_ahead.remove_offsets(model)
         if not self._must_average(model, operation):
@@ -184,7 +185,7 @@ class WeightAverager:
             yield
             return
 
-        _patch_state_dict_to_run_checks()
+        _patch_state_dict_to_warn_of_reads()
         _state_dict_checks.append(warn_if_weights_differ)
         try:
             yield
@@ -199,24 +200,25 @@ class WeightAverager:
         elif self._plugin.exchanges_parameters(model):
             self._final_weights = FinalWeights(self._plugin, model)
 
-    def begin_training(self) -> None:
+    def forget_final_weights(self) -> None:
         """Note that the workers' weights are about to differ."""
         self._final_weights = None
 
-    def end_training(self, model: nn.Module) -> None:
+    def allow_single_worker_calls(self, model: nn.Module) -> None:
         """Note that ``train()`` returns, after which one worker may save the model alone."""
         if self._final_weights is not None:
             self._final_weights.allow_single_worker_calls(model)
 
 
 @cache
-def _patch_state_dict_to_run_checks() -> None:
+def _patch_state_dict_to_warn_of_reads() -> None:
     """Patch ``Module.state_dict``, since a hook on the model would be copied and pickled with it."""
     original = nn.Module.state_dict
 
     @wraps(original)
     def state_dict(module: nn.Module, *args: Any, **kwargs: Any) -> Any:
-        # Only the outermost call is checked. The calls for submodules get a destination.
+        # Only the outermost state_dict() call may warn. torch's recursive calls for submodules are recognized
+        # by their `destination` argument.
         if _state_dict_checks and "destination" not in kwargs:
             _state_dict_checks[-1](module)
         return original(module, *args, **kwargs)

@@ -33,7 +33,7 @@ logger = logging.getLogger(__name__)
 TRAINING_DATA = "the training data"
 
 
-def check_data_and_agree_on_output_dir(args: Any, data: Any, gather: Gather) -> None:
+def check_has_samples_and_sync_output_dir(args: Any, data: Any, gather: Gather) -> None:
     """Check that every worker has training data, and agree on one ``output_dir``. Collective.
 
     Workers may start with different folders, for example if the name contains the current time. All then
@@ -76,7 +76,7 @@ def get_datasets_by_name(trainer: Trainer) -> dict[str, object]:
     return datasets
 
 
-def compare_data_between_machines(trainer: Trainer) -> None:
+def warn_if_data_or_hyperparameters_differ(trainer: Trainer) -> None:
     """Warn if a machine has other training or evaluation data, tokenizer or hyperparameters. Collective."""
     tokenizers = trainer.processing_class, trainer.data_collator
     plugin = cast(PluginTrainer, trainer).plugin
@@ -97,7 +97,8 @@ def find_global_batch_factors(trainer: PluginTrainer, loader: object) -> BatchFa
     """Return the factors of a step's samples over all workers, unless a custom loader hides them."""
     plugin = trainer.plugin
     args = trainer.args
-    # The batch size of TRL's loaders is not used, since GRPO's reads the samples of several steps at once.
+    # TRL's loaders do not count as custom: a batch of GRPOTrainer's loader holds the samples of several
+    # steps, so its size would overstate the global batch.
     has_custom_loader = is_overridden(trainer, "get_train_dataloader", ("trl.",))
     batch_size = get_batch_size(loader) if has_custom_loader else trainer._train_batch_size
     if not batch_size:
@@ -128,7 +129,9 @@ def report_global_batch(trainer: PluginTrainer, loader: object) -> None:
     plugin.report.announce_batch(f"Global batch: {batch}.")
 
 
-def average_token_count_in_worker(token_count: torch.Tensor, plugin: DecentralizedPlugin) -> torch.Tensor:
+def average_token_count_over_worker_ranks(
+    token_count: torch.Tensor, plugin: DecentralizedPlugin
+) -> torch.Tensor:
     """Average a token count over a worker's processes. All of them must call it."""
     group = plugin.backend.get_worker_group()
     if group is None:
@@ -138,7 +141,7 @@ def average_token_count_in_worker(token_count: torch.Tensor, plugin: Decentraliz
     return total / dist.get_world_size(group)
 
 
-def check_same_eval_data(loader: Any, gather: Gather) -> None:
+def check_same_eval_data_size(loader: Any, gather: Gather) -> None:
     """Check that the evaluation data has the same size on all workers, before it is split. Collective."""
     check_same_on_all_workers("the data to evaluate", gather(_describe_loader_size(loader)))
 
@@ -153,7 +156,7 @@ def gather_and_compare_eval_data(trainer: PluginTrainer, loader: Any, value: obj
         values.extend(gathered)
         return list(sizes)
 
-    check_same_eval_data(loader, gather_sizes)
+    check_same_eval_data_size(loader, gather_sizes)
     return values
 
 

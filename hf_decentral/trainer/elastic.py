@@ -386,7 +386,7 @@ class ElasticTrainerPatches:
         rest = {
             "callbacks": callbacks,
             "due": due,
-            "in_epoch": self._save_triggers.position.is_before_epoch_end,
+            "in_epoch": self._save_triggers.script_position.is_before_epoch_end,
         }
         return {name: getattr(self._trainer.state, name) for name in _PROGRESS} | rest
 

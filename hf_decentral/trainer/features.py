@@ -56,7 +56,7 @@ def install_features(
 
     # Every run has these features.
     remove_printers_on_ssh_machine(trainer.callback_handler.callbacks)
-    batches.install()
+    batches.wrap_get_batch_samples()
     install_evaluation_loop(trainer)
     checkpoint_patches = CheckpointPatches(trainer, checkpoint_saver)
     checkpoint_patches.install()
@@ -66,7 +66,7 @@ def install_features(
     streamed_gossip = None
     if replicas_differ:
         streamed_gossip = StreamedGossipPatches(trainer)
-        streamed_gossip.install()
+        streamed_gossip.wrap_step_start_and_end()
     before_step = streamed_gossip.receive_fragments_and_postpone_send if streamed_gossip else _do_nothing
     if replaces_ddp and find_zero_groups():
         from hf_decentral.trainer.zero_nodes import ZeroTrainerPatches

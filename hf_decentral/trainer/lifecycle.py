@@ -45,7 +45,7 @@ class TrainerLifecycle:
             gather: Gather = trainer.plugin.handler.gather
         else:
             gather = trainer._make_desync_detecting_gather("train()")
-        data.check_data_and_agree_on_output_dir(trainer.args, trainer.train_dataset, gather)
+        data.check_has_samples_and_sync_output_dir(trainer.args, trainer.train_dataset, gather)
         declare_checkpoint_folder(str(trainer.args.output_dir), trainer.args.save_total_limit)
         if trainer.model_init is not None:
             trainer.plugin.handler.close()  # The stock Trainer will replace the model and the optimizer.
@@ -67,7 +67,10 @@ class TrainerLifecycle:
     def prepare_training(self, original: Method, max_steps: int, loader: Any, checkpoint: str | None) -> Any:
         """Prepare the model and the optimizer, print the startup message, and compare the machines' data."""
         # The import is local, since it loads AccumAdam.
-        from hf_decentral.trainer.optimizer import announce_optimizer, tell_accumadam_total_steps
+        from hf_decentral.trainer.optimizer import (
+            configure_and_announce_optimizer,
+            tell_accumadam_total_steps,
+        )
 
         trainer = self._trainer
         trainer._report_global_batch(loader)
@@ -77,7 +80,7 @@ class TrainerLifecycle:
 
             use_bucket_views_if_safe(trainer)
 
-        with announce_optimizer(trainer, resumes=checkpoint is not None):
+        with configure_and_announce_optimizer(trainer, resumes=checkpoint is not None):
             prepared = original(max_steps, loader, checkpoint)
 
         plugin = trainer.plugin
@@ -85,10 +88,10 @@ class TrainerLifecycle:
         tell_accumadam_total_steps(trainer.optimizer, max_steps)
         # accelerator.prepare() would start the run too, but a second train() does not call it.
         plugin.lifecycle.start(trainer.model, trainer.accelerator.device)
-        data.compare_data_between_machines(trainer)
+        data.warn_if_data_or_hyperparameters_differ(trainer)
         losses.warn_if_loss_scaled_by_world_size(trainer)
         self._residuals.restore(plugin.handler, trainer.model)
-        trainer._worker_metrics.reset(plugin)
+        trainer._worker_metrics.reset_counters(plugin)
         self._checkpoint_patches.saver.record_layout_and_check_disk_space()
         return prepared
 
@@ -105,7 +108,7 @@ class TrainerLifecycle:
         # With save_total_limit=1 the stock method deletes a checkpoint, which has to happen on each disk.
         with self._checkpoint_patches.saver.set_should_save_on_writer_ranks():
             result = original(*args, **kwargs)
-        trainer._weight_averager.end_training(trainer.model)
+        trainer._weight_averager.allow_single_worker_calls(trainer.model)
         return result
 
     def _match_optimizer_to_checkpoint(self, checkpoint: str | None, gather: Gather) -> None:
@@ -131,8 +134,8 @@ class TrainerLifecycle:
                 trainer.model_wrapped = trainer.model
             return
         self._residuals.store(trainer.plugin.handler, None if checkpoint else trainer.optimizer)
-        trainer._weight_averager.begin_training()
-        self._batches.begin_training()
+        trainer._weight_averager.forget_final_weights()
+        self._batches.forget_end_of_data()
         trainer.model_wrapped = trainer.model
 
     @contextmanager
@@ -142,9 +145,11 @@ class TrainerLifecycle:
         """Tell the features that ``train()`` runs in this context. It passes its own arguments on."""
         with ExitStack() as stack:
             if self._streamed_gossip is not None:
-                stack.enter_context(self._streamed_gossip.track_end_of_training())
+                stack.enter_context(self._streamed_gossip.tell_handler_when_training_ends())
             stack.enter_context(
                 self._checkpoint_patches.resumed_step.watch(call.checkpoint, ignore_keys_for_eval)
             )
-            stack.enter_context(self._checkpoint_patches.save_triggers.watch(call, trial))
+            stack.enter_context(
+                self._checkpoint_patches.save_triggers.watch_signals_and_lost_machines(call, trial)
+            )
             yield

@@ -25,7 +25,8 @@ _EVENTS_OF_A_STEP = (
     "on_substep_end",
     "on_step_end",
 )
-# Workers synchronize their control flags at each key, if a callback handles one of that key's events.
+# Each key is an event after which the workers synchronize their TrainerControl flags. They do so only if a
+# callback handles one of the events in that key's value.
 _SYNC_POINTS = {
     "on_train_begin": ("on_train_begin",),
     "on_epoch_begin": ("on_epoch_begin",),
@@ -109,13 +110,15 @@ class SyncedCallbackHandler(CallbackHandler):
         self._before_optimizer_step = before_optimizer_step
         self._events_to_sync: frozenset[str] = frozenset()
         self._deferred_flags: set[str] = set()
-        self._jointly_saved_step: int | None = None  # on_save may average only after a save of all workers.
+        # All workers have saved this step together. Only then may on_save average the weights, which is a
+        # collective.
+        self._jointly_saved_step: int | None = None
 
     def note_step_saved_by_all_workers(self, step: int) -> None:
         """Note that all workers have saved this step, so that its ``on_save`` may communicate."""
         self._jointly_saved_step = step
 
-    def sync_flags_after(self, control: TrainerControl, *events: str) -> None:
+    def sync_flags_if_callback_handles(self, control: TrainerControl, *events: str) -> None:
         """Synchronize the control flags if a callback handles one of these events. Collective."""
         if self._events_to_sync.intersection(events):
             self._sync_control_flags(control)
@@ -127,7 +130,7 @@ class SyncedCallbackHandler(CallbackHandler):
             self._deferred_flags = set()
 
         if event == "on_save":
-            context = self._use_saved_weights_for_on_save(state)
+            context = self._use_averaged_weights_for_on_save(state)
         else:
             context = self._warn_if_weights_are_read(event)
         with context:
@@ -136,18 +139,20 @@ class SyncedCallbackHandler(CallbackHandler):
         if event == "on_pre_optimizer_step":
             self._before_optimizer_step()
         if event == "on_epoch_end" and state.global_step >= state.max_steps:
-            # On an iterable dataset, the Trainer would not stop a finished run that was resumed.
+            # Stop at max_steps here: on an iterable dataset, the stock Trainer would not stop a run that was
+            # resumed from its last step.
             control.should_training_stop = True
         if event == "on_substep_end" and "on_step_end" in self._events_to_sync:
-            # A worker that stopped between micro-batches would miss the exchange at the end of the step.
+            # Flags set between micro-batches are held back until the step ends. A worker that stopped earlier
+            # would leave the others waiting in the step's exchange.
             self._deferred_flags |= {flag for flag in _CONTROL_FLAGS if getattr(control, flag)}
             for flag in self._deferred_flags:
                 setattr(control, flag, False)
         if event not in _SYNCED_LATER:
-            self.sync_flags_after(control, event)
+            self.sync_flags_if_callback_handles(control, event)
         return control
 
-    def _use_saved_weights_for_on_save(self, state: TrainerState) -> AbstractContextManager[None]:
+    def _use_averaged_weights_for_on_save(self, state: TrainerState) -> AbstractContextManager[None]:
         """Return a context with the weights that were saved, if an ``on_save`` callback can see them."""
         follows_save = self._jointly_saved_step == state.global_step
         self._jointly_saved_step = None
@@ -182,7 +187,7 @@ class SyncedCallbackHandler(CallbackHandler):
 def sync_control_flags_after(trainer: Trainer, *events: str) -> None:
     """Make all workers follow what a callback has decided in these events. Collective, unless plain DDP."""
     if isinstance(trainer.callback_handler, SyncedCallbackHandler):
-        trainer.callback_handler.sync_flags_after(trainer.control, *events)
+        trainer.callback_handler.sync_flags_if_callback_handles(trainer.control, *events)
 
 
 def _handles_event(callback_class: type, event: str) -> bool:

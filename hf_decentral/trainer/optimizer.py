@@ -35,8 +35,8 @@ if TYPE_CHECKING:
 
 
 @contextmanager
-def announce_optimizer(trainer: PluginTrainer, resumes: bool) -> Iterator[None]:
-    """Prepare for training in this context, and say which optimizer runs, and if it needs many more steps.
+def configure_and_announce_optimizer(trainer: PluginTrainer, resumes: bool) -> Iterator[None]:
+    """Say which optimizer the Trainer builds in this context, and warn if it needs many more steps.
 
     Only the built optimizer tells: a script may pass its own, or override any method that builds it.
     While it is built, the arguments also hold the steps, batch and workers, which choose AccumAdam's window.
@@ -63,16 +63,17 @@ def announce_optimizer(trainer: PluginTrainer, resumes: bool) -> Iterator[None]:
             _gossiping_workers=count_gossiping_workers(trainer.plugin.handler, trainer.plugin.settings),
         ):
             optimizer = create_optimizer(*args, **kwargs)
-        _warn_if_flags_unused(trainer)
+        _warn_if_optimizer_ignores_flags(trainer)
         report.announce_optimizer(describe_optimizer(trainer, resumes))
-        built_windows[:] = _list_accumadam_group_settings(trainer.optimizer)
+        built_windows[:] = _list_accumadam_window_settings(trainer.optimizer)
         return optimizer
 
     with temporarily_set_attributes(trainer, create_optimizer=create_and_announce):
         yield
 
-    # By now the Trainer has loaded any checkpoint, whose window replaces the one that was built.
-    for built, loaded in zip(built_windows, _list_accumadam_group_settings(trainer.optimizer), strict=False):
+    # By now the Trainer has loaded any checkpoint. Its AccumAdam settings, such as `accum`, replace those
+    # that the optimizer was built with, so the user is warned if they differ.
+    for built, loaded in zip(built_windows, _list_accumadam_window_settings(trainer.optimizer), strict=False):
         warn_if_checkpoint_overrides_settings(built, loaded)
     report.warn_if_method_needs_more_steps(trainer.state.max_steps)
 
@@ -84,7 +85,7 @@ def tell_accumadam_total_steps(optimizer: Any, steps: int) -> None:
         inner.declare_steps(steps)
 
 
-def _list_accumadam_group_settings(optimizer: Any) -> list[dict[str, Any]]:
+def _list_accumadam_window_settings(optimizer: Any) -> list[dict[str, Any]]:
     """Return the window's settings of each param group; nothing unless the optimizer is an AccumAdam."""
     inner = list_nested_optimizers(optimizer)[-1]
     groups = inner.param_groups if isinstance(inner, AccumAdam) else []
@@ -102,7 +103,7 @@ def _get_custom_optimizer_name(trainer: PluginTrainer) -> str | None:
     return type(wrapped[-1]).__name__
 
 
-def _warn_if_flags_unused(trainer: PluginTrainer) -> None:
+def _warn_if_optimizer_ignores_flags(trainer: PluginTrainer) -> None:
     """Warn if the script's own optimizer is not what ``--optim``, ``--accum`` or ``--horizon`` ask for."""
     custom_name = _get_custom_optimizer_name(trainer)
     if custom_name:
@@ -113,7 +114,7 @@ def _warn_if_flags_unused(trainer: PluginTrainer) -> None:
         return
 
     settings = trainer.plugin.settings
-    for window in _list_accumadam_group_settings(trainer.optimizer):
+    for window in _list_accumadam_window_settings(trainer.optimizer):
         for name, used in window.items():
             if settings.is_explicitly_set(name) and used != getattr(settings, name):
                 given = f"{name}={getattr(settings, name)}"
@@ -127,7 +128,7 @@ def describe_optimizer(trainer: PluginTrainer, resumes: bool = False) -> str:
     custom_name = _get_custom_optimizer_name(trainer)
     lines = [f"the script's own {custom_name}" if custom_name else name]
 
-    windows = _list_accumadam_group_settings(trainer.optimizer)
+    windows = _list_accumadam_window_settings(trainer.optimizer)
     if windows:
         if trainer.plugin.workers > 1:
             descriptions = sorted({describe_window(window) for window in windows})
@@ -146,7 +147,8 @@ def describe_optimizer(trainer: PluginTrainer, resumes: bool = False) -> str:
         if differences:
             lines.append(f"Unlike in DDP, {'; '.join(differences)}")
 
-    # Names such as accumadam and dsgd ask for gossip. With a plain name, gossip may come as a surprise.
+    # Users expect gossip from --optim accumadam or dsgd, but not from adam, adamw or muon. So for those, the
+    # startup message says that gossip is on.
     is_gossip_implied = trainer.gossips and not trainer.plugin.settings.is_explicitly_set("topology")
     if is_gossip_implied and (custom_name or name in ("adam", "adamw", "muon")):
         uses_muon = name.endswith("muon") and not custom_name
@@ -193,7 +195,7 @@ def _list_differences_from_adamw(args: Any, name: str) -> list[str]:
 
 
 @contextmanager
-def warn_if_loaded_decay_differs(optimizer: Any, folder: Path) -> Iterator[None]:
+def warn_if_weight_decay_kind_changes(optimizer: Any, folder: Path) -> Iterator[None]:
     """Load an optimizer's state in this context, and warn if it brings another kind of weight decay."""
     if type(list_nested_optimizers(optimizer)[-1]) not in (Adam, AccumAdam, TrainerAccumAdam):
         yield  # The other optimizers have only one kind of weight decay.
@@ -205,10 +207,10 @@ def warn_if_loaded_decay_differs(optimizer: Any, folder: Path) -> Iterator[None]
     decaying_groups = [group for group in optimizer.param_groups if group.get("weight_decay")]
     if any(bool(group.get(DECOUPLED)) != was_decoupled for group in decaying_groups):
         warn_once(
-            f"In {folder}, weight_decay is {_describe_decay(not was_decoupled)}. This run keeps that; in a "
-            f"new run it is {_describe_decay(was_decoupled)}."
+            f"In {folder}, weight_decay is {_describe_weight_decay(not was_decoupled)}. This run keeps "
+            f"that; in a new run it is {_describe_weight_decay(was_decoupled)}."
         )
 
 
-def _describe_decay(is_decoupled: bool) -> str:
+def _describe_weight_decay(is_decoupled: bool) -> str:
     return "decoupled, as in AdamW" if is_decoupled else "an L2 penalty"

@@ -112,7 +112,7 @@ class StepEnd:
             sync_control_flags_after(self._trainer, "on_save")
         if is_anything_due and not is_stock:
             sync_control_flags_after(self._trainer, "on_log", "on_evaluate")
-        save_triggers.compare_files_across_disks()
+        save_triggers.note_missing_and_unneeded_files()
         if save_triggers.rescuer:
             save_triggers.rescuer.mark()
 
@@ -153,5 +153,5 @@ class StepEnd:
         ):
             with_distance = getattr(trainer.args, "log_consensus", True)
             mean_losses = [total / steps for total in summed_losses]
-            trainer._worker_metrics.collect(trainer.plugin, mean_losses, with_distance)
+            trainer._worker_metrics.prepare_log_entry(trainer.plugin, mean_losses, with_distance)
             yield

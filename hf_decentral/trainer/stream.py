@@ -21,8 +21,8 @@ from hf_decentral.utils.method_wrappers import Method, TrainerLayer, install_wra
 if TYPE_CHECKING:
     from hf_decentral.sync.gossip.handle import Gossip
 
-# Streamed gossip's shared model lags behind the workers. It shows most of a step's effect after this many
-# times that lag.
+# Streamed gossip's shared model lags behind the workers by `lag_steps`. Most of a step's effect shows in that
+# model after _LAGS_UNTIL_VISIBLE * lag_steps steps.
 _LAGS_UNTIL_VISIBLE = 2
 
 
@@ -33,7 +33,7 @@ class StreamedGossipPatches:
         self._trainer = trainer
         self._postponed_exchanges = ExitStack()
 
-    def install(self) -> None:
+    def wrap_step_start_and_end(self) -> None:
         """Wrap the methods that begin and end a step."""
         install_wrappers(
             self._trainer, self._send_postponed_fragments, self._update_shared_model_after_last_step
@@ -62,14 +62,15 @@ class StreamedGossipPatches:
         return original(*args, **kwargs)
 
     @contextmanager
-    def track_end_of_training(self) -> Iterator[None]:
+    def tell_handler_when_training_ends(self) -> Iterator[None]:
         """Return the context of one ``train()``, in which the Trainer's state says when training ends."""
         handler = self._trainer.plugin.handler
         handler.has_training_ended = self._has_training_ended
         try:
             yield
         finally:
-            handler.has_training_ended = lambda: True  # A script may also save after an exception.
+            # Training counts as ended after an exception too, since the script may then save the model.
+            handler.has_training_ended = lambda: True
         self._warn_if_best_model_lags()
 
     def _has_training_ended(self) -> bool:

@@ -124,7 +124,8 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         )
 
     def _run_epoch(self, *args: Any, **kwargs: Any) -> None:
-        # The stock Trainer would take one more step if the checkpoint's evaluation has just ended the run.
+        # A resumed run first makes up for a postponed evaluation, whose callbacks may end the training. The
+        # epoch is then skipped, since the stock Trainer would take one more step.
         if not self._checkpoint_patches.resumed_step.has_ended_training:
             super()._run_epoch(*args, **kwargs)
 
@@ -208,8 +209,8 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
     # ---- checkpoints ----
 
     def _save_checkpoint(self, model: Any, trial: Any = None, *args: Any, **kwargs: Any) -> None:
-        # This begins the save unless it has begun further out, as wrap_outermost_save_checkpoint() arranges
-        # under gossip. Without that wrapper, a script's direct call begins its save only here.
+        # Under gossip, wrap_outermost_save_checkpoint() has already opened the save, around any subclass's
+        # override. Otherwise this call opens it, as when a script calls this method directly.
         self._checkpoint_patches.run_inside_save(self._save_stock_checkpoint, model, trial, *args, **kwargs)
 
     def _save_stock_checkpoint(self, *args: Any, **kwargs: Any) -> None:

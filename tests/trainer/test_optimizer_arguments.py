@@ -22,7 +22,7 @@ from hf_decentral.plugin.fsdp.files import load_sharded_adam_states
 from hf_decentral.plugin.report.start_line import describe_run
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.trainer.checkpoints.rescue import fsdp_shards
-from hf_decentral.trainer.optimizer import announce_optimizer, describe_optimizer
+from hf_decentral.trainer.optimizer import configure_and_announce_optimizer, describe_optimizer
 from hf_decentral.utils.log import warn_once
 from tests.fixtures.write_runs import SCRIPTS
 from tests.fixtures.write_states import Net
@@ -188,7 +188,7 @@ def test_the_start_line_and_the_warning_follow_the_optimizer_that_runs(tmp_path,
 
 def test_an_optimizer_that_is_built_after_the_start_line_gets_its_own(tmp_path, caplog, capsys):
     trainer = build_trainer(tmp_path, OwnGroups)
-    with announce_optimizer(trainer, resumes=False):
+    with configure_and_announce_optimizer(trainer, resumes=False):
         trainer.accelerator.prepare(trainer.model)  # the order under FSDP1
         trainer.create_optimizer()
     assert (

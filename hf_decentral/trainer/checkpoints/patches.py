@@ -66,9 +66,9 @@ class CheckpointPatches:
         """Load the optimizer and scheduler, and warn if the checkpoint has another kind of weight decay."""
         if checkpoint is None:
             return
-        from hf_decentral.trainer.optimizer import warn_if_loaded_decay_differs  # It imports AccumAdam.
+        from hf_decentral.trainer.optimizer import warn_if_weight_decay_kind_changes  # It imports AccumAdam.
 
-        with warn_if_loaded_decay_differs(self._trainer.optimizer, Path(checkpoint)):
+        with warn_if_weight_decay_kind_changes(self._trainer.optimizer, Path(checkpoint)):
             self.loader.load_optimizer(original, checkpoint)
 
     def load_scaler(self, original: Callable[[str | None], None], checkpoint: str | None) -> None:

@@ -74,7 +74,7 @@ class CheckpointLoader:
         checkpoints = self._checkpoints
         plugin = self._trainer.plugin
         output = Path(str(trainer.args.output_dir))
-        checkpoints.begin_training()
+        checkpoints.reset_saves_and_elect_writers()
         with (
             train_calls.track_train_call(trainer, output, checkpoints.spans_all_hosts) as call,
             ExitStack() as stack,
@@ -92,7 +92,7 @@ class CheckpointLoader:
 
             compares_files = checkpoints.has_several_disks and checkpoints.is_writer
             checkpoint = choice.resolve_checkpoint(
-                plugin, folder, request, checkpoints.is_stock, compares_files
+                plugin, folder, request, checkpoints.has_only_stock_files, compares_files
             )
             if (
                 checkpoint
@@ -237,7 +237,7 @@ class CheckpointLoader:
         plugin = self._trainer.plugin
         folder = Path(checkpoint)
         optimizer = plugin.stock_files.get_saved_optimizer(trainer.optimizer)
-        self.source = choose_source(plugin, folder, is_stock=self._checkpoints.is_stock)
+        self.source = choose_source(plugin, folder, is_stock=self._checkpoints.has_only_stock_files)
         if self.source is not Source.WORKER_STATES:  # whose loading says more
             choice.warn_if_world_size_changed(plugin, folder)
         # Each disk has its own log, and all must convert alike.
@@ -256,7 +256,7 @@ class CheckpointLoader:
             else:
                 with self._keep_chosen_stream(folder):
                     self._load_common_optimizer(original, folder)
-                if self.source is Source.RESCUED_SHARDS or not self._checkpoints.is_stock:
+                if self.source is Source.RESCUED_SHARDS or not self._checkpoints.has_only_stock_files:
                     states.load_residuals(plugin, folder)  # also for the format that auto chose
         if self.source in (Source.MODEL_AND_SCHEDULE, Source.STOCK_FILES, Source.WORKER_WEIGHTS):
             restore_horizon(trainer, folder)

@@ -84,7 +84,7 @@ class ResumedStep:
         manifest = read_manifest(folder)
         # Two disks may hold different stock saves of this step.
         save_triggers.set_is_before_epoch_end(
-            any(trainer.plugin.handler.gather(save_triggers.position.is_before_epoch_end))
+            any(trainer.plugin.handler.gather(save_triggers.script_position.is_before_epoch_end))
         )
         is_scheduled = read_position(folder).is_scheduled
 
@@ -93,7 +93,7 @@ class ResumedStep:
             is_scheduled = True
             # Saving replaces the checkpoint. Other workers would lose its state, and FSDP's own files, unlike
             # rescued shards, are not complete on each disk.
-            would_lose_shards = self._checkpoints.is_stock and SHARDS in manifest
+            would_lose_shards = self._checkpoints.has_only_stock_files and SHARDS in manifest
             if can_resume_exactly(trainer.plugin, manifest) and not would_lose_shards:
                 return SaveReason.POSTPONED
             if state.best_global_step == state.global_step:
@@ -131,7 +131,7 @@ class ResumedStep:
         trainer = self._trainer
         if trainer.control.should_evaluate or trainer.control.should_save:
             self._step_end.run_outside_loop(self._ignore_keys)
-        if self._save_triggers.position.is_before_epoch_end and _ends_epoch(trainer):
+        if self._save_triggers.script_position.is_before_epoch_end and _ends_epoch(trainer):
             self._save_triggers.set_is_before_epoch_end(False)
             trainer.control = trainer.callback_handler.on_epoch_end(
                 trainer.args, trainer.state, trainer.control

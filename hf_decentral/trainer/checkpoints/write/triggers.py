@@ -57,7 +57,8 @@ class SaveTriggers:
         self._last_ended_step = -1
         self._last_epoch_end_step = 0
         self._last_saved_step = -1
-        # After a stop signal, the work of these TrainerControl flags is left to the resumed run.
+        # After a stop signal, a due evaluation or save is left to the resumed run. This set holds their
+        # TrainerControl flags, such as should_evaluate.
         self._postponed_flags: frozenset[str] = frozenset()
         self._choose_reason: Callable[[], SaveReason | None] = lambda: SaveReason.SCHEDULE
         self._folder_to_compare: Path | None = None
@@ -74,7 +75,7 @@ class SaveTriggers:
             )
 
     @contextmanager
-    def watch(self, call: TrainCall, trial: Any) -> Iterator[None]:
+    def watch_signals_and_lost_machines(self, call: TrainCall, trial: Any) -> Iterator[None]:
         """Watch for signals and lost machines during one ``train()``."""
         trainer = self._trainer
         self._train_call = call
@@ -94,7 +95,9 @@ class SaveTriggers:
                 # Only runs of `hf-decentral launch` have a rescue folder, so the others skip this import.
                 from hf_decentral.trainer.checkpoints.rescue.rescuer import LastStepRescuer
 
-                rescuer = LastStepRescuer(trainer, self._checkpoints, folder, call, lambda: self.position)
+                rescuer = LastStepRescuer(
+                    trainer, self._checkpoints, folder, call, lambda: self.script_position
+                )
                 stack.enter_context(temporarily_set_attributes(self, rescuer=rescuer))
                 stack.enter_context(rescuer.watch())
             yield
@@ -109,7 +112,7 @@ class SaveTriggers:
     # ---- the position ----
 
     @property
-    def position(self) -> ScriptPosition:
+    def script_position(self) -> ScriptPosition:
         """The script's current position, as an unscheduled checkpoint would record it."""
         is_before_epoch_end = self._trainer.state.global_step != self._last_epoch_end_step
         return self._train_call.position._replace(is_before_epoch_end=is_before_epoch_end, is_scheduled=False)
@@ -147,7 +150,9 @@ class SaveTriggers:
     def exit_if_signalled(self) -> None:
         """Save and exit if a signal has arrived, unless the end of the epoch or of the training follows."""
         trainer = self._trainer
-        epoch_end_follows = self.position.is_before_epoch_end and float(trainer.state.epoch or 0).is_integer()
+        epoch_end_follows = (
+            self.script_position.is_before_epoch_end and float(trainer.state.epoch or 0).is_integer()
+        )
         if self._signals is None or epoch_end_follows or trainer.control.should_training_stop:
             return
         if self._is_stopping or self._signals.should_stop():
@@ -183,7 +188,8 @@ class SaveTriggers:
         args = self._trainer.args
         later_request = self._train_call.later_resume_request
         if later_request:
-            # This train() only repeats finished work, so the later call's checkpoint is the one to resume.
+            # The script calls train() several times, and is resuming from a later call's checkpoint. This
+            # call only repeats finished work, so it saves nothing and returns that checkpoint.
             return Path(later_request.checkpoint)
 
         if self._last_saved_step != trainer.state.global_step or not has_optimizer_state(
@@ -198,7 +204,7 @@ class SaveTriggers:
             write = partial(trainer._save_checkpoint, trainer.model_wrapped, self.trial)
             self.save(reason, frozenset(due), write, self.trial)
             trainer.control = trainer.callback_handler.on_save(args, trainer.state, trainer.control)
-            self.compare_files_across_disks()
+            self.note_missing_and_unneeded_files()
         trainer._finish_current_push()
         return self._checkpoints.get_current_step_folder(self.trial)
 
@@ -215,11 +221,11 @@ class SaveTriggers:
         if self.rescuer:
             self.rescuer.mark()
 
-        request = SaveRequest(reason, folder, trial, self.position, due, has_custom_save)
-        with checkpoints.begin_save(request) as save:
-            outcome = checkpoints.write(save, write)
-            checkpoints.commit(save, outcome)
-            checkpoints.rotate(save, outcome)
+        request = SaveRequest(reason, folder, trial, self.script_position, due, has_custom_save)
+        with checkpoints.open_save_and_upload_after(request) as save:
+            outcome = checkpoints.write_checkpoint_files(save, write)
+            checkpoints.commit_or_roll_back(save, outcome)
+            checkpoints.delete_old_checkpoints(save, outcome)
 
         if outcome.has_files:
             self._folder_to_compare = folder
@@ -228,14 +234,14 @@ class SaveTriggers:
             if self.rescuer:
                 self.rescuer.note_checkpoint()
 
-    def compare_files_across_disks(self) -> None:
+    def note_missing_and_unneeded_files(self) -> None:
         """Find out what the last save has written where, once its callbacks have run too. Collective."""
         folder = self._folder_to_compare
         self._folder_to_compare = None
         if folder and self._checkpoints.is_writer and not self._has_warned_of_dispensable_files:
             self._has_warned_of_dispensable_files = warn_of_unneeded_worker_files(folder.parent)
         if folder and (self.rescuer or self._checkpoints.has_several_disks):
-            files = self._checkpoints.compare_files_across_disks(folder)
+            files = self._checkpoints.gather_file_names_and_note_missing(folder)
             if self.rescuer:
                 self.rescuer.expect_files(files)
 

@@ -1,7 +1,8 @@
 """Write a Trainer's checkpoints, whatever a subclass or script makes of ``_save_checkpoint``.
 
-``SaveTriggers.save`` calls the stages in order. The Trainer's own save runs inside ``write``, and calls
-back into this module for the model, the optimizer and the random state.
+``SaveTriggers.save`` calls the stages in order. The Trainer's own save runs inside
+``write_checkpoint_files``, and calls back into this module for the model, the optimizer and the random
+state.
 """
 
 from __future__ import annotations
@@ -85,7 +86,7 @@ class SaveOutcome(NamedTuple):
     """What a call of ``_save_checkpoint`` has done. A subclass may skip the save, or rename its folder."""
 
     has_files: bool
-    # This field is separate, since a folder without trainer_state.json cannot be resumed.
+    # A folder can have files but lack trainer_state.json. It then cannot be resumed.
     has_trainer_state: bool
     has_called_stock_save: bool
     is_folder_moved: bool
@@ -123,9 +124,11 @@ class TrainerCheckpoints:
 
     def __init__(self, trainer: PluginTrainer) -> None:
         self._trainer = trainer
-        # The first rank on each disk writes the shared files. With None, the Trainer chooses the ranks.
+        # These ranks, the first on each disk, write the files that all workers share, such as the model. If
+        # this is None, the Trainer's args.should_save decides which ranks write.
         self._writer_ranks: list[int] | None = None
-        # Rotation needs the order in which the current train() has saved its checkpoints.
+        # save_total_limit deletes the oldest checkpoints, so this lists the current train()'s in the order of
+        # saving.
         self._saved_folders: list[Path] = []
         self._current_save: SaveInProgress | None = None
         self._has_written_model = False
@@ -133,8 +136,8 @@ class TrainerCheckpoints:
         self.spans_all_hosts = True
         self.stock_files = {TRAINER_STATE, *OPTIMIZER_FILES}
 
-    def begin_training(self) -> None:
-        """Prepare for a call of ``train()``. Collective."""
+    def reset_saves_and_elect_writers(self) -> None:
+        """Forget the saves of an earlier ``train()``, and choose each disk's writer rank. Collective."""
         self._saved_folders = []
         if self._trainer.plugin.processes > 1:
             self._elect_writer_rank_per_disk()
@@ -154,7 +157,7 @@ class TrainerCheckpoints:
         return self._current_save is not None
 
     @property
-    def is_stock(self) -> bool:
+    def has_only_stock_files(self) -> bool:
         """Whether this run's checkpoints hold only the stock Trainer's files."""
         return self.spans_all_hosts and self._trainer._is_plain_ddp
 
@@ -178,22 +181,22 @@ class TrainerCheckpoints:
         directory = CheckpointDir(self._trainer._get_output_dir(trial), TRAINER_PREFIX)
         return directory.get_checkpoint_path(self._trainer.state.global_step)
 
-    def _get_self_saving_library(self) -> str | None:
+    def _get_library_that_writes_shards(self) -> str | None:
         """Return the name of the sharding library that writes this run's checkpoints by itself, if any."""
-        is_stock = self._trainer.plugin.handler.uses_stock_all_reduce
-        return self._trainer.plugin.backend.sharding if is_stock else None
+        uses_stock_all_reduce = self._trainer.plugin.handler.uses_stock_all_reduce
+        return self._trainer.plugin.backend.sharding if uses_stock_all_reduce else None
 
     # ---- the stages of a save ----
 
     @contextmanager
-    def begin_save(self, request: SaveRequest) -> Iterator[SaveInProgress]:
+    def open_save_and_upload_after(self, request: SaveRequest) -> Iterator[SaveInProgress]:
         """Yield a save whose folder is ready to be written, and upload that folder afterwards. Collective."""
         trainer = self._trainer
         args = self._trainer.args
         folders_to_upload = list[str]()
         gather = trainer._make_desync_detecting_gather("a checkpoint")
         writer = CheckpointWriter(
-            request.folder, args.process_index, gather, in_place=True, is_stock=self.is_stock
+            request.folder, args.process_index, gather, in_place=True, is_stock=self.has_only_stock_files
         )
 
         user_arguments = {"save_only_model": args.save_only_model, "save_total_limit": args.save_total_limit}
@@ -210,11 +213,14 @@ class TrainerCheckpoints:
                 with writer.wait_for_slow_disks_without_timeout(trainer.plugin.processes):
                     yield save
 
-        # Uploads come last, since until now output_dir held the backup of an overwritten checkpoint.
+        # The upload to the Hub comes last. During the save, output_dir holds the backup of any overwritten
+        # checkpoint, which must not be uploaded.
         for folder in folders_to_upload:
             trainer._push_from_checkpoint(folder)
 
-    def write(self, save: SaveInProgress, save_checkpoint: Callable[[], None]) -> SaveOutcome:
+    def write_checkpoint_files(
+        self, save: SaveInProgress, save_checkpoint: Callable[[], None]
+    ) -> SaveOutcome:
         """Call a ``_save_checkpoint``, and then write each worker's state if it has its own. Collective.
 
         Raises:
@@ -225,14 +231,15 @@ class TrainerCheckpoints:
         writer = save.writer
         errors = list[Exception]()
 
-        # No error is deferred here, since the other ranks may be inside the library's collectives.
-        if self._get_self_saving_library():
+        # When FSDP or DeepSpeed writes the checkpoint, errors are raised at once. The other ranks may wait in
+        # that library's collectives, and would never reach a gather of the errors.
+        if self._get_library_that_writes_shards():
             earlier_folders = self._call_save_checkpoint_on_each_disk(save, save_checkpoint)
             self._run_stock_save_if_override_skipped(save)
             return self._gather_outcome(save, earlier_folders)
 
         # Frozen tensors that differ between the workers must go into each worker's own file.
-        local_tensors = [] if self.is_stock else trainer.plugin.find_diverged(trainer.model)
+        local_tensors = [] if self.has_only_stock_files else trainer.plugin.find_diverged(trainer.model)
         has_averaged_model = not replicas.must_save_without_averaging(trainer.plugin.handler)
         with temporarily_set_attributes(save, errors=errors), ExitStack() as stack:
             if not (has_averaged_model and save.state_files.defers_optimizer_file):
@@ -247,7 +254,8 @@ class TrainerCheckpoints:
                 if not errors or save.has_called_save_model:
                     self._run_stock_save_if_override_skipped(save)
 
-            # This rank cannot report its error in a gather, since the others may wait in save_model().
+            # A rank that failed before save_model() raises alone. It cannot report its error in a gather,
+            # since the other ranks may be waiting for it in save_model().
             if errors and not save.has_called_save_model:
                 with suppress(OSError):
                     if writer.is_writer:
@@ -257,28 +265,29 @@ class TrainerCheckpoints:
             outcome = self._gather_outcome(save, earlier_folders)
             if outcome.is_folder_moved:
                 writer.omit_manifest_from_commit()
-            elif outcome.has_files and not self.is_stock:
+            elif outcome.has_files and not self.has_only_stock_files:
                 with self.defer_errors(), trainer.plugin.handler.checkpoints.use_local_weights():
                     self._write_worker_state(save, local_tensors, has_averaged_model)
 
-        self._raise_errors_on_all_ranks(writer, errors)
+        self._gather_checksums_and_raise_errors(writer, errors)
         return outcome
 
-    def commit(self, save: SaveInProgress, outcome: SaveOutcome) -> None:
+    def commit_or_roll_back(self, save: SaveInProgress, outcome: SaveOutcome) -> None:
         """Complete the checkpoint on every disk, or roll back a save that wrote nothing. Collective."""
         if outcome.has_files:
             save.writer.commit(self._build_manifest(save, outcome))
         elif save.writer.is_writer:
             save.writer.roll_back()
 
-    def rotate(self, save: SaveInProgress, outcome: SaveOutcome) -> None:
+    def delete_old_checkpoints(self, save: SaveInProgress, outcome: SaveOutcome) -> None:
         """Apply ``save_total_limit`` to each disk, once the new checkpoint is complete on all. Collective."""
         trainer = self._trainer
         folder = save.request.folder
-        # An override that skips the stock _save_checkpoint deletes no old checkpoints in a stock run either.
+        # The stock Trainer deletes old checkpoints inside _save_checkpoint. So if a subclass has skipped that
+        # method, none are deleted here either.
         if outcome.has_files and outcome.has_called_stock_save and save.writer.is_writer:
             self._saved_folders.append(folder)
-            if save.request.reason.is_scheduled or not self._is_best_checkpoint_unrecorded(folder):
+            if save.request.reason.is_scheduled or not self._is_best_model_checkpoint_outdated(folder):
                 limit = trainer.args.save_total_limit
                 best = trainer.state.best_model_checkpoint
                 rotate_checkpoints(str(folder.parent), limit, best, self._saved_folders)
@@ -293,7 +302,7 @@ class TrainerCheckpoints:
         reason = request.reason
         # A resume must know whether the weights are finite. A stock checkpoint has no manifest to say so,
         # so the flag goes into trainer_state.json, with the script's position.
-        must_check_weights = self.is_stock and not self._get_self_saving_library()
+        must_check_weights = self.has_only_stock_files and not self._get_library_that_writes_shards()
         is_finite = not must_check_weights or workers.has_finite_weights(trainer.plugin)
         position = request.position._replace(is_scheduled=reason.is_scheduled, is_finite=is_finite)
         control_state = position.add_to(trainer.control.state())
@@ -309,7 +318,7 @@ class TrainerCheckpoints:
         ):
             yield
 
-    def _is_best_checkpoint_unrecorded(self, folder: Path) -> bool:
+    def _is_best_model_checkpoint_outdated(self, folder: Path) -> bool:
         """Return whether an epoch's evaluation has found a best checkpoint that only the next save marks."""
         state = self._trainer.state
         candidate = folder.with_name(f"{TRAINER_PREFIX}{state.best_global_step}")
@@ -344,7 +353,7 @@ class TrainerCheckpoints:
         if writer.is_writer:
             writer.set_unfinished_marker(True)
         # A rank that failed before save_model() must not wait here: the others may be waiting for it in a
-        # collective of save_model(), so all would hang. It raises in write() instead.
+        # collective of save_model(), so all would hang. It raises in write_checkpoint_files() instead.
         if not save.errors or save.has_called_save_model:
             writer.wait_for_disks()
         return earlier_folders
@@ -358,7 +367,8 @@ class TrainerCheckpoints:
         is_saved_on_rank_0 = save.gather((save.writer.path / TRAINER_STATE).is_file())[0]
         if not is_saved_on_rank_0:
             stock_save = partial(trainer._save_stock_checkpoint, trainer.model_wrapped, request.trial)
-            # Old checkpoints are rotated only if the override itself has called the stock save.
+            # This extra save must not cause old checkpoints to be deleted, so the flag keeps its earlier
+            # value.
             has_called_stock_save = save.has_called_stock_save
             self._call_save_checkpoint_on_each_disk(save, stock_save)
             save.has_called_stock_save = has_called_stock_save
@@ -376,7 +386,7 @@ class TrainerCheckpoints:
             and self.has_several_disks
             and self._must_prevent_stock_resume()
         ):
-            # The script may have moved the file, or skipped that part of the save.
+            # The random state's file may be missing, if the script has moved it or did not save it.
             with suppress(OSError):
                 guarded_file = random_state_path.read_bytes()
 
@@ -385,7 +395,7 @@ class TrainerCheckpoints:
             has_files=is_renamed or writer.has_files_common_to_all_ranks(),
             has_trainer_state=(writer.path / TRAINER_STATE).is_file(),
             has_called_stock_save=save.has_called_stock_save,
-            is_folder_moved=not self.is_stock and not writer.path.is_dir(),
+            is_folder_moved=not self.has_only_stock_files and not writer.path.is_dir(),
         )
         outcomes, guarded_files = zip(*save.gather((local_outcome, guarded_file)), strict=True)
         if guarded_files[0] and writer.is_writer and writer.path.is_dir() and not random_state_path.exists():
@@ -396,7 +406,7 @@ class TrainerCheckpoints:
         fields = [any(values) for values in zip(*outcomes, strict=True)]
         return SaveOutcome(*fields)
 
-    def _raise_errors_on_all_ranks(self, writer: CheckpointWriter, errors: list[Exception]) -> None:
+    def _gather_checksums_and_raise_errors(self, writer: CheckpointWriter, errors: list[Exception]) -> None:
         def raise_first() -> None:
             if errors:
                 raise errors[0]
@@ -404,8 +414,9 @@ class TrainerCheckpoints:
         try:
             writer.gather_checksums(raise_first)
         except CheckpointError:
-            # A stock save raises the original error, which the script may be catching.
-            if self.is_stock and errors:
+            # Under plain DDP the failed rank raises its own error instead of a CheckpointError, as the stock
+            # Trainer does, since the script may be catching that error.
+            if self.has_only_stock_files and errors:
                 raise errors[0] from None
             raise
 
@@ -442,7 +453,7 @@ class TrainerCheckpoints:
         plugin = self._trainer.plugin
         writer = save.writer
         entries = {}
-        if self.is_stock or outcome.is_folder_moved:
+        if self.has_only_stock_files or outcome.is_folder_moved:
             return {}
 
         lacks_averaged_model = replicas.must_save_without_averaging(plugin.handler)
@@ -453,7 +464,7 @@ class TrainerCheckpoints:
         manifest = workers.build_manifest(plugin, writer.path, save.gather)
         return manifest | record_horizon(self._trainer) | entries
 
-    def compare_files_across_disks(self, folder: Path) -> set[str]:
+    def gather_file_names_and_note_missing(self, folder: Path) -> set[str]:
         """Return the names of a new checkpoint's files on all disks, and record in each disk's copy which of
         them it lacks. Collective.
         """
@@ -471,16 +482,17 @@ class TrainerCheckpoints:
     # ---- the parts of the stock save ----
 
     def write_stock_files(self, original: Callable[[], None]) -> None:
-        """Run the stock ``_save_checkpoint`` without its rotation, which :meth:`rotate` does later."""
+        """Run the stock ``_save_checkpoint`` without deleting old checkpoints, which is a later stage."""
         save = cast(SaveInProgress, self._current_save)
         writer = save.writer
         save.has_called_stock_save = True
-        # A subclass's _save() may create the folder only on rank 0's disk.
+        # Each disk's writer creates the folder, since a subclass's _save() may do so only on rank 0.
         if writer.is_writer:
             writer.path.mkdir(parents=True, exist_ok=True)
         with temporarily_set_attributes(self._trainer.args, save_total_limit=None):
             original()
-        # The override may now copy or upload the folder, and the copy must not look unfinished.
+        # A subclass's _save_checkpoint may copy or upload the folder next. The marker is removed so that such
+        # a copy does not look unfinished.
         if save.request.has_custom_save and writer.is_writer:
             writer.set_unfinished_marker(False)
 
@@ -499,7 +511,8 @@ class TrainerCheckpoints:
                 stack.callback(save.writer.wait_for_disks)
             result = original(*args, **kwargs)
 
-            # Older versions of transformers call _save only on the ranks with should_save.
+            # Older versions of transformers call _save only on the ranks with should_save. So the other ranks
+            # call it here, to give each disk the model.
             has_override = is_overridden(trainer, "save_model") or is_overridden(trainer, "_save")
             if not self._has_written_model and not has_override:
                 folder = (args[0] if args else kwargs.get("output_dir")) or trainer.args.output_dir
@@ -509,7 +522,7 @@ class TrainerCheckpoints:
 
     def _allow_save_pretrained_on_writers(self) -> AbstractContextManager[None]:
         """Return a context in which the model's own saving works on every rank with ``args.should_save``."""
-        if not self._trainer.args.should_save or self._get_self_saving_library():
+        if not self._trainer.args.should_save or self._get_library_that_writes_shards():
             return nullcontext()
         return allow_save_pretrained_on_any_rank(self._trainer.model)
 
@@ -549,11 +562,12 @@ class TrainerCheckpoints:
         # The Trainer writes training_args.bin with the model, and that file must hold the user's values.
         user_arguments = self._current_save.user_arguments if self._current_save else {}
         with temporarily_set_attributes(args, **user_arguments), ExitStack() as stack:
-            if args.should_save and not self._get_self_saving_library():
+            if args.should_save and not self._get_library_that_writes_shards():
                 unwrapped_model = trainer.accelerator.unwrap_model(trainer.model, keep_torch_compile=False)
                 stack.enter_context(self._allow_save_pretrained_on_writers())
                 if args.process_index > 0 and not self.is_saving:
-                    # Other hosts may write to this folder too, and save_model() need not be collective.
+                    # The files are written atomically: other hosts may write to this folder at the same time,
+                    # and cannot be asked, since not every rank has to call save_model().
                     target = Path(folder or str(args.output_dir))
                     folder = str(stack.enter_context(disks.write_files_atomically(target)))
                 if state_dict is None and not trainer.plugin.handler.uses_stock_all_reduce:
@@ -577,10 +591,10 @@ class TrainerCheckpoints:
         args = self._trainer.args
         with self.defer_errors():
             original(folder)
-            if args.should_save and self.has_several_disks and self.is_stock:
+            if args.should_save and self.has_several_disks and self.has_only_stock_files:
                 Path(folder, WORLD_SIZE_FILE).write_text(f"{args.world_size}\n", encoding="utf-8")
             if self._must_prevent_stock_resume():
-                # A single process has no numbered file to guard: the Trainer omits the rank from its name.
+                # A single process saves rng_state.pth, so there is no rng_state_<rank>.pth to rewrite.
                 is_alone = args.world_size == 1
                 ranks = [] if is_alone else [args.process_index]
                 guard_against_stock_resume(Path(folder), ranks, is_writer=self.is_writer, is_alone=is_alone)
@@ -634,7 +648,7 @@ class TrainerCheckpoints:
         args = self._trainer.args
         handler = self._trainer.plugin.handler
         folder = str(args.output_dir)
-        library = self._get_self_saving_library()
+        library = self._get_library_that_writes_shards()
         writers = disks.elect_one_writer_per_disk(Path(folder), args.process_index, handler.gather)
         self._writer_ranks = None if library else writers
         model_saver.shares_disk = not self.is_writer
