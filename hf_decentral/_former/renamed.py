@@ -179,9 +179,6 @@ RENAMED: dict[str, dict[str, str]] = {
         "refresh": "refresh_from_model",
     },
     "sync.gossip.slices": {"find_slices": "find_attached_weight_slices"},
-    "sync.handlers.parts.traffic:Traffic": {
-        "read_all_waited_seconds": "read_waited_seconds_including_script"
-    },
     "sync.handlers.switch": {"then_idle": "build_gossip_phase"},
     "errors": {
         "expectation": "get_expectation",
@@ -224,7 +221,6 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "optimizers.conversion": {"warn_if_state_is_unconverted": "check_unconverted_state"},
     "optimizers.table": {"row": "get_optimizer_entry"},
-    "utils.method_wrappers:_ClassMethodCaller": {"call_unpatched": "call_method_from_before_patch"},
     "utils.pictures": {"figure": "create_figure", "save": "save_figure"},
     "plugin.backend": {"needs_nodes": "must_shard_inside_nodes"},
     "plugin.backend_choice": {"prepare_for_loading": "check_nodes_before_model_loads"},
