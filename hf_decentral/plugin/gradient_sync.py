@@ -67,7 +67,8 @@ class DDPSynchronizerPatches:
         self._current_wrappers: list[_WrapperRef] = []
         self._earlier_wrappers: list[_WrapperRef] = []
         self._freed_optimizers: list[weakref.ref[Optimizer]] = []
-        # This list keeps reused wrappers alive until free_memory(), as the Accelerator does with new ones.
+        # DDP wrappers that are trained again without prepare() are not held by the Accelerator, so this list
+        # keeps them alive until free_memory().
         self._reused_wrappers: list[DistributedDataParallel] = []
         self._was_memory_freed = False
         self._is_sharded = bool(backend.sharding)
@@ -91,11 +92,11 @@ class DDPSynchronizerPatches:
         return self._accelerator_ref()
 
     def _list_synchronizers(self, refs: list[_WrapperRef]) -> list[GradientSynchronizer]:
-        wrappers = _list_alive(refs) if self._handler.config.workers > 1 else []
+        wrappers = _list_live_referents(refs) if self._handler.config.workers > 1 else []
         synchronizers = [find_synchronizer(wrapper) for wrapper in wrappers]
         return list(dict.fromkeys(filter(None, synchronizers)))
 
-    def _get_or_open_node_join(self) -> NodeJoin | None:
+    def _get_or_open_node_exchange_order(self) -> NodeJoin | None:
         """Return the ``NodeJoin`` of the current training; None unless the node is one worker. Collective."""
         if self._node_join is not None and self._was_memory_freed:
             self._node_join.close()
@@ -111,7 +112,7 @@ class DDPSynchronizerPatches:
             self._was_memory_freed = False
         synchronizer = find_synchronizer(wrapper)
         for refs in (self._current_wrappers, self._earlier_wrappers):
-            for known_wrapper in _list_alive(refs):
+            for known_wrapper in _list_live_referents(refs):
                 other = find_synchronizer(known_wrapper)
                 if other is None or other is synchronizer or other.is_retired:
                     stop_keeping(known_wrapper)
@@ -120,10 +121,10 @@ class DDPSynchronizerPatches:
             synchronizer.runs.add(self)
             self._current_wrappers.append(weakref.ref(wrapper))
 
-    def _register_retrained_ddp_wrappers(self, optimized: list[Tensor]) -> None:
+    def _register_reused_ddp_wrappers(self, optimized: list[Tensor]) -> None:
         """Register wrappers that are trained again without ``prepare``, as in a second ``train()``."""
         registered = list(map(unwrap_compiled, [*self._handler.models, *self._accelerator._models]))
-        for wrapper in _list_alive(self._current_wrappers):
+        for wrapper in _list_live_referents(self._current_wrappers):
             if wrapper not in registered and not set(optimized).isdisjoint(wrapper.parameters()):
                 self._handler.prepare_model(wrapper)
                 self._reused_wrappers.append(wrapper)
@@ -146,8 +147,8 @@ class DDPSynchronizerPatches:
         prepared = original(*args, **kwargs)
 
         if optimized and (type(self._handler) is AllReduceHandler or self._handler.node):
-            self._register_retrained_ddp_wrappers(optimized)
-        if outside and self._can_average_outside_weights():
+            self._register_reused_ddp_wrappers(optimized)
+        if outside and self._can_average_weights_outside_model():
             self._outside_weights.broadcast(outside)
         return prepared
 
@@ -164,11 +165,12 @@ class DDPSynchronizerPatches:
         is_compiled = accelerator.state.dynamo_plugin.backend != DynamoBackend.NO
 
         def set_up_wrapper(wrapper: DistributedDataParallel) -> None:
-            attach_synchronizer(wrapper, self, self._get_or_open_node_join())
+            attach_synchronizer(wrapper, self, self._get_or_open_node_exchange_order())
             self._track_ddp_wrapper(wrapper)
             synchronizer = find_synchronizer(wrapper)
             if synchronizer and len(self._current_wrappers) > 1 and self._handler.config.workers > 1:
-                # Workers that use different parameters may send two models' buckets in different orders.
+                # Each further model gets its own process group, since workers that use different parameters
+                # may send two models' gradient buckets in different orders.
                 synchronizer.averager.group = self._handler.ddp.create_process_group(wrapper)
             options.register_comm_hook(wrapper)
             # Scripts for one GPU or for gossip expect the bare model, so the wrapper must behave like it.
@@ -190,7 +192,8 @@ class DDPSynchronizerPatches:
         ends_step = self._accelerator.sync_gradients
         current = self._list_synchronizers(self._current_wrappers)
         for synchronizer in current:
-            synchronizer.is_retired = False  # a gossip run on the same model may have retired it
+            # A gossip run on the same model may have switched its gradient averaging off; this run needs it.
+            synchronizer.is_retired = False
         with self._outside_weights.watch_training_backward(loss), ExitStack() as stack:
             for synchronizer in self._list_synchronizers(self._current_wrappers + self._earlier_wrappers):
                 is_only_model = len(self._current_wrappers) == 1 and synchronizer in current
@@ -209,8 +212,8 @@ class DDPSynchronizerPatches:
     def _free_memory(self, original: Method, *objects: Any) -> Any:
         prepared = [wrapped.optimizer for wrapped in self._accelerator._optimizers]
         self._freed_optimizers += map(weakref.ref, prepared)
-        for wrapper in _list_alive(self._current_wrappers):
-            keep_with_model(wrapper, [self._accelerator, *_list_alive(self._freed_optimizers)])
+        for wrapper in _list_live_referents(self._current_wrappers):
+            keep_with_model(wrapper, [self._accelerator, *_list_live_referents(self._freed_optimizers)])
         for synchronizer in self._list_synchronizers(self._current_wrappers):
             synchronizer.averager.release_memory()
         self._reused_wrappers = []
@@ -225,20 +228,20 @@ class DDPSynchronizerPatches:
         check_unconverted_state(optimizer)
         adopted = self._outside_weights.adopt_optimizer_if_in_loss(optimizer)
         if adopted:
-            if not self._can_average_outside_weights():
+            if not self._can_average_weights_outside_model():
                 raise make_outside_weights_error(adopted)
             self._outside_weights.broadcast(adopted)
             first = self._list_synchronizers(self._current_wrappers)[0]
             first.has_local_gradients = True
             first.average_local_gradients()
 
-    def _can_average_outside_weights(self) -> bool:
+    def _can_average_weights_outside_model(self) -> bool:
         if type(self._handler) is not AllReduceHandler:
             return False
         return bool(self._list_synchronizers(self._current_wrappers))
 
     def _list_optimizers(self) -> list[Optimizer]:
-        optimizers = self._outside_weights.list_optimizers() + _list_alive(self._freed_optimizers)
+        optimizers = self._outside_weights.list_optimizers() + _list_live_referents(self._freed_optimizers)
         return list(dict.fromkeys(optimizers))
 
     # ---- the methods that a GradientSynchronizer calls ----
@@ -302,6 +305,6 @@ class DDPSynchronizerPatches:
         self._handler.ddp.set_averaged_parameters(module, params)
 
 
-def _list_alive(refs: list[weakref.ref[_T]]) -> list[_T]:
+def _list_live_referents(refs: list[weakref.ref[_T]]) -> list[_T]:
     targets = [ref() for ref in refs]
     return [target for target in targets if target is not None]

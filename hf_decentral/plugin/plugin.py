@@ -133,7 +133,8 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
                 FSDP or ZeRO inside equal nodes, or sees only one of several processes.
             SettingsError: ``hosts`` does not match the number of workers.
         """
-        settings = replace(self.settings, topology=self.topology)  # a Topology object counts by its name
+        # Settings hold only text, so a Topology object is represented there by its name.
+        settings = replace(self.settings, topology=self.topology)
 
         # 1. Check the Accelerator.
         self._check_can_attach(accelerator)
@@ -145,7 +146,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         self.axis = self.backend.axis
 
         # 3. Make the run's lifecycle. It holds the report, and the handler that synchronizes the workers.
-        self.lifecycle = self._make_lifecycle_with_handler(accelerator, settings)
+        self.lifecycle = self._make_handler_and_lifecycle(accelerator, settings)
         self._handler = self.lifecycle.handler
         self.report = self.lifecycle.report
         if not self._handler.uses_stock_all_reduce:
@@ -168,12 +169,13 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         launch.check_nothing_is_prepared(accelerator)
         launch.check_world_size(accelerator)
 
-    def _make_lifecycle_with_handler(self, accelerator: Accelerator, settings: Settings) -> RunLifecycle:
+    def _make_handler_and_lifecycle(self, accelerator: Accelerator, settings: Settings) -> RunLifecycle:
         """Make the run's handler, and return the lifecycle that holds it and will start the run."""
         config = build_sync_config(self.settings, accelerator.num_processes, self.backend.workers, self.axis)
         has_topology_object = self._topology_object is not None
         if settings.lighthouse:
-            from hf_decentral.plugin.elastic import make_elastic_lifecycle  # other runs do not load elastic/
+            # The import is local, so that runs without fault tolerance do not load its code.
+            from hf_decentral.plugin.elastic import make_elastic_lifecycle
 
             return make_elastic_lifecycle(accelerator, settings, config, has_topology_object)
         handler = make_handler(
@@ -218,7 +220,8 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
             )
 
     def _install_topology_chooser(self, accelerator: Accelerator) -> None:
-        from hf_decentral.plugin.auto import TopologyChooser  # other runs do not load the planner
+        # The import is local, so that runs with a fixed topology do not load the planner.
+        from hf_decentral.plugin.auto import TopologyChooser
 
         self.auto = TopologyChooser(
             self.settings, self.workers, accelerator.is_main_process, self._handler.state
@@ -276,7 +279,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
     @property
     def handler(self) -> SyncHandler:
         """The gradient-sync handler, which syncs workers by gossip, All-Reduce, or one after the other."""
-        _ = self.accelerator  # this raises an error if the plugin is not attached
+        _ = self.accelerator  # reading this property raises an error if the plugin is not attached
         return self._handler
 
     @property
@@ -313,7 +316,8 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
             return self.auto.accepts_topology(topology)
         if topology == self.topology:
             return True
-        # A run that defaulted to "auto" on several machines may resume on one, with the same command.
+        # The default topology is "auto" on several machines but not on one. The same command must still
+        # resume on one machine, so a run with the default topology accepts such a checkpoint.
         is_one_machine = len(read_launch_info().workers) == 1
         return is_one_machine and topology in (AUTO, "complete") and not self._is_topology_set_by_user
 

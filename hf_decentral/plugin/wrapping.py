@@ -46,7 +46,7 @@ class BackwardAndReportPatches:
     def install(self) -> None:
         """Wrap the Accelerator's methods. The Accelerator then keeps this object alive."""
         install_wrappers(self._accelerator, self._backward, self._free_memory, self._end_training)
-        install_wrappers(self._accelerator, _no_sync_in_compiled_model)
+        install_wrappers(self._accelerator, _call_no_sync_unwrapping_compiled)
 
     @wraps_method(AcceleratorLayer.HANDLER, "backward")
     @_disable_dynamo
@@ -64,14 +64,15 @@ class BackwardAndReportPatches:
 
     @wraps_method(AcceleratorLayer.HANDLER, "end_training")
     def _end_training(self, original: Method) -> None:
-        if sys.exc_info()[0] is not None:  # after an error, the other workers may never answer
+        # After an error the report is skipped, since it would wait for workers that may never answer.
+        if sys.exc_info()[0] is not None:
             self._lifecycle.report.discard_statistics()
         self._lifecycle.report.finish()
         original()
 
 
 @wraps_method(AcceleratorLayer.HANDLER, "no_sync")
-def _no_sync_in_compiled_model(original: Method, model: nn.Module) -> Any:
+def _call_no_sync_unwrapping_compiled(original: Method, model: nn.Module) -> Any:
     """Use DDP's ``no_sync()`` even after ``unwrap_model`` has hidden it from the compiled model."""
     return original(model if hasattr(model, "no_sync") else unwrap_compiled(model))
 
@@ -104,11 +105,11 @@ class PrepareAndSavePatches:
         self._accelerator = accelerator
         self._handler = lifecycle.handler
         self._average_parameters = average_parameters
-        self._check_agreement = check_agreement
+        self._check_workers_sync_alike = check_agreement
         self._topology_chooser = auto
         self._lifecycle = lifecycle
         self._backend = backend
-        self._prepare_depth = 0  # it is above 0 inside prepare(), which calls the other prepare methods
+        self._prepare_depth = 0  # The depth is above 0 while prepare() calls prepare_model() and the like.
         self._new_models: list[nn.Module] = []
         self._saves_average = True
         self.common_model: CommonModel | None = None
@@ -147,7 +148,7 @@ class PrepareAndSavePatches:
         return result
 
     def _check_settings_and_start_run(self, model: nn.Module) -> None:
-        self._check_agreement()
+        self._check_workers_sync_alike()
         self._lifecycle.start(model, self._accelerator.device, self._backend.stock_sharding)
 
     @wraps_method(AcceleratorLayer.PLUGIN, "prepare_optimizer")
@@ -254,7 +255,8 @@ class PrepareAndSavePatches:
 
     @wraps_method(AcceleratorLayer.PLUGIN, "free_memory")
     def _free_memory(self, original: Method, *objects: Any) -> Any:
-        self._average_parameters()  # scripts often save the model right after this call
+        # Scripts often save the model right after free_memory(), so it must hold the averaged weights.
+        self._average_parameters()
         if self._topology_chooser is not None:
             self._topology_chooser.reset()
         return original(*objects)
