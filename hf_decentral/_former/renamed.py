@@ -63,6 +63,10 @@ RENAMED: dict[str, dict[str, str]] = {
     "trainer.stream:StreamedGossipPatches": {"watch_training": "tell_handler_when_training_ends"},
     "script_patches.flags:DecentralFlagExtractor": {"export_flags": "export_flags_to_environment"},
     "plugin.gradient_sync": {"GradientSyncPatches": "DDPSynchronizerPatches"},
+    "plugin.gradient_sync:DDPSynchronizerPatches": {
+        "set_averaged_parameters": "prepare_comm_hook_for_params",
+        "find_outside_weights": "find_optimized_weights_outside_ddp",
+    },
     "plugin.wrapping": {
         "AcceleratorPatches": "PrepareAndSavePatches",
         "HandlerPatches": "BackwardAndReportPatches",

@@ -294,13 +294,13 @@ class DDPSynchronizerPatches:
             *(p for model in self._handler.models for p in model.parameters()),
         ]
 
-    def find_outside_weights(self, module: nn.Module) -> dict[str, Tensor]:
+    def find_optimized_weights_outside_ddp(self, module: nn.Module) -> dict[str, Tensor]:
         """Return the optimized weights that no wrapper has, if this is the model that averages them."""
         first = self._list_synchronizers(self._current_wrappers[:1])
         is_first = bool(first) and first[0].module is module
         return self._outside_weights.find_averaged() if is_first else {}
 
-    def set_averaged_parameters(self, module: nn.Module, params: Mapping[str, Tensor]) -> None:
+    def prepare_comm_hook_for_params(self, module: nn.Module, params: Mapping[str, Tensor]) -> None:
         """Prepare the model's communication hook for buckets of these parameters. Collective."""
         self._handler.ddp.set_averaged_parameters(module, params)
 

@@ -46,8 +46,8 @@ class Run(Protocol):
     def list_params_of_optimizers_and_models(self) -> Sequence[Tensor]:
         """Return the parameters of the run's optimizers and models."""
 
-    def find_outside_weights(self, module: nn.Module) -> Mapping[str, Tensor]:
+    def find_optimized_weights_outside_ddp(self, module: nn.Module) -> Mapping[str, Tensor]:
         """Return, by name, the weights that belong to no wrapped model but are averaged with ``module``."""
 
-    def set_averaged_parameters(self, module: nn.Module, params: Mapping[str, Tensor]) -> None:
+    def prepare_comm_hook_for_params(self, module: nn.Module, params: Mapping[str, Tensor]) -> None:
         """Prepare the model's communication hook for buckets of these parameters. Collective."""

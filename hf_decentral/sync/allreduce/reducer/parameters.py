@@ -55,10 +55,12 @@ class AveragedParameters:
             check_same_on_all_workers(f"the shape of the trained parameter {name!r}", values)
         kept = set(names)
         self.agreed = {name: p for name, p in self.candidates.items() if name in kept}
-        self._run.set_averaged_parameters(self._module, self.agreed)
+        self._run.prepare_comm_hook_for_params(self._module, self.agreed)
 
     def _find_candidates(self) -> None:
-        self._outside.update(self._run.find_outside_weights(self._module))  # kept after free_memory()
+        self._outside.update(
+            self._run.find_optimized_weights_outside_ddp(self._module)
+        )  # kept after free_memory()
         # Weights outside the model come first and so are sent last: their gradients may arrive at any time.
         self.candidates = {**self._outside, **self._list_model_parameters()}
 
