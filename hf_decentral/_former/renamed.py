@@ -230,6 +230,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "plugin.backend_choice": {"prepare_for_loading": "check_nodes_before_model_loads"},
     "plugin.global_batch": {"count_readers": "count_data_parallel_processes"},
     "plugin.report.run_report:RunReport": {
+        "start": "start_measuring_steps",
         "state_batch": "announce_batch",
         "state_loop_batch": "announce_loop_batch",
         "state_optimizer": "announce_optimizer",

@@ -165,7 +165,7 @@ class ElasticRunReport(RunReport):
         self._unit_of_rank = [0]
         self._tally.remote_workers = frozenset()
 
-    def _count_local_and_total_workers(self, handler: Any) -> tuple[float, int]:
+    def _get_machine_speed_and_world_size(self, handler: Any) -> tuple[float, int]:
         return handler.config.workers, handler.config.workers * max(1, len(handler.slots))
 
     def _record_step_and_print_estimate(self) -> None:

@@ -77,7 +77,7 @@ class RunLifecycle:
             if self._state.machines.num_hosts > 1 and not sharding:
                 with self.handler.translate_errors():
                     self._measure_link(model_bytes, get_comm_device(device))
-        self.report.start(began, device)
+        self.report.start_measuring_steps(began, device)
 
     def _record_machines(self, model: nn.Module) -> int:
         """Record the machines, and return the bytes of the largest process's trained weights."""

@@ -25,7 +25,7 @@ from hf_decentral.sync.transport.link_test import LinkBandwidth
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.log import PREFIX, format_seconds, format_with_unit
 
-# Below these limits, the report leaves out a row or a clause.
+# A figure below its limit here is too small to matter, so the report leaves it out.
 _MIN_AVERAGING_SHARE = 0.05
 _MIN_WAIT_SHARE_DIFFERENCE = 0.02
 _MIN_TRANSFER_SECONDS = 1.0
@@ -115,7 +115,9 @@ def _build_baseline_comparison_rows(
         return {
             "stock": f"{stock.describe_stock_steps(stock_steps)}. {_HOW_TO_MEASURE}" if stock_steps else "",
             "padding": describe_padding(None, summary.baselines, summary.tokens),
-            "sent": sent if stock_steps or summary.is_one_computer else sent + _describe_ddp_step(metrics),
+            "sent": sent
+            if stock_steps or summary.is_one_computer
+            else sent + _describe_estimated_ddp_step_time(metrics),
         }
     gains = [describe_doubt("wait_share" in metrics, summary.tokens) if summary.unit == "machine" else ""]
     if summary.times is not None and stock.can_all_machines_win(stock_steps):
@@ -123,7 +125,7 @@ def _build_baseline_comparison_rows(
     return {
         "gain": "; ".join(filter(None, gains)),
         "padding": describe_padding(summary.times, summary.baselines, summary.tokens),
-        "sent": sent + _describe_ddp_step(metrics),
+        "sent": sent + _describe_estimated_ddp_step_time(metrics),
     }
 
 
@@ -163,7 +165,8 @@ def _describe_initial_transfer(metrics: Mapping[str, float]) -> str:
 
 
 def _describe_link_bandwidth(link: LinkBandwidth | None) -> str:
-    if link is None or read_launch_info().round_trip:  # our launcher has printed the links already
+    # A known round-trip time means that our launcher has printed the links' speeds, so they are not repeated.
+    if link is None or read_launch_info().round_trip:
         return ""
     bandwidth = format_with_unit(link.bits_per_second, "bit/s")
     if link.is_lower_bound:
@@ -222,7 +225,7 @@ def _describe_host_failures(faults: HostFaultCounts | None) -> str:
     return f"survived {', '.join(counts)}; paused for {format_seconds(faults.paused_seconds)}"
 
 
-def _describe_ddp_step(metrics: Mapping[str, float]) -> str:
+def _describe_estimated_ddp_step_time(metrics: Mapping[str, float]) -> str:
     """Return a clause on DDP's step, unless its range includes this run's step and so tells nothing."""
     if "ddp_step_seconds_min" not in metrics:
         return ""

@@ -52,8 +52,9 @@ Figures = dict[str, float]
 # and the workers' shares of the batch have settled.
 _EARLY_STEP = 15
 _EARLY_SAMPLES = 6
-# At these step counts the other ranks write their totals to the store, for that comparison. The smaller one
-# is needed because choosing a topology restarts the count.
+# At these step counts the other ranks write their byte and time totals to the distributed store, so that
+# rank 0 has them at _EARLY_STEP. The smaller count serves runs that restart counting after choosing a
+# topology.
 _EARLY_PUBLISH_STEPS = (_EARLY_SAMPLES - 2, _EARLY_STEP - 3)
 _unfinished_reports: dict[RunReport, None] = {}  # the dict serves as an ordered set
 
@@ -120,7 +121,7 @@ class RunReport:
         self._metrics_and_text: tuple[Figures, str] | None = None
 
     @property
-    def _prints_report(self) -> bool:
+    def _is_reporting_rank(self) -> bool:
         return self._state.machines.is_reporter
 
     # ---- the startup message ----
@@ -135,13 +136,13 @@ class RunReport:
         machines = self._state.machines
         workers = len(machines.hosts)
         hosts = machines.num_hosts
-        if self._prints_report:
+        if self._is_reporting_rank:
             line = self._describe_run(
                 len(self._state.nodes) or workers, len(machines.places), hosts, sharding
             )
             optimizer = f"Optimizer: {self.optimizer}." if self.optimizer else ""
             bits = ""
-            with _suppress_errors():
+            with _log_errors_as_warnings():
                 self._is_fine_tuning = has_pretrained_weights(model)
                 bits = "" if sharding else self._describe_bits_per_parameter(model, workers, hosts, device)
             print_startup_message(join_lines(line, optimizer, bits, self._batch_description))
@@ -151,7 +152,7 @@ class RunReport:
 
     def announce_batch(self, sentence: str) -> None:
         """Add a sentence on the global batch to the startup message, or print it if it has changed since."""
-        if self._unit_of_rank and self._prints_report and sentence != self._batch_description:
+        if self._unit_of_rank and self._is_reporting_rank and sentence != self._batch_description:
             print_status(f"{PREFIX} {sentence}")
         self._batch_description = sentence
 
@@ -167,7 +168,7 @@ class RunReport:
 
     def announce_optimizer(self, description: str) -> None:
         """Put the optimizer into the startup message, or on a line of its own if that is already out."""
-        if self._unit_of_rank and self._prints_report and description != self.optimizer:
+        if self._unit_of_rank and self._is_reporting_rank and description != self.optimizer:
             print_status(f"{PREFIX} Optimizer: {description}.")
         self.optimizer = description
 
@@ -192,8 +193,8 @@ class RunReport:
         ):
             return
         self._has_estimated_step_ratio = True
-        if self._prints_report and self._settings.strategy.switch_step is None:
-            with _suppress_errors():
+        if self._is_reporting_rank and self._settings.strategy.switch_step is None:
+            with _log_errors_as_warnings():
                 warning = self._describe_extra_steps_to_same_loss(handler, steps)
                 if warning:
                     print_status(warning)
@@ -211,7 +212,7 @@ class RunReport:
         from hf_decentral.plugin.report.format_bits import FormatBits
         from hf_decentral.sync.allreduce.buckets import get_trainable_shapes
 
-        # Backward produces the gradients in reverse order.
+        # The shapes are reversed to match the order in which backward produces the gradients.
         shapes = dict(reversed(list(get_trainable_shapes(model).items())))
         self._format_bits = FormatBits(shapes, workers, hosts, device.type == "cpu") if shapes else None
         return self._format_bits.describe(self._get_gradient_format()) if self._format_bits else ""
@@ -247,11 +248,11 @@ class RunReport:
 
     # ---- measuring the steps ----
 
-    def start(self, began: float, device: torch.device) -> None:
+    def start_measuring_steps(self, began: float, device: torch.device) -> None:
         """Start counting the steps of a run that began at this ``time.perf_counter()``."""
         if self._tally.remote_workers is not None:
-            atexit.unregister(_finish_reports_at_exit)
-            atexit.register(_finish_reports_at_exit)
+            atexit.unregister(_print_pending_reports_at_exit)
+            atexit.register(_print_pending_reports_at_exit)
             if self not in _unfinished_reports and self._state.spans_machines:
                 self._start_timing_steps(began, device)
             _unfinished_reports[self] = None
@@ -308,7 +309,7 @@ class RunReport:
         self._steps = 0
         self._has_printed_early_line = False
         self._tally.on_step = self._record_step_and_print_estimate
-        if self._prints_report and device.type in ("cpu", "cuda"):
+        if self._is_reporting_rank and device.type in ("cpu", "cuda"):
             self._tally.clock = JobClock(began, device, self._read_sync_and_script_wait_seconds)
 
     def _read_sync_and_script_wait_seconds(self) -> tuple[float, float]:
@@ -322,8 +323,8 @@ class RunReport:
         """Estimate the step on this machine alone, and print the comparison once. It waits for no worker."""
         tally = self._tally
         self._steps += 1
-        if not self._prints_report and tally.get_step_count() in _EARLY_PUBLISH_STEPS:
-            with _suppress_errors():
+        if not self._is_reporting_rank and tally.get_step_count() in _EARLY_PUBLISH_STEPS:
+            with _log_errors_as_warnings():
                 self._write_totals_to_store("early")
         clock = tally.clock
         handler = self._handler()
@@ -332,11 +333,11 @@ class RunReport:
 
         previous_format = self._chosen_format
         self._chosen_format = "".join(self._state.chosen_formats)
-        # The step count returns to 1 when the run chooses a topology.
+        # Choosing a topology resets the step count, so a count of 1 also means a new way to synchronize.
         has_new_method = previous_format != self._chosen_format or tally.get_step_count() == 1
 
         # If this machine trained alone, its forward and backward passes would take `scale` times as long.
-        machine_workers, workers = self._count_local_and_total_workers(handler)
+        machine_workers, workers = self._get_machine_speed_and_world_size(handler)
         pass_sizes = self._state.shares.pass_sizes if self._state.shares.is_balanced else ()
         scale = (1 / sum(pass_sizes) if any(pass_sizes) else workers) / machine_workers
         clock.end_step(scale, pass_sizes, has_new_method, tally.tokens.latest)
@@ -350,14 +351,14 @@ class RunReport:
         if self._has_printed_early_line:
             return
         if not self._has_warned_of_slow_link:
-            with _suppress_errors():
+            with _log_errors_as_warnings():
                 self._warn_of_slow_link(clock.latest, scale)
         if self._steps >= _EARLY_STEP and len(clock.recent) >= _EARLY_SAMPLES:
             self._has_printed_early_line = True
-            with _suppress_errors():
+            with _log_errors_as_warnings():
                 self._print_early_speed_comparison(clock.recent)
 
-    def _count_local_and_total_workers(self, handler: SyncHandler) -> tuple[float, int]:
+    def _get_machine_speed_and_world_size(self, handler: SyncHandler) -> tuple[float, int]:
         """Return this machine's speed as a multiple of this process's, and the run's number of processes."""
         reporting_unit = self._unit_of_rank[0]
         local_ranks = [rank for rank, unit in enumerate(self._unit_of_rank) if unit == reporting_unit]
@@ -378,7 +379,7 @@ class RunReport:
         if self._stream_period and handler.handles:
             has_new_period = handler.handles[0].exchange.lag_steps != self._stream_period
         if has_new_method or has_new_period:
-            with _suppress_errors():
+            with _log_errors_as_warnings():
                 self._record_gossip_method_and_advice(handler)
         if self._stream_period:
             self._stream_late_seconds = sum(handle.exchange.late_seconds for handle in handler.handles)
@@ -408,7 +409,7 @@ class RunReport:
             and is_quantized(averaging)
         ):
             sent = self._format_bits.count_least_bytes(averaging, self._state.get_run_conditions().has_adam)
-        else:  # the totals begin with the second step
+        else:  # the byte totals leave out the first step, so they are divided by one step fewer
             sent = (totals.sent_bytes - totals.averaged_bytes) / max(1, totals.steps - 1)
         busy = step.spent["computing"]
         warning = self._gossip_offer.warn_of_slow_link(sent, busy, scale * busy)
@@ -431,7 +432,7 @@ class RunReport:
         All processes should call it, but it is not collective, and it never raises.
         """
         figures = self.compute_metrics()
-        with _suppress_errors():
+        with _log_errors_as_warnings():
             if self._metrics_and_text is not None and self._metrics_and_text[1]:
                 print_status(self._metrics_and_text[1])
             if figures and log:
@@ -446,14 +447,14 @@ class RunReport:
             return {}
         if self._metrics_and_text is None:
             self._metrics_and_text = {}, ""
-            with _suppress_errors():
+            with _log_errors_as_warnings():
                 from hf_decentral.plugin.report.figures import compute_run_metrics
                 from hf_decentral.plugin.report.final_report import format_report
 
                 if not self._tally.get_totals().steps:
                     return {}
                 self._report_number += 1
-                if not self._prints_report:
+                if not self._is_reporting_rank:
                     self.on_end()
                     self._write_totals_to_store("end")
                 else:
@@ -464,7 +465,8 @@ class RunReport:
 
     def discard_statistics(self) -> None:
         """Drop the steps counted so far without reporting them, as after an error."""
-        if self._tally.get_totals().steps:  # a transfer before the first step belongs to the next report
+        # If no step has run yet, the totals of the initial copy of the weights are kept for the next report.
+        if self._tally.get_totals().steps:
             transfer_totals.nbytes = 0
             transfer_totals.seconds = 0.0
         self._tally.reset()
@@ -473,7 +475,7 @@ class RunReport:
         self._tally.on_step = lambda: None
         _unfinished_reports.pop(self, None)
         if not _unfinished_reports:
-            atexit.unregister(_finish_reports_at_exit)
+            atexit.unregister(_print_pending_reports_at_exit)
 
     # ---- the summary of all processes ----
 
@@ -491,8 +493,9 @@ class RunReport:
         strategy = self._settings.strategy
         are_waits_timed = tally.get_totals().waited_seconds is not None
         times = tally.clock.read_job_times() if tally.clock and are_waits_timed else None
-        # A user who launches each node by hand could run the job there without this package, so that is the
-        # baseline. This does not hold with same_batch, which marks a script for one GPU.
+        # A user who launches each node by hand could run the same job without this package, so the report
+        # compares with that stock job. There is none under our launcher, or for a one-GPU script
+        # (same_batch).
         has_stock_job = not (is_under_our_launcher() or self._settings.same_batch)
         summary = replace(
             self._summarize_totals_of_all_ranks(stage),
@@ -561,7 +564,8 @@ class RunReport:
         """Return whether the run's machines seem to share one computer, with no measurable link between."""
         machines = self._state.machines
         link = self._state.link
-        # Our launcher reaches its machines by ssh, and rented ones often have the same host name.
+        # Separate rented machines often have the same host name. So under our launcher, which reaches its
+        # machines by ssh, equal names are not taken to mean one computer.
         if machines.num_hosts == 1 or is_under_our_launcher():
             return False
         return len({name for name, _ in machines.places}) == 1 and (link is None or link.is_lower_bound)
@@ -595,7 +599,7 @@ class RunReport:
 
 
 @contextmanager
-def _suppress_errors() -> Iterator[None]:
+def _log_errors_as_warnings() -> Iterator[None]:
     try:
         yield
     except Exception as error:  # a fault in the report must not end the training
@@ -608,7 +612,7 @@ def finish_reports() -> None:
         report.finish()
 
 
-def _finish_reports_at_exit() -> None:
+def _print_pending_reports_at_exit() -> None:
     """Print the pending end-of-run reports when the process exits, unless an error ended it."""
     if not hasattr(sys, "last_value"):
         finish_reports()
