@@ -116,8 +116,8 @@ class AccumAdam(Optimizer):
     """
 
     _decoupled = False
-    # `fused` is kept out of the param groups: torch would take it for Adam's flag, and old checkpoints
-    # lack it.
+    # `fused` is not stored in the param groups: torch would treat it like the `fused` of torch.optim.Adam,
+    # and loading an older checkpoint, whose groups lack the key, would drop it.
     fused: bool | None = None
     _declared_steps = 0
     # Gossip sets these two for one step. A copy or an unpickled optimizer starts from these defaults.
@@ -150,20 +150,20 @@ class AccumAdam(Optimizer):
         super().__init__(params, {**settings, "accum": accum, "horizon": horizon, "foreach": foreach})
 
     @cached_property
-    def _plan(self) -> PackPlan:
+    def _pack_plan(self) -> PackPlan:
         return PackPlan()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state as any torch optimizer does. No two of its tensors share their memory."""
-        # If a node gossips as one worker, reading the state makes a thread copy its tensors. Unpacking gives
-        # them new memory, so it must come second.
+        # The state is read before it is unpacked. If a node gossips as one worker, reading the state makes a
+        # thread copy its tensors, and unpacking moves those tensors to new memory.
         state = super().state_dict()
-        self._plan.unpack()  # Unpacking keeps the tensor objects, so `state` stays valid.
+        self._pack_plan.unpack()  # Unpacking keeps the tensor objects, so `state` stays valid.
         return state
 
     def __getstate__(self) -> dict[str, Any]:
         if len(self.state) > 0:  # The state must be read before it is unpacked, as in state_dict().
-            self._plan.unpack()
+            self._pack_plan.unpack()
         return {**super().__getstate__(), "fused": self.fused, "_declared_steps": self._declared_steps}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -232,11 +232,11 @@ class AccumAdam(Optimizer):
             try:
                 groups = [self._collect_params_with_gradients(group) for group in self.param_groups]
                 first_fused_step = self._choose_first_step_to_compile()
-                with self._plan.prepare_step(groups, averages):
-                    for batch in self._plan.batches:
+                with self._pack_plan.prepare_step(groups, averages):
+                    for batch in self._pack_plan.batches:
                         self._update_packs(batch, averages, first_fused_step)
                     for index, updated in enumerate(groups):
-                        self._update_unpacked(index, updated, averages, first_fused_step)
+                        self._update_unpacked_params(index, updated, averages, first_fused_step)
             finally:
                 apply_without_update(averages)
 
@@ -251,7 +251,7 @@ class AccumAdam(Optimizer):
                 averaging_key = None if operands.average is None else get_averaging_key(operands.average)
                 key = (pack.group_index, step, pack.may_compile, averaging_key)
                 operands_by_key[key].append(operands)
-                gaps_by_key[key] += pack.list_gaps_in_buffers(operands.average)
+                gaps_by_key[key] += pack.list_gaps_in_gossip_buffers(operands.average)
 
             for key, parts in operands_by_key.items():
                 group_index, step, may_compile, _ = key
@@ -261,13 +261,13 @@ class AccumAdam(Optimizer):
                         rule, parts, foreach=True, fused=may_compile and step >= first_fused_step
                     )
 
-    def _update_unpacked(
+    def _update_unpacked_params(
         self, group_index: int, updated: GroupParams, averages: Averages, first_fused_step: float
     ) -> None:
         """Update the parameters of a param group that are in no pack."""
         group = self.param_groups[group_index]
         operands_by_key: dict[tuple[Any, ...], list[Operands]] = defaultdict(list)
-        for position in self._plan.unpacked[group_index]:
+        for position in self._pack_plan.unpacked[group_index]:
             parameter = updated.params[position]
             state = updated.states[position]
             step = int(state["step"].add_(_ONE))  # A parameter that is listed twice takes two steps.
@@ -280,7 +280,7 @@ class AccumAdam(Optimizer):
         for (step, dtype, _, _), parameters in operands_by_key.items():
             rule = self._make_step_rule(group, step, dtype)
             _update_unpacked_operands(rule, parameters, foreach, fused=step >= first_fused_step)
-            # Adam's kernel does not tell autograd that it has changed the parameters.
+            # torch's fused Adam kernel does not mark the parameters as modified for autograd, so this does.
             increment_version([operands.parameter for operands in parameters])
 
     def _make_step_rule(self, group: dict[str, Any], step: int, dtype: torch.dtype) -> StepRule:
@@ -310,9 +310,12 @@ class AccumAdam(Optimizer):
                 )
 
         if group.get(ACCUM_WARMUP) and min(map(Tensor.element_size, params), default=4) < 4:
-            group[ACCUM_WARMUP] = 0  # 16-bit weights would round the warm-up's shorter steps away.
+            # The warm-up is turned off, since its smaller updates would be lost in rounding to 16-bit
+            # weights.
+            group[ACCUM_WARMUP] = 0
 
-        # Packing joins small tensors into a flat one, padded with zeros. With eps=0 those would become NaN.
+        # Packing joins small tensors into a flat one, padded with zeros. With eps=0 the update would turn
+        # that padding into NaN, so such a group is not packed.
         may_pack = group["foreach"] is not False and group["eps"] >= _SMALLEST_EPS
         return GroupParams(params, self._get_or_create_states(params), may_pack)
 
@@ -393,7 +396,8 @@ class TrainerAccumAdam(AccumAdam):
 
 def warn_if_checkpoint_overrides_settings(wanted: Mapping[str, Any], loaded: Mapping[str, Any]) -> None:
     """Warn if a loaded param group has replaced the run's window, scale or horizon."""
-    wanted = {**wanted, ACCUM_WARMUP: loaded.get(ACCUM_WARMUP, 0)}  # A resumed run needs no new warm-up.
+    # A resumed run needs no new warm-up, so a difference in that setting causes no warning.
+    wanted = {**wanted, ACCUM_WARMUP: loaded.get(ACCUM_WARMUP, 0)}
     if any(describe(loaded) != describe(wanted) for describe in (describe_window, describe_rule)):
         kept = f"{describe_window(loaded)}, horizon={loaded['horizon']}"
         new = f"{describe_window(wanted)}, horizon={wanted['horizon']}"

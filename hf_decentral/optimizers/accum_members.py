@@ -47,7 +47,7 @@ def choose_pack_members(
         scattered = candidates
         if candidates[0].average is not None:
             scattered = []
-            for run in _split_into_adjacent_runs(candidates):
+            for run in _group_by_adjacency_in_buckets(candidates):
                 # Large parameters keep the bucket's layout even in a short run. The compiled kernel then
                 # applies gossip's average too, and rounds as it does without a pack.
                 if len(run) >= _MIN_ADJACENT_MEMBERS or is_large_enough_to_compile(run[0].parameter):
@@ -75,31 +75,32 @@ def _group_packable_params(
     return list(by_key.values())
 
 
-def _split_into_adjacent_runs(members: Sequence[PackMember]) -> list[list[PackMember]]:
+def _group_by_adjacency_in_buckets(members: Sequence[PackMember]) -> list[list[PackMember]]:
     """Return runs of parameters that are adjacent in gossip's buckets. Each run fits the scratch space."""
     first = members[0].parameter
     max_gap = 0
     if is_large_enough_to_compile(first):
-        # Biases lie between a model's matrices. A gap must be too small to hold a compiled tensor.
+        # Large matrices count as adjacent across small gaps, since biases lie between them in a bucket. The
+        # limit keeps any tensor that is large enough for the compiled kernel out of such a gap.
         max_gap = min(_MAX_GAP_ELEMENTS, MIN_ELEMENTS[first.device.type] - 1)
 
     runs: list[list[PackMember]] = []
     for member in sorted(members, key=lambda member: _get_send_buffer(member).data_ptr()):
-        if runs and _can_extend_run(runs[-1], member, max_gap):
+        if runs and _can_join_adjacent_params(runs[-1], member, max_gap):
             runs[-1].append(member)
         else:
             runs.append([member])
     return runs
 
 
-def _can_extend_run(run: Sequence[PackMember], member: PackMember, max_gap: int) -> bool:
+def _can_join_adjacent_params(run: Sequence[PackMember], member: PackMember, max_gap: int) -> bool:
     """Return whether a parameter follows a run closely in the same bucket, and both fit the scratch space."""
     if _get_send_buffer(member).untyped_storage() is not _get_send_buffer(run[0]).untyped_storage():
         return False
     if _get_bucket_offset(member) - _get_bucket_end(run[-1]) > max_gap:
         return False
     length = _get_bucket_end(member) - _get_bucket_offset(run[0])
-    return length <= _count_scratch_elements(member.parameter)
+    return length <= _get_scratch_capacity_in_elements(member.parameter)
 
 
 def _split_to_fit_scratch_buffer(members: Sequence[PackMember]) -> Iterator[list[PackMember]]:
@@ -107,7 +108,7 @@ def _split_to_fit_scratch_buffer(members: Sequence[PackMember]) -> Iterator[list
     filled = 0
     for member in members:
         size = count_padded_elements(member.parameter)
-        if filled + size > _count_scratch_elements(member.parameter):
+        if filled + size > _get_scratch_capacity_in_elements(member.parameter):
             yield part
             part = []
             filled = 0
@@ -116,7 +117,7 @@ def _split_to_fit_scratch_buffer(members: Sequence[PackMember]) -> Iterator[list
     yield part
 
 
-def _count_scratch_elements(like: Tensor) -> int:
+def _get_scratch_capacity_in_elements(like: Tensor) -> int:
     return SCRATCH_BYTES[like.device.type] // like.element_size()
 
 
@@ -154,10 +155,12 @@ def _can_pack(member: PackMember) -> bool:
     if device is None or not 0 < parameter.numel() <= MAX_ELEMENTS[device]:
         return False
     if device == "cpu" and parameter.element_size() < 4:
-        # A CPU rounds a 16-bit tensor's last elements, which fill no SIMD vector, differently from the rest.
+        # Packing would change the result: a CPU rounds a 16-bit tensor's last elements, which fill no SIMD
+        # vector, differently from the rest.
         return False
     if is_large_enough_to_compile(parameter) and count_padded_elements(parameter) > parameter.numel():
-        # Without a pack, this tensor's last elements bypass the compiled kernel, and so round differently.
+        # Packing would change the result: in a pack this tensor's last elements would go through the compiled
+        # kernel, which they bypass otherwise and which rounds differently.
         return False
 
     tensors = [parameter, cast(Tensor, parameter.grad), *(state[name] for name in MOMENTS)]

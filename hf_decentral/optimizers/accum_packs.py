@@ -69,7 +69,7 @@ class Pack:
             self._lengths.append(padded_sizes[-1])
         self.length = sum(self._lengths)
 
-        # The segments alternate: a member, the gap after it, the next member, and so on.
+        # The pack's memory alternates: a parameter, the unused gap after it, the next parameter, and so on.
         self._segment_sizes: list[int] = []
         self._is_gap: list[bool] = []
         for size, length in zip(padded_sizes, self._lengths, strict=True):
@@ -78,7 +78,8 @@ class Pack:
 
         average = members[0].average
         self._expects_averages = average is not None
-        # A pack that is laid out like one of gossip's buckets recognizes that bucket by this reference.
+        # A pack may copy the layout of one of gossip's communication buckets. This reference lets later steps
+        # check that gossip still uses the same bucket.
         self._first_send_buffer = weakref.ref(average.sent) if average is not None and offsets else None
 
         # For each key of the state, these hold the members' tensors and the memory that they are views of.
@@ -88,7 +89,7 @@ class Pack:
         self._move_state_into_views(members, "step", steps.unbind())
         for name in MOMENTS:
             flat = members[0].state[name].new_zeros(self.length)
-            self._move_state_into_views(members, name, self.split(flat))
+            self._move_state_into_views(members, name, self.split_into_param_views(flat))
 
     def _move_state_into_views(
         self, members: Sequence[PackMember], name: str, views: Sequence[Tensor]
@@ -109,7 +110,7 @@ class Pack:
                 if tensor is not None and tensor.untyped_storage() is storage:
                     tensor.data = tensor.clone()
 
-    def split(self, flat: Tensor) -> list[Tensor]:
+    def split_into_param_views(self, flat: Tensor) -> list[Tensor]:
         """Return each parameter's part of a flat tensor with this pack's layout."""
         parts = zip(flat.split_with_sizes(self._lengths), self.params, strict=True)
         return [part[: parameter.numel()].view(parameter.shape) for part, parameter in parts]
@@ -122,7 +123,7 @@ class Pack:
                 return False
         return len(set(self._view_flat_state("step", len(self.params)).tolist())) == 1
 
-    def fits_layout_of_averages(self, averages: Averages) -> bool:
+    def matches_gossip_average_layout(self, averages: Averages) -> bool:
         """Return whether a step has no averages for these parameters, or has them as this pack expects."""
         first = averages.get(self._param_ids[0])
         if first is None:
@@ -133,13 +134,13 @@ class Pack:
             return False
         return len(set(map(get_averaging_key, map(averages.__getitem__, self._param_ids)))) == 1
 
-    def pop_member_averages(self, averages: Averages) -> list[DeferredAverage]:
+    def pop_per_param_gossip_averages(self, averages: Averages) -> list[DeferredAverage]:
         """Remove and return each member's average, unless the pack takes them as one flat average."""
         if self._first_send_buffer is not None or self._param_ids[0] not in averages:
             return []
         return list(map(averages.pop, self._param_ids))
 
-    def list_gaps_in_buffers(self, average: DeferredAverage | None) -> list[Tensor]:
+    def list_gaps_in_gossip_buffers(self, average: DeferredAverage | None) -> list[Tensor]:
         """Return the parts of a flat average's buffers that belong to other parameters."""
         if average is None or not any(self._is_gap):
             return []
@@ -185,8 +186,12 @@ class PackBatch:
         gradients = self._scratch[1].split_with_sizes(lengths)
         self.flat_tensors = list(zip(packs, weights, gradients, strict=True))
         self._params = [parameter for pack in packs for parameter in pack.params]
-        self._weights = [view for pack, flat, _ in self.flat_tensors for view in pack.split(flat)]
-        self._gradients = [view for pack, _, flat in self.flat_tensors for view in pack.split(flat)]
+        self._weights = [
+            view for pack, flat, _ in self.flat_tensors for view in pack.split_into_param_views(flat)
+        ]
+        self._gradients = [
+            view for pack, _, flat in self.flat_tensors for view in pack.split_into_param_views(flat)
+        ]
         self._has_padding = sum(lengths) > sum(parameter.numel() for parameter in self._params)
 
     @contextmanager
@@ -197,7 +202,7 @@ class PackBatch:
         """
         copies_to_send = []
         for pack, _, _ in self.flat_tensors:
-            member_averages = pack.pop_member_averages(averages)
+            member_averages = pack.pop_per_param_gossip_averages(averages)
             if member_averages:
                 first = member_averages[0]
                 params, sent, received, *_ = zip(*member_averages, strict=True)
@@ -233,7 +238,7 @@ def divide_into_batches(packs: Sequence[Pack]) -> list[PackBatch]:
         first = pack.params[0]
         batches = by_device.setdefault(first.device, [])
         for batch in batches:
-            has_room = _count_bytes([*batch, pack]) <= SCRATCH_BYTES[first.device.type]
+            has_room = _count_packed_weight_bytes([*batch, pack]) <= SCRATCH_BYTES[first.device.type]
             if has_room and batch[0].params[0].dtype == first.dtype:
                 batch.append(pack)
                 break
@@ -242,10 +247,12 @@ def divide_into_batches(packs: Sequence[Pack]) -> list[PackBatch]:
 
     result = []
     for device, batches in by_device.items():
-        scratch = torch.empty(2, max(map(_count_bytes, batches)), dtype=torch.uint8, device=device)
+        scratch = torch.empty(
+            2, max(map(_count_packed_weight_bytes, batches)), dtype=torch.uint8, device=device
+        )
         result += [PackBatch(batch, scratch.view(batch[0].params[0].dtype)) for batch in batches]
     return result
 
 
-def _count_bytes(packs: Sequence[Pack]) -> int:
+def _count_packed_weight_bytes(packs: Sequence[Pack]) -> int:
     return sum(pack.length * pack.params[0].element_size() for pack in packs)

@@ -77,7 +77,7 @@ class PackPlan:
             self.unpacked = [range(len(group.params)) for group in groups]
             if self._unchanged_steps >= self._steps_before_packing:
                 self._create_packs(groups, averages)
-        elif not all(pack.fits_layout_of_averages(averages) for pack in self._packs):
+        elif not all(pack.matches_gossip_average_layout(averages) for pack in self._packs):
             # Gossip has new buckets, or the packs are from a step without a round.
             self._unpack_all()
             self._create_packs(groups, averages)

@@ -42,7 +42,7 @@ class FindPacks(TrainerCallback):
     has_packed = False
 
     def on_step_end(self, args, state, control, optimizer, **kwargs):
-        self.has_packed |= bool(list_nested_optimizers(optimizer)[-1]._plan.batches)
+        self.has_packed |= bool(list_nested_optimizers(optimizer)[-1]._pack_plan.batches)
 
 
 def train(trainer, checkpoint):

@@ -36,7 +36,7 @@ def measure_peak(size=1 << 11, count=32):
         p.grad = torch.randn(size).cuda()
     for _ in range(3):
         optimizer.step()
-    batches = len(optimizer._plan.batches)
+    batches = len(optimizer._pack_plan.batches)
     optimizer.state_dict()
     optimizer.step()
     peak = torch.cuda.max_memory_allocated() - before
@@ -67,7 +67,7 @@ class ReadState(TrainerCallback):
 
     def on_step_end(self, args, state, control, optimizer, **_):
         if state.global_step == 3:
-            assert optimizer.optimizer._plan.batches
+            assert optimizer.optimizer._pack_plan.batches
             self.read(optimizer.optimizer)
 
 
