@@ -49,8 +49,9 @@ RENAMED: dict[str, dict[str, str]] = {
         "enable_writer_ranks": "set_should_save_on_writer_ranks",
     },
     "job.checkpoint.commit:CheckpointWriter": {
+        "begin_save": "elect_writers_and_create_folder",
         "allow_slow_disks": "wait_for_slow_disks_without_timeout",
-        "has_shared_files": "has_files_common_to_all_ranks",
+        "has_shared_files": "has_files_besides_per_rank_files",
     },
     "script_patches.patches:ScriptPatches": {"finish_run": "report_and_warn_at_script_end"},
     "trainer.lockstep:SyncedCallbackHandler": {"expect_save_event": "note_step_saved_by_all_workers"},

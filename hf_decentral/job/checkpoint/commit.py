@@ -56,8 +56,9 @@ logger = logging.getLogger(__name__)
 
 
 class CheckpointWriter:
-    """Writes one checkpoint atomically: call :meth:`begin_save`, :meth:`run_on_all_ranks`, then
-    :meth:`commit`.
+    """Writes one checkpoint atomically.
+
+    Call :meth:`elect_writers_and_create_folder`, :meth:`run_on_all_ranks`, then :meth:`commit`.
 
     If one rank fails, all raise a CheckpointError that names it, and the previous checkpoint is restored.
 
@@ -69,7 +70,7 @@ class CheckpointWriter:
     Attributes:
         path: the folder to write to.
         is_writer: whether this rank creates and commits the folder on its disk.
-        disks: the number of separate disks, known after :meth:`begin_save`.
+        disks: the number of separate disks, known after :meth:`elect_writers_and_create_folder`.
         wait_for_disks: call it on all ranks between writing and a collective.
     """
 
@@ -97,7 +98,7 @@ class CheckpointWriter:
         self._owns_target = False
         self._is_committed = False
 
-    def begin_save(self) -> None:
+    def elect_writers_and_create_folder(self) -> None:
         """Start the save: pick one rank per disk, which creates the empty checkpoint folder. Collective."""
         self._token = self._gather(uuid.uuid4().hex)[0]
         folder = self.target.parent
@@ -105,7 +106,7 @@ class CheckpointWriter:
         writers = elect_one_writer_per_disk(folder, self._rank, self._gather, name, self._token)
         self.is_writer = self._rank in writers
         self.disks = len(writers)
-        self._run_on_writers(self._create_folder)
+        self._run_on_writers(self._create_folder_marked_unfinished)
 
     def _run_on_writers(self, action: Callable[[], None]) -> None:
         """Call ``action`` on each disk's writer; if it fails on any, all ranks raise. Collective."""
@@ -113,7 +114,7 @@ class CheckpointWriter:
 
     @contextmanager
     def wait_for_slow_disks_without_timeout(self, processes: int) -> Iterator[None]:
-        """Return a context, for after :meth:`begin_save`, in which a rank that writes causes no timeout."""
+        """Return a context, for after the folder is created, in which a rank that writes causes no timeout."""
         # The import is local, since the launcher uses this module without loading torch.
         from hf_decentral.job.checkpoint.slow_disks import DiskBarrier
 
@@ -129,7 +130,7 @@ class CheckpointWriter:
         self.wait_for_disks()
         return self._gather(value)
 
-    def _create_folder(self) -> None:
+    def _create_folder_marked_unfinished(self) -> None:
         """Create the empty checkpoint folder, with a marker file that flags it as unfinished."""
         if self.target.exists() and not self.target.is_dir():
             raise OSError(f"{self.target} is a file, not a folder")
@@ -162,7 +163,7 @@ class CheckpointWriter:
     def _is_new_checkpoint_complete(self) -> bool:
         if self._in_place:
             return is_checkpoint_complete(self.target) and not self._staging_folder.exists()
-        # The staging folder gets the target's name only once it is complete.
+        # The staging folder is renamed to the target only once it is complete, so existing means complete.
         return self.target.exists()
 
     def get_id_of_save_in_target(self) -> str | bool:
@@ -221,7 +222,7 @@ class CheckpointWriter:
         if self._is_stock:
             return
         marker = self.path / self._token
-        # The script may have moved the folder.
+        # A missing folder is no error, since the script may have moved the checkpoint.
         with suppress(FileNotFoundError):
             if is_present:
                 marker.touch()
@@ -234,7 +235,7 @@ class CheckpointWriter:
             self.set_unfinished_marker(False)
         self._is_stock = True
 
-    def has_files_common_to_all_ranks(self) -> bool:
+    def has_files_besides_per_rank_files(self) -> bool:
         """Return whether the new folder holds more than the token and single ranks' files."""
         return any(p.name != self._token and parse_file_rank(p.name) is None for p in self.path.glob("*"))
 
@@ -242,7 +243,8 @@ class CheckpointWriter:
         """Delete the new checkpoint, and restore the one that it was to replace. Only for a writer."""
         if self._owns_target and self.target.exists():
             self.target.rename(self._staging_folder)
-        # The script's folder stays, but must not count as a complete checkpoint.
+        # A folder that the script created is kept. Without the Trainer's state file, it cannot pass for a
+        # complete checkpoint.
         if self._uses_existing_folder:
             (self.target / TRAINER_STATE).unlink(missing_ok=True)
         if self._has_backup:
@@ -274,7 +276,7 @@ class CheckpointWriter:
         """
         checksums: dict[str, int] = {}
 
-        def finish() -> None:
+        def flush_own_files() -> None:
             last_action()
             listed = [] if self._is_stock else list_files(self.path)
             names = (name for name in listed if parse_writing_rank(name) == self._rank)
@@ -286,7 +288,7 @@ class CheckpointWriter:
             return list(problems)
 
         if self._checksums is None:
-            self.run_on_all_ranks(finish, gather_with_sums)
+            self.run_on_all_ranks(flush_own_files, gather_with_sums)
             self._checksums = checksums
         return self._checksums
 
@@ -316,11 +318,12 @@ class CheckpointWriter:
         manifest = read_manifest(self._backup_folder)
         names = set(user_files.list_entries(self._backup_folder))
         outdated = {MANIFEST, JIT_MARKER, *manifest.get("files", {})}
-        # Older weights must go, since they would pass for the weights of this step.
+        # If the new checkpoint has no averaged weights, the old one's weight files are not carried over,
+        # since they would pass for the weights of this step.
         if lacks_averaged_weights(self.target):
             outdated |= set(filter(WEIGHTS.fullmatch, names))
-        # A stock checkpoint has no list of its files. They are outdated only if the old folder was a
-        # checkpoint, and the new save is a full one.
+        # A checkpoint of the stock Trainer has no manifest, so its files are recognized by name. They are
+        # deleted only if the new save has the Trainer's state too, and so replaces them.
         was_stock = not manifest and {TRAINER_STATE, JIT_MARKER} & names
         if was_stock and (self.target / TRAINER_STATE).exists():
             outdated |= user_files.select_stock_files(names, self.target)
@@ -371,7 +374,8 @@ def move_staged_checkpoint_into_place(staged: Path, target: Path, is_addition: b
             # Another machine that shares this disk has already installed the same save.
             files = []
         elif not is_addition:
-            # On all machines but the first, the stock Trainer saves only their workers' random states.
+            # On all machines but the first, the stock Trainer saves only their workers' random states. A
+            # target that is such a partial checkpoint keeps those files.
             is_stock_part = not (
                 token or was_written_by_hf_decentral(target) or is_checkpoint_complete(target)
             )

@@ -36,7 +36,8 @@ from hf_decentral.utils.patching import temporarily_set_attributes
 logger = logging.getLogger(__name__)
 SHARDING = (DistributedType.FSDP, DistributedType.DEEPSPEED, DistributedType.MEGATRON_LM)
 _is_suspended = ContextVar("is_suspended", default=False)
-# Saves in progress are counted for each module, since a save after a machine failure uses another thread.
+# A save after a machine failure runs in another thread, so two saves of a module may overlap. They are
+# counted, so that only the last one to end removes the patch of allow_save_pretrained_on_any_rank().
 _active_saves_by_module = Counter[int]()
 _saving_lock = threading.Lock()
 
@@ -80,7 +81,7 @@ class ModelSaver:
 
     @_disable_dynamo
     def _count_step(self, *_: object) -> None:
-        # The numbering restarts at each step, so that a save on rank 0 alone does not shift later numbers.
+        # Saves are numbered anew at each step, so that the ranks agree again after a save on rank 0 alone.
         self._steps += 1
         self._save_counts.clear()
 
@@ -113,7 +114,7 @@ class ModelSaver:
         try:
             with suspend_model_saver():
                 save.complete(write)
-        # torch reports a full disk as a RuntimeError.
+        # RuntimeError is caught too, since torch reports a full disk as one.
         except (OSError, RuntimeError, SafetensorError) as error:
             if is_required:
                 raise

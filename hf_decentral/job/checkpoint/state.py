@@ -97,7 +97,7 @@ def save_state(
     else:
         target = _require_checkpoint_path(output_dir)
     saving = CheckpointWriter(target, accelerator.process_index, plugin.handler.gather)
-    saving.begin_save()
+    saving.elect_writers_and_create_folder()
     if accelerator.is_main_process:
         warn_if_disks_not_shared(
             str(target.parent), saving.disks, False, has_identical_replicas(plugin.handler)

@@ -83,7 +83,7 @@ def _second_host_fails(rank: int, folder: str, in_place: bool) -> tuple[str, str
         saving = CheckpointWriter(target, rank, gather, in_place)
         if rank == number == 1:
             saving._delete_previous_checkpoint = saving._write_manifest_and_rename = _fails  # type: ignore[assignment,method-assign]
-        saving.begin_save()
+        saving.elect_writers_and_create_folder()
         saving.run_on_all_ranks(partial((saving.path / "part").write_text, str(number)))
         try:
             saving.commit({"number": number})
@@ -155,7 +155,7 @@ def test_a_recovery_that_another_host_finishes(
 def test_a_kill_in_the_middle_of_writing_in_place(tmp_path: Path) -> None:
     def begun() -> CheckpointWriter:
         saving = CheckpointWriter(tmp_path / "checkpoint", 0, lambda value: [value], in_place=True)
-        saving.begin_save()
+        saving.elect_writers_and_create_folder()
         return saving
 
     first = begun()

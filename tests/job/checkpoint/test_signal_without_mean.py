@@ -182,7 +182,7 @@ def a_killed_rewrite_is_recovered():
         stop(name, **due)
         CheckpointWriter(
             Path(name, f"checkpoint-{STOP}"), dist.get_rank(), messages.gather, in_place=True
-        ).begin_save()
+        ).elect_writers_and_create_folder()
         trainer = build(name, seed=1, **due)
         trainer.train(resume)
         assert torch.equal(weights(trainer.model), weights(whole.model)), resume

@@ -40,7 +40,7 @@ def run_ranks(function):
 def test_the_first_rank_of_each_target_commits_the_files_of_all(tmp_path, targets, writers, in_place):
     def save(rank, gather):
         saving = CheckpointWriter(tmp_path / targets[rank], rank, gather, in_place)
-        saving.begin_save()
+        saving.elect_writers_and_create_folder()
         saving.run_on_all_ranks((saving.path / str(rank)).touch)
         saving.commit({})
         return saving.is_writer, saving.disks
@@ -58,7 +58,7 @@ def test_a_killed_rewrite_is_kept_only_if_every_disk_committed_it(tmp_path, comm
         directory = CheckpointDir(tmp_path / f"disk{rank // 2}", TRAINER_PREFIX)
         for text in ("first", "second"):
             saving = CheckpointWriter(directory.get_checkpoint_path(3), rank, gather, in_place=True)
-            saving.begin_save()
+            saving.elect_writers_and_create_folder()
             (saving.path / str(rank)).write_text(text)
             gather(None)
             if text == "first":

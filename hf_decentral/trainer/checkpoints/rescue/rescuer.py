@@ -339,7 +339,7 @@ class LastStepRescuer:
             staged = target.absolute().with_name(f".{target.name}.rescue-{gather(uuid.uuid4().hex[:8])[0]}")
             self._report(staged="" if rank else str(staged))
             writer = CheckpointWriter(staged, rank, gather, in_place=True)
-            writer.begin_save()
+            writer.elect_writers_and_create_folder()
             writer.commit(self._write(rank, writer))
             if all(gather(self._sample.matches(trainer))):  # the main thread may have run on meanwhile
                 if rank == 0:

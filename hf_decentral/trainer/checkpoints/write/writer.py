@@ -209,7 +209,7 @@ class TrainerCheckpoints:
                 request, writer, gather, TrainingStateFiles(trainer, writer), user_arguments
             )
             with temporarily_set_attributes(self, _current_save=save):
-                writer.begin_save()
+                writer.elect_writers_and_create_folder()
                 with writer.wait_for_slow_disks_without_timeout(trainer.plugin.processes):
                     yield save
 
@@ -392,7 +392,7 @@ class TrainerCheckpoints:
 
         is_renamed = not earlier_folders.issuperset(writer.target.parent.glob(f"{TRAINER_PREFIX}*"))
         local_outcome = SaveOutcome(
-            has_files=is_renamed or writer.has_files_common_to_all_ranks(),
+            has_files=is_renamed or writer.has_files_besides_per_rank_files(),
             has_trainer_state=(writer.path / TRAINER_STATE).is_file(),
             has_called_stock_save=save.has_called_stock_save,
             is_folder_moved=not self.has_only_stock_files and not writer.path.is_dir(),

@@ -211,7 +211,7 @@ def test_a_killed_stock_save_replaces_nothing_before_its_commit(tmp_path, is_com
     (target := tmp_path / "checkpoint-1").mkdir()
     (target / "trainer_state.json").write_text('"old"')
     writer = CheckpointWriter(target, 0, lambda value: [value], in_place=True, is_stock=True)
-    writer.begin_save()
+    writer.elect_writers_and_create_folder()
     (target / "trainer_state.json").write_text('"new"')  # another rank may not have written yet
     if is_committed:
         writer.commit({})
@@ -259,7 +259,7 @@ def test_a_replaced_model_file_is_kept_only_beside_an_adapter(tmp_path, new, is_
     (target := tmp_path / "checkpoint-1").mkdir()
     for weights in ("model", new):
         writer = CheckpointWriter(target, 0, lambda value: [value], in_place=True, is_stock=True)
-        writer.begin_save()
+        writer.elect_writers_and_create_folder()
         (target / f"{weights}.safetensors").touch()
         (target / "trainer_state.json").write_text("{}")
         writer.commit({})
