@@ -17,8 +17,8 @@ from importlib.util import find_spec
 from types import ModuleType
 from typing import Any
 
-# Importing these packages does not apply the patches. dotenv is among them, since a script uses it to set
-# environment variables, which must happen first.
+# A script's first import of a library triggers our patches, but importing these packages does not. dotenv is
+# among them, since the environment variables that it sets must be in place before the patches are applied.
 _NOT_LIBRARIES = sys.stdlib_module_names | {"dotenv"}
 _TRAINING_LIBRARIES = {"hf_decentral", "transformers", "peft", "trl"}
 # Unsloth must be imported before transformers, but it subclasses the Trainer during that import. So the
@@ -79,7 +79,7 @@ class FirstLibraryImport:
             not self.is_pending
             or _is_inside_library_import.get()
             or is_importing_torch
-            or self._is_script_code(package)
+            or self._should_watch_imports_of(package)
         ):
             yield
             return
@@ -92,8 +92,8 @@ class FirstLibraryImport:
         finally:
             _is_inside_library_import.reset(token)
 
-    def _is_script_code(self, package: str) -> bool:
-        """Return whether a package is the script's own, or is treated so: its imports are still watched."""
+    def _should_watch_imports_of(self, package: str) -> bool:
+        """Return whether the imports inside a package are watched, as those of the script's modules are."""
         # The name is empty for a relative import. Names such as __main__ and _sysconfigdata are Python's.
         if not package or package.startswith("_") or package in _UNSLOTH:
             return True

@@ -45,7 +45,7 @@ class DecentralFlagExtractor:
                 raise unknown_name_error("option", f"--{name}", [f"--{known}" for known in NAMES])
         self.applied = read_optim_setting(script_args) | dict(options)
         self._unclaimed_flags = _find_decentral_flags(script_args)
-        self._export_to_environment()
+        self._set_env_vars_of_applied_flags()
 
     def ignore_flags_declared_by(self, parser: argparse.ArgumentParser) -> None:
         """Leave to the script each flag that its ``parser`` declares, or accepts as an abbreviation."""
@@ -77,7 +77,7 @@ class DecentralFlagExtractor:
             self._unclaimed_flags = {
                 name: value for name, value in self._unclaimed_flags.items() if name not in flags
             }
-            self._export_to_environment()
+            self._set_env_vars_of_applied_flags()
         self.warn_of_unused_flags()
         return self.applied
 
@@ -100,7 +100,7 @@ class DecentralFlagExtractor:
                 "hf_decentral, put `-m hf_decentral.run` and the flag before the script's name."
             )
 
-    def _export_to_environment(self) -> None:
+    def _set_env_vars_of_applied_flags(self) -> None:
         for name in self.applied.keys() & settings.NAMES:
             os.environ[get_setting_variable(name)] = self.applied[name]
 

@@ -99,7 +99,7 @@ class ScriptPatches:
         self._progress_file = ProgressFile()
         self._steps_by_optimizer_id = Counter[int]()
         register_optimizer_step_pre_hook(self._refuse_same_batch_without_trainer)
-        register_optimizer_step_post_hook(self._count_step_and_check_script)
+        register_optimizer_step_post_hook(self._count_step_and_warn_if_unsynced)
 
     def report_and_warn_at_script_end(self, must_use_settings: bool = True) -> None:
         """Print the report at the script's end, and warn of unused settings and of unaveraged weights."""
@@ -157,7 +157,7 @@ class ScriptPatches:
         has_model_or_optimizer = any(isinstance(item, nn.Module | Optimizer) for item in objects)
         if has_model_or_optimizer and accelerator not in self._seen_accelerators:
             self._seen_accelerators.add(accelerator)
-            # This is usually done when the process group is created, but a single worker creates none.
+            # Creating the process group usually marks the process as training, but a single worker has none.
             mark_as_training_process(True)
             self._is_settings_use_checked = True
             self._training_pid = os.getpid()
@@ -165,7 +165,7 @@ class ScriptPatches:
             if hasattr(accelerator, _PLUGIN):
                 self._warn_if_optim_flag_unused(self._flags.applied)
                 self._flags.warn_of_unused_flags()
-            elif self._try_attach_plugin(accelerator):
+            elif self._apply_launch_settings_to_loop(accelerator):
                 # Attaching has wrapped this method, and the current call needs those wrappers too. Calling
                 # the method again would run a script's own patch of it twice.
                 resume_call = partial(self._attach_plugin_and_prepare, original, accelerator)
@@ -181,7 +181,7 @@ class ScriptPatches:
         with keep_accumadam(objects, convert):
             return original(accelerator, *args, **kwargs)
 
-    def _try_attach_plugin(self, accelerator: Accelerator) -> bool:
+    def _apply_launch_settings_to_loop(self, accelerator: Accelerator) -> bool:
         """Apply the launch settings to a loop's Accelerator, and return whether its methods were wrapped."""
         flags = self._flags.export_flags_to_environment()
         has_called_decentralize = list_gossip_handles() and not self._plugins and not self._has_training_args
@@ -216,7 +216,7 @@ class ScriptPatches:
             state = plugin.handler.state
             workers = plugin.workers
             handler = weakref.proxy(plugin.handler)  # The handler must not outlive its Accelerator.
-            # The counts are functions, because the workers' nodes are not known yet.
+            # The worker counts are passed as functions to call later, since the nodes are not known yet.
             self._optimizer_converters[accelerator] = partial(
                 self._optimizer_converters[accelerator],
                 workers=lambda: len(state.nodes) or workers,
@@ -260,7 +260,7 @@ class ScriptPatches:
     def _get_state_dict_warn_if_unaveraged(
         self, original: Method, module: nn.Module, *args: Any, **kwargs: Any
     ) -> Any:
-        # Only the script's own call counts. state_dict() passes `destination` when it calls a submodule.
+        # Only the script's own call may warn. state_dict()'s calls to submodules pass `destination`.
         if "destination" not in kwargs:
             for plugin in self._list_live_plugins():
                 plugin.warn_if_state_dict_unaveraged(module)
@@ -286,12 +286,13 @@ class ScriptPatches:
         """Stop a plain PyTorch loop before its first step, whose workers would all compute the same."""
         if self._is_settings_use_checked or self._has_training_args or dist.is_initialized():
             return
-        # Only a model of transformers counts, since a script may fit a small model before its Trainer.
+        # Only a step on a transformers model is refused, since a script may fit some other small model before
+        # it creates its Trainer.
         if any(hasattr(param, "_is_hf_initialized") for param in get_params(optimizer)):
             refuse_same_batch_in_loop(resolve_settings({}), int(os.environ.get("WORLD_SIZE") or 1))
 
     @_disable_dynamo
-    def _count_step_and_check_script(self, optimizer: Optimizer, *_: Any) -> None:
+    def _count_step_and_warn_if_unsynced(self, optimizer: Optimizer, *_: Any) -> None:
         if not self._has_training_args:  # A Trainer writes the progress file itself, with the loss.
             self._steps_by_optimizer_id[id(optimizer)] += 1
             self._progress_file.write(max(self._steps_by_optimizer_id.values()))
