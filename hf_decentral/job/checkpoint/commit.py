@@ -114,7 +114,7 @@ class CheckpointWriter:
 
     @contextmanager
     def wait_for_slow_disks_without_timeout(self, processes: int) -> Iterator[None]:
-        """Return a context, for after the folder is created, in which a rank that writes causes no timeout."""
+        """Return a context, for use once the folder exists, in which a writing rank causes no timeout."""
         # The import is local, since the launcher uses this module without loading torch.
         from hf_decentral.job.checkpoint.slow_disks import DiskBarrier
 
