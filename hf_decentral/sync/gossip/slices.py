@@ -26,13 +26,13 @@ class WeightSlices:
     """Maps one optimizer's parameters to the tensors that gossip sends. By default they are the same.
 
     Attributes:
-        transport_for_unsliced_tensors: sends tensors such as buffers; None if gossip's transport can.
+        replica_transport: sends tensors such as buffers; None if gossip's transport can.
         updates_slices: whether the optimizer's step works on the slices, and not on full parameters.
         restores_slices: whether :meth:`restore_model_on_exit` also puts the slices' values back.
         worker_shares: each worker's share of the processes; None if all have equally many.
     """
 
-    transport_for_unsliced_tensors: Transport | None = None
+    replica_transport: Transport | None = None
     updates_slices = True
     restores_slices = False
     worker_shares: list[float] | None = None

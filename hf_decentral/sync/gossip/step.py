@@ -100,7 +100,7 @@ class GossipStep:
     @property
     def transport_for_unsliced_tensors(self) -> Transport:
         """The connection for the model's tensors that gossip does not send, such as buffers."""
-        return self.slices.transport_for_unsliced_tensors or self.transport
+        return self.slices.replica_transport or self.transport
 
     @property
     def _has_nothing_to_average(self) -> bool:

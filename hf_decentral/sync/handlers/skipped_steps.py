@@ -109,7 +109,7 @@ class SkippedSteps:
         self._thread = threading.get_ident()
         # The keys get a new prefix, since the store may outlive a restart of the workers.
         self._key_prefix = f"hf_decentral/steps/{gather(uuid.uuid4().hex)[0]}"
-        self._is_sharded = len(self._node) > 1 and handle.slices.transport_for_unsliced_tensors is None
+        self._is_sharded = len(self._node) > 1 and handle.slices.replica_transport is None
         self._watched_world_groups.add(dist.group.WORLD)
         self._progress = Progress(0, [0, 0], 0, "", [], {})
         self._attempts_by_kind = Counter()

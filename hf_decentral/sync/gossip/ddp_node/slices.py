@@ -31,7 +31,7 @@ class DDPSlices(WeightSlices):
     """The rows of one optimizer's parameters that this process sends for its node.
 
     Args:
-        transport_for_unsliced_tensors: joins all processes of the run.
+        replica_transport: joins all processes of the run.
         slices_moments: whether each process updates only its rows. Otherwise all take the same full step.
     """
 
@@ -39,11 +39,11 @@ class DDPSlices(WeightSlices):
         self,
         optimizer: Optimizer,
         node: Node,
-        transport_for_unsliced_tensors: Transport,
+        replica_transport: Transport,
         slices_moments: bool,
     ) -> None:
         sizes = list(map(len, node.all_ranks))
-        self.transport_for_unsliced_tensors = transport_for_unsliced_tensors
+        self.replica_transport = replica_transport
         self.worker_shares = [size / sum(sizes) for size in sizes]
         self.restores_slices = len(node.ranks) > 1
         self._optimizer = optimizer
