@@ -48,7 +48,7 @@ class BatchLockstep:
         """Return the dataset, wrapped if Accelerate has to split it by sample instead of by file."""
         plugin = self._trainer.plugin
         if plugin.settings.same_batch and not is_training and hasattr(dataset, "n_shards"):
-            # With --same_batch, evaluation must see the samples in a single process's order. The workers can
+            # With --same-batch, evaluation must see the samples in a single process's order. The workers can
             # restore that order if the dataset is split by sample instead of by file.
             return SampleShardedDataset(dataset)
         if self._trainer._is_plain_ddp:
