@@ -18,7 +18,7 @@ from hf_decentral.utils.log import PREFIX, join_lines
 
 MAX_SILENT_RATIO = 1.15
 # The advice uses variables, since a loop has no flags, and a Trainer script may not accept ours.
-_GRADIENT_COMPRESSION = "gradient compression: DECENTRAL_TOPOLOGY=allreduce DECENTRAL_AVERAGING=auto"
+_GRADIENT_COMPRESSION = "DECENTRAL_TOPOLOGY=allreduce DECENTRAL_AVERAGING=auto"
 
 
 def describe_format_steps(ratio: float, averaging: str) -> str:
@@ -63,7 +63,8 @@ def describe_gossip_steps(handler: SyncHandler, settings: Settings, steps: int, 
     without = ", and no --algorithm" if settings.algorithm else ""
     return join_lines(
         f"{PREFIX} expect {amount} {ratio:g} times All-Reduce's steps for the same loss{length}.",
-        f"To avoid that{condition}, use your usual optimizer with {_GRADIENT_COMPRESSION}{without}.",
+        f"To avoid that{condition}, use gradient compression with your usual optimizer.",
+        f"It takes {_GRADIENT_COMPRESSION}{without}.",
         "" if is_stream(averaging) else _suggest_other_gossip(job, settings, ratio),
     )
 

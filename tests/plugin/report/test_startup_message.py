@@ -27,8 +27,8 @@ RATIOS = (
     table.StepRatio(table.GRADIENTS, 1, 1, 1.0, ""),
 )
 ALL_REDUCE = (
-    "use your usual optimizer with gradient compression: "
-    "DECENTRAL_TOPOLOGY=allreduce DECENTRAL_AVERAGING=auto."
+    "use gradient compression with your usual optimizer.\n"
+    "  It takes DECENTRAL_TOPOLOGY=allreduce DECENTRAL_AVERAGING=auto."
 )
 RUNS = {
     "gpus": {"optim": "accumadam"},
