@@ -31,12 +31,17 @@ FLAGS = {
 }
 
 
+def count_new_bytes():
+    """On busy cores, TCP sends segments again even over loopback."""
+    return count_socket_sent_bytes(with_retransmissions=False)
+
+
 def count_sent_bytes(rank, name, output, compiler):
     """Run a script; return the bytes that its sockets had sent at each optimizer step."""
     os.environ.update(ONE_HOST)
     torch.compiler.set_stance(**compiler)
     sent = []
-    register_optimizer_step_post_hook(lambda *_: sent.append(count_socket_sent_bytes()))
+    register_optimizer_step_post_hook(lambda *_: sent.append(count_new_bytes()))
     launches.script(name).main([*FLAGS[name], *BOTH, f"--output_dir={output}"])
     return sent
 
@@ -67,13 +72,13 @@ def count_loop_all_reduces(averaging, kind):
         accelerator.unwrap_model(model)
     found = []
     for accumulates in (True, True, False):
-        sent, counted = count_socket_sent_bytes(), plugin.sent_bytes
+        sent, counted = count_new_bytes(), plugin.sent_bytes
         for is_last in (False, False, True):
             with accelerator.no_sync(model) if accumulates and not is_last else nullcontext():
                 accelerator.backward(model(torch.ones(512)).sum())
         optimizer.step()
         accelerator.wait_for_everyone()
-        found.append((count_socket_sent_bytes() - sent, plugin.sent_bytes - counted))
+        found.append((count_new_bytes() - sent, plugin.sent_bytes - counted))
     return found[1:]  # the first step also connects
 
 

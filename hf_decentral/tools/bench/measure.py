@@ -36,11 +36,12 @@ from hf_decentral.tools.bench.settings import BenchmarkSettings
 from hf_decentral.tools.bench.variants import BUCKETS, BenchmarkVariant, parse_variants
 
 _BYTES_SENT = slice(200, 208)  # tcpi_bytes_sent in struct tcp_info of linux/tcp.h
+_BYTES_RESENT = slice(208, 216)  # tcpi_bytes_retrans, which the field above includes
 _CLEAR_PEAK = "5"  # see clear_refs in proc(5)
 _FIRST_STEPS = 3  # after building: DDP rebuilds its buckets, PowerSGD allocates its state
 
 
-def count_socket_sent_bytes() -> int:
+def count_socket_sent_bytes(with_retransmissions: bool = True) -> int:
     """Return the bytes that this process has sent over its open TCP connections, without headers."""
     total = 0
     for name in os.listdir("/proc/self/fd"):
@@ -48,8 +49,10 @@ def count_socket_sent_bytes() -> int:
             if not os.readlink(f"/proc/self/fd/{name}").startswith("socket:"):
                 continue
             with socket.socket(fileno=os.dup(int(name))) as connection:
-                info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_SENT.stop)
+                info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_RESENT.stop)
                 total += int.from_bytes(info[_BYTES_SENT], "little")
+                if not with_retransmissions:
+                    total -= int.from_bytes(info[_BYTES_RESENT], "little")
     return total
 
 
