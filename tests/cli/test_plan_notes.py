@@ -63,3 +63,10 @@ def test_an_adapter_of_a_base_models_size_gets_a_warning(typed, params, rank, wa
     code, out, _ = typed(*ADAPTER.split(), "--params", params, "--rank", str(rank))
     assert code == 0
     assert out.startswith(f"warning: --params {params} is very large for an adapter of rank {rank}") == warns
+
+
+def test_the_other_method_is_not_the_faster_one(typed):
+    job = "--params 8B --hosts 16 --workers-per-host 8 --intra-link nvlink --link 64.6gbit --step-seconds 2"
+    _, out, _ = typed(*job.split(), "--steps", "250000", "--step-tokens", "31680000")
+    recommended = float(re.search(r"same loss ([\d.]+) times", out)[1])
+    assert recommended > float(re.search(r"with a speedup of (\d+\.\d+)", out)[1])

@@ -109,14 +109,25 @@ class Verdict:
         A run then fits itself to the real link, and the plan's lines are those of the manual. A named
         topology or format remains where it is clearly sooner, or where only it beats the stock choice.
         """
-        best = self.plan.recommended_row
-        row = self.plan.find_automatic_row(gossips=best.topology != ALLREDUCE)
-        if row is None or row.mark or row.missing_bytes:
+        gossips = self.plan.recommended_row.topology != ALLREDUCE
+        automatic = self._recommend_automatic_row(gossips)
+        if automatic is None or not automatic.is_worthwhile:
             return self
+        if automatic.speedup <= CLEARLY_SOONER * self.speedup:
+            return self
+        # The recommended row may have won a near tie, which its slower auto setting would lose.
+        other = self._recommend_automatic_row(not gossips)
+        if other is not None and other.speedup > TIE_RATIO * automatic.speedup:
+            return other
+        return automatic
+
+    def _recommend_automatic_row(self, gossips: bool) -> Verdict | None:
+        """Return the verdict for ``auto`` under gossip or gradient compression, unless that is ruled out."""
+        row = self.plan.find_automatic_row(gossips=gossips)
+        if row is None or row.mark or row.missing_bytes:
+            return None
         advice = make_recommendation(self.job, self.plan.rows, row)
-        automatic = replace(self, plan=replace(self.plan, recommendation=advice))
-        is_as_good = automatic.is_worthwhile and automatic.speedup > CLEARLY_SOONER * self.speedup
-        return automatic if is_as_good else self
+        return replace(self, plan=replace(self.plan, recommendation=advice))
 
     def summarize(self) -> str:
         """Return the verdict in one sentence."""
