@@ -236,7 +236,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "state_loop_batch": "announce_loop_batch",
         "state_optimizer": "announce_optimizer",
         "state_loop_optimizer": "announce_loop_optimizers",
-        "warn_of_further_steps": "warn_if_method_needs_more_steps",
+        "warn_of_further_steps": "warn_if_slower_to_converge_than_ddp",
     },
     "plugin.balance": {"check_run_can_share_rows": "check_run_can_balance_batches"},
     "plugin.devices": {"use_cpu": "should_use_cpu"},

@@ -163,5 +163,5 @@ class RunLifecycle:
         reason = explain_unused_balance(self._settings, self._state)
         if reason:
             self._state.warn_of_equal_shares(reason)
-        self.report.warn_if_method_needs_more_steps(self._state.planned_steps)
+        self.report.warn_if_slower_to_converge_than_ddp(self._state.planned_steps)
         self.comparison.poll()

@@ -200,7 +200,7 @@ class WeightAverager:
         elif self._plugin.exchanges_parameters(model):
             self._final_weights = FinalWeights(self._plugin, model)
 
-    def forget_final_weights(self) -> None:
+    def mark_weights_as_not_averaged(self) -> None:
         """Note that the workers' weights are about to differ."""
         self._final_weights = None
 

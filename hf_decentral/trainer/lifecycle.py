@@ -134,7 +134,7 @@ class TrainerLifecycle:
                 trainer.model_wrapped = trainer.model
             return
         self._residuals.store(trainer.plugin.handler, None if checkpoint else trainer.optimizer)
-        trainer._weight_averager.forget_final_weights()
+        trainer._weight_averager.mark_weights_as_not_averaged()
         self._batches.forget_end_of_data()
         trainer.model_wrapped = trainer.model
 

@@ -75,7 +75,7 @@ def configure_and_announce_optimizer(trainer: PluginTrainer, resumes: bool) -> I
     # that the optimizer was built with, so the user is warned if they differ.
     for built, loaded in zip(built_windows, _list_accumadam_window_settings(trainer.optimizer), strict=False):
         warn_if_checkpoint_overrides_settings(built, loaded)
-    report.warn_if_method_needs_more_steps(trainer.state.max_steps)
+    report.warn_if_slower_to_converge_than_ddp(trainer.state.max_steps)
 
 
 def tell_accumadam_total_steps(optimizer: Any, steps: int) -> None:

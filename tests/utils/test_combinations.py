@@ -216,7 +216,7 @@ def choose_settings(cell, stack):
 def visit(rank, name, folder):
     cell, options, _ = CASES[name]
     patches, take_warnings = patch_as_the_launcher_does()
-    patches._ddp._run = None  # each case stands for a new script
+    patches._ddp_patches._run = None  # each case stands for a new script
     AcceleratorState._reset_state(reset_partial_state=True)
     GradientState._reset_state()
     gc.freeze()  # or the collection after each case would take longer than the case

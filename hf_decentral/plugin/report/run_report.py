@@ -178,7 +178,7 @@ class RunReport:
             descriptions = dict.fromkeys(describe_loop_optimizer(optimizer) for optimizer in optimizers)
             self.announce_optimizer(" and ".join(descriptions))
 
-    def warn_if_method_needs_more_steps(self, steps: int) -> None:
+    def warn_if_slower_to_converge_than_ddp(self, steps: int) -> None:
         """Warn once if the run's method needs many more steps than All-Reduce to reach the same loss.
 
         Args:

@@ -109,7 +109,7 @@ class BucketExchange(WeightExchange):
         adapt-then-combine), and let the averaging method correct the gradients.
         """
         self._mean_cache = None
-        self._resume_exchanges_after_load()
+        self._resend_or_restart_after_load()
         are_gradients_stale = self._plan.order is Order.AWC and self._phase is not _RoundPhase.APPLIED
         if self._plan.order is not Order.ATC:
             self._begin_and_apply_round()
@@ -403,7 +403,7 @@ class BucketExchange(WeightExchange):
         if self._phase is _RoundPhase.IN_FLIGHT:
             self._gossip.discard_exchange()
 
-    def _resume_exchanges_after_load(self) -> None:
+    def _resend_or_restart_after_load(self) -> None:
         """Resume gossip after a checkpoint or weights were loaded: resend the exchanges that were pending at
         the save, and restart the averaging method for buckets whose weights were replaced.
         """

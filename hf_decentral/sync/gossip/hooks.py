@@ -49,6 +49,7 @@ class GossipHooks:
     def __init__(self, gossip: Gossip, model: nn.Module | None, skip_nonfinite_grads: bool | None) -> None:
         self._gossip = gossip
         self._optimizer = gossip.optimizer
+        self._accepts_averages = hasattr(self._optimizer, "set_deferred_averages")
         self._skip_nonfinite_grads = skip_nonfinite_grads
         self._outermost_step_frame: FrameType | None = None
 
@@ -178,7 +179,8 @@ class GossipHooks:
         """Return a collector of the averages that this step's update applies, or None if it cannot."""
         gossip = self._gossip
         optimizer = self._optimizer
-        if not is_averaging_optimizer(optimizer):
+        # The second test is repeated in each step, since a script may patch AccumAdam's step at any time.
+        if not self._accepts_averages or not is_averaging_optimizer(optimizer):
             return None
         if gossip.is_step_without_update or not gossip.slices.updates_slices:
             return None

@@ -49,7 +49,7 @@ class Traffic:
 
     @property
     def waited_seconds(self) -> float:
-        """Seconds that this process has waited for others."""
+        """Seconds that this process has waited for the exchanges of its synchronization method."""
         return self._total_waited.get_total(self._list_objects_that_count_traffic())
 
     def read_counters(self) -> TrafficCounters:

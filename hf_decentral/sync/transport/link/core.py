@@ -99,9 +99,8 @@ class Link:
         if gloo is None:
             return None
         if not is_striped:
-            # Messages go through a plain ProcessGroup itself, since load balancing patches its methods to
-            # time them. Our subclass that copies CUDA tensors through the CPU would start a thread for each
-            # send, so it is bypassed for its gloo backend.
+            # Sends go through torch's own ProcessGroup, whose calls job/balance times. Our StagedGroup would
+            # start a thread for each send, so its gloo backend sends instead.
             sender = group if type(group) is dist.ProcessGroup else gloo
             return cls(sender, gloo.options._timeout)
 
