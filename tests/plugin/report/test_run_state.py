@@ -27,7 +27,7 @@ def train_with_and_without_report(folder, settings):
     stub = MagicMock(**{"finish.return_value": {}, "compute_metrics.return_value": {}})
     with patch.object(lifecycle.RunLifecycle, "report_class", return_value=stub):
         stubbed_weights, stubbed_state = train(folder, settings)
-    assert stub.start.called and stub.finish.called
+    assert stub.start_measuring_steps.called and stub.finish.called
     assert torch.equal(weights, stubbed_weights)
     assert state.chosen_formats == stubbed_state.chosen_formats
     return stubbed_state
