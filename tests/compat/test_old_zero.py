@@ -1,13 +1,16 @@
 """A sharded job that a release began ends where that release ended it."""
 
+import math
 import shutil
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import torch
 
+from hf_decentral.optimizers import accum_rule
 from tests.fixtures import write_nodes, write_zero
-from tests.plugin.deepspeed.runs import assert_close
+from tests.plugin.deepspeed.runs import assert_close, run_on_nodes
 
 pytestmark = pytest.mark.processes
 WRITERS = {"zero": write_zero, "sharded": write_nodes}
@@ -16,11 +19,21 @@ ARCHIVES = sorted(
 )
 
 
+def resume_zero_job(folder, name):
+    # The released weights are those of 0.7.0's rule for short runs, which had no floor.
+    with patch.object(accum_rule, "compute_moment_bound", lambda *_: math.inf):
+        return write_zero.run_job(folder, name, resumes=True)
+
+
 @pytest.mark.ci_cells("released_0.5.0/sharded", "released_0.6.0/zero")
 @pytest.mark.parametrize("archive", ARCHIVES, ids=lambda path: f"{path.parent.name}/{path.stem}")
 def test_flat_shards_resume_and_end_at_the_released_weights(archive, tmp_path):
     shutil.unpack_archive(archive, tmp_path)
-    results = WRITERS[archive.stem].run_jobs(tmp_path, resumes=True)
+    if archive.stem == "zero":
+        cases = {name: (resume_zero_job, {"name": name}) for name in write_zero.JOBS}
+        results = run_on_nodes(2, tmp_path, cases)
+    else:
+        results = write_nodes.run_jobs(tmp_path, resumes=True)
     for name in WRITERS[archive.stem].JOBS:
         for first_step, weights in results[name]:
             assert first_step == 3

@@ -92,7 +92,8 @@ def check_overlap(library, method):
         len(added_groups),
     )
     for handle in trainer.plugin.handles:  # a stream's means go through the host
-        assert handle.transport.average_(torch.tensor([float(handle.worker)]).cuda()).item() == 0.5
+        mean = handle.transport.average_(torch.tensor([float(handle.worker)]).cuda())
+        assert mean.item() == (handle.workers - 1) / 2, (library, method)
     assert len(in_flight) == 8 and min(in_flight[2:]) > 0, (library, method, in_flight)
     device_waits = [key for step in log.events[1:] for key in step if key.startswith(DEVICE_WAIT)]
     assert not device_waits, (library, method, device_waits)

@@ -322,7 +322,11 @@ def test_nodes_of_two_and_three_train_and_store_what_two_single_workers_do(tmp_p
     nodes = launch(processes, tmp_path / str(processes), cases)
     expected, found = (each["train_for_comparison"][0] for each in (single, nodes))
     torch.testing.assert_close(found, expected, rtol=0, atol=1e-5)
-    assert nodes["measure_state"][0] == pytest.approx(single["measure_state"][0], rel=0.03)
+    *elements, stored_bytes = nodes["measure_state"][0]
+    *expected_elements, expected_bytes = single["measure_state"][0]
+    assert elements == expected_elements
+    # Each further process writes a file, with about 7 kB of random state and headers.
+    assert stored_bytes == pytest.approx(expected_bytes, abs=8_000 * (processes - 2))
 
 
 def test_checkpoints_auto_and_the_setting_on_four_processes(tmp_path):
