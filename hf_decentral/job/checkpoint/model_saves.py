@@ -81,7 +81,7 @@ class ModelSaver:
 
     @_disable_dynamo
     def _count_step(self, *_: object) -> None:
-        # Saves are numbered anew at each step, so that the ranks agree again after a save on rank 0 alone.
+        # Each step resets the count of saves, so that the ranks agree again after a save on rank 0 alone.
         self._steps += 1
         self._save_counts.clear()
 

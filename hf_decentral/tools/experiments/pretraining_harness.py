@@ -21,10 +21,8 @@ from hf_decentral.plugin.devices import should_use_cpu
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.sync.allreduce.reducer.wrapper import restore_torch_reducer
 from hf_decentral.sync.codecs.gradients.formats import is_quantized
-from hf_decentral.tools.bench.allocator import keep_freed_memory
 from hf_decentral.tools.bench.baseline import tune_ddp
-from hf_decentral.tools.bench.cores import pin_to_one_core
-from hf_decentral.tools.experiments import identity, kept_flags
+from hf_decentral.tools.experiments import identity, kept_flags, script_process
 from hf_decentral.tools.experiments.preparing import wait_for_data_preparation
 from hf_decentral.tools.experiments.pretraining_flags import (
     check_pretraining_flags,
@@ -73,8 +71,7 @@ class PretrainingHarness:
     """
 
     def __init__(self, settings: Any) -> None:
-        logging.basicConfig(format="%(message)s")
-        logging.getLogger("hf_decentral").setLevel(logging.INFO)  # for the startup message and the report
+        script_process.show_package_messages()
         check_pretraining_flags(settings)
         self._settings = settings
         self._duration = TrainingDuration(
@@ -93,9 +90,7 @@ class PretrainingHarness:
         """Apply ``--one_core``, and return the Accelerator's arguments for device, trackers and timeout."""
         settings = self._settings
         if settings.one_core and should_use_cpu():
-            pin_to_one_core()
-            torch.set_num_threads(1)
-            keep_freed_memory(2**30)  # or page faults take a tenth of a small model's step
+            script_process.run_on_one_core()
         self._plugin_settings = DecentralizedPlugin(**get_settings_from_flags(settings)).settings
         if self._plugin_settings.lighthouse:
             self._use_host_folder()
@@ -137,8 +132,8 @@ class PretrainingHarness:
         """
         self._plugin = plugin
         settings = self._settings
-        if not plugin.accelerator.is_main_process:  # all processes read the same text
-            logging.getLogger("hf_decentral.tools.text").setLevel(logging.ERROR)
+        if not plugin.accelerator.is_main_process:
+            script_process.hide_data_messages()
         self._split_global_batch()
         if not settings.optim:
             settings.optim = plugin.default_optimizer if plugin.gossips else "adamw"

@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import torch
 from transformers.utils.import_utils import is_torch_tf32_available
 
 from hf_decentral.errors import SettingsError
@@ -18,9 +17,7 @@ from hf_decentral.job.config.options import option
 from hf_decentral.plugin.devices import should_use_cpu
 from hf_decentral.plugin.elastic import make_unsupported_error
 from hf_decentral.sync.transport.messages import gather
-from hf_decentral.tools.bench.allocator import keep_freed_memory
-from hf_decentral.tools.bench.cores import pin_to_one_core
-from hf_decentral.tools.experiments import kept_flags, step_timing
+from hf_decentral.tools.experiments import kept_flags, script_process, step_timing
 from hf_decentral.tools.experiments.recipe import check_minimums, parse_flags_and_recipe
 from hf_decentral.tools.text.metrics import find_wordnet
 from hf_decentral.tools.text.models import read_attention_ffn_dropout
@@ -78,11 +75,8 @@ class TranslationFlags(DecentralizedSeq2SeqTrainingArguments):
         if self.tf32 and not is_torch_tf32_available():  # the Trainer would refuse the paper's recipes
             warn_once("--tf32 is not used: it needs a GPU of the Ampere generation or newer.")
             self.tf32 = False
-        # The process group starts below, and its threads must stay on that core too.
         if self.one_core and (self.use_cpu or should_use_cpu(self.ddp_backend)):
-            pin_to_one_core()
-            torch.set_num_threads(1)
-            keep_freed_memory(2**30)  # or page faults take a tenth of a small model's step
+            script_process.run_on_one_core()
         super().__post_init__()
 
     @property

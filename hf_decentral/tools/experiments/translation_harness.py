@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
@@ -15,7 +14,7 @@ from hf_decentral.job.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
 from hf_decentral.job.checkpoint.folder import lacks_averaged_weights
 from hf_decentral.sync.codecs.gradients.formats import is_quantized
 from hf_decentral.tools.bench.baseline import tune_ddp
-from hf_decentral.tools.experiments import kept_flags, step_timing, translation_summary
+from hf_decentral.tools.experiments import kept_flags, script_process, step_timing, translation_summary
 from hf_decentral.tools.experiments.preparing import wait_for_data_preparation
 from hf_decentral.tools.experiments.recipe import parse_flags_and_recipe
 from hf_decentral.tools.experiments.script_output import describe_preparation
@@ -59,10 +58,9 @@ class TranslationHarness:
         description = "Train a translation model, with gossip or with All-Reduce."
         settings: Any = parse_flags_and_recipe(settings_class, arguments, description)
         check_settings(settings)
-        logging.basicConfig(format="%(message)s")
-        logging.getLogger("hf_decentral").setLevel(logging.INFO)  # for the startup message and the report
-        if settings.process_index > 0:  # all workers read the same pairs, so only one logs them
-            logging.getLogger("hf_decentral.tools.text").setLevel(logging.ERROR)
+        script_process.show_package_messages()
+        if settings.process_index > 0:
+            script_process.hide_data_messages()
             datasets.disable_progress_bars()
         return cls(restore_settings(settings, arguments))
 
