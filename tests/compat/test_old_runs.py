@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import math
 import os
 import shutil
 from pathlib import Path
-from unittest.mock import patch
 
 import pytest
 import torch
@@ -14,7 +12,7 @@ from safetensors.torch import load_file
 
 from hf_decentral.job.checkpoint.position import read_position
 from hf_decentral.job.checkpoint.user_files import list_received_files
-from hf_decentral.optimizers import accum_rule
+from tests.compat.floor import use_floor_of
 from tests.fixtures import write_packed
 from tests.fixtures.write_moved_stream import train_on_stream
 from tests.fixtures.write_runs import count_workers, run_script
@@ -49,11 +47,10 @@ ARCHIVES = sorted(
 )
 
 
-def resume(rank, name, folder):
+def resume(rank, release, name, folder):
     if name == "stream_2x2":  # tests/trainer/workers/test_ddp_nodes.py migrates it to a worker on each node
         os.environ["DECENTRAL_GOSSIP_BETWEEN"] = "gpus"
-    # The released weights are those of 0.7.0's rule for short runs, which had no floor.
-    with patch.object(accum_rule, "compute_moment_bound", lambda *_: math.inf):
+    with use_floor_of(release):
         return run_script(rank, name, folder, True)
 
 
@@ -61,7 +58,7 @@ def resume(rank, name, folder):
 def test_auto_resumes_at_the_saved_call_and_step_and_ends_at_the_released_weights(archive, tmp_path):
     name = archive.stem
     shutil.unpack_archive(archive, tmp_path)
-    for taken, weights in run(count_workers(name), resume, name, str(tmp_path)):
+    for taken, weights in run(count_workers(name), resume, archive.parent.name, name, str(tmp_path)):
         assert taken == STEPS_AFTER_RESUME[name]
         # Processors round differently. Another horizon or kind of decay moves weights by more than 1e-3.
         tolerance = 2e-3 if weights.dtype == torch.bfloat16 else 1e-5  # the last bit of the largest weights
@@ -72,7 +69,7 @@ def test_a_stream_that_sent_to_all_four_machines_resumes_with_owners(tmp_path):
     shutil.unpack_archive(Path(__file__).parents[1] / "fixtures/released_0.4.0/stream_4x1.zip", tmp_path)
     (saved := Net("stream")).load_state_dict(load_file(tmp_path / "out/checkpoint-7/model.safetensors"))
     expected = torch.load(tmp_path / "expected.pt")
-    for taken, weights in run(4, resume, "stream_4x1", str(tmp_path)):
+    for taken, weights in run(4, resume, "released_0.4.0", "stream_4x1", str(tmp_path)):
         assert taken == [[8, 9, 10]]
         # The last steps quantize otherwise, so the weights only come near the released ones.
         assert torch.dist(weights, expected) < 0.5 * torch.dist(runs.weights(saved), expected)

@@ -1,14 +1,12 @@
 """A sharded job that a release began ends where that release ended it."""
 
-import math
 import shutil
 from pathlib import Path
-from unittest.mock import patch
 
 import pytest
 import torch
 
-from hf_decentral.optimizers import accum_rule
+from tests.compat.floor import use_floor_of
 from tests.fixtures import write_nodes, write_zero
 from tests.plugin.deepspeed.runs import assert_close, run_on_nodes
 
@@ -19,9 +17,8 @@ ARCHIVES = sorted(
 )
 
 
-def resume_zero_job(folder, name):
-    # The released weights are those of 0.7.0's rule for short runs, which had no floor.
-    with patch.object(accum_rule, "compute_moment_bound", lambda *_: math.inf):
+def resume_zero_job(folder, release, name):
+    with use_floor_of(release):
         return write_zero.run_job(folder, name, resumes=True)
 
 
@@ -30,7 +27,8 @@ def resume_zero_job(folder, name):
 def test_flat_shards_resume_and_end_at_the_released_weights(archive, tmp_path):
     shutil.unpack_archive(archive, tmp_path)
     if archive.stem == "zero":
-        cases = {name: (resume_zero_job, {"name": name}) for name in write_zero.JOBS}
+        release = archive.parent.name
+        cases = {name: (resume_zero_job, {"release": release, "name": name}) for name in write_zero.JOBS}
         results = run_on_nodes(2, tmp_path, cases)
     else:
         results = write_nodes.run_jobs(tmp_path, resumes=True)
