@@ -70,6 +70,10 @@ def replace_driver(assemblies, lengths):
             assert stages["cubin"]
             assemblies.append(stages["ptx"])
 
+    def interpret_helper(helper, *arguments):
+        """Run one of Inductor's Triton functions, such as the maximum of the floor, inside a kernel."""
+        return InterpretedFunction(helper.fn)(*arguments)
+
     def interpret(kernel, *arguments, **_):
         assert not [x for x in arguments if torch.is_tensor(x) and x.data_ptr() % 16], (
             "misaligned for vectors"
@@ -77,7 +81,7 @@ def replace_driver(assemblies, lengths):
         lengths.append(arguments[-1])
         # Torch 2.9 takes the root from CUDA's library, which the interpreter lacks.
         kernel.fn.fn.__globals__["libdevice"] = triton.language
-        with restore_triton_language():
+        with restore_triton_language(), patch.object(triton.JITFunction, "__call__", interpret_helper):
             InterpretedFunction(kernel.fn.fn)[-(-arguments[-1] // BLOCK),](*arguments, XBLOCK=BLOCK)
 
     interface = "_dynamo.device_interface.CudaInterface"
