@@ -83,6 +83,13 @@ def test_the_settings_say_what_an_unmodified_script_gets(environment, start):
     assert ("topology=aer (default)" in found) == ("DECENTRAL_TOPOLOGY" not in environment)
 
 
+def test_the_settings_say_that_the_default_horizon_depends_on_the_run():
+    assert "another default horizon" in only(doctor.check_settings({})).found
+    given = only(doctor.check_settings({"DECENTRAL_HORIZON": "windows"})).found
+    assert "horizon=windows (environment)" in given
+    assert "another default horizon" not in given
+
+
 def launched_doctor(program: list[str], path: Path, **environment: str) -> dict[str, dict[str, str]]:
     [config] = [path for path in CONFIGS if path.stem == "cpu_one_host"]
     launcher = [PYTHON, "-m", "accelerate.commands.launch", "--config_file", str(config)]
