@@ -1,11 +1,13 @@
 """Run a script of ``habits`` on two emulated machines and alone, and list how the runs differ."""
 
+import random
 import re
 import shutil
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+import numpy as np
 import pytest
 import torch
 from safetensors.torch import load_file
@@ -37,6 +39,14 @@ def finish(started, folder):
     return Run(folder, status, started.output, **results)
 
 
+def write_random_state(folder, seed):
+    """Make ``probe.py`` begin the script in a folder with the random state of a seed."""
+    python_state = random.Random(seed).getstate()
+    numpy_state = np.random.RandomState(seed).get_state()
+    torch_state = torch.Generator().manual_seed(seed).get_state()
+    torch.save((python_state, numpy_state, torch_state, []), folder / ".probe/random.pt")
+
+
 def run_script(name, flags, downloads, folder, python=warm.PYTHON):
     """Return the run alone, and each machine's run under ``hf-decentral launch FLAGS``."""
     with Machines(folder, python=python) as machines:
@@ -44,6 +54,10 @@ def run_script(name, flags, downloads, folder, python=warm.PYTHON):
             shutil.copytree(downloads, disk, dirs_exist_ok=True)
             shutil.copy(SCRIPTS[name], disk / "train.py")
             (disk / ".probe").mkdir()
+        if "--same-batch" not in flags:
+            # The machines of a script without a seed then differ, as under DDP, but alike in every test run.
+            for seed, disk in enumerate(machines.folders):
+                write_random_state(disk, seed)
         runs = list(map(finish, machines.launch_all(f"{flags} train.py"), machines.folders))
         with suppress(FileNotFoundError):  # the launch failed before the script started
             shutil.copy(runs[0].folder / ".probe/random.pt", folder / "alone/.probe")

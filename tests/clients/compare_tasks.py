@@ -7,7 +7,8 @@ from tests.clients.rig import MODES, check_weights, list_selected, measure_error
 from tests.clients.tasks import LEFT_OUT, TASKS
 from tests.launch.rig import needs_namespaces
 
-pytestmark = [needs_namespaces, pytest.mark.timeout(0)]  # each job has its own deadline
+# Each job has its own deadline.
+pytestmark = [needs_namespaces, pytest.mark.processes, pytest.mark.timeout(0)]
 # Mask2Former's loss samples points. Its collective makes the first step start again, with other samples.
 RESAMPLED = {("UniversalSegmentation", "exact"): 0.3}
 

@@ -19,7 +19,8 @@ from tests.clients.script import ARGUMENTS
 from tests.clients.trainers import LEFT_OUT, STOP_STEP, TRAINERS, write_pretrained
 from tests.launch.rig import needs_namespaces
 
-pytestmark = [needs_namespaces, pytest.mark.timeout(0)]  # each job has its own deadline
+# Each job has its own deadline.
+pytestmark = [needs_namespaces, pytest.mark.processes, pytest.mark.timeout(0)]
 # Under gossip the shares change the weights, so only fixed ones let a resumed run equal the undisturbed one.
 FLAGS = {name: mode.flags + " --balance 3,1" * (name == "accumadam") for name, mode in MODES.items()}
 LAST = f"checkpoint-{ARGUMENTS['max_steps']}"
