@@ -43,7 +43,8 @@ def test_a_comparison_is_requeued_and_ends_as_an_unbroken_one(cluster, nodes):
     options = f"--nodes={nodes} --gpus-per-node={2 // nodes}"
     job = cluster.submit("reproduce.sbatch", *flags, options=options)
     run = cluster.folder / "runs/gpt2-paper/aer"
-    cluster.wait_until(lambda: read_last_step(run), seconds=0.05)
+    # The workers catch signals only after they have logged their first step.
+    cluster.wait_until(lambda: read_last_step(run) >= 2, seconds=0.05)
     workers = list_workers(cluster)
     for worker in workers:
         worker.suspend()
