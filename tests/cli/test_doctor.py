@@ -84,10 +84,10 @@ def test_the_settings_say_what_an_unmodified_script_gets(environment, start):
 
 
 def test_the_settings_say_that_the_default_horizon_depends_on_the_run():
-    assert "another default horizon" in only(doctor.check_settings({})).found
+    assert "default to horizon=short" in only(doctor.check_settings({})).found
     given = only(doctor.check_settings({"DECENTRAL_HORIZON": "windows"})).found
     assert "horizon=windows (environment)" in given
-    assert "another default horizon" not in given
+    assert "default to horizon=short" not in given
 
 
 def launched_doctor(program: list[str], path: Path, **environment: str) -> dict[str, dict[str, str]]:

@@ -186,8 +186,8 @@ def check_settings(environment: Mapping[str, str]) -> Iterator[CheckResult]:
         state = run.describe()
         if not run.is_explicitly_set("horizon"):
             state += (
-                f"; a Trainer's run below {LONG_RUN_STEPS:,} steps and an unmodified loop have another "
-                "default horizon, which their startup message names"
+                f"; with AccumAdam, a Trainer's run below {LONG_RUN_STEPS:,} steps and an unmodified loop "
+                "default to horizon=short, or to steps if accum is given"
             )
         if not run.is_explicitly_set("topology"):
             usual = default_to_all_reduce(run)
