@@ -55,7 +55,7 @@ def run_script(name, flags, downloads, folder, python=warm.PYTHON):
             shutil.copy(SCRIPTS[name], disk / "train.py")
             (disk / ".probe").mkdir()
         if "--same-batch" not in flags:
-            # The machines of a script without a seed then differ, as under DDP, but alike in every test run.
+            # Each machine gets its own state, as under DDP, but the same one in every test run.
             for seed, disk in enumerate(machines.folders):
                 write_random_state(disk, seed)
         runs = list(map(finish, machines.launch_all(f"{flags} train.py"), machines.folders))

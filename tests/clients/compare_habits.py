@@ -24,7 +24,7 @@ from tests.virtual_gpu.build import build_extension
 from tests.virtual_gpu.events import MARK
 from tests.virtual_gpu.marks import needs_virtual_gpus
 
-pytestmark = needs_namespaces
+pytestmark = [needs_namespaces, pytest.mark.processes]
 # What the refusal of --same-batch must name. Without the flag, both need DDP's habits.
 REFUSED = {"course_loop": "--same-batch", "book_distillation": "balance_loss"}
 TRAINERS = [name for name in SCRIPTS if name not in REFUSED]

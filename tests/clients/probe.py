@@ -2,6 +2,7 @@
 
 Many scripts set no seed, and seeding them here would hide that. So importing this module records the random
 state that the process has, and the run alone starts from the one that the first machine recorded.
+Without ``--same-batch``, ``alone.py`` stores a different state for each machine beforehand.
 """
 
 import os
