@@ -11,7 +11,8 @@
 # make clients   other libraries' newest trainers and models against stock DDP; scripts for one GPU against their run alone
 # make frameworks   LLaMA-Factory, Axolotl and ms-swift on two nodes against their stock runs; part of `make clients`
 #
-# All make their own virtual environment, .venv, from python3 (3.10 or newer); PYTHON=... names another one.
+# All make their own virtual environment, .venv, from python3; PYTHON=... names another one.
+# The demo needs Python 3.10 or newer, and the others 3.11.
 
 PYTHON ?= python3
 VENV   := .venv
@@ -20,6 +21,8 @@ BIN    := $(VENV)/bin
 BASIC  := $(VENV)/basic
 READY  := $(VENV)/ready
 COMPILED := $(VENV)/compiled
+# The pinned versions need Python 3.11. With 3.10 this is empty, and the demo takes the newest versions that fit.
+PINS = $(shell $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' && echo --constraint constraints.txt)
 # Slow tests side by side, more than there are cores: many of them wait for workers.
 LANES  ?= 4
 # A test's own timeout is an exception, which a deadlock in C or a waiting `finally` outlasts. This later one
@@ -140,12 +143,14 @@ install: $(READY)
 # Python compiles the few modules that it imports much sooner than pip compiles all of them.
 $(BASIC): pyproject.toml constraints.txt
 	$(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet --no-compile --constraint constraints.txt --editable '.[report]'
+	$(BIN)/python -m pip install --quiet --no-compile $(PINS) --editable '.[report]'
 	touch $(BASIC)
 
 $(READY): pyproject.toml constraints.txt
+	$(if $(PINS),,$(error $(PYTHON) is $(shell $(PYTHON) --version 2>&1), but the tests need Python 3.11 or newer. \
+		Remove $(VENV) if it exists, and add an argument such as PYTHON=python3.11))
 	$(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet --no-compile --constraint constraints.txt --editable '.[test,report]'
+	$(BIN)/python -m pip install --quiet --no-compile $(PINS) --editable '.[test,report]'
 	touch $(BASIC) $(READY)
 
 clean:
