@@ -62,6 +62,14 @@ def shared_cache():
         yield
 
 
+@pytest.fixture(autouse=True, scope="session")
+def default_terminal_width():
+    """Keep the user's terminal width from moving the line breaks in the messages that tests read."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.delenv("COLUMNS", raising=False)
+        yield
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Iterator[None]:
     """Keep the garbage collector away from the million objects that the imports create."""

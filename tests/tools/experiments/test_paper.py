@@ -39,7 +39,7 @@ def test_missing_wordnet_is_reported_before_the_first_run(tmp_path, monkeypatch,
         raise InterruptedError
 
     monkeypatch.setenv("NLTK_DATA", str(tmp_path))
-    monkeypatch.setattr("nltk.data.path", [])
+    monkeypatch.setattr("nltk.data.path", [str(tmp_path)])  # with an empty list, nltk adds ~/nltk_data
     monkeypatch.setattr(ExperimentRunner, "_launch_training_run", stop)
     with pytest.raises(InterruptedError):
         ReproduceCommand("translation", output_dir=tmp_path).run()

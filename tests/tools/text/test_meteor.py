@@ -194,7 +194,7 @@ def test_without_nltk(monkeypatch):
 
 def test_the_warning_before_training(tmp_path, monkeypatch):
     monkeypatch.setenv("NLTK_DATA", str(tmp_path))
-    monkeypatch.setattr("nltk.data.path", [])
+    monkeypatch.setattr("nltk.data.path", [str(tmp_path)])  # with an empty list, nltk adds ~/nltk_data
     assert "nltk.downloader wordnet" in get_meteor_unavailable_warning()
     with pytest.raises(SettingsError, match="METEOR needs WordNet"):
         get_meteor_unavailable_warning(tmp_path)
