@@ -1,4 +1,4 @@
-# The paper's comparison in a few minutes on two cores: AccumAdam as published, beside DDP and its bf16 hook.
+# The paper's comparison in a few minutes on two cores: AccumAdam as published, beside DDP, its bf16 hook and one machine.
 #
 #   hf-decentral reproduce gpt2 --size quick
 #

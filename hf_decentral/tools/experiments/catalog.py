@@ -141,7 +141,7 @@ TASKS = {
         {
             QUICK: ModelSizePreset(
                 "gpt2_quick.yaml",
-                ("allreduce", "aer", "allreduce+bf16"),
+                ("allreduce", "aer", "allreduce+bf16", ALONE),
                 workers=2,
                 link_trial_flags={"max_steps": 150, "log_every": 25, "eval_every": 0, "eval_contexts": 32},
             ),

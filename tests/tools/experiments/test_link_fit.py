@@ -43,6 +43,12 @@ def test_a_damaged_record_of_the_link_is_refused(content):
         reproduce("gpt2 --size quick --output-dir .")
 
 
+@pytest.mark.parametrize(("hosts", "one_machine"), [(1, ["alone"]), (2, [])])
+def test_the_quick_gpt2_run_includes_one_machine_where_it_can(hosts, one_machine):
+    experiment = ReproduceSettings("gpt2", size="quick", hosts=hosts).build_experiment()
+    assert list(experiment.variants) == ["allreduce", "aer", "allreduce+bf16", *one_machine]
+
+
 def test_the_quick_run_reads_the_bundled_text_at_most_once():
     recipe = ReproduceSettings("gpt2", size="quick").build_experiment().recipe_values
     tokens = recipe["max_steps"] * recipe["global_batch_size"] * recipe["block_size"]
