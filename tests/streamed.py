@@ -11,7 +11,7 @@ from hf_decentral.utils.log import warn_once
 
 FAST = 1e12  # bits per second
 # Gives a short run on three or more machines its gain from the first step on.
-skip_warm_up = patch("hf_decentral.sync.gossip.outer_step._WARM_UP_PERIODS", 0)
+skip_warm_up = patch("hf_decentral.sync.gossip.stream.outer_step._WARM_UP_PERIODS", 0)
 
 
 def launched(link, workers=(1, 1)):

@@ -44,8 +44,8 @@ from hf_decentral.sync.gossip.attach import restore_plan, switch_topology
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.gossip.plan import make_gossip_plan
 from hf_decentral.sync.gossip.registry import STATE_KEY, find_gossip_handle, list_gossip_handles
-from hf_decentral.sync.gossip.shared_model import SharedModel
-from hf_decentral.sync.gossip.stream import Stream
+from hf_decentral.sync.gossip.stream.exchange import Stream
+from hf_decentral.sync.gossip.stream.shared_model import SharedModel
 from hf_decentral.sync.handlers.state import RunState
 from hf_decentral.sync.replicas.handshake import build_and_check_ranks_agree
 from hf_decentral.sync.transport.processes import gather_from_all_processes

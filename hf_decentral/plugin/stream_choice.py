@@ -28,10 +28,10 @@ from hf_decentral.plugin.node_memory import read_spare_bytes
 from hf_decentral.plugin.running_job import add_step_time, read_job
 from hf_decentral.plugin.trial import StepTimingTrial
 from hf_decentral.sync.gossip.averaging.base import StreamSchedule
-from hf_decentral.sync.gossip.averaging.stream import count_message_bytes
 from hf_decentral.sync.gossip.handle import Gossip
-from hf_decentral.sync.gossip.shared_model import SharedModel, find_differing
-from hf_decentral.sync.gossip.stream import Stream
+from hf_decentral.sync.gossip.stream.exchange import Stream
+from hf_decentral.sync.gossip.stream.rule import count_message_bytes
+from hf_decentral.sync.gossip.stream.shared_model import SharedModel, find_differing
 from hf_decentral.sync.handlers.state import RunState
 from hf_decentral.sync.replicas.parameters import to_local
 from hf_decentral.sync.transport import Transport

@@ -18,7 +18,7 @@ from hf_decentral.job.planner.measured import ClusterProfile
 from hf_decentral.job.planner.timers import StepPhaseTimer, StepTimeSummary
 from hf_decentral.rounds import Round
 from hf_decentral.sync.gossip import Gossip, gossip
-from hf_decentral.sync.gossip.shared_model import SharedModel
+from hf_decentral.sync.gossip.stream.shared_model import SharedModel
 from hf_decentral.sync.replicas.parameters import count_trained_bytes, get_params
 from hf_decentral.sync.replicas.steps import is_dummy_step
 from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync

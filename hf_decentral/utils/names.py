@@ -50,7 +50,7 @@ class RegistryEntry:
 
     Attributes:
         home: the function or class that builds it, or its dotted path, which is imported on first use:
-            ``".sync.gossip.averaging.d2.d2"`` in this package, or ``"torch.optim.Adam"``.
+            ``".research.d2.d2"`` in this package, or ``"torch.optim.Adam"``.
         summary: a short description.
         defaults: the default of each argument that may follow the name in parentheses. Where a default is an
             integer, only integers are accepted.

@@ -20,7 +20,7 @@ SCRIPT = f"""
 import os, sys, time
 import torch
 from transformers import Trainer, TrainerCallback, TrainingArguments
-from hf_decentral.sync.gossip.stream import Stream
+from hf_decentral.sync.gossip.stream.exchange import Stream
 sys.path.append({str(Path(__file__).parents[2])!r})
 from tests.trainer import runs
 

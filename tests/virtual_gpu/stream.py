@@ -19,9 +19,9 @@ ROWS = (288, *[128] * 5)  # the first has 31 % of the weights, as GPT-2's embedd
 
 
 # The model has a thousandth of GPT-2's weights, and so have the parts that are handled at once.
-@patch("hf_decentral.sync.gossip.averaging.stream._MAX_CHUNK_ELEMENTS", 1 << 11)
-@patch("hf_decentral.sync.gossip.machines._AVERAGE_ELEMENTS", 1 << 12)
-@patch("hf_decentral.sync.gossip.stream._CATCH_UP_BYTES", 1 << 13)
+@patch("hf_decentral.sync.gossip.stream.rule._MAX_CHUNK_ELEMENTS", 1 << 11)
+@patch("hf_decentral.sync.gossip.stream.machines._AVERAGE_ELEMENTS", 1 << 12)
+@patch("hf_decentral.sync.gossip.stream.exchange._CATCH_UP_BYTES", 1 << 13)
 @patch("hf_decentral.sync.transport.pinned._PAGE", 1 << 12)
 @fill_card()
 def check(hosts, dtype, averaging="stream(8, 2)"):

@@ -9,7 +9,7 @@ from math import ceil, sqrt
 from hf_decentral.job.config.strategy import ALLREDUCE
 from hf_decentral.sync.gossip import averaging as methods
 from hf_decentral.sync.gossip.averaging.base import StreamSchedule
-from hf_decentral.sync.gossip.averaging.stream import count_message_bytes, list_chunks
+from hf_decentral.sync.gossip.stream.rule import count_message_bytes, list_chunks
 
 TOPOLOGY = "complete"
 """The topology of streamed gossip."""

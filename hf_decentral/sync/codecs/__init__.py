@@ -33,19 +33,19 @@ TABLE = NameRegistry(
         "int4": CodecEntry(".sync.codecs.blockwise.int4", "4 bits per element, one scale per 128"),
         "int8": CodecEntry(".sync.codecs.blockwise.int8", "8 bits per element, one scale per 128"),
         "low_rank": CodecEntry(
-            ".sync.codecs.low_rank.LowRank",
+            ".research.codecs.low_rank.LowRank",
             "low-rank factors of each matrix: low_rank(rank)",
             (4,),
             lambda rank: min(1.0, 0.05 * rank),
         ),
         "random_k": CodecEntry(
-            ".sync.codecs.sparse.RandomK",
+            ".research.codecs.sparse.RandomK",
             "a random slice of the elements: random_k(fraction)",
             (0.1,),
             lambda fraction: max(0.1, fraction),
         ),
         "top_k": CodecEntry(
-            ".sync.codecs.sparse.TopK",
+            ".research.codecs.sparse.TopK",
             "the largest elements: top_k(fraction)",
             (0.05,),
             lambda fraction: min(1.0, max(0.1, 1.6 * fraction)),

@@ -5,10 +5,11 @@ The main modules::
     attach.py      ``decentralize``, which gives an optimizer gossip
     hooks.py       calls the step's phases from the optimizer's hooks
     step.py        the step's number, parameters and failures
-    exchange.py    the interface of the two exchanges: bucket_exchange.py and stream.py
+    exchange.py    the interface of the two exchanges: bucket_exchange.py and stream/
     handle.py      ``Gossip``, through which a script controls the exchange
     consensus.py   the mean of all workers, as for an evaluation
-    averaging/     the methods: what is sent, and how it is combined
+    averaging/     the table of methods, their interface, and plain and compressed averaging
+    stream/        streamed gossip, for slow links
 
 Names are imported on first use, so that a run with All-Reduce does not load gossip.
 """

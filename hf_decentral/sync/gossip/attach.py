@@ -15,10 +15,10 @@ from hf_decentral.errors import LaunchError, ParameterError, SettingsError, out_
 from hf_decentral.sync.gossip.averaging.rules import find_unused_rules
 from hf_decentral.sync.gossip.handle import Gossip
 from hf_decentral.sync.gossip.hooks import install_hooks
-from hf_decentral.sync.gossip.machines import MachineGroups
 from hf_decentral.sync.gossip.plan import GossipPlan, Order, assign_averaging_rules, make_gossip_plan
 from hf_decentral.sync.gossip.registry import HANDLE, find_gossip_handle, list_gossip_handles
 from hf_decentral.sync.gossip.slices import find_attached_weight_slices
+from hf_decentral.sync.gossip.stream.machines import MachineGroups
 from hf_decentral.sync.replicas.checks import check_parameters, check_sharded_model
 from hf_decentral.sync.replicas.handshake import SettingRows, build_and_check_ranks_agree
 from hf_decentral.sync.replicas.initial_weights import get_named_tensors, synchronize_over_transport

@@ -17,7 +17,7 @@ from hf_decentral.sync.gossip.averaging.base import GossipPlan
 from hf_decentral.sync.gossip.bucket_exchange import BucketExchange
 from hf_decentral.sync.gossip.exchange import WeightExchange
 from hf_decentral.sync.gossip.step import GossipStep
-from hf_decentral.sync.gossip.stream import Stream
+from hf_decentral.sync.gossip.stream.exchange import Stream
 from hf_decentral.sync.replicas.checks import Describe
 from hf_decentral.sync.replicas.parameters import (
     drop_gradients,

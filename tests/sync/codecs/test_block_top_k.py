@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from hf_decentral.sync.codecs.block_top_k import BlockTopK
+from hf_decentral.research.codecs.block_top_k import BlockTopK
 from tests.sync.codecs.top_k_oracle import top_k_in_two_bits
 
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 import torch
 
+from hf_decentral.research.codecs.low_rank import LowRank
+from hf_decentral.research.codecs.sparse import RandomK, TopK
 from hf_decentral.sync.codecs.base import Codec
 from hf_decentral.sync.codecs.blockwise import Blockwise
 from hf_decentral.sync.codecs.half import Half
-from hf_decentral.sync.codecs.low_rank import LowRank
-from hf_decentral.sync.codecs.sparse import RandomK, TopK
 
 CODECS: dict[str, Codec] = {
     "bf16": Half(torch.bfloat16),

@@ -10,7 +10,7 @@ import torch
 
 from hf_decentral import decentralize, gossip
 from hf_decentral.job.planner.stream import format_stream
-from hf_decentral.sync.gossip.averaging.stream import (
+from hf_decentral.sync.gossip.stream.rule import (
     Turns,
 )
 from hf_decentral.sync.transport import InMemoryTransport

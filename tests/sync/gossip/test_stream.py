@@ -14,13 +14,13 @@ from hf_decentral.job.planner.stream import format_stream
 from hf_decentral.sync.codecs import signs
 from hf_decentral.sync.gossip.attach import switch_topology
 from hf_decentral.sync.gossip.averaging.base import StreamSchedule
-from hf_decentral.sync.gossip.averaging.stream import (
+from hf_decentral.sync.gossip.stream.edits import EditDetector
+from hf_decentral.sync.gossip.stream.rule import (
     Turns,
     count_message_bytes,
     list_chunks,
     split_into_fragments,
 )
-from hf_decentral.sync.gossip.edits import EditDetector
 from hf_decentral.sync.transport import InMemoryTransport, pinned
 from tests.processes import run
 from tests.sync.cases import parameters
@@ -322,7 +322,7 @@ def test_processes_equal_the_simulator_and_a_machines_workers_stay_together():
 def test_catching_up_in_several_messages_changes_no_bit(monkeypatch):
     whole = Training((0, 0, 1), "stream(25, 2)").train(5)
     whole.handle.average_parameters()
-    monkeypatch.setattr("hf_decentral.sync.gossip.stream._CATCH_UP_BYTES", 2)
+    monkeypatch.setattr("hf_decentral.sync.gossip.stream.exchange._CATCH_UP_BYTES", 2)
     in_parts = Training((0, 0, 1), "stream(25, 2)").train(5)
     lagging = in_parts.evaluated()
     in_parts.handle.average_parameters()

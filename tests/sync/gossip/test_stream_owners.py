@@ -11,14 +11,14 @@ from hypothesis import strategies as st
 from hf_decentral import AccumAdamW
 from hf_decentral.sync.gossip.attach import restore_plan
 from hf_decentral.sync.gossip.averaging.base import StreamSchedule
-from hf_decentral.sync.gossip.averaging.stream import (
+from hf_decentral.sync.gossip.stream.rule import (
     Turns,
     assign_owners,
     count_message_bytes,
     list_chunks,
     split_by_owner,
 )
-from hf_decentral.sync.gossip.shared_model import SharedModel
+from hf_decentral.sync.gossip.stream.shared_model import SharedModel
 from tests.streamed import skip_warm_up
 from tests.sync.gossip.streaming import (
     GPT2_SHAPES,
@@ -49,7 +49,7 @@ def make(averaging="stream(5, 3)", optimizer=without_moments, **how):
 
 
 def use_ssh(monkeypatch):
-    monkeypatch.setattr("hf_decentral.sync.gossip.machines.is_tunnelled", lambda: True)
+    monkeypatch.setattr("hf_decentral.sync.gossip.stream.machines.is_tunnelled", lambda: True)
 
 
 def send_without_updates(training, steps):
@@ -240,7 +240,7 @@ def test_a_resume_is_exact_with_fragments_on_both_hops(stop, dtype, averaging):
 
 @pytest.mark.parametrize("began_large", [False, True])
 def test_a_run_keeps_the_size_of_its_chunks_across_a_resume_and_a_new_schedule(began_large, monkeypatch):
-    module = "hf_decentral.sync.gossip.averaging.stream"
+    module = "hf_decentral.sync.gossip.stream.rule"
     monkeypatch.setattr(f"{module}._MAX_CHUNK_ELEMENTS", 400)
     monkeypatch.setattr(f"{module}._LARGE_MODEL_ELEMENTS", 0 if began_large else math.inf)
     saved = (whole := make().train(4)).save()

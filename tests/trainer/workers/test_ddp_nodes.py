@@ -125,7 +125,7 @@ def check_three_nodes(folder):
     # Nothing is applied in three steps, so an export must add the gain to the workers' mean.
     options |= {"averaging": "stream(8, 8)", "learning_rate": 1e-5, "save_strategy": "steps", "save_steps": 3}
     train(make(f"{folder}/early", **options))
-    with patch("hf_decentral.sync.gossip.outer_step.OUTER_LR", 1.0):
+    with patch("hf_decentral.sync.gossip.stream.outer_step.OUTER_LR", 1.0):
         train(make(f"{folder}/whole_steps", **options))
     if dist.get_rank() == 0:
         moves = []

@@ -21,7 +21,7 @@ from hf_decentral.job.checkpoint.shards import SavedShard, place_shards, read_st
 from hf_decentral.job.checkpoint.snapshot import State
 from hf_decentral.job.checkpoint.state import get_weights_filename
 from hf_decentral.job.checkpoint.workers import has_differing_replicas
-from hf_decentral.sync.gossip.shared_model import is_close_enough
+from hf_decentral.sync.gossip.stream.shared_model import is_close_enough
 
 _UNCHANGED = "Its model is the checkpoint's."
 _LAGS = (

@@ -1,6 +1,6 @@
 """Gossip's averaging methods: what workers send and how they combine it (read base.py first).
 
-Each method has a row in the table below, which names its file.
+Each method has a row in the table below, which names its file. Most files are in ``research/``.
 """
 
 from __future__ import annotations
@@ -40,17 +40,17 @@ TABLE = NameRegistry(
     "averaging",
     {
         "al_dsgd": Entry(
-            ".sync.gossip.averaging.al_dsgd.al_dsgd",
+            ".research.al_dsgd.al_dsgd",
             "a pull towards the neighbours of lowest loss and highest degree: al_dsgd(best, degree)",
             (0.1, 0.1),
         ),
         "amsgrad": Entry(
-            ".sync.gossip.averaging.amsgrad.amsgrad",
+            ".research.amsgrad.amsgrad",
             "AMSGrad with second moments averaged across workers: amsgrad(beta1, beta2, least)",
             (0.9, 0.999, 1e-6),
         ),
         "anytime": Entry(
-            ".sync.gossip.averaging.second_point.anytime",
+            ".research.second_point.anytime",
             "gradients at a running mean of the iterates; twice the bytes: anytime(power)",
             (1.0,),
         ),
@@ -58,7 +58,7 @@ TABLE = NameRegistry(
             _make_builder_for_method_alias("deepsqueeze(bf16)"), "parameters in bfloat16, with error feedback"
         ),
         "blend": Entry(
-            ".sync.gossip.averaging.anchored.blend",
+            ".research.anchored.blend",
             "fragments in turn, blended with their average: blend(fragments, keep)",
             (4, 0.0),
         ),
@@ -67,21 +67,19 @@ TABLE = NameRegistry(
             "compressed differences from the neighbours' copies, with any codec: choco(codec, gamma)",
             ("top_k", None),
         ),
-        "d2": Entry(
-            ".sync.gossip.averaging.d2.d2", "exact diffusion, which removes the bias of heterogeneous data"
-        ),
+        "d2": Entry(".research.d2.d2", "exact diffusion, which removes the bias of heterogeneous data"),
         "dadam3": Entry(
-            ".sync.gossip.averaging.second_point.dadam3",
+            ".research.second_point.dadam3",
             "optimistic steps with adaptive moments: dadam3(beta1, beta2, beta3)",
             (0.0, 0.99, 0.1),
         ),
         "dc_s3gd": Entry(
-            ".sync.gossip.averaging.dc_s3gd.dc_s3gd",
+            ".research.dc_s3gd.dc_s3gd",
             "gradients corrected for the delay of the average: dc_s3gd(lam)",
             (0.2,),
         ),
         "decentlam": Entry(
-            ".sync.gossip.averaging.decentlam.decentlam",
+            ".research.decentlam.decentlam",
             "momentum of local step plus averaging, without bias: decentlam(beta)",
             (0.9,),
         ),
@@ -91,7 +89,7 @@ TABLE = NameRegistry(
             ("int8", None),
         ),
         "diloco": Entry(
-            ".sync.gossip.averaging.outer.diloco",
+            ".research.outer.diloco",
             "an outer step with Nesterov momentum: diloco([codec,] rate, momentum)",
             (0.7, 0.9),
         ),
@@ -99,7 +97,7 @@ TABLE = NameRegistry(
             _make_builder_for_method_alias("deepsqueeze(fp16)"), "parameters in float16, with error feedback"
         ),
         "gradient_tracking": Entry(
-            ".sync.gossip.averaging.gradient_tracking.gradient_tracking",
+            ".research.gradient_tracking.gradient_tracking",
             "steps along an estimate of the mean gradient; twice the bytes",
         ),
         "int4": Entry(
@@ -115,49 +113,49 @@ TABLE = NameRegistry(
             (4, 0.2),
         ),
         "moniqua": Entry(
-            ".sync.gossip.averaging.moniqua.moniqua",
+            ".research.moniqua.moniqua",
             "the parameters modulo a bound, in 8 or 4 bits: moniqua(bits, bound)",
             (8, 2.0),
         ),
         "noloco": Entry(
-            ".sync.gossip.averaging.outer.noloco",
+            ".research.outer.noloco",
             "an outer step with a few neighbours: noloco(rate, momentum)",
             (0.7, 0.5),
         ),
         "optimistic": Entry(
-            ".sync.gossip.averaging.second_point.optimistic", "gradients one update ahead, for min-max games"
+            ".research.second_point.optimistic", "gradients one update ahead, for min-max games"
         ),
         "palsgd": Entry(
-            ".sync.gossip.averaging.anchored.palsgd",
+            ".research.anchored.palsgd",
             "DiLoCo with a pull towards the anchor in every step: palsgd(eta, rate, momentum)",
             (0.5, 0.7, 0.9),
         ),
         "plain": Entry(".sync.gossip.averaging.base.Averaging", "uncompressed parameters"),
         "powergossip": Entry(
-            ".sync.gossip.averaging.powergossip.powergossip",
+            ".research.powergossip.powergossip",
             "low-rank differences between neighbours, by a joint power iteration: powergossip(rank)",
             (1,),
         ),
         "pullback": Entry(
-            ".sync.gossip.averaging.anchored.pullback",
+            ".research.anchored.pullback",
             "a pull towards an anchor that follows the mean: pullback(alpha, beta)",
             (0.6, 0.7),
         ),
         "push_sum": Entry(
-            ".sync.gossip.averaging.push_sum.push_sum", "parameters with a weight each, for directed rounds"
+            ".research.push_sum.push_sum", "parameters with a weight each, for directed rounds"
         ),
         "qg_dadam": Entry(
-            ".sync.gossip.averaging.quasi_global.qg_dadam",
+            ".research.quasi_global.qg_dadam",
             "Adam with quasi-global moments, of the averaged update: qg_dadam(beta1, beta2)",
             (0.9, 0.999),
         ),
         "qg_dsgdm": Entry(
-            ".sync.gossip.averaging.quasi_global.qg_dsgdm",
+            ".research.quasi_global.qg_dsgdm",
             "quasi-global momentum, of the averaged update: qg_dsgdm(beta)",
             (0.9,),
         ),
         "quantimed": Entry(
-            ".sync.gossip.averaging.quantimed.quantimed",
+            ".research.quantimed.quantimed",
             "random rounding without error feedback: quantimed(bits, epsilon)",
             (8, 0.5),
         ),
@@ -167,32 +165,32 @@ TABLE = NameRegistry(
             (0.1, 0.1),
         ),
         "scalecom": Entry(
-            ".sync.gossip.averaging.scalecom.scalecom",
+            ".research.scalecom.scalecom",
             "sparse updates, at indices that a rotating leader chooses: scalecom(fraction, beta)",
             (0.05, 1.0),
         ),
         "slowmo": Entry(
-            ".sync.gossip.averaging.outer.slowmo",
+            ".research.outer.slowmo",
             "an outer step with slow momentum: slowmo(beta, alpha)",
             (0.5, 1.0),
         ),
         "sparseloco": Entry(
-            ".sync.gossip.averaging.outer.sparseloco",
+            ".research.outer.sparseloco",
             "an outer step on the largest differences, in 2 bits: sparseloco(density, rate, decay)",
             (1 / 32, 1.0, 0.95),
         ),
         "ssd_sgd": Entry(
-            ".sync.gossip.averaging.ssd_sgd.ssd_sgd",
+            ".research.ssd_sgd.ssd_sgd",
             "local steps extrapolated from the last average: ssd_sgd(b)",
             (0.5,),
         ),
         "stream": Entry(
-            ".sync.gossip.averaging.stream.stream",
+            ".sync.gossip.stream.rule.stream",
             "differences from a shared model, a fragment in each step: stream(period, delay, interval)",
             (25, 2, 0),
         ),
         "streaming_diloco": Entry(
-            ".sync.gossip.averaging.outer.streaming_diloco",
+            ".research.outer.streaming_diloco",
             "fragments in turn, mixed in: streaming_diloco([codec,] fragments, rate, momentum, alpha)",
             (4, 0.7, 0.9, 0.5),
         ),

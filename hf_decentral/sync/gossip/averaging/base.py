@@ -72,7 +72,7 @@ class State(dict[str, Any]):
 
 
 class StreamSchedule(NamedTuple):
-    """When streamed gossip sends a parameter, and when it applies it; see :mod:`.stream`."""
+    """When streamed gossip sends a parameter, and when it applies it; see ``stream/rule.py``."""
 
     period: int
     delay: int

@@ -12,15 +12,15 @@ import torch
 from torch import Tensor
 
 from hf_decentral.errors import ParameterError, SettingsError
+from hf_decentral.research.codecs.sparse import TopK
+from hf_decentral.research.moniqua import moniqua
+from hf_decentral.research.powergossip import powergossip
+from hf_decentral.research.scalecom import scalecom
 from hf_decentral.sync.codecs.base import Codec, Span
 from hf_decentral.sync.codecs.blockwise import Blockwise
-from hf_decentral.sync.codecs.sparse import TopK
 from hf_decentral.sync.gossip import decentralize
 from hf_decentral.sync.gossip.averaging import Averaging, State, build
 from hf_decentral.sync.gossip.averaging.compressed import choco, deepsqueeze
-from hf_decentral.sync.gossip.averaging.moniqua import moniqua
-from hf_decentral.sync.gossip.averaging.powergossip import powergossip
-from hf_decentral.sync.gossip.averaging.scalecom import scalecom
 from hf_decentral.sync.gossip.bucket import BucketTransfer
 from hf_decentral.sync.transport import InMemoryTransport
 from hf_decentral.topology import Topology

@@ -12,10 +12,10 @@ from torch import Tensor
 
 from hf_decentral import decentralize, gossip
 from hf_decentral.errors import SettingsError
+from hf_decentral.research.d2 import compute_d2_spectral_radius
 from hf_decentral.rounds import Round
 from hf_decentral.sync.gossip.averaging import State
 from hf_decentral.sync.gossip.averaging import build as build_method
-from hf_decentral.sync.gossip.averaging.d2 import compute_d2_spectral_radius
 from hf_decentral.sync.transport import InMemoryTransport
 from hf_decentral.topology import Topology
 from hf_decentral.topology import build as build_topology

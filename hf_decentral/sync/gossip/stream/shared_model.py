@@ -14,7 +14,10 @@ from torch import Tensor
 from hf_decentral.errors import checkpoint_mismatch_error
 from hf_decentral.sync.codecs.base import add_scaled_without_fma_
 from hf_decentral.sync.gossip.averaging.base import StreamSchedule
-from hf_decentral.sync.gossip.averaging.stream import (
+from hf_decentral.sync.gossip.averaging.vectors import get_state_dtype
+from hf_decentral.sync.gossip.stream.edits import EditDetector
+from hf_decentral.sync.gossip.stream.residuals import Residuals
+from hf_decentral.sync.gossip.stream.rule import (
     Chunk,
     Fragment,
     Turns,
@@ -23,9 +26,6 @@ from hf_decentral.sync.gossip.averaging.stream import (
     list_chunks,
     split_message,
 )
-from hf_decentral.sync.gossip.averaging.vectors import get_state_dtype
-from hf_decentral.sync.gossip.edits import EditDetector
-from hf_decentral.sync.gossip.residuals import Residuals
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
 from hf_decentral.sync.replicas.parameters import (
     all_finite,

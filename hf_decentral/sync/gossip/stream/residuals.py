@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from torch import Tensor
 
-from hf_decentral.sync.gossip.averaging.stream import Chunk
+from hf_decentral.sync.gossip.stream.rule import Chunk
 
 
 class Residuals:

@@ -11,8 +11,8 @@ from collections.abc import Iterator, Sequence
 import torch
 from torch import Tensor
 
-from hf_decentral.sync.gossip.averaging.stream import Chunk, Fragment, count_message_bytes, split_message
-from hf_decentral.sync.gossip.shared_model import SharedModel
+from hf_decentral.sync.gossip.stream.rule import Chunk, Fragment, count_message_bytes, split_message
+from hf_decentral.sync.gossip.stream.shared_model import SharedModel
 
 _OUTER_LR_DTYPE = torch.bfloat16
 # The share of the residual that each reply includes. Machines that converge within a period send again what

@@ -9,9 +9,9 @@ from typing import cast
 from torch import Tensor
 
 from hf_decentral.errors import ParameterError, out_of_range_error
+from hf_decentral.research.codecs.modulo import Modulo
 from hf_decentral.rounds import Round
 from hf_decentral.sync.codecs.base import Span
-from hf_decentral.sync.codecs.modulo import Modulo
 from hf_decentral.sync.gossip.averaging.base import Averaging, Exchange, ResumeOnMainThread, State
 from hf_decentral.sync.gossip.averaging.compressed import (
     compress_rows_into_messages,

@@ -1,4 +1,4 @@
-"""Run streamed gossip, whose rule is in ``sync/gossip/averaging/stream.py``. With a delay of two steps::
+"""Run streamed gossip, whose rule is in ``rule.py``. With a delay of two steps::
 
     worker:   ... local | send 1 | passes | local | send 2 | passes | local | apply 1, send 3 | passes ...
     network:             <-- fragment 1 -->        <-- fragment 2 -->                 <-- fragment 3 -->
@@ -23,21 +23,21 @@ from hf_decentral.rounds import Round
 from hf_decentral.sync.gossip import consensus
 from hf_decentral.sync.gossip.averaging import build, is_stream
 from hf_decentral.sync.gossip.averaging.base import StreamSchedule, make_complex_parameters_error
-from hf_decentral.sync.gossip.averaging.stream import Turns, plan_full_round
 from hf_decentral.sync.gossip.bucket import BucketTransfer, ParameterBuckets
 from hf_decentral.sync.gossip.exchange import WeightExchange
-from hf_decentral.sync.gossip.fragments import FragmentQueue
-from hf_decentral.sync.gossip.local_weights import load_local_weights
-from hf_decentral.sync.gossip.machines import MachineGroups
-from hf_decentral.sync.gossip.model_swap import ModelSwap
-from hf_decentral.sync.gossip.outer_step import OuterStep
-from hf_decentral.sync.gossip.shared_model import (
+from hf_decentral.sync.gossip.step import GossipStep
+from hf_decentral.sync.gossip.stream.fragments import FragmentQueue
+from hf_decentral.sync.gossip.stream.local_weights import load_local_weights
+from hf_decentral.sync.gossip.stream.machines import MachineGroups
+from hf_decentral.sync.gossip.stream.model_swap import ModelSwap
+from hf_decentral.sync.gossip.stream.outer_step import OuterStep
+from hf_decentral.sync.gossip.stream.rule import Turns, plan_full_round
+from hf_decentral.sync.gossip.stream.shared_model import (
     SharedModel,
     find_differing,
     find_pruned_indices,
     is_close_enough,
 )
-from hf_decentral.sync.gossip.step import GossipStep
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
 from hf_decentral.sync.replicas.parameters import get_params, to_local
 from hf_decentral.sync.transport.gpu_cache import PLACEMENT_STEPS

@@ -11,6 +11,11 @@ import torch
 from torch import Tensor
 
 from hf_decentral.errors import out_of_range_error
+from hf_decentral.research.outer import (
+    build_slice_per_round_averaging,
+    diloco,
+    init_outer_optimizer_state,
+)
 from hf_decentral.rounds import Round
 from hf_decentral.sync.codecs.base import zero_non_finite_
 from hf_decentral.sync.gossip.averaging.base import (
@@ -21,11 +26,6 @@ from hf_decentral.sync.gossip.averaging.base import (
     combine_plan_checks,
     plain,
     require_order,
-)
-from hf_decentral.sync.gossip.averaging.outer import (
-    build_slice_per_round_averaging,
-    diloco,
-    init_outer_optimizer_state,
 )
 from hf_decentral.sync.gossip.averaging.vectors import (
     add_scaled_,

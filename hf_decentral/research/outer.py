@@ -15,9 +15,15 @@ import torch
 from torch import Tensor
 
 from hf_decentral.errors import out_of_range_error
+from hf_decentral.research.codecs.block_top_k import BlockTopK
+from hf_decentral.research.pseudo_gradients import (
+    add_resync_to_exchange,
+    average_compressed_pseudo_gradients,
+    init_error_feedback_state,
+    request_uncompressed_resync,
+)
 from hf_decentral.rounds import Round
 from hf_decentral.sync.codecs.base import Codec, Span
-from hf_decentral.sync.codecs.block_top_k import BlockTopK
 from hf_decentral.sync.gossip.averaging.base import (
     Averaging,
     Exchange,
@@ -27,12 +33,6 @@ from hf_decentral.sync.gossip.averaging.base import (
     require_order,
 )
 from hf_decentral.sync.gossip.averaging.compressed import count_message_bytes
-from hf_decentral.sync.gossip.averaging.pseudo_gradients import (
-    add_resync_to_exchange,
-    average_compressed_pseudo_gradients,
-    init_error_feedback_state,
-    request_uncompressed_resync,
-)
 from hf_decentral.sync.gossip.averaging.vectors import (
     check_decay_factors,
     check_fraction_in_range,

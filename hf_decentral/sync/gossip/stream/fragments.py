@@ -16,19 +16,19 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
-from hf_decentral.sync.gossip import owners
 from hf_decentral.sync.gossip.averaging.base import Exchange
-from hf_decentral.sync.gossip.averaging.stream import (
+from hf_decentral.sync.gossip.bucket import BucketTransfer, defer_interrupt
+from hf_decentral.sync.gossip.step import GossipStep
+from hf_decentral.sync.gossip.stream import owners
+from hf_decentral.sync.gossip.stream.machines import FRAGMENT_BUCKET, REPLY_BUCKET, MachineGroups
+from hf_decentral.sync.gossip.stream.rule import (
     Chunk,
     Fragment,
     count_message_bytes,
     split_by_owner,
     split_message,
 )
-from hf_decentral.sync.gossip.bucket import BucketTransfer, defer_interrupt
-from hf_decentral.sync.gossip.machines import FRAGMENT_BUCKET, REPLY_BUCKET, MachineGroups
-from hf_decentral.sync.gossip.shared_model import SharedModel
-from hf_decentral.sync.gossip.step import GossipStep
+from hf_decentral.sync.gossip.stream.shared_model import SharedModel
 from hf_decentral.sync.transport.stopwatch import Stopwatch
 
 

@@ -13,6 +13,12 @@ import torch
 from torch import Tensor
 from torch.autograd.profiler import record_function
 
+from hf_decentral.research.codecs.sparse import count_selected_elements
+from hf_decentral.research.pseudo_gradients import (
+    add_resync_to_exchange,
+    request_uncompressed_resync,
+    schedule_resync_if_requested,
+)
 from hf_decentral.rounds import Round, Row
 from hf_decentral.sync.codecs.base import (
     SMALL_BUCKET_BYTES,
@@ -21,7 +27,6 @@ from hf_decentral.sync.codecs.base import (
     round_up_to_alignment,
     zero_non_finite_,
 )
-from hf_decentral.sync.codecs.sparse import count_selected_elements
 from hf_decentral.sync.gossip.averaging.base import (
     Averaging,
     Exchange,
@@ -31,11 +36,6 @@ from hf_decentral.sync.gossip.averaging.base import (
     combine_plan_checks,
     make_oversized_message_error,
     require_order,
-)
-from hf_decentral.sync.gossip.averaging.pseudo_gradients import (
-    add_resync_to_exchange,
-    request_uncompressed_resync,
-    schedule_resync_if_requested,
 )
 from hf_decentral.sync.gossip.averaging.vectors import (
     check_fraction_in_range,

@@ -14,9 +14,13 @@ from torch import Tensor
 from torch.autograd.profiler import record_function
 
 from hf_decentral.errors import checkpoint_mismatch_error
+from hf_decentral.research.codecs.low_rank import (
+    check_rank,
+    is_worth_factorizing,
+    list_matrix_offsets_and_shapes,
+)
 from hf_decentral.rounds import Round
 from hf_decentral.sync.codecs.base import Span, zero_non_finite_
-from hf_decentral.sync.codecs.low_rank import check_rank, is_worth_factorizing, list_matrix_offsets_and_shapes
 from hf_decentral.sync.gossip.averaging.base import (
     Averaging,
     Exchange,

@@ -11,9 +11,9 @@ from torch import Tensor
 
 from hf_decentral.rounds import Round
 from hf_decentral.sync.gossip.averaging.base import Exchange
-from hf_decentral.sync.gossip.averaging.stream import Chunk, list_chunks
 from hf_decentral.sync.gossip.bucket import BucketTransfer
-from hf_decentral.sync.gossip.shared_model import view_chunk_of_weights
+from hf_decentral.sync.gossip.stream.rule import Chunk, list_chunks
+from hf_decentral.sync.gossip.stream.shared_model import view_chunk_of_weights
 from hf_decentral.sync.replicas.parameters import view_with_worker_axis
 from hf_decentral.sync.transport import Send, Transport
 from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync

@@ -12,9 +12,9 @@ from contextlib import ExitStack, contextmanager
 import torch
 from torch import Tensor
 
-from hf_decentral.sync.gossip.local_weights import LocalWeights, SavedWeights
-from hf_decentral.sync.gossip.shared_model import SharedModel, find_differing
 from hf_decentral.sync.gossip.step import GossipStep
+from hf_decentral.sync.gossip.stream.local_weights import LocalWeights, SavedWeights
+from hf_decentral.sync.gossip.stream.shared_model import SharedModel, find_differing
 from hf_decentral.sync.replicas.parameters import view_with_worker_axis
 from hf_decentral.sync.transport.processes import gather_from_all_processes
 from hf_decentral.utils.log import print_notice_once

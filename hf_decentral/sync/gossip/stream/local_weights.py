@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from hf_decentral.sync.gossip.shared_model import SharedModel
+from hf_decentral.sync.gossip.stream.shared_model import SharedModel
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
 from hf_decentral.sync.replicas.parameters import to_local
 

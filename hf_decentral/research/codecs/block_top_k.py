@@ -16,8 +16,8 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
+from hf_decentral.research.codecs.sparse import count_selected_elements
 from hf_decentral.sync.codecs.base import Codec, Span, round_up_to_alignment
-from hf_decentral.sync.codecs.sparse import count_selected_elements
 
 SIDE = 64
 BLOCK = SIDE * SIDE

@@ -25,7 +25,7 @@ from typing import Any
 import torch.distributed as dist
 from torch.optim import Optimizer
 
-from hf_decentral.sync.gossip.shared_model import SharedModel
+from hf_decentral.sync.gossip.stream.shared_model import SharedModel
 from hf_decentral.sync.replicas.deferred import AveragingOptimizer, is_averaging_optimizer
 from hf_decentral.sync.replicas.parameters import get_params, get_script_optimizer
 from hf_decentral.sync.transport import Transport

@@ -1,0 +1,1 @@
+"""Codecs of the published methods: sparse, low-rank and modulo messages."""

@@ -1,0 +1,9 @@
+"""Streamed gossip, which sends a compressed fragment of the weights in each step.
+
+The main modules::
+
+    rule.py           the method and its formulas; read it first
+    exchange.py       ``Stream``, which runs that rule in an optimizer's steps
+    shared_model.py   the model that all workers hold in common
+    fragments.py      the fragments in flight
+"""
