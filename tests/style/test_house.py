@@ -16,6 +16,7 @@ from tests.style.sources import INSIDE, PACKAGE, PATHS, TEXTS, module_name, name
 ROOMS = (
     "errors",
     "utils",
+    "migrations",
     "rounds",
     "startup",
     "topology",

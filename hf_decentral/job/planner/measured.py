@@ -18,11 +18,11 @@ from hf_decentral.job.planner.cluster import Cluster
 from hf_decentral.job.planner.cluster_json import convert_value
 from hf_decentral.job.planner.links import NetworkCostModel
 from hf_decentral.job.planner.units import parse_bit_rate, serialize_rate
+from hf_decentral.migrations import CLUSTER_VERSION, upgrade_cluster
 from hf_decentral.utils.files import read_config_dict, write_json
 
 logger = logging.getLogger(__name__)
 
-VERSION = 1
 Piece = tuple[float, float]
 """A group of gradients: the share of backward at which it is ready, and its share of the bytes."""
 
@@ -282,7 +282,7 @@ def write_cluster_file(path: Path, profile: ClusterProfile) -> None:
 
 def serialize_cluster(profile: ClusterProfile) -> dict[str, Any]:
     """Return the content of a cluster file as a dict, including its version."""
-    return {"version": VERSION, **asdict(profile)}
+    return {"version": CLUSTER_VERSION, **asdict(profile)}
 
 
 def read_cluster_file(path: Path) -> ClusterProfile:
@@ -300,10 +300,11 @@ def read_cluster_file(path: Path) -> ClusterProfile:
 
 def deserialize_cluster(content: Any, path: str) -> ClusterProfile:
     """Build a :class:`ClusterProfile` from a cluster file's parsed JSON; ``path`` is only for messages."""
-    if not isinstance(content, dict) or content.get("version") != VERSION:
-        raise _make_invalid_cluster_file_error(path, f"it has no version {VERSION}")
+    if not isinstance(content, dict) or "version" not in content:
+        raise _make_invalid_cluster_file_error(path, f"it has no version {CLUSTER_VERSION}")
+    content = upgrade_cluster(content, path)
     try:
-        measured: ClusterProfile = convert_value(_normalize_keys(content), ClusterProfile)
+        measured: ClusterProfile = convert_value(content, ClusterProfile)
     except ValueError as error:
         raise _make_invalid_cluster_file_error(path, str(error)) from error
     _check_missing_fields(content, measured, path)
@@ -312,7 +313,7 @@ def deserialize_cluster(content: Any, path: str) -> ClusterProfile:
 
 def _check_missing_fields(content: dict[str, Any], profile: ClusterProfile, path: str) -> None:
     """Raise if a cluster file lacks the compute time or link rate, and warn of other missing fields."""
-    given = {RENAMED_KEYS.get(name, name) for name in (*content["cluster"], *content["work"])}
+    given = {*content["cluster"], *content["work"]}
     for section, names in _REQUIRED.items():
         if missing := [name for name in names if name not in given]:
             raise _make_invalid_cluster_file_error(
@@ -326,26 +327,6 @@ def _check_missing_fields(content: dict[str, Any], profile: ClusterProfile, path
     ]
     if assumed:
         logger.warning("%s is incomplete; assuming %s", path, ", ".join(assumed))
-
-
-RENAMED_KEYS = {
-    "crowding": "contention",
-    "drag_seconds": "message_overhead_seconds",
-    "crowd_seconds": "fanout_overhead_seconds",
-    "collective_seconds": "collective_overhead_seconds",
-    "reduce_seconds": "allreduce_overhead_seconds",
-}
-"""The current name of each key that files of version 0.1 spell differently."""
-
-
-def _normalize_keys(content: dict[str, Any]) -> dict[str, Any]:
-    """Return a parsed cluster file without its version, and with today's names for older files' keys."""
-    sections = {name: value for name, value in content.items() if name != "version"}
-    sections["model"] = sections.get("model") or ""
-    for section in _REQUIRED:
-        if isinstance(values := sections.get(section), dict):
-            sections[section] = {RENAMED_KEYS.get(name, name): value for name, value in values.items()}
-    return sections
 
 
 def _make_invalid_cluster_file_error(path: str, problem: str) -> SettingsError:

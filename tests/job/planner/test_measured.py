@@ -110,7 +110,6 @@ def remove(content: dict[str, Any], *keys: str) -> None:
 
 BROKEN = {
     "no version": lambda c: remove(c, "version"),
-    "another version": lambda c: c.update(version=2),
     "no cluster": lambda c: remove(c, "cluster"),
     "no work": lambda c: remove(c, "work"),
     "no workers": lambda c: remove(c, "workers"),

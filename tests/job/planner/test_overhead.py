@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from hf_decentral import topology
+from hf_decentral import migrations, topology
 from hf_decentral.errors import SettingsError
 from hf_decentral.job.planner import measured as files
 from hf_decentral.job.planner.cluster import Cluster
@@ -89,7 +89,7 @@ def test_files_with_the_former_names_are_read(tmp_path: Path):
     there = ClusterProfile(4, Cluster("1", contention=1.3), WORK)
     files.write_cluster_file(tmp_path / "cluster.json", there)
     text = (tmp_path / "cluster.json").read_text(encoding="utf-8")
-    for old, new in files.RENAMED_KEYS.items():
+    for old, new in migrations._RENAMED_CLUSTER_KEYS.items():
         assert f'"{new}"' in text
         text = text.replace(f'"{new}"', f'"{old}"')
     (tmp_path / "cluster.json").write_text(text, encoding="utf-8")
