@@ -143,14 +143,14 @@ install: $(READY)
 # Python compiles the few modules that it imports much sooner than pip compiles all of them.
 $(BASIC): pyproject.toml constraints.txt
 	$(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet --no-compile $(PINS) --editable '.[report]'
+	$(BIN)/python -m pip install --quiet --no-compile $(PINS) --editable .
 	touch $(BASIC)
 
 $(READY): pyproject.toml constraints.txt
 	$(if $(PINS),,$(error $(PYTHON) is $(shell $(PYTHON) --version 2>&1), but the tests need Python 3.11 or newer. \
 		Remove $(VENV) if it exists, and add an argument such as PYTHON=python3.11))
 	$(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet --no-compile $(PINS) --editable '.[test,report]'
+	$(BIN)/python -m pip install --quiet --no-compile $(PINS) --editable '.[test]'
 	touch $(BASIC) $(READY)
 
 clean:

@@ -17,6 +17,7 @@ import sys
 from dataclasses import dataclass
 from typing import Any
 
+import evaluate
 import torch
 from torch.nn.functional import cross_entropy
 from transformers import DataCollatorForSeq2Seq, get_scheduler, set_seed
@@ -31,8 +32,9 @@ from hf_decentral.tools.experiments import (
     read_pairs,
 )
 from hf_decentral.tools.text import (
+    BleuMetric,
+    MeteorMetric,
     TokenBudgetBatchSampler,
-    bleu,
     build_transformer,
     check_tokenizer_knows_pairs,
     find_target_prefix,
@@ -40,7 +42,6 @@ from hf_decentral.tools.text import (
     get_token_counts,
     load_or_train_joint_bpe,
     load_seq2seq_model_and_tokenizer,
-    meteor,
     set_generation_language,
     tokenize_pairs,
 )
@@ -215,10 +216,12 @@ class TranslationTrainer(BaseTranslationTrainer):
 
     def compute_scores(self, predictions: list[str], references: list[str]) -> dict[str, Any]:
         """Return the scores of the test pairs' translations, for summary.json."""
-        corpus_bleu = bleu(predictions, references, target_lang=self.args.target_lang)
-        scores = {"bleu": corpus_bleu.score, "bleu_signature": corpus_bleu.signature, "meteor": None}
+        # Unlike those of evaluate.load, these metrics work offline. They use sacrebleu and nltk.
+        metrics = [BleuMetric(target_lang=self.args.target_lang)]
         if self.args.has_wordnet:
-            scores["meteor"] = meteor(predictions, references, wordnet=self.args.wordnet)
+            metrics.append(MeteorMetric(wordnet=self.args.wordnet))
+        scores = evaluate.combine(metrics).compute(predictions=predictions, references=references)
+        scores.setdefault("meteor", None)
         return scores
 
 

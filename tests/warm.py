@@ -72,7 +72,7 @@ MODULES = (
 OPTIONAL_MODULES = (
     "torch.profiler._cupti_monitor", "torch.utils.serialization", "numpy.ctypeslib", "encodings.latin_1",
     "typer._adapters", "rich.table", "hf_decentral.cli.app", "hf_decentral.launch.job.launcher", "nltk",
-    "sacrebleu", "transformers.models.marian.modeling_marian", "transformers.trainer_seq2seq",
+    "sacrebleu", "evaluate", "transformers.models.marian.modeling_marian", "transformers.trainer_seq2seq",
     "torch._dynamo.repro.after_dynamo", "torch._dynamo.backends.debugging", "encodings.idna",
     "torch._inductor.cudagraph_trees", "torch.distributed.tensor.experimental", "torch.distributed.optim",
     "matplotlib.figure", "matplotlib.backends.backend_agg", "transformers.hf_argparser", "rich._emoji_codes",

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import asdict, dataclass
-from importlib.util import find_spec
 from typing import Any
 
 from hf_decentral.cli.app import errors
@@ -84,9 +83,6 @@ class SimulateCommand(SweepSettings):
             )
         if failed_runs:
             console.print(tables.build_failures_table(failed_runs))
-        if runs and find_spec("matplotlib"):
+        if runs:
             paths = plots.plot_runs(runs, self.output_dir, self.title, len(seeds))
             console.print(f"plots: {', '.join(map(str, paths))}", markup=False, soft_wrap=True)
-        elif runs:  # a missing matplotlib must not fail a finished sweep
-            advice = files.advise_installing_extra("report")
-            console.print(f"no plots without matplotlib: {advice}", markup=False, soft_wrap=True)

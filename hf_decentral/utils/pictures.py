@@ -6,8 +6,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from hf_decentral.errors import SettingsError, not_writable_error
-from hf_decentral.utils.files import advise_installing_extra
+from hf_decentral.errors import not_writable_error
 
 GREY = "0.8"
 """The colour of unlabelled background lines."""
@@ -38,19 +37,9 @@ def assign_colours(methods: Iterable[str]) -> dict[str, str]:
 
 
 def create_figure(width: float, height: float) -> Any:
-    """Return an empty figure of the given size in inches; it needs no display.
+    """Return an empty figure of the given size in inches; it needs no display."""
+    from matplotlib.figure import Figure
 
-    Raises:
-        SettingsError: matplotlib is not installed.
-    """
-    try:
-        from matplotlib.figure import Figure
-    except ImportError as error:
-        raise SettingsError(
-            "matplotlib is not installed",
-            "plots are drawn with it",
-            f"{advise_installing_extra('report')}, or leave the plot out",
-        ) from error
     return Figure(figsize=(width, height), layout="constrained")
 
 

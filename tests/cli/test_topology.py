@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import sys
 from pathlib import Path
 
 import pytest
@@ -153,13 +152,6 @@ def test_bad_input_is_reported_without_a_traceback(typed, words: tuple[str, ...]
     assert code == 2
     assert said in " ".join(err.split())
     assert "Traceback" not in err
-
-
-def test_a_picture_without_matplotlib_names_the_extra(typed, tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setitem(sys.modules, "matplotlib.figure", None)  # as Python does where it is not installed
-    code, _, err = typed("show", "aer", "-n", "4", "--png", str(tmp_path / "a.png"))
-    assert code == 2
-    assert "'.[report]'" in err
 
 
 @pytest.mark.parametrize(

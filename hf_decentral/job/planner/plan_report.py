@@ -234,7 +234,7 @@ def plot_scaling(profile: ClusterProfile, points: Sequence[ScalingPoint], path: 
     """Plot step time and efficiency against the number of workers, one curve per configuration.
 
     Raises:
-        SettingsError: matplotlib is not installed, or the file cannot be written.
+        SettingsError: the file cannot be written.
     """
     figure = pictures.create_figure(10, 4.5)
     left, right = figure.subplots(1, 2)

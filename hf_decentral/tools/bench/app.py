@@ -14,7 +14,7 @@ from hf_decentral.tools.bench import launch, variants
 from hf_decentral.tools.bench.launch import RESULT_FILE_VARIABLE
 from hf_decentral.tools.bench.namespaces import check_namespace_requirements
 from hf_decentral.tools.bench.settings import BenchmarkSettings, CalibrationSettings, WorkloadSettings
-from hf_decentral.utils import files, pictures
+from hf_decentral.utils import files
 
 # Modules that need torch are imported inside functions, so that --help and flag errors are instant.
 _PROCESS_BYTES = 4e8  # memory of a worker that has imported torch and transformers
@@ -80,8 +80,6 @@ def _check_settings_and_memory(settings: BenchmarkSettings | CalibrationSettings
         profile = None if settings.profile is None else f"{settings.profile}/trace.json"
         for path in filter(None, (settings.json, settings.png, profile)):
             files.check_writable(Path(path))
-        if settings.png is not None:
-            pictures.create_figure(1, 1)  # fail before the long run if matplotlib is missing
     settings.get_link_rates(hosts)
     if settings.slowdown_by_rank and max(settings.slowdown_by_rank) >= workers:
         expected = f"workers from 0 to {workers - 1}"

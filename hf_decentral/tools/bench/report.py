@@ -218,7 +218,7 @@ def plot_result(path: Path, result: Mapping[str, Any]) -> None:
     """Plot each variant's step time with its quartiles, its lower bound and the pure compute time.
 
     Raises:
-        SettingsError: matplotlib is not installed, or the file cannot be written.
+        SettingsError: the file cannot be written.
     """
     cases = result["cases"]
     figure = pictures.create_figure(8, 1.5 + 0.4 * len(cases))

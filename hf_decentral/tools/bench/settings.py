@@ -212,7 +212,7 @@ class BenchmarkSettings(WorkloadSettings):
     )
     memory_mb: int = option("MiB of parameters in that measurement.", 256)
     json: str | None = option("Write the result to this JSON file.", None, metavar="FILE")
-    png: str | None = option("Plot the result to this file (needs matplotlib).", None, metavar="FILE")
+    png: str | None = option("Plot the result to this file.", None, metavar="FILE")
     profile: str | None = option(
         "Write worker 0's Chrome trace of one extra block per variant to this folder.", None, metavar="FOLDER"
     )

@@ -31,7 +31,7 @@ def plot_comparison(
         brief: plot only the loss over time.
 
     Raises:
-        SettingsError: matplotlib is not installed, or the file cannot be written.
+        SettingsError: the file cannot be written.
     """
     colours = _choose_colours(methods)
     scores = [key for key in METRICS if any(method.mean(key) is not None for method in methods)]

@@ -6,7 +6,6 @@ import shlex
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
-from importlib.util import find_spec
 from pathlib import Path
 
 from rich.console import Console
@@ -27,7 +26,6 @@ from hf_decentral.tools.experiments.revisions import REVISIONS, pin_datasets
 from hf_decentral.tools.experiments.slurm import SBATCH_FILE, SlurmTrainer, Submission, go_offline_without_hub
 from hf_decentral.tools.text.metrics import get_meteor_unavailable_warning
 from hf_decentral.utils import files
-from hf_decentral.utils.files import advise_installing_extra
 
 COMMANDS = "commands.sh"
 PREPARATION_LOG = "preparation.txt"
@@ -504,11 +502,8 @@ class ExperimentRunner:
         comparison = report.load_comparison([output])
         files.write_json(self.json, comparison.as_dict())
         comparison.print_tables(self.console, self.brief)
-        if find_spec("matplotlib"):
-            comparison.plot(self.png, self.brief)
-            self._print(f"plot: {self.png}")
-        else:
-            self._print(f"no plot, since matplotlib is missing: {advise_installing_extra('report')}")
+        comparison.plot(self.png, self.brief)
+        self._print(f"plot: {self.png}")
         if self.json is not None:
             self._print(f"JSON: {self.json}")
         contents = "logs" if self._runs_only_measure_speed else "logs and models"

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
-from functools import partial
-from importlib.util import find_spec
 from numbers import Real
 from pathlib import Path
 from typing import Any
@@ -15,7 +13,7 @@ import torch
 
 from hf_decentral.errors import DataError
 from hf_decentral.tools.experiments.run_folder import check_loss
-from hf_decentral.tools.text import bleu, get_language_id, get_token_counts, meteor, paper_protocol
+from hf_decentral.tools.text import BleuMetric, get_language_id, get_token_counts, paper_protocol
 from hf_decentral.tools.text.metrics import find_wordnet, get_meteor_unavailable_warning
 from hf_decentral.tools.text.pairs import normalize_to_one_line
 from hf_decentral.utils.patching import temporarily_set_attributes
@@ -27,42 +25,22 @@ _MAX_REFERENCE_CHARACTERS = 100_000  # a reference is scored whole, and METEOR s
 
 
 def check_scoring(settings: Any) -> None:
-    """Check before training that translations can be scored, and warn of the scores that will be left out.
+    """Check before training that translations can be scored, and warn if METEOR will be left out.
 
     Args:
         settings: the flags of finetune_translation.py.
     """
-    bleu(["-"], ["-"], target_lang=settings.target_lang)  # fails now if sacrebleu or its tokenizer is missing
+    BleuMetric(settings.target_lang).compute(predictions=["-"], references=["-"])
     warning = get_meteor_unavailable_warning(settings.wordnet)
-    if settings.process_index > 0:  # worker 0 scores
-        return
-    if warning:
+    if warning and settings.process_index == 0:  # worker 0 scores
         logger.warning(warning)
-    if settings.paper_protocol and not find_spec("sacremoses"):
-        logger.warning("Tokenized scores will be left out. To get them, run `pip install sacremoses` now.")
-
-
-def compute_scores(settings: Any, predictions: Sequence[str], references: Sequence[str]) -> dict[str, Any]:
-    """Return BLEU and, if WordNet is installed, METEOR; under the paper's protocol also of tokenized text."""
-    scores = _compute_plain_scores(settings, predictions, references)
-    return scores | _compute_tokenized_scores(settings, predictions, references)
-
-
-def _compute_plain_scores(
-    settings: Any, predictions: Sequence[str], references: Sequence[str]
-) -> dict[str, Any]:
-    scored = bleu(predictions, references, target_lang=settings.target_lang)
-    scores: dict[str, Any] = {"bleu": scored.score, "bleu_signature": scored.signature, "meteor": None}
-    if find_wordnet(settings.wordnet):
-        scores["meteor"] = meteor(predictions, references, wordnet=settings.wordnet)
-    return scores
 
 
 def _compute_tokenized_scores(
     settings: Any, predictions: Sequence[str], references: Sequence[str]
 ) -> dict[str, float]:
     """Return the scores that compare with the paper's, if the run follows its protocol."""
-    if not (settings.paper_protocol and find_spec("sacremoses")):
+    if not settings.paper_protocol:
         return {}
     language = settings.target_lang
     scores = {"tokenized_bleu": paper_protocol.compute_tokenized_bleu(predictions, references, language)}
@@ -77,8 +55,8 @@ class TranslationScorer:
     """Scores the consensus model of a Trainer on fixed pairs, given as text and as tokens.
 
     Args:
-        score: returns the scores of predictions and references; by default BLEU and METEOR. The paper's
-            protocol adds its tokenized scores to them.
+        score: returns the scores of predictions and references. The paper's protocol adds its tokenized
+            scores to them.
     """
 
     def __init__(
@@ -86,11 +64,11 @@ class TranslationScorer:
         trainer: Any,
         text: Any,
         encoded: Any,
-        score: Callable[[list[str], list[str]], dict[str, Any]] | None = None,
+        score: Callable[[list[str], list[str]], dict[str, Any]],
     ) -> None:
         self._trainer = trainer
         self._encoded = encoded
-        self._score = score or partial(_compute_plain_scores, trainer.args)
+        self._score = score
         self._sources = [normalize_to_one_line(sentence) for sentence in text["source"]]
         self._references = [normalize_to_one_line(sentence) for sentence in text["target"]]
         for number, reference in enumerate(self._references, start=1):

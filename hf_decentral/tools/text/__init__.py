@@ -29,6 +29,7 @@ if TYPE_CHECKING:
         set_languages,
         tokenize_pairs,
     )
+    from hf_decentral.tools.text.evaluate_metrics import BleuMetric, MeteorMetric
     from hf_decentral.tools.text.gpt2 import allow_flash_attention, build_gpt2, copy_to_device
     from hf_decentral.tools.text.metrics import bleu, meteor
     from hf_decentral.tools.text.models import (
@@ -48,8 +49,10 @@ if TYPE_CHECKING:
 __all__ = [
     "SIZES",
     "VALIDATION_STRIDE",
+    "BleuMetric",
     "ContextBatches",
     "Corpus",
+    "MeteorMetric",
     "PackedSequenceBatches",
     "StreamBatches",
     "TextData",
@@ -91,6 +94,7 @@ _EXPORTS = {
     "corpus": "Corpus open_corpus resolve",
     "encoding": "check_tokenizer_knows_pairs find_target_prefix "
     "encode get_language_id get_token_counts language_id lengths set_languages tokenize_pairs",
+    "evaluate_metrics": "BleuMetric MeteorMetric",
     "gpt2": "allow_flash_attention build_gpt2 copy_to_device",
     "metrics": "bleu meteor",
     "models": "SIZES average_checkpoints build_transformer get_task_prefix load_model "

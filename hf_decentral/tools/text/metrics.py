@@ -3,9 +3,8 @@
 scored = bleu(predictions, references, target_lang="de_DE")     # scored.score 0 … 100, scored.signature
 if find_wordnet():                                              # METEOR needs WordNet
     meteor(predictions, references)                             # 0 … 1
-evaluate.load(get_metric_script_path("bleu"))                   # BLEU as an `evaluate` metric
 
-Needs the extra ``hf-decentral[metrics]``; its libraries are imported when a score is computed.
+Both libraries are slow to import, so they are imported on first use.
 """
 
 from __future__ import annotations
@@ -14,7 +13,6 @@ import io
 import logging
 import math
 import os
-import queue
 import threading
 import urllib.request
 import warnings
@@ -23,16 +21,14 @@ import zipfile
 from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass
 from functools import lru_cache
-from importlib import import_module
 from importlib.util import find_spec
 from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
 from hf_decentral.errors import DataError, SettingsError, out_of_range_error, unknown_name_error
-from hf_decentral.utils.files import advise_installing_extra
 
-__all__ = ["BleuScore", "bleu", "find_wordnet", "get_metric_script_path", "meteor"]
+__all__ = ["BleuScore", "bleu", "find_wordnet", "meteor"]
 
 logger = logging.getLogger(__name__)
 
@@ -54,21 +50,7 @@ _WORDNET_FILES = {
     "lexnames",
     *(name.format(part) for part in _PARTS_OF_SPEECH for name in ("index.{}", "data.{}", "{}.exc")),
 }
-_STALLED_SECONDS = 15  # after which a download that makes no progress is given up
-
-
-def get_metric_script_path(metric: str) -> str:
-    """Return the path of a metric's script, so that ``evaluate.load`` needs no access to the Hub.
-
-    Args:
-        metric: ``"bleu"`` or ``"meteor"``.
-
-    Raises:
-        SettingsError: the metric is unknown.
-    """
-    if metric not in ("bleu", "meteor"):
-        raise unknown_name_error("metric", metric, ("bleu", "meteor"))
-    return str(Path(__file__).resolve().parent / f"decentral_{metric}.py")
+_DOWNLOAD_SECONDS = 30  # for which a run waits for WordNet before it trains
 
 
 @dataclass(frozen=True)
@@ -124,7 +106,7 @@ def bleu(
 
     Raises:
         DataError: lists of unequal length, no sentence, an entry that is not a string.
-        SettingsError: sacrebleu is not installed, or this tokenizer does not exist or cannot be used here.
+        SettingsError: this tokenizer does not exist or cannot be used here.
     """
     hypotheses, lists = validate_inputs(predictions, references)
     name = tokenize if tokenize is not None else choose_bleu_tokenizer(target_lang)
@@ -166,13 +148,14 @@ def choose_bleu_tokenizer(target_lang: str | None) -> str:
 
 def build_bleu_metric(tokenizer: str, lowercase: bool) -> Any:
     """Return sacrebleu's metric; raise a SettingsError if the tokenizer cannot be used."""
-    metric = import_optional("sacrebleu.metrics.bleu").BLEU
-    if tokenizer not in metric.TOKENIZERS:
-        raise unknown_name_error("tokenizer of BLEU", tokenizer, metric.TOKENIZERS)
-    models = import_optional("sacrebleu.tokenizers.tokenizer_spm").SPM_MODELS
-    if tokenizer in models:  # which sacrebleu would download at this point
-        folder = Path(import_optional("sacrebleu.utils").SACREBLEU_DIR) / "models"
-        file = folder / models[tokenizer]["url"].rsplit("/", 1)[-1]
+    from sacrebleu.metrics import BLEU
+    from sacrebleu.tokenizers.tokenizer_spm import SPM_MODELS
+    from sacrebleu.utils import SACREBLEU_DIR
+
+    if tokenizer not in BLEU.TOKENIZERS:
+        raise unknown_name_error("tokenizer of BLEU", tokenizer, BLEU.TOKENIZERS)
+    if tokenizer in SPM_MODELS:  # which sacrebleu would download at this point
+        file = Path(SACREBLEU_DIR) / "models" / SPM_MODELS[tokenizer]["url"].rsplit("/", 1)[-1]
         if not file.is_file():
             raise SettingsError(
                 f"the tokenizer {tokenizer!r} of BLEU needs the file {str(file)!r}, which does not exist",
@@ -181,11 +164,11 @@ def build_bleu_metric(tokenizer: str, lowercase: bool) -> Any:
                 "fetches it, or choose tokenize='char'",
             )
     try:
-        return metric(tokenize=tokenizer, lowercase=lowercase)
+        return BLEU(tokenize=tokenizer, lowercase=lowercase)
     except (ImportError, RuntimeError) as error:
         raise SettingsError(
             f"the tokenizer {tokenizer!r} of BLEU cannot be used ({str(error).strip().splitlines()[0]})",
-            "ja-mecab needs sacrebleu[ja], ko-mecab needs sacrebleu[ko], spm and flores need sentencepiece",
+            "ja-mecab needs sacrebleu[ja], and ko-mecab needs sacrebleu[ko]",
             "install what it needs, or choose tokenize='char', which needs nothing",
         ) from error
 
@@ -216,7 +199,7 @@ def meteor(
 
     Raises:
         DataError: lists of unequal length, no sentence, an entry that is not a string.
-        SettingsError: nltk is not installed, WordNet is not found or cannot be read, a weight out of range.
+        SettingsError: WordNet is not found or cannot be read, a weight out of range.
     """
     weights = {"alpha": alpha, "beta": beta, "gamma": gamma}
     for name, value in weights.items():
@@ -255,9 +238,6 @@ def find_wordnet(wordnet: str | Path | None = None) -> Path | None:
         wordnet: where to look: a folder ``nltk_data``, its ``corpora``, the folder ``wordnet`` itself, or
             ``wordnet.zip``. The default is the folders in the environment variable ``NLTK_DATA``, then
             ``nltk.data.path``.
-
-    Raises:
-        SettingsError: nltk is not installed.
     """
     places = (place / below for place in _list_wordnet_search_paths(wordnet) for below in _WORDNET_SUBPATHS)
     return next((place.resolve() for place in places if _contains_wordnet(place)), None)
@@ -269,10 +249,15 @@ def get_meteor_unavailable_warning(wordnet: str | Path | None = None) -> str | N
     A missing WordNet is downloaded first, except offline and on workers other than the first.
 
     Raises:
-        SettingsError: nltk is not installed, or ``wordnet`` names a place without a readable WordNet.
+        SettingsError: ``wordnet`` names a place without a readable WordNet.
     """
     if wordnet is None and find_wordnet() is None and _may_download():
-        _download_wordnet()
+        # nltk waits for minutes behind a firewall that drops packets. A slow download continues meanwhile.
+        download = threading.Thread(target=_download_wordnet, daemon=True)
+        download.start()
+        download.join(_DOWNLOAD_SECONDS)
+        if download.is_alive():
+            logger.warning("The download of WordNet has not finished after %g s.", _DOWNLOAD_SECONDS)
     if wordnet is None and find_wordnet() is None:
         return (
             "WordNet was not found, so METEOR will be left out. To get it, "
@@ -301,35 +286,21 @@ def _may_download() -> bool:
 
 def _download_wordnet() -> None:
     """Download WordNet as ``python -m nltk.downloader wordnet`` does, and log the cause if that fails."""
-    nltk = import_optional("nltk.downloader")
-    downloader = nltk.Downloader(os.environ.get("NLTK_DOWNLOAD_URL"))
-    messages: queue.SimpleQueue[Any] = queue.SimpleQueue()
+    from nltk.downloader import Downloader
 
-    def download() -> None:
-        try:
-            for message in downloader.incr_download("wordnet"):
-                messages.put(message)
-        except Exception as error:  # as from parsing a proxy's page in place of nltk's index
-            messages.put(nltk.ErrorMessage(None, error))
-        messages.put(None)
-
+    downloader = Downloader(os.environ.get("NLTK_DOWNLOAD_URL"))
     logger.info("Downloading WordNet for METEOR, once, into %s", downloader.download_dir)
-    # In a thread, because nltk waits for minutes behind a firewall that drops packets.
-    threading.Thread(target=download, daemon=True).start()
     try:
-        while (message := messages.get(timeout=_STALLED_SECONDS)) is not None:
-            if isinstance(message, nltk.ErrorMessage):
-                logger.warning("The download of WordNet failed: %s", " ".join(message.message.split()))
-    except queue.Empty:
-        logger.warning("The download of WordNet has made no progress for %g s.", _STALLED_SECONDS)
+        downloader.download("wordnet", quiet=True, raise_on_error=True, print_error_to=io.StringIO())
+    except Exception as error:  # also from parsing a proxy's page in place of nltk's index
+        logger.warning("The download of WordNet failed: %s", error)
 
 
 def _list_wordnet_search_paths(wordnet: str | Path | None) -> list[Path]:
+    from nltk import data
+
     # nltk has read the variable once, when it was imported; a script may have set it since.
-    folders = [
-        *os.environ.get("NLTK_DATA", "").split(os.pathsep),
-        *map(str, import_optional("nltk.data").path),
-    ]
+    folders = [*os.environ.get("NLTK_DATA", "").split(os.pathsep), *map(str, data.path)]
     given = folders if wordnet is None else [wordnet]
     return [Path(place).expanduser() for place in dict.fromkeys(given) if place]
 
@@ -363,7 +334,7 @@ def _load_wordnet(wordnet: str | Path | None) -> Any:
 
 @lru_cache(maxsize=1)  # loading takes a second and some 100 MB
 def _read_wordnet(location: Path) -> Any:
-    data = import_optional("nltk.data")
+    from nltk import data
     from nltk.corpus.reader.wordnet import WordNetCorpusReader
 
     class Reader(WordNetCorpusReader):  # type: ignore[misc]
@@ -400,33 +371,14 @@ def _read_wordnet(location: Path) -> Any:
         ) from error
 
 
-def import_optional(module: str) -> Any:
-    """Import a module of the ``metrics`` extra, or raise a SettingsError that says how to install it."""
-    package = module.partition(".")[0]
-    try:
-        import_module(package)
-        return import_module(module)
-    except ImportError as error:
-        raise SettingsError(
-            f"the package {package} is not installed",
-            "BLEU is computed by sacrebleu, and METEOR by nltk",
-            advise_installing_extra("metrics"),
-        ) from error
-
-
-def validate_inputs(
-    predictions: Any, references: Any, *, min_sentences: int = 1
-) -> tuple[list[str], list[list[str]]]:
-    """Check a metric's inputs, and return the predictions and a list of references for each.
-
-    Raise if there are fewer than ``min_sentences`` sentences.
-    """
+def validate_inputs(predictions: Any, references: Any) -> tuple[list[str], list[list[str]]]:
+    """Check a metric's inputs, and return the predictions and a list of references for each."""
     hypotheses = _require_string_list(predictions, "predictions")
     entries = [
         [entry] if isinstance(entry, str) else _require_string_list(entry, f"references[{k}]")
         for k, entry in enumerate(_require_list(references, "references"))
     ]
-    if len(hypotheses) != len(entries) or len(hypotheses) < min_sentences or [] in entries:
+    if len(hypotheses) != len(entries) or not hypotheses or [] in entries:
         empty = f", and references[{entries.index([])}] is empty" if [] in entries else ""
         raise DataError(
             f"there are {len(hypotheses)} predictions and {len(entries)} entries of references{empty}",

@@ -9,9 +9,10 @@ from typing import Any
 
 import numpy as np
 import torch
+from sacrebleu.metrics import BLEU
 from transformers import LogitsProcessorList
 
-from hf_decentral.tools.text.metrics import import_optional, meteor
+from hf_decentral.tools.text.metrics import meteor
 
 logger = logging.getLogger(__name__)
 
@@ -58,14 +59,16 @@ def build_search_arguments(source_mask: torch.Tensor, eos: int, beams: int, pena
 
 def tokenize_with_moses(lines: Sequence[str], language: str) -> list[str]:
     """Return the lines as Moses tokens, with hyphens split off as ``@-@`` and with plain quotes."""
-    moses = import_optional("sacremoses").MosesTokenizer(language.partition("_")[0])
+    from sacremoses import MosesTokenizer  # slow to import
+
+    moses = MosesTokenizer(language.partition("_")[0])
     split = (moses.tokenize(line.replace("\u2019", "'"), aggressive_dash_splits=True) for line in lines)
     return [unicodedata.normalize("NFKC", " ".join(words).translate(_PLAIN_PUNCTUATION)) for words in split]
 
 
 def compute_tokenized_bleu(predictions: Sequence[str], references: Sequence[str], language: str) -> float:
     """Return unsmoothed BLEU, 0 … 100, of Moses tokens. As for the authors, ``13a`` splits those again."""
-    metric = import_optional("sacrebleu").BLEU(tokenize="13a", smooth_method="none", force=True)
+    metric = BLEU(tokenize="13a", smooth_method="none", force=True)
     ours, theirs = (tokenize_with_moses(lines, language) for lines in (predictions, references))
     return float(metric.corpus_score(ours, [theirs]).score)
 

@@ -209,9 +209,3 @@ def test_tokenizers_that_are_not_here(tmp_path, monkeypatch):
     if not find_spec("MeCab"):
         with pytest.raises(SettingsError, match=r"'ja-mecab' of BLEU cannot be used(.|\n)*sacrebleu\[ja\]"):
             bleu(["a"], ["a"], tokenize="ja-mecab")
-
-
-def test_without_sacrebleu(monkeypatch):
-    monkeypatch.setitem(sys.modules, "sacrebleu.metrics.bleu", None)
-    with pytest.raises(SettingsError, match=r"package sacrebleu is not installed(.|\n)*'\.\[metrics\]'"):
-        bleu(["a"], ["a"])

@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import os
 import re
-import sys
 import threading
 import zipfile
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -185,13 +184,6 @@ def test_what_nltk_cannot_or_will_not_read_is_said(tmp_path):
         meteor(["auto"], ["car"], wordnet=tmp_path)
 
 
-def test_without_nltk(monkeypatch):
-    monkeypatch.setitem(sys.modules, "nltk", None)
-    for call in (lambda: meteor(["a"], ["a"]), find_wordnet):
-        with pytest.raises(SettingsError, match=r"package nltk is not installed(.|\n)*'\.\[metrics\]'"):
-            call()
-
-
 def test_the_warning_before_training(tmp_path, monkeypatch):
     monkeypatch.setenv("NLTK_DATA", str(tmp_path))
     monkeypatch.setattr("nltk.data.path", [str(tmp_path)])  # with an empty list, nltk adds ~/nltk_data
@@ -245,11 +237,11 @@ def test_a_failed_download_only_leaves_meteor_out(index, caplog, content):
 
 
 def test_a_download_without_an_answer_is_given_up(index, monkeypatch, caplog):
-    monkeypatch.setattr(metrics, "_STALLED_SECONDS", 0.05)
+    monkeypatch.setattr(metrics, "_DOWNLOAD_SECONDS", 0.05)
     index.unlink()
     os.mkfifo(index)  # opening it blocks
     assert "WordNet was not found" in get_meteor_unavailable_warning()
-    assert "no progress" in caplog.text
+    assert "has not finished" in caplog.text
     os.close(os.open(index, os.O_RDWR))  # lets the thread end
 
 

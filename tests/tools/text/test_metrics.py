@@ -56,4 +56,3 @@ def test_columns_arrays_and_generators_are_lists(score):
 
 def test_every_prediction_gets_a_list_of_references():
     assert validate_inputs(["a", ""], ["b", ("c", "")]) == (["a", ""], [["b"], ["c", ""]])
-    assert validate_inputs([], [], min_sentences=0) == ([], [])
