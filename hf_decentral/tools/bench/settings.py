@@ -76,19 +76,9 @@ class WorkloadSettings:
     )
     slowdown: float = option("How many times longer a slow step computes.", 1.3)
     seed: int = option("Seed of weights, data and slow steps.", 0)
-    emulate_ms: float | None = option("Former --step-seconds, in milliseconds.", None, hidden=True)
-    emulate_mb: float | None = option("Former --parameter-bytes, in MB.", None, hidden=True)
     apart: bool = False  # these three are flags of a benchmark only
     memory: bool = False
     accumadam: bool = field(default=False, kw_only=True)
-
-    def __post_init__(self) -> None:
-        if self.emulate_ms is not None:
-            self.step_seconds = self.emulate_ms / 1e3
-            self.emulate_ms = None
-        if self.emulate_mb is not None:
-            self.parameter_bytes = self.emulate_mb * 1e6
-            self.emulate_mb = None
 
     def check(self) -> None:
         """Raise for settings that can be found invalid without starting workers."""
