@@ -26,6 +26,7 @@ from typing import Any, NamedTuple
 import torch
 import transformers
 from peft import LoraConfig, get_peft_model
+from simulated_all_reduce import SimulatedAllReduce
 from small_tasks import BLOCK, VOCABULARY, Rows, Task, load_causal_task, select, split
 from torch import Tensor, nn
 from torch.nn import functional
@@ -34,7 +35,6 @@ from transformers.pytorch_utils import Conv1D
 
 from hf_decentral.errors import exit_without_traceback
 from hf_decentral.sync.allreduce.look_ahead import LookAhead
-from hf_decentral.sync.allreduce.reduction import SimulatedAllReduce
 from hf_decentral.sync.codecs.gradients.formats import PLAIN, count_messages, resolve_look_ahead_setting
 
 WARMUP, HELD_OUT, DPO_BETA = 10, 64, 0.1

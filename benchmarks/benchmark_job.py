@@ -36,12 +36,12 @@ from typing import NamedTuple
 # An import through the link in scripts/ would not find this file's neighbours.
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 
+import sshd
 import thin_llama
 from benchmark_remote import STEP_LINE, TEXT, UNLIMITED, Output, Pair, open_pair
 from transformers import AutoModelForCausalLM, AutoTokenizer, logging
 
 from hf_decentral.errors import SettingsError, exit_without_traceback
-from hf_decentral.tools.bench import sshd
 from hf_decentral.tools.bench.launch import exit_on_signals
 from hf_decentral.utils.files import write_json
 from hf_decentral.utils.pictures import create_figure, save_figure

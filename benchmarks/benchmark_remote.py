@@ -34,7 +34,11 @@ from itertools import pairwise
 from pathlib import Path
 from statistics import median
 
+# An import as `benchmarks.benchmark_remote` would not find this file's neighbours.
+sys.path.insert(0, str(Path(__file__).resolve().parent))
+
 import psutil
+import sshd
 import torch
 from huggingface_hub import constants
 from safetensors.torch import load_file
@@ -43,7 +47,6 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig, Llama
 import hf_decentral
 from hf_decentral.errors import LaunchError, exit_without_traceback
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
-from hf_decentral.tools.bench import sshd
 from hf_decentral.tools.bench.launch import exit_on_signals
 from hf_decentral.tools.bench.namespaces import QUEUE_SECONDS, NamespaceHosts
 from hf_decentral.utils.files import write_json

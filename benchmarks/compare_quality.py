@@ -35,6 +35,7 @@ from typing import Any
 import torch
 from rich.console import Console
 from rich.table import Table
+from simulated_all_reduce import SimulatedAllReduce
 from torch import Tensor, nn
 from torch.func import functional_call
 from tqdm import tqdm
@@ -45,7 +46,6 @@ from hf_decentral.errors import SettingsError, exit_without_traceback
 from hf_decentral.job.config.strategy import split_topology_and_switch_step
 from hf_decentral.optimizers.accum_adam import AccumAdamW
 from hf_decentral.sync.allreduce.look_ahead import OFFSET, LookAhead
-from hf_decentral.sync.allreduce.reduction import SimulatedAllReduce
 from hf_decentral.sync.codecs.gradients.formats import build_format, is_quantized, resolve_look_ahead_setting
 from hf_decentral.sync.codecs.gradients.tiles import compute_bits_per_element
 from hf_decentral.sync.gossip import averaged, decentralize, gossip

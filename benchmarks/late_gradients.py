@@ -13,10 +13,10 @@ from itertools import product
 from statistics import fmean
 
 import torch
+from simulated_all_reduce import SimulatedAllReduce
 from torch import Tensor, nn
 
 from hf_decentral.sync.allreduce.look_ahead import OFFSET, LookAhead
-from hf_decentral.sync.allreduce.reduction import SimulatedAllReduce
 
 HOSTS, INPUTS, WIDTH, BATCH = 2, 16, 160, 128
 

@@ -41,12 +41,11 @@ from typing import Any, NamedTuple
 
 from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig, logging, set_seed
 
-from benchmarks import length_samples, thin_llama
+from benchmarks import length_samples, sshd, thin_llama
 from benchmarks.benchmark_remote import TEXT, UNLIMITED, Pair, open_machines, open_pair
 from benchmarks.length_results import Run, describe
 from benchmarks.length_samples import PASS_OVERHEAD, PASSES, SAMPLES_PER_PASS, Samples
 from hf_decentral.errors import exit_without_traceback
-from hf_decentral.tools.bench import sshd
 from hf_decentral.tools.bench.launch import exit_on_signals
 from hf_decentral.tools.bench.namespaces import NamespaceHosts
 from hf_decentral.utils.files import write_json

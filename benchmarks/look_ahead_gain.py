@@ -12,11 +12,11 @@ from functools import partial
 from statistics import mean
 
 import torch
+from simulated_all_reduce import SimulatedAllReduce
 from transformers import GPT2Config, GPT2LMHeadModel, get_cosine_schedule_with_warmup
 from transformers.optimization import Adafactor
 
 from hf_decentral.sync.allreduce.look_ahead import LookAhead
-from hf_decentral.sync.allreduce.reduction import SimulatedAllReduce
 from hf_decentral.tools.text import TextData, load_text
 
 HOSTS, BATCH, BLOCK, VOCABULARY = 2, 16, 32, 512

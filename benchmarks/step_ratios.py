@@ -46,6 +46,7 @@ from typing import Any, NamedTuple
 
 import torch
 import transformers
+from simulated_all_reduce import SimulatedAllReduce
 from small_tasks import (
     BLOCK,
     Rows,
@@ -73,7 +74,6 @@ from hf_decentral.optimizers import (
 )
 from hf_decentral.optimizers.accum_adam import TrainerAccumAdam
 from hf_decentral.sync.allreduce.look_ahead import LookAhead
-from hf_decentral.sync.allreduce.reduction import SimulatedAllReduce
 from hf_decentral.sync.codecs.gradients.formats import resolve_look_ahead_setting
 from hf_decentral.sync.gossip import averaged, decentralize, gossip
 from hf_decentral.sync.gossip.averaging.base import StreamSchedule

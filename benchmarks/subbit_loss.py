@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 import cocktail_sgd
 import torch
 import transformers
+from simulated_all_reduce import SimulatedAllReduce
 from small_tasks import (
     BLOCK,
     IGNORED,
@@ -35,7 +36,6 @@ from torch import Tensor
 
 from hf_decentral.errors import exit_without_traceback
 from hf_decentral.sync.allreduce.look_ahead import LookAhead
-from hf_decentral.sync.allreduce.reduction import SimulatedAllReduce
 from hf_decentral.sync.codecs.gradients.formats import PLAIN, resolve_look_ahead_setting
 
 OPTIMIZERS: dict[str, Any] = {

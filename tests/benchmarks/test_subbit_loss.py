@@ -7,7 +7,7 @@ import pytest
 import torch
 from transformers import T5Config, T5ForConditionalGeneration
 
-from hf_decentral.sync.allreduce.reduction import SimulatedAllReduce
+from benchmarks.simulated_all_reduce import SimulatedAllReduce
 from tests.scripts.launches import ROOT
 
 

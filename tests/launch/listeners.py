@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hf_decentral.tools.bench import sshd
+from benchmarks import sshd
 
 
 def assert_private(machines):

@@ -14,7 +14,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from hf_decentral.tools.bench import sshd
+from benchmarks import sshd
 from hf_decentral.tools.bench.namespaces import NamespaceHosts
 from tests import warm
 

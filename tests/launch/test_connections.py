@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from benchmarks import sshd
 from hf_decentral.launch.cluster.bandwidth import (
     BandwidthTest,
     choose_retest_seconds,
@@ -13,7 +14,6 @@ from hf_decentral.launch.cluster.bandwidth import (
     is_worth_compressing,
 )
 from hf_decentral.launch.messages import ConnectionTestResult
-from hf_decentral.tools.bench import sshd
 from tests.launch.rig import Machines, needs_namespaces, needs_sshd
 
 EXCHANGES = """

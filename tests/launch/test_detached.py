@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from hf_decentral.tools.bench import sshd
+from benchmarks import sshd
 from tests.launch.credentials import TOKEN
 from tests.launch.detached_runs import LAUNCH, wait_for_the_end_on
 from tests.launch.images import mount_empty_disk

@@ -10,12 +10,12 @@ import sys
 
 import pytest
 
+from benchmarks import sshd
 from hf_decentral.errors import LaunchError
 from hf_decentral.launch.job.launcher import launch
 from hf_decentral.launch.options import LaunchOptions
 from hf_decentral.launch.remote.agent.files import find_rsync
 from hf_decentral.launch.sync.upload.packages import InstalledPackages
-from hf_decentral.tools.bench import sshd
 from tests.launch import images
 from tests.launch.rig import Machines, needs_namespaces, needs_sshd, repeat_until_logged_in, wait_until
 from tests.launch.worker_scripts import TRAINS

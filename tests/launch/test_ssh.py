@@ -10,7 +10,7 @@ import tempfile
 
 import pytest
 
-from hf_decentral.tools.bench.sshd import make_client_command
+from benchmarks.sshd import make_client_command
 from tests.launch.rig import Machines, needs_namespaces, needs_sshd, wait_until
 from tests.launch.worker_scripts import RECORDS, WAITS
 

@@ -10,12 +10,12 @@ import pytest
 import torch
 from torch import nn
 
+from benchmarks.simulated_all_reduce import SimulatedAllReduce
 from hf_decentral import AccumAdamW, averaging, decentralize, gossip
 from hf_decentral.job.checkpoint.mean_state import average_states
 from hf_decentral.optimizers import HORIZONS, algorithms, table
 from hf_decentral.optimizers.conversion import convert_state, convert_state_loaded_into_adam
 from hf_decentral.sync.allreduce.look_ahead import LookAhead
-from hf_decentral.sync.allreduce.reduction import SimulatedAllReduce
 from hf_decentral.sync.codecs.gradients import formats
 from hf_decentral.sync.gossip.consensus import average_optimizer_state
 from hf_decentral.sync.transport import InMemoryTransport

@@ -13,6 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.testing import assert_close
 from transformers import TrainerCallback
 
+from benchmarks.simulated_all_reduce import simulate_collectives
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments, QuantizedAllReduce
 from hf_decentral.job.elastic.gradient_mean import GradientAverager, ScalarsSentWithGradients
 from hf_decentral.job.elastic.group import HostGroup
@@ -39,9 +40,7 @@ def simulate(code: str, hosts: int, offloads: bool) -> list[object]:
     for scale in (1, 1, torch.inf, 1):
         gradients = torch.randn(hosts, 256 * 256, device=GPU) * scale
         pairs = zip(workers, gradients, strict=True)
-        collectives.simulate_collectives(
-            [w.iter_all_reduce_collectives(*w.chunks, {"w": g}) for w, g in pairs]
-        )
+        simulate_collectives([w.iter_all_reduce_collectives(*w.chunks, {"w": g}) for w, g in pairs])
         for worker in workers:
             worker.finish_step(worker.checksum)
         seen += [gradients, state := workers[0].copy_residuals()]

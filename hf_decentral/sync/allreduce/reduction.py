@@ -22,7 +22,7 @@ from __future__ import annotations
 import math
 import os
 import re
-from collections.abc import Callable, Generator, Iterable, Mapping
+from collections.abc import Callable, Generator, Mapping
 from functools import cache, partial
 
 import torch
@@ -43,7 +43,7 @@ from hf_decentral.sync.allreduce.residuals import (
     unpack_nonzero_rows,
 )
 from hf_decentral.sync.codecs.gradients import tiles as tiling
-from hf_decentral.sync.codecs.gradients.formats import build_format, count_hops_between_hosts, count_messages
+from hf_decentral.sync.codecs.gradients.formats import count_hops_between_hosts
 from hf_decentral.sync.codecs.gradients.split import SplitQuantizer
 from hf_decentral.sync.codecs.gradients.tiles import (
     CompilableQuantizer,
@@ -57,7 +57,6 @@ from hf_decentral.sync.transport.collectives import (
     CollectiveRequest,
     Steps,
     WorkerPosition,
-    simulate_collectives,
 )
 from hf_decentral.sync.transport.gpu_cache import Slot
 from hf_decentral.utils.log import print_notice_once
@@ -441,44 +440,3 @@ def _drop_residuals_of_spikes(early: Tensor, late: Tensor) -> None:
 
 def _sum_over_senders(received: Tensor, senders: int) -> Tensor:
     return torch.unflatten(received, 0, (senders, -1)).sum(0)
-
-
-class SimulatedAllReduce:
-    """A simulation of the quantized All-Reduce for workers in one process. Its results are bitwise equal to
-    those of a real run with one worker per host.
-
-    Args:
-        code: the format, as for ``QuantizedAllReduce``.
-        parameters: named tensors ``[W, *shape]``, in the model's order.
-
-    Attributes:
-        workers: each worker's :class:`QuantizedReducer`.
-    """
-
-    def __init__(self, code: str, parameters: Iterable[tuple[str, Tensor]]) -> None:
-        named = list(parameters)[::-1]
-        shapes = {name: tensor.shape[1:] for name, tensor in named}
-        like = named[0][1]
-        self._sends_residuals = count_messages(code) > 1
-        self.workers = [
-            QuantizedReducer(shapes, build_format(code), WorkerPosition(w, len(like)), like.device)
-            for w in range(len(like))
-        ]
-
-    @torch.no_grad()
-    def reduce_(self, gradients: Mapping[str, Tensor]) -> None:
-        """Average stacked gradients over the workers, in place; each is contiguous, ``[workers, *shape]``."""
-        rows = [{name: g[w].view(-1) for name, g in gradients.items()} for w in range(len(self.workers))]
-        if self._sends_residuals:
-            for chunk in self.workers[0].list_residual_chunks():
-                simulate_collectives([worker.iter_residual_collectives(chunk) for worker in self.workers])
-        for chunk in self.workers[0].chunks:
-            simulate_collectives(
-                [
-                    worker.iter_all_reduce_collectives(chunk, local)
-                    for worker, local in zip(self.workers, rows, strict=True)
-                ]
-            )
-        for worker in self.workers:
-            worker.finish_step(worker.checksum)
-            worker.turn += 1

@@ -10,7 +10,7 @@ that trains on a single CPU core may run the first stage in the calling thread.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping
 from contextlib import suppress
 from datetime import timedelta
 from enum import Enum
@@ -336,17 +336,3 @@ class CollectivePipeline:
             for tensor in (pending.received, pending.exchange.tensor, *pending.exchange.kept):
                 tensor.record_stream(torch.cuda.current_stream())
         return pending.received
-
-
-def simulate_collectives(workers: Sequence[Steps]) -> None:
-    """Simulate a reduction in this process: advance every worker's generator of collectives in lockstep,
-    treating each worker as a separate host.
-    """
-    requests = [next(steps) for steps in workers]
-    while requests:
-        sent = torch.stack([request.tensor for request in requests])  # [senders, rows, ...]
-        arrived = [sent] * len(workers) if requests[0].hop.is_gather else sent.chunk(len(workers), 1)
-        requests = []
-        for steps, received in zip(workers, arrived, strict=True):
-            with suppress(StopIteration):
-                requests.append(steps.send(received.flatten(0, 1).contiguous()))

@@ -7,5 +7,4 @@ The main modules::
     calibrate.py    the calibration for the planner
     doctor.py       the checks of ``hf-decentral doctor``
     namespaces.py   emulates hosts and their network on one machine
-    drill/          fault drills
 """

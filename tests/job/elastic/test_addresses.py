@@ -11,9 +11,9 @@ import pytest
 import torch
 import torch.distributed as dist
 
+from benchmarks.fault_drill import _PartitionableNetwork
 from hf_decentral.errors import LaunchError
 from hf_decentral.job.elastic.lighthouse import serve_lighthouse
-from hf_decentral.tools.bench.drill.cluster import _PartitionableNetwork
 from tests import processes
 from tests.job.elastic.loops import Model, prepared, take_step, weights
 from tests.launch.rig import needs_namespaces

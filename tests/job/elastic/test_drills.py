@@ -7,9 +7,8 @@ import sys
 
 import pytest
 
+from benchmarks.fault_drill import Fault, FaultDrillSettings, run_drill
 from hf_decentral.errors import SettingsError
-from hf_decentral.tools.bench.drill.plan import Fault, FaultDrillSettings
-from hf_decentral.tools.bench.drill.runner import run_drill
 from tests import warm
 
 pytestmark = pytest.mark.processes

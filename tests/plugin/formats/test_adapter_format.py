@@ -13,6 +13,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
+from benchmarks.simulated_all_reduce import SimulatedAllReduce
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments, QuantizedAllReduce
 from hf_decentral.plugin import lifecycle
 from hf_decentral.plugin.report import RunReport
@@ -21,7 +22,6 @@ from hf_decentral.sync.allreduce.buckets import get_trainable_shapes
 from hf_decentral.sync.allreduce.choice import RunConditions, are_known_optimizers
 from hf_decentral.sync.allreduce.look_ahead import PENDING
 from hf_decentral.sync.allreduce.mean import HostMean
-from hf_decentral.sync.allreduce.reduction import SimulatedAllReduce
 from hf_decentral.sync.chooser.ranking import choose_format
 from hf_decentral.sync.chooser.step_ratios import (
     Training,

@@ -10,9 +10,9 @@ import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from benchmarks.simulated_all_reduce import SimulatedAllReduce
 from hf_decentral.errors import SettingsError
 from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
-from hf_decentral.sync.allreduce.reduction import SimulatedAllReduce
 from hf_decentral.sync.codecs.gradients.formats import QUANTIZED
 from tests.processes import run
 from tests.sync.allreduce.given_gradients import Given, mean_of, noise, wrapped

@@ -6,8 +6,9 @@ import random
 import pytest
 import torch
 
+from benchmarks.simulated_all_reduce import SimulatedAllReduce
 from hf_decentral.errors import SettingsError
-from hf_decentral.sync.allreduce.reduction import QuantizedReducer, SimulatedAllReduce
+from hf_decentral.sync.allreduce.reduction import QuantizedReducer
 from hf_decentral.sync.codecs.gradients.formats import QUANTIZED, build_format
 from hf_decentral.sync.codecs.gradients.tiles import compute_bits_per_element, split_gradients_into_chunks
 from hf_decentral.sync.transport.collectives import WorkerPosition

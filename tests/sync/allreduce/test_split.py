@@ -3,11 +3,10 @@
 import pytest
 import torch
 
-from hf_decentral.sync.allreduce.reduction import SimulatedAllReduce
+from benchmarks.simulated_all_reduce import SimulatedAllReduce, simulate_collectives
 from hf_decentral.sync.codecs.gradients.formats import build_format
 from hf_decentral.sync.codecs.gradients.split import SignCodec
 from hf_decentral.sync.codecs.gradients.tiles import split_gradients_into_chunks
-from hf_decentral.sync.transport.collectives import simulate_collectives
 
 SHAPES = {"wide": (128, 384), "odd": (131, 190), "thin": (2, 1024), "bias": (128,)}
 HOSTS = pytest.mark.parametrize("hosts", [2, 3, 4])

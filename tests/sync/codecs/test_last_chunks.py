@@ -5,9 +5,10 @@ import math
 import pytest
 import torch
 
+from benchmarks.simulated_all_reduce import simulate_collectives
 from hf_decentral.sync.allreduce.reduction import QuantizedReducer
 from hf_decentral.sync.codecs.gradients.formats import build_format
-from hf_decentral.sync.transport.collectives import WorkerPosition, simulate_collectives
+from hf_decentral.sync.transport.collectives import WorkerPosition
 
 # The demo's GPT-2, in the order of the backward pass.
 LAYER = {"down": (512, 128), "up": (128, 512), "output": (128, 128), "qkv": (128, 384), "bias": (384,)}

@@ -5,8 +5,9 @@ import pytest
 import torch
 from transformers import GPT2Config, GPT2LMHeadModel, MixtralConfig, MixtralForSequenceClassification
 
+from benchmarks.simulated_all_reduce import SimulatedAllReduce
 from hf_decentral.sync.allreduce.buckets import suggest_bucket_mb
-from hf_decentral.sync.allreduce.reduction import QuantizedReducer, SimulatedAllReduce
+from hf_decentral.sync.allreduce.reduction import QuantizedReducer
 from hf_decentral.sync.allreduce.step_model import _echo_collectives
 from hf_decentral.sync.codecs.gradients.adapters import find_adapter_matrices, find_adapter_rank
 from hf_decentral.sync.codecs.gradients.formats import build_format

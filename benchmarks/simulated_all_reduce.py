@@ -1,0 +1,68 @@
+"""The quantized All-Reduce of several workers in one process, for the benchmarks of loss and for tests."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+
+import torch
+from torch import Tensor
+
+from hf_decentral.sync.allreduce.reduction import QuantizedReducer
+from hf_decentral.sync.codecs.gradients.formats import build_format, count_messages
+from hf_decentral.sync.transport.collectives import Steps, WorkerPosition
+
+
+class SimulatedAllReduce:
+    """A simulation of the quantized All-Reduce for workers in one process. Its results are bitwise equal to
+    those of a real run with one worker per host.
+
+    Args:
+        code: the format, as for ``QuantizedAllReduce``.
+        parameters: named tensors ``[W, *shape]``, in the model's order.
+
+    Attributes:
+        workers: each worker's :class:`QuantizedReducer`.
+    """
+
+    def __init__(self, code: str, parameters: Iterable[tuple[str, Tensor]]) -> None:
+        named = list(parameters)[::-1]
+        shapes = {name: tensor.shape[1:] for name, tensor in named}
+        like = named[0][1]
+        self._sends_residuals = count_messages(code) > 1
+        self.workers = [
+            QuantizedReducer(shapes, build_format(code), WorkerPosition(w, len(like)), like.device)
+            for w in range(len(like))
+        ]
+
+    @torch.no_grad()
+    def reduce_(self, gradients: Mapping[str, Tensor]) -> None:
+        """Average stacked gradients over the workers, in place; each is contiguous, ``[workers, *shape]``."""
+        rows = [{name: g[w].view(-1) for name, g in gradients.items()} for w in range(len(self.workers))]
+        if self._sends_residuals:
+            for chunk in self.workers[0].list_residual_chunks():
+                simulate_collectives([worker.iter_residual_collectives(chunk) for worker in self.workers])
+        for chunk in self.workers[0].chunks:
+            simulate_collectives(
+                [
+                    worker.iter_all_reduce_collectives(chunk, local)
+                    for worker, local in zip(self.workers, rows, strict=True)
+                ]
+            )
+        for worker in self.workers:
+            worker.finish_step(worker.checksum)
+            worker.turn += 1
+
+
+def simulate_collectives(workers: Sequence[Steps]) -> None:
+    """Simulate a reduction in this process: advance every worker's generator of collectives in lockstep,
+    treating each worker as a separate host.
+    """
+    requests = [next(steps) for steps in workers]
+    while requests:
+        sent = torch.stack([request.tensor for request in requests])  # [senders, rows, ...]
+        arrived = [sent] * len(workers) if requests[0].hop.is_gather else sent.chunk(len(workers), 1)
+        requests = []
+        for steps, received in zip(workers, arrived, strict=True):
+            with suppress(StopIteration):
+                requests.append(steps.send(received.flatten(0, 1).contiguous()))

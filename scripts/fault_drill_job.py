@@ -1,0 +1,1 @@
+../benchmarks/fault_drill_job.py

@@ -1,0 +1,1 @@
+../benchmarks/simulated_all_reduce.py
