@@ -10,28 +10,16 @@ Each block trains the same model on random tokens, and records the slowest worke
     alone               transformers' Trainer on each worker, without any communication
     allreduce+int4      a DecentralizedTrainer, as TOPOLOGY[+AVERAGING]; allreduce+bf16 is torch's bf16 hook
     allreduce+auto      chooses again in each block, in five more steps, which no variant then counts
-
-With --host_work, it times the host's work in the paper's translation step instead, on CPUs. host_work.py
-takes that measurement, at the paper's shape, and explains it.
-
-    torchrun --nproc-per-node 2 benchmarks/benchmark_trainer.py --host_work
-
-A second table has the time from the end of a backward pass to the next forward pass. It is no fair comparison
-of methods, since DDP does its work inside that pass. The variants are topologies, and:
-
-    decent_dp           the same model under the authors' Decent-DP and its AccumAdam; needs the extra rivals
 """
 
 from __future__ import annotations
 
 import os
-import runpy
 import sys
 import tempfile
 import time
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 from statistics import median, quantiles
 from typing import Any
@@ -60,19 +48,17 @@ from hf_decentral.sync.codecs.gradients.formats import list_choices
 from hf_decentral.sync.transport import messages
 from hf_decentral.tools.bench.baseline import tune_ddp
 from hf_decentral.tools.bench.launch import exit_on_signals, run_workers
-from hf_decentral.tools.experiments.catalog import find_bundled_file
 from hf_decentral.tools.experiments.launchers import emulate_hosts
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.utils.files import write_json
 
 EMULATED = "BENCHMARK_ON_EMULATED_HOST"  # set in the workers that --link starts
-RIVAL = "decent_dp"
 
 
 @dataclass
 class Arguments:
     variants: list[str] = field(
-        default_factory=list,
+        default_factory=lambda: ["stock", "allreduce", "aer"],
         metadata={"help": "stock, alone, or TOPOLOGY[+AVERAGING]; the first is the baseline"},
     )
     blocks: int = field(default=7, metadata={"help": "blocks of each variant"})
@@ -88,12 +74,6 @@ class Arguments:
     link: str | None = field(default=None, metadata={"help": "emulate hosts with this rate, such as 1gbit"})
     hosts: int = field(default=2, metadata={"help": "the number of hosts that --link emulates"})
     json: str | None = field(default=None, metadata={"help": "write the result to this JSON file"})
-    host_work: bool = field(default=False, metadata={"help": "time the host in the paper's translation step"})
-
-    def __post_init__(self) -> None:
-        # Like the rival, `complete` exchanges in every step. On two workers, `aer` skips every second.
-        defaults = [RIVAL, "allreduce", "complete"] if self.host_work else ["stock", "allreduce", "aer"]
-        self.variants = self.variants or defaults
 
 
 class StepTimer(TrainerCallback):
@@ -164,27 +144,6 @@ def compare_steps(args: Arguments, folder: str) -> dict[str, Any]:
     return {"rows": print_table("step, ms", measured)}
 
 
-def compare_host_work(args: Arguments) -> dict[str, Any]:
-    """Time the host's work in alternating blocks; print two tables, and return their rows."""
-    # From the package, since a copy of this script may have no such file beside it.
-    host_work = runpy.run_path(str(find_bundled_file("scripts", "host_work.py")))
-    make_variant = partial(host_work["Variant"], has_paper_shape=True)
-    variants = {
-        name: make_variant(RIVAL) if name == RIVAL else make_variant("trainer", topology=name)
-        for name in args.variants
-    }
-    lengths = host_work["Arguments"](blocks=args.blocks, steps=args.steps - args.warmup, warmup=args.warmup)
-    measured = host_work["time_variants"](variants.values(), lengths)
-    blocks = {name: measured[variant] for name, variant in variants.items()}
-    steps = {name: [block.step for block in own] for name, own in blocks.items()}
-    # The rival updates inside its backward pass.
-    rests = {name: [block.after_backward for block in own] for name, own in blocks.items() if name != RIVAL}
-    return {
-        "rows": print_table("step, CPU ms", steps),
-        "after_backward": print_table("after backward, CPU ms", rests) if rests else {},
-    }
-
-
 def rerun_on_emulated_hosts(link: str, args: Arguments) -> None:
     """Run this command once on each emulated host."""
     if "RANK" in os.environ:
@@ -208,8 +167,8 @@ def main() -> None:
     if args.link and EMULATED not in os.environ:
         rerun_on_emulated_hosts(args.link, args)
         return
-    PartialState(cpu=args.host_work or should_use_cpu())
-    result = compare_host_work(args) if args.host_work else compare_steps(args, tempfile.mkdtemp())
+    PartialState(cpu=should_use_cpu())
+    result = compare_steps(args, tempfile.mkdtemp())
     if args.json and dist.get_rank() == 0:
         write_json(Path(args.json), {"workers": dist.get_world_size(), **result})
     dist.destroy_process_group()

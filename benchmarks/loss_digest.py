@@ -2,7 +2,7 @@
 
     torchrun --standalone --nproc-per-node 2 benchmarks/loss_digest.py
 
-Run it before and after the change on one machine, and compare the lines. It uses only released names, so it
+Run it before and after the change on one machine, and compare the lines. It uses only public names, so it
 also runs on an earlier commit through PYTHONPATH.
 """
 
@@ -34,12 +34,10 @@ def train(topology: str, averaging: str, folder: str) -> DecentralizedTrainer:
     sizes = {"vocab_size": 64, "n_positions": 8, "n_embd": 128, "n_layer": 1, "n_head": 2}
     model = GPT2LMHeadModel(GPT2Config.from_dict({**sizes, "bos_token_id": 0, "eos_token_id": 0}))
     model.loss_type = "ForCausalLM"
-    # Earlier commits lack the setting, and do not look ahead.
-    newer = {"look_ahead": 0} if hasattr(DecentralizedTrainingArguments, "look_ahead") else {}
     args = DecentralizedTrainingArguments(
         folder, topology=topology, averaging=averaging, hosts="1,1", optim="accumadamw", learning_rate=1e-3,
         max_steps=12, per_device_train_batch_size=2, logging_steps=1, save_strategy="no", use_cpu=True,
-        disable_tqdm=True, report_to="none", **newer,
+        disable_tqdm=True, report_to="none", look_ahead=0,
     )  # fmt: skip
     trainer = DecentralizedTrainer(model, args, train_dataset=rows)
     trainer.remove_callback(PrinterCallback)

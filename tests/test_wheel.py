@@ -57,10 +57,14 @@ def test_it_holds_every_page_of_the_manual(unpacked: Path):
 
 def test_its_scripts_are_those_that_init_copies_from_a_clone(unpacked: Path, tmp_path: Path):
     copied = bundled.copy_bundled_files(tmp_path, include_research=True, force=False)["copied"]
-    folder = unpacked / "hf_decentral" / "_scripts"
-    shipped = {f"scripts/{path.relative_to(folder)}": path for path in folder.rglob("*") if path.is_file()}
+    shipped = {
+        f"scripts/{path.relative_to(folder)}": path
+        for folder in (unpacked / "hf_decentral" / "_scripts", unpacked / "hf_decentral" / "_benchmarks")
+        for path in folder.rglob("*")
+        if path.is_file()
+    }
     assert shipped.keys() == {name for name in copied if name.startswith("scripts/")}
-    assert all(path.read_bytes() == (ROOT / name).read_bytes() for name, path in shipped.items())
+    assert all(path.read_bytes() == (tmp_path / name).read_bytes() for name, path in shipped.items())
     assert not (unpacked / "benchmarks").exists()
 
 

@@ -31,7 +31,7 @@ def get_package_versions() -> dict[str, str]:
     hf-decentral's includes a checksum of its code, since commits can share a version number.
     """
     versions = {name: find_version(name) for name in ("torch", "transformers", "accelerate")}
-    bundled = ("_scripts", "_docs")  # only a wheel has these
+    bundled = ("_benchmarks", "_scripts", "_docs")  # only a wheel has these
     depth = len(_PACKAGE.parts)
     sources = [path for path in sorted(_PACKAGE.rglob("*.py")) if path.parts[depth] not in bundled]
     # Not the installed metadata's version, which an editable install does not update.

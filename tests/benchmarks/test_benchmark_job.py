@@ -113,11 +113,3 @@ def test_a_bad_flag_is_refused(monkeypatch, capsys, flag, advice):
     with pytest.raises(SystemExit):
         runpy.run_path(f"{ROOT}/benchmarks/benchmark_job.py")["main"]()
     assert advice in capsys.readouterr().err
-
-
-@pytest.mark.parametrize(("flag", "advice"), [("--repeats=0", "at least 1"), ("--sleep=-1", "at least 0")])
-def test_the_evaluations_benchmark_refuses_a_bad_flag(monkeypatch, capsys, flag, advice):
-    monkeypatch.setattr(sys, "argv", ["evaluation_time.py", flag])
-    with pytest.raises(SystemExit):
-        runpy.run_path(f"{ROOT}/benchmarks/evaluation_time.py")["main"]()
-    assert advice in capsys.readouterr().err

@@ -5,7 +5,6 @@ from __future__ import annotations
 import importlib
 import json
 import os
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -146,24 +145,6 @@ def test_the_benchmark_compares_our_trainer_with_the_stock_one(tmp_path: Path) -
         assert row["step_seconds"] > 0 and row["quartiles"][0] <= row["ratio"] <= row["quartiles"][1]
     assert content["rows"]["stock"]["ratio"] == 1
     assert all(variant in output for variant in variants)
-
-
-@pytest.mark.exhaustive
-@pytest.mark.processes
-def test_the_benchmark_times_the_host_in_a_translation_step(tmp_path: Path) -> None:
-    pytest.importorskip("decent_dp")
-    file = tmp_path / "host.json"
-    copy = shutil.copy(
-        ROOT / "scripts" / "benchmark_trainer.py", tmp_path
-    )  # as `hf-decentral init` makes one
-    script = [copy, "--host_work", "--blocks=1", "--steps=4"]
-    code, output = finish(begin([*torchrun(2), *script, f"--json={file}"], file), file)
-    assert code == 0, output
-    content = json.loads(file.read_text())
-    assert list(content["rows"]) == ["decent_dp", "allreduce", "complete"]
-    assert list(content["after_backward"]) == ["allreduce", "complete"]
-    for variant, row in content["after_backward"].items():
-        assert 0 < row["step_seconds"] < content["rows"][variant]["step_seconds"]
 
 
 @pytest.mark.parametrize(

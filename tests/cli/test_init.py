@@ -18,7 +18,7 @@ CONFIG = "accelerate_configs/decentralized_aer.yaml"
 @pytest.mark.parametrize("installed", [False, True])
 def test_it_copies_what_the_suggested_command_needs(tmp_path, monkeypatch, installed):
     if installed:
-        for name in ("scripts", "accelerate_configs"):
+        for name in ("scripts", "benchmarks", "accelerate_configs"):
             shutil.copytree(ROOT / name, tmp_path / "package" / f"_{name}")
         monkeypatch.setattr(bundled, "_PACKAGE", tmp_path / "package")
     folder = tmp_path / "my [red] runs"

@@ -42,9 +42,7 @@ def test_only_plain_gossip_takes_large_buckets(translation, name):
 
 
 def test_the_environment_s_size_and_other_recipes_stay(translation, monkeypatch):
-    assert (
-        read_bucket_mb(translation, f"--recipe={RECIPES / 'transformer_small.yaml'}", "--topology=aer") == 4
-    )
+    assert read_bucket_mb(translation, f"--recipe={RECIPES / 'transformer_tiny.yaml'}", "--topology=aer") == 4
     monkeypatch.setenv("DECENTRAL_BUCKET_MB", "8")
     assert read_bucket_mb(translation, BIG, "--topology=aer") == 8
 

@@ -23,7 +23,6 @@ PAPER = f"--recipe={RECIPES / 'gpt2_small_paper.yaml'}"
     [
         ("transformer_tiny", 0.98),
         ("transformer_tiny_tuned", 0.98),
-        ("transformer_small", 0.98),
         ("transformer_base_paper", 0.98),
         ("t5_small", 0.999),
     ],
@@ -52,7 +51,6 @@ def test_no_recipe_leaves_its_window_or_horizon_to_a_default():
         "t5_small_quick.yaml": (4, "short"),
         "transformer_tiny.yaml": (4, "steps"),
         "transformer_tiny_tuned.yaml": (2, "steps"),
-        "transformer_small.yaml": (4, "steps"),
         "transformer_base_paper.yaml": (8, "windows"),
         "transformer_base_times.yaml": (8, "windows"),
         "transformer_big_paper.yaml": (8, "windows"),

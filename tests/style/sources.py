@@ -22,7 +22,6 @@ TEXTS = {
     path: path.read_text(encoding="utf-8")
     for folder in (PACKAGE, ROOT / "scripts", ROOT / "benchmarks", ROOT / "docsite")
     for path in sorted(folder.rglob("*.py"))
-    if not path.is_symlink()
 }
 PATHS = list(TEXTS)
 INSIDE = [path for path in PATHS if path.is_relative_to(PACKAGE)]

@@ -8,15 +8,18 @@ from hf_decentral.errors import LaunchError, SettingsError, not_writable_error
 from hf_decentral.utils.files import write_text
 
 _PACKAGE = Path(__file__).resolve().parents[2]
-_FOLDERS = ("accelerate_configs", "scripts")
-# These need the repository, so neither the wheel nor a copy has them.
-_CLONE_ONLY = (
-    "scripts/README.md",
-    "scripts/benchmark_job.py",
-    "scripts/check_planner.py",
-    "scripts/draw_algorithms.py",
-    "scripts/maintenance/",
-    "scripts/paper_times.py",
+# The benchmarks that run without the repository. They are copied into scripts/, and pyproject.toml lists them
+# for the wheel.
+_BENCHMARKS = (
+    "benchmark.py",
+    "benchmark_balance.py",
+    "benchmark_remote.py",
+    "benchmark_trainer.py",
+    "compare_quality.py",
+    "compare_stragglers.py",
+    "fault_drill.py",
+    "host_work.py",
+    "plans/",
 )
 _ESSENTIAL = (
     "accelerate_configs/",
@@ -64,21 +67,26 @@ def _copy_file(source: Path, target: Path, force: bool) -> str:
 
 
 def _find_bundled_files() -> dict[str, Path]:
-    """Return the paths of the bundled scripts, recipes and launch files, by relative name.
+    """Return the paths of the bundled scripts, recipes and launch files, by the names of their copies."""
+    files = {f"accelerate_configs/{name}": path for name, path in _list_folder("accelerate_configs").items()}
+    scripts = _list_folder("scripts")
+    scripts.pop("README.md", None)  # it describes the repository
+    benchmarks = _list_folder("benchmarks")
+    scripts |= {name: path for name, path in benchmarks.items() if name.startswith(_BENCHMARKS)}
+    return files | {f"scripts/{name}": path for name, path in scripts.items()}
 
-    A wheel has them inside the package, a clone beside it.
-    """
+
+def _list_folder(name: str) -> dict[str, Path]:
+    """Return a bundled folder's files by relative name. A wheel has it in the package, a clone beside it."""
+    root = next((path for path in (_PACKAGE / f"_{name}", _PACKAGE.parent / name) if path.is_dir()), None)
+    if root is None:
+        raise LaunchError(
+            f"this installation has no {name} folder", f"expected it in {_PACKAGE}", "install it again"
+        )
     files = {}
-    for name in _FOLDERS:
-        root = next((path for path in (_PACKAGE / f"_{name}", _PACKAGE.parent / name) if path.is_dir()), None)
-        if root is None:
-            raise LaunchError(
-                f"this installation has no {name} folder", f"expected it in {_PACKAGE}", "install it again"
-            )
-        for path in sorted(root.rglob("*")):
-            relative = path.relative_to(root)
-            hidden = any(part.startswith((".", "__pycache__")) for part in relative.parts)
-            bundled_name = f"{name}/{relative.as_posix()}"
-            if path.is_file() and not hidden and not bundled_name.startswith(_CLONE_ONLY):
-                files[bundled_name] = path
+    for path in sorted(root.rglob("*")):
+        relative = path.relative_to(root)
+        hidden = any(part.startswith((".", "__pycache__")) for part in relative.parts)
+        if path.is_file() and not hidden:
+            files[relative.as_posix()] = path
     return files

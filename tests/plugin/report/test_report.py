@@ -1,4 +1,4 @@
-"""The start line and the closing report. benchmarks/check_report.py checks rates and times."""
+"""The start line and the closing report."""
 
 from __future__ import annotations
 

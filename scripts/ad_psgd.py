@@ -1,1 +1,0 @@
-examples/ad_psgd.py

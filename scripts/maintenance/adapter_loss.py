@@ -1,1 +1,0 @@
-../../benchmarks/adapter_loss.py

@@ -1,1 +1,0 @@
-../../benchmarks/bare_exchange.py

@@ -1,1 +1,0 @@
-../../benchmarks/cocktail_sgd.py

@@ -1,1 +1,0 @@
-../../benchmarks/demo_limits.py

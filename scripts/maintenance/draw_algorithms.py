@@ -1,1 +1,0 @@
-../../docsite/draw_algorithms.py

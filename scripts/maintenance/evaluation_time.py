@@ -1,1 +1,0 @@
-../../benchmarks/evaluation_time.py

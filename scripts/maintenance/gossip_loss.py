@@ -1,1 +1,0 @@
-../../benchmarks/gossip_loss.py

@@ -1,1 +1,0 @@
-../../benchmarks/join_cost.py

@@ -1,1 +1,0 @@
-../../benchmarks/length_samples.py

@@ -1,1 +1,0 @@
-../../benchmarks/link_traffic.py

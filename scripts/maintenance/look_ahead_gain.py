@@ -1,1 +1,0 @@
-../../benchmarks/look_ahead_gain.py

@@ -1,1 +1,0 @@
-../../benchmarks/loss_digest.py

@@ -1,1 +1,0 @@
-../../benchmarks/peak_memory.py

@@ -1,1 +1,0 @@
-../../benchmarks/quantizer_cost.py

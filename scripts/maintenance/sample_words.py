@@ -1,1 +1,0 @@
-../../benchmarks/sample_words.py

@@ -1,1 +1,0 @@
-../../benchmarks/small_tasks.py

@@ -1,1 +1,0 @@
-../../benchmarks/subbit_loss.py

@@ -1,1 +1,0 @@
-../../benchmarks/thin_llama.py

@@ -1,1 +1,0 @@
-../../benchmarks/time_to_loss.py

@@ -1,1 +1,0 @@
-../../benchmarks/timed_trl.py

@@ -1,1 +1,0 @@
-../../docsite/write_reference.py

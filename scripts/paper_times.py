@@ -1,1 +1,0 @@
-../benchmarks/paper_times.py

@@ -1,1 +1,0 @@
-../../benchmarks/plans/all_reduce_in_codes.yaml

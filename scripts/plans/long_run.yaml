@@ -1,1 +1,0 @@
-../../benchmarks/plans/long_run.yaml

@@ -1,1 +1,0 @@
-../../benchmarks/plans/look_ahead.yaml

@@ -1,1 +1,0 @@
-../../benchmarks/plans/outer_steps.yaml

@@ -1,1 +1,0 @@
-../../benchmarks/plans/planner.yaml

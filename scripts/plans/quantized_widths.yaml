@@ -1,1 +1,0 @@
-../../benchmarks/plans/quantized_widths.yaml

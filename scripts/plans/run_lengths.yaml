@@ -1,1 +1,0 @@
-../../benchmarks/plans/run_lengths.yaml

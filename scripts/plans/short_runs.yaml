@@ -1,1 +1,0 @@
-../../benchmarks/plans/short_runs.yaml
