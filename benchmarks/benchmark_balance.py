@@ -49,7 +49,8 @@ from transformers import (
 )
 
 from hf_decentral.errors import exit_without_traceback, out_of_range_error
-from hf_decentral.job.config.flag_values import parse_per_worker_values, parse_speeds
+from hf_decentral.job.config.flag_values import parse_per_worker_values
+from hf_decentral.job.config.speeds import parse_speeds
 from hf_decentral.sync.transport import messages
 from hf_decentral.tools.bench.baseline import tune_ddp
 from hf_decentral.tools.text import TextData, load_text

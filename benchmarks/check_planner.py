@@ -202,9 +202,9 @@ def load_comparison(folder: Path) -> ClusterResult:
 
 def get_cluster_name(case: dict[str, Any]) -> str:
     """Return a short name for a cluster, which is also the name of its folder."""
-    words = f"{case['hosts']}x{case['workers_per_host']}_{case['link']}_{case['emulate_ms']}ms"
+    words = f"{case['hosts']}x{case['workers_per_host']}_{case['link']}_{case['step_seconds'] * 1e3:g}ms"
     slow = f"_slow{case['slow_worker']}x{case['slowdown']}" if "slow_worker" in case else ""
-    return f"{words}_{case['emulate_mb']}mb{slow}"
+    return f"{words}_{case['parameter_bytes'] / 1e6:g}mb{slow}"
 
 
 def report_results(clusters: dict[str, ClusterResult], path: Path) -> None:

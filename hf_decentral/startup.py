@@ -41,9 +41,7 @@ _OPTIM_KEY_PATTERN = re.compile(r"^[^#\n]*?(?<![\w-])(?:decentral_optim\w*|optim
 _ANY_KEY_PATTERN = re.compile(r"^[^#\n]*\bdecentral_\w+[\"']?\s*:", re.M)
 
 # A script that uses one of these names sets up decentralized training itself.
-_SETUP_NAME_PATTERN = re.compile(
-    r"Decentralized(?:Plugin|\w*Trainer)|decentralize|(?:Coded|Quantized)AllReduce"
-)
+_SETUP_NAME_PATTERN = re.compile(r"Decentralized(?:Plugin|\w*Trainer)|decentralize|QuantizedAllReduce")
 _TRAINER_LIBRARIES = {"transformers", "trl", "sentence_transformers", "unsloth"}
 _ACCUMADAM_NAMES = ("accumadam", "accumadamw")
 _PACKAGE_OR_ACCUMADAM_PATTERN = re.compile(r"hf_decentral|AccumAdam")
@@ -691,7 +689,7 @@ def _run_hook() -> None:
         atexit.register(sys.stderr.write, hint)
 
 
-# hf_decentral_startup runs this file under this name. Editable installs of earlier versions rely on it too.
+# hf_decentral_startup runs this file under this name.
 if __name__ == "startup_hook":
     try:
         _run_hook()

@@ -49,7 +49,6 @@ Get the lines for your nodes:  hf-decentral plan --help
 See the gain on this machine:  hf-decentral demo
 Repeat the paper's result:     hf-decentral reproduce gpt2 --size quick
 """
-_FORMER_FLAGS = {"bandwidth": "link", "batch": "batch-size", "out": "output-dir", "plot": "png"}
 _METAVARS = {Path: "FOLDER", Path | None: "FILE", bool: ""}
 
 
@@ -135,12 +134,6 @@ def add_command(app: typer.Typer, name: str, command: type[Any], usage: str = ""
     app.command(name, help="\n\n".join(paragraphs), **settings)(invoke)
 
 
-def _normalize_flag(flag: str) -> str:
-    """Return a flag's canonical spelling: hyphens for underscores, and former names replaced."""
-    flag = flag.replace("_", "-")
-    return _FORMER_FLAGS.get(flag, flag)
-
-
 def _print_version(requested: bool) -> None:
     if requested:
         from hf_decentral.launch.cluster.nccl import find_nccl_version
@@ -171,7 +164,7 @@ def build_app(subcommand: str = "") -> typer.Typer:
         help=_HELP,
         cls=_subclass_without_help_metavar(TyperGroup),
         no_args_is_help=True,
-        context_settings={"token_normalize_func": _normalize_flag},
+        context_settings={"token_normalize_func": lambda flag: flag.replace("_", "-")},
         add_completion=False,
         pretty_exceptions_enable=False,
     )

@@ -56,7 +56,6 @@ from hf_decentral.optimizers import (
     describe_rule,
     describe_window,
 )
-from hf_decentral.optimizers import describe_horizon as describe_horizon  # users import it from here
 from hf_decentral.optimizers.accum_kernel import (
     count_break_even_steps,
     is_large_enough_to_compile,

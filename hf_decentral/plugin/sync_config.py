@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
 
-from hf_decentral.job.config.hosts import resolve_hosts_setting_for_training
+from hf_decentral.job.config.hosts import assign_workers_to_hosts
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.strategy import GPUS
 from hf_decentral.plugin.membership import Membership
@@ -29,8 +29,9 @@ def build_sync_config(
 ) -> SyncConfig:
     """Return a handler's settings. By default each process is a worker."""
     workers = workers or processes
-    hosts = resolve_hosts_setting_for_training(settings.hosts, processes)
-    if hosts:
+    hosts = None
+    if settings.hosts:
+        hosts = assign_workers_to_hosts(settings.hosts, processes)
         hosts = hosts[:: processes // workers]  # each worker takes the host of its first process
     timeout = _resolve_comm_timeout(settings)
     return SyncConfig(

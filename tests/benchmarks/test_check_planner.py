@@ -67,7 +67,9 @@ def test_an_index_outside_the_list_is_refused(tmp_path: Path):
 @pytest.mark.processes
 def test_one_small_cluster(tmp_path: Path):
     plan, out = tmp_path / "plan.yaml", tmp_path / "out"
-    plan.write_text("- {hosts: 2, workers_per_host: 1, link: 200mbit, emulate_ms: 40, emulate_mb: 1}\n")
+    plan.write_text(
+        "- {hosts: 2, workers_per_host: 1, link: 200mbit, step_seconds: 0.04, parameter_bytes: 1000000}\n"
+    )
     words = ["--output_dir", str(out), "--plan", str(plan)]
     quick = ["--seconds", "3", "--blocks", "1", "--steps", "3", "--force"]
     output = checked(*words, *quick)

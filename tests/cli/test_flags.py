@@ -1,4 +1,4 @@
-"""One name for a flag in every verb; what it was called before still works."""
+"""A flag may be spelled with hyphens or with underscores."""
 
 from __future__ import annotations
 
@@ -13,16 +13,14 @@ from hf_decentral.cli import main
     ("words", "told"),
     [
         ("simulate --link fast", "'fast'"),
-        ("simulate --bandwidth fast", "'fast'"),
         ("simulate --slow_worker x", "--slow-worker='x'"),
-        ("simulate --batch 0", "--batch-size=0"),
-        ("plan --params 7B --step-ms 2.45", "--step-seconds 2.45"),
-        ("plan --latency-us -1", "--latency-us=-1"),
+        ("simulate --batch_size 0", "--batch-size=0"),
+        ("plan --params 7B --step_seconds 0.00245", "--step-seconds 2.45"),
         ("demo --output-dir unused --steps 0", "--steps=0"),
         ("demo --output_dir unused --steps 0", "--steps=0"),
     ],
 )
-def test_old_names_and_both_spellings(
+def test_both_spellings(
     words: str, told: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ):
     monkeypatch.setattr(sys, "argv", ["hf-decentral", *words.split()])

@@ -467,7 +467,6 @@ def test_few_rows_hold_all_reduce_and_the_advice():
         (("--global-batch", "-3"), "--global-batch"),
         (("--latency", "-3"), "--latency"),
         (("--latency", "30"), "3e-5"),
-        (("--latency-us", "-3"), "--latency-us"),
         (("--params", "7"), "--model and --params"),
         (("--dtype", "int8"), "bfloat16"),
         (("--model", "gpt-2-xl"), "gpt2-xl"),

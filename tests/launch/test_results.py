@@ -57,9 +57,9 @@ def test_far_files_come_home_and_the_last_line_says_whether_all_have(two, tmp_pa
     ).read_text() == "of 0"
     (side,) = home.glob(".hf-decentral/*/1-*")
     kept = {str(path.relative_to(side)): path.read_text() for path in side.rglob("*.txt")}
-    assert kept == {"runs/a/notes.txt": "of 1", "beside.txt": "1"} and not list(home.rglob("link"))
+    assert kept == {"runs/a/notes.txt": "of 1"} and not list(home.rglob("link"))
     assert not list(home.rglob("rng_state_1.pth")) and not list(home.rglob(".hf-decentral-incoming*"))
-    assert len([path for path in side.rglob("*") if path.is_file()]) == 2  # and no copy of a model
+    assert len([path for path in side.rglob("*") if path.is_file()]) == 1  # and no copy of a model
     (final,) = far.glob("final at *")
     for folder in (final, *home.glob("final at *"), far / "runs/a/merged"):
         shutil.rmtree(folder)

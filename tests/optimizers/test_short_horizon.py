@@ -7,7 +7,8 @@ import torch
 from torch import nn
 
 from hf_decentral import AccumAdam, AccumAdamW, decentralize
-from hf_decentral.optimizers.accum_adam import TrainerAccumAdam, describe_horizon
+from hf_decentral.optimizers import describe_horizon
+from hf_decentral.optimizers.accum_adam import TrainerAccumAdam
 from hf_decentral.optimizers.conversion import convert_state, read_moments
 from hf_decentral.sync.transport import InMemoryTransport
 
@@ -166,5 +167,5 @@ def test_a_switch_takes_steps_as_long_as_if_the_new_optimizer_had_always_run(goe
 @pytest.mark.parametrize(
     ("horizon", "unit"), [("steps", "steps"), ("short", "steps"), ("windows", "windows of 4 steps")]
 )
-def test_describe_horizon_returns_the_released_text(horizon, unit):
+def test_describe_horizon_names_the_unit(horizon, unit):
     assert describe_horizon({"horizon": horizon, "accum": 4}) == unit

@@ -28,7 +28,7 @@ def draw(*words: str) -> subprocess.CompletedProcess[str]:
 def test_small_pictures_of_two_algorithms(tmp_path: Path):
     pytest.importorskip("matplotlib")
     output = draw(
-        "--only", "dpsgd", "slowmo", "--problem", "logistic", "--steps", "20", "--out", str(tmp_path)
+        "--only", "dpsgd", "slowmo", "--problem", "logistic", "--steps", "20", "--output-dir", str(tmp_path)
     )
     assert output.returncode == 0, output.stderr
     for name in ("dpsgd.png", "slowmo.png"):

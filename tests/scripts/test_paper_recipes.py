@@ -168,8 +168,3 @@ def test_scores_over_time_survive_a_resume_and_do_not_change_the_training(tmp_pa
     )
     times = resumed.get_metric_curve("seconds", "bleu")[0]
     assert seconds[3] == times[0] < times[1] < times[2]
-
-
-def test_a_former_default_method_is_trained_if_the_command_tunes_it(tmp_path):
-    settings = ReproduceSettings("gpt2", size="paper", set=["allreduce+int4:lr=1e-3"], output_dir=tmp_path)
-    assert list(settings.build_experiment().variants) == ["allreduce", "aer", "allreduce+int4"]

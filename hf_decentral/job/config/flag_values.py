@@ -11,7 +11,6 @@ from typing import TypeVar
 from hf_decentral import topology
 from hf_decentral.errors import SettingsError, TopologyError, out_of_range_error, unknown_name_error
 from hf_decentral.job.config.hosts import assign_workers_to_hosts
-from hf_decentral.job.config.speeds import parse_speeds as parse_speeds
 from hf_decentral.sync import codecs
 from hf_decentral.sync.codecs.gradients.formats import check_gossip_averaging
 from hf_decentral.sync.gossip import averaging

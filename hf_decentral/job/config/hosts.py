@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from hf_decentral.errors import out_of_range_error
-from hf_decentral.utils.log import warn_once
 
 _EXPECTED = "the number of hosts, or the workers of each as in '4,4,2'"
 
@@ -40,20 +39,3 @@ def assign_workers_to_hosts(hosts: str | int | Sequence[int], workers: int) -> t
             "hosts", given, f"{_EXPECTED}, {workers} in all", "count the workers of each host"
         )
     return tuple(host for host, count in enumerate(counts) for _ in range(count))
-
-
-def resolve_hosts_setting_for_training(
-    hosts: int | Sequence[int] | None, workers: int
-) -> tuple[int, ...] | None:
-    """Return each worker's host index for a training run, or None if the hosts are to be detected.
-
-    It differs from :func:`assign_workers_to_hosts` in one case, kept for older scripts: ``hosts=N`` with N
-    workers means one host with N workers, and logs a warning.
-    """
-    if hosts == workers > 1:
-        warn_once(
-            f"hosts={hosts} with {workers} workers is read as one host with {workers} workers. Write "
-            f"hosts=1 for that, or add workers_per_host=1 for {hosts} hosts with one worker each."
-        )
-        hosts = 1
-    return None if hosts is None else assign_workers_to_hosts(hosts, workers)

@@ -106,7 +106,7 @@ class _CodecDetectingTransport(InMemoryTransport):
 
     saw_codec = False
 
-    def start(self, request: Send, step: int, bucket: int = 0, *, lane: int | None = None) -> PendingExchange:
+    def start(self, request: Send, step: int, bucket: int = 0) -> PendingExchange:
         """Start an in-memory transfer, and set ``saw_codec`` if its payload is compressed."""
         self.saw_codec = self.saw_codec or request.codec is not None
         return super().start(request, step, bucket)

@@ -17,9 +17,9 @@ from hf_decentral.job.config.flag_values import (
     check_topology_spelling,
     parse_list,
     parse_per_worker_values,
-    parse_speeds,
 )
 from hf_decentral.job.config.options import option
+from hf_decentral.job.config.speeds import parse_speeds
 from hf_decentral.job.planner import units
 from hf_decentral.job.planner.units import DTYPES, MODELS
 from hf_decentral.sync.codecs.gradients.formats import is_gradient_only, normalize_format_name
@@ -81,8 +81,6 @@ class PlanSettings:
     png: Path | None = _output_option("Plot step time against the number of workers.")
     write: Path | None = _output_option("Write a file for `accelerate launch`.")
     force: bool = _output_option("Let --write replace a file.", False)
-    latency_us: float | None = option("Former --latency, in microseconds.", hidden=True)
-    step_ms: float | None = option("Former --step-seconds, in milliseconds.", hidden=True)
     round_trip: float | None = _cluster_option("Ping time between hosts in seconds, in place of --latency.")
     loss: float | None = _cluster_option("Fraction of packets lost between hosts: 0.001 is 0.1 %.")
     uplink: str | None = _cluster_option(
@@ -135,7 +133,6 @@ class PlanSettings:
             ("latency", 0, 1, "seconds", "30 microseconds are usual, which is 3e-5"),
             ("round_trip", 0, 2, "seconds", "a ping of 50 ms is 0.05"),
             ("loss", 0, 0.05, "", "0.001 is 0.1 %; is yours in percent?"),
-            ("latency_us", 0, 1e6, "microseconds", "--latency takes seconds"),
         ):
             value = getattr(self, name)
             if value is not None:
@@ -289,18 +286,17 @@ class PlanSettings:
 
     def _resolve_latency(self) -> float | None:
         """Return the given seconds from one host to another."""
-        latency = self.latency if self.latency_us is None else self.latency_us / 1e6
-        if self.round_trip is not None and latency is not None:
+        if self.round_trip is not None and self.latency is not None:
             raise SettingsError(
                 "both --round-trip and --latency were given", "expected one of them", "leave one out"
             )
-        if self.loss and not (self.round_trip or latency or self.cluster):
+        if self.loss and not (self.round_trip or self.latency or self.cluster):
             raise missing_flag_error("--round-trip", "to find what TCP carries at this --loss")
-        return latency if self.round_trip is None else self.round_trip / 2
+        return self.latency if self.round_trip is None else self.round_trip / 2
 
     def _resolve_step_seconds(self, parameter_bytes: float) -> float | None:
         """Return the given step time in seconds; reject one that is implausible for the model's size."""
-        seconds = self.step_seconds if self.step_ms is None else self.step_ms / 1e3
+        seconds = self.step_seconds
         if seconds is None:
             return None
         least = max(1e-3, parameter_bytes / _MAX_MEMORY_BANDWIDTH)

@@ -27,7 +27,6 @@ from hf_decentral.job.planner.scaling import ScalingPoint
 from hf_decentral.job.planner.stream_costs import derive_conditions
 from hf_decentral.job.planner.units import format_number
 from hf_decentral.sync.chooser.ranking import CLEARLY_SOONER, Cost, rank_methods
-from hf_decentral.sync.chooser.ranking import TIE_RATIO as TIE_RATIO  # its released place
 from hf_decentral.sync.codecs.gradients.formats import (
     FORMATS,
     PLAIN,

@@ -16,7 +16,7 @@ from hf_decentral.launch.credentials import expand_secrets_in_shell
 from hf_decentral.launch.devices import choose_num_processes, find_gpus
 from hf_decentral.launch.options import LaunchOptions
 from hf_decentral.launch.settings import make_settings_environment
-from hf_decentral.utils.network import LIGHTHOUSE_PORT as LIGHTHOUSE_PORT
+from hf_decentral.utils.network import LIGHTHOUSE_PORT
 
 
 def format_torchrun_commands(

@@ -9,7 +9,7 @@ from functools import partial
 
 from accelerate import Accelerator, ParallelismConfig
 
-from hf_decentral.job.config.hosts import resolve_hosts_setting_for_training
+from hf_decentral.job.config.hosts import assign_workers_to_hosts
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.plugin.backend import INSIDE, check_node_sizes
 from hf_decentral.plugin.fsdp.conversion import convert_to_fsdp2
@@ -39,7 +39,8 @@ def shard_inside_nodes(accelerator: Accelerator, settings: Settings) -> None:
     Raises:
         LaunchError: on every node, unless there are several with the same number of GPUs, at least two.
     """
-    nodes = find_nodes(resolve_hosts_setting_for_training(settings.hosts, accelerator.num_processes))
+    hosts = assign_workers_to_hosts(settings.hosts, accelerator.num_processes) if settings.hosts else None
+    nodes = find_nodes(hosts)
     _check_sizes([len(ranks) for ranks in nodes])
     if not accelerator.is_fsdp2:
         convert_to_fsdp2(accelerator)
@@ -56,7 +57,8 @@ def shard_inside_nodes(accelerator: Accelerator, settings: Settings) -> None:
 def check_launched_nodes(settings: Settings, processes: int) -> None:
     """Check the nodes' sizes without communicating, if the settings or the launcher's variables give them."""
     nodes, local = (int(os.environ.get(name) or 0) for name in ("GROUP_WORLD_SIZE", "LOCAL_WORLD_SIZE"))
-    if hosts := resolve_hosts_setting_for_training(settings.hosts, processes):
+    if settings.hosts:
+        hosts = assign_workers_to_hosts(settings.hosts, processes)
         _check_sizes([len(ranks) for ranks in find_nodes(hosts)])
     elif sum(sizes := read_launch_info().workers) == processes:
         _check_sizes(sizes)

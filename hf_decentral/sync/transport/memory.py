@@ -40,12 +40,9 @@ class InMemoryTransport:
         """
         self._shards.update(find_sharded_rounds(topology))
 
-    def start(self, request: Send, step: int, bucket: int = 0, *, lane: int | None = None) -> PendingExchange:
-        """Begin a simulated exchange, whose weighted sums are computed when its result is requested; ``lane``
-        is the former name of ``bucket``.
-        """
+    def start(self, request: Send, step: int, bucket: int = 0) -> PendingExchange:
+        """Begin a simulated exchange, whose weighted sums are computed when its result is requested."""
         payload = request.payload
-        bucket = bucket if lane is None else lane
         if request.get_range is not None:
             self.sent_bytes += _count_range_bytes(request) / self.workers
             return PendingExchange(request.round, lambda: None, partial(_gather_payloads, request))

@@ -226,12 +226,9 @@ class ProcessTransport:
             next((group for group in round.groups or () if worker in group), ()),
         )
 
-    def start(self, request: Send, step: int, bucket: int = 0, *, lane: int | None = None) -> PendingExchange:
-        """Start sending a payload to this worker's neighbours, and return a handle to wait for; ``lane`` is
-        the former name of ``bucket``.
-        """
+    def start(self, request: Send, step: int, bucket: int = 0) -> PendingExchange:
+        """Start sending a payload to this worker's neighbours, and return a handle to wait for."""
         round = request.round
-        bucket = bucket if lane is None else lane
         # Hashing a round takes time, so the lookup is skipped while the cache is empty.
         peers = self._peers_by_round.get(round.fingerprint) if self._peers_by_round else None
         if peers is None:

@@ -29,7 +29,7 @@ class SpareTransport(ProcessTransport):
     def _connect_gossip_process_group(self, group: Any) -> None:
         self._groups[tuple(range(self.workers))] = group  # None, since this process is no member
 
-    def start(self, request: Send, step: int, bucket: int = 0, *, lane: int | None = None) -> PendingExchange:
+    def start(self, request: Send, step: int, bucket: int = 0) -> PendingExchange:
         """Return an exchange that has nothing to wait for."""
         result = request.payload if request.into is None else request.into
         return PendingExchange(request.round, lambda: None, lambda: result)

@@ -23,7 +23,7 @@ from tqdm import tqdm
 
 from hf_decentral import topology
 from hf_decentral.errors import LaunchError
-from hf_decentral.job.config.hosts import resolve_hosts_setting_for_training
+from hf_decentral.job.config.hosts import assign_workers_to_hosts
 from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.job.config.strategy import ALLREDUCE
 from hf_decentral.job.planner.calibration import RawClusterMeasurements, measure_cluster
@@ -177,7 +177,7 @@ def _measure_links_and_codecs(
     places = worker_context.gather(get_hostname_and_node_rank())
     # A launch file may name the hosts, but it does not apply to workers that this command started itself.
     counts = None if RESULT_FILE_VARIABLE in os.environ else resolve_settings({}).hosts
-    hosts = resolve_hosts_setting_for_training(counts, worker_context.workers) or assign_host_numbers(places)
+    hosts = assign_workers_to_hosts(counts, worker_context.workers) if counts else assign_host_numbers(places)
     with torch.device("meta"):
         shapes = get_trainable_parameter_shapes(build_model(settings).parameters())
     measurements = measure_cluster(

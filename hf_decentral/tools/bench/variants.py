@@ -49,7 +49,6 @@ DECENT_TOPOLOGIES = {
 
 WHOLE = "whole"
 SHARDED = "fsdp"
-EARLY = "early"
 UNFUSED = "unfused"
 """Switches after a plus sign. ``whole``: use a single bucket. ``fsdp``: each host is one sharded worker.
 ``unfused``: do not compile AccumAdam.
@@ -278,8 +277,6 @@ def _build_gossip_training(inputs: VariantBuilderInputs) -> WrappedModelAndOptim
 
     name, method, switches = _split_gossip_variant_name(inputs.argument)
     options: dict[str, Any] = {"bucket_mb": 1e6} if WHOLE in switches else {}
-    if EARLY in switches:  # a released switch; decentralize warns that it has no effect
-        options["early"] = True
     if SHARDED in switches:
         options["mesh"] = _apply_fsdp(inputs, replicate_across_hosts=False)["replicate"]
     elif inputs.apart:
@@ -391,7 +388,7 @@ def parse_variants(names: Sequence[str], hosts: int, workers_per_host: int = 1) 
 def _split_gossip_variant_name(name: str) -> tuple[str, str, list[str]]:
     """Split a name such as ``"aer+int4+fsdp"`` into topology, averaging method and further options."""
     topology_name, *words = [part.strip() for part in name.split("+")]
-    switches = [word for word in words if word in (WHOLE, SHARDED, EARLY, UNFUSED, SHORT)]
+    switches = [word for word in words if word in (WHOLE, SHARDED, UNFUSED, SHORT)]
     methods = [word for word in words if word not in switches]
     for method in methods:
         check_gossip_averaging(method, f"in the variant {name!r}")

@@ -90,9 +90,6 @@ class ReproduceSettings:
         size_name = catalog.UNTUNED if self.size == catalog.TINY and is_changed else self.size
         size = choose_size_preset(self.task, size_name, output_dir, self.recipe)
         defaults = [name for name in size.variants if hosts == 1 or name != catalog.ALONE]
-        # A command of an earlier release may tune a method that is no longer a default.
-        tuned = self._parse_variant_flags()
-        defaults += [name for name in size.former_variants if name in tuned and name not in defaults]
         variants = parse_name_list("--variants", self.variants or "all", defaults)
         for name in variants:
             _check_variant_name(name, workers)
@@ -107,7 +104,7 @@ class ReproduceSettings:
             seeds=range(self.seed, self.seed + self.seeds),
             recipe=self.recipe,
             flags=flags,
-            variant_flags=tuned,
+            variant_flags=self._parse_variant_flags(),
             seconds=self.seconds,
         )
 

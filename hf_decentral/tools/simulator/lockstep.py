@@ -49,12 +49,11 @@ class ByteCountingTransport(InMemoryTransport):
         self._rounds: dict[int, list[_Phase]] = {}
         self._turns: dict[tuple[int, int], int] = {}  # messages so far, by step and bucket
 
-    def start(self, request: Send, step: int, bucket: int = 0, *, lane: int | None = None) -> PendingExchange:
+    def start(self, request: Send, step: int, bucket: int = 0) -> PendingExchange:
         """Start an in-memory exchange between the simulated workers, record the bytes that it sends, and
         return a handle to wait on.
         """
         before = self.sent_bytes
-        bucket = bucket if lane is None else lane
         if step > self.latest:
             self.closed = before
             self.latest = step

@@ -5,8 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.job.config.flag_values import parse_speeds
-from hf_decentral.job.config.speeds import assign_speeds_to_workers
+from hf_decentral.job.config.speeds import assign_speeds_to_workers, parse_speeds
 from hf_decentral.job.config.values import parse_batch_balance_setting
 from hf_decentral.launch.cluster.checks import find_balance_flag_errors
 

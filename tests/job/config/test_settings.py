@@ -16,13 +16,12 @@ from hf_decentral.job.config import sources as config_sources
 from hf_decentral.job.config.hosts import (
     assign_workers_to_hosts,
     parse_hosts,
-    resolve_hosts_setting_for_training,
 )
 from hf_decentral.job.config.settings import NAMES
 from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.job.config.values import parse_averaging
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.utils.log import warn_once
+from hf_decentral.plugin.sync_config import build_sync_config
 from tests.warm import PYTHON
 
 
@@ -142,35 +141,19 @@ def test_files_that_hold_no_settings(tmp_path: Path, text: str) -> None:
 
 
 def test_hosts_are_counts_of_workers() -> None:
-    assert resolve_hosts_setting_for_training(parse_hosts("2, 1"), 3) == (0, 0, 1)
+    assert assign_workers_to_hosts(parse_hosts("2, 1"), 3) == (0, 0, 1)
     assert parse_hosts([4, 4, 2]) == (4, 4, 2) and parse_hosts([3]) == (3,)
     with pytest.raises(SettingsError, match="4 in all"):
-        resolve_hosts_setting_for_training((2, 1), 4)
-
-
-def test_as_many_hosts_as_workers_keeps_its_released_meaning(caplog: pytest.LogCaptureFixture) -> None:
-    warn_once.cache_clear()
-    for given in (4, "4"):
-        assert resolve_hosts_setting_for_training(resolve_settings({"hosts": given}, {}).hosts, 4) == (
-            0,
-            0,
-            0,
-            0,
-        )
-    (warning,) = caplog.messages
-    assert "hosts=1" in warning and "workers_per_host=1" in warning
+        assign_workers_to_hosts((2, 1), 4)
 
 
 def test_a_single_number_is_that_of_hosts() -> None:
-    assert resolve_hosts_setting_for_training(parse_hosts("2"), 6) == (0, 0, 0, 1, 1, 1)
-    assert resolve_hosts_setting_for_training(1, 4) == (0,) * 4 and resolve_hosts_setting_for_training(
-        1, 1
-    ) == (0,)
-    assert (
-        resolve_hosts_setting_for_training(3, 4) == assign_workers_to_hosts("3", 4) == (0, 0, 1, 2)
-    )  # as in every command
+    assert assign_workers_to_hosts(parse_hosts("2"), 6) == (0, 0, 0, 1, 1, 1)
+    assert assign_workers_to_hosts(1, 4) == (0, 0, 0, 0)
+    assert assign_workers_to_hosts("3", 4) == (0, 0, 1, 2)
+    assert build_sync_config(resolve_settings({"hosts": 4}, {}), 4).hosts == (0, 1, 2, 3)
     with pytest.raises(SettingsError, match="5"):
-        resolve_hosts_setting_for_training(5, 4)
+        assign_workers_to_hosts(5, 4)
     settings = resolve_settings({"hosts": "4"}, {"DECENTRAL_WORKERS_PER_HOST": "1"})
     assert settings.hosts == (1, 1, 1, 1) and "hosts=1,1,1,1 (argument)" in settings.describe()
     assert resolve_settings({"hosts": "4,2"}, {"DECENTRAL_WORKERS_PER_HOST": "1"}).hosts == (

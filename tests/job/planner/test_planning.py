@@ -23,9 +23,10 @@ from hf_decentral.job.planner.candidates import list_candidates
 from hf_decentral.job.planner.iteration import SyncMethodSpec, simulate_step_breakdown
 from hf_decentral.job.planner.launch_file import format_launch_file
 from hf_decentral.job.planner.measured import read_cluster_file, write_cluster_file
-from hf_decentral.job.planner.planning import TIE_RATIO, Recommendation
+from hf_decentral.job.planner.planning import Recommendation
 from hf_decentral.job.planner.predict import predict_step_time
 from hf_decentral.job.planner.scaling import SCALING_TOPOLOGIES, predict_scaling
+from hf_decentral.sync.chooser.ranking import TIE_RATIO
 from hf_decentral.tools.bench import doctor
 from tests.job.planner.clusters import CODINGS, GPT2, cluster
 

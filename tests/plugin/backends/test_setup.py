@@ -167,7 +167,7 @@ def test_fsdp_keeps_the_gradient_of_a_weight_penalty(results):
 
 def split_two_processes_as_advised(folder):
     with pytest.raises(LaunchError, match="2 processes of a single node") as caught:
-        jobs.train(folder, "ZeRO-2", variables={"DECENTRAL_HOSTS": 2})
+        jobs.train(folder, "ZeRO-2", variables={"DECENTRAL_HOSTS": 1})
     advised = dict(re.findall(r"(DECENTRAL_HOSTS)=([\d,]+)", str(caught.value)))
     return jobs.train(folder, "ZeRO-2", variables=advised), jobs.train(folder, jobs.UNSHARDED)
 

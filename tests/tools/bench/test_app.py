@@ -76,7 +76,7 @@ def test_time_only_reports_no_memory(tmp_path: Path):
 def test_on_loopback_with_everything(tmp_path: Path):
     words = [*VERB, "--hosts", "2", "--workers_per_host", "1", "--model", "gpt2-nano", "--block_size", "8"]
     words += ["--warmup", "0", "--steps", "1", "--blocks", "1", "--variants", "ddp_tuned,ring,decent_dp:aer"]
-    words += ["--plot", str(tmp_path / "step.png"), "--profile", str(tmp_path / "traces")]
+    words += ["--png", str(tmp_path / "step.png"), "--profile", str(tmp_path / "traces")]
     result, _ = measured(words, tmp_path / "step.json")
     none, tuned, ring = result["cases"]
     assert tuned["bucket"] in tuned["tried_seconds"]
@@ -137,7 +137,7 @@ def test_an_interrupted_benchmark_leaves_nothing(tmp_path: Path):
         (["--link", "quick"], "200mbit"),
         (["--link", "none", "--rate-of", "1=5mbit"], "--link"),
         (["--model", "gpt3"], "gpt2"),
-        (["--emulate-ms", "5", "--slow-worker", "4"], "from 0 to 3"),
+        (["--step-seconds", "0.005", "--slow-worker", "4"], "from 0 to 3"),
     ],
 )
 def test_invalid_settings_are_refused_before_workers_start(
@@ -153,14 +153,14 @@ def test_more_workers_than_memory(monkeypatch: pytest.MonkeyPatch):
     with pytest.raises(LaunchError, match="2000 workers need about"):
         run(
             "bench",
-            ["--hosts", "200", "--workers-per-host", "10", "--emulate-ms", "5", "--emulate-mb", "5000"],
+            ["--hosts=200", "--workers-per-host=10", "--step-seconds=0.005", "--parameter-bytes=5e9"],
         )
 
 
 def test_an_unwritable_output_is_refused_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.delenv("RANK", raising=False)
     with pytest.raises(DecentralizedError, match="cannot be written"):
-        run("bench", ["--emulate-ms", "5", "--json", str(tmp_path)])
+        run("bench", ["--step-seconds", "0.005", "--json", str(tmp_path)])
 
 
 def test_flags_that_contradict_the_launcher(monkeypatch: pytest.MonkeyPatch):

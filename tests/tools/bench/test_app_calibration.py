@@ -58,7 +58,7 @@ def test_shaped_hosts_and_a_slow_worker(tmp_path: Path):
     """
     link, step, burst = 20e6, 0.25, 64 * 1024
     words = ["--hosts", "2", "--workers-per-host", "1", "--link", "20mbit", "--seconds", "8"]
-    words += ["--emulate-ms", "250", "--emulate-mb", "2", "--slow-worker", "1", "--slowdown", "3"]
+    words += ["--step-seconds", "0.25", "--parameter-bytes", "2e6", "--slow-worker", "1", "--slowdown", "3"]
     result, output = calibrated([PYTHON], tmp_path / "cluster.json", *words)
     assert result.workers == 2 and result.hosts == (0, 1)
     timings = [MessageTiming(**row) for row in result.about["messages"]["link"]]
@@ -84,7 +84,7 @@ def test_shaped_hosts_and_a_slow_worker(tmp_path: Path):
 @pytest.mark.processes
 def test_one_worker_that_is_disturbed(tmp_path: Path):
     file = tmp_path / "cluster.json"
-    words = ["--hosts", "1", "--seconds", "2", "--emulate-ms", "10", "--emulate-mb", "0.1"]
+    words = ["--hosts", "1", "--seconds", "2", "--step-seconds", "0.01", "--parameter-bytes", "0.1e6"]
     words += ["--jitter", "0.5", "--slowdown", "30"]  # far more than a busy machine adds to every step
     words += ["--seed", "4"]  # fast and slow steps mix, however few fit into the time
     output = called([PYTHON], "--out", str(file), *words, code=2)
@@ -98,7 +98,7 @@ def test_one_worker_that_is_disturbed(tmp_path: Path):
 @pytest.mark.processes
 def test_a_kill_in_the_last_phase_keeps_the_earlier_results(tmp_path: Path):
     file = tmp_path / "cluster.json"
-    words = ["--hosts", "2", "--seconds", "10", "--emulate-ms", "20", "--emulate-mb", "0.2", "--force"]
+    words = ["--hosts=2", "--seconds=10", "--step-seconds=0.02", "--parameter-bytes=2e5", "--force"]
     run = begin([PYTHON, *VERB, *words, "--out", str(file)], file)
     until = time.monotonic() + 150
     while (worker := _second_worker(run.pid)) is None:
@@ -137,7 +137,7 @@ def test_the_workers_of_a_launcher_with_a_named_model(tmp_path: Path):
     ("words", "kind", "told"),
     [
         (["--out", "missing/cluster.json"], SettingsError, "no folder"),
-        (["--emulate-ms", "5", "--hosts", "2", "--slow-worker", "2"], SettingsError, "from 0 to 1"),
+        (["--step-seconds", "0.005", "--hosts", "2", "--slow-worker", "2"], SettingsError, "from 0 to 1"),
         (["--link", "200mbit", "--rate-of", "9=50mbit"], SettingsError, "9=50mbit"),
         (["--model", "gpt2-tyny"], SettingsError, "'gpt2-tiny'"),
         (["--hosts", "200", "--model", "gpt2-xl"], LaunchError, "memory"),
@@ -167,7 +167,7 @@ def test_help_explains_the_flags(capsys: pytest.CaptureFixture[str]):
     run("calibrate", ["--help"])
     output = capsys.readouterr().out
     assert "--step-seconds" in output and "WRITE_CLUSTER" in output and "--force" in output
-    assert "--emulate-ms" not in output and "--variants" not in output
+    assert "--variants" not in output
 
 
 def test_where_the_result_cannot_be_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

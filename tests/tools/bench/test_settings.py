@@ -21,22 +21,9 @@ def test_both_spellings_of_a_flag():
         assert (settings.workers_per_host, settings.step_seconds) == (2, 5.0)
 
 
-def test_the_old_names_of_flags():
-    old = [
-        "--plot",
-        "a_b.png",
-        "--emulate_ms",
-        "50",
-        "--emulate-mb=2",
-        "--slow-worker",
-        "1",
-        "--slowdown",
-        "2",
-    ]
-    new = ["--png", "a_b.png", "--step-seconds", "0.05", "--parameter-bytes", "2e6", "--slow-worker", "1=2"]
-    before, now = read(BENCH, old), read(BENCH, new)
-    assert before.slowdown_by_rank == now.slowdown_by_rank == {1: 2.0} and before.png == now.png == "a_b.png"
-    assert (before.step_seconds, before.parameter_bytes) == (now.step_seconds, now.parameter_bytes)
+def test_a_slow_worker_has_its_own_factor_or_that_of_slowdown():
+    for words in (["--slow-worker", "1", "--slowdown", "2"], ["--slow-worker", "1=2"]):
+        assert read(BENCH, ["--step-seconds", "0.05", *words]).slowdown_by_rank == {1: 2.0}
 
 
 def test_a_list_is_split_at_its_own_commas_only():
@@ -62,7 +49,7 @@ def test_variants_with_commas_or_with_blanks():
         (BENCH, "--steps 0", "--steps=0"),
         (BENCH, "--warmup -1", "--warmup=-1"),
         (BENCH, "--link fast", "fast"),
-        (BENCH, "--emulate_ms -5", "--step-seconds"),
+        (BENCH, "--step_seconds -5", "--step-seconds"),
         (BENCH, "--step-seconds nan", "--step-seconds=nan"),
         (BENCH, "--step-seconds 5 --jitter 1.5", "--jitter=1.5"),
         (BENCH, "--step-seconds 5 --slowdown 0.5", "--slowdown=0.5"),

@@ -110,7 +110,7 @@ SHARED = {
     "declared": {"bases": (Stateless,)},
     "plain": {"ours": {"averaging": "plain"}},
     "gossip": {"ours": {"topology": "ring"}},
-    "one machine": {"ours": {"hosts": "3"}},
+    "one machine": {"ours": {"hosts": "1"}},
     "slow host": {"condition": "slow host"},
     "random collator": {"collate": ddp.collate_at_random},
     "unseeded collator": {"collate": collate_unseeded},
@@ -180,7 +180,7 @@ def make_classifier(folder, settings, **script):
 
 def train(rank, folder, name, is_ours):
     kind, _, place = name.partition(" ")
-    settings = {"hosts": "3", "averaging": "plain"} if "one machine" in place else {"hosts": "2,1"}
+    settings = {"hosts": "1", "averaging": "plain"} if "one machine" in place else {"hosts": "2,1"}
     if place == "packed":  # TRL then counts the padding as tokens
         settings |= {"packing": True, "max_length": 11, "pad_to_multiple_of": 4}
     if kind == "BERT":

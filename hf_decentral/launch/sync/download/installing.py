@@ -6,21 +6,17 @@ import os
 import shutil
 import tempfile
 from collections.abc import Mapping
-from contextlib import suppress
 from pathlib import Path
 
 from hf_decentral.job.checkpoint.folder import is_checkpoint_complete
 from hf_decentral.launch.output import print_message
 from hf_decentral.launch.remote.agent.files import hash_files, read_stamp
-from hf_decentral.launch.remote.agent.protocol import RECORDS
 from hf_decentral.launch.remote.agent.results import RemoteFile
 from hf_decentral.launch.remote.launch_folder import LaunchFolder
 from hf_decentral.launch.sync.download.outputs import EVENTS_NAME
 from hf_decentral.launch.sync.download.placement import Placement, Transfer, nest
 
 INCOMING = ".hf-decentral-incoming"
-_LARGEST_COPIED = 1 << 24
-_LARGEST_LINKED = 500_000_000
 
 
 class FileInstaller:
@@ -72,16 +68,6 @@ class FileInstaller:
             self._clear(destination)
             _move_file(file, incoming, destination)
         self._new[str(destination)] = read_stamp(destination)
-        if not (destination.is_relative_to(RECORDS) or self._placement.outputs.contains_locally(destination)):
-            self._mirror(destination, self._placement.locate_aside(file.path))
-
-    def _mirror(self, path: Path, aside: Path) -> None:
-        """Keep a file reachable in the launch's folder, where programs written for 0.2.0 look for it."""
-        size = path.stat().st_size
-        if size <= _LARGEST_LINKED and not (os.path.lexists(aside) or self._placement.is_running):
-            with suppress(OSError):
-                aside.parent.mkdir(parents=True, exist_ok=True)
-                shutil.copy2(path, aside) if size <= _LARGEST_COPIED else os.link(path, aside)
 
     def _clear(self, path: Path) -> None:
         """Make room for a file or checkpoint, and keep what stands there."""
