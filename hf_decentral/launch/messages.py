@@ -6,7 +6,6 @@ import json
 from dataclasses import asdict, dataclass, field
 
 from hf_decentral.launch.output import escape_control_characters
-from hf_decentral.launch.typed_json import convert_json_value
 
 LAUNCHER_ENDED = "its launcher has ended"
 SSH_ENDED = "its ssh connection has ended"
@@ -288,9 +287,11 @@ def encode(message: Message) -> str:
 
 def decode(line: bytes) -> Message | None:
     """Parse a line of JSON into a message. Return None if it is malformed."""
+    from pydantic import TypeAdapter  # slow to import, and every command imports this module
+
     try:
         ((name, content),) = json.loads(line).items()
-        message: Message = convert_json_value(content, _KINDS[name])
+        message: Message = TypeAdapter(_KINDS[name]).validate_python(content)
     except (AttributeError, KeyError, RecursionError, TypeError, ValueError):
         return None
     return message

@@ -223,7 +223,7 @@ def test_only_well_formed_messages_are_read():
     check = ConnectionTestRequest("a", "1", [FIRST, OTHER], ["b"])
     line = messages.encode(check)
     assert messages.decode(line.encode()) == check
-    changed = [line.replace("40001", new) for new in ('"40001"', "true", "null", "[]")]
+    changed = [line.replace("40001", new) for new in ('"port"', "1.5", "null", "[]")]
     for bad in (
         *changed,
         line[:50],
@@ -233,6 +233,11 @@ def test_only_well_formed_messages_are_read():
         "[" * 100_000,
     ):
         assert messages.decode(bad.encode()) is None
+
+
+def test_a_message_may_name_a_folder_that_is_not_in_utf8():
+    request = messages.JoinRequest("a", replace(FIRST, folder="/caf\udce9"), "127.0.0.1")
+    assert messages.decode(messages.encode(request).encode()) == request
 
 
 def test_endpoints():

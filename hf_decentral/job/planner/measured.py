@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import math
 from collections.abc import Mapping, Sequence
@@ -9,13 +10,12 @@ from dataclasses import asdict, dataclass, field, fields, replace
 from itertools import combinations, pairwise
 from pathlib import Path
 from statistics import median
-from typing import Any
+from typing import Any, ClassVar
 
 import numpy as np
 
 from hf_decentral.errors import SettingsError, out_of_range_error
 from hf_decentral.job.planner.cluster import Cluster
-from hf_decentral.job.planner.cluster_json import convert_value
 from hf_decentral.job.planner.links import NetworkCostModel
 from hf_decentral.job.planner.units import parse_bit_rate, serialize_rate
 from hf_decentral.migrations import CLUSTER_VERSION, upgrade_cluster
@@ -241,6 +241,9 @@ class ClusterProfile:
     # message timings by size.
     about: Mapping[str, Any] = field(default_factory=dict)
 
+    # How pydantic reads a cluster file, in all its sections. People write `"compute": 0.2` without quotes.
+    __pydantic_config__: ClassVar = {"extra": "forbid", "coerce_numbers_to_str": True}
+
     def __post_init__(self) -> None:
         if self.workers < 1:
             raise out_of_range_error("workers", self.workers, "1 or more", "count the processes")
@@ -300,15 +303,34 @@ def read_cluster_file(path: Path) -> ClusterProfile:
 
 def deserialize_cluster(content: Any, path: str) -> ClusterProfile:
     """Build a :class:`ClusterProfile` from a cluster file's parsed JSON; ``path`` is only for messages."""
+    from pydantic import TypeAdapter, ValidationError  # slow to import, and most runs read no cluster file
+
     if not isinstance(content, dict) or "version" not in content:
         raise _make_invalid_cluster_file_error(path, f"it has no version {CLUSTER_VERSION}")
     content = upgrade_cluster(content, path)
     try:
-        measured: ClusterProfile = convert_value(content, ClusterProfile)
-    except ValueError as error:
-        raise _make_invalid_cluster_file_error(path, str(error)) from error
+        measured = TypeAdapter(ClusterProfile).validate_python(content)
+    except ValidationError as error:
+        raise _make_invalid_cluster_file_error(path, _describe_invalid_key(error.errors()[0])) from error
     _check_missing_fields(content, measured, path)
-    return measured
+    if measured.cluster.hosts is None:
+        return measured
+    return replace(measured, cluster=replace(measured.cluster, hosts=measured.hosts))  # as a tuple
+
+
+def _describe_invalid_key(error: Mapping[str, Any]) -> str:
+    """Return one of pydantic's errors as a sentence that names the key, such as ``cluster.hosts.1``."""
+    key = ".".join(map(str, error["loc"]))
+    if error["type"] == "missing":
+        return f"{key} is missing"
+    if error["type"] == "unexpected_keyword_argument":
+        sections = {(): ClusterProfile, ("cluster",): Cluster, ("work",): ModelWorkload}
+        section = sections.get(error["loc"][:-1], CompressionCost)
+        return f"{key} is not one of the keys {', '.join(part.name for part in fields(section))}"
+    if error["type"] == "value_error":  # raised by a section's own checks
+        return f"in {key or 'the file'}, {error['ctx']['error']}"
+    given = json.dumps(error["input"], ensure_ascii=False, default=str, skipkeys=True)
+    return f"{key} is {given:.60}. {error['msg']}"
 
 
 def _check_missing_fields(content: dict[str, Any], profile: ClusterProfile, path: str) -> None:

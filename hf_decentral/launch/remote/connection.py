@@ -12,6 +12,8 @@ from functools import cache
 from pathlib import Path
 from typing import Any, TypeVar, cast, get_type_hints
 
+from pydantic import TypeAdapter, ValidationError
+
 from hf_decentral.errors import LaunchError
 from hf_decentral.launch.output import escape_control_characters, print_message, print_progress, write_to_log
 from hf_decentral.launch.remote.agent import (
@@ -29,7 +31,6 @@ from hf_decentral.launch.remote.agent import (
 )
 from hf_decentral.launch.ssh import shell
 from hf_decentral.launch.ssh.target import SSH_FAILED, SshTarget, end_client, start_client
-from hf_decentral.launch.typed_json import convert_json_value
 
 # Each after those that it imports.
 _MODULES = protocol, installer, files, additions, environment, records, results, runs, idle, keys, removal
@@ -146,11 +147,12 @@ class AgentConnection:
         except (KeyboardInterrupt, SystemExit):
             self.close()  # or the next call would get this one's answer
             raise
+        result_type = get_type_hints(function)["return"]
         try:
-            return cast(_Result, convert_json_value(result, get_type_hints(function)["return"]))
-        except (TypeError, ValueError) as error:
+            return cast(_Result, TypeAdapter(result_type).validate_python(result))
+        except ValidationError:
             given = f"{self.target} gave a malformed answer to {function.__name__}"
-            raise LaunchError(given, str(error), "do not trust that machine") from None
+            raise LaunchError(given, f"expected {result_type}", "do not trust that machine") from None
 
     def _wait_for_result(self) -> Any:
         output = ""
