@@ -54,7 +54,7 @@ from hf_decentral.sync.handlers.switch import build_gossip_phase
 from hf_decentral.sync.transport import InMemoryTransport
 from hf_decentral.tools.experiments.compare import time_to_loss
 from hf_decentral.tools.text import TextData, load_text
-from hf_decentral.utils.files import read_yaml_or_json
+from hf_decentral.utils.files import read_yaml_or_json, write_json
 
 VOCABULARY = 2048
 CONTEXTS = 512  # validation sequences
@@ -413,9 +413,7 @@ def run_job(job: tuple[int, Run, Path, Arguments]) -> None:
     position, run, folder, args = job
     torch.set_num_threads(1)
     result = train(run, load_data(args.dataset, run.vocabulary), position % 2, args.compile)
-    target = folder / f"{run.name}.json"
-    target.with_suffix(".part").write_text(json.dumps(result))
-    target.with_suffix(".part").rename(target)
+    write_json(folder / f"{run.name}.json", result)
 
 
 def get_setting(result: dict[str, Any], name: str) -> Any:

@@ -13,8 +13,8 @@ import re
 import socket
 import tempfile
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from math import isfinite
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -250,23 +250,29 @@ def write_text(path: Path, text: str) -> None:
     Raises:
         SettingsError: the file cannot be written.
     """
-    temporary: Path | None = None
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         path = path.resolve()
         if path.exists() and not path.is_file():
             path.write_text(text, encoding="utf-8")
             return
-        # The name is unique, because hosts that share the folder may write at the same time.
-        temporary = path.with_name(f"{path.name}.{socket.gethostname()}.{os.getpid()}.part")
-        temporary.write_text(text, encoding="utf-8")
-        os.replace(temporary, path)
+        with write_atomically(path) as temporary:
+            temporary.write_text(text, encoding="utf-8")
     except OSError as error:
         raise not_writable_error(path, str(error)) from error
+
+
+@contextmanager
+def write_atomically(path: Path) -> Iterator[Path]:
+    """Yield a temporary path to write, and then rename it to ``path``. An error leaves ``path`` as it was."""
+    # The name is unique, because hosts that share the folder may write at the same time.
+    temporary = path.with_name(f".{path.name}.{socket.gethostname()}.{os.getpid()}.part")
+    try:
+        yield temporary
+        os.replace(temporary, path)
     finally:
-        if temporary is not None:
-            with suppress(OSError):
-                temporary.unlink(missing_ok=True)
+        with suppress(OSError):
+            temporary.unlink()
 
 
 def check_writable(path: Path) -> None:

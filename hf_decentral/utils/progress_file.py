@@ -12,6 +12,7 @@ from collections import deque
 from contextlib import suppress
 from pathlib import Path
 
+from hf_decentral.utils.files import write_atomically
 from hf_decentral.utils.launched import OUTPUTS_VARIABLE
 
 _SECONDS_BETWEEN_WRITES = 1.0
@@ -61,7 +62,6 @@ class ProgressFile:
             if total_steps and step > first_step:
                 seconds_left = (now - first_time) / (step - first_step) * (total_steps - step)
             progress = {"step": step, "total_steps": total_steps, "loss": loss, "seconds_left": seconds_left}
-            temporary_path = self._path.with_suffix(f".{os.getpid()}")
-            with suppress(OSError):  # A full disk must not end the run here.
-                temporary_path.write_text(json.dumps(progress))
-                temporary_path.replace(self._path)
+            # A full disk must not end the run here.
+            with suppress(OSError), write_atomically(self._path) as temporary:
+                temporary.write_text(json.dumps(progress))

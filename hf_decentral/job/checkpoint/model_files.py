@@ -7,18 +7,18 @@ Rank 0 always writes, so its model is the one that stays on its disk, as under D
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 import re
 import shutil
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import torch.distributed as dist
+from filelock import FileLock
 
 from hf_decentral.job.checkpoint.disks import write_files_atomically
 
@@ -49,11 +49,19 @@ class ModelSave:
 
     def complete(self, write: Callable[[str], object]) -> None:
         """Call ``write`` with a folder to fill, unless another worker has saved the model on this disk."""
-        while not self._is_saved_on_this_disk():
-            with _lock_folder(self._folder) as is_locked:
-                if is_locked and not self._is_saved_on_this_disk():
-                    self._announce_written_files(self._write(write))
-                    return
+        if self._is_saved_on_this_disk():
+            return
+        self._folder.mkdir(parents=True, exist_ok=True)
+        lock_path = self._folder / _LOCK_FILE
+        lock = FileLock(lock_path, fallback_to_soft=False)  # a soft lock would outlive a killed worker
+        with suppress(OSError):  # on a file system without locks, the save continues without one
+            lock.acquire()
+        try:
+            if not self._is_saved_on_this_disk():
+                self._announce_written_files(self._write(write))
+        finally:
+            lock_path.unlink(missing_ok=True)  # a worker that waits for it then locks a new file
+            lock.release()
 
     def _write(self, write: Callable[[str], object]) -> list[str]:
         """Replace the files atomically, since another worker may be loading them, and return their names."""
@@ -101,28 +109,6 @@ def _read_file_identity(path: Path) -> list[int] | None:
         status = path.stat()
         return [status.st_ino, status.st_size, status.st_mtime_ns]
     return None
-
-
-@contextmanager
-def _lock_folder(folder: Path) -> Iterator[bool]:
-    """Wait for the folder's lock. Yield False if its holder has removed it, so the caller must try again."""
-    folder.mkdir(parents=True, exist_ok=True)
-    path = folder / _LOCK_FILE
-    is_locked = False
-    # The file is opened for writing, since NFS locks no other files.
-    with path.open("a") as file:
-        try:
-            fcntl.flock(file, fcntl.LOCK_EX)
-        # This file system has no locks, so the save continues without one.
-        except OSError:
-            is_locked = True
-        with suppress(OSError):
-            is_locked = is_locked or os.path.samestat(os.fstat(file.fileno()), path.stat())
-        try:
-            yield is_locked
-        finally:
-            if is_locked:
-                path.unlink(missing_ok=True)
 
 
 def _delete_outdated_shards(folder: Path, written: list[str]) -> None:

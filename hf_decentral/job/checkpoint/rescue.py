@@ -6,20 +6,21 @@ gone, because one of them may still be inside a regular save of the same step, w
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from itertools import count
 from pathlib import Path
 from typing import Any
 
 import psutil
+from filelock import FileLock
 
 from hf_decentral.utils.combinations import FALLS_BACK, SAVE_ON_LOSS
+from hf_decentral.utils.files import write_atomically
 from hf_decentral.utils.launched import FOLDER_VARIABLE, declare_output_folder
 
 RESUME_VARIABLE = "HF_DECENTRAL_RESUME"
@@ -76,21 +77,17 @@ class RescueFolder:
 
     def write_status(self, status: WorkerSaveStatus) -> None:
         """Replace this worker's status."""
-        part = self.path / f"{os.getpid()}.part"
-        with suppress(OSError):  # a full temporary folder must not end the training
-            part.write_text(json.dumps(asdict(status)), encoding="utf-8")
-            part.replace(part.with_suffix(".json"))
+        # A full temporary folder must not end the training.
+        with suppress(OSError), write_atomically(self.path / f"{os.getpid()}.json") as temporary:
+            temporary.write_text(json.dumps(asdict(status)), encoding="utf-8")
 
     def read_statuses(self) -> dict[int, WorkerSaveStatus]:
         """Return the statuses of this machine's workers by process id."""
         return {int(p.stem): WorkerSaveStatus(**json.loads(p.read_bytes())) for p in self.path.glob("*.json")}
 
-    @contextmanager
-    def exclude_other_workers(self) -> Iterator[None]:
-        """Wait until no other worker of this machine is inside this context."""
-        with (self.path / "lock").open("w") as file:
-            fcntl.flock(file, fcntl.LOCK_EX)
-            yield
+    def exclude_other_workers(self) -> FileLock:
+        """Return a context that waits until no other worker of this machine is inside it."""
+        return FileLock(self.path / "lock")
 
     def make_gather(self, pids: Sequence[int]) -> Callable[[Any], list[Any]]:
         """Return a gather of JSON values among these workers, whose process groups may be stuck.
@@ -112,9 +109,8 @@ class RescueFolder:
 
         def gather(value: Any) -> list[Any]:
             number = next(rounds)
-            part = self.path / f"{os.getpid()}.value"
-            part.write_text(json.dumps(value), encoding="utf-8")
-            part.replace(part.with_suffix(f".{number}"))
+            with write_atomically(self.path / f"{os.getpid()}.{number}") as temporary:
+                temporary.write_text(json.dumps(value), encoding="utf-8")
             return [read(pid, number) for pid in pids]
 
         return gather if len(pids) > 1 else lambda value: [value]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -20,27 +19,26 @@ def lock_folder(folder: Path, wait: bool = False) -> Iterator[None]:
     Raises:
         LaunchError: another process holds the lock, and ``wait`` is False.
     """
+    from filelock import FileLock, Timeout  # every command imports this module, and few need a lock
+
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        file = (folder / LOCK).open("a")
+        (folder / LOCK).touch()
     except OSError as error:
         raise not_writable_error(folder, str(error)) from error
-    with file:
-        try:
-            _lock_file(file.fileno(), wait)
-        except BlockingIOError:
-            raise LaunchError(
-                f"another job is training into {str(folder)!r}",
-                "a run's folder has one writer",
-                "wait for that job, or give this one other --variants, --seed or --output-dir",
-            ) from None
-        except OSError as error:  # as on Lustre without its flock option
-            warn_once(f"This file system has no locks ({error.strerror}), so never start a run twice.")
+    # A soft lock would outlive a killed job.
+    lock = FileLock(folder / LOCK, blocking=wait, fallback_to_soft=False)
+    try:
+        lock.acquire()
+    except Timeout:
+        raise LaunchError(
+            f"another job is training into {str(folder)!r}",
+            "a run's folder has one writer",
+            "wait for that job, or give this one other --variants, --seed or --output-dir",
+        ) from None
+    except OSError as error:  # as on Lustre without its flock option
+        warn_once(f"This file system has no locks ({error.strerror}), so never start a run twice.")
+    try:
         yield
-
-
-def _lock_file(descriptor: int, wait: bool) -> None:
-    if sys.platform != "win32":
-        import fcntl
-
-        fcntl.flock(descriptor, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
+    finally:
+        lock.release()

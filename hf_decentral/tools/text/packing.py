@@ -31,6 +31,7 @@ from tqdm import tqdm
 
 from hf_decentral.errors import DataError
 from hf_decentral.tools.text.corpus import Corpus, make_empty_dataset_error
+from hf_decentral.utils.files import write_atomically
 
 logger = logging.getLogger(__name__)
 
@@ -331,8 +332,8 @@ def _append_tokens(
                 bar.update(more)
                 if time.monotonic() - recorded_at >= _PROGRESS_SECONDS:
                     _sync_to_disk(file)
-                    (folder / "progress.new").write_text(json.dumps(progress))
-                    os.replace(folder / "progress.new", folder / _PROGRESS)
+                    with write_atomically(folder / _PROGRESS) as temporary:
+                        temporary.write_text(json.dumps(progress))
                     recorded_at = time.monotonic()
             _sync_to_disk(file)
     return {part: count for part, (_, count) in progress.items()}

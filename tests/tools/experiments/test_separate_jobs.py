@@ -1,5 +1,7 @@
 """Jobs that share an experiment's folder, and what ``reproduce`` checks before it lets any of them train."""
 
+import errno
+import fcntl
 import json
 import os
 import re
@@ -12,6 +14,7 @@ import pytest
 from datasets import Dataset, DatasetDict, load_from_disk
 
 from hf_decentral.errors import CheckpointError, DecentralizedError, LaunchError
+from hf_decentral.job.checkpoint.model_files import ModelSave
 from hf_decentral.launch.slurm.job import SlurmJob, StepResult, count_requested_gpus
 from hf_decentral.tools.experiments import resume
 from hf_decentral.tools.experiments.locks import lock_folder
@@ -63,6 +66,18 @@ def test_a_run_that_is_training_is_left_alone(flags):
         with pytest.raises(LaunchError, match=r"(?i)another job is training into 'out/aer'"):
             reproduce(f"gpt2 --output-dir out {flags}")
     assert Path("out/aer/metrics.jsonl").read_text() == "kept"
+
+
+@pytest.mark.parametrize("code", [errno.ENOSYS, errno.ENOLCK])
+def test_a_disk_without_locks_takes_a_run_and_a_model(monkeypatch, caplog, code):
+    def refuse(*arguments):
+        raise OSError(code, os.strerror(code))
+
+    monkeypatch.setattr(fcntl, "flock", refuse)
+    with lock_folder(Path("run"), wait=True):
+        ModelSave(Path("run/model"), "final", 0).complete(lambda folder: Path(folder, "weights").touch())
+    assert os.listdir("run/model") == ["weights"]
+    assert f"no locks ({os.strerror(code)})" in caplog.text
 
 
 @pytest.mark.processes
