@@ -37,7 +37,6 @@ from hf_decentral.job.config.strategy import ALLREDUCE
 from hf_decentral.job.planner import measured
 from hf_decentral.job.planner.job import Job
 from hf_decentral.job.planner.planning import (
-    TIE_RATIO,
     USUAL_TOPOLOGY,
     list_automatic_gossip,
     pick_best_prediction,
@@ -46,6 +45,7 @@ from hf_decentral.job.planner.predict import Prediction
 from hf_decentral.job.planner.stream import TOPOLOGY
 from hf_decentral.plugin.running_job import add_step_time, read_job
 from hf_decentral.plugin.trial import TRIAL_STEPS
+from hf_decentral.sync.chooser.ranking import TIE_RATIO
 from hf_decentral.sync.codecs.gradients.formats import PLAIN
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.tools.bench.launch import run_workers

@@ -18,8 +18,11 @@ _BENCHMARKS = (
     "compare_quality.py",
     "compare_stragglers.py",
     "fault_drill.py",
+    "fault_drill_job.py",
     "host_work.py",
     "plans/",
+    "simulated_all_reduce.py",
+    "sshd.py",
 )
 _ESSENTIAL = (
     "accelerate_configs/",

@@ -1,1 +1,0 @@
-../benchmarks/fault_drill_job.py

@@ -1,1 +1,0 @@
-../benchmarks/simulated_all_reduce.py
