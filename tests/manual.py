@@ -12,8 +12,12 @@ def read_page(page):
     return (DOCS / page).read_text(encoding="utf-8")
 
 
+def find_blocks(text, language):
+    return re.findall(rf"```{language}\n(.*?)```", text, flags=re.S)
+
+
 def read_blocks(page, language):
-    return re.findall(rf"```{language}\n(.*?)```", read_page(page), flags=re.S)
+    return find_blocks(read_page(page), language)
 
 
 def find_example(page, name):
@@ -23,8 +27,12 @@ def find_example(page, name):
 
 
 def read_commands(page):
-    """Return the words after ``hf-decentral`` of each command in the page's blocks, also under torchrun."""
-    text = "".join(read_blocks(page, "bash")).replace("\\\n", " ")
+    return find_commands(read_page(page))
+
+
+def find_commands(text):
+    """Return the words after ``hf-decentral`` of each command in a page's blocks, also under torchrun."""
+    text = "".join(find_blocks(text, "bash")).replace("\\\n", " ")
     lines = re.findall(r"(?:^hf-decentral|-m hf_decentral\.cli) (.*)", text, flags=re.M)
     return [shlex.split(line, comments=True) for line in lines]
 
