@@ -12,6 +12,7 @@ from hf_decentral.job.checkpoint.folder import MANIFEST, is_checkpoint_complete,
 from hf_decentral.job.checkpoint.shards import read_state
 from hf_decentral.launch.remote.launch_folder import LaunchFolder
 from hf_decentral.tools.experiments.records import RECORD, read_record
+from tests.scripts.launches import script
 
 PROGRAMS = ("manual.zip", "scripts.zip")  # test_old_manual.py and test_script_copies.py run these
 ARCHIVES = sorted(
@@ -40,6 +41,8 @@ def open_checkpoint(folder, left_out):
 @pytest.mark.parametrize("archive", ARCHIVES, ids=lambda path: f"{path.parent.name}-{path.stem}")
 def test_all_that_it_holds_opens(archive, tmp_path, monkeypatch):
     shutil.unpack_archive(archive, tmp_path)
+    if archive.stem.startswith("translation"):  # its training arguments are of the script's class
+        monkeypatch.setattr("__main__.Settings", script("finetune_translation").Settings, raising=False)
     # A checkpoint of plain All-Reduce may have only the stock Trainer's files.
     checkpoints = {path.parent for name in (MANIFEST, "rng_state*.pth") for path in tmp_path.rglob(name)}
     runs = [path.parent for path in tmp_path.rglob(RECORD)]
