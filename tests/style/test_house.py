@@ -29,6 +29,7 @@ ROOMS = (
     "sync.allreduce.reducer",
     "sync.allreduce",
     "sync.handlers",
+    "research",
     "optimizers",
     "job.config",
     "job.planner",
