@@ -207,7 +207,7 @@ class Tunnel:
     def _answer(self, request: str, own_ports: set[int]) -> str:
         words = request.split()
         try:
-            owner, number, stripe = map(int, words[:2] + (words[3:] or ["0"]))  # older versions name none
+            owner, number, stripe = map(int, words[:2] + words[3:])
         except ValueError:
             return "the request is malformed"
         # Otherwise another machine could ask for any service on this one's loopback.

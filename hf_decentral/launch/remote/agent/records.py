@@ -187,8 +187,6 @@ class StoredRun:
             return RUNNING
         if (self.path / "closed").exists():
             return COLLECTED
-        if self.record.version == 1 and not self.record.is_detached and _has_workers(self.record.folder):
-            return RUNNING  # 0.2.0 took no lock for such a run
         if self.record.version == 1 or (self.path / "started").exists():
             return ENDED
         return PREPARING if is_locked(self.claim) else COLLECTED  # a launch that gave up has no results
@@ -280,17 +278,6 @@ def is_locked(path: Path) -> bool:
         except OSError:
             return False
     return True
-
-
-def _has_workers(folder: str) -> bool:
-    for process in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):
-            if (
-                os.readlink(process / "cwd") == folder
-                and b"\0hf_decentral.run\0" in (process / "cmdline").read_bytes()
-            ):
-                return True
-    return False
 
 
 def choose_runs_folder(folder: str) -> Path:
