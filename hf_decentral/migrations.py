@@ -1,20 +1,37 @@
 """The version of each stored format, and the upgrade of older records to today's keys.
 
-Each reader passes what it has parsed through the format's ``upgrade_*`` function, so the rest of the package
-knows only today's keys. Nothing here writes a file. To change a format, store an example of the old one in
-``tests/fixtures/``, raise its version, and add a step to its function.
+A reader passes what it has parsed through its format's ``upgrade_*`` function, which refuses a newer version.
+Nothing here writes a file. A record without a version has version 1. Records of that version differ in their
+keys, so its upgrade fills in what is missing, and leaves today's records as they are.
+
+The remote agent, which may import only the standard library, upgrades its own record.
 """
 
 from __future__ import annotations
 
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
-from hf_decentral.errors import CheckpointError, DecentralizedError, SettingsError
+from hf_decentral.errors import CheckpointError, DecentralizedError, LaunchError, SettingsError
 
 Record = dict[str, Any]
 
+# Raise a version if earlier releases would misread a new record.
+MANIFEST_VERSION = 2
+WORKER_VERSION = 2
+GOSSIP_VERSION = 2
+RUN_VERSION = 2
+SIMULATION_VERSION = 2
 CLUSTER_VERSION = 1
+LAUNCH_VERSION = 1
 
+RUN_VERSION_KEY = "format_version"  # "version" is taken: job.json has the release under it
+
+_ADDED_TO_RECIPES = {"paper_protocol", "accum", "horizon"}
+_NUMBER_WITH_EXPONENT = r"[-+]?(?:\d+\.?\d*|\.\d+)[eE][-+]?\d+"
 _RENAMED_CLUSTER_KEYS = {
     "crowding": "contention",
     "drag_seconds": "message_overhead_seconds",
@@ -24,25 +41,179 @@ _RENAMED_CLUSTER_KEYS = {
 }
 
 
-def check_version(
+def _check_version(
     version: object, newest: int, subject: str, error: type[DecentralizedError] = CheckpointError
 ) -> None:
-    """Raise ``error`` unless this release can read a record of ``version``. ``subject`` names the record."""
     if version not in range(1, newest + 1):
         raise error(
             f"{subject} has format version {version!r}",
             f"this release reads up to version {newest}",
-            "install the release of hf-decentral that wrote it, on every machine, or move it away",
+            "install the release of hf-decentral that wrote it on every machine, or move it away",
         )
+
+
+# ---- checkpoints ----
+
+
+def upgrade_manifest(manifest: Record, folder: Path, any_version: bool) -> Record:
+    """Return ``decentral.json``. It keeps its version, since a resume may copy it to another disk."""
+    if not any_version:
+        _check_version(manifest.get("version", 1), MANIFEST_VERSION, f"the checkpoint {folder}")
+    missing: Record = {"files": {}, "crc32": {}, "finite": True, "has_adapter_format": False}
+    if "workers" in manifest:
+        missing["processes"] = manifest["workers"]
+    return missing | manifest
+
+
+def read_formats_without_manifest(folder: Path) -> Record:
+    """Return a manifest's entries on gradient formats, which elastic hosts once saved in a file instead."""
+    entries: Record = {"has_adapter_format": False}
+    path = folder / "decentral_format.txt"
+    if path.is_file():
+        entries["chosen_formats"] = path.read_text(encoding="utf-8", errors="replace").split()
+    return entries
+
+
+def upgrade_horizon(manifest: Record, total_steps: int) -> Record:
+    """Return AccumAdam's horizon and window in a manifest.
+
+    Up to 0.8.0, a manifest named only the horizon "short", and the run's length chose among the others.
+    """
+    unnamed = "windows" if total_steps >= 10_000 else "steps"
+    return {"horizon": manifest.get("horizon", unnamed), "accum": manifest.get("accum", 4)}
+
+
+def upgrade_worker_state(state: Record, path: Path) -> Record:
+    """Return the content of a worker's file. A loop that saved no progress counts its steps from 0."""
+    _check_version(state.get("version", 1), WORKER_VERSION, str(path))
+    return state | {"progress": {"steps": 0, "seeds": {}} | state.get("progress", {})}
+
+
+class _StandIn:
+    """Takes the pickled attributes of a mesh, a spec or a placement."""
+
+    def __init__(self, *_: Any) -> None: ...
+
+
+@contextmanager
+def replace_pickled_dtensors(path: Path, shard_class: type) -> Iterator[None]:
+    """Return a context in which a file's pickled DTensors load as ``shard_class``, without torch's classes.
+
+    Older workers' files hold them, and a pickled DeviceMesh opens only on the torch that wrote it.
+    """
+    from torch import serialization  # the launcher uses this module without loading torch
+
+    package = "torch.distributed."
+    allowed = serialization.get_safe_globals()
+    others = [x for x in allowed if not str(getattr(x, "__module__", "")).startswith(package)]
+    try:
+        serialization.clear_safe_globals()
+        serialization.add_safe_globals(others)
+        for name in serialization.get_unsafe_globals_in_checkpoint(path):
+            if name.startswith(package):
+                stand_in = shard_class if name.endswith(".DTensor") else _StandIn
+                serialization.add_safe_globals([(stand_in, name)])
+        yield
+    finally:
+        serialization.clear_safe_globals()
+        serialization.add_safe_globals(allowed)
+
+
+def upgrade_gossip_state(state: Mapping[str, Any]) -> Record:
+    """Return gossip's part of an optimizer's state. What it lacks starts as in a new run."""
+    _check_version(state.get("version", 1), GOSSIP_VERSION, "the optimizer's gossip state")
+    new = {"step": 0, "skipped": 0, "combined": False, "states": None, "under_way": {}, "replaced": []}
+    return {**new, **state, "schedule": {"rounds": 0, "distance": 0.0} | state.get("schedule", {})}
+
+
+def upgrade_simulation(content: Record, path: Path) -> Record:
+    """Return the state in a simulated run's checkpoint. Release 0.1 stored the clock at its top level."""
+    _check_version(content.get("version", 1), SIMULATION_VERSION, f"the checkpoint {path}")
+    state = dict(content["state"])
+    if "simulation" in state:  # a finished run has only its result
+        state["simulation"] = {"clock": state.get("clock"), **state["simulation"]}
+    return state
+
+
+# ---- run folders ----
+
+
+def upgrade_run_record(record: Mapping[str, Any], path: Path | str) -> Record:
+    """Return any record of a run folder without its version. ``summary.json`` needs no other change."""
+    content = dict(record)
+    _check_version(content.pop(RUN_VERSION_KEY, 1), RUN_VERSION, str(path))
+    return content
+
+
+def upgrade_job(record: Record, path: Path, recipe: Mapping[str, str]) -> Record:
+    """Return ``job.json``, the settings of a run as text.
+
+    Args:
+        recipe: the run's settings that come from a bundled recipe. Those that the recipes have gained since
+            count as recorded, because the scripts resume a run with the values that it had.
+    """
+    added = {name: recipe[name] for name in recipe.keys() & _ADDED_TO_RECIPES}
+    return added | {name: format_setting(value) for name, value in upgrade_run_record(record, path).items()}
+
+
+def format_setting(value: object) -> str:
+    """Return a setting as ``job.json`` has it. Up to 0.8.0, a recipe's ``6e-4`` was text and no number."""
+    text = str(value)
+    if re.fullmatch(_NUMBER_WITH_EXPONENT, text):
+        return str(float(text))
+    return re.sub(f"'({_NUMBER_WITH_EXPONENT})'", lambda quoted: str(float(quoted[1])), text)  # in a section
+
+
+def has_settings_of(job: Record, recipe: Mapping[str, Any]) -> bool:
+    """Return whether ``job.json`` names every setting that a bundled recipe had when the run began."""
+    return recipe.keys() - _ADDED_TO_RECIPES <= job.keys()
+
+
+def upgrade_settings(record: Record, path: Path) -> Record:
+    """Return ``settings.json``, in which earlier releases kept the optimizer's name as it was typed."""
+    settings = upgrade_run_record(record, path)
+    if settings.get("optim"):
+        settings["optim"] = settings["optim"].lower()
+    return settings
+
+
+def upgrade_kept_flags(flags: Mapping[str, Any]) -> Record:
+    """Return the flags that a resumed run keeps. A run that began before a flag existed has it off."""
+    missing = {
+        **dict.fromkeys(("paper_protocol", "mixed_lengths", "fused", "hold_out"), False),
+        **dict.fromkeys(("former_recipe", "bucket_mb", "validation_tokens", "prefix")),
+        "launches": [["", 0]],
+        # Such a checkpoint has the stored model's dtype, and optimizer state for all of its weights.
+        "model_as_stored": True,
+    }
+    # A run that recorded no languages took these, whatever its columns were called.
+    unset = {"source_lang": "en", "target_lang": "de", "data_version": 1}
+    return {**missing, **flags, **{name: flags.get(name) or value for name, value in unset.items()}}
+
+
+def upgrade_experiment_index(record: Record, path: Path) -> Record:
+    """Return ``experiment.json``, in which earlier releases recorded only a computed link."""
+    index = upgrade_run_record(record, path)
+    return {"link": index["computed_link"] or "none", "diverged": [], **index}
+
+
+# ---- the planner and the launcher ----
 
 
 def upgrade_cluster(content: Record, path: str) -> Record:
     """Return the sections of a cluster file, with today's names for the keys of release 0.1."""
     sections = dict(content)
-    check_version(sections.pop("version"), CLUSTER_VERSION, f"the cluster file {path}", SettingsError)
+    _check_version(sections.pop("version"), CLUSTER_VERSION, f"the cluster file {path}", SettingsError)
     sections["model"] = sections.get("model") or ""
     for section in ("cluster", "work"):
         values = sections.get(section)
         if isinstance(values, dict):
             sections[section] = {_RENAMED_CLUSTER_KEYS.get(key, key): value for key, value in values.items()}
     return sections
+
+
+def upgrade_launch(record: Record, folder: Path) -> Record:
+    """Return ``launch.json`` without its version. ``Launch`` has a default for each key that it may lack."""
+    launch = dict(record)
+    _check_version(launch.pop("version", 1), LAUNCH_VERSION, f"the launch folder {folder}", LaunchError)
+    return launch

@@ -51,6 +51,7 @@ from hf_decentral.job.checkpoint.folder import (
     was_save_interrupted,
     was_written_by_hf_decentral,
 )
+from hf_decentral.migrations import MANIFEST_VERSION
 
 logger = logging.getLogger(__name__)
 
@@ -343,6 +344,7 @@ def write_manifest(folder: Path, metadata: dict[str, Any]) -> None:
         folder, (name for name in names if name not in known_checksums)
     )
     content = {
+        "version": MANIFEST_VERSION,
         **metadata,
         "files": {name: (folder / name).stat().st_size for name in names},
         "crc32": {name: checksums[name] for name in names},

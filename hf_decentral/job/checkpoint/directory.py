@@ -176,7 +176,7 @@ class CheckpointDir:
         finite = [
             path
             for path, manifest in manifests.items()
-            if (manifest.get("finite", True) if manifest else read_position(path).is_finite)
+            if (manifest["finite"] if manifest else read_position(path).is_finite)
         ]
         averaged = [path for path in finite if REPLICAS not in manifests[path]]
         protected = {*paths[-1:], *finite[-1:], *averaged[-1:], best}

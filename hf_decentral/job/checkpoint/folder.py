@@ -12,10 +12,9 @@ from typing import Any, TypeVar
 from hf_decentral.errors import CheckpointError, join_worker_messages
 from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.job.checkpoint.file_sums import compute_checksum as compute_checksum
+from hf_decentral.migrations import upgrade_manifest
 
 MANIFEST = "decentral.json"
-# Raise this if earlier releases would misread a new checkpoint.
-FORMAT_VERSION = 1
 # The names of the files that this package adds start with this prefix.
 OWN_PREFIX = "decentral"
 # The stock Trainer's enable_jit_checkpoint leaves this file in an unfinished checkpoint.
@@ -138,16 +137,9 @@ def read_manifest(folder: Path, any_version: bool = False) -> dict[str, Any]:
         content = json.loads((folder / MANIFEST).read_text(encoding="utf-8"))
     except (OSError, ValueError):
         return {}
-    if not isinstance(content, dict):
+    if not content or not isinstance(content, dict):
         return {}
-    version = content.get("version", 1)
-    if version not in range(1, FORMAT_VERSION + 1) and not any_version:
-        raise CheckpointError(
-            f"the checkpoint {folder} has format version {version!r}",
-            f"this release reads checkpoints up to version {FORMAT_VERSION}",
-            "install the release that saved it on every machine, or move that folder away",
-        )
-    return content
+    return upgrade_manifest(content, folder, any_version)
 
 
 def list_ranks_by_worker(manifest: dict[str, Any]) -> list[list[int]]:
@@ -159,8 +151,7 @@ def list_ranks_by_worker(manifest: dict[str, Any]) -> list[list[int]]:
 
 def get_saved_world_size(manifest: dict[str, Any]) -> tuple[int, int]:
     """Return the numbers of workers and of processes that saved a checkpoint."""
-    workers = manifest.get("workers", 0)
-    return workers, manifest.get("processes", workers)
+    return manifest.get("workers", 0), manifest.get("processes", 0)
 
 
 def lacks_averaged_weights(folder: Path) -> bool:
@@ -192,9 +183,8 @@ def verify_file_checksums(
     manifest = read_manifest(folder)
     if not manifest:
         raise UnusableCheckpointError(f"{folder} holds no {MANIFEST}, which every complete checkpoint has")
-    # Checkpoints of early releases have no checksums.
-    checksums = manifest.get("crc32", {})
-    for name, size in manifest.get("files", {}).items():
+    checksums = manifest["crc32"]
+    for name, size in manifest["files"].items():
         path = folder / name
         is_shared = not name.startswith("decentral_") or bool(_SHARD_FILE.fullmatch(name))
         if name in changed:

@@ -55,7 +55,7 @@ def list_replica_files(folder: Path) -> dict[int, list[Path]]:
 
 def read_replica(paths: Sequence[Path]) -> Replica | None:
     """Return a worker's optimizer states, memory-mapped; None if they are damaged or cannot be averaged."""
-    checksums = read_manifest(paths[0].parent).get("crc32", {})  # older checkpoints have none
+    checksums = read_manifest(paths[0].parent)["crc32"]
     if any(path.name in checksums and compute_checksum(path) != checksums[path.name] for path in paths):
         return None
     states = (read_state(path, mmap=True) for path in paths)

@@ -64,6 +64,6 @@ class CompletedStepCounter:
         return {"steps": self._done, "seeds": dict(self.seeds)}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Restore the step count and the loaders' seeds; checkpoints without a count start at step 0."""
-        self._done = self._loaded = state.get("steps", 0)
-        self.seeds.update(state.get("seeds", {}))
+        """Restore the step count and the loaders' seeds."""
+        self._done = self._loaded = state["steps"]
+        self.seeds.update(state["seeds"])

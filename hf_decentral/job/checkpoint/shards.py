@@ -1,7 +1,6 @@
 """Store a DTensor as its plain local shard, since a pickled DeviceMesh opens only on the torch that wrote it.
 
 In a file, a shard is ``{"decentral_shard": tensor, "shape": [16, 24], "placements": [{}, {"dim": 0}]}``.
-Older files hold pickled DTensors. They are read into stand-ins, without torch's classes.
 """
 
 from __future__ import annotations
@@ -15,11 +14,12 @@ from typing import Any
 
 import torch
 from accelerate.utils import load
-from torch import Tensor, nn, serialization
+from torch import Tensor, nn
 from torch.utils._pytree import tree_any, tree_map, tree_map_only
 
 from hf_decentral.job.checkpoint import flat_shards
 from hf_decentral.job.checkpoint.file_sums import ChecksummedFile
+from hf_decentral.migrations import replace_pickled_dtensors
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
 from hf_decentral.sync.replicas.parameters import is_dtensor, to_local
 from hf_decentral.utils.shard_reads import read_local_state
@@ -27,7 +27,6 @@ from hf_decentral.utils.shard_reads import read_local_state
 MOMENTS_ARE_LOST = "moments_are_lost"  # in a loaded state whose optimizer.pt was deleted or replaced
 _SHARD = flat_shards.SHARD
 _REFERENCE = "decentral_file"
-_PACKAGE = "torch.distributed."
 # Each argument of a placement, with the class that it implies. Replicate has none.
 _PLACEMENTS = {"split_factor": "_StridedShard", "dim": "Shard", "reduce_op": "Partial"}
 
@@ -43,12 +42,6 @@ class SavedShard(Tensor):
         _, slots = state  # of a pickled DTensor
         self.local = slots["_local_tensor"]
         self.placements = _describe_placements(slots["_spec"])
-
-
-class _StandIn:
-    """Takes the pickled attributes of a mesh, a spec or a placement."""
-
-    def __init__(self, *_: Any) -> None: ...
 
 
 def _describe_placements(owner: Any) -> list[dict[str, Any]]:
@@ -131,16 +124,8 @@ def read_state(path: Path, mmap: bool = False) -> dict[str, Any]:
         shard.placements = item["placements"]
         return shard
 
-    allowed = serialization.get_safe_globals()
-    try:
-        _set_safe_globals([x for x in allowed if not str(getattr(x, "__module__", "")).startswith(_PACKAGE)])
-        names = [n for n in serialization.get_unsafe_globals_in_checkpoint(path) if n.startswith(_PACKAGE)]
-        serialization.add_safe_globals(
-            [(SavedShard if n.endswith(".DTensor") else _StandIn, n) for n in names]
-        )
+    with replace_pickled_dtensors(path, SavedShard):
         state: dict[str, Any] = load(path, map_location="cpu", mmap=mmap)
-    finally:
-        _set_safe_globals(allowed)
     state = _follow_references(state, path.parent, mmap)
     for optimizer in state.get("optimizers", ()):
         if _REFERENCE in optimizer.get("state", {}):
@@ -158,11 +143,6 @@ def clone_step_counts(state: Any) -> Any:
     A file may hold one tensor for several parameters, and each of them would advance it in every step.
     """
     return tree_map_only(Tensor, lambda x: x if x.dim() else x.clone(), state)
-
-
-def _set_safe_globals(allowed: list[Any]) -> None:
-    serialization.clear_safe_globals()
-    serialization.add_safe_globals(allowed)
 
 
 def place_shards(models: Sequence[nn.Module], *states: Any) -> Any:

@@ -300,7 +300,7 @@ def _load_accelerate_checkpoint(plugin: CheckpointablePlugin, folder: Path, opti
         keep_state_dict_sharded(),
     ):
         run_on_all_ranks(plugin.handler.gather, load, describe_partly_loaded_checkpoint(folder))
-    plugin.progress.load_state_dict({})
+    plugin.progress.load_state_dict({"steps": 0, "seeds": {}})
     plugin.handler.load_state_dict(())
     for handle in plugin.handler.handles:
         handle.average_parameters()  # resets the averaging method's state, which belonged to one worker
@@ -386,7 +386,7 @@ def _load_worker_state(plugin: CheckpointablePlugin, folder: Path, state: State,
         snapshot.load_training_loop_state(accelerator, state)
     else:
         snapshot.load_scheduler_and_scaler_state(accelerator, state)
-    plugin.progress.load_state_dict(state.get("progress", {}))
+    plugin.progress.load_state_dict(state["progress"])
 
 
 def _get_checkpoint_dir(plugin: CheckpointablePlugin) -> CheckpointDir:

@@ -190,8 +190,8 @@ def _verify_and_install(
         sums = {name: source.crc32 for name, source in files.items() if source.crc32 is not None}
         sizes = {name: source.size for name, source in files.items()}
         content = manifest | {
-            "files": manifest.get("files", {}) | sizes,
-            "crc32": manifest.get("crc32", {}) | sums,
+            "files": manifest["files"] | sizes,
+            "crc32": manifest["crc32"] | sums,
             RECEIVED: sorted({*manifest.get(RECEIVED, ()), *files}),
         }
         (staged / MANIFEST).write_text(json.dumps(content, indent=1) + "\n", encoding="utf-8")

@@ -15,7 +15,6 @@ from hf_decentral.job.checkpoint import deduplication, edits, snapshot
 from hf_decentral.job.checkpoint.commit import CheckpointWriter
 from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.job.checkpoint.folder import (
-    FORMAT_VERSION,
     LAYOUT,
     NODE_RANKS,
     REPLICAS,
@@ -34,6 +33,7 @@ from hf_decentral.job.checkpoint.shards import MOMENTS_ARE_LOST, clone_step_coun
 from hf_decentral.job.checkpoint.snapshot import State, get_models
 from hf_decentral.job.checkpoint.stock_files import StockFiles
 from hf_decentral.job.config.strategy import ALLREDUCE, SyncStrategy
+from hf_decentral.migrations import WORKER_VERSION, read_formats_without_manifest, upgrade_worker_state
 from hf_decentral.sync.codecs.gradients.formats import (
     ADAPTER_CHOICES,
     AUTO_FORMAT,
@@ -52,10 +52,6 @@ from hf_decentral.utils.log import describe_workers, warn_once
 CUSTOM_OBJECTS = "decentral_custom_{}.pkl"
 # Where the replicas are equal, a Trainer saves only its quantization residuals instead of a worker's file.
 RESIDUALS = "decentral_owed_{}.pt"
-# A manifest without this key was written before adapters had their own gradient format.
-_ADAPTER_FORMAT_KEY = "has_adapter_format"
-# This file is only read. Elastic hosts of an earlier release wrote it, since they had no manifest.
-CHOSEN_FORMAT = "decentral_format.txt"
 logger = logging.getLogger(__name__)
 # These tokens identify the saves of which a worker's file was lost with its machine.
 _saves_with_lost_files: set[str | None] = set()
@@ -123,7 +119,7 @@ def write_worker_file(plugin: CheckpointablePlugin, writer: CheckpointWriter, st
     if residuals:
         # The key "owed" is part of the stored format.
         state = state | {"owed": residuals}
-    write_state(state, writer.path / WORKER.format(rank))
+    write_state(state | {"version": WORKER_VERSION}, writer.path / WORKER.format(rank))
 
 
 def collect_residuals(plugin: CheckpointablePlugin) -> list[State]:
@@ -142,7 +138,8 @@ def read_worker_file(plugin: CheckpointablePlugin, folder: Path) -> State:
     # The file is memory-mapped only if loading copies its tensors. A mapped tensor that the optimizer kept
     # would keep a deleted checkpoint on the disk.
     is_copied = plugin.accelerator.device.type != "cpu" or plugin.handler.config.mesh is not None
-    state = read_state(folder / WORKER.format(choose_rank_to_load_from(plugin, folder)), mmap=is_copied)
+    path = folder / WORKER.format(choose_rank_to_load_from(plugin, folder))
+    state = upgrade_worker_state(read_state(path, mmap=is_copied), path)
     if is_copied and "optimizers" in state:
         state["optimizers"] = clone_step_counts(state["optimizers"])
     return add_common_state(state, folder, plugin.accelerator.device)
@@ -265,12 +262,11 @@ def describe_run(plugin: CheckpointablePlugin) -> dict[str, Any]:
     """Return the entries of a manifest that describe the run."""
     chosen = plugin.handler.state.chosen_formats
     entries: dict[str, Any] = {
-        "version": FORMAT_VERSION,
         "workers": plugin.handler.config.workers,
         "processes": plugin.accelerator.num_processes,
         "topology": plugin.topology,
         "averaging": plugin.averaging,
-        _ADAPTER_FORMAT_KEY: True,
+        "has_adapter_format": True,
     }
     if plugin.stock_files.layout:
         entries[LAYOUT] = plugin.stock_files.layout
@@ -289,15 +285,13 @@ def agree_on_saved_formats(plugin: CheckpointablePlugin, folder: Path) -> list[s
     choices = list_choices(plugin.averaging)
     if not choices and not has_adapter_format(plugin.averaging):
         return []
-    manifest = read_manifest(folder)
+    manifest = read_manifest(folder) or read_formats_without_manifest(folder)
     saved = manifest.get("chosen_formats")
-    if not manifest and (folder / CHOSEN_FORMAT).is_file():
-        saved = (folder / CHOSEN_FORMAT).read_text(encoding="utf-8", errors="replace").split()
     if not isinstance(saved, list):
         fixed = SyncStrategy.parse(str(manifest.get("topology")), str(manifest.get("averaging")))
         saved = [fixed.gradient_format] * len(plugin.handler.models)
-    saved, predates_adapter_format, saved_averaging = plugin.handler.gather(
-        (saved, _ADAPTER_FORMAT_KEY not in manifest, manifest.get("averaging"))
+    saved, had_adapter_format, saved_averaging = plugin.handler.gather(
+        (saved, manifest["has_adapter_format"], manifest.get("averaging"))
     )[0]
 
     if saved_averaging == plugin.averaging == AUTO_FORMAT:
@@ -305,7 +299,7 @@ def agree_on_saved_formats(plugin: CheckpointablePlugin, folder: Path) -> list[s
     elif has_adapter_format(plugin.averaging):
         base_formats = plugin.averaging, *choices
         choices += tuple(name + DENSE for name in base_formats)
-        if predates_adapter_format and _trains_an_adapter(plugin):
+        if not had_adapter_format and _trains_an_adapter(plugin):
             saved = [name + DENSE if name in base_formats else name for name in saved]
 
     for name in saved:

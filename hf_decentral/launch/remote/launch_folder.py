@@ -36,6 +36,7 @@ from hf_decentral.launch.remote.agent.results import read_outputs
 from hf_decentral.launch.remote.agent.runs import Progress
 from hf_decentral.launch.ssh.target import SshTarget, parse_ssh_targets
 from hf_decentral.launch.typed_json import convert_json_value
+from hf_decentral.migrations import LAUNCH_VERSION, upgrade_launch
 from hf_decentral.utils.launched import OUTPUTS_VARIABLE, RUN_VARIABLE, append_output
 
 LOG_NAME = "launch.log"
@@ -165,12 +166,14 @@ class LaunchFolder:
     @property
     def launch(self) -> Launch:
         """What was last saved."""
-        stored: Launch = convert_json_value(read_record(self.path / "launch.json"), Launch)
+        record = upgrade_launch(read_record(self.path / "launch.json"), self.path)
+        stored: Launch = convert_json_value(record, Launch)
         return self._unsaved or stored
 
     def save(self, launch: Launch) -> None:
         """Store a description of the run. A folder that cannot be written must not stop it."""
-        self._unsaved = None if self.write("launch", asdict(launch)) else launch
+        is_written = self.write("launch", {"version": LAUNCH_VERSION, **asdict(launch)})
+        self._unsaved = None if is_written else launch
 
     def update(self, **changes: Any) -> None:
         """Change fields of the description."""

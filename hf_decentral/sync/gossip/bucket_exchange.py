@@ -460,8 +460,8 @@ class BucketExchange(WeightExchange):
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore a saved state. The next step resends the buckets that were in flight."""
         plan = self._plan
-        states = state.get("states") or ()
-        in_flight = state.get("under_way", {})
+        states = state["states"] or ()
+        in_flight = state["under_way"]
         for name, must_match in (
             ("averaging", True),
             # Averaging states and weights in flight are saved by bucket, so they need the same buckets.
@@ -481,13 +481,13 @@ class BucketExchange(WeightExchange):
         self._buckets_to_resend = {
             int(k): {**saved, "sent": saved["sent"].clone()} for k, saved in in_flight.items()
         }
-        self._load_detector = LoadStateDictDetector(list(state.get("replaced", ())))
+        self._load_detector = LoadStateDictDetector(list(state["replaced"]))
         if self._schedule is not None:
-            self._schedule.load_state_dict(state.get("schedule", {}))
+            self._schedule.load_state_dict(state["schedule"])
 
-        self._states.load_state_dict(state.get("states"))
+        self._states.load_state_dict(state["states"])
         if self._states.is_missing_from_checkpoint:
             self._gossip.buckets = None  # Building new buckets makes all workers start from their mean.
         elif self._gossip.buckets is not None:
             self._states.create_or_check_loaded_states(self._gossip.buckets)
-        self._phase = _RoundPhase.APPLIED if state.get("combined") else _RoundPhase.NOT_STARTED
+        self._phase = _RoundPhase.APPLIED if state["combined"] else _RoundPhase.NOT_STARTED

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from hf_decentral.migrations import GOSSIP_VERSION, upgrade_gossip_state
 from hf_decentral.rounds import Round
 from hf_decentral.sync.gossip import consensus, registry, stopping
 from hf_decentral.sync.gossip.averaging.base import GossipPlan
@@ -292,6 +293,7 @@ class Gossip(GossipStep):
         resume. It does not communicate.
         """
         return {
+            "version": GOSSIP_VERSION,
             "step": self.step,
             "skipped": self.skipped,
             "topology": self.plan.topology.name,
@@ -308,10 +310,12 @@ class Gossip(GossipStep):
 
         Raises:
             MismatchError: it was saved with other settings.
+            CheckpointError: a later release saved it in a newer format.
         """
+        state = upgrade_gossip_state(state)
         self.exchange.load_state_dict(self.slices.drop_state_saved_for_other_slices(state))
-        self.step = int(state.get("step", 0))
-        self.skipped = int(state.get("skipped", 0))
+        self.step = int(state["step"])
+        self.skipped = int(state["skipped"])
 
 
 def _create_weight_exchange(gossip: GossipStep, previous: WeightExchange | None = None) -> WeightExchange:

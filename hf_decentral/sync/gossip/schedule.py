@@ -117,8 +117,8 @@ class AdaptiveGossipSchedule:
         self._pending = None
         self._step = -1
         self._round = self._idle
-        self._rounds_begun = int(state.get("rounds", 0))
-        self.distance = float(state.get("distance", 0.0))
+        self._rounds_begun = int(state["rounds"])
+        self.distance = float(state["distance"])
         self._before = self._rounds_begun, self.distance
 
     def wait_for_distance_estimate(self) -> None:

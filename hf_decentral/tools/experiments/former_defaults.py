@@ -12,6 +12,7 @@ from pathlib import Path
 
 from hf_decentral.job.checkpoint.directory import CheckpointDir
 from hf_decentral.job.config.strategy import ALLREDUCE
+from hf_decentral.migrations import has_settings_of
 from hf_decentral.tools.experiments import catalog
 from hf_decentral.tools.experiments.records import FORMER_RECIPE, RECORD, read_record, strip_seed
 from hf_decentral.utils.files import read_config_dict
@@ -41,7 +42,7 @@ def choose_size_preset(
         )
         return earlier
     try:
-        settings = read_config_dict(recipe or _locate_recipe(preset.recipe), lambda _: None)
+        settings = read_config_dict(recipe or _locate_recipe(preset.recipe))
     except ValueError:
         return preset  # the experiment reports an unusable recipe
     former = settings.get(FORMER_RECIPE)
@@ -73,15 +74,14 @@ def _locate_recipe(name: str) -> Path:
 def _has_run_of_former_recipe(folders: list[Path], former: str) -> bool:
     """Return whether a run has the former recipe's settings, rather than the present or another recipe's."""
     records = filter(None, map(read_record, folders))  # checking a run's settings reports a damaged record
-    expected = set(read_config_dict(_locate_recipe(former))) - {"paper_protocol"}  # older runs lack that one
-    return any(FORMER_RECIPE not in record and expected <= record.keys() for record in records)
+    settings = read_config_dict(_locate_recipe(former))
+    return any(FORMER_RECIPE not in record and has_settings_of(record, settings) for record in records)
 
 
 def _has_run_of_size(folders: list[Path], preset: catalog.ModelSizePreset) -> bool:
     """Return whether a run has this size's recipe. Flags may have changed any value, but not a section."""
     settings = read_config_dict(_locate_recipe(preset.recipe))
-    expected = set(settings) - {"accum", "horizon"}  # older runs lack those
     return any(
-        expected <= record.keys() and str(record.get(ALLREDUCE)) == str(settings.get(ALLREDUCE))
+        has_settings_of(record, settings) and str(record.get(ALLREDUCE)) == str(settings.get(ALLREDUCE))
         for record in filter(None, map(read_record, folders))
     )

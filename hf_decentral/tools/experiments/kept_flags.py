@@ -1,7 +1,4 @@
-"""The scripts' flags that a resumed run keeps as they were at its start.
-
-A run that was saved before such a flag existed resumes with that flag off.
-"""
+"""The scripts' flags that a resumed run keeps as they were at its start."""
 
 from __future__ import annotations
 
@@ -17,11 +14,11 @@ from transformers.trainer_callback import ExportableState, TrainerCallback
 
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.strategy import ALLREDUCE
+from hf_decentral.migrations import RUN_VERSION, RUN_VERSION_KEY, upgrade_kept_flags, upgrade_run_record
 from hf_decentral.sync.transport import messages
 from hf_decentral.tools.experiments.catalog import find_bundled_file
 from hf_decentral.tools.experiments.records import FORMER_RECIPE
 from hf_decentral.tools.text import hub
-from hf_decentral.tools.text.direction import DEFAULT_SOURCE, DEFAULT_TARGET
 from hf_decentral.tools.text.languages import identify_language, strip_region
 from hf_decentral.tools.text.pretraining import STREAM_VALIDATION_CONTEXTS
 
@@ -36,7 +33,6 @@ _RECORDED_FLAGS = (
 )
 _PAPER_BUCKET_MB = 25.0  # DDP and the paper's code, Decent-DP, use this bucket size
 _STATE_KEY = "KeptFlags"
-_UNRECORDED_LAUNCHES = [["", 0]]  # of an older checkpoint
 
 
 def _get_kept_boolean_flags(settings: object) -> dict[str, bool]:
@@ -52,14 +48,14 @@ class KeptFlags(TrainerCallback, ExportableState):
         vars(self).update({name: getattr(args, name, None) for name in _RECORDED_FLAGS})
         # A launch is an id and its first step. A resumed run inherits those that led to its checkpoint.
         saved = state.stateful_callbacks.get(_STATE_KEY, {}).get("attributes", {})
-        earlier = saved.get("launches", _UNRECORDED_LAUNCHES) if state.global_step else []
+        earlier = upgrade_kept_flags(saved)["launches"] if state.global_step else []
         self.launches = [*earlier, [_gather_from_all_ranks(uuid.uuid4().hex)[0], state.global_step]]
         # The entry is added here, because the state of an older checkpoint lacks it.
         state.stateful_callbacks[_STATE_KEY] = self.state()
 
     def state(self) -> dict[str, Any]:
         """Return the flags in the form in which the Trainer saves a callback."""
-        return {"args": {}, "attributes": dict(vars(self))}
+        return {"args": {}, "attributes": {**vars(self), RUN_VERSION_KEY: RUN_VERSION}}
 
 
 def is_checkpoint_of_run(checkpoint: Path, step: int, state: Any) -> bool:
@@ -68,11 +64,9 @@ def is_checkpoint_of_run(checkpoint: Path, step: int, state: Any) -> bool:
     Its folder may also hold checkpoints of other runs, and of steps that a resumed run has taken again.
     """
     launches = state.stateful_callbacks[_STATE_KEY]["attributes"]["launches"]
-    saved = _read_saved_flags(checkpoint / "trainer_state.json") or {}
+    saved = upgrade_kept_flags(_read_saved_flags(checkpoint / "trainer_state.json") or {})
     expected = [launch for launch, first_step in launches if first_step < step]
-    found = [
-        launch for launch, first_step in saved.get("launches", _UNRECORDED_LAUNCHES) if first_step < step
-    ]
+    found = [launch for launch, first_step in saved["launches"] if first_step < step]
     return step <= state.global_step and found == expected
 
 
@@ -93,7 +87,10 @@ def _gather_from_all_ranks(value: Any) -> list[Any]:
 def _gather_saved_flags(record: Path | None) -> Mapping[str, Any] | None:
     """Return the flags of the first worker that can read its record. Collective."""
     gathered = _gather_from_all_ranks(_read_saved_flags(record) if record else None)
-    return next((flags for flags in gathered if flags is not None), None)
+    found = [flags for flags in gathered if flags is not None]
+    if not found:
+        return None
+    return upgrade_kept_flags(upgrade_run_record(found[0], record or "the run's checkpoint"))
 
 
 def _warn_on_rank_zero(message: str) -> None:
@@ -108,7 +105,7 @@ def find_former_recipe(settings: Any, record: Path | None) -> Path | None:
         record: as for :func:`restore_kept_flags`.
     """
     saved = _gather_saved_flags(record)
-    if saved is None or saved.get(FORMER_RECIPE) or not settings.former_recipe:
+    if saved is None or saved[FORMER_RECIPE] or not settings.former_recipe:
         return None
     recipe = find_bundled_file("scripts", f"recipes/{settings.former_recipe}")
     _warn_on_rank_zero(
@@ -165,8 +162,8 @@ def choose_bucket_size(settings: Any, run: Settings, record: Path | None) -> Non
         return
     if saved is None and settings.paper_protocol:
         settings.bucket_mb = _PAPER_BUCKET_MB
-    elif saved is not None and saved.get("paper_protocol"):
-        settings.bucket_mb = saved.get("bucket_mb")
+    elif saved is not None and saved["paper_protocol"]:
+        settings.bucket_mb = saved["bucket_mb"]
 
 
 def choose_stream_validation_tokens(settings: Any, record: Path | None) -> int | None:
@@ -177,7 +174,8 @@ def choose_stream_validation_tokens(settings: Any, record: Path | None) -> int |
     """
     saved = _gather_saved_flags(record)
     if saved is not None:
-        return saved.get("validation_tokens")
+        tokens: int | None = saved["validation_tokens"]
+        return tokens
     return int((settings.eval_contexts or STREAM_VALIDATION_CONTEXTS) * settings.block_size)
 
 
@@ -191,7 +189,7 @@ def restore_kept_flags(settings: object, record: Path | None) -> None:
     if flags is None:
         return
     for name, requested in _get_kept_boolean_flags(settings).items():
-        saved = bool(flags.get(name))
+        saved = bool(flags[name])
         setattr(settings, name, saved)
         if saved != requested:
             _warn_on_rank_zero(f"The run resumes with --{name} {str(saved).lower()}, as it began.")
@@ -202,12 +200,10 @@ def restore_kept_flags(settings: object, record: Path | None) -> None:
 def _restore_translation_settings(settings: Any, saved: Mapping[str, Any]) -> None:
     """Set how the model is loaded, and any languages and prefix that were left out, as the run began."""
     settings.is_resumed = True
-    settings.data_version = saved.get("data_version") or 1
-    # An older run's checkpoint has the stored model's dtype, and optimizer state for all of its weights.
-    settings.model_as_stored = saved.get("model_as_stored", True)
-    # Older runs recorded no languages. They took the default languages, whatever their columns were called.
-    settings.source_lang = settings.source_lang or saved.get("source_lang") or DEFAULT_SOURCE
-    settings.target_lang = settings.target_lang or saved.get("target_lang") or DEFAULT_TARGET
+    settings.data_version = saved["data_version"]
+    settings.model_as_stored = saved["model_as_stored"]
+    settings.source_lang = settings.source_lang or saved["source_lang"]
+    settings.target_lang = settings.target_lang or saved["target_lang"]
     if settings.prefix is not None or not settings.model:
         return
     # Older runs found the model's task prefix only for two-letter codes, so they had none for `French`.
@@ -215,5 +211,5 @@ def _restore_translation_settings(settings: Any, saved: Mapping[str, Any]) -> No
     has_long_language_names = any(
         identify_language(name) not in (None, strip_region(name)) for name in languages
     )
-    if saved.get("prefix") or has_long_language_names:
-        settings.prefix = saved.get("prefix") or ""
+    if saved["prefix"] or has_long_language_names:
+        settings.prefix = saved["prefix"] or ""

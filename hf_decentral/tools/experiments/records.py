@@ -4,20 +4,34 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
+
+from hf_decentral.migrations import RUN_VERSION, RUN_VERSION_KEY, upgrade_job
+from hf_decentral.utils.files import to_jsonable, write_json
 
 RECORD = "job.json"  # in a run's folder: its settings
 FORMER_RECIPE = "former_recipe"
 """The setting by which a changed recipe names its predecessor. A run that began earlier lacks it."""
 
 
-def read_record(folder: Path) -> dict[str, Any] | None:
-    """Return the settings that a run's folder has recorded, or None if it has no readable ones."""
+def read_record(folder: Path, recipe: Mapping[str, str] | None = None) -> dict[str, Any] | None:
+    """Return the settings that a run's folder has recorded, or None if it has no readable ones.
+
+    Args:
+        recipe: the run's settings that come from a bundled recipe, to complete an older record.
+    """
     try:
-        return dict(json.loads((folder / RECORD).read_text(encoding="utf-8")))
+        record = dict(json.loads((folder / RECORD).read_text(encoding="utf-8")))
     except (OSError, ValueError, TypeError):
         return None
+    return upgrade_job(record, folder / RECORD, recipe or {})
+
+
+def write_record(path: Path, content: Mapping[str, Any]) -> None:
+    """Write any record of a run folder atomically, with its version. Non-finite numbers become null."""
+    write_json(path, {RUN_VERSION_KEY: RUN_VERSION, **to_jsonable(content)})
 
 
 def choose_run_folder(plain: Path, seed: int) -> Path:

@@ -15,6 +15,7 @@ from rich.text import Text
 
 from hf_decentral.errors import DataError
 from hf_decentral.job.planner.units import parse_bit_rate
+from hf_decentral.migrations import upgrade_experiment_index
 from hf_decentral.tools.experiments import paper, plots, significance, tables
 from hf_decentral.tools.experiments.brief import build_brief_table
 from hf_decentral.tools.experiments.compare import (
@@ -24,12 +25,12 @@ from hf_decentral.tools.experiments.compare import (
 )
 from hf_decentral.tools.experiments.conditions import Conditions
 from hf_decentral.tools.experiments.joining import Group, join_seeds
+from hf_decentral.tools.experiments.records import write_record
 from hf_decentral.tools.experiments.results import MethodRuns, pair_by_seed, read_run
 from hf_decentral.tools.experiments.step_times import StepTimes, are_timings
 from hf_decentral.tools.experiments.verdict import Verdict, reach_verdict
 from hf_decentral.tools.text.languages import describe_direction
 from hf_decentral.tools.text.metrics import advise_downloading_wordnet
-from hf_decentral.utils.files import write_json
 
 INDEX = "experiment.json"
 
@@ -191,7 +192,7 @@ def write_experiment_index(
     methods = [{"label": label, "runs": [run.name for run in runs]} for label, runs in folders_by_method]
     links = {"link": link, "computed_link": link if computed else None}
     index = {"about": about, **links, "with_paper": with_paper, "methods": methods}
-    write_json(folder / INDEX, index | {"diverged": [run.name for run in diverged]})
+    write_record(folder / INDEX, index | {"diverged": [run.name for run in diverged]})
 
 
 def load_comparison(folders: Sequence[Path], join: bool = False) -> MethodComparison:
@@ -244,12 +245,12 @@ def _load_experiments(folders: Sequence[Path], with_unlisted_runs: bool) -> Meth
 def _read_index(folder: Path) -> tuple[Conditions, bool, list[Group]]:
     """Return an experiment's conditions, whether it shows the paper's results, and its run folders."""
     try:
-        index = json.loads((folder / INDEX).read_text(encoding="utf-8"))
+        stored = json.loads((folder / INDEX).read_text(encoding="utf-8"))
+        index = upgrade_experiment_index(stored, folder / INDEX)
         methods = index["methods"]
-        computed_link = index["computed_link"]
-        link = index.get("link", computed_link or "none")  # earlier releases recorded only a computed link
         groups: list[Group] = [(each["label"], [folder / run for run in each["runs"]]) for each in methods]
-        conditions = Conditions(index["about"], link, computed_link, tuple(index.get("diverged", ())))
+        diverged = tuple(index["diverged"])
+        conditions = Conditions(index["about"], index["link"], index["computed_link"], diverged)
         return conditions, index["with_paper"], groups
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise DataError(

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from hf_decentral.errors import DataError
+from hf_decentral.migrations import upgrade_run_record
 from hf_decentral.utils.files import to_jsonable
 
 DIVERGED = "diverged.txt"  # in place of summary.json
@@ -133,6 +134,7 @@ def read_run(folder: Path, label: str | None = None) -> FinishedRun:
 
     Raises:
         DataError: the run is unfinished or has diverged, or its files are damaged.
+        CheckpointError: a later release wrote it in a newer format.
     """
     divergence = read_divergence(folder)
     if divergence:
@@ -142,7 +144,8 @@ def read_run(folder: Path, label: str | None = None) -> FinishedRun:
             "leave it out, or train it again with a lower learning rate",
         )
     try:
-        summary = dict(json.loads((folder / "summary.json").read_text(encoding="utf-8")))
+        path = folder / "summary.json"
+        summary = upgrade_run_record(json.loads(path.read_text(encoding="utf-8")), path)
         run = FinishedRun(label or folder.name, to_jsonable(summary), [])
         log = folder / "metrics.jsonl"
         if log.exists() or run.task != "translation":  # translation runs of earlier releases have none

@@ -13,18 +13,16 @@ from hf_decentral.errors import CheckpointError, DataError, not_writable_error
 from hf_decentral.job.checkpoint.directory import (
     CheckpointDir,
 )
+from hf_decentral.migrations import format_setting
 from hf_decentral.tools.experiments.catalog import TASKS
 from hf_decentral.tools.experiments.experiment import DATA_FLAGS, Experiment, TrainingJob
-from hf_decentral.tools.experiments.records import RECORD, read_record
+from hf_decentral.tools.experiments.records import RECORD, read_record, write_record
 from hf_decentral.tools.experiments.results import DIVERGED, read_divergence, read_run
-from hf_decentral.utils.files import write_json
 from hf_decentral.utils.log import print_notice_once
 
 LOG = "log.txt"
 _RESULTS = ("metrics.jsonl", "predictions.txt", "references.txt", LOG)
 _INPUT_FLAGS = (*DATA_FLAGS, "validation_file", "test_file", "model", "tokenizer")
-# The bundled recipes gained these flags. The scripts resume an older run with the values that it had.
-_ADDED_TO_RECIPES = {"paper_protocol", "accum", "horizon"}
 # These do not change what a run learns, so they may differ from its record.
 _SAVE_INTERVALS = {"save_every", "save_steps"}
 _HASHED_BYTES = 64 * 2**20  # larger files are identified by size and modification time
@@ -43,11 +41,12 @@ class RunFolderState:
         self.job = job
         self._task = experiment.task
         self._checkpoints = CheckpointDir(job.folder, TASKS[experiment.task].checkpoint_prefix)
-        self._added_flags = _ADDED_TO_RECIPES - set(job.flags) if experiment.has_bundled_recipe else set()
         values = experiment.merge_with_recipe(job.flags)
         # The interval does decide which checkpoints --average_last takes.
         self._free_flags = _SAVE_INTERVALS - set(job.flags) if values.get("average_last") else _SAVE_INTERVALS
-        self.settings = {name: str(value) for name, value in values.items()}
+        self.settings = {name: format_setting(value) for name, value in values.items()}
+        from_recipe = values.keys() - job.flags.keys() if experiment.has_bundled_recipe else ()
+        self._recipe = {name: self.settings[name] for name in from_recipe}
         record = read_record(job.folder) or {}
         for name in _INPUT_FLAGS:
             if values.get(name) and os.path.exists(path := os.path.expanduser(self.settings[name])):
@@ -85,13 +84,12 @@ class RunFolderState:
         return self._compare_with_record()
 
     def _compare_with_record(self) -> list[str]:
-        if (before := read_record(self.job.folder)) is None:
+        if (before := read_record(self.job.folder, self._recipe)) is None:
             return [f"it has no readable {RECORD}"]
         return [
             f"{name} was {before.get(name, 'not set')} and is {self.settings.get(name, 'not set')}"
             for name in {**before, **self.settings}
             if before.get(name) != self.settings.get(name)
-            and (name in before or name not in self._added_flags)
             and name not in self._free_flags
             and name != "version"  # the runs of an earlier release stay usable
         ]
@@ -142,7 +140,7 @@ class RunFolderState:
         except OSError as error:
             raise not_writable_error(folder, str(error)) from error
         if not self.list_changed_settings():  # never adopt the checkpoints of another run
-            write_json(folder / RECORD, self.settings)
+            write_record(folder / RECORD, self.settings)
 
 
 def _describe_files(path: Path, experiment: Experiment, recorded: str | None) -> str:

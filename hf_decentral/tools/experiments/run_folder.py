@@ -23,8 +23,10 @@ from hf_decentral.job.checkpoint.skipped import (
     refuse_restart_over_damaged_checkpoint,
     set_aside_skipped_checkpoints,
 )
+from hf_decentral.migrations import upgrade_settings
 from hf_decentral.optimizers import STEP_SCALE
 from hf_decentral.plugin.plugin import DecentralizedPlugin
+from hf_decentral.tools.experiments.records import write_record
 from hf_decentral.tools.experiments.results import DIVERGED
 from hf_decentral.utils import files
 
@@ -148,8 +150,7 @@ class RunFolder:
                 "restore the file, or begin a new run in another --output_dir",
             ) from error
 
-        if saved.get("optim"):  # earlier releases kept the name as it was typed
-            saved["optim"] = saved["optim"].lower()
+        saved = upgrade_settings(saved, path)
         changed = [name for name, value in settings.items() if saved.get(name) != value]
         if str(saved.get("tokenizer")).startswith("bpe:") and Path(str(settings.get("tokenizer"))).is_dir():
             # The run trained its own tokenizer, and the setting now names the folder in which it was saved.
@@ -232,8 +233,8 @@ class RunFolder:
         self.accelerator.log({name: value for name, value in line.items() if name != "step"}, line["step"])
 
     def write_json(self, name: str, content: Mapping[str, Any]) -> None:
-        """Write a small JSON file atomically. Non-finite numbers become null."""
-        files.write_json(self.output / name, files.to_jsonable(content))
+        """Write a small JSON file atomically, with its version. Non-finite numbers become null."""
+        write_record(self.output / name, content)
 
 
 def can_resume(plugin: DecentralizedPlugin, output: str) -> bool:

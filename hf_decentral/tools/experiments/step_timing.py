@@ -15,8 +15,8 @@ import torch
 
 from hf_decentral.errors import SettingsError, out_of_range_error
 from hf_decentral.sync.replicas.machines import get_machine
+from hf_decentral.tools.experiments.records import write_record
 from hf_decentral.tools.text.encoding import get_token_counts
-from hf_decentral.utils import files
 from hf_decentral.utils.log import print_status
 
 _INTERVALS = 6  # of a run; the first one warms up
@@ -63,5 +63,5 @@ def save_summary(trainer: Any, summary: dict[str, Any]) -> None:
     names, machines = zip(*plugin.handler.gather((name, get_machine()[0])), strict=True)
     if trainer.is_world_process_zero():
         hardware = {"devices": sorted(set(names)), "machines": len(set(machines))}
-        files.write_json(Path(trainer.args.output_dir, "summary.json"), files.to_jsonable(summary | hardware))
+        write_record(Path(trainer.args.output_dir, "summary.json"), summary | hardware)
         print_status(f"A step takes {1e3 * summary['step_seconds']:,.1f} ms.")

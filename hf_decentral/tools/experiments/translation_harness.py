@@ -18,6 +18,7 @@ from hf_decentral.tools.bench.baseline import tune_ddp
 from hf_decentral.tools.experiments import kept_flags, script_process, step_timing, translation_summary
 from hf_decentral.tools.experiments.preparing import wait_for_data_preparation
 from hf_decentral.tools.experiments.recipe import parse_flags_and_recipe
+from hf_decentral.tools.experiments.records import write_record
 from hf_decentral.tools.experiments.script_output import describe_preparation
 from hf_decentral.tools.experiments.trainer_log import MetricsLogCallback
 from hf_decentral.tools.experiments.translation_data import describe_scores, describe_splits
@@ -30,7 +31,6 @@ from hf_decentral.tools.experiments.translation_scores import TranslationScorer
 from hf_decentral.tools.experiments.translation_trainer import BaseTranslationTrainer
 from hf_decentral.tools.text import average_checkpoints
 from hf_decentral.trainer.arguments import resolve_training_settings
-from hf_decentral.utils.files import to_jsonable, write_json
 from hf_decentral.utils.log import warn_once
 
 logger = logging.getLogger(__name__)
@@ -222,6 +222,6 @@ def write_summary(trainer: BaseTranslationTrainer, summary: dict[str, Any], pair
     elif trainer.is_world_process_zero():
         if "meteor" in summary and summary["meteor"] is None:
             print("METEOR is left out: no WordNet found; give --wordnet, or set NLTK_DATA")  # noqa: T201
-        write_json(Path(trainer.args.output_dir) / "summary.json", to_jsonable(summary))
+        write_record(Path(trainer.args.output_dir) / "summary.json", summary)
         print(describe_scores(trainer.args, pairs))  # noqa: T201
         translation_summary.print_results(summary)

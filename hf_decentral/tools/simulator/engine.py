@@ -126,8 +126,7 @@ def _run_simulation(
     simulation = kind(settings, None if state is None else state["simulation"]["chunk"], cluster)
     points: list[MetricsPoint] = []
     if state is not None:
-        # Before version 0.2, checkpoints stored the clock at the top level.
-        simulation.load_state_dict({"clock": state.get("clock"), **state["simulation"]})
+        simulation.load_state_dict(state["simulation"])
         points = [MetricsPoint(**point) for point in state["points"]]
         del state
     step_iterator = _step_and_yield_durations(simulation, steps, record_every, points)

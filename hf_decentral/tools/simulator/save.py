@@ -15,6 +15,7 @@ from typing import Any
 import torch
 
 from hf_decentral.errors import CheckpointError
+from hf_decentral.migrations import SIMULATION_VERSION, upgrade_simulation
 from hf_decentral.tools.simulator.base import get_error_summary
 
 INTERVAL_SECONDS = 60.0
@@ -43,7 +44,9 @@ class SimulationCheckpoint:
             # With mmap, tensors are read only when they are used.
             content = torch.load(self._path, weights_only=True, mmap=True)
             about = content["about"]
-            state = content["state"]
+            state = upgrade_simulation(content, self._path)
+        except CheckpointError:  # a RuntimeError, which names the versions
+            raise
         except _UNREADABLE as error:
             foreign = isinstance(error, pickle.UnpicklingError)
             why = (
@@ -63,7 +66,7 @@ class SimulationCheckpoint:
                     f"this run has {what} {expected!r}",
                     "name another file with save=..., or delete that one",
                 )
-        return dict(state)
+        return state
 
     @property
     def is_write_due(self) -> bool:
@@ -77,7 +80,7 @@ class SimulationCheckpoint:
         try:
             self._path.parent.mkdir(parents=True, exist_ok=True)
             with temporary.open("wb") as file:
-                torch.save({"about": self._about, "state": state}, file)
+                torch.save({"version": SIMULATION_VERSION, "about": self._about, "state": state}, file)
                 file.flush()
                 os.fsync(file.fileno())
             os.replace(temporary, self._path)

@@ -28,6 +28,7 @@ def test_a_torn_last_line_is_dropped_and_nan_becomes_null(tmp_path: Path) -> Non
     results = [json.loads(line) for line in (tmp_path / "metrics.jsonl").read_text().splitlines()]
     assert results == [{"step": 1, "loss": None}, {"step": 2, "loss": None}]
     summary = json.loads((tmp_path / "summary.json").read_text())
+    assert summary.pop("format_version") == 2
     assert summary == {"val_loss": None, "settings": {"lr": 0.1}, "betas": [0.9, 0.98]}
     assert sorted(os.listdir(tmp_path)) == ["metrics.jsonl", "settings.json", "summary.json"]
 

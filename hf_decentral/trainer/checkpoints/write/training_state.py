@@ -25,7 +25,8 @@ from hf_decentral.job.checkpoint.random_states import NUMBERED, UNNUMBERED, guar
 from hf_decentral.job.checkpoint.shards import write_state
 from hf_decentral.job.checkpoint.snapshot import State
 from hf_decentral.job.checkpoint.source import EXACT_ADVICE, lacks_optimizer_files
-from hf_decentral.optimizers import ACCUM_WARMUP, SHORT, USUAL_WINDOW, choose_short_window, get_window
+from hf_decentral.migrations import upgrade_horizon
+from hf_decentral.optimizers import ACCUM_WARMUP, SHORT, choose_short_window, get_window
 from hf_decentral.optimizers.export_guard import save_guarded
 from hf_decentral.plugin.membership import count_gossiping_workers
 from hf_decentral.sync.gossip.averaging import is_stream
@@ -87,10 +88,7 @@ def record_horizon(trainer: PluginTrainer) -> dict[str, Any]:
     groups = _list_accumadam_groups(trainer)
     if not groups:
         return {}
-    entries = {"horizon": groups[0]["horizon"]}
-    if groups[0]["accum"] != USUAL_WINDOW:
-        entries["accum"] = groups[0]["accum"]
-    return entries
+    return {"horizon": groups[0]["horizon"], "accum": groups[0]["accum"]}
 
 
 def restore_horizon(trainer: PluginTrainer, folder: Path) -> None:
@@ -105,9 +103,7 @@ def restore_horizon(trainer: PluginTrainer, folder: Path) -> None:
     manifest = read_manifest(folder)
     saved = {}
     if lacks_optimizer_files(manifest) or has_lost_optimizer(folder):
-        # Up to 0.8.0, a manifest named only the horizon "short", and the run's length chose among the others.
-        unnamed = "windows" if trainer.state.max_steps >= 10_000 else "steps"
-        saved = {"horizon": manifest.get("horizon", unnamed), "accum": manifest.get("accum", USUAL_WINDOW)}
+        saved = upgrade_horizon(manifest, trainer.state.max_steps)
     saved = trainer.plugin.handler.gather(saved)[0]
     if not saved:
         return

@@ -117,7 +117,7 @@ def refuse_a_later_format(rank, mode):
             path = Path(folder, MANIFEST)
             path.write_text(json.dumps(json.loads(path.read_text()) | {"version": 99}))
 
-    words = "version 99.\n.*This release reads checkpoints up to version 1"
+    words = "version 99.\n.*This release reads up to version 2"
     train(mode, max_steps=2)
     raise_version_on_second_disk("out/checkpoint-2")
     shutil.copytree("out", "elsewhere")
