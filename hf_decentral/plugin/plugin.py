@@ -354,12 +354,6 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         """The ``Gossip`` objects that control each decentralized optimizer's communication, oldest first."""
         return self.handler.handles
 
-    @property
-    def unprepared(self) -> list[Optimizer]:
-        """The optimizers that train a prepared model, but were not passed to ``prepare``."""
-        prepared = [optimizer.optimizer for optimizer in self.accelerator._optimizers]
-        return [optimizer for optimizer in self.handler.optimizers if optimizer not in prepared]
-
     # ---- the optimizer factory ----
 
     @property
@@ -428,12 +422,12 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         """
         self.handler.average_parameters(nn.ModuleList(self.accelerator._models))
 
-    def find_diverged(self, model: nn.Module, whole: bool = False) -> list[Tensor]:
+    def find_diverged(self, model: nn.Module) -> list[Tensor]:
         """Return the model's tensors that differ between workers and that gossip never averages. Collective.
 
-        An example is the weights of an EMA teacher. ``whole=True`` also checks those that gossip averages.
+        An example is the weights of an EMA teacher.
         """
-        return self.handler.find_diverged_tensors(model, whole)
+        return self.handler.find_diverged_tensors(model)
 
     def exchanges_parameters(self, model: nn.Module) -> bool:
         """Return whether a prepared optimizer exchanges parameters of this model by gossip."""

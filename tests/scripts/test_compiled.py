@@ -10,8 +10,8 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from hf_decentral import DecentralizedPlugin
+from hf_decentral.sync.allreduce.reducer.wrapper import restore_torch_reducer
 from hf_decentral.tools.bench.measure import count_socket_sent_bytes
-from hf_decentral.tools.experiments import restore_torch_reducer
 from tests.plugin import loops
 from tests.processes import run
 from tests.scripts import launches, translation_runs

@@ -22,16 +22,18 @@ from typing import TYPE_CHECKING
 from hf_decentral.utils.lazy import make_lazy_getattr
 
 if TYPE_CHECKING:
-    from hf_decentral.job.planner.clock import SimulatedClock as SimulatedClock
-    from hf_decentral.job.planner.cluster import Cluster as Cluster
-    from hf_decentral.job.planner.planning import plan as plan
-    from hf_decentral.job.planner.planning import recommend_strategy as recommend_strategy
+    from hf_decentral.job.planner.cluster import Cluster
+    from hf_decentral.job.planner.planning import plan, recommend_strategy
+    from hf_decentral.job.planner.predict import Prediction
 
-_HOMES = {
-    "clock": ("Clock", "SimulatedClock"),
-    "cluster": ("Cluster", "Law", "law"),
-    "planning": ("Plan", "PlannerResult", "Recommendation", "choose", "plan", "recommend_strategy"),
-    "predict": ("Prediction",),
-    "units": ("bits_per_second", "parse_bit_rate"),
-}
-__getattr__ = make_lazy_getattr(__name__, {name: home for home, names in _HOMES.items() for name in names})
+__all__ = ["Cluster", "Prediction", "plan", "recommend_strategy"]
+
+__getattr__ = make_lazy_getattr(
+    __name__,
+    {
+        "Cluster": "cluster",
+        "Prediction": "predict",
+        "plan": "planning",
+        "recommend_strategy": "planning",
+    },
+)

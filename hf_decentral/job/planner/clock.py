@@ -142,18 +142,15 @@ class SimulatedClock:
             )
         return StepTransfers(transfers) if any(transfers) else None
 
-    def advance(
-        self, exchange: StepTransfers | None, local_seconds: float = 0.0, absent: Collection[int] = ()
-    ) -> None:
+    def advance(self, exchange: StepTransfers | None, absent: Collection[int] = ()) -> None:
         """Simulate one training step, and advance each worker's time by its compute and communication.
 
         Args:
             exchange: the communication that this step averages; None if nothing is sent.
-            local_seconds: the duration of the optimizer step.
             absent: workers that skip this step; ``exchange`` must already exclude them.
         """
         computing = self._cluster.draw_compute_seconds(self.workers, self.step, self._seed)
-        self.advance_with_compute_times(computing, exchange, local_seconds, absent)
+        self.advance_with_compute_times(computing, exchange, 0.0, absent)
 
     def advance_with_compute_times(
         self,
@@ -162,7 +159,9 @@ class SimulatedClock:
         local_seconds: float,
         absent: Collection[int] = (),
     ) -> None:
-        """Simulate one step as :meth:`advance` does, with the compute times ``[W]`` already drawn."""
+        """Simulate one step as :meth:`advance` does, with the compute times ``[W]`` already drawn, and an
+        optimizer step of ``local_seconds``.
+        """
         begin = self._times
         computed = begin + compute_seconds
         if exchange is None:

@@ -53,18 +53,17 @@ parallelism_config:
 _DEFAULT_PRECISION_LINE = "mixed_precision: 'no'         # or 'bf16', 'fp16': as your script needs"
 
 
-def format_launch_command(profile: ClusterProfile, file: Path, optim: str | None = None) -> str:
+def format_launch_command(profile: ClusterProfile, file: Path) -> str:
     """Return the ``accelerate launch`` command for the config file ``file``, with a note on any placeholders
-    in it. ``optim`` becomes a flag of the script.
+    in it.
     """
     command = f"accelerate launch --config_file {shlex.quote(str(file))}"
     hosts = len(count_workers_per_host(profile))
-    script = "train.py" if optim is None else f"train.py --optim {optim}"
     if hosts == 1:
-        return f"{command} {script}  # your script"
+        return f"{command} train.py  # your script"
     return (
         f"Run on each machine, with its RANK (0 to {hosts - 1}) and the ADDRESS of machine 0:\n"
-        f"{command} --machine_rank RANK --main_process_ip ADDRESS {script}  # your script"
+        f"{command} --machine_rank RANK --main_process_ip ADDRESS train.py  # your script"
     )
 
 

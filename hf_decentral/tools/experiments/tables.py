@@ -98,12 +98,6 @@ def _format_mean_and_sd(row_format: TableRowFormat, mean: float, sd: float | Non
     return " ± ".join(format(value * row_format.scale, row_format.format) for value in values)
 
 
-def format_score(method_runs: MethodRuns, metric: str) -> str:
-    """Format a mean translation score, with its interval if it has one."""
-    score = format(method_runs.mean(metric), ROWS[metric].format)
-    return f"{score} [{_format_interval(method_runs, metric)}]" if metric in method_runs.intervals else score
-
-
 def _format_interval(method_runs: MethodRuns, metric: str) -> str:
     bounds = method_runs.intervals.get(metric, ())
     return " to ".join(format(bound, ROWS[metric].format) for bound in bounds) or MISSING_CELL

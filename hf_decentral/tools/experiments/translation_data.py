@@ -13,10 +13,11 @@ import xxhash
 from hf_decentral.errors import DataError
 from hf_decentral.tools.experiments import identity, translation_languages
 from hf_decentral.tools.experiments.translation_scores import check_scoring
-from hf_decentral.tools.text import hold_out_training_pairs, load_pairs
+from hf_decentral.tools.text import load_pairs
 from hf_decentral.tools.text.direction import Direction
 from hf_decentral.tools.text.held_out import hold_out_missing_splits
 from hf_decentral.tools.text.languages import describe_direction
+from hf_decentral.tools.text.paper_protocol import hold_out_training_pairs
 
 logger = logging.getLogger(__name__)
 

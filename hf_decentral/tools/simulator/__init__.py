@@ -7,22 +7,17 @@ from typing import TYPE_CHECKING
 from hf_decentral.utils.lazy import make_lazy_getattr
 
 if TYPE_CHECKING:
-    from hf_decentral.tools.simulator import problems
     from hf_decentral.tools.simulator.base import Problem
     from hf_decentral.tools.simulator.engine import simulate
-    from hf_decentral.tools.simulator.results import MetricsPoint, SimulationResult
+    from hf_decentral.tools.simulator.results import SimulationResult
 
-__all__ = ["MetricsPoint", "Point", "Problem", "Run", "SimulationResult", "problems", "simulate"]
+__all__ = ["Problem", "SimulationResult", "simulate"]
 
 __getattr__ = make_lazy_getattr(
     __name__,
     {
-        "MetricsPoint": "results",
-        "Point": "results",
         "Problem": "base",
-        "Run": "results",
         "SimulationResult": "results",
-        "problems": "",
         "simulate": "engine",
     },
 )

@@ -11,8 +11,8 @@ from torch import Tensor, nn
 
 from hf_decentral import topology as topologies
 from hf_decentral.errors import DecentralizedError, SettingsError, out_of_range_error
-from hf_decentral.job.planner import Cluster, SimulatedClock
-from hf_decentral.job.planner.clock import RoundTraffic
+from hf_decentral.job.planner import Cluster
+from hf_decentral.job.planner.clock import RoundTraffic, SimulatedClock
 from hf_decentral.sync.gossip import decentralize, gossip
 from hf_decentral.sync.gossip.plan import GossipPlan, Order, make_gossip_plan
 from hf_decentral.sync.transport import InMemoryTransport, PendingExchange, Send

@@ -95,15 +95,6 @@ class Replicas:
         self._renew(worker)
 
 
-class GradientStaleness(NamedTuple):
-    """The mean and maximum gradient staleness: the steps that all workers took between a gradient's
-    parameters being read and the gradient being applied.
-    """
-
-    mean: float
-    max: int
-
-
 class _EventKind(IntEnum):
     """Event types; simultaneous events are handled in this order."""
 
@@ -165,10 +156,8 @@ class PairwiseGossipSimulator:
         self.updates = 0
         self.averages = 0
         self.steps = [0] * workers
-        self._stale_sum = self._stale_max = 0
         self._absent = set(members.get_absent_workers(-1))
         self._lives = [0] * workers
-        self._read_at = [0] * workers  # `updates` when a worker read its parameters
         self._partner = [NO_PARTNER] * workers
         self._free_at = [0.0] * workers  # when a worker's link is free again
         self._unknown: set[int] = set()  # workers whose gradient is not computed yet
@@ -186,11 +175,6 @@ class PairwiseGossipSimulator:
     def sent_bytes(self) -> float:
         """The mean number of bytes that a worker has sent so far."""
         return 2 * self.averages * self._bytes / len(self.steps)
-
-    @property
-    def staleness(self) -> GradientStaleness:
-        """The mean and maximum staleness of the gradients used so far."""
-        return GradientStaleness(self._stale_sum / max(1, self.updates), self._stale_max)
 
     def run_events(self, replicas: Replicas, *, seconds: float = math.inf, updates: float = math.inf) -> None:
         """Run the event loop until the simulated time reaches ``seconds``, or the workers have taken
@@ -248,7 +232,6 @@ class PairwiseGossipSimulator:
         step = self.steps[worker]
         replicas.read(worker)
         self._unknown.add(worker)
-        self._read_at[worker] = self.updates
         ends = self._schedule_step(worker, now + self._cluster.draw_worker_seconds(worker, step, self._seed))
         heapq.heappush(self._queue, _Event(ends, _EventKind.FINISH, worker, self._lives[worker]))
 
@@ -304,9 +287,6 @@ class PairwiseGossipSimulator:
     def _finish_step(self, worker: int, replicas: Replicas) -> None:
         self._compute_gradient(worker, replicas)
         continues = self._apply_gradient(worker, replicas)
-        stale = self.updates - self._read_at[worker]
-        self._stale_sum += stale
-        self._stale_max = max(self._stale_max, stale)
         self.updates += 1
         self.steps[worker] += 1
         if continues:
@@ -344,11 +324,8 @@ _SAVED_ATTRIBUTES = (
     "updates",
     "averages",
     "steps",
-    "_stale_sum",
-    "_stale_max",
     "_absent",
     "_lives",
-    "_read_at",
     "_partner",
     "_free_at",
     "_unknown",

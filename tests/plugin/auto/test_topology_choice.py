@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from hf_decentral.errors import DecentralizedError, SettingsError
 from hf_decentral.job.config.sources import resolve_settings
-from hf_decentral.job.planner import Recommendation, plan
+from hf_decentral.job.planner import plan
 from hf_decentral.job.planner.cluster import Cluster
 from hf_decentral.job.planner.codec_costs import METHODS
 from hf_decentral.job.planner.measured import (
@@ -24,6 +24,7 @@ from hf_decentral.job.planner.measured import (
     read_cluster_file,
     write_cluster_file,
 )
+from hf_decentral.job.planner.planning import Recommendation
 from hf_decentral.job.planner.stream import fit_stream, format_stream
 from hf_decentral.job.planner.stream_costs import derive_conditions
 from hf_decentral.plugin import auto

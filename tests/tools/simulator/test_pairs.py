@@ -132,22 +132,19 @@ def test_the_mean_moves_by_a_gradient_at_what_was_read():
     assert x.norm() < 1e-6  # all have their optimum at zero
 
 
-def test_equal_workers_are_stale_by_all_others():
+def test_equal_workers_take_equal_steps():
     pairs = PairwiseGossipSimulator(Cluster("1"), graph("complete", 6))
     pairs.run_events(Log(), updates=6 * 50)
-    assert pairs.staleness.max == 5
-    assert pairs.staleness.mean == pytest.approx(5, abs=0.1)
     assert pairs.seconds == 50 and pairs.steps == [50] * 6
 
 
-def test_a_straggler_slows_itself_alone_and_is_stale():
+def test_a_straggler_slows_itself_alone():
     pairs = PairwiseGossipSimulator(Cluster("1", slow={2: 10.0}), graph("ring", 5))
     pairs.run_events(Log(), seconds=100.5)
     assert pairs.steps == [100, 100, 10, 100, 100]
-    assert pairs.staleness.max == 40
     one = PairwiseGossipSimulator(Cluster("1"), ((),))
     one.run_events(Log(), updates=7)
-    assert one.seconds == 7 and one.averages == 0 and one.staleness == (0.0, 0)
+    assert one.seconds == 7 and one.averages == 0
 
 
 def test_an_exchange_overlaps_with_compute():

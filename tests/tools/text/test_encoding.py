@@ -18,9 +18,9 @@ from hf_decentral.tools.text import (
     get_token_counts,
     load_or_train_joint_bpe,
     load_pairs,
-    set_languages,
     tokenize_pairs,
 )
+from hf_decentral.tools.text.encoding import set_languages
 
 PIECES = [("<s>", 0.0), ("<pad>", 0.0), ("</s>", 0.0), ("<unk>", 0.0), ("\u2581", -2.0)]
 PIECES += [(letter, -3.0) for letter in "abcdefghijklmnopqrstuvwxyz"]

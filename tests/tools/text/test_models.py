@@ -14,13 +14,12 @@ from torch.nn.functional import cross_entropy
 
 from hf_decentral.errors import CheckpointError, SettingsError
 from hf_decentral.tools.text import (
-    SIZES,
     average_checkpoints,
     build_transformer,
     load_or_train_joint_bpe,
     tokenize_pairs,
 )
-from hf_decentral.tools.text.models import read_attention_ffn_dropout
+from hf_decentral.tools.text.models import SIZES, read_attention_ffn_dropout
 
 
 @pytest.fixture(scope="module")

@@ -9,7 +9,8 @@ import torch
 import transformers
 
 from hf_decentral.errors import DataError
-from hf_decentral.tools.text import TextData, corpus, open_corpus
+from hf_decentral.tools.text import TextData, corpus
+from hf_decentral.tools.text.corpus import open_corpus
 from tests.tools.text.byte_tokenizer import Bytes
 
 PAPER_FRACTION = 0.0005

@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from hf_decentral.job.planner import Recommendation
+from hf_decentral.job.planner.planning import Recommendation
 from hf_decentral.plugin import auto
 from hf_decentral.plugin.trial import TRIAL_STEPS
 from hf_decentral.trainer import DecentralizedTrainingArguments

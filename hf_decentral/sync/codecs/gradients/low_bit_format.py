@@ -34,7 +34,6 @@ class LowBitFormat(TileFormat):
     rank: int = _LOWEST_RANK
     adapter: TileFormat | None = None
 
-    keeps_zeros = False
     needs_float64 = True
 
     def scale_chunk_size(self, size: int) -> int:

@@ -45,7 +45,6 @@ class NarrowFormat(TileFormat):
     widths: tuple[int, ...] = _FEWEST_WIDTHS
     is_tall: bool = False
 
-    keeps_zeros = False
     needs_float64 = True
     has_equal_parts = True
     can_send_residual = True

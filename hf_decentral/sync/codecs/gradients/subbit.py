@@ -51,7 +51,6 @@ class SubBitFormat(TileFormat):
     rank: int = _LOWEST_RANK
     adapter: TileFormat | None = None
 
-    keeps_zeros = False
     needs_float64 = True
     takes_turn = True
     vector_chunks = 8  # in float32 they are over a fifth of GPT-2's bytes

@@ -74,7 +74,6 @@ class TileFormat(ABC):
     """A quantized gradient format. A subclass is a frozen dataclass, named by a row in ``formats.FORMATS``.
 
     Attributes:
-        keeps_zeros: whether an element that is always zero is decoded as zero.
         needs_float64: whether the quantizer computes in float64.
         takes_turn: whether ``encode`` takes ``turn``, the number of means that the hosts have finished.
         vector_chunks: into about how many chunks the vectors are split. A single one is ready only when
@@ -84,7 +83,6 @@ class TileFormat(ABC):
         adapter: the format of an adapter's matrices, if it is another.
     """
 
-    keeps_zeros: ClassVar[bool] = True
     needs_float64: ClassVar[bool] = False
     takes_turn: ClassVar[bool] = False
     vector_chunks: ClassVar[int] = 1
