@@ -263,8 +263,8 @@ class TopologyChooser:
         """Choose the topology or retune its period after an optimizer's step. Collective at some steps."""
         if trial.is_active:
             self._switch_topology_when_ready(trial)
-        elif isinstance(exchange := trial.handle.exchange, Stream) and trial.handle in list_gossip_handles():
-            self._retune_period(trial, exchange)
+        elif trial.handle.stream is not None and trial.handle in list_gossip_handles():
+            self._retune_period(trial, trial.handle.stream)
 
     def _retune_period(self, trial: StepTimingTrial, exchange: Stream) -> None:
         if self._settings.is_explicitly_set("averaging") or self.chosen is None:
@@ -288,8 +288,8 @@ class TopologyChooser:
         continues = shared is not None and is_stream(choice.averaging)
         hosts = self._get_host_of_each_worker(trial)
         switch_topology(trial.handle, choice.topology, choice.averaging, hosts=hosts, average=not continues)
-        if shared is not None and isinstance(trial.handle.exchange, Stream):
-            trial.handle.exchange.continue_from(shared)
+        if shared is not None and trial.handle.stream is not None:
+            trial.handle.stream.continue_from(shared)
 
     def _switch_topology_when_ready(self, trial: StepTimingTrial) -> None:
         """Choose the topology once enough steps are timed (collective), and switch this optimizer to it.

@@ -24,6 +24,7 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.plugin.call_intervals import CallIntervals
+from hf_decentral.sync.gossip import consensus
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.handlers.skipped_steps import skipped_steps
 from hf_decentral.sync.replicas.step_listeners import add_step_listener
@@ -73,7 +74,7 @@ class CommonModel:
 
     def install(self) -> None:
         """Wrap the Accelerator's methods, and listen to the optimizers' steps."""
-        self._handler.has_training_ended = self._has_loop_ended
+        self._handler.streams.has_training_ended = self._has_loop_ended
         install_wrappers(self._accelerator, self._wait_for_everyone, self._check_backward_pass, self._no_sync)
         add_step_listener(self)
 
@@ -103,13 +104,13 @@ class CommonModel:
         is_periodic = self._call_intervals.record_call(kind, self._step)
         keeps_model = self.is_model_evaluated()
         may_be_final_model = not is_periodic or self._is_between_epochs
-        self._handler.catch_up_if_ended(may_be_final_model=may_be_final_model and not keeps_model)
+        self._handler.streams.catch_up_if_ended(may_be_final_model=may_be_final_model and not keeps_model)
         if not keeps_model:  # a save of the evaluated model was recorded with that evaluation
             self.record_evaluation_or_save("save")
 
     def is_model_evaluated(self) -> bool:
         """Return whether any worker has evaluated the shared model since the last step. Collective."""
-        if not any(handle.exchange.lag_steps for handle in self._handler.handles):
+        if not self._handler.streams.lag_steps:
             return False
         return any(self._handler.gather(self._last_evaluation_step == self._step))
 
@@ -128,7 +129,7 @@ class CommonModel:
         kinds = [kind for kind, step in self._step_of_lagging_use.items() if step == self._step]
         if kinds or (self._forward_hook is not None and self._does_shared_model_lag()):
             what = f"last {' and '.join(kinds)} used" if kinds else "model has ended as"
-            lag = max(handle.exchange.lag_steps for handle in self._handler.handles)
+            lag = self._handler.streams.lag_steps
             warn_once(
                 f"The script's {what} the shared model of streamed gossip, which lags by about {lag} steps. "
                 "For the final model, evaluate or save after an accelerator.wait_for_everyone() that follows "
@@ -146,7 +147,7 @@ class CommonModel:
     def _does_shared_model_lag(self) -> bool:
         if self._is_inside_averaged:
             return False
-        return any(handle.exchange.lacks_progress() for handle in self._handler.handles)
+        return self._handler.streams.lacks_progress()
 
     @property
     def is_periodic_wait_due(self) -> bool:
@@ -167,13 +168,27 @@ class CommonModel:
         if self._is_inside_averaged:
             self._average_parameters()  # this averages the models that averaged() does not cover
             return
-        is_swapped_in = self._handler.try_swap_in_shared_model(may_be_final_model)
+        is_swapped_in = self._handler.streams.try_swap_in_until_step(may_be_final_model)
         self._remove_forward_hook()
         if is_swapped_in:
+            self._average_untrained_tensors()
             self._is_swap_periodic = not may_be_final_model
             self._install_forward_hook()
         else:
             self._average_parameters()
+
+    def _average_untrained_tensors(self) -> None:
+        """Average the buffers of the trained models. Other models would take too long to send."""
+        handler = self._handler
+        trained = nn.ModuleList(filter(handler.exchanges_parameters, handler.models))
+        trained_ids = {id(tensor) for tensor in (*trained.parameters(), *trained.buffers())}
+        transport = handler.handles[0].transport_for_unsliced_tensors
+        with torch.inference_mode(False), torch.no_grad():
+            for tensor in handler.find_diverged_tensors(nn.ModuleList(handler.models)):
+                if id(tensor) in trained_ids:
+                    consensus.average_over_workers_(tensor, transport)
+                else:
+                    warn_once(consensus.COPY_STAYS_LOCAL)
 
     @wraps_method(AcceleratorLayer.PLUGIN, "wait_for_everyone")
     def _wait_for_everyone(self, original: Method) -> None:
@@ -273,8 +288,7 @@ class CommonModel:
 
     def _restore_local_weights(self) -> None:
         self._remove_forward_hook()
-        for handle in self._handler.handles:
-            handle.exchange.restore_local_weights()
+        self._handler.streams.restore_local_weights()
 
     def _remove_forward_hook(self) -> None:
         if self._forward_hook is not None:

@@ -63,7 +63,6 @@ if TYPE_CHECKING:
     from hf_decentral.plugin.common_model import CommonModel
     from hf_decentral.plugin.report.run_report import RunReport
     from hf_decentral.sync.gossip import Gossip
-    from hf_decentral.sync.handlers.gossip import GossipHandler
 
 # The attribute in which an Accelerator holds its plugin.
 _PLUGIN = "_hf_decentral_plugin"
@@ -229,7 +228,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         )
         self.auto.on_choice = self._handler.tally.discard_trial_steps
         self.auto.read_waited_seconds = self._handler.traffic.read_waited_seconds_including_script
-        cast("GossipHandler", self._handler).full_average_context = self.auto.avoid_slow_mean
+        self._handler.full_average_context = self.auto.avoid_slow_mean
 
     @property
     def _strategy(self) -> SyncStrategy:

@@ -303,8 +303,8 @@ class PrepareAndSavePatches:
         average = self._saves_average if average is None else average
         if not (average and self._handler.exchanges_parameters(model)):
             return read_through_overrides()
-        for handle in self._handler.handles:
-            handle.catch_up()  # this state dict may be the final model, so it must include the last steps
+        # This state dict may be the final model, so it must include the last steps.
+        self._handler.streams.catch_up()
         with self._handler.averaged(model):
             return clone_state_dict(read_through_overrides())
 

@@ -118,7 +118,7 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
 
     @property
     def _holds_lagging_model(self) -> bool:
-        return any(handle.exchange.is_swapped_in for handle in self.handles)
+        return self.handler.streams.is_swapped_in
 
     def _swap_in_common_model(self, swap_in: Callable[[CommonModel], None]) -> None:
         """Give the replicas equal weights, for an evaluation or a save that may follow. Collective."""
@@ -153,13 +153,13 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
                 self._act_on_meeting(common, set(reasons))
         if reason == "evaluation":
             common.record_evaluation_or_save("evaluation")
-        elif reason in _MODEL_SAVES and any(handle.exchange.lacks_progress() for handle in self.handles):
+        elif reason in _MODEL_SAVES and self.handler.streams.lacks_progress():
             warn_once(_LAGGING_SAVE)  # at once, since the script may return to this model as its best
 
     def _act_on_meeting(self, common: CommonModel, reasons: set[_Reason]) -> None:
         if len(reasons) > 1:
             keeps_model = bool(reasons & {*_MODEL_SAVES, "save_state"}) and common.is_model_evaluated()
-            self.handler.catch_up_if_ended(may_be_final_model=not keeps_model)
+            self.handler.streams.catch_up_if_ended(may_be_final_model=not keeps_model)
             if "end" in reasons:
                 self._average_weight_copies()
         elif reasons <= _MODEL_SAVES:
@@ -241,7 +241,7 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
                     self._weight_copies.find_and_record_copies(model, self.accelerator._models)
 
     def _average_weight_copies(self) -> None:
-        is_link_slow = any(handle.exchange.lag_steps for handle in self.handles)
+        is_link_slow = self.handler.streams.lag_steps > 0
         for model in self._list_gossiping_models():
             with self._suppress_state_dict_warning():
                 averaged = self._weight_copies.average_copies(
@@ -428,7 +428,7 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
         self._meet_over_lagging_model("save_state")
         if self._is_called_on_all_ranks("state"):
             self._saved_at = self._total_optimizer_steps
-            if self.handler.try_keep_shared_model_lagging():
+            if self.handler.streams.catch_up_if_ended():
                 self._warn_of_local_copies()
             else:
                 self._average_weight_copies()

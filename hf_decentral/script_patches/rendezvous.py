@@ -156,7 +156,7 @@ def _observe_torch_collectives() -> None:
         if group is not dist.group.WORLD or name.startswith(("send", "recv")):
             return
         for detector, reference in list(_gossiping.items()):
-            if (handler := reference()) and any(handle.exchange.lag_steps for handle in handler.handles):
+            if (handler := reference()) and handler.streams.lag_steps:
                 detector.record_collective(may_wait=False)  # it may be asynchronous
 
     interception.wrap_process_group_methods()

@@ -10,16 +10,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from math import ceil
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from transformers import EarlyStoppingCallback
 
+from hf_decentral.sync.gossip.stream.streams import Streams
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.method_wrappers import Method, TrainerLayer, install_wrappers, wraps_method
-
-if TYPE_CHECKING:
-    from hf_decentral.sync.gossip.handle import Gossip
 
 # Streamed gossip's shared model lags behind the workers by `lag_steps`. Most of a step's effect shows in that
 # model after _LAGS_UNTIL_VISIBLE * lag_steps steps.
@@ -39,14 +37,9 @@ class StreamedGossipPatches:
             self._trainer, self._send_postponed_fragments, self._update_shared_model_after_last_step
         )
 
-    def _list_streaming_handles(self) -> list[Gossip]:
-        return [handle for handle in self._trainer.plugin.handles if handle.exchange.waits_before_step]
-
     def receive_fragments_and_postpone_send(self) -> None:
         """Wait for the fragments that the optimizer's step applies, and postpone sending the next one."""
-        for handle in self._list_streaming_handles():
-            handle.exchange.wait_until_step_can_run()
-            self._postponed_exchanges.enter_context(handle.postpone_exchange())
+        self._postponed_exchanges.enter_context(self._streams.receive_and_postpone_send())
 
     @wraps_method(TrainerLayer.STREAM_START, "training_step", "_finalize_training")
     def _send_postponed_fragments(self, original: Method, /, *args: Any, **kwargs: Any) -> Any:
@@ -57,20 +50,20 @@ class StreamedGossipPatches:
     def _update_shared_model_after_last_step(self, original: Method, /, *args: Any, **kwargs: Any) -> Any:
         """Give the last evaluation and checkpoint the model with which training ends."""
         self._warn_if_early_stopping_is_impatient()
-        if self._lag_steps and self._has_training_ended():
-            self._trainer.plugin.handler.catch_up_if_ended()
+        if self._streams.lag_steps and self._has_training_ended():
+            self._streams.catch_up_if_ended()
         return original(*args, **kwargs)
 
     @contextmanager
     def tell_handler_when_training_ends(self) -> Iterator[None]:
         """Return the context of one ``train()``, in which the Trainer's state says when training ends."""
-        handler = self._trainer.plugin.handler
-        handler.has_training_ended = self._has_training_ended
+        streams = self._streams
+        streams.has_training_ended = self._has_training_ended
         try:
             yield
         finally:
             # Training counts as ended after an exception too, since the script may then save the model.
-            handler.has_training_ended = lambda: True
+            streams.has_training_ended = lambda: True
         self._warn_if_best_model_lags()
 
     def _has_training_ended(self) -> bool:
@@ -78,14 +71,14 @@ class StreamedGossipPatches:
         return bool(self._trainer.control.should_training_stop or state.global_step >= state.max_steps)
 
     @property
-    def _lag_steps(self) -> int:
-        return max((handle.exchange.lag_steps for handle in self._trainer.plugin.handles), default=0)
+    def _streams(self) -> Streams:
+        return self._trainer.plugin.handler.streams
 
     def _warn_if_early_stopping_is_impatient(self) -> None:
         """Warn if early stopping may take the shared model's lag for a lack of progress."""
         trainer = self._trainer
         state = self._trainer.state
-        lag = self._lag_steps
+        lag = self._streams.lag_steps
         if not lag or not trainer.is_world_process_zero():
             return
 
@@ -106,7 +99,7 @@ class StreamedGossipPatches:
         """Warn if training has ended with so early a checkpoint that the lag is most of its steps."""
         trainer = self._trainer
         state = self._trainer.state
-        lag = self._lag_steps
+        lag = self._streams.lag_steps
         best_step = state.best_global_step if trainer.args.load_best_model_at_end else None
         is_too_early = best_step and best_step < min(state.global_step, _LAGS_UNTIL_VISIBLE * lag)
         if is_too_early and trainer.is_world_process_zero():

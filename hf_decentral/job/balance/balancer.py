@@ -131,10 +131,8 @@ class BatchBalancer:
             self.labels_by_worker = [sum(report.labels) for report in reports]
             with self._handler.translate_errors(), self._handler.traffic.time_wait():
                 broadcast_buffers(models)
-            for gossip in self._handler.handles:
-                # Inside a pass it would count as the script's communication.
-                if gossip.exchange.waits_before_step:
-                    gossip.start_postponed_exchange()
+            # Inside a pass it would count as the script's communication.
+            self._handler.streams.send_postponed_fragments()
             self._begin_passes(sizes)
             with self._agreement.measure_passes(step, models):
                 for batch in self._iterate_weighted_batches(reader, step, reports):

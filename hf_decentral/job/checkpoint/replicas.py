@@ -59,7 +59,7 @@ def has_multiple_gossip_workers(handler: SyncHandler) -> bool:
 
 def must_save_without_averaging(handler: SyncHandler) -> bool:
     """Return whether this is the final save after a signal, which has no time to average the weights."""
-    needs_mean = not all(handle.exchange.has_shared_model for handle in handler.handles)
+    needs_mean = len(handler.streams) < len(handler.handles)
     return stopping.is_saving_after_signal() and has_multiple_gossip_workers(handler) and needs_mean
 
 

@@ -31,7 +31,6 @@ from hf_decentral.optimizers import DECOUPLED, PAPERS_RULE
 from hf_decentral.optimizers.accum_adam import AccumAdam
 from hf_decentral.optimizers.export_guard import is_placeholder
 from hf_decentral.plugin.fsdp.conversion import merges_groups, was_fsdp1
-from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.replicas.parameters import get_params, is_dtensor
 from hf_decentral.utils.combinations import FSDP2, REFUSED
@@ -93,8 +92,7 @@ class FsdpFiles(StockFiles):
             accelerator = self._accelerator
             save_fsdp_model(accelerator.state.fsdp_plugin, accelerator, model, str(folder), adapter_only=True)
             return set()
-        streams = any(is_stream(handle.plan.averaging) for handle in self._handler.handles)
-        return set(index_weights(model)) if streams else set()
+        return set(index_weights(model)) if self._handler.streams else set()
 
     def gather_optimizer_state(self, state: State, is_receiver: bool) -> State:
         """Return an optimizer's ``state_dict()`` with full tensors for a receiver. Collective in the node."""

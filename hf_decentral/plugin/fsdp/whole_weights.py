@@ -61,8 +61,7 @@ class WholeWeights:
         if self._summoned or not self._handler.exchanges_parameters(self._model):
             yield
             return
-        for handle in self._handler.handles:
-            handle.catch_up()  # this may be the result of the run, which must not lack its last steps
+        self._handler.streams.catch_up()  # this may be the run's result, which must not lack its last steps
         with self._handler.averaged(self._model):
             yield
 

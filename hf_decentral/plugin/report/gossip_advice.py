@@ -82,7 +82,7 @@ def find_gossip_offer(handler: SyncHandler, settings: Settings) -> GossipOffer |
     if is_fault_tolerant or settings.algorithm or link is None or link.is_lower_bound:
         return None
     is_complex = any(p.is_complex() for optimizer in handler.optimizers for p in get_params(optimizer))
-    if is_complex or any(handle.exchange.has_shared_model for handle in handler.handles):
+    if is_complex or handler.streams:
         return None
     if settings.has_auto_topology and not settings.is_explicitly_set("averaging"):
         return None

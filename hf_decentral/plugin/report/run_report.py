@@ -383,12 +383,12 @@ class RunReport:
         """Copy what the report needs to know of gossip, since the optimizers may be freed before it."""
         has_new_period = False
         if self._stream_period and handler.handles:
-            has_new_period = handler.handles[0].exchange.lag_steps != self._stream_period
+            has_new_period = handler.streams.lag_steps != self._stream_period
         if has_new_method or has_new_period:
             with _log_errors_as_warnings():
                 self._record_gossip_method_and_advice(handler)
         if self._stream_period:
-            self._stream_late_seconds = sum(handle.exchange.late_seconds for handle in handler.handles)
+            self._stream_late_seconds = handler.streams.late_seconds
 
     def _record_gossip_method_and_advice(self, handler: SyncHandler) -> None:
         from hf_decentral.plugin.report.gossip_advice import find_gossip_offer
@@ -401,7 +401,7 @@ class RunReport:
             hosts = range(len(state.nodes)) if state.nodes else state.machines.hosts
             job = read_job(state, handler.optimizers, hosts)
             self._gossip_method = (job, handle.topology.name, handle.plan.averaging)
-            self._stream_period = handle.exchange.lag_steps
+            self._stream_period = handler.streams.lag_steps
 
     def _warn_of_slow_link(self, step: JobTimes, scale: float) -> None:
         """Warn at once if traffic makes the run slower than one machine, since a step may take minutes."""

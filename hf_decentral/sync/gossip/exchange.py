@@ -1,9 +1,7 @@
 """The interface between a gossiping optimizer and the way in which its weights reach the other workers.
 
-There are two exchanges: ``bucket_exchange.py`` sends all weights in a round, and ``stream.py`` a fragment in
-each step. An evaluation or a save needs the *averaged weights*, which are the workers' mean. Under streamed
-gossip the *shared model* stands in for them: a copy that every worker holds, but which lags behind training.
-To *swap in* either is to put it into the parameters for a while.
+There are two exchanges: ``bucket_exchange.py`` sends all weights in a round, and ``stream/`` a fragment in
+each step. What only the latter can do is in ``stream/streams.py``.
 """
 
 # ruff: noqa: B027
@@ -12,7 +10,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager
 from typing import Any
 
 from torch import Tensor
@@ -27,24 +25,16 @@ class WeightExchange(ABC):
     A method without a body is an event that an exchange may ignore.
 
     Attributes:
-        has_shared_model: whether each worker holds a shared model, so that swapping it in sends no weights.
-        waits_before_step: whether :meth:`wait_until_step_can_run` leaves a step nothing to wait for.
         writes_before_update: whether :meth:`prepare_params_for_update` usually changes the weights.
         writes_after_update: whether a step may change them in another way than by that and the optimizer.
         unchanged: slices that the last :meth:`start_sending_updated_params` is known to have left unchanged.
-        can_swap_in_until_step: whether :meth:`swap_in_until_step` may replace :meth:`adopt_averaged_weights`.
         waiting_since: when the current interruptible wait began, or None. Other threads read it.
-        rewrites: how often the shared model has made the exchange write weights between two steps.
     """
 
-    has_shared_model = False
-    waits_before_step = False
     writes_before_update = False
     writes_after_update = True
     unchanged: frozenset[Tensor] = frozenset()
-    can_swap_in_until_step = False
     waiting_since: float | None = None
-    rewrites = 0
 
     # ---- a step ----
 
@@ -80,14 +70,6 @@ class WeightExchange(ABC):
     def wait(self) -> None:
         """Wait until all messages in flight are sent and received, without changing the parameters."""
 
-    def wait_until_step_can_run(self) -> None:
-        """Wait for the messages that the next step applies, so that it cannot stall when it is half done."""
-
-    @property
-    def late_seconds(self) -> float:
-        """How long steps have waited for the messages that update the shared model."""
-        return 0.0
-
     @abstractmethod
     def discard_unapplied_messages(self) -> None:
         """Forget the messages that have not been applied."""
@@ -99,50 +81,13 @@ class WeightExchange(ABC):
 
     # ---- the averaged weights (all collective) ----
 
-    @property
-    def lag_steps(self) -> int:
-        """About how many steps the shared model is behind the workers during training."""
-        return 0
-
     @abstractmethod
     def swap_in_averaged_weights(self) -> AbstractContextManager[None]:
         """Return a context in which the parameters hold the averaged weights. Training is not affected."""
 
-    def catch_up(self) -> None:
-        """Bring the shared model close to the workers' mean."""
-
-    def preview_catch_up(self) -> None:
-        """Catch up a copy of the shared model, which is swapped in instead until the next step."""
-
     @abstractmethod
     def adopt_averaged_weights(self) -> None:
-        """Catch up, and give every worker the averaged weights for good."""
-
-    def swap_in_until_step(self) -> None:
-        """Give the parameters the averaged weights, for a script that does not say how long it needs them."""
-        self.adopt_averaged_weights()
-
-    # ---- while the shared model is swapped in (none communicates) ----
-
-    @property
-    def is_swapped_in(self) -> bool:
-        """Whether :meth:`swap_in_until_step` has backed up local weights, with which training continues."""
-        return False
-
-    def restore_local_weights(self) -> None:
-        """Give the parameters this worker's local weights back, if they hold its copy of the shared model."""
-
-    def use_local_weights(self) -> AbstractContextManager[None]:
-        """Return a context in which the local weights replace the model of :meth:`swap_in_until_step`."""
-        return nullcontext()
-
-    def lacks_progress(self) -> bool:
-        """Return whether the shared model is far behind this worker."""
-        return False
-
-    def is_swapped_model_changed(self) -> bool:
-        """Return whether the script has written or converted weights since :meth:`swap_in_until_step`."""
-        return False
+        """Give every worker the averaged weights for good."""
 
     # ---- changed parameters ----
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 import torch
@@ -56,6 +56,11 @@ class Gossip(GossipStep):
         """
         self.plan = plan
         self.exchange = _create_weight_exchange(self, self.exchange)
+
+    @property
+    def stream(self) -> Stream | None:
+        """The exchange, if gossip is streamed."""
+        return self.exchange if isinstance(self.exchange, Stream) else None
 
     def store_model_and_hook_remover(self, model: nn.Module | None, remove_hooks: Callable[[], None]) -> None:
         """Store the model that the optimizer trains, and the function that :meth:`remove` calls to unregister
@@ -154,10 +159,11 @@ class Gossip(GossipStep):
         That model lags by about one period. This takes a few rounds of about one bit per parameter, or none
         if the last period has changed little. Under other averaging methods it does nothing.
         """
-        if not (self._has_nothing_to_average or self.is_suspended):
-            if self.exchange.lag_steps:
-                self.before_collective()
-            self.exchange.catch_up()
+        if self.stream is None or self._has_nothing_to_average or self.is_suspended:
+            return
+        if self.stream.lag_steps:
+            self.before_collective()
+        self.stream.catch_up()
 
     @contextmanager
     def swap_in_averaged_weights(self) -> Iterator[None]:
@@ -238,7 +244,8 @@ class Gossip(GossipStep):
         Workers keep their different parameters; to make them equal, first call :meth:`average_parameters` on
         every worker.
         """
-        self.exchange.restore_local_weights()
+        if self.stream is not None:
+            self.stream.restore_local_weights()
         if self.lost is None:
             self.apply_pending_exchange()
             self.discard_exchange()
@@ -250,22 +257,6 @@ class Gossip(GossipStep):
     # ---- checkpoints ----
 
     @contextmanager
-    def use_local_weights(self) -> Iterator[None]:
-        """Return a context in which the local weights replace a swapped-in shared model.
-
-        Collective inside the worker.
-        """
-        if not any(self.transport.gather_in_shard_group(self.exchange.is_swapped_in)):
-            yield
-            return
-        # closing() hides an error from the stack's contexts, so they swap the shared model back in even if
-        # the caller's block raises.
-        with self.slices.restore_model_on_exit(), closing(ExitStack()) as stack:
-            stack.enter_context(self.exchange.use_local_weights())
-            self.slices.copy_to_model()
-            yield
-
-    @contextmanager
     def use_local_weights_for_rescue_save(self) -> Iterator[None]:
         """Return a context for saving this worker's replica after a failure, for all workers to resume from.
 
@@ -273,7 +264,8 @@ class Gossip(GossipStep):
         :meth:`swap_in_averaged_weights`. :meth:`state_dict` leaves out the shared model and the fragments in
         flight.
         """
-        self.exchange.restore_local_weights()
+        if self.stream is not None:
+            self.stream.restore_local_weights()
         self._is_in_rescue_save = True
         try:
             yield

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from statistics import fmean
 from typing import TYPE_CHECKING, Any
 
@@ -18,6 +18,7 @@ from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.sync.gossip import registry
 from hf_decentral.sync.gossip.averaging.rules import mark_ddp_ignored_tensors
+from hf_decentral.sync.gossip.stream.streams import Streams
 from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.handlers.earlier_trainings import record_end_of_training
 from hf_decentral.sync.handlers.parts.checkpoints import CheckpointSupport
@@ -78,15 +79,17 @@ class SyncHandler:
 
         # This callback saves the last complete step if a stop signal arrives in a long wait for other hosts.
         self.save_on_signal: Callable[[], object] | None = None
-        # This callback returns whether this worker has taken its last step, or None if that is unknown.
-        self.has_training_ended: Callable[[], bool | None] = lambda: None
+        # This context surrounds each average of all workers' weights, so that topology="auto" can choose
+        # streamed gossip before a slow one.
+        self.full_average_context: Callable[[], AbstractContextManager[None]] = nullcontext
 
-        # The handler delegates to these helpers, which are defined in parts/.
+        # The handler delegates to these helpers, most of which are defined in parts/.
         self.traffic = Traffic(self)
         self.messages = SmallMessages(self)
         self.ddp = DDPGroup(self)
         self.checkpoints = CheckpointSupport(self)
         self.look_ahead = LookAheadOffsets(self)
+        self.streams = Streams(self)
 
     @property
     def uses_stock_all_reduce(self) -> bool:
@@ -218,43 +221,10 @@ class SyncHandler:
         with self.look_ahead.mark_evaluation():
             yield model
 
-    def try_swap_in_shared_model(self, may_be_final_model: bool) -> bool:
-        """Give the trained models the weights that all workers share, until the next step. Collective.
-
-        Only streamed gossip keeps such a shared model, so nothing has to be sent.
-
-        Args:
-            may_be_final_model: as for :meth:`catch_up_if_ended`.
-
-        Returns:
-            False if equal weights need :meth:`average_parameters`, as they do at the end of a training.
-        """
-        return False
-
-    def catch_up_if_ended(self, may_be_final_model: bool = False) -> None:
-        """If no step is left, bring streamed gossip's lagging shared model close to the mean. Collective.
-
-        Args:
-            may_be_final_model: whether the weights that the caller is about to evaluate or save may be the
-                run's result. If the end of training is unknown, a copy of the shared model then catches up.
-        """
-        self.try_keep_shared_model_lagging(may_be_final_model)
-
-    def try_keep_shared_model_lagging(self, may_be_final_model: bool = False) -> bool:
-        """Do what :meth:`catch_up_if_ended` does, and return whether the catch-up was postponed. Collective.
-
-        Returns:
-            True if the shared model keeps lagging, so that no full model should be sent. False if it has
-            caught up, or if the run has no streamed gossip.
-        """
-        return False
-
     def average_parameters(self, model: nn.Module) -> None:
         """Give every worker the mean of all workers' values of a model, permanently. Collective."""
         self.look_ahead.remove_offsets(model)
-        for handle in self.handles:
-            if handle.exchange.is_swapped_in:
-                handle.exchange.restore_local_weights()
+        self.streams.end_swap_until_step()
 
         # The float32 master weights are compared too, since they may differ between workers even if the
         # model's lower-precision weights are equal.

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
-import torch
 from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
-from hf_decentral.sync.gossip import consensus, registry, stopping
+from hf_decentral.sync.gossip import consensus, registry
 from hf_decentral.sync.gossip.attach import decentralize
 from hf_decentral.sync.gossip.averaging import rules
 from hf_decentral.sync.gossip.handle import Gossip
@@ -24,7 +23,6 @@ from hf_decentral.sync.handlers.skipped_steps import skipped_steps
 from hf_decentral.sync.replicas.initial_weights import get_named_tensors, synchronize_over_transport
 from hf_decentral.sync.replicas.local_tensors import is_worker_local
 from hf_decentral.sync.replicas.parameters import find_trained_models
-from hf_decentral.utils.log import warn_once
 
 # An optimizer in this set already gossips, so preparing it again skips decentralize(). That call refuses any
 # other optimizer that already gossips, such as one that the script has set up.
@@ -37,10 +35,6 @@ class GossipHandler(SyncHandler):
 
     Args:
         options: returns the arguments of ``decentralize()`` beyond ``config``, such as the topology.
-
-    Attributes:
-        full_average_context: returns a context that surrounds each averaging of all workers' weights, so that
-            ``topology="auto"`` can choose streamed gossip before a slow one.
     """
 
     replicas_differ = True
@@ -48,7 +42,6 @@ class GossipHandler(SyncHandler):
     def __init__(self, config: SyncConfig, options: Callable[[], dict[str, Any]]) -> None:
         super().__init__(config)
         self._get_extra_options = options
-        self.full_average_context: Callable[[], AbstractContextManager[None]] = nullcontext
 
     def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
         """Make an optimizer gossip with its neighbours; do nothing if it trains none of the prepared
@@ -148,62 +141,10 @@ class GossipHandler(SyncHandler):
         """Return a context in which the model holds the mean of all workers. Collective."""
         self._make_up_for_skipped_steps()
         with self.full_average_context():
-            self._catch_up_shared_model_or_keep_lag()  # The lag ends only after the last training step.
+            if self.streams:
+                self.streams.catch_up_if_ended()
             with consensus.averaged(model) if self.config.workers > 1 else nullcontext():
                 yield model
-
-    def try_swap_in_shared_model(self, may_be_final_model: bool) -> bool:
-        """Swap in streamed gossip's shared model until the next step; return whether it did. Collective."""
-        if not all(handle.exchange.can_swap_in_until_step for handle in self._list_streaming_handles()):
-            return False
-        if not self.try_keep_shared_model_lagging(may_be_final_model):
-            return False
-        with torch.inference_mode(False), torch.no_grad():
-            for handle in self.handles:
-                handle.exchange.swap_in_until_step()
-            self._average_untrained_tensors()
-        return True
-
-    def _average_untrained_tensors(self) -> None:
-        """Average the buffers of the trained models. Other models would take too long to send."""
-        trained = nn.ModuleList(filter(self.exchanges_parameters, self.models))
-        trained_ids = {id(tensor) for tensor in (*trained.parameters(), *trained.buffers())}
-        for tensor in self.find_diverged_tensors(nn.ModuleList(self.models)):
-            if id(tensor) in trained_ids:
-                consensus.average_over_workers_(tensor, self.handles[0].transport_for_unsliced_tensors)
-            else:
-                warn_once(consensus.COPY_STAYS_LOCAL)
-
-    def try_keep_shared_model_lagging(self, may_be_final_model: bool = False) -> bool:
-        """Catch up the shared model if no step is left; return whether it keeps lagging. Collective."""
-        with self.full_average_context():
-            return self._catch_up_shared_model_or_keep_lag(may_be_final_model)
-
-    def _catch_up_shared_model_or_keep_lag(self, may_be_final_model: bool = False) -> bool:
-        handles = self._list_streaming_handles()
-        if not handles:
-            return False
-
-        has_ended = self.has_training_ended()
-        may_be_final_model = may_be_final_model and has_ended is None
-        is_signalled = stopping.is_stop_requested() or stopping.is_saving_after_signal()
-        # All processes must act alike, so a flag counts if it is set on any of them.
-        all_flags = self.gather((has_ended, may_be_final_model, is_signalled))
-        has_ended, may_be_final_model, is_signalled = (any(flags) for flags in zip(*all_flags, strict=True))
-        if is_signalled:
-            # A stop signal leaves no time to update the shared model, and the run will be resumed anyway.
-            return True
-
-        for handle in handles:
-            if has_ended:
-                handle.catch_up()
-            elif may_be_final_model:
-                handle.exchange.preview_catch_up()
-        return not has_ended
-
-    def _list_streaming_handles(self) -> list[Gossip]:
-        """Return the handles of streamed gossip, whose shared model lags some steps behind the workers."""
-        return [handle for handle in self.handles if handle.exchange.lag_steps and not handle.is_suspended]
 
     def average_parameters(self, model: nn.Module) -> None:
         """Give every worker the mean of all workers' values of a model, permanently. Collective."""

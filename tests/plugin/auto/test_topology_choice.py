@@ -389,7 +389,7 @@ def _with_slow_and_fast_file(rank: int, folder: str) -> list[tuple[str, bool]]:
     for name in ("slow", "fast"):
         r = Run("auto", cluster=f"{folder}/{name}.json", hosts="1,1")
         steps(r, 0, 3)
-        seen.append((r.plugin.averaging, gossip(r.optimizer).exchange.has_shared_model))
+        seen.append((r.plugin.averaging, gossip(r.optimizer).stream is not None))
     return seen
 
 

@@ -349,7 +349,7 @@ def check_errors_leave_the_weights_as_they_were(folder):
         for failing in (range(4), [0], [1]):
             for context in (
                 loop.plugin.averaged(loop.model),
-                loop.plugin.handler.checkpoints.use_local_weights(),
+                loop.plugin.handler.streams.use_local_weights(),
             ):
                 with suppress(OSError), context:
                     if dist.get_rank() in failing:

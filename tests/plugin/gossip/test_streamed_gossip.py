@@ -98,9 +98,7 @@ def _train_two_models_of_an_unmodified_loop(rank):
         pairs = _prepare(plugin := UnmodifiedScriptPlugin("auto", hosts="1,1"), models=2)
         for _ in range(TRIAL_STEPS + 3):
             _step(plugin, pairs)
-    assert all(handle.exchange.has_shared_model for handle in plugin.handles) and not _are_equal(
-        plugin, pairs
-    )
+    assert all(handle.stream for handle in plugin.handles) and not _are_equal(plugin, pairs)
     plugin.accelerator.wait_for_everyone()
     assert _are_equal(plugin, pairs)
     _step(plugin, pairs)

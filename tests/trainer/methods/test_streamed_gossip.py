@@ -196,7 +196,7 @@ def check_trl(folder):
     from tests.trainer.trl_trainers import make_trainer
 
     train(trainer := make_trainer(folder, "SFT", "equal", averaging="stream(3, 2)"))
-    assert trainer.plugin.handles[0].exchange.has_shared_model
+    assert trainer.plugin.handles[0].stream is not None
 
 
 @forbid_exact_means()

@@ -55,16 +55,16 @@ class Stream(WeightExchange):
         schedule: the period, the delay and the interval.
         machines: the workers by machine.
         model: the shared model; None before the first step, after a training, and on one machine.
+        can_swap_in_until_step: whether :meth:`swap_in_until_step` may replace :meth:`adopt_averaged_weights`.
+        rewrites: how often the shared model has made this exchange write weights between two steps.
     """
-
-    has_shared_model = True
-    waits_before_step = True
-    can_swap_in_until_step = True
 
     def __init__(self, gossip: GossipStep, schedule: StreamSchedule, previous: WeightExchange | None) -> None:
         self.schedule = schedule
         self.machines = MachineGroups(gossip.workers, gossip.plan.hosts)
         self.model: SharedModel | None = None
+        self.can_swap_in_until_step: bool = True
+        self.rewrites = 0
         self._in_flight: FragmentQueue = FragmentQueue(gossip, self.machines, schedule.delay)
         self._outer: OuterStep = OuterStep(gossip.optimizer, gossip.transport, bool(self.machines.owners))
         if isinstance(previous, Stream):  # only the schedule has changed
@@ -361,6 +361,19 @@ class Stream(WeightExchange):
         """Return a context in which the local weights replace the model of :meth:`swap_in_until_step`."""
         return self._swap.use_local_weights(lambda: self.model)
 
+    @contextmanager
+    def use_local_weights_in_model(self) -> Iterator[None]:
+        """Do what :meth:`use_local_weights` does, for all of a worker's processes. Collective among them."""
+        if not any(self._transport.gather_in_shard_group(self.is_swapped_in)):
+            yield
+            return
+        # closing() hides an error from the stack's contexts, so they swap the shared model back in even if
+        # the caller's block raises.
+        with self._slices.restore_model_on_exit(), closing(ExitStack()) as stack:
+            stack.enter_context(self.use_local_weights())
+            self._slices.copy_to_model()
+            yield
+
     def restore_local_weights(self) -> None:
         """Give the parameters this worker's weights back, if they hold the shared model."""
         self._swap.context.close()
@@ -382,15 +395,11 @@ class Stream(WeightExchange):
         """Return whether the swapped-in model is far behind this worker."""
         if self.model is None or self._has_caught_up or self.model.preview is not None:
             return False
-        if self.is_swapped_model_changed():  # an edit of it still lags, unlike a model that was loaded
+        if self._swap.is_changed():  # an edit of it still lags, unlike a model that was loaded
             return not self._swap.has_loaded
         with self.use_local_weights():
             distance = self._outer_lr**2 * self.model.measure_squared_distance()
         return not is_close_enough(distance, float(self.model.progress), len(self.machines))
-
-    def is_swapped_model_changed(self) -> bool:
-        """Return whether the script has written or converted weights since :meth:`swap_in_until_step`."""
-        return self._swap.is_changed()
 
     def adopt_averaged_weights(self) -> None:
         """Catch up, and give every worker the shared model for good."""

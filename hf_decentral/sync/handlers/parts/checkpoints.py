@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from typing import TYPE_CHECKING, Any, Protocol
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, Protocol
 
 from torch.optim import Optimizer
 
@@ -12,16 +11,10 @@ from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.replicas import replicas
 from hf_decentral.sync.replicas.parameters import get_trainable_shards
 
-if TYPE_CHECKING:
-    from hf_decentral.sync.gossip.handle import Gossip
-
 
 class _Handler(Protocol):
     config: SyncConfig
     optimizers: list[Optimizer]
-
-    @property
-    def handles(self) -> list[Gossip]: ...
 
     def gather(self, value: Any) -> list[Any]: ...
 
@@ -39,17 +32,6 @@ class CheckpointSupport:
     def gather_moments(self) -> AbstractContextManager[None]:
         """Return a context in which optimizer moments that a node has sliced are full again. Collective."""
         return nullcontext()
-
-    @contextmanager
-    def use_local_weights(self) -> Iterator[None]:
-        """Return a context in which the models hold this worker's weights, and not those shared by all.
-
-        Collective inside the worker.
-        """
-        with ExitStack() as stack:
-            for handle in self.handler.handles:
-                stack.enter_context(handle.use_local_weights())
-            yield
 
     def find_drifted_processes(self) -> list[int]:
         """Return the ranks whose weights have drifted from the first worker's under All-Reduce. Collective.

@@ -225,7 +225,7 @@ class LastStepRescuer:
             self._sample_weights()
 
     def _count_catch_ups(self) -> int:
-        return sum(handle.exchange.rewrites for handle in self._trainer.plugin.handles)
+        return self._trainer.plugin.handler.streams.rewrites
 
     def _follow_catch_up(self) -> None:
         """Sample the weights again if streamed gossip has changed them, since each round leaves a replica."""

@@ -29,7 +29,6 @@ from hf_decentral.migrations import upgrade_horizon
 from hf_decentral.optimizers import ACCUM_WARMUP, SHORT, choose_short_window, get_window
 from hf_decentral.optimizers.export_guard import save_guarded
 from hf_decentral.plugin.membership import count_gossiping_workers
-from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.gossip.registry import STATE_KEY
 from hf_decentral.trainer.arguments import is_in_optim_args, is_our_optimizer
 from hf_decentral.trainer.checkpoints.write import worker_files
@@ -54,7 +53,7 @@ def would_stock_trainer_misread_state(trainer: PluginTrainer) -> bool:
     plugin = trainer.plugin
     groups = getattr(trainer.optimizer, "param_groups", ())
     accumulates_over_steps = any("horizon" in group and get_window(group) > 1 for group in groups)
-    has_progress_in_worker_files = is_stream(plugin.averaging) and worker_files.saves_workers(trainer.args)
+    has_progress_in_worker_files = bool(plugin.handler.streams) and worker_files.saves_workers(trainer.args)
     return (
         accumulates_over_steps
         or has_progress_in_worker_files

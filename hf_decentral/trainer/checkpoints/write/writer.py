@@ -267,7 +267,7 @@ class TrainerCheckpoints:
             if outcome.is_folder_moved:
                 writer.omit_manifest_from_commit()
             elif outcome.has_files and not self.has_only_stock_files:
-                with self.defer_errors(), trainer.plugin.handler.checkpoints.use_local_weights():
+                with self.defer_errors(), trainer.plugin.handler.streams.use_local_weights():
                     self._write_worker_state(save, local_tensors, has_averaged_model)
 
         self._gather_checksums_and_raise_errors(writer, errors)
