@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -13,6 +12,7 @@ import torch
 import xxhash
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.utils._pytree import tree_leaves, tree_map_only
 from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.errors import CheckpointError, DecentralizedError, MismatchError, ParameterError
@@ -172,8 +172,8 @@ class TrainingState:
         for name, held in self._objects.items():
             if isinstance(held, Optimizer):
                 _check_optimizer_state_shapes(held, received_states[name])
-        found: list[_TensorPlaceholder] = []
-        _map_nested([received_weights, received_states], _TensorPlaceholder, found.append)
+        leaves = tree_leaves([received_weights, received_states])
+        found = [leaf for leaf in leaves if isinstance(leaf, _TensorPlaceholder)]
         total = sum(placeholder.shape.numel() * placeholder.dtype.itemsize for placeholder in found)
         if total > self.max_bytes or any(length < 0 for each in found for length in each.shape):
             raise make_state_mismatch_error(f"it has {total} bytes, and this model allows {self.max_bytes}")
@@ -209,22 +209,6 @@ def _raise_partial_state_error(*_: object) -> None:
     )
 
 
-def _map_nested(value: Any, leaf_type: type, fn: Callable[[Any], Any]) -> Any:
-    """Return a copy of nested dicts, lists, tuples and deques with ``fn`` applied to each instance of
-    ``leaf_type``.
-    """
-    container = type(value)
-    if isinstance(value, leaf_type):
-        return fn(value)
-    if container in (dict, OrderedDict, defaultdict):
-        items = ((key, _map_nested(item, leaf_type, fn)) for key, item in value.items())
-        return OrderedDict(items) if container is OrderedDict else dict(items)
-    if container in (list, tuple, deque):
-        changed = (_map_nested(item, leaf_type, fn) for item in value)
-        return deque(changed, value.maxlen) if container is deque else container(changed)
-    return value
-
-
 def _replace_tensors_with_placeholders(state: Any, tensors: list[Tensor]) -> Any:
     """Return a copy of a state dict with each tensor replaced by a placeholder; append the tensors to
     ``tensors``.
@@ -236,7 +220,7 @@ def _replace_tensors_with_placeholders(state: Any, tensors: list[Tensor]) -> Any
         tensors.append(tensor)
         return _TensorPlaceholder(tensor.shape, tensor.dtype, tensor.is_cpu)
 
-    return _map_nested(state, Tensor, take)
+    return tree_map_only(Tensor, take, state)
 
 
 def _allocate_tensors_for_placeholders(state: Any, tensors: list[Tensor], stateful: Any) -> Any:
@@ -253,7 +237,7 @@ def _allocate_tensors_for_placeholders(state: Any, tensors: list[Tensor], statef
                 tensors.append(torch.empty(sent.shape, dtype=sent.dtype, device=device))
             return tensors[-1]
 
-        return _map_nested(part, _TensorPlaceholder, make)
+        return tree_map_only(_TensorPlaceholder, make, part)
 
     if not isinstance(stateful, Optimizer):
         return allocate(state, None)
