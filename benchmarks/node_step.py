@@ -30,8 +30,6 @@ import tempfile
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import yaml
-
 from benchmarks import node_job
 from hf_decentral.errors import LaunchError, exit_without_traceback
 from hf_decentral.sync.chooser import step_ratios
@@ -107,7 +105,7 @@ def write_files(folder: Path, row: str, hosts: NamespaceHosts, options: argparse
         cluster["parallelism_config"] = {f"parallelism_config_dp_{axis}_size": n for axis, n in sizes.items()}
     if kind in OURS:
         cluster["mpirun_config"] = OURS[kind]
-    (folder / "launch.yaml").write_text(yaml.safe_dump(cluster | LIBRARIES[library]))
+    (folder / "launch.yaml").write_text(json.dumps(cluster | LIBRARIES[library]))
     untimed, timed = STEPS[kind]
     steps = untimed + (options.steps or timed) + 1  # the last one's start ends the measurement
     arguments = {"output_dir": str(folder / "out"), "max_steps": steps, "bf16": True}

@@ -228,7 +228,7 @@ def _pack_settings_for_nodes() -> None:
 
     variables = {name: value for name, value in os.environ.items() if name.startswith(_RESUME_VARIABLE)}
     if _find_setting_sources(is_launcher=True):
-        # Reading the files needs PyYAML, which this interpreter cannot import yet.
+        # Reading the files needs ruamel.yaml, which this interpreter cannot import yet.
         reader = subprocess.run(
             [sys.executable, "-c", _PRINT_SETTINGS_SCRIPT], stdout=subprocess.PIPE, check=False
         )

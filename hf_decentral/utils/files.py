@@ -1,114 +1,123 @@
 """Read configuration files, write results atomically, and size tables for their output.
 
 Recipes, launch files, cluster files and prices are YAML or JSON, in UTF-8, UTF-16 or UTF-32. A repeated key
-gives a warning, and its last value is used. Size, nesting and values (with aliases expanded) are limited.
+is an error. The size is limited, also with YAML's aliases expanded.
 """
 
 from __future__ import annotations
 
 import json
-import logging
 import os
-import re
 import socket
 import tempfile
-from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from math import isfinite
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import yaml
+from ruamel.yaml import YAML, MappingNode, Node, SequenceNode, YAMLError
+from ruamel.yaml.error import MarkedYAMLError
+from ruamel.yaml.resolver import VersionedResolver
 
 from hf_decentral.errors import not_writable_error
 
 if TYPE_CHECKING:
     from rich.console import Console
 
-logger = logging.getLogger(__name__)
-
-# A configuration file must stay within these limits. Values are counted with YAML's aliases expanded.
 MAX_BYTES = 16 << 20
 MAX_YAML_BYTES = 256 << 10  # parsing YAML takes seconds and about 100 MB for each MB
-MAX_DEPTH = 32
-MAX_VALUES = 500_000
-_TOO_DEEP_MESSAGE = f"it is nested deeper than the limit of {MAX_DEPTH} levels"
+MAX_YAML_VALUES = 500_000  # with aliases expanded
+_SWITCH_WORDS = {"yes", "Yes", "YES", "no", "No", "NO", "on", "On", "ON", "off", "Off", "OFF"}
 
 
-class _DecimalYamlLoader(yaml.SafeLoader):
-    """A safe YAML loader that keeps ``3:1`` as text, which YAML 1.1 reads in base 60, as 181."""
+class _SwitchResolver(VersionedResolver):
+    """Reads an unquoted yes, no, on or off as a boolean, as Accelerate does in the same launch file.
+
+    All else follows YAML 1.2. Version 1.1 would also read the speeds ``3:1`` in base 60, as 181.
+    """
+
+    @property
+    def processing_version(self) -> tuple[int, int]:
+        return 1, 2  # also after the line `%YAML 1.1`
 
     def resolve(self, kind: Any, value: Any, implicit: Any) -> Any:
-        tag = super().resolve(kind, value, implicit)  # type: ignore[no-untyped-call]
-        return self.DEFAULT_SCALAR_TAG if tag.endswith((":int", ":float")) and ":" in value else tag
+        return super().resolve(kind, "true" if value in _SWITCH_WORDS else value, implicit)
 
 
-class ConfigYamlLoader(yaml.SafeLoader):
-    """A safe YAML loader that also reads ``1e-5`` as a number, as JSON and YAML 1.2 do."""
-
-
-ConfigYamlLoader.add_implicit_resolver(
-    "tag:yaml.org,2002:float", re.compile(r"[-+]?\d+\.?\d*[eE][-+]?\d+$"), "-+0123456789"
-)
-
-
-def read_config_dict(path: Path, on_duplicate_key: Callable[[str], None] = logger.warning) -> dict[str, Any]:
-    """Return the mapping in a YAML or JSON file, and call ``on_duplicate_key`` for each duplicate key.
+def read_config_dict(path: Path) -> dict[str, Any]:
+    """Return the mapping in a YAML or JSON file.
 
     Raises:
         ValueError: the file cannot be used. The text says why, for the caller's own error.
     """
-    content = read_yaml_or_json(path, on_duplicate_key)
+    content = read_yaml_or_json(path)
     if not isinstance(content, dict):
         raise ValueError("it is empty" if content is None else f"it holds a {type(content).__name__}")
     return content
 
 
-def read_yaml_or_json(path: Path, on_duplicate_key: Callable[[str], None] = logger.warning) -> Any:
+def read_yaml_or_json(path: Path) -> Any:
     """Read a file as `read_config_dict` does, but accept any top-level value, such as a list."""
     text = read_text(path)
-    duplicate_key_messages: list[str] = []
-
-    def build_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-        duplicate_key_messages.extend(_describe_duplicate_keys(path, (key for key, _ in pairs)))
-        return dict(pairs)
-
     try:
-        content = json.loads(text, object_pairs_hook=build_object)
-    except RecursionError:
-        raise ValueError(_TOO_DEEP_MESSAGE) from None
-    except ValueError as error:
+        # YAML includes JSON, but is far too slow to parse the cluster file of a large model.
+        return json.loads(text, object_pairs_hook=_build_json_object)
+    except (ValueError, RecursionError) as error:
         if path.suffix == ".json" and len(text) > MAX_YAML_BYTES:
             raise ValueError(f"no valid JSON: {error}") from error
-        return _parse_yaml(text, path, on_duplicate_key)
+    return parse_yaml(text)[0]
 
-    _check_limits_and_list_nested_values(content)  # This raises if the content exceeds the limits.
-    for message in duplicate_key_messages:
-        on_duplicate_key(message)
+
+def _build_json_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    content = {}
+    for key, value in pairs:
+        if key in content:
+            raise ValueError(f'found duplicate key "{key}"')
+        content[key] = value
     return content
 
 
-def _parse_yaml(text: str, path: Path, on_duplicate_key: Callable[[str], None]) -> Any:
-    try:
-        # A value such as 6e-4 must stay text, since run folders store and compare it as text.
-        # ConfigYamlLoader would read it as a number.
-        root = _parse_yaml_to_nodes(text, _DecimalYamlLoader, path, on_duplicate_key)
-        return yaml.SafeLoader("").construct_document(root)
-    except (yaml.YAMLError, LookupError, AttributeError) as error:
-        # PyYAML raises LookupError or AttributeError if a value does not fit its tag, as in `!!bool maybe`.
-        raise ValueError(f"no valid YAML: {' '.join(str(error).split())}") from error
+def parse_yaml(text: str) -> tuple[Any, Node]:
+    """Return the content of a YAML document, and its nodes, which have each value's text and line.
 
-
-def read_config_as_yaml_nodes(path: Path) -> yaml.Node:
-    """Parse a YAML or JSON config file into YAML nodes, which keep each value's original text and line
-    number. It checks the file as `read_config_dict` does.
+    Raises:
+        ValueError: the text is empty, too large or no valid YAML.
     """
-    text = read_text(path)
-    with suppress(ValueError, RecursionError):
-        json.loads(text)
-        text = text.replace("\t", " ")  # YAML rejects tabs, which in valid JSON are only spacing.
-    return _parse_yaml_to_nodes(text, ConfigYamlLoader, path, logger.warning)
+    if len(text.encode()) > MAX_YAML_BYTES:
+        raise ValueError(f"it is larger than the limit of {MAX_YAML_BYTES >> 10} KiB")
+    yaml = YAML(typ="safe", pure=True)  # the optional parser in C ignores the resolver
+    yaml.Resolver = _SwitchResolver
+    try:
+        root = yaml.compose(text)
+        if root is None:
+            raise ValueError("it is empty")
+        _check_expanded_size(root)
+        return yaml.constructor.construct_document(root), root
+    except RecursionError:
+        raise ValueError("it is nested too deeply") from None
+    # The last three come from a value that does not fit its tag or place, such as `!!bool maybe`.
+    except (YAMLError, LookupError, TypeError, AssertionError) as error:
+        hint = " (it contains a no-break space; use plain spaces)" if "\N{NO-BREAK SPACE}" in text else ""
+        cause = str(error)
+        if isinstance(error, MarkedYAMLError) and error.problem_mark:
+            mark = error.problem_mark
+            cause = f"{error.problem:.200} at line {mark.line + 1}, column {mark.column + 1}"
+            if error.context and error.context_mark:
+                cause += f" ({error.context} at line {error.context_mark.line + 1})"
+        raise ValueError(f"no valid YAML{hint}: {' '.join(cause.split())}") from error
+
+
+def _check_expanded_size(root: Node) -> None:
+    """Raise if aliases multiply a document's values beyond the limit, or form a cycle."""
+    nodes = [root]
+    for node in nodes:
+        if isinstance(node, MappingNode):
+            nodes.extend(child for pair in node.value for child in pair)
+        elif isinstance(node, SequenceNode):
+            nodes.extend(node.value)
+        if len(nodes) > MAX_YAML_VALUES:
+            raise ValueError(f"its aliases expand to more than the limit of {MAX_YAML_VALUES:,} values")
 
 
 def read_text(path: Path) -> str:
@@ -128,73 +137,6 @@ def read_text(path: Path) -> str:
         return data.decode(json.detect_encoding(data))
     except UnicodeDecodeError as error:
         raise ValueError(f"it is not UTF-8 text ({error.reason} at byte {error.start})") from error
-
-
-def _parse_yaml_to_nodes(
-    text: str, loader: type[yaml.SafeLoader], path: Path, on_duplicate_key: Callable[[str], None]
-) -> yaml.Node:
-    """Parse YAML into its node tree, enforce the size limits, and warn about duplicate keys."""
-    if len(text.encode()) > MAX_YAML_BYTES:
-        raise ValueError(f"it is larger than the limit of {MAX_YAML_BYTES >> 10} KiB")
-    try:
-        root: yaml.Node | None = yaml.compose(text, loader)
-    except RecursionError:
-        raise ValueError(_TOO_DEEP_MESSAGE) from None
-    except yaml.YAMLError as error:
-        hint = " (it contains a no-break space; use plain spaces)" if "\N{NO-BREAK SPACE}" in text else ""
-        cause = str(error)
-        if isinstance(error, yaml.MarkedYAMLError) and error.problem_mark:
-            mark = error.problem_mark
-            cause = f"{error.problem} at line {mark.line + 1}, column {mark.column + 1}"
-            if error.context and error.context_mark:
-                cause += f" ({error.context} at line {error.context_mark.line + 1})"
-        raise ValueError(f"no valid YAML{hint}: {' '.join(cause.split())}") from error
-    if root is None:
-        raise ValueError("it is empty")
-
-    # A YAML alias lists the same node again. Repeats are dropped, so each duplicate key is reported once.
-    for node in dict.fromkeys(_check_limits_and_list_nested_values(root)):
-        if isinstance(node, yaml.MappingNode):
-            keys = (key.value for key, _ in node.value if isinstance(key, yaml.ScalarNode))
-            for message in _describe_duplicate_keys(path, keys):
-                on_duplicate_key(message)
-    return root
-
-
-def _check_limits_and_list_nested_values(root: Any) -> list[Any]:
-    """Return every value nested in a YAML node or in parsed JSON; raise ValueError if they are too deep or
-    too many.
-    """
-    values = [root]
-    level = [root]
-    for _ in range(MAX_DEPTH + 1):
-        start = len(values)
-        for value in level:
-            values.extend(_list_child_values(value))
-            if len(values) > MAX_VALUES:
-                raise ValueError(f"it holds more than the limit of {MAX_VALUES:,} values")
-        level = values[start:]
-        if not level:
-            return values
-    raise ValueError(_TOO_DEEP_MESSAGE)
-
-
-def _list_child_values(value: Any) -> list[Any]:
-    if isinstance(value, yaml.MappingNode):
-        return [node for pair in value.value for node in pair]
-    if isinstance(value, yaml.SequenceNode):
-        return list(value.value)
-    if isinstance(value, dict):
-        return list(value.values())
-    return value if isinstance(value, list) else []
-
-
-def _describe_duplicate_keys(path: Path, keys: Iterable[str]) -> list[str]:
-    return [
-        f"{key} appears {count} times in {path}; only the last one is used."
-        for key, count in Counter(keys).items()
-        if count > 1
-    ]
 
 
 def make_console(width: int = 160, stderr: bool = False) -> Console:

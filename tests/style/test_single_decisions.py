@@ -58,7 +58,7 @@ def test_one_module_builds_a_handlers_settings_and_one_unwraps_compiled_models()
 
 
 def test_one_module_parses_yaml():
-    parsers = files_with("yaml.load(") | files_with("yaml.safe_load(") | files_with("yaml.compose(")
+    parsers = files_with("yaml.load(") | files_with("import yaml") | files_with("yaml.compose(")
     assert parsers <= {"hf_decentral/utils/files.py"}
 
 

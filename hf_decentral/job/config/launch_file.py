@@ -24,7 +24,7 @@ _ACCELERATE_KEYS = {"compute_environment", "distributed_type", "num_processes", 
 def read_launch_file(path: Path, path_origin: str) -> dict[str, Any]:
     """Return the mapping in a YAML or JSON file; ``path_origin`` tells errors where the path came from."""
     try:
-        return read_config_dict(path, warn_once)
+        return read_config_dict(path)
     except ValueError as error:
         raise SettingsError(
             f"{path} (named by {path_origin}) cannot be used: {error}",

@@ -18,7 +18,7 @@ from dataclasses import fields
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar, get_type_hints
 
-import yaml
+from ruamel.yaml import YAML, MappingNode, Node, ScalarNode, SequenceNode
 
 from hf_decentral.errors import SettingsError, out_of_range_error, unknown_name_error
 from hf_decentral.job.config.options import option
@@ -26,7 +26,7 @@ from hf_decentral.job.config.settings import get_settings_from_flags
 from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.job.config.strategy import ALLREDUCE
 from hf_decentral.tools.experiments.catalog import drop_replaced_dataset, get_optimizer_family
-from hf_decentral.utils.files import ConfigYamlLoader, read_config_as_yaml_nodes, read_text
+from hf_decentral.utils.files import parse_yaml, read_text
 
 __all__ = ["check_minimums", "option", "parse_flags_and_recipe"]
 
@@ -206,19 +206,16 @@ def _uses_allreduce(settings_class: type, parsed_flags: Any) -> bool:
 def _read_recipe(path: Path, flags: Mapping[str, _FlagDefinition]) -> tuple[dict[str, Any], dict[str, Any]]:
     """Read a recipe file; return its common settings, and each section's overrides by its name."""
     try:
-        root = read_config_as_yaml_nodes(path)
+        _, root = parse_yaml(read_text(path))
     except ValueError as error:
         raise _make_recipe_error(path, str(error)) from error
-    try:
-        common = _get_yaml_mapping_entries(root, path)
-        sections = {}
-        for name in _SECTIONS:
-            if name in common:
-                entries = _get_yaml_mapping_entries(common.pop(name), path)
-                sections[name] = _convert_recipe_values(entries, flags, path)
-        return _convert_recipe_values(common, flags, path), sections
-    except yaml.YAMLError as error:  # the file has an unknown tag, or merges something that is no mapping
-        raise _make_recipe_error(path, f"no valid YAML: {error}") from error
+    common = _get_yaml_mapping_entries(root, path)
+    sections = {}
+    for name in _SECTIONS:
+        if name in common:
+            entries = _get_yaml_mapping_entries(common.pop(name), path)
+            sections[name] = _convert_recipe_values(entries, flags, path)
+    return _convert_recipe_values(common, flags, path), sections
 
 
 def _make_recipe_error(path: Path, problem: str) -> SettingsError:
@@ -229,18 +226,17 @@ def _make_recipe_error(path: Path, problem: str) -> SettingsError:
     )
 
 
-def _get_yaml_mapping_entries(node: yaml.Node, path: Path) -> dict[str, yaml.Node]:
+def _get_yaml_mapping_entries(node: Node, path: Path) -> dict[str, Node]:
     """Return the value nodes of a YAML mapping by setting name, not yet converted to Python values."""
     if node.tag == f"{_YAML_TAG_PREFIX}null":
         return {}
-    if not isinstance(node, yaml.MappingNode):
+    if not isinstance(node, MappingNode):
         raise _make_recipe_error(path, f"line {node.start_mark.line + 1} is not of the form `name: value`")
-    ConfigYamlLoader("").flatten_mapping(node)
     return {str(key.value).lstrip("-").replace("-", "_"): value for key, value in node.value}
 
 
 def _convert_recipe_values(
-    nodes: Mapping[str, yaml.Node], flags: Mapping[str, _FlagDefinition], path: Path
+    nodes: Mapping[str, Node], flags: Mapping[str, _FlagDefinition], path: Path
 ) -> dict[str, Any]:
     """Convert a recipe's entries to the types of their flags; raise on an unknown name or a bad value."""
     values = {}
@@ -252,7 +248,7 @@ def _convert_recipe_values(
         try:
             values[name] = _convert_yaml_value(node, flags[name])
         except (ValueError, TypeError, ArgumentTypeError) as error:
-            shown = repr(node.value) if isinstance(node, yaml.ScalarNode) else "a list or a mapping"
+            shown = repr(node.value) if isinstance(node, ScalarNode) else "a list or a mapping"
             raise SettingsError(
                 f"{path}, line {node.start_mark.line + 1}: {name} is {shown}",
                 f"expected {_describe_accepted_values(flags[name].action)}, as for --{name}",
@@ -261,26 +257,26 @@ def _convert_recipe_values(
     return values
 
 
-def _convert_yaml_value(node: yaml.Node, flag: _FlagDefinition) -> Any:
+def _convert_yaml_value(node: Node, flag: _FlagDefinition) -> Any:
     """Convert a recipe's YAML node to the value that its flag would parse from the same text."""
     action = flag.action
     if node.tag == f"{_YAML_TAG_PREFIX}null":
         return action.default
-    if isinstance(node, yaml.ScalarNode):
+    if isinstance(node, ScalarNode):
         # The Trainer's resume_from_checkpoint is declared as text, but takes true and false too.
         takes_boolean = action.const is True or action.dest == "resume_from_checkpoint"
         if takes_boolean and node.tag == f"{_YAML_TAG_PREFIX}bool":
-            return ConfigYamlLoader("").construct_document(node)
+            return YAML(typ="safe").constructor.construct_document(node)
         value = _parse_flag_value(node.value, action)
         return [value] if action.nargs == "+" else value
-    is_list = isinstance(node, yaml.SequenceNode)
-    if is_list and all(isinstance(item, yaml.ScalarNode) for item in node.value):
+    is_list = isinstance(node, SequenceNode)
+    if is_list and all(isinstance(item, ScalarNode) for item in node.value):
         if "list" in flag.annotation:
             return [_parse_flag_value(item.value, action) for item in node.value]
         if action.dest in _COMMA_SEPARATED_FLAGS:
             return ",".join(item.value for item in node.value)
     if not is_list and "dict" in flag.annotation:
-        return ConfigYamlLoader("").construct_document(node)
+        return YAML(typ="safe").constructor.construct_document(node)
     raise TypeError("the flag takes a single value")
 
 

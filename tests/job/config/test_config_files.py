@@ -62,16 +62,17 @@ def test_encodings_and_syntaxes_give_the_same_values(tmp_path, kind, encoding):
 
 ALIASES = "a0: &a0 [x]\n" + "".join(f"a{k + 1}: &a{k + 1} [{f'*a{k}, ' * 100}]\n" for k in range(5))
 UNUSABLE = {
-    "deep YAML": ("lr:\n" + "- " * 1000, "limit of 32 levels"),
-    "deep JSON": ('{"lr":\n' + "[\n" * 100_000, "limit of 32 levels"),
-    "33 levels of JSON": ('{"a": ' * 33 + "1" + "}" * 33, "limit of 32 levels"),
-    "33 levels of YAML": ("lr: " + "[" * 33 + "]" * 33, "limit of 32 levels"),
-    "circular alias": ("lr: &a [*a]", "limit of 32 levels"),
+    "deep YAML": ("lr:\n" + "- " * 1000, "nested too deeply"),
+    "deep JSON": ('{"lr":\n' + "[\n" * 100_000, "nested too deeply"),
+    "circular alias": ("lr: &a [*a]", "limit of 500,000 values"),
     "multiplying aliases": (ALIASES, "limit of 500,000 values"),
     "large": ("#" * ((1 << 20) + 1), "limit of 1 MiB"),
     "large YAML": ("lr:\n" + "- 1\n" * 70_000, "limit of 256 KiB"),
     "Latin-1": ("name: größer", "not UTF-8"),
     "empty": ("# nothing", "it is empty"),
+    "repeated key": ("lr: 1\nlr: 2", 'duplicate key "lr".*line 2'),
+    "repeated key in JSON": ('{"lr": 1,\n"lr": 2}', 'duplicate key "lr".*line 2'),
+    "wrong tag": ("lr: !!bool maybe", "no valid YAML.*maybe"),
     "syntax": ("a: 1\nb: c: d", "no valid YAML.*line 2"),
 }
 
@@ -87,20 +88,20 @@ def test_unusable_files_are_refused_by_name(tmp_path, monkeypatch, kind, case):
     assert len(str(caught.value).splitlines()) == 3
 
 
-@pytest.mark.parametrize("text", ["gossip: 1\ngossip: 2", '{"gossip": 1, "gossip": 2}'])
-def test_a_repeated_key_is_named(tmp_path, caplog, text):
-    (tmp_path / "file").write_text(text)
-    assert prices.read_steps_to_loss_ratios(tmp_path / "file") == {"gossip": 2.0}
-    assert caplog.text.count("gossip appears 2 times") == 1
-
-
 def test_stored_flags_may_be_utf16(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "argv", [str(tmp_path / "train.py")])
     (tmp_path / "train.args").write_text("--lr 0.5", encoding="utf-16")
     assert recipe.parse_flags_and_recipe(Flags, []).lr == 0.5
 
 
-def test_an_exponent_keeps_the_spelling_that_run_folders_have_recorded(tmp_path):
-    (tmp_path / "file").write_text("lr: 6e-4")
-    assert str(read_launch_file(tmp_path / "file", "--recipe")["lr"]) == "6e-4"
-    assert read_recipe(tmp_path / "file")["lr"] == 0.0006
+@pytest.mark.parametrize("head", ["", "%YAML 1.1\n---\n"])
+def test_exponents_are_numbers_and_speeds_are_text(tmp_path, head):
+    (tmp_path / "file").write_text(head + "lr: 6e-4\nbalance: 3:1")
+    assert read_launch_file(tmp_path / "file", "--recipe") == {"lr": 0.0006, "balance": "3:1"}
+
+
+def test_a_launch_file_means_what_it_means_to_accelerate(tmp_path):
+    words = ("no", "'no'", "NO", '"NO"', "Yes", "on", "off", "false", "y", "n", "0,1", "null", "29500")
+    text = "".join(f"key{index}: {word}\n" for index, word in enumerate(words))
+    (tmp_path / "file").write_text(text)
+    assert read_launch_file(tmp_path / "file", "--config_file") == yaml.safe_load(text)

@@ -44,6 +44,7 @@ def path(tmp_path, monkeypatch):
         ("decentral_topology:ring", "space after the colon"),
         ("- decentral_topology: ring", "no leading dash"),
         ("decentral_optimizer: accumadam", "Did you mean 'decentral_optim'"),
+        ("decentral_topology: ring\nmpirun_config: {}", 'duplicate key "mpirun_config".*line 4'),
         ("decentral_topology: no", "booleans"),
         ("decentral_write_cluster: off", "booleans"),
         ("decentral_topology: [ring]", "single value"),
@@ -64,7 +65,6 @@ def test_mistakes_are_errors(path, text, message):
         ("decentral_topology: ''", "has no value"),
         ("optim: accumadam", "not a setting"),
         ("decentral_optim: accumadam", "the script runs as written"),
-        ("decentral_topology: ring\nmpirun_config: {}", "appears 2 times"),
     ],
 )
 def test_lines_without_effect_are_reported(path, caplog, text, message):
