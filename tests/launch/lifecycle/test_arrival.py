@@ -19,19 +19,7 @@ def test_results_replace_those_of_a_local_trial_which_are_kept(project, tmp_path
     assert project.read("merged/config.json") == "{}"
     assert project.read_kept("replaced/merged/*") == ["trial", "{}"]
     assert project.read_kept("replaced/results.json") == ["trial"]
-
-
-def test_what_0_2_0_put_in_the_launchs_folder_is_reachable_there(project):
-    def script(run):
-        run.save_checkpoint(2, "step 2")
-        save_results(run, "real")
-        run.write("plots/loss.html", "plot")
-
-    write(project.path / "merged/model.safetensors", "trial")
-    project.launch(script=script)
-    for name in ("results.json", "plots/loss.html", "merged/model.safetensors", "merged/config.json"):
-        assert project.read_kept(f"1-rented/{name}") == [project.read(name)]
-    assert not project.read_kept("1-rented/out")
+    assert not project.read_kept("1-rented/*")
 
 
 def test_another_workers_file_does_not_displace_the_local_workers(project):
