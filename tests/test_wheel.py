@@ -40,8 +40,6 @@ def unpacked(tmp_path_factory: pytest.TempPathFactory) -> Path:
         "_accelerate_configs/gradient_compression.yaml",
         "tools/text/tiny/text.txt",
         "tools/text/tiny/NOTICE.md",
-        "tools/text/decentral_bleu.py",
-        "tools/text/decentral_meteor.py",
         "py.typed",
     ],
 )

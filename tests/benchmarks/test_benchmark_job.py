@@ -69,7 +69,6 @@ def test_a_step_is_timed_after_the_first_save_and_over_whole_periods(benchmark, 
 
 
 def test_figures_are_read_from_the_output_and_drawn_from_stored_files(benchmark, tmp_path, capsys):
-    pytest.importorskip("matplotlib")
     lines = [(20, "Training 5 parameters"), *((end, "{'loss': 1}") for end in (30, 33, 40))]
     output = benchmark.Output([*lines, (41, "{'eval_loss': '2.5', }"), (45, "💾 Model saved")], seconds=50)
     two = benchmark.Result.from_output(output, [9e6, 10e6, 15e6], range(2, 4), is_whole=True)

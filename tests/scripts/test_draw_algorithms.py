@@ -26,7 +26,6 @@ def draw(*words: str) -> subprocess.CompletedProcess[str]:
 
 
 def test_small_pictures_of_two_algorithms(tmp_path: Path):
-    pytest.importorskip("matplotlib")
     output = draw(
         "--only", "dpsgd", "slowmo", "--problem", "logistic", "--steps", "20", "--output-dir", str(tmp_path)
     )
@@ -39,6 +38,5 @@ def test_small_pictures_of_two_algorithms(tmp_path: Path):
 
 
 def test_a_misspelt_name_is_refused():
-    pytest.importorskip("matplotlib")
     output = draw("--only", "slomo")
     assert output.returncode == 2 and "slowmo" in output.stderr

@@ -1,8 +1,9 @@
 """Read CSV and TSV files: find the header, the separator, and whether quotes are syntax or text.
 
 Corpora are distributed as raw TSV, where a quote is an ordinary character, while pandas and spreadsheets
-quote TSV as they quote CSV. Reading one as the other silently merges lines or changes sentences, and
-`csv.Sniffer` cannot tell them apart.
+quote TSV as they quote CSV. Reading one as the other silently merges lines or changes sentences. The `csv`
+module parses the rows, but `csv.Sniffer`, which pandas uses too, cannot tell the two apart. It also picks the
+wrong separator for some tables of ordinary sentences.
 
 The separator is a tab, comma, semicolon or ``|``. With commas and semicolons, quotes follow RFC 4180. With
 the others, quotes are text unless the whole file is quoted as a program would write it. Empty rows, repeated

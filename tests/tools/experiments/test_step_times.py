@@ -55,7 +55,6 @@ def test_the_papers_gpus_get_its_times_for_its_methods(tmp_path):
     marked = [(row["gpu"], row["workers"]) for row in content["paper"]["rows"] if row["has_these_gpus"]]
     assert marked == [("A40", 16)] and len(content["paper"]["rows"]) == 9
     assert "published ms" in text and "25 Gbit/s Ethernet; your network may differ" in text
-    pytest.importorskip("matplotlib")
     comparison.plot(tmp_path / "times.png")
     assert (tmp_path / "times.png").stat().st_size
 
