@@ -52,6 +52,7 @@ from hf_decentral.job.checkpoint.folder import (
     was_written_by_hf_decentral,
 )
 from hf_decentral.migrations import MANIFEST_VERSION
+from hf_decentral.utils.files import write_atomically
 
 logger = logging.getLogger(__name__)
 
@@ -349,10 +350,9 @@ def write_manifest(folder: Path, metadata: dict[str, Any]) -> None:
         "files": {name: (folder / name).stat().st_size for name in names},
         "crc32": {name: checksums[name] for name in names},
     }
-    manifest = folder / f".{MANIFEST}"
-    manifest.write_text(json.dumps(content, indent=1) + "\n", encoding="utf-8")
-    sync_to_disk(manifest)
-    manifest.rename(folder / MANIFEST)
+    with write_atomically(folder / MANIFEST) as temporary:
+        temporary.write_text(json.dumps(content, indent=1) + "\n", encoding="utf-8")
+        sync_to_disk(temporary)
 
 
 def move_staged_checkpoint_into_place(staged: Path, target: Path, is_addition: bool = False) -> None:

@@ -27,6 +27,8 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from pydantic import TypeAdapter
+
 from hf_decentral.errors import DecentralizedError, LaunchError
 from hf_decentral.launch.guard import LOG_VARIABLE
 from hf_decentral.launch.output import format_names, print_message, write_to_log
@@ -35,7 +37,6 @@ from hf_decentral.launch.remote.agent.records import ID_DIGITS, StoredRun, is_lo
 from hf_decentral.launch.remote.agent.results import read_outputs
 from hf_decentral.launch.remote.agent.runs import Progress
 from hf_decentral.launch.ssh.target import SshTarget, parse_ssh_targets
-from hf_decentral.launch.typed_json import convert_json_value
 from hf_decentral.migrations import LAUNCH_VERSION, upgrade_launch
 from hf_decentral.utils.launched import OUTPUTS_VARIABLE, RUN_VARIABLE, append_output
 
@@ -167,7 +168,7 @@ class LaunchFolder:
     def launch(self) -> Launch:
         """What was last saved."""
         record = upgrade_launch(read_record(self.path / "launch.json"), self.path)
-        stored: Launch = convert_json_value(record, Launch)
+        stored = TypeAdapter(Launch).validate_python(record)
         return self._unsaved or stored
 
     def save(self, launch: Launch) -> None:

@@ -7,7 +7,7 @@ import pickle
 import signal
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from time import monotonic
 from typing import Any
@@ -17,6 +17,7 @@ import torch
 from hf_decentral.errors import CheckpointError
 from hf_decentral.migrations import SIMULATION_VERSION, upgrade_simulation
 from hf_decentral.tools.simulator.base import get_error_summary
+from hf_decentral.utils.files import write_atomically
 
 INTERVAL_SECONDS = 60.0
 """Time from one checkpoint to the next; it grows with the time that writing one takes."""
@@ -76,23 +77,18 @@ class SimulationCheckpoint:
     def write(self, state: dict[str, Any]) -> None:
         """Write the state atomically, through a temporary file and a rename."""
         begun = monotonic()
-        temporary = self._path.with_name(f".{self._path.name}.{os.getpid()}")
         try:
             self._path.parent.mkdir(parents=True, exist_ok=True)
-            with temporary.open("wb") as file:
+            with write_atomically(self._path) as temporary, temporary.open("wb") as file:
                 torch.save({"version": SIMULATION_VERSION, "about": self._about, "state": state}, file)
                 file.flush()
                 os.fsync(file.fileno())
-            os.replace(temporary, self._path)
         except (OSError, RuntimeError) as error:
             raise CheckpointError(
                 f"checkpoint {str(self._path)!r} cannot be written ({get_error_summary(error)})",
                 "expected a file in a folder with room for all parameters and the optimizer's state",
                 "name another file with save=..., or leave save out",
             ) from error
-        finally:
-            with suppress(OSError):
-                temporary.unlink(missing_ok=True)
         now = monotonic()
         self._next = now + max(INTERVAL_SECONDS, (now - begun) / _MAX_WRITE_SHARE)
 
