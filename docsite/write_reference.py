@@ -384,7 +384,7 @@ def describe_docstring(docstring: str) -> Iterator[str]:
 
 def describe_definition(title: str, definition: Definition) -> Iterator[str]:
     node = definition.node
-    yield f"### `{title}`"
+    yield f"### {title}"
     if isinstance(node, ast.FunctionDef):
         yield format_function(node)
     elif isinstance(node, ast.ClassDef):
@@ -401,43 +401,41 @@ def describe_definition(title: str, definition: Definition) -> Iterator[str]:
         yield from describe_docstring(ast.get_docstring(method) or "")
 
 
-def list_public_names() -> dict[str, list[str]]:
-    """Return the names that docs/reference/api.md declares public, by module."""
+def list_public_names() -> dict[str, list[tuple[str, str]]]:
+    """Return the modules and names that docs/reference/api.md declares public, by its sections."""
     page = (ROOT / "docs" / "reference/api.md").read_text(encoding="utf-8")
-    # A script gets objects of these two classes without importing them.
-    modules: dict[str, list[str]] = {
-        "hf_decentral": [],
-        "hf_decentral.sync.handlers.base": ["SyncHandler"],
-        "hf_decentral.sync.gossip": ["Gossip"],
-    }
-    for module, names in re.findall(r"^- `(hf_decentral[\w.]*)`: (.*(?:\n  .*)*)", page, flags=re.M):
-        modules.setdefault(module, []).extend(re.findall(r"`(\w+)`", names))
-    for module in ("hf_decentral.topology", "hf_decentral.sync.gossip.averaging"):
-        exported = ast.literal_eval(find_definition(module, "__all__").node.value)
-        modules[module] += exported
-    return modules
+    sections = {}
+    for heading, text in re.findall(r"^## ([^\n]*)(.*?)(?=^## |\Z)", page, flags=re.M | re.S):
+        rows = re.findall(r"^- `(hf_decentral[\w.]*)`: (.*(?:\n  .*)*)", text, flags=re.M)
+        if rows:
+            sections[heading] = [
+                (module, name) for module, names in rows for name in re.findall(r"`(\w+)`", names)
+            ]
+    return sections
 
 
 def build_python_page() -> str:
-    blocks, described = [], {}
-    for module, names in list_public_names().items():
-        blocks.append(f"## `{module}`")
-        for name in dict.fromkeys(names):
-            definition, title = find_definition(module, name), f"{module}.{name}".partition(".")[2]
-            is_module = definition is None and any(path.endswith(f".{name}") for path in list_public_names())
-            if name == "__version__" or is_module:
-                continue  # a module has a section of its own
+    blocks = []
+    for heading, names in list_public_names().items():
+        blocks.append(f"## {heading}")
+        for module, name in names:
+            if name in ("__version__", "topology", "averaging"):
+                continue  # the two modules are described by their names
+            definition = find_definition(module, name)
             if definition is None:
                 raise SystemExit(f"api.md lists {name}, which {module} neither defines nor imports.")
-            if definition.node in described:
-                blocks += [f"### `{title}`", f"Another name of `{described[definition.node]}`."]
-            else:
-                described[definition.node] = title
-                blocks += describe_definition(title, definition)
+            title = f"{module}.{name}".removeprefix("hf_decentral.")
+            blocks += describe_definition(f"`{title}`", definition)
+        if heading == "Training":
+            # A script gets objects of these two classes without importing them.
+            handler = find_definition("hf_decentral.sync.handlers.base", "SyncHandler")
+            blocks += describe_definition("The gradient-sync handler", handler)
+            handle = find_definition("hf_decentral.sync.gossip", "Gossip")
+            blocks += describe_definition("The gossip handle", handle)
     introduction = (
         "This page has the signatures and docstrings of the names that [the public API](api.md) lists. "
-        "Other names that appear in them are internal. A method marked *Collective* must be called by every "
-        "worker, in the same order."
+        "Each path begins with `hf_decentral`. Other names that appear in them are internal. A method marked "
+        "*Collective* must be called by every worker, in the same order."
     )
     page = join_blocks("Python API", wrap(introduction), *blocks)
     return re.sub(r"(?<= )docs/(\w+/(\w+\.md))", r"[\2](../\1)", page)

@@ -467,6 +467,7 @@ TABLE = NameRegistry(
         ),
     },
 )
+"""The registry of all algorithms, by name."""
 
 names = TABLE.names
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 import subprocess
 import sys
 from importlib import import_module
@@ -32,6 +33,15 @@ def test_the_reference_describes_every_name_that_a_script_imports(script):
     imports = list_package_imports(ROOT / "scripts" / script)
     names = [f"{node.module}.{item.name}" for node in imports for item in node.names]
     assert [name for name in names if f"### `{name.removeprefix('hf_decentral.')}`" not in page] == []
+
+
+def test_the_building_blocks_are_what_the_scripts_import():
+    page = (ROOT / "docs/reference/api.md").read_text(encoding="utf-8")
+    section = page.partition("## Building blocks")[2].partition("\n## ")[0]
+    scripts = [ROOT / "scripts/pretrain_gpt2.py", ROOT / "scripts/finetune_translation.py"]
+    nodes = [node for script in scripts for node in list_package_imports(script)]
+    imported = {item.name for node in nodes if node.module != "hf_decentral" for item in node.names}
+    assert set(re.findall(r"`(\w+)`", section)) == imported
 
 
 @pytest.mark.parametrize("package", LAZY)
