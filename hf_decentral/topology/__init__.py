@@ -7,7 +7,6 @@ imported when one of its topologies is built. The paper's topology, AER, is in h
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
 from dataclasses import dataclass, replace
 from types import ModuleType
 from typing import TYPE_CHECKING
@@ -16,7 +15,7 @@ from hf_decentral.errors import TopologyError
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Hosts, Topology
 from hf_decentral.utils.lazy import make_lazy_getattr
-from hf_decentral.utils.names import NameRegistry, RegistryEntry, import_object
+from hf_decentral.utils.names import NameRegistry, RegistryEntry
 
 if TYPE_CHECKING:
     from hf_decentral.topology.combinators import above, every, lazy, rounds, then, without
@@ -46,10 +45,6 @@ __getattr__ = make_lazy_getattr(__name__, _LAZY)
 class TopologyRegistryEntry(RegistryEntry):
     """One entry of the topology registry; ``make(workers, hosts, *arguments)`` builds the topology."""
 
-    # Whether a period ends in the exact mean for any number of workers, with one worker per host.
-    exact: bool = False
-    # Whether it supports a number of workers; for other numbers `make` raises a TopologyError.
-    serves: Callable[[int], bool] = lambda workers: True
     drawn: bool = False  # whether it is random
     seed_at: int = 0  # if so, the position of the seed among its arguments
 
@@ -60,16 +55,14 @@ TABLE = NameRegistry(
         "aer": TopologyRegistryEntry(
             ".topology.hierarchical.aer",
             "alternating exponential ring: inside hosts and between pairs of hosts in turns",
-            exact=True,
         ),
         "base_graph": TopologyRegistryEntry(
             ".topology.base_graph.base_graph",
             "Base-(k+1) graph, k peers per round, exact for any number of workers: base_graph(k)",
             (1,),
-            exact=True,
         ),
         "complete": TopologyRegistryEntry(
-            ".topology.static.complete", "the exact mean of all workers in every round", exact=True
+            ".topology.static.complete", "the exact mean of all workers in every round"
         ),
         "d_equistatic": TopologyRegistryEntry(
             ".topology.equitopo.d_equistatic",
@@ -80,12 +73,10 @@ TABLE = NameRegistry(
         "hierarchical": TopologyRegistryEntry(
             ".topology.hierarchical.hierarchical",
             "pairs of hosts take their mean; a worker sends only its shard over the network",
-            exact=True,
         ),
         "hypercube": TopologyRegistryEntry(
             ".topology.static.hypercube",
             "all log2 n neighbours of a hypercube at once; 2^r workers",
-            serves=lambda workers: import_object(".topology.static.is_power_of_two")(workers),
         ),
         "one_peer_exponential": TopologyRegistryEntry(
             ".topology.exponential.one_peer_exponential", "one peer per round, at distances 1, 2, 4, ..."
@@ -121,7 +112,6 @@ TABLE = NameRegistry(
         "torus": TopologyRegistryEntry(
             ".topology.static.torus",
             "four neighbours on a grid, each with weight 1/5; a x b workers",
-            serves=lambda workers: import_object(".topology.static.can_form_torus")(workers),
         ),
         "u_equistatic": TopologyRegistryEntry(
             ".topology.equitopo.u_equistatic",

@@ -12,6 +12,7 @@ from hf_decentral.job.config.flag_values import parse_hosts_flag
 from hf_decentral.rounds import Round
 from hf_decentral.topology import TABLE, build, names
 from hf_decentral.topology.report import format_round
+from tests.topology.known import serves
 
 
 def test_show_prints_draws_and_writes(typed, tmp_path: Path) -> None:
@@ -92,8 +93,7 @@ def test_the_spectral_gap_is_reported(typed, tmp_path: Path) -> None:
 @pytest.mark.ci_cells("*-3", "aer-1", "ring-1", "hypercube-4", "torus-9")
 @pytest.mark.parametrize(
     ("name", "workers"),
-    [(name, n) for name, entry in TABLE.items() for n in (1, 3) if entry.serves(n)]
-    + [("hypercube", 4), ("torus", 9)],
+    [(name, n) for name in TABLE for n in (1, 3) if serves(name, n)] + [("hypercube", 4), ("torus", 9)],
 )
 def test_every_topology_is_shown_and_drawn(typed, tmp_path: Path, name: str, workers: int) -> None:
     png = tmp_path / "a.png"

@@ -10,8 +10,9 @@ from hypothesis import strategies as st
 from hf_decentral.errors import SettingsError, TopologyError
 from hf_decentral.rounds import Round
 from hf_decentral.topology import TABLE, above, build, every, lazy, rounds, spectrum, then, without
+from tests.topology.known import serves
 
-SIX = [name for name, entry in TABLE.items() if entry.serves(6)]
+SIX = [name for name in TABLE if serves(name, 6)]
 
 
 @pytest.mark.parametrize("name", SIX)
@@ -28,7 +29,7 @@ def test_every_puts_idle_rounds_between(name: str) -> None:
 @pytest.mark.parametrize("name", SIX)
 def test_every_one_is_the_topology_itself(name: str) -> None:
     assert every(1, build(name, 6)).rounds() == build(name, 6).rounds()
-    if TABLE[name].serves(5):
+    if serves(name, 5):
         assert every(1, build(name, 5)).rounds() == build(name, 5).rounds()
 
 
@@ -78,9 +79,7 @@ def test_what_must_be_opened_beforehand_is_handed_on() -> None:
 
 @settings(max_examples=60)
 @given(
-    st.sampled_from(
-        [(name, n) for name, entry in sorted(TABLE.items()) for n in range(2, 15) if entry.serves(n)]
-    ),
+    st.sampled_from([(name, n) for name in sorted(TABLE) for n in range(2, 15) if serves(name, n)]),
     st.data(),
 )
 def test_without_keeps_the_mean_of_the_living(case: tuple[str, int], data: st.DataObject) -> None:
@@ -111,7 +110,7 @@ def test_a_directed_ring_closes_over_a_dead_worker() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "workers"), [(name, n) for name, entry in TABLE.items() for n in (1, 2, 5, 6) if entry.serves(n)]
+    ("name", "workers"), [(name, n) for name in TABLE for n in (1, 2, 5, 6) if serves(name, n)]
 )
 def test_lazy_keeps_half_of_the_own_parameters(name: str, workers: int) -> None:
     inner = build(name, workers)

@@ -12,13 +12,14 @@ from hf_decentral.rounds import Round
 from hf_decentral.topology import TABLE, Hosts, Topology, build, spectrum
 from hf_decentral.topology.traffic import count_model_copies_sent
 from tests.cases import each
+from tests.topology.known import EXACT, serves
 
 SIZES = range(1, 34)
 REDRAWN = {"random_matching", "random_ring"}
 
 
 def served(name: str) -> list[int]:
-    return [workers for workers in SIZES if TABLE[name].serves(workers)]
+    return [workers for workers in SIZES if serves(name, workers)]
 
 
 def some(topology: Topology) -> tuple[Round, ...]:
@@ -91,11 +92,11 @@ def test_rounds_are_pure_values_that_repeat(name: str) -> None:
 @pytest.mark.parametrize("name", TABLE)
 def test_what_is_not_served_is_refused_with_the_nearest_that_is(name: str) -> None:
     for workers in SIZES:
-        if TABLE[name].serves(workers):
+        if serves(name, workers):
             assert build(name, workers).workers == workers
             continue
-        below = max((n for n in range(2, workers) if TABLE[name].serves(n)), default=None)
-        above = min(n for n in range(workers + 1, 65) if TABLE[name].serves(n))
+        below = max((n for n in range(2, workers) if serves(name, n)), default=None)
+        above = min(n for n in range(workers + 1, 65) if serves(name, n))
         output = f"nearest: {above}" if below is None else f"nearest: {below} and {above}"
         with pytest.raises(TopologyError, match=f"'{name}'(.|\n)*{output}"):
             build(name, workers)
@@ -110,12 +111,12 @@ def test_one_worker_talks_to_nobody(name: str) -> None:
 
 @pytest.mark.parametrize("name", TABLE)
 def test_a_thousand_workers_are_cheap(name: str) -> None:
-    workers = 1000 if TABLE[name].serves(1000) else 1024
+    workers = 1000 if serves(name, 1000) else 1024
     topology = build(name, workers, [i // 8 for i in range(workers)])
     assert all(round.workers == workers for round in topology.rounds())
 
 
-@pytest.mark.parametrize("name", [name for name, entry in TABLE.items() if entry.exact])
+@pytest.mark.parametrize("name", EXACT)
 def test_exact_where_it_is_promised(name: str) -> None:
     def check(workers: int) -> None:
         topology = build(name, workers)

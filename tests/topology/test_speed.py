@@ -9,9 +9,10 @@ import torch
 
 from hf_decentral.topology import TABLE, build, custom, spectrum
 from hf_decentral.topology.spectrum import MixingSpeed, measure_mixing_speed, predict_rounds_to_consensus
+from tests.topology.known import EXACT
 
 
-@pytest.mark.parametrize("name", [name for name, entry in TABLE.items() if entry.exact])
+@pytest.mark.parametrize("name", EXACT)
 @pytest.mark.parametrize("workers", [5, 8, 1000])
 def test_what_is_exact_needs_one_period(name: str, workers: int) -> None:
     topology = build(name, workers)

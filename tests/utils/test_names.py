@@ -73,7 +73,6 @@ def loaded():
     return {name.rpartition(".")[2] for name in sys.modules if name.startswith("hf_decentral.topology.")}
 
 assert loaded() == {"base"}
-assert topology.TABLE["torus"].serves(9) and not topology.TABLE["hypercube"].serves(9)
 topology.build("ring", 8)
 assert loaded() == {"base", "combinators", "expression", "static"}
 module = import_module("hf_decentral.topology.spectrum")  # the module first

@@ -23,13 +23,11 @@ class MetricsLogCallback(StepTimer):
     """A Trainer callback that times steps and appends a line to metrics.jsonl for every log entry, validation
     and checkpoint.
 
-    Args:
-        counts_network_bytes: add up ``network_bytes`` over the workers. All of them must then log together.
+    It adds up ``network_bytes`` over the workers, so all of them must log together.
     """
 
-    def __init__(self, plugin: DecentralizedPlugin, counts_network_bytes: bool = False) -> None:
+    def __init__(self, plugin: DecentralizedPlugin) -> None:
         super().__init__(plugin)
-        self._counts_network_bytes = counts_network_bytes
         self._gathered_step = 0
 
     def begin(self, args: Any, state: Any) -> None:
@@ -61,11 +59,10 @@ class MetricsLogCallback(StepTimer):
 
     def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Add up the bytes between machines, for a summary of the run."""
-        if self._counts_network_bytes:
-            self.meter.gather()
+        self.meter.gather()
 
     def _append_metrics_line(self, args: Any, state: Any, values: Mapping[str, Any]) -> None:
-        if self._counts_network_bytes and self._gathered_step != state.global_step:
+        if self._gathered_step != state.global_step:
             self._gathered_step = state.global_step
             self.meter.gather()
         if state.is_world_process_zero:

@@ -122,7 +122,7 @@ class TranslationHarness:
             )
         if not trainer.plugin.gossips:
             tune_all_reduce(trainer)
-        self.timer = MetricsLogCallback(trainer.plugin, counts_network_bytes=True)
+        self.timer = MetricsLogCallback(trainer.plugin)
         trainer.add_callback(kept_flags.KeptFlags)
         trainer.add_callback(self.timer)
         if self.settings.eval_only:  # no train() will start metrics.jsonl

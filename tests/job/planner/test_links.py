@@ -12,6 +12,7 @@ from hf_decentral import topology
 from hf_decentral.job.planner.cluster import Cluster
 from hf_decentral.job.planner.links import NetworkCostModel
 from hf_decentral.rounds import Round
+from tests.topology.known import serves
 
 P, L = 1e6, 0.01
 NETWORK = Cluster(link="8mbit", latency=L)
@@ -99,7 +100,7 @@ def test_shards_leave_a_host_once():
 
 @pytest.mark.parametrize(
     ("name", "workers"),
-    [(name, n) for name, entry in topology.TABLE.items() for n in (1, 2, 5, 8) if entry.serves(n)],
+    [(name, n) for name in topology.TABLE for n in (1, 2, 5, 8) if serves(name, n)],
 )
 def test_every_receiver_has_a_finite_arrival_time(name: str, workers: int):
     for round in topology.build(name, workers).rounds():

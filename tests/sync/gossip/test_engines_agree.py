@@ -16,12 +16,13 @@ from hf_decentral.topology import build as build_topology
 from tests.processes import run
 from tests.sync.cases import OPTIMIZERS, pairs, parameters, train_one, train_stacked
 from tests.sync.launches import shared_transport
+from tests.topology.known import serves
 
 pytestmark = pytest.mark.processes
 
 WORKERS = 4
 ORDERS = ("awc", "atc", "cta")
-SERVED = [name for name, entry in TABLE.items() if entry.serves(WORKERS)]
+SERVED = [name for name in TABLE if serves(name, WORKERS)]
 CASES = [
     *(("pairs", order, optimizer) for order, optimizer in product(ORDERS, OPTIMIZERS)),
     # Every order on every topology, with the optimizers in turn.

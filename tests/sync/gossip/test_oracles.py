@@ -13,9 +13,10 @@ from torch import Tensor, nn
 from hf_decentral import AccumAdam, AccumAdamW, decentralize, gossip
 from hf_decentral.sync.transport import InMemoryTransport
 from hf_decentral.topology import TABLE, build
+from tests.topology.known import serves
 
 WORKERS, SIZE, STEPS, RATE = 6, 5, 10, 0.05
-SERVED = [name for name, entry in TABLE.items() if entry.serves(WORKERS)]
+SERVED = [name for name in TABLE if serves(name, WORKERS)]
 Array = np.ndarray
 
 

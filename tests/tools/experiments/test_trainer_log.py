@@ -2,7 +2,6 @@
 
 from types import SimpleNamespace
 
-import pytest
 from accelerate import Accelerator
 from accelerate.state import AcceleratorState
 from transformers import TrainerControl, TrainerState
@@ -27,19 +26,15 @@ def test_logging_counts_as_training_and_validation_does_not(monkeypatch, request
     assert seconds == [1, 12, 13, 14]
 
 
-@pytest.mark.parametrize(("options", "expected"), [({}, 0), ({"counts_network_bytes": True}, 2)])
-def test_the_log_stays_local_unless_it_counts_network_bytes(
-    tmp_path, monkeypatch, request, options, expected
-):
-    """A released script may log on one worker alone, which a collective would block."""
+def test_the_log_gathers_network_bytes_once_for_a_step(tmp_path, monkeypatch, request):
     request.addfinalizer(lambda: AcceleratorState._reset_state(reset_partial_state=True))
-    log = MetricsLogCallback(DecentralizedPlugin("ring").attach(Accelerator(cpu=True)), **options)
+    log = MetricsLogCallback(DecentralizedPlugin("ring").attach(Accelerator(cpu=True)))
     gathers, gather = [], log.meter.gather
     monkeypatch.setattr(log.meter, "gather", lambda: gathers.append(gather()))
     event = SimpleNamespace(output_dir=tmp_path), TrainerState(global_step=1), TrainerControl()
     log.on_log(*event, logs={"loss": 1.0})
     log.on_save(*event)
     log.on_train_end(*event)
-    assert len(gathers) == expected  # once for the step, and once at the end
+    assert len(gathers) == 2  # once for the step, and once at the end
     assert len((tmp_path / "metrics.jsonl").read_text().splitlines()) == 2
     assert _acts_same_on_all_workers(MetricsLogCallback)  # or workers would communicate after every step

@@ -10,6 +10,7 @@ from hf_decentral.errors import SettingsError, TopologyError
 from hf_decentral.job.planner.clock import RoundTraffic, SimulatedClock
 from hf_decentral.job.planner.cluster import Cluster
 from hf_decentral.tools.simulator.members import Members, find_neighbours, find_workers_to_copy_from
+from tests.topology.known import serves
 
 
 def test_the_neighbours_of_all_rounds_of_a_period():
@@ -29,7 +30,7 @@ def test_who_is_absent_when():
     assert members.get_joining_workers(3) == (2,) and members.get_joining_workers(5) == ()
 
 
-@pytest.mark.parametrize("name", [name for name, entry in topology.TABLE.items() if entry.serves(6)])
+@pytest.mark.parametrize("name", [name for name in topology.TABLE if serves(name, 6)])
 def test_the_rounds_of_those_who_are_there_keep_their_mean(name: str):
     whole = topology.build(name, 6)
     members = Members(6, deaths={0: 4}, joins={5: 2, 0: 9})
