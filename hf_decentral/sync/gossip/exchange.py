@@ -50,9 +50,6 @@ class WeightExchange(ABC):
     def get_current_round(self) -> Round:
         """Return who averages with whom in the current step."""
 
-    def begin_round(self, step: int) -> None:
-        """Start sending the parameters to this worker's neighbours of ``step``, without waiting."""
-
     def apply_round_in_flight(self) -> None:
         """Average the parameters with the round in flight now, instead of in the next step."""
 

@@ -133,10 +133,6 @@ class GossipStep:
 
     # ---- messages in flight ----
 
-    def begin_exchange(self, step: int) -> None:
-        """Start sending the parameters to this worker's neighbours of ``step``, without waiting."""
-        self.exchange.begin_round(step)
-
     def start_postponed_exchange(self) -> None:
         """Start sending what a stop signal or ``postpone_exchange`` has held back, without waiting."""
         if self.postponed:
