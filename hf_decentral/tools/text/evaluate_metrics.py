@@ -40,7 +40,8 @@ class BleuMetric(_TranslationMetric):
     """Corpus BLEU by sacrebleu, as a metric of `evaluate`. It returns ``bleu`` and ``bleu_signature``.
 
     Args:
-        target_lang: the target language, which chooses the tokenizer; see :func:`bleu`.
+        target_lang: a code or name of the target language. Chinese, Japanese and Korean get their own
+            tokenizers, and all others ``13a``.
     """
 
     def __init__(self, target_lang: str | None = None) -> None:
@@ -56,7 +57,7 @@ class MeteorMetric(_TranslationMetric):
     """METEOR by nltk, as a metric of `evaluate`. It returns ``meteor``.
 
     Args:
-        wordnet: the location of WordNet; see :func:`meteor`.
+        wordnet: a folder ``nltk_data``, or ``wordnet.zip``. By default, nltk's own folders are searched.
     """
 
     def __init__(self, wordnet: str | Path | None = None) -> None:
