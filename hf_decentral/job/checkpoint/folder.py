@@ -13,6 +13,7 @@ from hf_decentral.errors import CheckpointError, join_worker_messages
 from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.job.checkpoint.file_sums import compute_checksum as compute_checksum
 from hf_decentral.migrations import upgrade_manifest
+from hf_decentral.sync.gossip.averaging import is_stream
 
 MANIFEST = "decentral.json"
 # The names of the files that this package adds start with this prefix.
@@ -152,6 +153,11 @@ def list_ranks_by_worker(manifest: dict[str, Any]) -> list[list[int]]:
 def get_saved_world_size(manifest: dict[str, Any]) -> tuple[int, int]:
     """Return the numbers of workers and of processes that saved a checkpoint."""
     return manifest.get("workers", 0), manifest.get("processes", 0)
+
+
+def has_shared_model(manifest: dict[str, Any]) -> bool:
+    """Return whether streamed gossip has saved a checkpoint."""
+    return is_stream(str(manifest.get("averaging")))
 
 
 def lacks_averaged_weights(folder: Path) -> bool:

@@ -36,6 +36,7 @@ from hf_decentral.job.checkpoint.folder import (
     WORKER,
     UnusableCheckpointError,
     describe_unreadable_checkpoint,
+    has_shared_model,
     is_checkpoint_complete,
     lacks_averaged_weights,
     make_run_mismatch_error,
@@ -345,7 +346,7 @@ def _read_worker_state(plugin: CheckpointablePlugin, folder: Path, mean_weights:
 
 def _switches_method(plugin: CheckpointablePlugin, manifest: dict[str, Any]) -> bool:
     """Return whether a run moves between All-Reduce, gossip and streamed gossip, whose topologies differ."""
-    changes_streaming = is_stream(str(manifest.get("averaging"))) != is_stream(plugin.averaging)
+    changes_streaming = has_shared_model(manifest) != is_stream(plugin.averaging)
     return changes_streaming or ALLREDUCE in (manifest.get("topology"), plugin.topology)
 
 

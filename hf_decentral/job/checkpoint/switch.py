@@ -19,7 +19,6 @@ from hf_decentral.job.checkpoint.workers import CheckpointablePlugin
 from hf_decentral.job.config.strategy import ALLREDUCE, SyncStrategy
 from hf_decentral.optimizers import conversion, describe_window
 from hf_decentral.optimizers.accum_adam import AccumAdam
-from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.gossip.registry import STATE_KEY, find_gossip_handle
 from hf_decentral.sync.replicas.parameters import get_script_optimizer
 from hf_decentral.utils.log import print_notice_once
@@ -88,7 +87,7 @@ class Switch(NamedTuple):
         rounds = state.get(STATE_KEY, {})
         if handle is not None and not rounds:
             converted = converted | {STATE_KEY: {}}
-        elif handle is not None and _changes_streaming(rounds, handle.plan.averaging):
+        elif handle is not None and not handle.can_continue_from(rounds):
             converted = converted | {STATE_KEY: {name: rounds.get(name, 0) for name in ("step", "skipped")}}
             notes.append(f"Averaging {rounds['averaging']} continues as {handle.plan.averaging}.")
         if notes or self.saved.gossips != self.current.gossips:
@@ -117,11 +116,6 @@ class Switch(NamedTuple):
         factor = self.compute_noise(state.get(STATE_KEY, {}).get("step", 0)) * before / after
         scaled = f", and the noise in the second moment is scaled by {factor:.3g}" if factor != 1 else ""
         return f"The moments are kept{scaled}."
-
-
-def _changes_streaming(rounds: State, averaging: str) -> bool:
-    """Return whether only one of the saved gossip state and this run's averaging is streamed."""
-    return is_stream(rounds.get("averaging", averaging)) != is_stream(averaging)
 
 
 def _describe_method(method: Method, state: State) -> str:

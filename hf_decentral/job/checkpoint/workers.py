@@ -23,6 +23,7 @@ from hf_decentral.job.checkpoint.folder import (
     UnusableCheckpointError,
     describe_unreadable_checkpoint,
     get_saved_world_size,
+    has_shared_model,
     list_ranks_by_worker,
     read_manifest,
     run_on_all_ranks,
@@ -44,7 +45,6 @@ from hf_decentral.sync.codecs.gradients.formats import (
     list_choices,
     parse_format,
 )
-from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.replicas.parameters import all_finite, to_local
 from hf_decentral.utils.log import describe_workers, warn_once
@@ -386,7 +386,7 @@ def restore_worker_states(
         _restore_shared_model(plugin, folder, state)
     has_other_nodes = manifest.get(NODE_RANKS) != describe_run(plugin).get(NODE_RANKS)
     # The plan of streamed gossip depends only on the machines; any other topology depends on the workers.
-    keeps_plan = not has_other_nodes or is_stream(str(manifest.get("averaging")))
+    keeps_plan = not has_other_nodes or has_shared_model(manifest)
     plugin.restore_auto_topology(state["optimizers"], exact and keeps_plan)
     if exact and has_other_nodes and has_differing_replicas(manifest):
         _join_replicas_of_node(plugin, folder, state)

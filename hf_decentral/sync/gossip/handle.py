@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 from hf_decentral.migrations import GOSSIP_VERSION, upgrade_gossip_state
 from hf_decentral.rounds import Round
 from hf_decentral.sync.gossip import consensus, registry, stopping
+from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.gossip.averaging.base import GossipPlan
 from hf_decentral.sync.gossip.bucket_exchange import BucketExchange
 from hf_decentral.sync.gossip.exchange import WeightExchange
@@ -295,6 +296,10 @@ class Gossip(GossipStep):
             **self.slices.state_dict(),
             **self.exchange.state_dict(is_for_all_workers=self.is_suspended or self._is_in_rescue_save),
         }
+
+    def can_continue_from(self, state: dict[str, Any]) -> bool:
+        """Return whether a saved state is of the present kind of exchange: streamed, or in buckets."""
+        return is_stream(state.get("averaging", self.plan.averaging)) == (self.stream is not None)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore this worker's gossip state from :meth:`state_dict`. The next step resends any exchange that

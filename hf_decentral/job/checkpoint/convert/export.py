@@ -46,7 +46,6 @@ from hf_decentral.job.checkpoint.switch import Method, Switch
 from hf_decentral.optimizers import conversion
 from hf_decentral.optimizers.export_guard import allow_guarded_files, is_placeholder
 from hf_decentral.sync.allreduce.look_ahead import OFFSET
-from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.gossip.registry import STATE_KEY
 
 _INTERNAL = (layout.OWN_PREFIX, layout.NO_MODEL_NOTE, layout.FROZEN_WEIGHTS)
@@ -180,7 +179,7 @@ def _write_model(folder: Path, staged: Path, mean: WorkerMean) -> list[str]:
             fsdp_writer.join_model_shards(folder, staged)
         if (folder / TRAINER_STATE).is_file() and sharded_export.list_model_files(staged, 0, True):
             fsdp_format.delete_state_dict(staged, fsdp_format.MODEL)
-        if is_stream(str(manifest.get("averaging"))) and layout.SURVIVOR not in manifest:
+        if layout.has_shared_model(manifest) and layout.SURVIVOR not in manifest:
             return [catch_up_model_files(folder, staged, mean, get_peft_name)]
         return ["Its model is the checkpoint's."]
     if missing := [name for name in manifest[layout.REPLICAS] if not (folder / name).is_file()]:

@@ -10,7 +10,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
-from hf_decentral.job.checkpoint.folder import WORKER, is_checkpoint_complete, parse_file_rank, read_manifest
+from hf_decentral.job.checkpoint.folder import (
+    WORKER,
+    has_shared_model,
+    is_checkpoint_complete,
+    parse_file_rank,
+    read_manifest,
+)
 from hf_decentral.job.checkpoint.missing import is_local_file
 from hf_decentral.launch.remote.agent.files import read_stamp
 from hf_decentral.launch.remote.agent.protocol import RECORDS
@@ -19,7 +25,6 @@ from hf_decentral.launch.remote.launch_folder import LaunchFolder
 from hf_decentral.launch.sync.download.duplicates import find_model_copies
 from hf_decentral.launch.sync.download.outputs import EVENTS_NAME, OutputFolders
 from hf_decentral.launch.sync.upload.inputs import list_checkpoints
-from hf_decentral.sync.gossip.averaging import is_stream
 
 # A resume on other machines does without a worker's random state and quantization residuals. If the first
 # machine's copy lacks the optimizer's files, the script has deleted them.
@@ -156,10 +161,10 @@ class Placement:
     def _list_further_parts(
         self, files: list[RemoteFile], copy: Path, is_same_save: bool
     ) -> Iterator[Transfer]:
-        has_shared_model = is_same_save and _has_shared_model(copy)
+        has_full_model = is_same_save and _has_full_shared_model(copy)
         for file in files:
             name = file.path.relative_to(file.checkpoint)
-            is_local_state = has_shared_model and str(name) == WORKER.format(parse_file_rank(str(name)))
+            is_local_state = has_full_model and str(name) == WORKER.format(parse_file_rank(str(name)))
             is_dispensable = (is_local_state or _DISPENSABLE.fullmatch(str(name))) and not self.is_whole
             if os.path.lexists(copy / name) or is_dispensable or is_local_file(str(name)):
                 continue
@@ -168,14 +173,14 @@ class Placement:
                 yield Transfer([file], destination)
 
 
-def _has_shared_model(checkpoint: Path) -> bool:
+def _has_full_shared_model(checkpoint: Path) -> bool:
     """Return whether a checkpoint has the whole model of streamed gossip, from which any workers can resume.
 
     Another worker's state has five times that model's size, so its download could outlast the training.
     """
     manifest = read_manifest(checkpoint)
     is_sharded = manifest.get("processes") != manifest.get("workers")
-    return is_stream(str(manifest.get("averaging"))) and not is_sharded
+    return has_shared_model(manifest) and not is_sharded
 
 
 def nest(folder: Path, path: Path) -> Path:

@@ -1,7 +1,7 @@
 """Average the parts of the shared model that this machine owns, on three or more machines.
 
 A message to an owner has each chunk's outer learning rate, and then the chunks' payloads. The owner's reply
-has only payloads. ``averaging/stream.py`` states the rule.
+has only payloads. ``rule.py`` states the rule.
 """
 
 from __future__ import annotations

@@ -22,14 +22,14 @@ their mean again, keeps what that drops as a residual ``e``, and sends ``q`` to 
     s = sum_m w_m g_m q_m        q = Q(s + e / 2)        e <- e + s - q
 
 So a machine sends less than two messages, however many machines there are. The outer learning rate ``g_m``
-is 1, unless the machine takes shorter local steps; see ``sync/gossip/stream/outer_step.py``. What no exchange
+is 1, unless the machine takes shorter local steps; see ``outer_step.py``. What no exchange
 changes is now ``z + e + sum_m w_m g_m (x_m - z)``.
 
 With an ``interval``, a matrix has its turn every so many steps, in as many bytes per step. ``Q`` then keeps
 only its leading directions. The machines' differences in those directions cost the most loss, so it pays to
 average them early. Vectors and thin matrices keep their one turn in a period.
 
-This module says what is sent when. ``sync/gossip/stream/exchange.py`` sends it.
+This module says what is sent when. ``exchange.py`` sends it.
 """
 
 from __future__ import annotations
