@@ -16,8 +16,8 @@ from math import isfinite
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ruamel.yaml import YAML, MappingNode, Node, SequenceNode, YAMLError
-from ruamel.yaml.error import MarkedYAMLError
+from ruamel.yaml import YAML, MappingNode, Node, SequenceNode
+from ruamel.yaml.error import MarkedYAMLError, YAMLError
 from ruamel.yaml.resolver import VersionedResolver
 
 from hf_decentral.errors import not_writable_error
@@ -102,7 +102,9 @@ def parse_yaml(text: str) -> tuple[Any, Node]:
         cause = str(error)
         if isinstance(error, MarkedYAMLError) and error.problem_mark:
             mark = error.problem_mark
-            cause = f"{error.problem:.200} at line {mark.line + 1}, column {mark.column + 1}"
+            # The message about a duplicate key shows sections before they are filled, as {}.
+            problem = error.problem.partition(" with value ")[0]
+            cause = f"{problem} at line {mark.line + 1}, column {mark.column + 1}"
             if error.context and error.context_mark:
                 cause += f" ({error.context} at line {error.context_mark.line + 1})"
         raise ValueError(f"no valid YAML{hint}: {' '.join(cause.split())}") from error

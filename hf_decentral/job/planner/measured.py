@@ -309,7 +309,7 @@ def deserialize_cluster(content: Any, path: str) -> ClusterProfile:
         raise _make_invalid_cluster_file_error(path, f"it has no version {CLUSTER_VERSION}")
     content = upgrade_cluster(content, path)
     try:
-        measured = TypeAdapter(ClusterProfile).validate_python(content)
+        measured: ClusterProfile = TypeAdapter(ClusterProfile).validate_python(content)
     except ValidationError as error:
         raise _make_invalid_cluster_file_error(path, _describe_invalid_key(error.errors()[0])) from error
     _check_missing_fields(content, measured, path)

@@ -70,8 +70,8 @@ UNUSABLE = {
     "large YAML": ("lr:\n" + "- 1\n" * 70_000, "limit of 256 KiB"),
     "Latin-1": ("name: größer", "not UTF-8"),
     "empty": ("# nothing", "it is empty"),
-    "repeated key": ("lr: 1\nlr: 2", 'duplicate key "lr".*line 2'),
-    "repeated key in JSON": ('{"lr": 1,\n"lr": 2}', 'duplicate key "lr".*line 2'),
+    "repeated key": ("lr: 1\nlr: 2", 'duplicate key "lr" at line 2'),
+    "repeated key in JSON": ('{"lr": 1,\n"lr": 2}', 'duplicate key "lr" at line 2'),
     "wrong tag": ("lr: !!bool maybe", "no valid YAML.*maybe"),
     "syntax": ("a: 1\nb: c: d", "no valid YAML.*line 2"),
 }
