@@ -122,7 +122,14 @@ def replace_pickled_dtensors(path: Path, shard_class: type) -> Iterator[None]:
 def upgrade_gossip_state(state: Mapping[str, Any]) -> Record:
     """Return gossip's part of an optimizer's state. What it lacks starts as in a new run."""
     _check_version(state.get("version", 1), GOSSIP_VERSION, "the optimizer's gossip state")
-    new = {"step": 0, "skipped": 0, "combined": False, "states": None, "under_way": {}, "replaced": []}
+    new: Record = {
+        "step": 0,
+        "skipped": 0,
+        "combined": False,
+        "states": None,
+        "under_way": {},
+        "replaced": [],
+    }
     return {**new, **state, "schedule": {"rounds": 0, "distance": 0.0} | state.get("schedule", {})}
 
 

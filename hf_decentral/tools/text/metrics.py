@@ -148,7 +148,7 @@ def choose_bleu_tokenizer(target_lang: str | None) -> str:
 
 def build_bleu_metric(tokenizer: str, lowercase: bool) -> Any:
     """Return sacrebleu's metric; raise a SettingsError if the tokenizer cannot be used."""
-    from sacrebleu.metrics import BLEU
+    from sacrebleu.metrics.bleu import BLEU
     from sacrebleu.tokenizers.tokenizer_spm import SPM_MODELS
     from sacrebleu.utils import SACREBLEU_DIR
 

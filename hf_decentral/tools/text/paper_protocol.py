@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from sacrebleu.metrics import BLEU
+from sacrebleu.metrics.bleu import BLEU
 from transformers import LogitsProcessorList
 
 from hf_decentral.tools.text.metrics import meteor

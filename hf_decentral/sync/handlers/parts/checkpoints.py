@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from torch.optim import Optimizer
 
@@ -11,10 +11,16 @@ from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.replicas import replicas
 from hf_decentral.sync.replicas.parameters import get_trainable_shards
 
+if TYPE_CHECKING:
+    from hf_decentral.sync.gossip.handle import Gossip
+
 
 class _Handler(Protocol):
     config: SyncConfig
     optimizers: list[Optimizer]
+
+    @property
+    def handles(self) -> list[Gossip]: ...
 
     def gather(self, value: Any) -> list[Any]: ...
 
