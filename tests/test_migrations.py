@@ -20,6 +20,7 @@ from hf_decentral.launch.remote.launch_folder import Launch, LaunchFolder
 from hf_decentral.sync.transport.memory import InMemoryTransport
 from hf_decentral.tools.experiments.kept_flags import choose_stream_validation_tokens
 from hf_decentral.tools.experiments.records import read_record, write_record
+from hf_decentral.tools.experiments.report import load_comparison, write_experiment_index
 from hf_decentral.tools.experiments.results import read_run
 from hf_decentral.tools.simulator.save import SimulationCheckpoint
 
@@ -64,6 +65,16 @@ def test_a_newer_file_is_refused_with_both_versions(name, tmp_path):
         error, match=rf"(?s)run.* version 99.*up to version {content[key]}.*Install the release"
     ):
         read(path)
+
+
+def test_a_newer_experiment_is_refused_and_not_called_damaged(tmp_path):
+    write_experiment_index(tmp_path, [], about="", link="none", computed=False, with_paper=False)
+    path = tmp_path / "experiment.json"
+    assert json.loads(path.read_text())["format_version"] == migrations.RUN_VERSION
+    path.write_text('{"format_version": 99}')  # a later release may have other keys
+    newest = migrations.RUN_VERSION
+    with pytest.raises(CheckpointError, match=rf"(?s)experiment\.json .* version 99.*up to version {newest}"):
+        load_comparison([tmp_path])
 
 
 def test_a_newer_simulation_is_refused_and_the_first_finds_its_clock(tmp_path):

@@ -15,8 +15,9 @@ from accelerate import load_checkpoint_in_model
 from accelerate.utils import DataLoaderConfiguration, ProjectConfiguration
 
 from hf_decentral.errors import CheckpointError, DecentralizedError
-from hf_decentral.job.checkpoint.commit import CheckpointWriter
+from hf_decentral.job.checkpoint.commit import CheckpointWriter, write_manifest
 from hf_decentral.job.checkpoint.folder import read_manifest
+from hf_decentral.migrations import WORKER_VERSION
 from hf_decentral.sync.gossip import gossip
 from tests.plugin.loops import Run, mean, model, same
 from tests.processes import run, run_cases
@@ -214,6 +215,20 @@ def test_a_damaged_checkpoint_is_refused_on_every_worker(tmp_path: Path, of_two:
         for text, unchanged, steps in results:
             assert expected[how] in text and "nothing was loaded" in text and unchanged and steps == 2, how
     assert before and before == list_files()
+
+
+def test_a_newer_file_of_one_worker_is_refused_on_every_worker(tmp_path: Path, of_two: Path) -> None:
+    folder = shutil.copytree(of_two, tmp_path / "checkpoint")
+    path = folder / "decentral_worker_1.pt"
+    state = torch.load(path, weights_only=False)
+    assert state["version"] == WORKER_VERSION
+    torch.save(state | {"version": 99}, path)
+    manifest = read_manifest(folder)
+    (folder / "decentral.json").unlink()
+    write_manifest(folder, manifest | {"crc32": {}})  # or the file would count as damaged
+    for text, unchanged, steps in run(2, _refused, str(folder), {}):
+        assert "decentral_worker_1.pt has format version 99" in text, text
+        assert f"up to version {WORKER_VERSION}" in text and unchanged and steps == 2
 
 
 @pytest.mark.parametrize(
