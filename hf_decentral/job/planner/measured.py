@@ -6,7 +6,7 @@ import json
 import logging
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field, fields, replace
+from dataclasses import asdict, dataclass, field, fields, is_dataclass, replace
 from itertools import combinations, pairwise
 from pathlib import Path
 from statistics import median
@@ -312,6 +312,7 @@ def deserialize_cluster(content: Any, path: str) -> ClusterProfile:
         measured: ClusterProfile = TypeAdapter(ClusterProfile).validate_python(content)
     except ValidationError as error:
         raise _make_invalid_cluster_file_error(path, _describe_invalid_key(error.errors()[0])) from error
+    _check_booleans(content, measured, path)
     _check_missing_fields(content, measured, path)
     if measured.cluster.hosts is None:
         return measured
@@ -331,6 +332,17 @@ def _describe_invalid_key(error: Mapping[str, Any]) -> str:
         return f"in {key or 'the file'}, {error['ctx']['error']}"
     given = json.dumps(error["input"], ensure_ascii=False, default=str, skipkeys=True)
     return f"{key} is {given:.60}. {error['msg']}"
+
+
+def _check_booleans(values: Mapping[str, Any], section: object, path: str, prefix: str = "") -> None:
+    """Raise if a key that takes a number has a boolean, which pydantic has read as 1 or 0."""
+    for key, value in values.items():
+        read = getattr(section, key)
+        if is_dataclass(read):
+            _check_booleans(value, read, path, f"{prefix}{key}.")
+        elif isinstance(value, bool) and not isinstance(read, bool):
+            problem = f"{prefix}{key} is {json.dumps(value)}, but must be a number"
+            raise _make_invalid_cluster_file_error(path, problem)
 
 
 def _check_missing_fields(content: dict[str, Any], profile: ClusterProfile, path: str) -> None:

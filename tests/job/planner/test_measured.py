@@ -314,3 +314,14 @@ def test_a_row_has_quartiles_and_a_line_the_spread_of_its_largest_sizes():
     result = fit_link_estimate(rows, [1.0])
     assert result.spread == pytest.approx(0.1)
     assert result.bits_per_second == pytest.approx(8 / 2e-3, rel=0.1)
+
+
+@pytest.mark.parametrize(("section", "key"), [("cluster", "latency"), ("work", "parameter_bytes")])
+def test_a_boolean_is_not_read_as_a_number(section, key, tmp_path):
+    path = tmp_path / "cluster.json"
+    write_cluster_file(path, ClusterProfile(2, Cluster("1"), ModelWorkload(1e6)))
+    content = json.loads(path.read_text())
+    content[section][key] = True
+    path.write_text(json.dumps(content))
+    with pytest.raises(SettingsError, match=rf"{section}\.{key} is true, but must be a number"):
+        read_cluster_file(path)
