@@ -103,7 +103,7 @@ def parse_yaml(text: str) -> tuple[Any, Node]:
         if isinstance(error, MarkedYAMLError) and error.problem_mark:
             mark = error.problem_mark
             # The message about a duplicate key shows sections before they are filled, as {}.
-            problem = error.problem.partition(" with value ")[0]
+            problem = error.problem.partition(" with value ")[0].removeprefix("but ")
             cause = f"{problem} at line {mark.line + 1}, column {mark.column + 1}"
             if error.context and error.context_mark:
                 cause += f" ({error.context} at line {error.context_mark.line + 1})"
