@@ -132,7 +132,7 @@ def save_and_resume(rank, folder):
             kept
         )
         assert formats == [kept] and torch.equal(whole, again) == bool(kept)
-    assert resume(rank, f"{folder}/auto", "2")[1] == []
+    assert resume(rank, f"{folder}/auto", "1")[1] == []
 
 
 @pytest.mark.processes

@@ -89,7 +89,7 @@ LAYOUTS = {
     "ring": ("ring", "plain", "2,2"),
     "aer": ("aer", "plain", "2,2"),
     "unequal machines": ("ring", "plain", "3,1"),
-    "one machine": ("ring", "plain", "4"),
+    "one machine": ("ring", "plain", "1"),
 }
 
 

@@ -17,16 +17,16 @@ from tests.sync.cases import order_of
 WORKERS, STEPS = 4, 6
 # What is chosen, scaled or sent in turn bucket by bucket, with the module that tells of it.
 BY_BUCKET = {
-    "blend": "anchored",
-    "choco": "compressed",
-    "deepsqueeze": "compressed",
-    "int4": "compressed",
-    "int8": "compressed",
-    "quantimed": "quantimed",
-    "random_k": "compressed",
-    "scalecom": "scalecom",
-    "streaming_diloco": "outer",
-    "top_k": "compressed",
+    "blend": "research.anchored",
+    "choco": "sync.gossip.averaging.compressed",
+    "deepsqueeze": "sync.gossip.averaging.compressed",
+    "int4": "sync.gossip.averaging.compressed",
+    "int8": "sync.gossip.averaging.compressed",
+    "quantimed": "research.quantimed",
+    "random_k": "sync.gossip.averaging.compressed",
+    "scalecom": "research.scalecom",
+    "streaming_diloco": "research.outer",
+    "top_k": "sync.gossip.averaging.compressed",
 }
 SHAPES = ((12, 24), (24,), (7, 40), (1,), (40, 6))
 
@@ -74,6 +74,4 @@ def test_another_size_of_buckets_is_the_same_method(method: str) -> None:
 @pytest.mark.parametrize("method", BY_BUCKET)
 def test_where_the_size_of_buckets_matters_the_module_says_so(method: str) -> None:
     assert apart(method) > 1e-7
-    assert "`bucket_mb`" in inspect.getsource(
-        import_module(f"hf_decentral.sync.gossip.averaging.{BY_BUCKET[method]}")
-    )
+    assert "`bucket_mb`" in inspect.getsource(import_module(f"hf_decentral.{BY_BUCKET[method]}"))
