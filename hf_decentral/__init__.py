@@ -54,6 +54,7 @@ if TYPE_CHECKING:
     from hf_decentral.plugin.plugin import DecentralizedPlugin
     from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
     from hf_decentral.sync.gossip import averaging, decentralize, gossip
+    from hf_decentral.sync.gossip.reads.patches import use_local_weights
     from hf_decentral.tools.simulator import simulate
     from hf_decentral.trainer import (
         DecentralizedSeq2SeqTrainer,
@@ -81,6 +82,7 @@ __all__ = [
     "plan",
     "simulate",
     "topology",
+    "use_local_weights",
 ]
 
 __getattr__ = make_lazy_getattr(
@@ -101,6 +103,7 @@ __getattr__ = make_lazy_getattr(
         "plan": "job.planner",
         "simulate": "tools.simulator",
         "topology": "",
+        "use_local_weights": "sync.gossip.reads.patches",
     },
 )
 

@@ -133,6 +133,11 @@ def upgrade_gossip_state(state: Mapping[str, Any]) -> Record:
     return {**new, **state, "schedule": {"rounds": 0, "distance": 0.0} | state.get("schedule", {})}
 
 
+def does_saved_model_lag(stream: Mapping[str, Any]) -> bool:
+    """Return whether a stream has saved its lagging model. Up to 0.8.0, it did until training had ended."""
+    return bool(stream.get("lags", not stream["has_caught_up"]))
+
+
 def upgrade_simulation(content: Record, path: Path) -> Record:
     """Return the state in a simulated run's checkpoint. Release 0.1 stored the clock at its top level."""
     _check_version(content.get("version", 1), SIMULATION_VERSION, f"the checkpoint {path}")

@@ -67,6 +67,7 @@ class NodeBackend:
     def connect(self, handler: SyncHandler, settings: Settings) -> None:
         """Take the run's handler, before anything is prepared."""
         self._handler = handler
+        handler.has_full_weights = self.has_full_weights
         self._settings = settings
 
     def send_only_differing_weights(self) -> AbstractContextManager[None]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import cache, wraps
 from typing import TYPE_CHECKING, Any
@@ -23,6 +24,7 @@ from hf_decentral.errors import SettingsError
 from hf_decentral.job.checkpoint.stock_files import StockFiles
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.plugin.backend import NodeBackend
+from hf_decentral.sync.allreduce.reducer.wrapper import wrap_without_reducer
 from hf_decentral.sync.codecs.gradients.formats import is_quantized
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler, may_span_multiple_hosts
 from hf_decentral.sync.handlers.base import SyncHandler
@@ -36,7 +38,7 @@ if TYPE_CHECKING:
 
 
 class DDPBackend(NodeBackend):
-    """Wraps models in DDP over all processes, inside a node that gossips as one worker, or not at all."""
+    """Wraps models in DDP over all processes, inside a node that gossips as one worker, or in name only."""
 
     files_class = StockFiles
     has_full_weights = True
@@ -56,15 +58,20 @@ class DDPBackend(NodeBackend):
         handler = self._handler
         wraps_in_ddp = handler.ddp.is_used
         ddp_kwargs = accelerator.ddp_handler  # it is read this late, since a Trainer sets it after attach()
+        is_trainable = any(p.requires_grad for p in model.parameters())  # DDP refuses a frozen model
+        wrapping: AbstractContextManager[None] = replace_ddp_broadcast()
         if handler.node is not None:
-            wraps_in_ddp = any(p.requires_grad for p in model.parameters())  # DDP refuses a frozen model
+            wraps_in_ddp = is_trainable
             ddp_kwargs = _build_node_ddp_kwargs(handler.node, ddp_kwargs)
         elif wraps_in_ddp and not handler.uses_stock_all_reduce:
             ddp_kwargs = build_ddp_kwargs(handler, ddp_kwargs, model)
+        elif not wraps_in_ddp and is_trainable and self.workers > 1 and not self._settings.same_batch:
+            wraps_in_ddp = True  # gossip needs no wrapper, but a script for DDP expects one
+            wrapping = wrap_without_reducer()
         compiles = accelerator.state.dynamo_plugin.backend != DynamoBackend.NO
         if (wraps_in_ddp and self.workers > 1) or (compiles and not is_compiled_module(model)):
             self._clear_already_prepared_flag(model)
-        with temporarily_set_attributes(accelerator, ddp_handler=ddp_kwargs), replace_ddp_broadcast():
+        with temporarily_set_attributes(accelerator, ddp_handler=ddp_kwargs), wrapping:
             return original(model, evaluation_mode=not wraps_in_ddp, **options)
 
     def _clear_already_prepared_flag(self, model: nn.Module) -> None:

@@ -31,7 +31,7 @@ from hf_decentral.sync.allreduce.reducer.owners import (
     stop_keeping,
 )
 from hf_decentral.sync.allreduce.reducer.synchronizer import GradientSynchronizer
-from hf_decentral.sync.allreduce.reducer.wrapper import TransparentWrapper, attach_synchronizer
+from hf_decentral.sync.allreduce.reducer.wrapper import TransparentWrapper, attach_synchronizer, has_reducer
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.replicas.parameters import get_params
@@ -165,6 +165,8 @@ class DDPSynchronizerPatches:
         is_compiled = accelerator.state.dynamo_plugin.backend != DynamoBackend.NO
 
         def set_up_wrapper(wrapper: DistributedDataParallel) -> None:
+            if not has_reducer(wrapper):
+                return
             attach_synchronizer(wrapper, self, self._get_or_open_node_exchange_order())
             self._track_ddp_wrapper(wrapper)
             synchronizer = find_synchronizer(wrapper)
@@ -173,8 +175,8 @@ class DDPSynchronizerPatches:
                 # may send two models' gradient buckets in different orders.
                 synchronizer.averager.group = self._handler.ddp.create_process_group(wrapper)
             options.register_comm_hook(wrapper)
-            # Scripts for one GPU or for gossip expect the bare model, so the wrapper must behave like it.
-            if (self._settings.same_batch or self._handler.node) and synchronizer and not is_compiled:
+            # Scripts for one GPU expect the bare model, so the wrapper must behave like it.
+            if self._settings.same_batch and synchronizer and not is_compiled:
                 wrapper.__class__ = TransparentWrapper
 
         uncompiled = unwrap_compiled(model)

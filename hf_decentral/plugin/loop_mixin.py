@@ -11,18 +11,17 @@ from torch.utils.data import DataLoader
 from hf_decentral.job.checkpoint.clipping import record_gradient_clipping
 from hf_decentral.plugin.membership import Membership
 from hf_decentral.plugin.wrapping import call_with_replaced_method, refuse_patched_checkpoint_methods
+from hf_decentral.sync.gossip.reads.patches import use_local_weights
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, wraps_method
 
 if TYPE_CHECKING:
     from hf_decentral.plugin.balance import Plugin as BalancingPlugin
-    from hf_decentral.plugin.common_model import CommonModel
 
     class Plugin(BalancingPlugin, Protocol):
         """What these methods use of the DecentralizedPlugin, which imports this module."""
 
         _shard_was_called: bool
-        _common_model: CommonModel | None
 
         def steps(self, total: int, start: int | None, same: Mapping[str, object] | None) -> Iterator[int]:
             """Yield the number of each optimizer step."""
@@ -129,9 +128,7 @@ class TrainingLoopHelpersMixin:
         from hf_decentral.job.checkpoint.state import save_state
 
         def save(*args: Any, **kwargs: Any) -> Any:
-            with self.handler.tally.time_part("checkpoints"):
-                if self._common_model is not None:
-                    self._common_model.catch_up_before_save("checkpoint")
+            with self.handler.tally.time_part("checkpoints"), use_local_weights():
                 return save_state(self, *args, **kwargs)
 
         refuse_patched_checkpoint_methods(self.accelerator)
@@ -143,4 +140,5 @@ class TrainingLoopHelpersMixin:
 
         refuse_patched_checkpoint_methods(self.accelerator)
         load = partial(load_state, self)
-        return call_with_replaced_method(self.accelerator, "load_state", load, *args, **kwargs)
+        with use_local_weights():
+            return call_with_replaced_method(self.accelerator, "load_state", load, *args, **kwargs)

@@ -13,6 +13,7 @@ from torch import nn
 from hf_decentral.plugin.core_usage import CoreUsage
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.sync.gossip import stopping
+from hf_decentral.sync.gossip.reads.patches import use_local_weights
 from hf_decentral.sync.replicas.machines import get_machine
 from hf_decentral.sync.replicas.parameters import count_ranks_holding_same_shard, get_params, to_local
 from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
@@ -165,6 +166,7 @@ class ThroughputMeter:
 
 
 @torch.no_grad()
+@use_local_weights()
 def estimate_consensus_distance(plugin: DecentralizedPlugin) -> float:
     """Estimate the RMS distance of the workers' weights from their mean by random projection. Collective.
 

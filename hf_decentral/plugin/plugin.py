@@ -6,9 +6,7 @@ Example::
     plugin = DecentralizedPlugin(topology="aer").attach(accelerator)
     optimizer = plugin.optimizer(model, lr=6e-4, weight_decay=0.1)
     model, optimizer, loader, scheduler = accelerator.prepare(model, optimizer, loader, scheduler)
-    ...  # the training loop is unchanged
-    with plugin.averaged(model):
-        evaluate(model)
+    ...  # training, evaluating and saving are unchanged
 """
 
 from __future__ import annotations
@@ -60,7 +58,6 @@ if TYPE_CHECKING:
     from hf_decentral.job.elastic.handler import ElasticHandler
     from hf_decentral.plugin.auto import TopologyChooser
     from hf_decentral.plugin.backend import NodeBackend
-    from hf_decentral.plugin.common_model import CommonModel
     from hf_decentral.plugin.report.run_report import RunReport
     from hf_decentral.sync.gossip import Gossip
 
@@ -103,7 +100,6 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
     report: RunReport
     stock_files: StockFiles
     _handler: SyncHandler
-    _common_model: CommonModel | None
     _preemption: AccelerateLoopSignalHandler
 
     def __init__(self, topology: str | Topology | None = None, **settings: Unpack[SettingsKwargs]) -> None:
@@ -207,7 +203,6 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
             self.backend,
         )
         patches.install()
-        self._common_model = patches.common_model
         if not self.backend.stock_sharding:
             install_wrappers(
                 accelerator, self._save_loop_state, self._load_loop_state, self._clip_and_record_norm
@@ -397,13 +392,15 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         """Return a context in which ``model`` holds the mean of all workers. Collective.
 
         Trainable parameters and floating-point buffers are averaged. On exit each worker's own values are
-        restored exactly, so writes inside the context are lost. Under All-Reduce it does nothing.
-        Under streamed gossip, which ``auto`` may choose, the lagging shared model stands in for the mean.
+        restored exactly, except where the script has written others. Under All-Reduce it does nothing.
+
+        Evaluating and saving get the mean without it. It serves code that reads the parameters directly.
 
         Raises:
             ParameterError: this model was not prepared.
         """
-        is_prepared = self.exchanges_parameters(model) or model in self.accelerator._models
+        is_known = model in (*self.accelerator._models, *self.handler.models)
+        is_prepared = is_known or self.exchanges_parameters(model)
         if self.handler.replicas_differ and self.workers > 1 and not is_prepared:
             raise ParameterError(
                 "this model was not prepared",

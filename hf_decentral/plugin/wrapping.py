@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
-from contextlib import nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -22,7 +22,7 @@ from hf_decentral.job.checkpoint.request import LoopResumeGuard
 from hf_decentral.job.checkpoint.snapshot import clone_state_dict, get_full_state_dict
 from hf_decentral.plugin.backend import NodeBackend
 from hf_decentral.plugin.lifecycle import RunLifecycle
-from hf_decentral.sync.gossip.registry import find_gossip_handle
+from hf_decentral.sync.gossip.registry import find_gossip_handle, list_gossip_handles
 from hf_decentral.sync.replicas.parameters import count_trained_bytes, find_trained_models
 from hf_decentral.sync.replicas.step_listeners import add_step_listener
 from hf_decentral.sync.replicas.steps import is_nested_step
@@ -36,11 +36,11 @@ from hf_decentral.utils.method_wrappers import (
     install_wrappers,
     wraps_method,
 )
+from hf_decentral.utils.patching import temporarily_set_attributes
 from hf_decentral.utils.wrappers import unwrap_compiled
 
 if TYPE_CHECKING:
     from hf_decentral.plugin.auto import TopologyChooser
-    from hf_decentral.plugin.common_model import CommonModel
 
 
 class BackwardAndReportPatches:
@@ -97,9 +97,6 @@ class PrepareAndSavePatches:
         average_parameters: a function that replaces each worker's parameters by the mean of all workers.
         check_agreement: a function that raises unless all workers have the same settings.
         auto: the chooser for ``topology="auto"``; None for other topologies.
-
-    Attributes:
-        common_model: gives the workers equal weights for evaluations and saves; None under All-Reduce.
     """
 
     def __init__(
@@ -121,7 +118,6 @@ class PrepareAndSavePatches:
         self._prepare_depth = 0  # The depth is above 0 while prepare() calls prepare_model() and the like.
         self._new_models: list[nn.Module] = []
         self._saves_average = True
-        self.common_model: CommonModel | None = None
 
     def install(self) -> None:
         """Wrap the Accelerator's methods. The Accelerator then keeps this object alive."""
@@ -131,11 +127,7 @@ class PrepareAndSavePatches:
         if not self._backend.stock_sharding:
             install_wrappers(accelerator, self._get_state_dict, self._save_model)
         if self._handler.replicas_differ:
-            from hf_decentral.plugin import common_model
-
-            self.common_model = common_model.CommonModel(accelerator, self._handler, self._average_parameters)
-            self.common_model.install()
-            install_wrappers(accelerator, self._join_uneven_inputs)
+            install_wrappers(accelerator, self._wait_for_everyone, _no_sync, self._join_uneven_inputs)
             add_step_listener(self)
 
     @wraps_method(AcceleratorLayer.PLUGIN, "prepare")
@@ -161,6 +153,8 @@ class PrepareAndSavePatches:
     def _check_settings_and_start_run(self, model: nn.Module) -> None:
         if not self._handler.state.has_trainer and not self._backend.stock_sharding:
             refuse_patched_checkpoint_methods(self._accelerator)
+        for handle in list_gossip_handles():  # an earlier training may have swapped its mean into this model
+            handle.restore_local_weights()
         self._check_workers_sync_alike()
         self._lifecycle.start(model, self._accelerator.device, self._backend.stock_sharding)
 
@@ -280,7 +274,7 @@ class PrepareAndSavePatches:
     ) -> Any:
         """Return the state dict, by default of the workers' mean, without torch.compile's prefixes.
 
-        Collective unless ``average=False``.
+        It is collective only for a sharded model.
         """
         accelerator = self._accelerator
 
@@ -301,12 +295,24 @@ class PrepareAndSavePatches:
             return call_with_replaced_method(accelerator, "get_state_dict", read, model, unwrap=unwrap)
 
         average = self._saves_average if average is None else average
-        if not (average and self._handler.exchanges_parameters(model)):
+        one_model = self._handler.one_model
+        if one_model is None:
             return read_through_overrides()
-        # This state dict may be the final model, so it must include the last steps.
-        self._handler.streams.catch_up()
-        with self._handler.averaged(model):
-            return clone_state_dict(read_through_overrides())
+        if not average:
+            with one_model.use_local_weights():
+                state = read_through_overrides()
+                return clone_state_dict(state) if self._backend.has_full_weights else state
+        if not self._handler.exchanges_parameters(model):
+            one_model.before_copy(model)
+            return read_through_overrides()
+        if not self._backend.has_full_weights and one_model.is_equal:
+            self._average_parameters()  # no process can tell by itself whether the script has written shards
+        one_model.read()
+        return (
+            clone_state_dict(read_through_overrides())
+            if one_model.is_swapped_in
+            else read_through_overrides()
+        )
 
     @wraps_method(AcceleratorLayer.PLUGIN, "save_model")
     def _save_model(
@@ -318,7 +324,7 @@ class PrepareAndSavePatches:
         average: bool = True,
         **kwargs: Any,
     ) -> Any:
-        """Save the model, by default the workers' mean. Collective unless ``average=False``."""
+        """Save the model, by default the workers' mean."""
         self._saves_average = average
         try:
             return original(model, save_directory, *args, **kwargs)
@@ -328,14 +334,36 @@ class PrepareAndSavePatches:
     @wraps_method(AcceleratorLayer.PLUGIN, "end_training")
     def _end_training(self, original: Method) -> None:
         """Average the parameters; after an error, wait for no other worker."""
-        if sys.exc_info()[0] is None and dist.is_initialized() and self.common_model is not None:
-            self.common_model.warn_if_result_lags()
+        if sys.exc_info()[0] is None and dist.is_initialized() and self._handler.replicas_differ:
             self._average_parameters()
         original()
+
+    @wraps_method(AcceleratorLayer.PLUGIN, "wait_for_everyone")
+    def _wait_for_everyone(self, original: Method) -> None:
+        """Wait for all workers, and give them their mean: for good, or as a read while a stream trains on."""
+        original()
+        handler = self._handler
+        with handler.full_average_context():  # topology="auto" may choose the stream here
+            is_link_slow = handler.streams.lag_steps > 0
+        rates = [group.get("lr") for optimizer in handler.optimizers for group in optimizer.param_groups]
+        if not is_link_slow or any(handler.gather(all(rate == 0 for rate in rates))):
+            self._average_parameters()
+        elif handler.one_model is not None:
+            handler.one_model.read_at_barrier()
 
     @wraps_method(AcceleratorLayer.PLUGIN, "join_uneven_inputs")
     def _join_uneven_inputs(self, original: Method, *args: Any, **kwargs: Any) -> NoReturn:
         raise make_refusal(GOSSIP, "join_uneven_inputs()")
+
+
+@wraps_method(AcceleratorLayer.PLUGIN, "no_sync")
+@contextmanager
+def _no_sync(original: Method, *args: Any, **kwargs: Any) -> Iterator[None]:
+    """Mark the backward passes inside as this worker's own, which others need not run."""
+    from hf_decentral.sync.handlers.skipped_steps import skipped_steps  # only gossip needs it
+
+    with original(*args, **kwargs), temporarily_set_attributes(skipped_steps, is_local=True):
+        yield
 
 
 def call_with_replaced_method(

@@ -58,10 +58,6 @@ class WeightCopyTracker:
         """
         self._known.clear()
 
-    def has_changed_copies(self, model: nn.Module, prepared: Sequence[nn.Module]) -> bool:
-        """Return whether this worker has updated a copy of a model's weights since it was last averaged."""
-        return bool(self._find_changed_copies(model, prepared)[0])
-
     def _find_changed_copies(
         self, model: nn.Module, prepared: Sequence[nn.Module]
     ) -> tuple[dict[int, tuple[int, Copy]], set[int]]:
@@ -80,13 +76,12 @@ class WeightCopyTracker:
         return changed, gone
 
     def average_copies(
-        self, model: nn.Module, prepared: Sequence[nn.Module], transport: Transport, announces: bool = False
-    ) -> bool:
+        self, model: nn.Module, prepared: Sequence[nn.Module], transport: Transport, announces: bool
+    ) -> None:
         """Average the script's updated copy of a model's weights, such as an EMA, over the workers.
         Collective.
 
-        Returns False, and averages nothing, if several copies have changed or the workers' copies do not
-        match.
+        It averages nothing if several copies have changed, or if the workers' copies do not match.
 
         Args:
             announces: whether to print what is sent, which on a slow link takes long.
@@ -97,7 +92,7 @@ class WeightCopyTracker:
         # A copy that only some workers update must not be mixed with stale ones, and several copies have no
         # order on which the workers agree.
         if len(changed) > 1 or any(other != lengths[0] for other in lengths):
-            return False
+            return
         for key in gone:
             del known[key]
         for key, copy in changed.values():
@@ -109,7 +104,6 @@ class WeightCopyTracker:
                 consensus.average_over_workers_(mean, transport)
                 tensor.data.copy_(mean)
             known[key] = _compute_checksums(copy)
-        return True
 
 
 def _find_weight_copies(model: nn.Module, prepared_models: Sequence[nn.Module]) -> Iterator[tuple[int, Copy]]:

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import mmap
 import os
-import threading
 import weakref
 from collections import Counter
-from collections.abc import Callable, Iterator, MutableMapping
+from collections.abc import Callable, MutableMapping
 from functools import partial
 from multiprocessing.process import BaseProcess
 from pathlib import Path
@@ -15,7 +14,6 @@ from typing import Any
 
 import torch.distributed as dist
 from accelerate import Accelerator, PartialState
-from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
 from accelerate.optimizer import AcceleratedOptimizer
 from torch import nn
 from torch._compile import _disable_dynamo
@@ -88,8 +86,6 @@ class ScriptPatches:
         replace_method(PartialState, "__init__", _init_partial_state_on_cpu_if_needed)
         for name in ("prepare", "prepare_model", "prepare_optimizer"):
             replace_method(Accelerator, name, self._attach_plugin_and_prepare)
-        for loader in (DataLoaderShard, DataLoaderDispatcher):
-            replace_method(loader, "__iter__", self._iterate_loader_with_averaging)
         replace_method(BaseProcess, "run", self._run_forked_process_and_report)
         self._ddp_patches = DDPPatches(flags)
 
@@ -100,12 +96,10 @@ class ScriptPatches:
         register_optimizer_step_post_hook(self._count_step_and_warn_if_unsynced)
 
     def report_and_warn_at_script_end(self, must_use_settings: bool = True) -> None:
-        """Print the report at the script's end, and warn of unused settings and of unaveraged weights."""
+        """Print the report at the script's end, and warn of unused settings."""
         finish_reports()
         if must_use_settings and not self._has_forked_worker_finished[0]:
             self._warn_if_settings_unused()
-        for plugin in self._list_live_plugins():
-            plugin.warn_if_never_averaged()
 
     def fail_if_workers_trained_apart(self) -> None:
         """Raise at the end of a script that has created no process group, if several workers have trained.
@@ -241,45 +235,10 @@ class ScriptPatches:
         return True
 
     def _register_plugin(self, plugin: UnmodifiedScriptPlugin) -> None:
-        """Make this the script's current plugin, and report ``eval()`` and ``state_dict()`` calls to it."""
-        if not self._plugins:
-            replace_method(nn.Module, "eval", self._record_and_call_model_eval)
-            for name in ("state_dict", "__getstate__"):
-                replace_method(nn.Module, name, self._get_state_dict_warn_if_unaveraged)
-        for earlier_plugin in self._list_live_plugins():
-            earlier_plugin.mark_accelerator_superseded()
+        """Make this the script's current plugin."""
         # The reference is weak, so that a script that trains several models can free the earlier ones.
         self._plugins.append(weakref.ref(plugin))
         self._latest_plugin = plugin
-
-    def _iterate_loader_with_averaging(self, original: Method, loader: Any) -> Iterator[Any]:
-        batches: Iterator[Any] = original(loader)
-        # A prefetching thread runs ahead of the optimizer and must not touch the weights.
-        if self._latest_plugin is None or threading.current_thread() is not threading.main_thread():
-            return batches
-
-        # skip_first_batches() returns a loader that no Accelerator lists, so the latest plugin takes it.
-        owner = self._latest_plugin
-        for plugin in self._list_live_plugins():
-            if any(loader is prepared for prepared in plugin.accelerator._dataloaders):
-                owner = plugin
-                break
-        other_plugins = [reference for reference in self._plugins if reference() is not owner]
-        return owner.iterate_loader_with_averaging(batches, other_plugins)
-
-    def _record_and_call_model_eval(self, original: Method, model: nn.Module) -> Any:
-        for plugin in self._list_live_plugins():
-            plugin.record_eval_call(model)
-        return original(model)
-
-    def _get_state_dict_warn_if_unaveraged(
-        self, original: Method, module: nn.Module, *args: Any, **kwargs: Any
-    ) -> Any:
-        # Only the script's own call may warn. state_dict()'s calls to submodules pass `destination`.
-        if "destination" not in kwargs:
-            for plugin in self._list_live_plugins():
-                plugin.warn_if_state_dict_unaveraged(module)
-        return original(module, *args, **kwargs)
 
     def _warn_if_optim_flag_unused(self, flags: dict[str, str]) -> None:
         if "optim" in flags and not self._has_training_args:

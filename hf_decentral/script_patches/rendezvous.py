@@ -5,9 +5,10 @@ from __future__ import annotations
 import json
 import time
 import weakref
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from functools import cache, partial
+from functools import partial
 from typing import Any
 
 import torch.distributed as dist
@@ -19,25 +20,28 @@ from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.handlers.skipped_steps import skipped_steps
 from hf_decentral.sync.replicas.call_site import identify_call_site
-from hf_decentral.sync.replicas.rendezvous import CallRendezvous
-from hf_decentral.sync.transport import interception
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
 
-_gossiping: weakref.WeakKeyDictionary[AllRanksCallDetector, weakref.ref[SyncHandler]] = (
-    weakref.WeakKeyDictionary()
-)
 
-
-class AllRanksCallDetector(CallRendezvous):
+class AllRanksCallDetector:
     """Detects whether all processes make a call, such as ``save_state()``, or only some, without a deadlock.
 
     A caller waits until all processes have arrived, the last rank has skipped the call, or a timeout passes.
+    The first to decide writes the answer to the process group's store, so that late ones act the same way.
+
+    Args:
+        name: is equal on all processes, and differs from that of any earlier detector.
+        seconds: how long a caller waits for the others.
     """
 
     def __init__(self, name: str, seconds: float) -> None:
-        super().__init__(name, seconds)
-        self._missed_meeting_at: int | None = None
+        self._store = dist.distributed_c10d._get_default_store()
+        self._name = f"hf_decentral/{name}"
+        self._seconds = seconds
+        self._calls: Counter[str] = Counter()
+        self._previous: dict[str, str] = {}
+        self._processes = dist.get_world_size()
         self._is_last = dist.get_rank() == self._processes - 1
         # The collectives so far; then twice the steps since the last, plus one if a training pass has begun.
         self._position = [0, 0]
@@ -53,9 +57,6 @@ class AllRanksCallDetector(CallRendezvous):
         install_wrappers(accelerator, partial(self._record_and_run_backward, accelerator))
         if isinstance(handler, AllReduceHandler):
             handler.on_forward = self._record_forward_or_backward
-        elif handler.replicas_differ:
-            _gossiping[self] = weakref.ref(handler)
-            _observe_torch_collectives()
 
     @wraps_method(AcceleratorLayer.CALL_TRACKING, "gather", "reduce", "wait_for_everyone", "end_training")
     def _record_and_run_collective(self, method: Method, *args: Any, **kwargs: Any) -> Any:
@@ -117,48 +118,42 @@ class AllRanksCallDetector(CallRendezvous):
         anywhere += f"/{self._calls[anywhere]}"
         self._store.add(anywhere, 1)
         site = identify_call_site()
-        together = self.wait_at_call_site(f"{call_name}/{site}", step)
+        together = self._wait_at_call_site(f"{call_name}/{site}", step)
         if not together and self._have_all_processes_arrived(anywhere):
             warn_once(
-                "All workers save, load or evaluate, but not from the same lines of code or not in time, so "
+                "All workers save or load, but not from the same lines of code or not in time, so "
                 f"each does it alone (here from the lines {site}). Make the call in one place, and use the "
                 "same script and library versions on all hosts."
             )
         return together
 
-    def do_all_ranks_meet(self, step: int) -> bool:
-        """Return whether every process calls this at a step, from whichever line, before it trains on."""
-        timed_out = f"{self._name}/meeting timed out"
-        if self._missed_meeting_at == step or self._store.check([timed_out]):
-            return False
-        began = time.monotonic()
-        if self.wait_at_call_site(f"meeting/{step}", step):
-            return True
-        self.end_meetings(step)
-        if time.monotonic() - began >= self._seconds:  # the others wait unseen, and would do so again
-            self._store.set(timed_out, "")
-        return False
+    def _wait_at_call_site(self, call_site_id: str, step: int) -> bool:
+        """Return whether every process arrives at this call site at this step in time."""
+        call = f"{self._name}/{call_site_id}/{step}"
+        self._calls[call] += 1
+        key = f"{call}/{self._calls[call]}"
+        previous = self._previous.get(call_site_id)
+        self._previous[call_site_id] = key
+        # Wait only once at a site that some processes never reach.
+        deadline = time.monotonic() + (
+            self._seconds if previous is None or self._have_all_processes_arrived(previous) else 0
+        )
+        self._store.add(key, 1)
+        while (
+            not self._have_all_processes_arrived(key)
+            and not self._is_call_skipped()
+            and time.monotonic() < deadline
+        ):
+            time.sleep(0.01)
+        return (
+            self._store.compare_set(f"{key}/verdict", "", str(self._have_all_processes_arrived(key)))
+            == b"True"
+        )
 
-    def end_meetings(self, step: int) -> None:
-        """Make :meth:`do_all_ranks_meet` return False at once for the rest of a step."""
-        self._missed_meeting_at = step
+    def _have_all_processes_arrived(self, key: str) -> bool:
+        return self._store.add(key, 0) == self._processes
 
     def _is_call_skipped(self) -> bool:
+        """Return whether another process is known to have gone past the call."""
         key = f"{self._name}/position"
         return self._store.check([key]) and json.loads(self._store.get(key)) > self._position
-
-
-@cache
-def _observe_torch_collectives() -> None:
-    """Count the calls of torch.distributed where workers meet, such as a barrier after one's save."""
-
-    def observe(name: str, group: dist.ProcessGroup) -> None:
-        if group is not dist.group.WORLD or name.startswith(("send", "recv")):
-            return
-        for detector, reference in list(_gossiping.items()):
-            if (handler := reference()) and handler.streams.lag_steps:
-                detector.record_collective(may_wait=False)  # it may be asynchronous
-
-    interception.wrap_process_group_methods()
-    interception.observers.append(observe)
-    interception.waiting_observers.append(observe)  # again, since empty turns may have come between

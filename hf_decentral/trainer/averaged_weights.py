@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
 from hf_decentral.trainer.checkpoints.write.writer import TrainerCheckpoints
-from hf_decentral.trainer.consensus import MODEL_SAVE
 from hf_decentral.trainer.interface import PluginTrainer
+from hf_decentral.trainer.lockstep import make_desync_detecting_gather
 from hf_decentral.utils.method_wrappers import Method, TrainerLayer, install_wrappers, wraps_method
+
+_MODEL_SAVE = "save_model()"
+_EVALUATION = "evaluate() or predict()"
 
 
 @contextmanager
@@ -18,8 +21,12 @@ def use_averaged_weights(
     trainer: PluginTrainer, checkpoints: TrainerCheckpoints, operation: str
 ) -> Iterator[None]:
     """Give the model the workers' average weights in this context. Collective unless already equal."""
+    # Between steps the weights may hold a look-ahead offset, which evaluation must not see. save_model()
+    # leaves it in place, since one worker may make that call alone.
+    if operation != _MODEL_SAVE:
+        trainer.plugin.handler.look_ahead.remove_offsets(trainer.model)
     with (
-        trainer._weight_averager.use_averaged_weights(trainer.model, operation),
+        _swap_in_mean(trainer, operation),
         trainer.plugin.handler.look_ahead.mark_evaluation(),
         trainer.plugin.translate_errors(),
         checkpoints.defer_errors(),
@@ -27,9 +34,21 @@ def use_averaged_weights(
         yield
 
 
-def warn_if_callback_reads_weights(trainer: PluginTrainer, event: str) -> AbstractContextManager[None]:
-    """Return a context that warns if a callback of this event takes one worker's weights for the model."""
-    return trainer._weight_averager.warn_if_weights_are_read(trainer.model, event)
+def _swap_in_mean(trainer: PluginTrainer, operation: str) -> AbstractContextManager[object]:
+    plugin = trainer.plugin
+    one_model = plugin.handler.one_model
+    if one_model is None or one_model.is_inside_averaged or not plugin.exchanges_parameters(trainer.model):
+        return nullcontext()
+    if one_model.is_equal and not plugin.backend.has_full_weights:
+        plugin.average_parameters()  # no process can tell by itself whether the script has written shards
+        return nullcontext()
+    may_be_alone = operation == _MODEL_SAVE or (operation == _EVALUATION and one_model.is_equal)
+    if may_be_alone and plugin.backend.has_full_weights:
+        one_model.read()
+        return nullcontext()
+    # All workers make this call, so it can use training's faster connections.
+    make_desync_detecting_gather(plugin, operation)(None)
+    return plugin.averaged(trainer.model)
 
 
 def install_for_evaluation_and_saving(trainer: PluginTrainer) -> None:
@@ -38,20 +57,20 @@ def install_for_evaluation_and_saving(trainer: PluginTrainer) -> None:
         install_wrappers(trainer, partial(wrapper, trainer))
 
 
-def install_look_ahead(trainer: PluginTrainer) -> None:
-    """Make ``training_step`` compute gradients at extrapolated weights, if the gradient format needs it."""
-    install_wrappers(trainer, partial(_train_at_look_ahead_weights, trainer))
+def install_for_training(trainer: PluginTrainer) -> None:
+    """Make ``training_step`` use this worker's weights, extrapolated if the gradient format needs it."""
+    install_wrappers(trainer, partial(_train_at_own_weights, trainer))
 
 
 @wraps_method(TrainerLayer.AVERAGED_WEIGHTS, "evaluate", "predict")
 def _evaluate_averaged_weights(trainer: PluginTrainer, original: Method, /, *args: Any, **kwargs: Any) -> Any:
-    with trainer._use_averaged_weights("evaluate() or predict()"):
+    with trainer._use_averaged_weights(_EVALUATION):
         return original(*args, **kwargs)
 
 
 @wraps_method(TrainerLayer.AVERAGED_WEIGHTS, "save_model")
 def _save_averaged_weights(trainer: PluginTrainer, original: Method, /, *args: Any, **kwargs: Any) -> Any:
-    with trainer._use_averaged_weights(MODEL_SAVE):
+    with trainer._use_averaged_weights(_MODEL_SAVE):
         return original(*args, **kwargs)
 
 
@@ -65,9 +84,10 @@ def _set_optimizer_eval_mode(trainer: PluginTrainer, original: Method, /, *args:
 
 
 @wraps_method(TrainerLayer.AVERAGED_WEIGHTS, "training_step")
-def _train_at_look_ahead_weights(
-    trainer: PluginTrainer, original: Method, /, *args: Any, **kwargs: Any
-) -> Any:
+def _train_at_own_weights(trainer: PluginTrainer, original: Method, /, *args: Any, **kwargs: Any) -> Any:
     # A hook of the model's forward() would not suffice, since a custom compute_loss() may bypass it.
-    trainer.plugin.handler.look_ahead.apply_offsets(trainer.model)
-    return original(*args, **kwargs)
+    handler = trainer.plugin.handler
+    if handler.reduces_gradients:
+        handler.look_ahead.apply_offsets(trainer.model)
+    with nullcontext() if handler.one_model is None else handler.one_model.pause():
+        return original(*args, **kwargs)

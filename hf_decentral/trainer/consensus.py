@@ -1,26 +1,17 @@
-"""Evaluate and save a Trainer's model at the mean of all workers, and log per-worker metrics."""
+"""Time a Trainer's steps, and log per-worker metrics."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
-from functools import cache, wraps
+from collections.abc import Sequence
 from itertools import zip_longest
 from typing import Any
 
-from torch import Tensor, nn
+from torch import Tensor
 from transformers import TrainerCallback
 
 from hf_decentral.plugin.meter import ThroughputMeter, estimate_consensus_distance
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.trainer.final_weights import FinalWeights
-from hf_decentral.trainer.lockstep import make_desync_detecting_gather
-from hf_decentral.utils.log import warn_once
-
-MODEL_SAVE = "save_model()"
-_BEFORE_FIRST_STEP = ("on_init_end", "on_train_begin")
-_state_dict_checks: list[Callable[[nn.Module], None]] = []
 
 
 class StepTimer(TrainerCallback):
@@ -138,115 +129,3 @@ class WorkerMetrics:
         entry = self.entry
         self.entry = {}
         return entry
-
-
-class WeightAverager:
-    """Replaces a model's weights by their average over all workers, unless they are known to be equal."""
-
-    def __init__(self, plugin: DecentralizedPlugin) -> None:
-        self._plugin = plugin
-        self._is_average_swapped_in = False
-        self._final_weights: FinalWeights | None = None  # This is None until a training has ended.
-
-    @contextmanager
-    def use_averaged_weights(self, model: nn.Module, operation: str) -> Iterator[None]:
-        """Give the model the averaged weights in this context. Collective unless already equal.
-
-        After a training the average stays, so that the script also copies the model that it has evaluated.
-        """
-        # Between steps the weights may hold a look-ahead offset, which evaluation must not see. save_model()
-        # leaves it in place, since one worker may make that call alone.
-        if operation != MODEL_SAVE:
-            self._plugin.handler.look_ahead.remove_offsets(model)
-        if not self._must_average(model, operation):
-            yield
-            return
-
-        # This gather raises a clear error if only some workers have made the call.
-        make_desync_detecting_gather(self._plugin, operation)(None)
-        if self._final_weights is not None and not self._model_holds_average:
-            self.average_parameters(model)
-            yield
-            return
-
-        with self._plugin.averaged(model):
-            self._is_average_swapped_in = True
-            try:
-                yield
-            finally:
-                self._is_average_swapped_in = False
-
-    def _must_average(self, model: nn.Module, operation: str) -> bool:
-        if self._is_average_swapped_in or not self._plugin.exchanges_parameters(model):
-            return False
-        return self._final_weights is None or self._final_weights.must_average(model, operation)
-
-    @property
-    def _model_holds_average(self) -> bool:
-        handles = self._plugin.handler.handles
-        return self._is_average_swapped_in or any(handle.is_suspended for handle in handles)
-
-    @contextmanager
-    def warn_if_weights_are_read(self, model: nn.Module, event: str) -> Iterator[None]:
-        """Warn if a callback in this context takes the model's weights while the workers' differ."""
-        handler = self._plugin.handler
-
-        def warn_if_weights_differ(module: nn.Module) -> None:
-            if self._model_holds_average or all(map(handler.keeps_replicas_equal, handler.optimizers)):
-                return
-            if not handler.exchanges_parameters(module):
-                return
-            if self._final_weights is None or self._final_weights.have_changed(model):
-                warn_once(
-                    f"A callback's {event} took one worker's weights, by state_dict() or save_pretrained(). "
-                    "Under gossip the model is the mean of all workers. Save it in on_save or on_train_end, "
-                    "or call trainer.save_model(folder) on every worker."
-                )
-
-        if event == "on_train_end" and self._final_weights is not None:
-            # The final weights are recorded again, since the Trainer may have loaded its best checkpoint, and
-            # a callback may change them next.
-            self._final_weights.record(model)
-        if not handler.replicas_differ or event in _BEFORE_FIRST_STEP:
-            yield
-            return
-
-        _patch_state_dict_to_warn_of_reads()
-        _state_dict_checks.append(warn_if_weights_differ)
-        try:
-            yield
-        finally:
-            _state_dict_checks.pop()
-
-    def average_parameters(self, model: nn.Module) -> None:
-        """Permanently replace every worker's weights by the mean. Collective."""
-        self._plugin.average_parameters()
-        if self._final_weights is not None:
-            self._final_weights.record(model)
-        elif self._plugin.exchanges_parameters(model):
-            self._final_weights = FinalWeights(self._plugin, model)
-
-    def mark_weights_as_not_averaged(self) -> None:
-        """Note that the workers' weights are about to differ."""
-        self._final_weights = None
-
-    def allow_single_worker_calls(self, model: nn.Module) -> None:
-        """Note that ``train()`` returns, after which one worker may save the model alone."""
-        if self._final_weights is not None:
-            self._final_weights.allow_single_worker_calls(model)
-
-
-@cache
-def _patch_state_dict_to_warn_of_reads() -> None:
-    """Patch ``Module.state_dict``, since a hook on the model would be copied and pickled with it."""
-    original = nn.Module.state_dict
-
-    @wraps(original)
-    def state_dict(module: nn.Module, *args: Any, **kwargs: Any) -> Any:
-        # Only the outermost state_dict() call may warn. torch's recursive calls for submodules are recognized
-        # by their `destination` argument.
-        if _state_dict_checks and "destination" not in kwargs:
-            _state_dict_checks[-1](module)
-        return original(module, *args, **kwargs)
-
-    nn.Module.state_dict = state_dict  # type: ignore[method-assign, assignment]

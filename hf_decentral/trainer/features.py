@@ -33,7 +33,6 @@ class InstalledFeatures(NamedTuple):
 
     batches: BatchLockstep
     checkpoint_patches: CheckpointPatches
-    streamed_gossip: StreamedGossipPatches | None
 
 
 def install_before_init(trainer: PluginTrainer) -> None:
@@ -67,7 +66,7 @@ def install_features(
     streamed_gossip = None
     if replicas_differ:
         streamed_gossip = StreamedGossipPatches(trainer)
-        streamed_gossip.wrap_step_start_and_end()
+        streamed_gossip.wrap_step_start()
         install_for_gossip(trainer)
     before_step = streamed_gossip.receive_fragments_and_postpone_send if streamed_gossip else _do_nothing
     if replaces_ddp and find_zero_groups():
@@ -83,8 +82,8 @@ def install_features(
         averaged_weights.install_for_evaluation_and_saving(trainer)
     if replicas_differ:
         checkpoint_patches.wrap_outermost_save_checkpoint()
-    if plugin.handler.reduces_gradients and (replaces_ddp or plugin.elastic):
-        averaged_weights.install_look_ahead(trainer)
+    if replaces_ddp or (plugin.elastic and plugin.handler.reduces_gradients):
+        averaged_weights.install_for_training(trainer)
 
     # The Trainer's class or a setting asks for these.
     if _is_trl_trainer(trainer):
@@ -111,7 +110,7 @@ def install_features(
         SameBatchPatches(trainer).install()
 
     reporting.install_timers(trainer)
-    return InstalledFeatures(batches, checkpoint_patches, streamed_gossip)
+    return InstalledFeatures(batches, checkpoint_patches)
 
 
 def _install_synced_callbacks(trainer: PluginTrainer, before_optimizer_step: Callable[[], None]) -> None:
@@ -123,7 +122,6 @@ def _install_synced_callbacks(trainer: PluginTrainer, before_optimizer_step: Cal
         trainer.callback_handler,
         trainer._make_desync_detecting_gather("a decision of a callback"),
         use_averaged_weights,
-        partial(averaged_weights.warn_if_callback_reads_weights, trainer),
         before_optimizer_step,
     )
 

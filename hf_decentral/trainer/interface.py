@@ -12,7 +12,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.trainer.consensus import WeightAverager, WorkerMetrics
+from hf_decentral.trainer.consensus import WorkerMetrics
 from hf_decentral.trainer.upstream import TrainerMixin
 
 if TYPE_CHECKING:
@@ -32,6 +32,5 @@ class PluginTrainer(TrainerMixin):
     _save_stock_checkpoint: Callable[..., None]
     _deferred_metrics: DeferredMetrics | None
     _report_global_batch: Callable[[Any], None]
-    _weight_averager: WeightAverager
     _worker_metrics: WorkerMetrics
     _make_desync_detecting_gather: Callable[[str], Gather]

@@ -31,7 +31,6 @@ class TrainerLifecycle:
         self._trainer = trainer
         self._batches = features.batches
         self._checkpoint_patches = features.checkpoint_patches
-        self._streamed_gossip = features.streamed_gossip
         self._residuals = QuantizationResidualCache()
         self._has_compared_settings = False
 
@@ -105,13 +104,11 @@ class TrainerLifecycle:
             if trainer.plugin.handler.replicas_differ:
                 losses.correct_unlogged_loss(trainer)
             warn_if_replicas_differ(trainer.plugin, "At the end of training")
-            trainer._weight_averager.average_parameters(trainer.model)
+            trainer.plugin.average_parameters()
 
         # With save_total_limit=1 the stock method deletes a checkpoint, which has to happen on each disk.
         with self._checkpoint_patches.saver.set_should_save_on_writer_ranks():
-            result = original(*args, **kwargs)
-        trainer._weight_averager.allow_single_worker_calls(trainer.model)
-        return result
+            return original(*args, **kwargs)
 
     def _match_optimizer_to_checkpoint(self, checkpoint: str | None, gather: Gather) -> None:
         """Use the default AdamW again if ``--algorithm`` replaced it, but the checkpoint has its state."""
@@ -136,7 +133,6 @@ class TrainerLifecycle:
                 trainer.model_wrapped = trainer.model
             return
         self._residuals.store(trainer.plugin.handler, None if checkpoint else trainer.optimizer)
-        trainer._weight_averager.mark_weights_as_not_averaged()
         self._batches.forget_end_of_data()
         trainer.model_wrapped = trainer.model
 
@@ -146,8 +142,6 @@ class TrainerLifecycle:
     ) -> Iterator[None]:
         """Tell the features that ``train()`` runs in this context. It passes its own arguments on."""
         with ExitStack() as stack:
-            if self._streamed_gossip is not None:
-                stack.enter_context(self._streamed_gossip.tell_handler_when_training_ends())
             stack.enter_context(
                 self._checkpoint_patches.resumed_step.watch(call.checkpoint, ignore_keys_for_eval)
             )

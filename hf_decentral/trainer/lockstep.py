@@ -7,7 +7,7 @@ exchange.
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from transformers import EarlyStoppingCallback, Trainer, TrainerCallback
@@ -84,8 +84,6 @@ class SyncedCallbackHandler(CallbackHandler):
     Args:
         use_averaged_weights: returns a context in which the model holds the averaged weights; None if all
             workers' weights are equal. ``on_save`` callbacks run in it, so that they see the saved weights.
-        warn_if_weights_are_read: returns, for any other event, a context that warns if a callback reads the
-            weights.
         before_optimizer_step: is called right before the optimizer's step.
     """
 
@@ -94,7 +92,6 @@ class SyncedCallbackHandler(CallbackHandler):
         handler: CallbackHandler,
         gather: Gather,
         use_averaged_weights: Callable[[], AbstractContextManager[None]] | None,
-        warn_if_weights_are_read: Callable[[str], AbstractContextManager[None]],
         before_optimizer_step: Callable[[], None] = lambda: None,
     ) -> None:
         super().__init__(
@@ -106,7 +103,6 @@ class SyncedCallbackHandler(CallbackHandler):
         )
         self._gather = gather
         self._use_averaged_weights = use_averaged_weights
-        self._warn_if_weights_are_read = warn_if_weights_are_read
         self._before_optimizer_step = before_optimizer_step
         self._events_to_sync: frozenset[str] = frozenset()
         self._deferred_flags: set[str] = set()
@@ -129,11 +125,7 @@ class SyncedCallbackHandler(CallbackHandler):
             self._events_to_sync = frozenset().union(*self._gather(self._list_events_to_sync()))
             self._deferred_flags = set()
 
-        if event == "on_save":
-            context = self._use_averaged_weights_for_on_save(state)
-        else:
-            context = self._warn_if_weights_are_read(event)
-        with context:
+        with self._use_averaged_weights_for_on_save(state) if event == "on_save" else nullcontext():
             control = super().call_event(event, args, state, control, **kwargs)
 
         if event == "on_pre_optimizer_step":
@@ -159,7 +151,7 @@ class SyncedCallbackHandler(CallbackHandler):
         # Averaging costs an All-Reduce of the weights, so it is skipped unless some worker has a callback.
         if self._use_averaged_weights and follows_save and any(self._gather(self._has_save_callback())):
             return self._use_averaged_weights()
-        return self._warn_if_weights_are_read("on_save")
+        return nullcontext()
 
     def _has_save_callback(self) -> bool:
         methods = (getattr(callback.on_save, "__func__", None) for callback in self.callbacks)

@@ -8,7 +8,6 @@ from typing import Any
 from hf_decentral.plugin.backend_choice import keep_optimizer_under_deepspeed
 from hf_decentral.plugin.plugin import _PLUGIN
 from hf_decentral.trainer import arguments
-from hf_decentral.trainer.consensus import WeightAverager
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.utils.combinations import GOSSIP, make_refusal
 from hf_decentral.utils.method_wrappers import Method, TrainerLayer, install_wrappers, wraps_method
@@ -26,7 +25,6 @@ def attach_plugin(trainer: PluginTrainer) -> None:
     plugin.handler.state.has_trainer = True
     if arguments.is_our_optimizer(args.optim):
         keep_optimizer_under_deepspeed(args.optim)
-    trainer._weight_averager = WeightAverager(plugin)
     arguments.warn_of_all_reduce_or_fsdp_fallback(plugin, args)
 
     if plugin.handler.replicas_differ and plugin.workers > 1 and args.auto_find_batch_size:

@@ -33,7 +33,6 @@ class TrainerLayer(IntEnum):
     BALANCE = auto()
     ELASTIC = auto()  # It is outside BALANCE, since it sets the data position that BALANCE reads from.
     SAME_BATCH = auto()  # The same_batch setting undoes the loader's sharding, so all read one batch.
-    STREAM_END = auto()
     GOSSIP_LOSS = auto()  # It is outside BALANCE, which reads the arguments that it sets.
     TIMING = auto()
 
@@ -48,7 +47,6 @@ class AcceleratorLayer(IntEnum):
     PLUGIN = auto()  # The plugin must average the parameters before HANDLER releases them.
     CALL_TRACKING = auto()  # The other workers must learn of a collective before PLUGIN waits in it.
     UNMODIFIED_SCRIPT = auto()
-    QUIET_READS = auto()
     RESUME = auto()
     SIGNALS = auto()
     SEARCH = auto()

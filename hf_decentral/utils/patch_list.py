@@ -46,6 +46,7 @@ _ANY_GRADIENT = "DDP averages gradients however they were computed"
 _OUTPUTS = "the libraries report where they save"
 _NODE_GROUP = "Accelerate and transformers give DeepSpeed a data-parallel group"
 _FSDP1 = "Accelerate drops FSDP1"
+_GLOBAL_HOOKS = "the library has global hooks for these, which torch.compile does not trace"
 _TUNNEL = "torch connects through forwarded ports"
 
 # A key is the patched module, or module:Class. Wrappers of a Trainer or Accelerator are declared where they
@@ -56,6 +57,7 @@ PATCHES = {
         Patch(
             "sync.transport.interception", "ProcessGroup.allreduce", "torch has a hook for all collectives"
         ),
+        Patch("sync.gossip.reads.rounds", "ProcessGroup.shutdown", _GLOBAL_HOOKS),
         Patch("sync.transport.small_collectives", "all_gather_object", _LATENCY),
         Patch("sync.allreduce.ddp_messages", "Reducer._update_process_group", _LATENCY),
         Patch("script_patches.process_groups", "ProcessGroup.barrier", "torch 2.15 is the oldest supported"),
@@ -76,6 +78,7 @@ PATCHES = {
     "torch.nn.parallel:DistributedDataParallel": [
         Patch("sync.replicas.ddp", "_pre_forward", "DDP's own collectives have a hook"),
         Patch("sync.allreduce.ddp_messages", "_distributed_broadcast_coalesced", _LATENCY),
+        Patch("sync.allreduce.reducer.wrapper", "__init__ __reduce_ex__", _PLUGINS),
         Patch("plugin.wrapping", "forward no_sync", _PLUGINS),  # on the model that stands in for DDP
         Patch(
             "sync.allreduce.reducer.wrapper",
@@ -108,8 +111,7 @@ PATCHES = {
         Patch("sync.replicas.backward", "backward", "torch has a hook for the outermost pass")
     ],
     "torch.nn:Module": [
-        Patch("script_patches.patches", "eval state_dict __getstate__", _SCRIPTS),
-        Patch("trainer.consensus", "state_dict", "torch has a global hook for it"),
+        Patch("sync.gossip.reads.patches", "__call__ state_dict __getstate__ train", _GLOBAL_HOOKS),
     ],
     "torch.optim:Optimizer": [
         Patch("sync.allreduce.look_ahead", "register_step_pre_hook", "step hooks can be ordered"),
@@ -131,10 +133,7 @@ PATCHES = {
         Patch("plugin.ddp_backend", "local_sgd.LocalSGD.__enter__", _PLUGINS),
         Patch("plugin.sharded_start", "accelerator.fsdp2_prepare_model", _EQUAL),
         Patch("plugin.sharded_start", "utils.fsdp_utils.fsdp2_load_full_state_dict", _EQUAL),
-        Patch(
-            "script_patches.patches", "PartialState.__init__ data_loader.DataLoaderShard.__iter__", _SCRIPTS
-        ),
-        Patch("script_patches.patches", "data_loader.DataLoaderDispatcher.__iter__", _SCRIPTS),
+        Patch("script_patches.patches", "PartialState.__init__", _SCRIPTS),
     ],
     "transformers.trainer:Trainer": [
         Patch("trainer", "train _run_epoch log", _PLUGINS, "raise"),
@@ -203,6 +202,9 @@ PATCHES = {
             _OUTPUTS,
             "ignore",
         )
+    ],
+    "peft.tuners.tuners_utils:BaseTuner": [
+        Patch("sync.gossip.reads.patches", "_check_merge_allowed", _GLOBAL_HOOKS)
     ],
     "peft": [
         Patch("job.checkpoint.model_saves", "PeftModel.save_pretrained", _DISKS),

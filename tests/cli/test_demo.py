@@ -114,7 +114,7 @@ def test_all_runs_are_reported_with_the_same_keys(finished: Path):
     for run, folder in zip(runs, FOLDERS, strict=True):
         saved = json.loads((finished / folder / "summary.json").read_text())
         assert run.get("measured_seconds", run["seconds"]) == saved["seconds"]
-        assert all(run[key] == saved[key] for key in saved if "second" not in key)
+        assert all(run[key] == saved[key] for key in saved.keys() - {"format_version"} if "second" not in key)
 
 
 def run(label: str, losses: list[float], **summary: Any) -> FinishedRun:
@@ -271,7 +271,8 @@ def test_gossip_is_streamed_on_a_slow_link(tmp_path: Path):
     gossip = read_run(tmp_path / "gossip")
     assert gossip.get("averaging").startswith("stream(")
     assert "accum=4 and horizon=short" in (tmp_path / "gossip" / "log.txt").read_text()
-    assert 0 < gossip.get("sent_bytes") < 4 * gossip.get("parameters")
+    # With its validations it sends less than plain gossip does in two steps.
+    assert 0 < gossip.get("sent_bytes") < 8 * gossip.get("parameters")
 
 
 def test_the_runs_are_announced_and_their_bars_are_named_as_in_the_table(monkeypatch, capsys):

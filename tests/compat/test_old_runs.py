@@ -10,9 +10,11 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from hf_decentral.job.checkpoint.deduplication import restore_shared_model
 from hf_decentral.job.checkpoint.position import read_position
+from hf_decentral.job.checkpoint.shards import read_state
 from hf_decentral.job.checkpoint.user_files import list_received_files
-from tests.compat.floor import use_floor_of
+from tests.compat.floor import end_streams_as_released, use_floor_of
 from tests.fixtures import write_packed
 from tests.fixtures.write_moved_stream import train_on_stream
 from tests.fixtures.write_runs import count_workers, run_script
@@ -50,7 +52,7 @@ ARCHIVES = sorted(
 def resume(rank, release, name, folder):
     if name == "stream_2x2":  # tests/trainer/workers/test_ddp_nodes.py migrates it to a worker on each node
         os.environ["DECENTRAL_GOSSIP_BETWEEN"] = "gpus"
-    with use_floor_of(release):
+    with use_floor_of(release), end_streams_as_released():
         return run_script(rank, name, folder, True)
 
 
@@ -63,6 +65,15 @@ def test_auto_resumes_at_the_saved_call_and_step_and_ends_at_the_released_weight
         # Processors round differently. Another horizon or kind of decay moves weights by more than 1e-3.
         tolerance = 2e-3 if weights.dtype == torch.bfloat16 else 1e-5  # the last bit of the largest weights
         torch.testing.assert_close(weights, torch.load(tmp_path / "expected.pt"), rtol=0, atol=tolerance)
+
+
+def test_a_shared_model_is_found_in_a_renamed_model_file_and_missed_without_one(tmp_path):
+    shutil.unpack_archive(Path(__file__).parents[1] / "fixtures/released_0.8.0/nodes_stream.zip", tmp_path)
+    saved = tmp_path / "out/checkpoint-7"
+    renamed = (saved / "model.safetensors").rename(saved / "model-00001-of-00001.safetensors")
+    assert restore_shared_model(read_state(saved / "decentral_worker_0.pt"), saved, [])
+    renamed.unlink()
+    assert not restore_shared_model(read_state(saved / "decentral_worker_0.pt"), saved, [])
 
 
 def test_a_stream_that_sent_to_all_four_machines_resumes_with_owners(tmp_path):

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from tests.compat.floor import use_floor_of
+from tests.compat.floor import end_streams_as_released, use_floor_of
 from tests.fixtures import write_nodes, write_zero
 from tests.plugin.deepspeed.runs import assert_close, run_on_nodes
 
@@ -18,20 +18,23 @@ ARCHIVES = sorted(
 
 
 def resume_zero_job(folder, release, name):
-    with use_floor_of(release):
+    with use_floor_of(release), end_streams_as_released():
         return write_zero.run_job(folder, name, resumes=True)
+
+
+def resume_node_job(folder, release, name):
+    with end_streams_as_released():
+        return write_nodes.run_job(folder, name, resumes=True)
 
 
 @pytest.mark.ci_cells("released_0.5.0/sharded", "released_0.6.0/zero")
 @pytest.mark.parametrize("archive", ARCHIVES, ids=lambda path: f"{path.parent.name}/{path.stem}")
 def test_flat_shards_resume_and_end_at_the_released_weights(archive, tmp_path):
     shutil.unpack_archive(archive, tmp_path)
-    if archive.stem == "zero":
-        release = archive.parent.name
-        cases = {name: (resume_zero_job, {"release": release, "name": name}) for name in write_zero.JOBS}
-        results = run_on_nodes(2, tmp_path, cases)
-    else:
-        results = write_nodes.run_jobs(tmp_path, resumes=True)
+    resume = resume_zero_job if archive.stem == "zero" else resume_node_job
+    release = archive.parent.name
+    cases = {name: (resume, {"release": release, "name": name}) for name in WRITERS[archive.stem].JOBS}
+    results = run_on_nodes(2, tmp_path, cases)
     for name in WRITERS[archive.stem].JOBS:
         for first_step, weights in results[name]:
             assert first_step == 3

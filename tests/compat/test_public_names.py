@@ -28,6 +28,7 @@ NAMES = {
     "plan",
     "simulate",
     "topology",
+    "use_local_weights",
 }
 
 

@@ -20,7 +20,7 @@ SCRIPT = f"""
 import os, sys, time
 import torch
 from transformers import Trainer, TrainerCallback, TrainingArguments
-from hf_decentral.sync.gossip.stream.exchange import Stream
+from hf_decentral.sync.gossip.stream.shared_model import SharedModel
 sys.path.append({str(Path(__file__).parents[2])!r})
 from tests.trainer import runs
 
@@ -41,8 +41,8 @@ class Notes(TrainerCallback):
         note = runs.weights(model), trainer.plugin.averaging, sum(handle.transport.averaged_to)
         torch.save(note, f"{{state.global_step}}.pt")
 
-is_close_enough = Stream._is_close_enough
-Stream._is_close_enough = lambda *args: pause("catch_up") or is_close_enough(*args)
+is_close = SharedModel.is_close_on_all_machines
+SharedModel.is_close_on_all_machines = lambda *args: pause("catch_up") or is_close(*args)
 model = runs.shallow_model()
 model.register_forward_hook(lambda model, *_: pause("forward" if model.training else "eval"))
 settings = runs.settings("out", max_steps=20, eval_strategy="steps", eval_steps=13, logging_steps=17)
@@ -77,7 +77,7 @@ def test_a_machine_fails_in_an_evaluation_a_step_and_the_catch_up_and_the_other_
         step, saved = kill_other_and_read(two, first, other)
         local, chosen, _ = torch.load(alpha / "13.pt")
         assert step == 13 and chosen.startswith("stream(") and "writes no checkpoint" not in first.output
-        assert torch.equal(saved, local), "the shared model, which was being evaluated, lags behind"
+        assert torch.equal(saved, local), "it has saved the model that was being evaluated"
 
         first, other = paste_resume_line(two, 0, first)
         step, later = kill_other_and_read(two, first, other)

@@ -99,12 +99,16 @@ class Script:
     def finish(self, folder=None):
         """Save the model, and return it with this process's final weights and turns."""
         if folder:
-            self.accelerator.save_model(self.model, folder)
+            self.accelerator.save_model(self.model, folder / "early")
         self.accelerator.wait_for_everyone()
+        if folder:
+            self.accelerator.save_model(self.model, folder)
+            dist.barrier()
         result = {"weights": self.read_weights(), "turns": [handle.step for handle in self.plugin.handles]}
         result["averaging"] = self.plugin.averaging
         if folder:
             result["saved"] = load_file(folder / "model.safetensors")
+            result["saved early"] = load_file(folder / "early" / "model.safetensors")
         self.accelerator.free_memory()
         return result
 
@@ -208,13 +212,22 @@ def train_gan(folder, shares_pass=False, period=3, **options):
     return script.finish(folder)
 
 
+def evaluate(script):
+    """Return the weights that an evaluation gets."""
+    script.model.eval()
+    with torch.no_grad():
+        script.model(script.draw(0))
+    script.model.train()
+    return script.read_weights()
+
+
 def train_unmodified(folder, clears_first=False, **options):
     """Run two epochs of a script for DDP, which evaluates and saves right after skipped steps."""
     script = Script(is_unmodified=True, **options)
     loader = script.accelerator.prepare(DataLoader(range(STEPS // 2 * dist.get_world_size())))
     steps = iter(range(STEPS))
     for _ in range(2):
-        for _, step in zip(script.plugin.iterate_loader_with_averaging(iter(loader)), steps, strict=False):
+        for _, step in zip(loader, steps, strict=False):
             if clears_first:
                 script.optimizer.zero_grad()
             script.backward(step)
@@ -223,10 +236,7 @@ def train_unmodified(folder, clears_first=False, **options):
             if not clears_first:
                 script.optimizer.zero_grad()
             if step == 5:
-                script.plugin.record_eval_call(script.model.eval())
-                for _ in script.plugin.iterate_loader_with_averaging(iter(loader)):
-                    evaluated = script.read_weights()
-                script.model.train()
+                evaluated = evaluate(script)
             if step == 10:
                 script.accelerator.save_state(folder / "state")
     return script.finish(folder / "model") | {"evaluated": evaluated}
@@ -252,9 +262,7 @@ def save_alone(folder, **options):
 def use_weights(script, folder, use):
     """Evaluate or save on all workers, or save on the main process while the others train on."""
     if use == "evaluate":
-        script.plugin.record_eval_call(script.model.eval())
-        list(script.plugin.iterate_loader_with_averaging(iter([0])))
-        script.model.train()
+        evaluate(script)
     elif use == "save":
         script.accelerator.save_state(folder / "state")
     elif script.accelerator.is_main_process:

@@ -99,9 +99,9 @@ class Run:
         return float(loss.detach())
 
     def state(self) -> dict[str, Tensor]:
-        """A copy of all parameters and buffers."""
+        """A copy of all parameters and buffers, as this worker has them now."""
         plain = self.accelerator.unwrap_model(self.model, keep_torch_compile=False)
-        return {name: t.detach().clone() for name, t in plain.state_dict().items()}
+        return {name: t.detach().clone() for name, t in plain.state_dict(keep_vars=True).items()}
 
 
 def same(a: dict[str, Tensor], b: dict[str, Tensor]) -> bool:

@@ -52,7 +52,7 @@ def _replicas(rank: int, folder: str) -> dict[str, Any]:
 
 def test_four_replicas_gossip_and_their_consensus_is_saved(tmp_path: Path) -> None:
     results = run(4, _replicas, str(tmp_path))
-    assert {r["kind"] for r in results} == {"Sequential"}  # no DistributedDataParallel around it
+    assert {r["kind"] for r in results} == {"DistributedDataParallel"}
     assert all(same(results[0]["first"], r["first"]) for r in results)  # different seeds, made equal
     assert not same(results[0]["mine"], results[1]["mine"])
     expected = mean([r["mine"] for r in results])
@@ -258,7 +258,7 @@ def _own_parts(rank: int) -> dict[str, Any]:
     judge = accelerate.prepare(judge)
     makers, judges = (torch.optim.SGD(net.parameters(), lr=0.1) for net in (maker, judge))
     maker, makers, judges = accelerate.prepare(maker, makers, judges)
-    kept = torch.equal(own, judge["head"].weight)
+    kept = torch.equal(own, judge.module["head"].weight)
     return {"kept": kept, "averaged": [len(gossip(o).exchanged_params) for o in (makers, judges)]}
 
 

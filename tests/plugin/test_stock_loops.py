@@ -15,6 +15,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 from transformers import GPT2Config, GPT2LMHeadModel
 
+from hf_decentral import use_local_weights
 from hf_decentral.errors import SettingsError
 from hf_decentral.optimizers import table
 from hf_decentral.plugin.plugin import DecentralizedPlugin
@@ -29,7 +30,8 @@ States = list[dict[str, torch.Tensor]]
 
 
 def state(model: nn.Module) -> dict[str, torch.Tensor]:
-    return {name: t.detach().clone() for name, t in model.state_dict().items()}
+    with use_local_weights():
+        return {name: t.clone() for name, t in getattr(model, "module", model).state_dict().items()}
 
 
 def _optimizer_not_prepared(rank: int, name: str) -> dict[str, Any]:
@@ -192,7 +194,7 @@ _SCRIPT = """
 {logging}
 import torch
 from accelerate import Accelerator
-from hf_decentral import DecentralizedPlugin
+from hf_decentral import DecentralizedPlugin, use_local_weights
 plugin = DecentralizedPlugin(topology={topology!r}).attach(Accelerator(cpu=True))
 plugin.accelerator.prepare(torch.nn.Linear(1, 1))
 """

@@ -55,6 +55,9 @@ class Loop:
     def weights(self):
         return vector(self.net.parameters())
 
+    def read(self):
+        return vector(copy.deepcopy(self.model).module.parameters())
+
 
 def _patched(rank, options, scenarios, folder):
     # A save that waits for the grace period makes the launch time out.
@@ -80,47 +83,12 @@ def launch(options, folder, *scenarios):
     return {key: (first[key][0], second[key][0], first[key][1]) for key in scenarios}
 
 
-# ---- epochs ----
-
-
 def two_accelerators(folder):
     loops = Loop(), Loop()
     for x in loops[0].loader():
         for loop in loops:
             loop.step(x)
-    return [(loop.replica, loop.weights()) for loop in loops]
-
-
-def evaluation_of_two_accelerators(folder):
-    loops = Loop(), Loop()
-    loader = loops[0].loader()
-    for loop in loops * 2:
-        loop.step(next(iter(loader)))
-    with torch.no_grad():
-        next(iter(loader))
-    return [(loop.replica, loop.weights()) for loop in loops]
-
-
-def zipped_loaders(folder):
-    loop, seen = Loop(), []
-    for first, second in ((3, 3), (3, 5), (5, 3)):
-        for x, y in zip(loop.loader(first), loop.loader(second), strict=False):
-            loop.step(x + y)
-        seen.append((loop.replica, loop.weights()))
-    return seen
-
-
-def loader_that_ends_inside_a_step(folder):
-    loop = Loop()
-    short = loop.loader(2)
-    batches = iter(short)
-    for x in loop.loader(5):
-        before = loop.weights()
-        if next(batches, None) is None:
-            batches = iter(short)
-        assert torch.equal(loop.weights(), before)
-        loop.step(x)
-    return [(loop.replica, loop.weights())]
+    return [(loop.replica, loop.read()) for loop in loops]
 
 
 # ---- moving averages of the weights ----
@@ -132,6 +100,7 @@ def _follow(loop, update, read):
             loop.step(x)
             update()
             own = vector(read())
+        loop.accelerator.wait_for_everyone()
     return [(own, vector(read()))]
 
 
@@ -223,9 +192,6 @@ def local_steps(folder):
 
 AVERAGED = (
     two_accelerators,
-    evaluation_of_two_accelerators,
-    zipped_loaders,
-    loader_that_ends_inside_a_step,
     ema_in_a_list,
     ema_in_new_dictionaries,
     ema_in_a_module,
@@ -253,9 +219,9 @@ def test_the_script_gets_the_mean(gossip, scenario):
     assert not warnings
 
 
-def test_an_ema_that_only_one_worker_updates_stays_with_a_warning(gossip):
-    [(own, result)], _, warnings = gossip[ema_of_the_main_process]
-    assert torch.equal(own, result) and "EMA" in warnings
+def test_an_ema_that_only_one_worker_updates_stays(gossip):
+    [(own, result)], _, _ = gossip[ema_of_the_main_process]
+    assert torch.equal(own, result)
 
 
 def test_steps_without_averaged_gradients_get_a_warning_and_no_report(quantized):
@@ -297,6 +263,8 @@ def train():
         accelerator.backward(model(x).square().mean())
         optimizer.step()
     torch.save(model.weight, f"weight{accelerator.process_index}.pt")
+    if accelerator.is_main_process:
+        torch.save(model.state_dict(), "model.pt")
 
 with socket.create_server(("127.0.0.1", 0)) as free:
     port = free.getsockname()[1]
@@ -304,12 +272,15 @@ notebook_launcher(train, num_processes=2, use_port=str(port))
 """
 
 
-def test_forked_workers_report_and_warn_and_their_parent_does_not(tmp_path):
+def test_forked_workers_report_and_answer_and_their_parent_does_not(tmp_path):
     (tmp_path / "train.py").write_text(NOTEBOOK)
     words = [PYTHON, "-m", "hf_decentral.run", "--topology=ring", "train.py"]
     ended = subprocess.run(
         words, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=200
     )
     assert ended.returncode == 0, ended.stderr
-    assert ended.stderr.count("one worker's replica") == ended.stderr.count("  waiting ") == 1, ended.stderr
+    assert ended.stderr.count("  waiting ") == 1, ended.stderr
     assert "was not used" not in ended.stderr
+    first, second = (torch.load(tmp_path / f"weight{rank}.pt") for rank in range(2))
+    assert not torch.equal(first, second)
+    torch.testing.assert_close(torch.load(tmp_path / "model.pt")["module.weight"], (first + second) / 2)

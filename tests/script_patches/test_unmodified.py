@@ -63,8 +63,9 @@ def test_it_gossips_and_evaluates_and_saves_the_mean(tmp_path):
     body = """
 train("early", 2)
 model.eval()
-for x in loader:
-    record("evaluated")
+with torch.no_grad():
+    model(torch.ones(4))
+record("evaluated")
 train("later", 2)
 accelerator.save_model(model, "by_all")
 accelerator.save_state("state")
@@ -79,6 +80,7 @@ for fold in range(2):
     model = torch.nn.Linear(4, 1)
     model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
     train("fold")
+accelerator.wait_for_everyone()
 record("after fold")
 """
     seen, log = launched(tmp_path, accelerate("decentralized_aer.yaml"), LOOP.format(attach="", body=body))
@@ -87,7 +89,7 @@ record("after fold")
         "4 workers on 1 machine gossip on aer." in log and "one worker's" not in log and "not used" not in log
     )
     for worker in seen:
-        assert worker["model"] == "Linear" and torch.equal(worker["resumed"], worker["last"])
+        assert worker["model"] == "DistributedDataParallel" and torch.equal(worker["resumed"], worker["last"])
         torch.testing.assert_close(worker["evaluated"], mean(seen, "early"))
         torch.testing.assert_close(worker["after fold"], mean(seen, "fold"))
     for folder, name in (("by_all", "later"), ("by_main", "last")):
@@ -95,14 +97,26 @@ record("after fold")
         torch.testing.assert_close(saved["weight"], mean(seen, name))
 
 
-def test_using_a_single_replica_warns_and_does_not_hang(tmp_path):
+def test_the_report_names_a_read_in_every_step(tmp_path):
+    body = """
+for _ in range(30):
+    train("trained", 1)
+    model.state_dict()
+"""
+    _, log = launched(tmp_path, accelerate("decentralized_aer.yaml", 2), LOOP.format(attach="", body=body))
+    assert "to get the workers' mean, at " in log and "use_local_weights()" in log
+
+
+def test_the_main_process_saves_alone_and_does_not_hang(tmp_path):
     body = """
 train("saved", 2)
 model.eval()
+accelerator.gather(torch.zeros(1))
 if accelerator.is_main_process:
     accelerator.save_state("state")
     accelerator.save_model(model, "model")
     torch.save(model.state_dict(), "weights.pt")
+accelerator.gather(torch.zeros(1))
 train("later")
 accelerator.load_state("state")
 record("loaded")
@@ -111,15 +125,9 @@ train("last", 1)
     shorten = "import hf_decentral.script_patches.loop as plugins; plugins.GRACE_SECONDS = 0.1"
     source = LOOP.format(attach=shorten, body=body)
     seen, log = launched(tmp_path, torchrun(2), source, "--topology=ring", "--averaging=int8", "--optim=dsgd")
-    assert torch.equal(seen[1]["loaded"], seen[0]["saved"])
-    for warning in (
-        "joined save_state",
-        "A save_model",
-        "A state_dict()",
-        "An evaluation",
-        "the last step",
-        "--optim dsgd has",
-    ):
+    torch.testing.assert_close(seen[1]["loaded"], mean(seen, "saved"))
+    torch.testing.assert_close(torch.load(tmp_path / "weights.pt")["module.weight"], mean(seen, "saved"))
+    for warning in ("joined save_state", "--optim dsgd has"):
         assert log.count(warning) == 1, log
 
 

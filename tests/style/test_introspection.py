@@ -1,6 +1,5 @@
 """The few places that inspect the interpreter, and the checks that speak up when their reading fails."""
 
-import dis
 import gc
 import re
 from types import FunctionType
@@ -14,7 +13,6 @@ from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
 from hf_decentral.errors import CheckpointError, LaunchError
 from hf_decentral.script_patches import rendezvous
 from hf_decentral.script_patches.followers import WeightCopyTracker
-from hf_decentral.script_patches.passes import LoaderIteration
 from hf_decentral.sync.allreduce.look_ahead import LookAhead
 from hf_decentral.utils.log import warn_once
 from tests.processes import run
@@ -30,7 +28,6 @@ REMAINING = {
     "sync/allreduce/hooks.py": "_getframe f_locals",  # FSDP2's gradients; raises if they are not there
     "sync/replicas/steps.py": "_getframe _getframe _getframe f_locals",
     "script_patches/followers.py": "get_objects",
-    "script_patches/passes.py": "_getframe co_code co_code",
     "sync/replicas/call_site.py": "_getframe walk_stack",
     "tools/simulator/base.py": "co_code co_names",  # a function's fingerprint, which is only compared
 }
@@ -70,13 +67,6 @@ def test_an_accelerate_that_hides_its_checkpoint_is_refused(trained):
 
     with pytest.raises(CheckpointError, match="load_fsdp_optimizer"):
         move_to_module(load_fsdp_optimizer, "accelerate.utils")(*trained)
-
-
-def test_other_bytecode_is_pointed_out(trained, caplog, monkeypatch):
-    zipped = [LoaderIteration((1, 2)), LoaderIteration((1, 2))]
-    assert all(zipped[1].ends_epoch(zipped) for _ in range(100))  # also once Python has specialized the check
-    monkeypatch.delitem(dis.opmap, "FOR_ITER")
-    assert not zipped[1].ends_epoch(zipped) and "wait_for_everyone" in caplog.text
 
 
 def test_frozen_objects_are_pointed_out(trained, caplog):

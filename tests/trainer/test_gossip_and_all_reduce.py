@@ -13,7 +13,7 @@ from transformers import GPT2LMHeadModel, TrainerCallback
 
 from hf_decentral.sync.gossip.registry import list_gossip_handles
 from hf_decentral.trainer import DecentralizedTrainer
-from tests.processes import outcomes, run, run_cases
+from tests.processes import run, run_cases
 from tests.trainer.runs import Replicas, stock, trainer, weights
 from tests.versions import needs_exact_losses
 
@@ -153,16 +153,10 @@ def _saved_alone(rank: int, folder: str, when: str) -> str:
     return "ended"
 
 
-def test_one_worker_may_save_alone_after_training(tmp_path: Path) -> None:
-    assert run(2, _saved_alone, str(tmp_path), "after training") == ["ended", "ended"]
+@pytest.mark.parametrize("when", ["in training", "after training"])
+def test_one_worker_may_save_alone(tmp_path: Path, when: str) -> None:
+    assert run(2, _saved_alone, str(tmp_path), when) == ["ended", "ended"]
     assert (tmp_path / "model.safetensors").is_file()
-
-
-def test_one_worker_that_saves_alone_in_training_is_reported(tmp_path: Path) -> None:
-    first, second = outcomes(2, _saved_alone, str(tmp_path), "in training")
-    assert "MismatchError" in first.error and "called save_model()" in first.error
-    assert "is_world_process_zero" in first.error
-    assert second.error
 
 
 def test_an_algorithm_by_name(tmp_path: Path) -> None:

@@ -21,7 +21,7 @@ ROWS = (288, *[128] * 5)  # the first has 31 % of the weights, as GPT-2's embedd
 # The model has a thousandth of GPT-2's weights, and so have the parts that are handled at once.
 @patch("hf_decentral.sync.gossip.stream.rule._MAX_CHUNK_ELEMENTS", 1 << 11)
 @patch("hf_decentral.sync.gossip.stream.machines._AVERAGE_ELEMENTS", 1 << 12)
-@patch("hf_decentral.sync.gossip.stream.exchange._CATCH_UP_BYTES", 1 << 13)
+@patch("hf_decentral.sync.gossip.stream.catch_up._ROUND_BYTES", 1 << 13)
 @patch("hf_decentral.sync.transport.pinned._PAGE", 1 << 12)
 @fill_card()
 def check(hosts, dtype, averaging="stream(8, 2)"):
@@ -46,9 +46,6 @@ def check(hosts, dtype, averaging="stream(8, 2)"):
     waits = [key for key in events.steps[-2] if key.startswith("sync")]
     with handle.averaged(model):
         record_peak("evaluation")
-    handle.exchange.swap_in_until_step()
-    handle.exchange.restore_local_weights()
-    record_peak("a loop's evaluation")
     if (shared := handle.exchange.release_model()) is not None:  # as when auto changes the schedule
         handle.exchange.continue_from(shared)
         pairs = zip(shared.values, handle.exchange.model.values, strict=True)

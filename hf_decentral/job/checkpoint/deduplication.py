@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import cache, partial
 from pathlib import Path
@@ -25,7 +24,6 @@ from hf_decentral.job.checkpoint.shards import (
 )
 from hf_decentral.job.checkpoint.snapshot import State
 from hf_decentral.sync.gossip.registry import STATE_KEY
-from hf_decentral.sync.gossip.slices import ROWS
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
 from hf_decentral.sync.replicas.parameters import is_dtensor, to_local
@@ -92,61 +90,18 @@ def drop_stock_moments(state: State, folder: Path) -> None:
             optimizer["state"] = reference
 
 
-# ---- streamed gossip's shared model, which is also the model file ----
+# ---- streamed gossip's shared model, which up to 0.8.0 was also the model file ----
 
 
-def index_weights(model: nn.Module) -> dict[int, Tensor]:
+def _index_weights(model: nn.Module) -> dict[int, Tensor]:
     """Return this process's shards of a model's trained weights, by their checksums."""
     params = (p for p in read_local_state(model, keep_vars=True).values() if isinstance(p, nn.Parameter))
     return {compute_tensor_checksum(p): to_local(p).detach() for p in params if p.requires_grad}
 
 
-def drop_tensors_stored_in_model_file(state: State, saved: set[int]) -> None:
-    """Keep only the shapes of the shared model's tensors whose checksums are among the model file's."""
-    if saved:
-        for stream in list_stream_states(state):
-            sums = enumerate(map(compute_tensor_checksum, stream["values"]))
-            _drop_values(stream, {k: checksum for k, checksum in sums if checksum in saved})
-
-
-def drop_slices_stored_in_model_file(state: State, folder: Path) -> None:
-    """Keep only the shapes of this process's rows of the shared model, where a model file has those rows.
-
-    The files are searched by content, since they may have other names or dtypes than the model.
-    """
-    gossips = (optimizer.get(STATE_KEY, {}) for optimizer in state["optimizers"])
-    ranges = {(start, stop) for gossip in gossips for start, stop in gossip.get(ROWS, ())}
-    for stream in list_stream_states(state):
-        shapes = {tuple(z.shape) for z in stream["values"]}
-        full_ranges = {(0, shape[0]) for shape in shapes if shape}  # a node's only process sends all rows
-        saved = dict(_find_rows(folder, ranges or full_ranges, shapes))
-        keys = enumerate((compute_tensor_checksum(z), z.dtype) for z in stream["values"])
-        _drop_values(stream, {k: saved[key] for k, key in keys if key in saved})
-
-
-def _find_rows(
-    folder: Path, ranges: set[tuple[int, int]], shapes: set[tuple[int, ...]]
-) -> Iterator[tuple[tuple[int, torch.dtype], State]]:
-    """Yield the checksum, dtype and place of each range of rows in the model files that has a given shape."""
-    for path in list_safetensors_weights(folder):
-        with suppress(OSError, SafetensorError), safe_open(path, "pt") as file:
-            for name in file.keys():  # noqa: SIM118 (it is no mapping)
-                shape = (tensor := file.get_slice(name)).get_shape()
-                for start, stop in ranges:
-                    if shape and start < stop <= shape[0] and (stop - start, *shape[1:]) in shapes:
-                        checksum = compute_tensor_checksum(rows := tensor[start:stop])
-                        reference = make_stock_reference(path.name, checksum, tensor=name, rows=(start, stop))
-                        yield (checksum, rows.dtype), reference
-
-
-def _drop_values(stream: State, sources: Mapping[int, State | int]) -> None:
-    stream[_IN_MODEL_FILE] = sources
-    stream["values"] = [z.to("meta") if k in sources else z for k, z in enumerate(stream["values"])]
-
-
 def restore_shared_model(state: State, folder: Path, models: list[nn.Module]) -> bool:
     """Put back the shared model once the model file is loaded; return False if that file has changed."""
-    index_loaded = cache(lambda: {key: x for model in models for key, x in index_weights(model).items()})
+    index_loaded = cache(lambda: {key: x for model in models for key, x in _index_weights(model).items()})
     index_loaded_rows = cache(partial(_index_rows, models))
 
     def find(source: State | int, shape: torch.Size) -> Tensor | None:

@@ -67,12 +67,12 @@ def make_reference(file_name: str, index: int) -> dict[str, Any]:
     return {_REFERENCE: file_name, "index": index}
 
 
-def make_stock_reference(file_name: str, checksum: int, **place: Any) -> dict[str, Any]:
-    """Return what stands for the moments in ``optimizer.pt``, or for some rows of a tensor in a model file.
+def make_stock_reference(file_name: str, checksum: int) -> dict[str, Any]:
+    """Return what stands for the moments in ``optimizer.pt``.
 
     It has no ``"index"``, so release 0.6.0 refuses the checkpoint instead of resuming without the values.
     """
-    return {_REFERENCE: file_name, "checksum": checksum, **place}
+    return {_REFERENCE: file_name, "checksum": checksum}
 
 
 def locate_referenced_file(reference: dict[str, Any], folder: Path) -> Path:

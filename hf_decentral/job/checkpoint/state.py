@@ -139,8 +139,7 @@ def _write_checkpoint_files(
             if plugin.handler.exchanges_parameters(model):
                 stack.enter_context(plugin.handler.averaged(model))
         writer.run_on_all_ranks(lambda: _write_averaged_weights(plugin, writer, safe_serialization))
-    with plugin.handler.streams.use_local_weights():
-        writer.run_on_all_ranks(lambda: _write_worker_state(plugin, writer, {}))
+    writer.run_on_all_ranks(lambda: _write_worker_state(plugin, writer, {}))
     return {}
 
 

@@ -71,16 +71,12 @@ class StockFiles:
         """Whether the workers' files or ``optimizer.pt`` take the place of a sharding library's."""
         return False
 
-    def write_library_model(self, model: Any, folder: Path, is_needed: bool) -> set[int]:
+    def write_library_model(self, model: Any, folder: Path, is_needed: bool) -> None:
         """Write the library's copy of a Trainer's model, unless a resume can do without. Collective.
 
         Args:
             is_needed: write it anyway, as for a script that saves or loads the model in its own way.
-
-        Returns:
-            The checksums of this process's weights, if a resume gets them from the model file.
         """
-        return set()
 
     def gather_optimizer_state(self, state: State, is_receiver: bool) -> State:
         """Return an optimizer's ``state_dict()`` with full tensors for a receiver. Collective in the node."""

@@ -90,7 +90,7 @@ class CheckpointablePlugin(Protocol):
 
 
 def can_deduplicate_against_stock_files(plugin: CheckpointablePlugin, disks: int) -> bool:
-    """Return whether a worker's file may leave out what ``optimizer.pt`` and the model file hold."""
+    """Return whether a worker's file may leave out what ``optimizer.pt`` holds."""
     handler = plugin.handler
     is_unsharded_gossip = handler.replicas_differ and handler.config.mesh is None
     is_worker_per_node = 1 < handler.config.workers == handler.state.machines.num_hosts
@@ -109,7 +109,6 @@ def write_worker_file(plugin: CheckpointablePlugin, writer: CheckpointWriter, st
         state = drop_common_state(state, plugin.accelerator, plugin.handler.node)
     # A Trainer has written its stock files by now, so the worker's file can refer to them.
     if can_deduplicate_against_stock_files(plugin, writer.disks) and (writer.path / TRAINER_STATE).is_file():
-        deduplication.drop_slices_stored_in_model_file(state, writer.path)
         if writer.is_writer:
             deduplication.drop_stock_moments(state, writer.path)
     elif plugin.handler.config.mesh is not None and writer.disks == 1:

@@ -21,6 +21,7 @@ from hf_decentral.job.checkpoint.stock_files import describe_restart_from_weight
 from hf_decentral.job.checkpoint.switch import Method, Switch, convert_loaded_states
 from hf_decentral.plugin.deepspeed.nodes import NodeGroups
 from hf_decentral.plugin.deepspeed.stock_checkpoint import StockCheckpoint
+from hf_decentral.sync.gossip.reads.patches import use_local_weights
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.utils.combinations import REFUSED, ZERO
 
@@ -71,7 +72,7 @@ class EngineFiles:
         (folder / tag).mkdir(parents=True, exist_ok=True)
         with self._handler.averaged(self._engine):
             result = self._save(str(folder), tag, client_state or {}, save_latest, **kwargs)
-        with self._handler.streams.use_local_weights():
+        with use_local_weights():
             torch.save(self._collect_local_state(), folder / tag / self._local_name)
         if self._is_writer:
             (folder / _LAYOUT).write_text(self._layout, encoding="utf-8")
@@ -133,8 +134,8 @@ class EngineFiles:
 
     def _load_by_node(self, load_dir: Any, *args: Any, **kwargs: Any) -> Any:
         given = signature(self._load).bind(load_dir, *args, **kwargs).arguments
-        self._handler.streams.restore_local_weights()
         for handle in self._handler.handles:
+            handle.restore_local_weights()
             handle.discard_exchange()
         stock = (
             None if Path(load_dir, _LAYOUT).exists() else find_tag_folder(Path(load_dir), given.get("tag"))

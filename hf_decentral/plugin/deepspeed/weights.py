@@ -27,6 +27,8 @@ from hf_decentral.sync.transport import Transport, messages
 class MasterSlices(WeightSlices):
     """Views of this process's master weights, as rows. Creating them is collective inside the node."""
 
+    are_views = False
+
     def __init__(self, partition: Partition, node: Any) -> None:
         self._partition = partition
         self._rows: dict[Tensor, list[Tensor]] = {

@@ -20,7 +20,6 @@ from torch.optim import AdamW
 
 from hf_decentral.errors import CheckpointError
 from hf_decentral.job.checkpoint import snapshot
-from hf_decentral.job.checkpoint.deduplication import index_weights
 from hf_decentral.job.checkpoint.edits import FSDP_OPTIMIZER, OPTIMIZER_FILES, find_edited_files
 from hf_decentral.job.checkpoint.folder import read_manifest, run_on_all_ranks
 from hf_decentral.job.checkpoint.snapshot import State, shard_like_dtensor
@@ -80,7 +79,7 @@ class FsdpFiles(StockFiles):
         """Whether the nodes' moments differ. FSDP's files would repeat the first node's, or mix them."""
         return self._handler.replicas_differ
 
-    def write_library_model(self, model: Any, folder: Path, is_needed: bool) -> set[int]:
+    def write_library_model(self, model: Any, folder: Path, is_needed: bool) -> None:
         """Write FSDP's copy of the weights, unless ``save_pretrained`` has written them all. Collective."""
         omits = any(
             getattr(model, name, None) for name in ("peft_config", "hf_quantizer", "_keys_to_ignore_on_save")
@@ -91,8 +90,6 @@ class FsdpFiles(StockFiles):
         if omits or is_needed or not (is_plain and self.has_model_file):
             accelerator = self._accelerator
             save_fsdp_model(accelerator.state.fsdp_plugin, accelerator, model, str(folder), adapter_only=True)
-            return set()
-        return set(index_weights(model)) if self._handler.streams else set()
 
     def gather_optimizer_state(self, state: State, is_receiver: bool) -> State:
         """Return an optimizer's ``state_dict()`` with full tensors for a receiver. Collective in the node."""

@@ -61,7 +61,6 @@ class WholeWeights:
         if self._summoned or not self._handler.exchanges_parameters(self._model):
             yield
             return
-        self._handler.streams.catch_up()  # this may be the run's result, which must not lack its last steps
         with self._handler.averaged(self._model):
             yield
 
@@ -71,7 +70,7 @@ class WholeWeights:
         if args or "destination" in kwargs or kwargs.get("keep_vars") or wants_shards.get():
             return cast(State, read(*args, **kwargs))
         state._metadata = OrderedDict()
-        # With a destination, the call is not reported as a read of one worker's weights.
+        # With a destination, the call is no read of its own.
         read = partial(read, destination=state, **kwargs)
         kind, config, _ = self._settings
         if self._summoned.issuperset(module.modules()):  # often only one rank saves there

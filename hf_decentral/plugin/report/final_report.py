@@ -29,6 +29,7 @@ from hf_decentral.utils.log import PREFIX, format_seconds, format_with_unit
 _MIN_AVERAGING_SHARE = 0.05
 _MIN_WAIT_SHARE_DIFFERENCE = 0.02
 _MIN_TRANSFER_SECONDS = 1.0
+_FEW_READS = 4
 
 _HOW_TO_MEASURE = (
     "To measure it, run the script without this package and with its usual optimizer, and compare the losses"
@@ -68,6 +69,7 @@ def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
     rows |= _build_baseline_comparison_rows(summary, metrics, stock_steps)
     rows |= {
         "of which": _describe_model_averaging_traffic(summary, metrics),
+        "reads": _describe_reads(summary, steps, metrics["step_seconds"]),
         "start": _describe_initial_transfer(metrics),
         "link": _describe_link_bandwidth(summary.link),
         "shares" if shares else "slowest": "; ".join(
@@ -155,6 +157,20 @@ def _describe_model_averaging_traffic(summary: RunSummary, metrics: Mapping[str,
     if summary.stream is not None:
         what = "what the stream does not cover: buffers, an EMA, or weights that the script writes"
     return f"{format_with_unit(averaged, 'B')} to average {what}"
+
+
+def _describe_reads(summary: RunSummary, steps: int, step_seconds: float) -> str:
+    """Return what it has cost to give evaluations and saves the workers' mean."""
+    seconds = sum(summary.reads)
+    is_in_most_steps = len(summary.reads) > max(steps / 2, _FEW_READS)
+    if not is_in_most_steps and seconds < max(
+        _MIN_TRANSFER_SECONDS, _MIN_AVERAGING_SHARE * steps * step_seconds
+    ):
+        return ""
+    text = f"{format_seconds(seconds)} to get the workers' mean, at {len(summary.reads)} of the {steps} steps"
+    if is_in_most_steps:
+        text += ". If a worker's own weights will do, read them in `hf_decentral.use_local_weights()`"
+    return text
 
 
 def _describe_initial_transfer(metrics: Mapping[str, float]) -> str:

@@ -70,7 +70,6 @@ class RunReport:
         trackers: an Accelerator's list of experiment trackers, which receive the final metrics on rank 0.
 
     Attributes:
-        remark: an extra line of text to print after the run's startup message.
         optimizer: the description of the run's optimizer in the startup message.
         can_gossip: whether the script could run with gossip, so that the report may suggest it.
         on_end: called before a process publishes its final totals, and on rank 0 after it has read them.
@@ -89,7 +88,6 @@ class RunReport:
         self.on_end: Callable[[], None] = lambda: None
 
         # These attributes make up the startup message.
-        self.remark = ""
         self.optimizer = ""
         self._batch_description = ""
         self._format_bits: FormatBits | None = None
@@ -148,8 +146,6 @@ class RunReport:
                 self._is_fine_tuning = has_pretrained_weights(model)
                 bits = "" if sharding else self._describe_bits_per_parameter(model, workers, hosts, device)
             print_startup_message(join_lines(line, optimizer, bits, self._batch_description))
-            if self.remark:
-                print_status(self.remark)
         self._start_traffic_accounting(device, count_traffic=workers > 1 and not sharding)
 
     def announce_batch(self, sentence: str) -> None:
@@ -507,6 +503,7 @@ class RunReport:
             self._summarize_totals_of_all_ranks(stage),
             times=times,
             job_steps=self._steps,
+            reads=list(self._tally.reads.values()),
             offer=self._gossip_offer,
             gossips=strategy.uses_gossip,
             has_auto_topology=strategy.has_auto_topology

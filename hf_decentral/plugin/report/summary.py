@@ -57,6 +57,7 @@ class RunSummary:
         weight_itemsize: the bytes of one trained parameter, with which ``totals`` count DDP's traffic.
         recent_steps: the times of the last steps.
         is_one_computer: whether the machines are only launchers on one computer, without an emulated link.
+        reads: the reporting process's wait for the workers' mean, after each step at which it read the model.
     """
 
     unit: str
@@ -96,6 +97,7 @@ class RunSummary:
     weight_itemsize: int = 4
     recent_steps: Sequence[JobTimes] = ()
     is_one_computer: bool = False
+    reads: Sequence[float] = ()
 
     @property
     def baselines(self) -> Baselines:

@@ -160,6 +160,7 @@ class Bucket:
         rule: the index of the per-parameter averaging rule that applies; 0 is the default method.
         layout: each parameter's offset in a row of ``flat_copy``, and its shape without the worker axis.
         transfer: the exchange in flight, or None.
+        holds_difference: whether the parameters lack what was sent, in the middle of applying an average.
     """
 
     def __init__(self, tied_groups: list[list[Tensor]], stacked_workers: int, shard_count: int = 1) -> None:
@@ -186,6 +187,7 @@ class Bucket:
         self._shape = (rows, row_length)
 
         self.transfer: BucketTransfer | None = None
+        self.holds_difference = False
         self._has_infinities = not all_finite([p.detach() for p in params])
         # AccumAdam can apply the average inside its update, unless a parameter is tied or has infinities.
         self.can_defer_average = not self._has_infinities and all(len(tied) == 1 for tied in tied_groups)
@@ -320,6 +322,7 @@ class Bucket:
         pairs = list(zip(params, self.flat_copy_views, strict=True)) if self._has_infinities else []
         unchanged = [p == view for p, view in pairs]
         with defer_interrupt():
+            self.holds_difference = True
             torch._foreach_sub_(params, self.flat_copy_views)
             try:
                 transfer.result()
@@ -331,6 +334,7 @@ class Bucket:
                 # are unchanged since sending are set to the average directly.
                 for (p, view), is_unchanged in zip(pairs, unchanged, strict=True):
                     p.copy_(torch.where(is_unchanged, view, p))
+                self.holds_difference = False
 
 
 class ParameterBuckets(list[Bucket]):

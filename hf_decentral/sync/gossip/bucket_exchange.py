@@ -27,6 +27,7 @@ from contextlib import ExitStack, contextmanager
 from enum import Enum
 from functools import partial
 from typing import Any, cast
+from weakref import WeakSet
 
 import torch
 from torch import Tensor
@@ -34,6 +35,7 @@ from torch import Tensor
 from hf_decentral.errors import checkpoint_mismatch_error
 from hf_decentral.rounds import Order, Round
 from hf_decentral.sync.gossip import consensus, stopping
+from hf_decentral.sync.gossip.averaging.base import State
 from hf_decentral.sync.gossip.bucket import Bucket, BucketTransfer, ParameterBuckets
 from hf_decentral.sync.gossip.exchange import WeightExchange
 from hf_decentral.sync.gossip.gradients import BucketLearningRates, let_averaging_modify_gradients
@@ -80,6 +82,7 @@ class BucketExchange(WeightExchange):
         # The workers' mean is kept until the next step, so that an evaluation and a save send it only once.
         self._mean_cache: MeanCache | None = None
         self._load_detector: LoadStateDictDetector | None = None
+        self._sent_before_load = WeakSet[BucketTransfer]()
         self._schedule: AdaptiveGossipSchedule | None = None
         if plan.topology.least:
             self._schedule = AdaptiveGossipSchedule(plan.topology, self._transport)
@@ -186,6 +189,9 @@ class BucketExchange(WeightExchange):
                 for bucket, state in zip(buckets, states, strict=True):
                     if bucket not in due_buckets:
                         continue
+                    if bucket.transfer in self._sent_before_load and bucket.params_changed_since_send():
+                        self._end_round_and_keep_weights(bucket, state)
+                        continue
                     if gossip.deferral is not None and gossip.deferral.try_defer(bucket):
                         continue  # The optimizer applies this average in its update.
                     if bucket.transfer is not None:
@@ -193,6 +199,13 @@ class BucketExchange(WeightExchange):
                 if self._schedule is not None:
                     self._schedule.wait_for_distance_estimate()
         self._phase = _RoundPhase.APPLIED
+
+    def _end_round_and_keep_weights(self, bucket: Bucket, state: State) -> None:
+        """End a round of weights that the script has replaced, since other workers count on it."""
+        if bucket.transfer is not None:
+            loaded = bucket.flatten_params()
+            bucket.apply_average(bucket.transfer, state, self._plan.method.land)
+            bucket.copy_to_params(loaded)
 
     def begin_round(self, step: int) -> None:
         """Start sending the parameters to this worker's neighbours of ``step``, without waiting."""
@@ -399,9 +412,8 @@ class BucketExchange(WeightExchange):
             self._load_detector.record_checksums(self._gossip.buckets or ())
 
     def protect_loaded_weights_from_overwrite(self) -> None:
-        """Discard the pending exchange after ``model.load_state_dict``, since it carries the old weights."""
-        if self._phase is _RoundPhase.IN_FLIGHT:
-            self._gossip.discard_exchange()
+        """Note that the rounds in flight carry the weights from before ``model.load_state_dict``."""
+        self._sent_before_load = WeakSet(self.transfers.values())
 
     def _resend_or_restart_after_load(self) -> None:
         """Resume gossip after a checkpoint or weights were loaded: resend the exchanges that were pending at
@@ -418,13 +430,9 @@ class BucketExchange(WeightExchange):
                 if index in self._buckets_to_resend and self._plan.order is Order.ATC:
                     self._send_bucket(bucket, index, self._gossip.step)
                 if index in replaced and method.restart is not None:
-                    loaded = bucket.flatten_params()
                     state = self._states.states[index]
-                    if bucket.transfer is not None:
-                        # The round must still end, so that all workers count the same rounds.
-                        bucket.apply_average(bucket.transfer, state, method.land)
-                        bucket.copy_to_params(loaded)
-                    method.restart(loaded, state)
+                    self._end_round_and_keep_weights(bucket, state)
+                    method.restart(bucket.flatten_params(), state)
 
     # ---- checkpoints ----
 
@@ -437,13 +445,15 @@ class BucketExchange(WeightExchange):
         states = self._states.state_dict() if gossip.gave_up is None else None
 
         in_flight = dict(self._buckets_to_resend)
-        # Inside averaged() the checkpoint holds the mean, for which nothing is in flight.
-        if not gossip.is_suspended:
+        if not is_for_all_workers:  # nothing is in flight for the mean
             for index, bucket in enumerate(gossip.buckets or ()):
                 begun = bucket.pending_exchange_start_step
                 # The sent weights are saved only if they may differ from the parameters, since otherwise a
                 # resumed run can send the saved parameters.
-                if begun is not None and (self._extra_delay or bucket.params_changed_since_send()):
+                is_written = bucket.transfer not in self._sent_before_load
+                if begun is not None and (
+                    self._extra_delay or (is_written and bucket.params_changed_since_send())
+                ):
                     in_flight[index] = {"begun": begun, "sent": bucket.flat_copy}
 
         schedule = {} if self._schedule is None else self._schedule.state_dict(gossip.step, is_applied)

@@ -31,10 +31,6 @@ from hf_decentral.sync.transport.combine import HALF_DTYPES
 if TYPE_CHECKING:
     from hf_decentral.sync.gossip.bucket import Bucket
 
-COPY_STAYS_LOCAL = (
-    "Under streamed gossip, a copy of the weights such as an EMA follows its worker's local weights during "
-    "training. It is averaged once at the end, at the latest in accelerator.end_training(). Save it then."
-)
 _INT_BY_SIZE = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
@@ -223,15 +219,22 @@ def find_diverged_tensors(model: nn.Module, transport: Transport, whole: bool = 
 
 
 def compute_checksums(tensors: Sequence[Tensor]) -> list[int]:
-    """Return the sum of each tensor's bit patterns; equal tensors have equal sums."""
-    stored = (partitioned.view_stored_part(t) if partitioned.is_partitioned(t) else t for t in tensors)
-    local = [to_local(t).detach() for t in stored]
+    """Return a checksum of each tensor, which is computed on the tensor's device."""
+    local = map(_view_stored_values, tensors)
     real = [torch.view_as_real(t) if t.is_complex() else t for t in local]
-    sums = [t.view(_INT_BY_SIZE[t.itemsize]).sum() for t in real]
+    sums = list(map(_sum_bit_patterns, real))
     if not sums:
         return []
     # Reading the sums together makes the host wait for the GPU only once.
     return torch.stack([total.to(sums[0].device) for total in sums]).tolist()
+
+
+def _sum_bit_patterns(tensor: Tensor) -> Tensor:
+    """Weight each row and column by its place, so that reordering them changes the sum."""
+    bits = tensor.view(_INT_BY_SIZE[tensor.itemsize])
+    bits = bits.flatten(1) if bits.dim() > 1 else bits.reshape(1, bits.numel())
+    sums = torch.cat((bits.sum(0), bits.sum(1)))
+    return (sums * torch.arange(1, len(sums) + 1, device=sums.device)).sum()
 
 
 @torch.no_grad()
@@ -244,8 +247,8 @@ def averaged(model: nn.Module) -> Iterator[nn.Module]:
     """Return a context in which a model holds the mean of all workers. Collective.
 
     All floating-point parameters and buffers that differ between workers are averaged, including untrained
-    ones such as an EMA copy. On exit each worker gets its own values back, bit for bit; anything written
-    inside the context is lost. Under streamed gossip, the lagging shared model stands in for the mean.
+    ones such as an EMA copy. On exit each worker gets its own values back, bit for bit, except in the tensors
+    that were written inside the context.
     """
     fsdp_modules = find_fsdp_modules(model)
     reshard_fsdp_modules(fsdp_modules)
@@ -253,7 +256,10 @@ def averaged(model: nn.Module) -> Iterator[nn.Module]:
     all_handles = list_gossip_handles()
     model_handles = [handle for handle in all_handles if handle.averages_any_of(param_ids)]
 
+    swapped = [p for handle in model_handles for p in handle.exchanged_params]
+    written: dict[Tensor, Tensor] = {}
     with ExitStack() as stack:
+        stack.callback(_write_values, written)
         stack.callback(reshard_fsdp_modules, fsdp_modules)
         for handle in model_handles:
             stack.enter_context(handle.swap_in_averaged_weights())
@@ -270,4 +276,24 @@ def averaged(model: nn.Module) -> Iterator[nn.Module]:
                 else:
                     stack.callback(_copy_without_grad, tensor, tensor.detach().clone())
                 average_over_workers_(tensor, transport)
+                swapped.append(tensor)
+
+        checksums = compute_checksums(swapped)
         yield model
+        reshard_fsdp_modules(fsdp_modules)
+        for tensor, before, now in zip(swapped, checksums, compute_checksums(swapped), strict=True):
+            if now != before:
+                written[tensor] = _view_stored_values(tensor).to("cpu", copy=True)
+
+
+def _view_stored_values(tensor: Tensor) -> Tensor:
+    """Return the elements of a tensor that this process stores."""
+    return to_local(
+        partitioned.view_stored_part(tensor) if partitioned.is_partitioned(tensor) else tensor
+    ).detach()
+
+
+def _write_values(values: Mapping[Tensor, Tensor]) -> None:
+    for tensor, stored in values.items():
+        _view_stored_values(tensor).copy_(stored)
+        partitioned.drop_gathered_values(tensor)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
-from typing import Any
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor, nn
@@ -18,6 +18,7 @@ from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.gossip.averaging.base import GossipPlan
 from hf_decentral.sync.gossip.bucket_exchange import BucketExchange
 from hf_decentral.sync.gossip.exchange import WeightExchange
+from hf_decentral.sync.gossip.reads.patches import use_local_weights
 from hf_decentral.sync.gossip.step import GossipStep
 from hf_decentral.sync.gossip.stream.exchange import Stream
 from hf_decentral.sync.replicas.checks import Describe
@@ -31,6 +32,23 @@ from hf_decentral.topology.base import Topology
 from hf_decentral.utils.patching import temporarily_set_attributes
 
 
+class _OneModel(Protocol):
+    """What a handle uses of ``reads.model.OneModel``, which imports this module."""
+
+    is_equal: bool
+
+    @property
+    def is_swapped_in(self) -> bool: ...
+
+    def restore_local_weights(self) -> None: ...
+
+    def pause(self) -> AbstractContextManager[None]: ...
+
+    def averaged(self, model: nn.Module) -> AbstractContextManager[None]: ...
+
+    def apply_exchange(self, optimizer: Optimizer) -> AbstractContextManager[None]: ...
+
+
 class Gossip(GossipStep):
     """The object that controls a decentralized optimizer's averaging, as ``gossip(optimizer)`` returns it.
 
@@ -38,6 +56,7 @@ class Gossip(GossipStep):
 
     Attributes:
         process: the PID of the training process, to tell it from its forks.
+        one_model: swaps the mean in for the script's reads; None without a plugin.
     """
 
     def __init__(self, optimizer: Optimizer, name: Describe, transport: Transport, plan: GossipPlan) -> None:
@@ -48,6 +67,7 @@ class Gossip(GossipStep):
         # its neighbours would hang. The SyncHandler sets this callback to do so.
         self.before_collective: Callable[[], None] = lambda: None
         self._is_in_rescue_save = False
+        self.one_model: _OneModel | None = None
         self.exchange = _create_weight_exchange(self)
         registry.register_gossip_handle(self)
 
@@ -75,8 +95,27 @@ class Gossip(GossipStep):
         """Wait for the pending exchange with the neighbours and apply it to the parameters now, instead of in
         the next optimizer step.
         """
-        self.exchange.apply_round_in_flight()
-        self.slices.copy_to_model()
+        with self._write_between_steps():
+            self.exchange.apply_round_in_flight()
+            self.slices.copy_to_model()
+
+    def average_with_neighbours(self) -> None:
+        """Average the parameters with the neighbours', unless that is done or they hold the workers' mean."""
+        if not (self._has_nothing_to_average or self._holds_mean):
+            with self._write_between_steps():
+                self.exchange.begin_and_apply_round_if_due()
+
+    def _write_between_steps(self) -> AbstractContextManager[None]:
+        return nullcontext() if self.one_model is None else self.one_model.apply_exchange(self.optimizer)
+
+    @property
+    def _holds_mean(self) -> bool:
+        return self.is_suspended or (self.one_model is not None and self.one_model.is_swapped_in)
+
+    def restore_local_weights(self) -> None:
+        """Give the model this worker's weights back after a read, without communicating."""
+        if self.one_model is not None:
+            self.one_model.restore_local_weights()
 
     def exchange_without_update(self) -> None:
         """Run a step's hooks, and so its exchange, without an update. The gradients stay as they are."""
@@ -84,6 +123,7 @@ class Gossip(GossipStep):
         gradients = [p.grad for p in params]
         drop_gradients(self.optimizer)
         with (
+            self._write_between_steps(),
             torch.inference_mode(False),
             temporarily_set_attributes(self, is_step_without_update=True),
             # A GradScaler may have set these for the next real step, so they are hidden from this one.
@@ -130,14 +170,14 @@ class Gossip(GossipStep):
         self.before_collective()
         if self._has_nothing_to_average:
             return 0.0
-        return consensus.compute_consensus_distance(self.wait_and_get_buckets(), self.transport)
+        with use_local_weights():
+            return consensus.compute_consensus_distance(self.wait_and_get_buckets(), self.transport)
 
-    def averaged(self, model: nn.Module) -> AbstractContextManager[nn.Module]:
-        """Return a context in which the model holds the mean of all workers. Collective.
-
-        Under streamed gossip, the lagging shared model stands in for the mean.
-        """
-        return consensus.averaged(model)
+    @contextmanager
+    def averaged(self, model: nn.Module) -> Iterator[nn.Module]:
+        """Return a context in which the model holds the mean of all workers. Collective."""
+        with consensus.averaged(model) if self.one_model is None else self.one_model.averaged(model):
+            yield model
 
     @torch.no_grad()
     def average_parameters(self, model: nn.Module | None = None) -> None:
@@ -147,6 +187,7 @@ class Gossip(GossipStep):
         """
         if self._has_nothing_to_average:
             return
+        self.restore_local_weights()
         self.before_collective()
         with torch.inference_mode(False):
             self.exchange.adopt_averaged_weights()
@@ -160,17 +201,17 @@ class Gossip(GossipStep):
         That model lags by about one period. This takes a few rounds of about one bit per parameter, or none
         if the last period has changed little. Under other averaging methods it does nothing.
         """
+        self.restore_local_weights()
         if self.stream is None or self._has_nothing_to_average or self.is_suspended:
             return
         if self.stream.lag_steps:
             self.before_collective()
-        self.stream.catch_up()
+        with self._write_between_steps():
+            self.stream.catch_up()
 
     @contextmanager
     def swap_in_averaged_weights(self) -> Iterator[None]:
-        """Return a context in which the exchanged parameters hold the workers' mean or, under streamed
-        gossip, the shared model. Collective.
-        """
+        """Return a context in which the exchanged parameters hold the workers' mean. Collective."""
         self.before_collective()
         with self.exchange.swap_in_averaged_weights(), self.suspend():
             yield
@@ -245,8 +286,7 @@ class Gossip(GossipStep):
         Workers keep their different parameters; to make them equal, first call :meth:`average_parameters` on
         every worker.
         """
-        if self.stream is not None:
-            self.stream.restore_local_weights()
+        self.restore_local_weights()
         if self.lost is None:
             self.apply_pending_exchange()
             self.discard_exchange()
@@ -265,13 +305,14 @@ class Gossip(GossipStep):
         :meth:`swap_in_averaged_weights`. :meth:`state_dict` leaves out the shared model and the fragments in
         flight.
         """
+        self.restore_local_weights()
         if self.stream is not None:
             self.stream.restore_local_weights()
-        self._is_in_rescue_save = True
-        try:
+        with (
+            nullcontext() if self.one_model is None else self.one_model.pause(),
+            temporarily_set_attributes(self, _is_in_rescue_save=True),
+        ):
             yield
-        finally:
-            self._is_in_rescue_save = False
 
     def record_checksums_before_load(self) -> None:
         """Tell the exchange that ``model.load_state_dict`` is about to replace the weights."""
@@ -294,7 +335,7 @@ class Gossip(GossipStep):
             "bucket_mb": self.plan.bucket_mb,
             "delay": self.plan.delay,
             **self.slices.state_dict(),
-            **self.exchange.state_dict(is_for_all_workers=self.is_suspended or self._is_in_rescue_save),
+            **self.exchange.state_dict(is_for_all_workers=self._holds_mean or self._is_in_rescue_save),
         }
 
     def can_continue_from(self, state: dict[str, Any]) -> bool:
@@ -310,9 +351,12 @@ class Gossip(GossipStep):
             CheckpointError: a later release saved it in a newer format.
         """
         state = upgrade_gossip_state(state)
+        self.restore_local_weights()
         self.exchange.load_state_dict(self.slices.drop_state_saved_for_other_slices(state))
         self.step = int(state["step"])
         self.skipped = int(state["skipped"])
+        if self.one_model is not None:
+            self.one_model.is_equal = False  # each worker may resume from weights of its own
 
 
 def _create_weight_exchange(gossip: GossipStep, previous: WeightExchange | None = None) -> WeightExchange:

@@ -27,12 +27,14 @@ class WeightSlices:
 
     Attributes:
         replica_transport: sends tensors such as buffers; None if gossip's transport can.
+        are_views: whether the slices are parts of the model's parameters, and not of master weights.
         updates_slices: whether the optimizer's step works on the slices, and not on full parameters.
         restores_slices: whether :meth:`restore_model_on_exit` also puts the slices' values back.
         worker_shares: each worker's share of the processes; None if all have equally many.
     """
 
     replica_transport: Transport | None = None
+    are_views = True
     updates_slices = True
     restores_slices = False
     worker_shares: list[float] | None = None
@@ -54,6 +56,10 @@ class WeightSlices:
     def list_model_params(self, slices: list[Tensor]) -> list[Tensor]:
         """Return the model's parameters that the worker's processes exchange, given this one's slices."""
         return slices
+
+    def view_slice(self, param: Tensor, values: Tensor) -> Tensor:
+        """Return this process's slice of a tensor that has a parameter's shape."""
+        return values
 
     def describe_exchanged_params(self, slices: list[Tensor], get_name: Describe) -> SettingRows:
         """Return a description of the exchanged parameters, which must be equal on all processes."""
@@ -102,13 +108,6 @@ class WeightSlices:
 
     def copy_changed_slices_to_model(self, has_averaged: bool, unchanged: Container[Tensor] = ()) -> None:
         """Bring the model up to date after a step. Gossip may have averaged all but ``unchanged`` again."""
-
-    def back_up_other_ranks_slices(self) -> None:
-        """Note that the slices are about to hold the shared model, until :meth:`restore_local_weights`."""
-
-    def restore_local_weights(self) -> None:
-        """Give the model its local weights back, as the slices have them, before a training pass."""
-        self.copy_to_model()
 
     # ---- checkpoints ----
 

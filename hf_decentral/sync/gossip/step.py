@@ -126,11 +126,6 @@ class GossipStep:
                 self.exchange.writes_after_update, self.exchange.unchanged
             )
 
-    def average_with_neighbours(self) -> None:
-        """Average the current parameters with the neighbours', unless that is already done."""
-        if not (self._has_nothing_to_average or self.is_suspended):
-            self.exchange.begin_and_apply_round_if_due()
-
     # ---- messages in flight ----
 
     def start_postponed_exchange(self) -> None:

@@ -44,6 +44,7 @@ from hf_decentral.sync.transport.processes import gather_from_all_processes
 if TYPE_CHECKING:
     from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
     from hf_decentral.sync.gossip.handle import Gossip
+    from hf_decentral.sync.gossip.reads.model import OneModel
     from hf_decentral.sync.transport.nodes import Node
 
 
@@ -65,10 +66,13 @@ class SyncHandler:
     """Whether the distance between the workers' parameters can be computed."""
     node: Node | None = None
     """The processes that average their gradients with this one by DDP, and gossip as one worker."""
+    one_model: OneModel | None = None
+    """Gives a script that reads its model the workers' mean; None unless several workers gossip."""
 
     def __init__(self, config: SyncConfig) -> None:
         self.config = config
         self.state = RunState()
+        self.has_full_weights = True  # whether one process can read the model without the others
         self.tally = StepStatistics()
         self.models: list[nn.Module] = []
         self.optimizers: list[Optimizer] = []
@@ -214,17 +218,13 @@ class SyncHandler:
 
     @contextmanager
     def averaged(self, model: nn.Module) -> Iterator[nn.Module]:
-        """Return a context in which the model holds the mean of all workers. Collective.
-
-        Under streamed gossip, the lagging shared model stands in for the mean.
-        """
+        """Return a context in which the model holds the mean of all workers. Collective."""
         with self.look_ahead.mark_evaluation():
             yield model
 
     def average_parameters(self, model: nn.Module) -> None:
         """Give every worker the mean of all workers' values of a model, permanently. Collective."""
         self.look_ahead.remove_offsets(model)
-        self.streams.end_swap_until_step()
 
         # The float32 master weights are compared too, since they may differ between workers even if the
         # model's lower-precision weights are equal.

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
 from typing import Any
 
 from torch import Tensor, nn
@@ -15,6 +16,9 @@ from hf_decentral.sync.gossip import consensus, registry
 from hf_decentral.sync.gossip.attach import decentralize
 from hf_decentral.sync.gossip.averaging import rules
 from hf_decentral.sync.gossip.handle import Gossip
+from hf_decentral.sync.gossip.reads.model import OneModel
+from hf_decentral.sync.gossip.reads.patches import use_local_weights
+from hf_decentral.sync.gossip.reads.rounds import open_read_rounds
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.handlers.earlier_trainings import free_earlier_trainings
@@ -42,6 +46,8 @@ class GossipHandler(SyncHandler):
     def __init__(self, config: SyncConfig, options: Callable[[], dict[str, Any]]) -> None:
         super().__init__(config)
         self._get_extra_options = options
+        # FSDP2 shards a model without prepare_model(), and shows other parameters after a forward pass.
+        self.sharded_models: list[nn.Module] = []
 
     def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
         """Make an optimizer gossip with its neighbours; do nothing if it trains none of the prepared
@@ -56,12 +62,25 @@ class GossipHandler(SyncHandler):
             free_earlier_trainings(models)
             self._decentralize_optimizer(optimizer, model, options)
             _decentralized_optimizers.add(optimizer)
+        if not self.has_full_weights:
+            self.sharded_models += find_trained_models(optimizer, models)
         super().prepare_optimizer(optimizer, models)
+        if self.one_model is None and self.config.workers > 1:
+            nodes = self.state.nodes or None
+            rounds = open_read_rounds(self.config.comm_timeout, nodes) if self.has_full_weights else None
+            self.one_model = OneModel(self, rounds, expects_reads=not self.state.has_trainer)
+        self._follow_models()
 
         # Only a custom loop can skip a step on some workers; a Trainer never does.
         if not self.state.has_trainer and self.num_separate_workers > 1:
             self._start_tracking_skipped_optimizer_steps(optimizer, models)
         watch_for_gathered_loss(self)
+
+    def _follow_models(self) -> None:
+        if self.one_model is not None and self.one_model.is_equal:
+            self.one_model.mark_equal()
+        elif self.one_model is not None:
+            self.one_model.follow_models()
 
     def _build_decentralize_options(
         self, model: nn.Module, all_models: Sequence[nn.Module]
@@ -93,9 +112,11 @@ class GossipHandler(SyncHandler):
         0's parameters and buffers, so that all workers start equal.
         """
         super().prepare_model(model)
-        if self.config.workers == 1 or self.exchanges_parameters(model):
-            return
+        if self.config.workers > 1 and not self.exchanges_parameters(model):
+            self._broadcast_weights(model)
+        self._follow_models()
 
+    def _broadcast_weights(self, model: nn.Module) -> None:
         # The broadcast must skip tensors that the `averaging` setting keeps local to each worker. They are
         # marked here, since the model's optimizer may be prepared only later.
         per_parameter_rules = rules.parse_per_parameter_rules(self.config.averaging)[1]
@@ -109,7 +130,12 @@ class GossipHandler(SyncHandler):
     def release_models_and_optimizers(self) -> None:
         """Drop the references to models and optimizers, and stop following their skipped steps."""
         skipped_steps.stop_watching(self.handles)
+        for handle in self.handles:
+            handle.restore_local_weights()
+            handle.one_model = None
         super().release_models_and_optimizers()
+        self.sharded_models = []
+        self._follow_models()
 
     def close(self) -> None:
         """Stop gossip: finish the pending parameter exchanges, remove the gossip hooks from the optimizers,
@@ -139,23 +165,50 @@ class GossipHandler(SyncHandler):
     @contextmanager
     def averaged(self, model: nn.Module) -> Iterator[nn.Module]:
         """Return a context in which the model holds the mean of all workers. Collective."""
+        with nullcontext() if self.one_model is None else self.one_model.averaged(model):
+            yield model
+
+    @contextmanager
+    def swap_in_mean(self, model: nn.Module) -> Iterator[None]:
+        """Do what :meth:`averaged` does, without regard to the script's reads. Collective."""
         self._make_up_for_skipped_steps()
-        with self.full_average_context():
-            if self.streams:
-                self.streams.catch_up_if_ended()
-            with consensus.averaged(model) if self.config.workers > 1 else nullcontext():
-                yield model
+        with self.full_average_context(), ExitStack() as stack:
+            with self.time_read():
+                stack.enter_context(consensus.averaged(model))
+            yield
+
+    @contextmanager
+    def time_read(self) -> Iterator[None]:
+        """Return the context in which this process waits for the mean, which the report counts."""
+        began = time.perf_counter()
+        with self.tally.time_part("evaluation"):
+            yield
+        self.tally.count_read(time.perf_counter() - began)
+
+    @property
+    def has_differing_weights(self) -> bool:
+        """Whether any optimizer gossips now."""
+        return not all(self.keeps_replicas_equal(handle.optimizer) for handle in self.handles)
+
+    def count_dropped_steps(self) -> int:
+        """Return how many steps this worker may have skipped, for which it has taken no turn yet."""
+        return sum(map(skipped_steps.count_dropped, self.handles))
 
     def average_parameters(self, model: nn.Module) -> None:
         """Give every worker the mean of all workers' values of a model, permanently. Collective."""
+        for handle in self.handles:
+            handle.restore_local_weights()
         self._make_up_for_skipped_steps()
         with self.full_average_context():
             super().average_parameters(model)
+        if self.one_model is not None and not any(handle.is_suspended for handle in self.handles):
+            self.one_model.mark_equal()
 
     def find_diverged_tensors(self, model: nn.Module, whole: bool = False) -> list[Tensor]:
         """Return a model's tensors that differ between workers, after any skipped steps. Collective."""
         self._make_up_for_skipped_steps()
-        return super().find_diverged_tensors(model, whole)
+        with use_local_weights():
+            return super().find_diverged_tensors(model, whole)
 
     def gather(self, value: Any) -> list[Any]:
         """Gather a value from every process, after any skipped steps. Collective."""

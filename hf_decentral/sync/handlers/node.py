@@ -17,6 +17,7 @@ from hf_decentral.sync.allreduce.reducer.wrapper import name_feature_of_torch_re
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.gossip.ddp_node.moments import is_elementwise
 from hf_decentral.sync.gossip.ddp_node.slices import DDPSlices
+from hf_decentral.sync.gossip.reads.activity import activity
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.handlers.gossip import GossipHandler
@@ -68,6 +69,7 @@ class NodeGossipHandler(GossipHandler):
     def gather(self, value: Any) -> list[Any]:
         """Gather a value from every process, once this node's backward passes are over. Collective."""
         if self.node is not None:
+            activity.count_collective()
             with self.translate_errors():
                 announce_collective("gather")
         return super().gather(value)

@@ -7,7 +7,7 @@ So each process publishes its progress to the process group's store, which sends
 gradients without a step reads the others' progress wherever it could otherwise wait for them forever:
 
 - before a collective of all processes;
-- before an evaluation or a save that the others may join;
+- before a ``save_state`` that the others may join;
 - before the step of another optimizer.
 
 For each step that another worker took before that point, it takes an *empty turn*: an exchange without an
@@ -38,6 +38,7 @@ from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 
 from hf_decentral.sync.allreduce.reducer.join import announce_collective
+from hf_decentral.sync.gossip.reads.activity import activity
 from hf_decentral.sync.handlers.deadlocks import DeadlockWatch, Status
 from hf_decentral.sync.handlers.skip_records import (
     Attempts,
@@ -58,7 +59,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 END = "end"
 """The call after which a script takes no step."""
-_CALLS_OF_ALL = END, "epoch", "switch"
+_CALLS_OF_ALL = END, "switch"
 GRACE_SECONDS = 30.0
 """How long a worker waits for the others in a call that the script may make on that worker alone."""
 _PUBLISHED_STEPS = 16
@@ -236,6 +237,7 @@ class SkippedSteps:
         Args:
             is_script_collective: whether the script's own collective follows, which may precede every step.
         """
+        activity.count_collective()
         if not self._is_in_script_code:
             return
         meetings = self._progress.meetings

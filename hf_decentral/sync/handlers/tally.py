@@ -86,6 +86,7 @@ class StepStatistics:
         recent_batch_shares: each live worker's samples or tokens in recent steps, if batches are balanced.
         tokens: the padded tokens of the steps, if their samples differ in length.
         clock: the times for the comparison with one machine; None unless this process prints that.
+        reads: the seconds that this process has waited for the mean, by the step after which it did.
         passes: how many backward passes were averaged for the optimizer's step in progress.
         on_step: a function to call after each step.
     """
@@ -98,11 +99,17 @@ class StepStatistics:
         self.passes = 1
         self.faults: HostFaultCounts | None = None
         self.other_hosts_seconds: dict[int, float] = {}
+        self.reads: dict[int, float] = {}
+        self._steps_ever = 0
         self.reset()
 
     def time_part(self, part: str) -> AbstractContextManager[None]:
         """Return a context whose time counts as this part of the job, such as "checkpoints"."""
         return nullcontext() if self.clock is None else self.clock.time_part(part)
+
+    def count_read(self, seconds: float) -> None:
+        """Count a wait for the mean of all workers, as for an evaluation or a save."""
+        self.reads[self._steps_ever] = self.reads.get(self._steps_ever, 0.0) + seconds
 
     def reset(self) -> None:
         """Reset the step count, times and traffic to zero."""
@@ -197,6 +204,7 @@ class StepStatistics:
         self._ddp_bytes = 0.0
         totals = self._totals
         totals.steps += 1
+        self._steps_ever += 1
         if previous_reading is None:
             return
 

@@ -17,8 +17,8 @@ def is_partitioned(tensor: Tensor) -> bool:
 
 
 def is_gathered(param: Any) -> bool:
-    """Return whether a partitioned parameter also holds its whole values, as small ones do between passes."""
-    return bool(param.ds_status.name == "AVAILABLE")
+    """Return whether a parameter is partitioned but also whole, as small ones are between passes."""
+    return is_partitioned(param) and param.ds_status.name == "AVAILABLE"
 
 
 def view_stored_part(param: Any) -> Tensor:
@@ -50,6 +50,12 @@ def restore_on_exit(param: Any) -> Iterator[None]:
         param.ds_tensor.data.copy_(part)
         if is_gathered(param) and whole is not None:
             param.data = whole
-        elif is_gathered(param):
-            param.ds_active_sub_modules.clear()  # a pass that has raised leaves its layers there
-            param.partition()
+        else:
+            drop_gathered_values(param)
+
+
+def drop_gathered_values(param: Any) -> None:
+    """Make a parameter, if it is partitioned, gather its stored parts again when it is next used."""
+    if is_gathered(param):
+        param.ds_active_sub_modules.clear()  # a pass that has raised leaves its layers there
+        param.partition()

@@ -9,7 +9,7 @@ from typing import Any, Protocol
 from torch._compile import _disable_dynamo
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 
 class StepListener(Protocol):
@@ -17,6 +17,13 @@ class StepListener(Protocol):
 
     def before_optimizer_step(self, optimizer: Optimizer) -> None:
         """Act before an optimizer's step and its hooks."""
+
+
+class StepEndListener(Protocol):
+    """An object that must see the weights which a step leaves."""
+
+    def after_optimizer_step(self, optimizer: Optimizer) -> None:
+        """Act after an optimizer's step and its hooks."""
 
 
 class UnscaleListener(Protocol):
@@ -28,12 +35,19 @@ class UnscaleListener(Protocol):
 
 _unscale_listeners: weakref.WeakKeyDictionary[UnscaleListener, None] = weakref.WeakKeyDictionary()
 _step_listeners: weakref.WeakKeyDictionary[StepListener, None] = weakref.WeakKeyDictionary()
+_end_listeners: weakref.WeakKeyDictionary[StepEndListener, None] = weakref.WeakKeyDictionary()
 
 
 def add_step_listener(listener: StepListener) -> None:
     """Have a listener see every step, for as long as it exists."""
     _register_global_step_hook()
     _step_listeners[listener] = None
+
+
+def add_step_end_listener(listener: StepEndListener) -> None:
+    """Have a listener see the end of every step, for as long as it exists."""
+    _register_global_end_hook()
+    _end_listeners[listener] = None
 
 
 def add_unscale_listener(listener: UnscaleListener) -> None:
@@ -66,3 +80,13 @@ def _register_global_step_hook() -> None:
 
     # The hook is never removed, since garbage collection could do so while torch iterates over its hooks.
     register_optimizer_step_pre_hook(notify_listeners)
+
+
+@cache
+def _register_global_end_hook() -> None:
+    @_disable_dynamo
+    def notify_listeners(optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+        for listener in list(_end_listeners):
+            listener.after_optimizer_step(optimizer)
+
+    register_optimizer_step_post_hook(notify_listeners)

@@ -149,7 +149,8 @@ class DeadlineWaiter:
         self._shortened_deadline = math.inf
         # Each thread that is waiting has an entry under its ID, with the start time, the round and the peers.
         self._active_waits: dict[int, tuple[float, int, tuple[int, ...]]] = {}
-        self._is_waiting_for_job = False
+        self._job_wait_began: float | None = None  # while the training thread waits for a background job
+        self._open_stream_wait: Any = None  # the first event of a stream's wait that has no second yet
         self._long_wait_seconds = min(NOTE_SECONDS, deadline_seconds / 4)
 
         # A queue tells the thread to stop. A threading.Event could deadlock, if garbage collection sets it in
@@ -188,9 +189,22 @@ class DeadlineWaiter:
         background job. The round is -1 if it waits for none. Any thread may call it.
         """
         for thread, (_, round, peers) in self._active_waits.copy().items():
-            if thread == self._training_thread_id or self._is_waiting_for_job:
+            if thread == self._training_thread_id or self._job_wait_began is not None:
                 return round, peers
         return -1, ()
+
+    def find_blocking_wait(self) -> object:
+        """Return what identifies the wait in which training stands still, or None. Any thread may call it.
+
+        On a GPU, that is a wait which the GPU itself has reached.
+        """
+        for before, after in self._stream_wait_events.copy():
+            if not after.query():
+                return before if before.query() else None
+        before = self._open_stream_wait
+        if before is not None and not before.query():
+            return None
+        return self._job_wait_began or self._active_waits.get(self._training_thread_id)
 
     def wait(self, waits: Waits, round: int, nccl: bool = False) -> None:
         """Wait for torch.distributed work handles in order, and raise :class:`PeerLost` if one fails.
@@ -216,7 +230,8 @@ class DeadlineWaiter:
         """
         self._check_not_forked()
         start_time = time.perf_counter()
-        self._is_waiting_for_job = threading.get_ident() == self._training_thread_id
+        if threading.get_ident() == self._training_thread_id:
+            self._job_wait_began = start_time
         try:
             # The wait polls, since another thread may shorten the deadline meanwhile.
             while self._get_seconds_to_shortened_deadline() > _POLL_SECONDS:
@@ -227,7 +242,7 @@ class DeadlineWaiter:
             _, round, peers = min(list(self._active_waits.values()), default=(start_time, -1, other_workers))
             raise self._notes.make_peer_lost_error(peers, round, "this process ends") from error
         finally:
-            self._is_waiting_for_job = False
+            self._job_wait_began = None
             self._add_wait_time(start_time)
 
     def time_cuda_stream_wait(self, wait: Callable[[], T]) -> T:
@@ -235,6 +250,7 @@ class DeadlineWaiter:
         before = torch.cuda.Event(enable_timing=True)  # type: ignore[no-untyped-call]
         after = torch.cuda.Event(enable_timing=True)  # type: ignore[no-untyped-call]
         before.record()
+        self._open_stream_wait = before
         seconds_before = self._waited_seconds
         result = wait()
         # The CPU's waiting time is discarded, since the GPU may have computed while this thread was blocked.

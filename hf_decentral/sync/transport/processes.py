@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from datetime import timedelta
 from functools import cache, partial
@@ -170,6 +171,14 @@ class ProcessTransport:
     def find_awaited_round_and_peers(self) -> tuple[int, tuple[int, ...]]:
         """Return the round that blocks the training thread, or -1, and the workers that it waits for."""
         return self._waiter.find_awaited_round_and_peers()
+
+    def find_blocking_wait(self) -> object:
+        """Return what identifies the wait in which training stands still, or None."""
+        return self._waiter.find_blocking_wait()
+
+    def translate_errors(self) -> AbstractContextManager[None]:
+        """Return a context that turns a broken connection to any worker into a :class:`PeerLost`."""
+        return self._waiter.translate_errors(self._list_other_workers(), -1)
 
     @property
     def _process_groups(self) -> TransportGroups:
@@ -470,11 +479,11 @@ class ProcessTransport:
             group = self._check_equal_sizes_and_get_script_group(tensor)
         elif tensor.is_cuda and get_backend(tensor.device, group) == _CPU_BACKEND:
             on_host = tensor.cpu()
-            with self._waiter.translate_errors(self._list_other_workers(), -1):
+            with self.translate_errors():
                 collective(on_host, group=group)
             tensor.copy_(on_host)
             return
-        with self._waiter.translate_errors(self._list_other_workers(), -1):
+        with self.translate_errors():
             collective(tensor, group=group)
             # NCCL's timeout starts when a collective is queued. Waiting for each one keeps the last tensors
             # of a large model from timing out in the queue.
@@ -509,7 +518,7 @@ class ProcessTransport:
         """
         groups = self._process_groups
         self.collectives += 1
-        with self._waiter.translate_errors(self._list_other_workers(), -1):
+        with self.translate_errors():
             values = [] if groups.calls is None else gather(value, groups.calls, mailbox=groups.gathers)
             # A process that holds no shard of the model takes no part in the gather above, so its worker's
             # first process passes the values on to it.

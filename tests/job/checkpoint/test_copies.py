@@ -84,7 +84,7 @@ def _resume_stock_checkpoint(rank, root, count):
 
 
 def _replace_machine_of_stream(rank, root):
-    """The new machine gets the shared model, one replica and its three moments, and each only once."""
+    """The new machine gets the model, the shared one, a replica and its three moments, each only once."""
     settings = {"optim": "accumadam", "topology": "complete", "averaging": "stream(4, 2)", "max_steps": 7}
     use_disk(root, f"stream{rank}")
     runs.shallow_trainer("out", save_strategy="steps", save_steps=6, **settings).train()
@@ -102,7 +102,7 @@ def _replace_machine_of_stream(rank, root):
     ]
     assert all(p.read_bytes() == Path(root, "stream0/out/checkpoint-6", p.name).read_bytes() for p in copy)
     unsent = sum(path.stat().st_size for path in copy) - sum(len(c.args[3]) for c in carry.call_args_list)
-    assert unsent >= 4 * weights(trainer.model).nbytes
+    assert unsent >= 3 * weights(trainer.model).nbytes
 
 
 def _change_two_machines(rank, root):

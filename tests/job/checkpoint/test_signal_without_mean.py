@@ -19,7 +19,12 @@ from safetensors.torch import load_file
 from torch import nn
 from transformers import GPT2Config, GPT2LMHeadModel, TrainerCallback
 
-from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, DecentralizedTrainingArguments
+from hf_decentral import (
+    DecentralizedPlugin,
+    DecentralizedTrainer,
+    DecentralizedTrainingArguments,
+    use_local_weights,
+)
 from hf_decentral.errors import CheckpointError, LaunchError
 from hf_decentral.job.checkpoint import preemption
 from hf_decentral.job.checkpoint.commit import CheckpointWriter
@@ -305,7 +310,8 @@ class Loop:
         return self.state()
 
     def state(self):
-        return torch.cat([t.flatten().float() for t in self.model.state_dict().values()])
+        with use_local_weights():
+            return torch.cat([t.flatten().float() for t in self.model.state_dict().values()])
 
 
 LOOPS = {

@@ -563,7 +563,7 @@ def _unprepared_optimizers(rank: int) -> list[str]:
     own = accelerator()
     DecentralizedPlugin("auto").attach(own)
     net = own.prepare(nn.Sequential(nn.Linear(WIDTH, 4), nn.Linear(4, 1)))
-    optimizers = [torch.optim.SGD(layer.parameters(), 0.01) for layer in net]
+    optimizers = [torch.optim.SGD(layer.parameters(), 0.01) for layer in net.module]
     for step in range(TRIAL_STEPS):
         own.backward(net(batch(step, rank)[0]).square().mean())
         for optimizer in optimizers:

@@ -148,9 +148,9 @@ def results(request, tmp_path_factory):
 
 @pytest.mark.ci_cells("stream")
 @pytest.mark.parametrize("method", ["stream", "plain"])
-def test_a_checkpoint_is_three_times_the_stock_one(results, method):
+def test_a_checkpoint_has_the_size_that_the_manual_gives(results, method):
     for size, estimate in results[method]:
-        assert size == pytest.approx(36, rel=0.05)
+        assert size == pytest.approx({"stream": 44, "plain": 36}[method], rel=0.05)
         assert estimate == pytest.approx(size, rel=0.05)
 
 

@@ -13,7 +13,7 @@ import torch.distributed as dist
 from accelerate import Accelerator, DistributedDataParallelKwargs
 from torch import nn
 
-from hf_decentral import AccumAdamW, DecentralizedPlugin
+from hf_decentral import AccumAdamW, DecentralizedPlugin, use_local_weights
 from hf_decentral.errors import MismatchError
 from hf_decentral.sync.gossip.mean import MeanCache
 from hf_decentral.sync.gossip.slices import ROWS
@@ -144,8 +144,8 @@ def check_waits_and_saves_leave_a_stream_unchanged(folder):
 
 def check_saving_by_hand(folder):
     loop = Loop(**STREAM).train(stop=3)
-    assert isinstance(loop.model, Net) and loop.model.state_dict().keys() == Net().state_dict().keys()
-    saved = loop.plugin.gather(copy.deepcopy((loop.model.state_dict(), loop.optimizer.state_dict())))
+    with use_local_weights():
+        saved = loop.plugin.gather(copy.deepcopy((loop.model.state_dict(), loop.optimizer.state_dict())))
     moments = saved[0][1]["state"]
     assert [entry["exp_avg"].shape for entry in moments.values()] == [p.shape for p in Net().parameters()]
     torch.testing.assert_close(saved[1][1]["state"], moments, rtol=0, atol=0)
@@ -181,7 +181,7 @@ def check_habits_that_gossip_allows(folder):
     assert torch.equal(loop.train(3).finish(), final)
     layer, teacher = nn.Linear(2, 2), Net().requires_grad_(False)
     layers, prepared = loop.accelerator.prepare(nn.Sequential(layer), teacher)
-    assert layers[0] is layer and len(layers) == 1 and prepared is teacher
+    assert layers.module[0] is layer and prepared is teacher
 
 
 def train_with_passes(count_passes, clip, is_summed=False, hosts="2,2", meet=lambda loop: None, **method):
@@ -349,7 +349,7 @@ def check_errors_leave_the_weights_as_they_were(folder):
         for failing in (range(4), [0], [1]):
             for context in (
                 loop.plugin.averaged(loop.model),
-                loop.plugin.handler.streams.use_local_weights(),
+                use_local_weights(),
             ):
                 with suppress(OSError), context:
                     if dist.get_rank() in failing:

@@ -74,7 +74,7 @@ def hooked(worker: int, folder: str) -> tuple[Tensor, Tensor]:
         p.grad = torch.ones_like(p)
     optimizer.step()
     with plugin.averaged(model):
-        return seen[0], model[0].weight.detach().clone()
+        return seen[0], model.module[0].weight.detach().clone()
 
 
 def test_a_save_hook_sees_the_mean_and_a_loaded_run_goes_on_from_it(tmp_path: Path) -> None:

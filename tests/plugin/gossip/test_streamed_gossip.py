@@ -99,11 +99,10 @@ def _train_two_models_of_an_unmodified_loop(rank):
         for _ in range(TRIAL_STEPS + 3):
             _step(plugin, pairs)
     assert all(handle.stream for handle in plugin.handles) and not _are_equal(plugin, pairs)
-    plugin.accelerator.wait_for_everyone()
-    assert _are_equal(plugin, pairs)
-    _step(plugin, pairs)
-    plugin.accelerator.wait_for_everyone()
-    assert _are_equal(plugin, pairs)
+    for _ in range(2):
+        pairs[0][0].state_dict()  # a read of one model gives both their mean
+        assert _are_equal(plugin, pairs)
+        _step(plugin, pairs)
 
 
 def _evaluate_slowly_after_each_step(rank):

@@ -56,6 +56,11 @@ class Training:
         with self.handle.averaged(self.model):
             return self.weights()
 
+    def shared(self):
+        """Return the shared model, which lags, once for each worker."""
+        model = self.handle.exchange.model
+        return [z.clone().expand(len(self.workers), *z.shape) for z in model.values[::-1]]
+
     def save(self):
         return copy.deepcopy((self.model.state_dict(), self.optimizer.state_dict()))
 
@@ -138,7 +143,7 @@ def check_against_rule(hosts, schedule, shapes=SHAPES):
 
 
 def assert_follows(training, x, z):
-    for k, (weights, shared) in enumerate(zip(training.weights(), training.evaluated(), strict=True)):
+    for k, (weights, shared) in enumerate(zip(training.weights(), training.shared(), strict=True)):
         np.testing.assert_allclose(weights.numpy().reshape(x[k].shape), x[k], rtol=0, atol=1e-12)
         for worker in shared:
             np.testing.assert_allclose(worker.numpy().reshape(z[k].shape), z[k], rtol=0, atol=1e-12)

@@ -140,10 +140,10 @@ def test_the_order_of_a_matrix_in_memory_changes_no_bit(shape):
     assert torch.equal(signs.encode(d.mT.contiguous().mT), signs.encode(d))
 
 
-def test_an_evaluation_sends_nothing_and_does_not_change_training():
+def test_a_repeated_evaluation_sends_nothing_and_none_changes_training():
     evaluated, undisturbed = Training((0, 1)).train(7), Training((0, 1)).train(12)
-    sent = evaluated.handle.sent_bytes
     shared = evaluated.evaluated()
+    sent = evaluated.handle.sent_bytes
     with evaluated.handle.averaged(evaluated.model):
         assert are_equal(evaluated.evaluated(), shared)
     assert evaluated.handle.sent_bytes == sent
@@ -224,7 +224,7 @@ def test_weights_loaded_before_the_first_step_or_after_the_end_are_the_shared_mo
     training = Training((0, 1), "stream(25, 25)")
     for value in (1.0, 2.0):
         training.model.load_state_dict({k: x * 0 + value for k, x in training.model.state_dict().items()})
-        assert all((x == value).all() for x in training.train(2).evaluated())
+        assert all((x == value).all() for x in training.train(2).shared())
         training.handle.average_parameters()
 
 
@@ -322,9 +322,9 @@ def test_processes_equal_the_simulator_and_a_machines_workers_stay_together():
 def test_catching_up_in_several_messages_changes_no_bit(monkeypatch):
     whole = Training((0, 0, 1), "stream(25, 2)").train(5)
     whole.handle.average_parameters()
-    monkeypatch.setattr("hf_decentral.sync.gossip.stream.exchange._CATCH_UP_BYTES", 2)
+    monkeypatch.setattr("hf_decentral.sync.gossip.stream.catch_up._ROUND_BYTES", 2)
     in_parts = Training((0, 0, 1), "stream(25, 2)").train(5)
-    lagging = in_parts.evaluated()
+    lagging = in_parts.shared()
     in_parts.handle.average_parameters()
     assert are_equal(in_parts.weights(), whole.weights()) and not are_equal(lagging, whole.weights())
 
@@ -345,14 +345,13 @@ def test_any_edited_row_or_column_of_a_large_matrix_is_found_from_a_small_part(w
     assert edits.list_edited() == [0]
 
 
-def test_a_weight_that_is_written_over_the_shown_model_stays_and_the_others_return():
+def test_a_weight_that_is_written_over_the_mean_stays_and_the_others_return():
     training = Training((0, 1)).train(4)
-    local, shared = training.weights(), training.evaluated()
-    training.handle.exchange.swap_in_until_step()
-    assert are_equal(training.weights(), shared)
-    training.model[0].data[:, 0] = shared[0][:, 0] = 0
-    training.handle.exchange.restore_local_weights()
-    assert are_equal(training.weights(), [shared[0], *local[1:]])
+    local = training.weights()
+    with training.handle.averaged(training.model):
+        training.model[0].data[:, 0] = 0
+        written = training.weights()
+    assert are_equal(training.weights(), [written[0], *local[1:]])
 
 
 def test_the_pinned_blocks_of_gpt2_waste_little(monkeypatch):

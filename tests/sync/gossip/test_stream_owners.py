@@ -126,7 +126,7 @@ def change_schedule(training):
 
 
 def accept_a_preview(training):
-    training.handle.exchange.preview_catch_up()
+    training.evaluated()
     assert training.handle.exchange.model.preview is not None
     training.handle.catch_up()
 
@@ -145,10 +145,10 @@ EVENTS = {
 def test_no_progress_is_lost(event):
     training = send_without_updates(make(), WARM_UP).train(7)
     destination = find_destination(training, OUTER_LR)
-    lag = distance(means(training.evaluated()), destination)
+    lag = distance(means(training.shared()), destination)
     EVENTS[event](training)
     assert distance(find_destination(training, OUTER_LR), destination) < 1e-12
-    assert distance(means(send_without_updates(training, 150).evaluated()), destination) < 0.1 * lag
+    assert distance(means(send_without_updates(training, 150).shared()), destination) < 0.1 * lag
 
 
 @pytest.mark.slow
@@ -254,10 +254,11 @@ def test_a_run_keeps_the_size_of_its_chunks_across_a_resume_and_a_new_schedule(b
 
 def test_a_run_with_direct_connections_resumes_through_ssh(monkeypatch):
     whole = make().train(20)
-    saved, before = whole.save(), whole.evaluated()
+    saved, before = whole.save(), whole.shared()
     use_ssh(monkeypatch)
     resumed = make().load(saved)
-    assert are_equal(resumed.evaluated(), before)
+    resumed.evaluated()  # which restores the loaded state
+    assert are_equal(resumed.shared(), before)
     assert are_equal(resumed.weights(), whole.weights())
     destination = find_destination(resumed, OUTER_LR)
     assert distance(find_destination(send_without_updates(resumed, 9), OUTER_LR), destination) < 1e-12

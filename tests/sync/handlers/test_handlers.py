@@ -171,6 +171,9 @@ def a_scripts_own_objects_are_gathered(rank, how):
 def pickling(rank, how):
     loop, file = Loop(how), io.BytesIO()
     expected = loop.train(range(3))
+    if "slot" not in how:  # under --elastic, a copy has this worker's weights
+        with loop.plugin.averaged(loop.model):
+            expected = weights(loop.model)
     torch.save(loop.model, file)
     for model in (torch.load(io.BytesIO(file.getvalue()), weights_only=False), copy.deepcopy(loop.model)):
         assert torch.equal(weights(model), expected)

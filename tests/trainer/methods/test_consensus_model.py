@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
 
 import pytest
 import torch
@@ -15,7 +14,6 @@ from transformers import TrainerCallback
 
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
 from tests.processes import run
-from tests.streamed import record_warnings
 from tests.trainer.runs import Replicas, Rows, model, settings, shallow_trainer, weights
 from tests.versions import IS_OLD
 
@@ -166,11 +164,9 @@ def _write_after_training(rank: int, folder: str) -> None:
 
     trainer = shallow_trainer(folder, max_steps=1, topology="ring")
     trainer.train()
-    if rank == 0:  # a write and a save of one worker alone must not wait for ever
+    if rank == 0:  # a write and a save of one worker alone
         trainer.model.transformer.ln_f.bias.data.fill_(3.0)
-        with patch("hf_decentral.trainer.final_weights.GRACE_SECONDS", 0), record_warnings() as warnings:
-            assert save_bias(trainer).eq(3).all()
-        assert "uses its own weights" in warnings[0]
+        assert save_bias(trainer).eq(3).all()
     trainer.plugin.gather(None)
 
 

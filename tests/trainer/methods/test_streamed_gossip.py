@@ -1,6 +1,7 @@
 """Streamed gossip under the Trainer, given by name or taken by ``auto``. All cases share one launch."""
 
 import json
+import shutil
 import traceback
 from pathlib import Path
 
@@ -8,15 +9,16 @@ import pytest
 import torch
 from peft import LoraConfig, get_peft_model
 from safetensors.torch import load_file
-from transformers import EarlyStoppingCallback, TrainerCallback
+from transformers import TrainerCallback
 
+from hf_decentral.errors import CheckpointError
 from hf_decentral.job.checkpoint.convert.export import export_checkpoint
 from hf_decentral.job.checkpoint.preemption import Preempted
 from hf_decentral.plugin.trial import TRIAL_STEPS
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
 from tests.cells import mark_exhaustive, select_cases
 from tests.processes import run
-from tests.streamed import FAST, forbid_exact_means, launched, record_warnings
+from tests.streamed import FAST, forbid_exact_means, launched
 from tests.trainer import runs
 from tests.trainer.runs import Rows, shallow_model, weights
 from tests.trainer.signals import Signal
@@ -89,7 +91,6 @@ def check_checkpoints_and_resumes(folder):
     with pytest.raises(Preempted):
         make(f"{folder}/signal", callbacks=[Signal(4)], **options).train()
     whole.plugin.gather(None)
-    assert is_saved(watch.evaluated[4], f"{folder}/signal/checkpoint-4")
     assert torch.equal(train(make(f"{folder}/signal", **options), True), final)
 
 
@@ -127,14 +128,19 @@ def check_a_callbacks_stop_has_the_workers_progress(folder):
         assert torch.equal(train(stopped), expected), event
 
 
-def check_a_short_patience_and_an_early_best_checkpoint_are_warned_of(folder):
-    best = {"load_best_model_at_end": True, "metric_for_best_model": "loss", "greater_is_better": True}
-    for period, is_warned in ((7, True), (2, False)):
-        options = EVERY_FOURTH | best | {"averaging": f"stream({period}, 2)", "max_steps": 8}
-        with record_warnings() as warnings:
-            train(trainer := make(f"{folder}/{period}", callbacks=[EarlyStoppingCallback(3)], **options))
-        for text in ("set early_stopping_patience to 4 or more", "The best checkpoint, of step 4"):
-            assert (text in "".join(warnings)) == (is_warned and trainer.is_world_process_zero())
+@forbid_exact_means()
+def check_an_early_checkpoint_has_the_workers_progress(folder):
+    class Keep(TrainerCallback):
+        def on_step_end(self, args, state, control, model, **kwargs):
+            local[state.global_step] = weights(model)
+
+    local = {}
+    trainer = make(folder, callbacks=[Keep()], averaging="stream(30, 2)", **EVERY_FOURTH)
+    initial = weights(trainer.model)
+    train(trainer)
+    mean = sum(trainer.plugin.gather(local[4])) / 2
+    saved = weights(type(trainer.model).from_pretrained(f"{folder}/checkpoint-4"))
+    assert torch.dist(saved, mean) < 0.3 * torch.dist(initial, mean)
 
 
 @forbid_exact_means()
@@ -163,6 +169,11 @@ def check_an_export_after_a_signal_is_the_workers_mean(folder):
         export_checkpoint(Path(folder, kind, "checkpoint-4"), output)
         mean = {name: (first[name] + second[name]) / 2 for name in first}
         torch.testing.assert_close(load_file(output / f"{kind}.safetensors"), mean)
+
+        one_disk = shutil.copytree(Path(folder, kind, "checkpoint-4"), f"{output}-disk/checkpoint-4")
+        Path(one_disk, "decentral_worker_1.pt").unlink()
+        with pytest.raises(CheckpointError, match="needs decentral_worker_1.pt"):
+            export_checkpoint(Path(one_disk), Path(f"{output}-refused"), model_only=True)
 
 
 @forbid_exact_means()

@@ -1,11 +1,8 @@
 """A script may raise events on some workers only, patch its Trainer class, and read weights in callbacks."""
 
-import logging
-from logging.handlers import BufferingHandler
 from pathlib import Path
 
 import pytest
-import torch
 from transformers import Seq2SeqTrainer, TrainerCallback
 
 from hf_decentral import (
@@ -14,7 +11,6 @@ from hf_decentral import (
     DecentralizedTrainer,
     DecentralizedTrainingArguments,
 )
-from hf_decentral.utils.log import warn_once
 from tests.processes import run_cases
 from tests.trainer import runs
 
@@ -79,31 +75,6 @@ def test_events_of_one_worker_stop_all_and_hang_none(tmp_path):
     kinds = (EvaluatesForTheFirstWorker, LogsOnTheFirstWorker, EndsStepsItself, SchedulesEvaluationsItself)
     cases = {(k.__name__, m): (str(tmp_path / k.__name__ / m), k, m) for k in kinds for m in MODES}
     assert run_cases(2, train_with_events_on_one_worker, cases) == dict.fromkeys(cases, [(4, True)] * 2)
-
-
-def count_warnings_of_a_save(rank, folder, event, mode, averages):
-    def save(self, args, state, control, model=None, **kwargs):
-        with trainer.plugin.averaged(model) if averages else torch.no_grad():
-            model.save_pretrained(Path(folder, "own"))
-
-    callback = type("Saves", (TrainerCallback,), {event: save})()
-    trainer = runs.shallow_trainer(folder, callbacks=[callback], max_steps=2, **OFTEN, **MODES[mode])
-    warn_once.cache_clear()
-    logging.getLogger("hf_decentral").addHandler(log := BufferingHandler(100))
-    trainer.train()
-    return sum(f"{event} took one worker's weights" in record.getMessage() for record in log.buffer)
-
-
-@pytest.mark.processes
-def test_a_callback_that_saves_gets_the_mean_or_a_warning(tmp_path):
-    expected = {(event, "gossip", False): 1 for event in ("on_epoch_end", "on_step_end")}
-    with_mean = ("on_train_begin", "on_evaluate", "on_save", "on_train_end")
-    expected |= {(event, "gossip", False): 0 for event in with_mean}
-    expected |= {("on_epoch_end", "gossip", True): 0, ("on_epoch_end", "int4", False): 0}
-    cases = {case: (str(tmp_path / str(k)), *case) for k, case in enumerate(expected)}
-    assert {
-        case: first for case, (first, _) in run_cases(2, count_warnings_of_a_save, cases).items()
-    } == expected
 
 
 @pytest.fixture

@@ -14,6 +14,7 @@ from safetensors.torch import load_file
 from torch import Tensor
 from transformers import TrainerCallback
 
+from hf_decentral import use_local_weights
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
 from tests.processes import run
 from tests.trainer.runs import Rows, model, settings
@@ -36,7 +37,8 @@ class Adapters(TrainerCallback):
         self.seen: list[Adapter] = []
 
     def on_step_end(self, args: Any, state: Any, control: Any, model: Any = None, **kwargs: Any) -> None:
-        self.seen.append(_adapter(model))
+        with use_local_weights():
+            self.seen.append(_adapter(model))
 
 
 def _trainer(folder: str, **changed: Any) -> tuple[DecentralizedTrainer, Adapters]:

@@ -48,7 +48,7 @@ def test_a_causal_language_model_gossips_and_resumes(tmp_path: Path) -> None:
     ]
     lines = told(launcher, script, *arguments)
     assert len(lines) == 2 and len(set(lines)) == 1  # every worker ends with the consensus
-    assert lines[0].startswith("DecentralizedTrainer True GPT2LMHeadModel")
+    assert lines[0].startswith("DecentralizedTrainer True DistributedDataParallel")
     assert (tmp_path / "checkpoint-4" / "decentral_worker_1.pt").is_file()
     assert {"eval_results.json", "train_results.json", "trainer_state.json"} <= {
         p.name for p in tmp_path.iterdir()

@@ -17,10 +17,8 @@ from transformers import TrainerCallback
 from hf_decentral.errors import CheckpointError, SettingsError
 from hf_decentral.job.checkpoint.commit import write_manifest
 from hf_decentral.job.checkpoint.convert.export import export_checkpoint
-from hf_decentral.job.checkpoint.deduplication import restore_shared_model
 from hf_decentral.job.checkpoint.folder import MANIFEST, read_manifest
 from hf_decentral.job.checkpoint.preemption import Preempted
-from hf_decentral.job.checkpoint.shards import read_state
 from hf_decentral.plugin.trial import TRIAL_STEPS
 from hf_decentral.sync.gossip.ddp_node.peer_memory import PeerMemory
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
@@ -195,20 +193,11 @@ def check_changes_to_files_that_workers_refer_to(folder):
         ({"deleted": "optimizer.pt"}, "resume from the stock files"),
         ({"replaced": "optimizer.pt"}, "resume from the stock files"),
         ({"replaced": "model.safetensors"}, "resume from the stock files"),
-        ({"replaced": "model.safetensors", "hides_change": True}, "restarts from the workers' mean"),
         ({"replaced": "optimizer.pt", "hides_change": True}, "resume from the stock files"),
     ):
         with record_warnings() as warnings:
             train(make(f"{folder}/again", **STREAM), change(**changed))
         assert dist.get_rank() or any(expected in text for text in warnings), changed
-
-    # The shared model is still found if its file has another name.
-    resaved = Path(change())
-    if dist.get_rank() == 0:
-        (resaved / "model.safetensors").rename(resaved / "model-00001-of-00001.safetensors")
-    dist.barrier()
-    state = read_state(resaved / f"decentral_worker_{dist.get_rank()}.pt")
-    assert restore_shared_model(state, resaved, [])
 
     # The first node now has an empty disk, and gets all that its files refer to.
     os.makedirs(empty := f"{folder}/empty disk", exist_ok=True)

@@ -1,7 +1,7 @@
 """Give an exported checkpoint of streamed gossip the progress that its shared model lacks.
 
-A checkpoint from the middle of a run holds the shared model, which lags about one period behind the workers'
-weights. Those are in the workers' files, of which a disk may have only its own.
+A checkpoint after a stop signal holds the shared model, which lags about one period behind the workers'
+weights. Those are in the workers' files.
 """
 
 from __future__ import annotations
@@ -16,12 +16,18 @@ from torch import Tensor
 
 from hf_decentral.job.checkpoint import edits, mean_state
 from hf_decentral.job.checkpoint.deduplication import list_stream_states
-from hf_decentral.job.checkpoint.folder import TRAINER_STATE, list_ranks_by_worker, read_manifest
+from hf_decentral.job.checkpoint.folder import (
+    TRAINER_STATE,
+    WORKER,
+    UnusableCheckpointError,
+    list_ranks_by_worker,
+    read_manifest,
+)
 from hf_decentral.job.checkpoint.shards import SavedShard, place_shards, read_state
 from hf_decentral.job.checkpoint.snapshot import State
 from hf_decentral.job.checkpoint.state import get_weights_filename
 from hf_decentral.job.checkpoint.workers import has_differing_replicas
-from hf_decentral.sync.gossip.stream.shared_model import is_close_enough
+from hf_decentral.migrations import does_saved_model_lag
 
 _UNCHANGED = "Its model is the checkpoint's."
 _LAGS = (
@@ -78,8 +84,11 @@ class WorkerMean:
         has_all = len(mean_state.list_replica_files(self._folder)) >= self._distinct_workers
         if not has_all or _has_edited_weights(self._folder):
             return {}
-        lags = not all(stream["has_caught_up"] for stream in list_stream_states(self.workers[0][0]))
-        outer_lr = _read_outer_lr(self.workers) if lags else 1.0
+        streams = list_stream_states(self.workers[0][0])
+        has_caught_up = all(stream["has_caught_up"] for stream in streams)
+        outer_lr = 1.0 if has_caught_up else _read_outer_lr(self.workers)
+        if outer_lr != 1 and not any(map(does_saved_model_lag, streams)):
+            return {}  # the model file has taken the outer step, which the workers' weights lack
         shared = read_saved() if outer_lr != 1 else {}
         means = {name: self.compute(number, name).float() for name in self.list_shapes(number)}
         for name in means.keys() & shared.keys():
@@ -88,35 +97,39 @@ class WorkerMean:
 
 
 def catch_up_model_files(folder: Path, staged: Path, mean: WorkerMean, rename: Callable[[str], str]) -> str:
-    """Replace a lagging model in ``staged`` by the mean of the workers on this disk; return what to tell.
+    """Replace a lagging model in ``staged`` by the mean of the workers; return what to tell.
 
     Args:
         staged: a copy of the model files in ``folder``.
         rename: gives the name under which an adapter's file holds a tensor of the model.
+
+    Raises:
+        UnusableCheckpointError: the model lags, and a worker's file is on another disk.
     """
-    if not (workers := mean.workers):
-        return _LAGS
-    streams = [stream for process in workers[0] for stream in list_stream_states(process)]
-    if _has_edited_weights(folder) or all(stream["has_caught_up"] for stream in streams):
+    workers = mean.workers
+    if not workers:
         return _UNCHANGED
+    streams = [stream for process in workers[0] for stream in list_stream_states(process)]
+    if _has_edited_weights(folder) or not any(map(does_saved_model_lag, streams)):
+        return _UNCHANGED
+    ranks_by_worker = list_ranks_by_worker(read_manifest(folder))
+    if len(workers) < len(ranks_by_worker):
+        names = [WORKER.format(rank) for ranks in ranks_by_worker for rank in ranks]
+        missing = [name for name in names if not (folder / name).is_file()]
+        raise UnusableCheckpointError(f"the mean of all workers needs {', '.join(missing)}")
     saved = {path: read_weights_file(path) for path in staged.iterdir() if _is_weights_file(path)}
     means = {path: _select_means(folder, path.name, weights, mean, rename) for path, weights in saved.items()}
-    pairs = [(new, saved[path][name]) for path in saved for name, new in means[path].items()]
-    if sum(new.numel() for new, _ in pairs) < sum(z.numel() for each in streams for z in each["values"]):
+    found = sum(mean.numel() for weights in means.values() for mean in weights.values())
+    if found < sum(z.numel() for each in streams for z in each["values"]):
         return _LAGS  # the files name some trained tensors otherwise than the model does
-    distance = sum(float(torch.dist(new.float(), old.float())) ** 2 for new, old in pairs)
-    total = len(list_ranks_by_worker(read_manifest(folder)))
-    progress = sum(stream["progress"] for stream in streams)
-    if len(workers) < total and is_close_enough(distance, progress, total / len(workers)):
-        return _UNCHANGED  # it has averaged out noise that a subset of the workers still has
     outer_lr = _read_outer_lr(workers)
-    if outer_lr != 1 and len(workers) == total:  # with fewer workers, it would also multiply the noise
+    if outer_lr != 1:
         for path, weights in means.items():
             for name, new in weights.items():
                 weights[name] = _take_outer_step(new, saved[path][name], outer_lr)
     for path, weights in saved.items():
         _write_weights(weights | means[path], path)
-    return f"Its model is the mean of {len(workers)} of the {total} workers, since the checkpoint's lags."
+    return f"Its model is the mean of {len(workers)} workers, since the checkpoint's lags."
 
 
 def _read_outer_lr(workers: list[list[State]]) -> float:

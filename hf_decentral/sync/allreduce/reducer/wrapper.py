@@ -1,21 +1,27 @@
 """Give a DDP wrapper a synchronizer in place of torch's reducer, and the attributes of its model.
 
+Under gossip, a wrapper has no reducer at all unless it serves a node.
+
 The wrapper keeps its class, since scripts test ``type(model) is DistributedDataParallel`` to unwrap it. So a
 few methods of that class are patched; for any other wrapper they do what they did.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from functools import cache, partialmethod
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from copy import deepcopy
+from functools import cache, partial, partialmethod
 from operator import getitem
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch._C import _distributed_c10d as c10d
 from torch._compile import _disable_dynamo
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils._pytree import tree_map_only
 
 from hf_decentral.sync.allreduce.reducer.interface import Run
 from hf_decentral.sync.allreduce.reducer.join import NodeJoin, announce_collectives_to
@@ -33,6 +39,7 @@ from hf_decentral.utils.wrappers import unwrap_compiled
 
 _Method = Callable[..., Any]
 _FORWARDS = "_forwards_attributes"
+_GOSSIPS = "_gossips"
 _OVERLAPS = "_overlaps_all_reduce"
 # Libraries look for these to learn what they have done to this very object.
 _NOT_FORWARDED = frozenset({
@@ -65,6 +72,56 @@ def attach_synchronizer(model: DistributedDataParallel, run: Run, join: NodeJoin
     if hasattr(model.module, "dim"):  # DDP no longer uses its attribute of that name
         del model.dim
     vars(model)[_FORWARDS] = True
+    vars(model)[_GOSSIPS] = join is not None
+    if join is not None:
+        model.register_load_state_dict_pre_hook(_add_prefix_before_load)  # type: ignore[no-untyped-call]
+
+
+@contextmanager
+def wrap_without_reducer() -> Iterator[None]:
+    """Return a context in which a new DDP wrapper only calls its model, whose weights gossip averages."""
+    _patch_class()
+    stock = DistributedDataParallel.__init__
+    DistributedDataParallel.__init__ = _init_without_reducer  # type: ignore[method-assign, assignment]
+    try:
+        yield
+    finally:
+        DistributedDataParallel.__init__ = stock  # type: ignore[method-assign]
+
+
+def _init_without_reducer(
+    wrapper: DistributedDataParallel, module: nn.Module, device_ids: Sequence[int] | None = None, **_: Any
+) -> None:
+    nn.Module.__init__(wrapper)
+    wrapper.module = module
+    wrapper.register_load_state_dict_pre_hook(_add_prefix_before_load)  # type: ignore[no-untyped-call]
+    device = next(module.parameters()).device
+    is_on_one_gpu = bool(device_ids) and device.type != "cpu"
+    vars(wrapper).update(
+        {_FORWARDS: True, _GOSSIPS: True},
+        forward=partial(_call_on_device, module, device) if is_on_one_gpu else partial(module),
+        device=device,
+        device_ids=device_ids if is_on_one_gpu else None,
+        output_device=device_ids[0] if device_ids and is_on_one_gpu else None,
+        process_group=dist.group.WORLD,
+        reducer=None,
+        broadcast_buffers=False,
+        find_unused_parameters=True,
+        static_graph=False,
+        require_backward_grad_sync=True,
+        require_forward_param_sync=True,
+        parameters_to_ignore=set(getattr(module, "_ddp_params_and_buffers_to_ignore", ())),
+    )
+
+
+def _call_on_device(module: nn.Module, device: torch.device, /, *inputs: Any, **kwargs: Any) -> Any:
+    inputs, kwargs = tree_map_only(Tensor, lambda tensor: tensor.to(device), (inputs, kwargs))
+    return module(*inputs, **kwargs)
+
+
+def has_reducer(wrapper: DistributedDataParallel) -> bool:
+    """Return False for a wrapper from :func:`wrap_without_reducer`."""
+    return vars(wrapper).get("reducer") is not None
 
 
 class TransparentWrapper(DistributedDataParallel):
@@ -155,7 +212,7 @@ def restore_torch_reducer(model: nn.Module) -> None:
     communication hook gets a plain one, and takes no other afterwards.
     """
     wrapper: Any = unwrap_compiled(model)
-    if not isinstance(wrapper, DistributedDataParallel):
+    if not isinstance(wrapper, DistributedDataParallel) or not has_reducer(wrapper):
         return
     _remove_synchronizer(wrapper)
     if wrapper.device_type == "cuda" and not wrapper._comm_hooks and _OVERLAPS not in vars(wrapper):
@@ -176,7 +233,27 @@ def _remove_synchronizer(wrapper: Any) -> None:
 
 def _call_with_torch_reducer(original: _Method, model: Any, *args: Any, **kwargs: Any) -> Any:
     _remove_synchronizer(model)
-    return original(model, *args, **kwargs)
+    return original(model, *args, **kwargs) if has_reducer(model) else None
+
+
+def _add_prefix_before_load(model: nn.Module, state_dict: dict[str, Any], prefix: str, *_: Any) -> None:
+    """Accept the bare model's names, which the prepared model has saved under the gossip of 0.8.0."""
+    names = [name for name in state_dict if name.startswith(prefix)]
+    if not any(name.startswith(f"{prefix}module.") for name in names):
+        for name in names:
+            state_dict[f"{prefix}module.{name.removeprefix(prefix)}"] = state_dict.pop(name)
+
+
+def _reduce(original: _Method, model: Any, protocol: int) -> Any:
+    """Under gossip, pickle the bare model, since DDP would connect a loaded wrapper to all workers."""
+    return (getitem, ([model.module], 0)) if vars(model)[_GOSSIPS] else original(model, protocol)
+
+
+def _deep_copy(model: Any, memo: dict[int, Any]) -> DistributedDataParallel:
+    copy = DistributedDataParallel.__new__(DistributedDataParallel)
+    _init_without_reducer(copy, deepcopy(model.module, memo), model.device_ids)
+    copy.training = model.training
+    return copy
 
 
 @_disable_dynamo
@@ -193,6 +270,8 @@ def _get_attribute(original: _Method, model: Any, name: str) -> Any:
     try:
         return original(model, name)
     except AttributeError:
+        if name == "__deepcopy__" and vars(model)[_GOSSIPS]:
+            return partial(_deep_copy, model)
         if name in _NOT_FORWARDED or name.startswith("__"):
             raise
     value = getattr(original(model, "module"), name)
@@ -234,5 +313,6 @@ def _patch_class() -> None:
     _patch_method("_post_forward", _post_forward)
     _patch_method("__getattr__", _get_attribute)
     _patch_method("__setattr__", _set_attribute)
+    _patch_method("__reduce_ex__", _reduce)
     for name in _NEED_TORCH_REDUCER:
         _patch_method(name, _call_with_torch_reducer)

@@ -17,7 +17,6 @@ from hf_decentral.sync.gossip.ddp_node.moments import SlicedMoments
 from hf_decentral.sync.gossip.ddp_node.peer_memory import open_peer_memory
 from hf_decentral.sync.gossip.ddp_node.rows import RowDivision
 from hf_decentral.sync.gossip.slices import ROWS, WeightSlices, drop_averaging_state
-from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
 from hf_decentral.sync.replicas.node_copy import copy_to_host
 from hf_decentral.sync.replicas.parameters import get_params, get_trainable_params
 from hf_decentral.sync.transport import Transport
@@ -49,8 +48,6 @@ class DDPSlices(WeightSlices):
         self._optimizer = optimizer
         self._node = node
         self._division = RowDivision(min(sizes), len(node.ranks), node.local_rank)
-        self._backup: list[Tensor] | None = None  # the local weights of the other processes' rows
-        self._swap_checksums: list[int] = []
         self._is_step_sliced = False
         peers = open_peer_memory(node) if slices_moments else None
         self._moments = SlicedMoments(optimizer, self._division, node, peers) if peers else None
@@ -84,6 +81,11 @@ class DDPSlices(WeightSlices):
         entries = map(self._division.find, slices)
         return [entry.full if entry else rows for rows, entry in zip(slices, entries, strict=True)]
 
+    def view_slice(self, param: Tensor, values: Tensor) -> Tensor:
+        """Return this process's rows of a tensor that has a parameter's shape."""
+        entry = self._division.find(param)
+        return entry.view_rows(values) if entry else values
+
     def refresh_from_model(self) -> None:
         """Update the slices of parameters that were added, resized or moved to other memory."""
         self._division.update(get_trainable_params(self._optimizer))
@@ -92,10 +94,6 @@ class DDPSlices(WeightSlices):
         """Return views of the weights that one process of the node sends."""
         slices = [entry.slices[local_rank] for entry in self._division]
         return [rows for rows in slices if rows.numel()]
-
-    def _list_foreign_rows(self) -> list[Tensor]:
-        others = (k for k in range(len(self._node.ranks)) if k != self._node.local_rank)
-        return [rows for k in others for rows in self.list_rows(k)]
 
     # ---- from the slices to the model ----
 
@@ -108,8 +106,6 @@ class DDPSlices(WeightSlices):
                 rows = self.list_rows(local_rank)
                 if rows:
                     c10d._broadcast_coalesced(self._node.group, rows, _BROADCAST_BYTES, local_rank)
-        if self._backup is not None:
-            self._swap_checksums = list(map(compute_tensor_checksum, self._list_foreign_rows()))
 
     @contextmanager
     def restore_model_on_exit(self) -> Iterator[None]:
@@ -117,11 +113,9 @@ class DDPSlices(WeightSlices):
         self.refresh_from_model()
         params = [entry.full for entry in self._division] if len(self._node.ranks) > 1 else []
         kept = copy_to_host(params, self._node.group) if params else []
-        checksums = self._swap_checksums
         try:
             yield
         finally:
-            self._swap_checksums = checksums
             for p, values in zip(params, kept, strict=True):
                 if p.shape == values.shape:
                     p.data.copy_(values)
@@ -149,30 +143,6 @@ class DDPSlices(WeightSlices):
         if has_averaged or self._is_step_sliced:
             self.copy_to_model()
 
-    def back_up_other_ranks_slices(self) -> None:
-        """Copy the other processes' rows to the host, so that restoring them needs no communication."""
-        ranks = range(len(self._node.ranks))
-        tagged = [(rank, rows) for rank in ranks for rows in self.list_rows(rank) if len(ranks) > 1]
-        pairs = zip(tagged, copy_to_host([rows for _, rows in tagged], self._node.group), strict=True)
-        self._backup = [kept for (rank, _), kept in pairs if rank != self._node.local_rank]
-        self._swap_checksums = []
-
-    @torch.no_grad()
-    def restore_local_weights(self) -> None:
-        """Put back the rows that :meth:`back_up_other_ranks_slices` copied, unless the script has
-        overwritten them since.
-
-        It does not communicate.
-        """
-        backup = self._backup or []
-        self._backup = None
-        self.refresh_from_model()
-        for rows, kept, checksum in zip(
-            self._list_foreign_rows(), backup, self._swap_checksums, strict=False
-        ):
-            if rows.shape == kept.shape and compute_tensor_checksum(rows) == checksum:
-                rows.copy_(kept)
-
     # ---- checkpoints ----
 
     def state_dict(self) -> dict[str, Any]:
@@ -182,7 +152,6 @@ class DDPSlices(WeightSlices):
 
     def drop_state_saved_for_other_slices(self, state: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return what this process can use of a saved gossip state. Collective inside the node."""
-        self._backup = None
         if all(self._node.gather(state.get(ROWS) == self.state_dict()[ROWS])):
             return state
         if ROWS not in state and is_stream(state.get("averaging", "")) and any(state.get("states") or ()):

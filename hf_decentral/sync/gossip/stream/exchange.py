@@ -4,14 +4,14 @@
     network:             <-- fragment 1 -->        <-- fragment 2 -->                 <-- fragment 3 -->
 
 A fragment is applied at a fixed step, however early it has arrived, so timing never changes a result. Nothing
-here sends the full model, except for parameters that the script itself has written. ``model_swap.py`` puts
-the shared model into the parameters for an evaluation.
+here sends the full model, except for parameters that the script itself has written. An evaluation or a save
+gets a *preview*: a copy of the shared model that has caught up with the workers.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from copy import deepcopy
 from typing import Any
 
@@ -20,32 +20,29 @@ from torch import Tensor
 
 from hf_decentral.errors import checkpoint_mismatch_error
 from hf_decentral.rounds import Round
-from hf_decentral.sync.gossip import consensus
+from hf_decentral.sync.gossip import consensus, stopping
 from hf_decentral.sync.gossip.averaging import build, is_stream
 from hf_decentral.sync.gossip.averaging.base import StreamSchedule, make_complex_parameters_error
 from hf_decentral.sync.gossip.bucket import BucketTransfer, ParameterBuckets
 from hf_decentral.sync.gossip.exchange import WeightExchange
 from hf_decentral.sync.gossip.step import GossipStep
+from hf_decentral.sync.gossip.stream.catch_up import StreamCopy, run_rounds
 from hf_decentral.sync.gossip.stream.fragments import FragmentQueue
-from hf_decentral.sync.gossip.stream.local_weights import load_local_weights
 from hf_decentral.sync.gossip.stream.machines import MachineGroups
-from hf_decentral.sync.gossip.stream.model_swap import ModelSwap
 from hf_decentral.sync.gossip.stream.outer_step import OuterStep
-from hf_decentral.sync.gossip.stream.rule import Turns, plan_full_round
+from hf_decentral.sync.gossip.stream.rule import Turns
 from hf_decentral.sync.gossip.stream.shared_model import (
     SharedModel,
     find_differing,
     find_pruned_indices,
-    is_close_enough,
 )
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
-from hf_decentral.sync.replicas.parameters import get_params, to_local
+from hf_decentral.sync.replicas.parameters import get_params, to_local, view_with_worker_axis
+from hf_decentral.sync.transport import Transport
 from hf_decentral.sync.transport.gpu_cache import PLACEMENT_STEPS
 from hf_decentral.sync.transport.processes import gather_from_all_processes
-from hf_decentral.utils.log import print_notice_once, warn_once
-
-_MAX_CATCH_UP_ROUNDS = 4
-_CATCH_UP_BYTES = 1 << 23  # of all machines' messages at once, which a GPU must hold
+from hf_decentral.sync.transport.spare import SpareTransport
+from hf_decentral.utils.log import print_notice_once
 
 
 class Stream(WeightExchange):
@@ -55,7 +52,6 @@ class Stream(WeightExchange):
         schedule: the period, the delay and the interval.
         machines: the workers by machine.
         model: the shared model; None before the first step, after a training, and on one machine.
-        can_swap_in_until_step: whether :meth:`swap_in_until_step` may replace :meth:`adopt_averaged_weights`.
         rewrites: how often the shared model has made this exchange write weights between two steps.
     """
 
@@ -63,7 +59,6 @@ class Stream(WeightExchange):
         self.schedule = schedule
         self.machines = MachineGroups(gossip.workers, gossip.plan.hosts)
         self.model: SharedModel | None = None
-        self.can_swap_in_until_step: bool = True
         self.rewrites = 0
         self._in_flight: FragmentQueue = FragmentQueue(gossip, self.machines, schedule.delay)
         self._outer: OuterStep = OuterStep(gossip.optimizer, gossip.transport, bool(self.machines.owners))
@@ -71,7 +66,6 @@ class Stream(WeightExchange):
             self._in_flight.stopwatch = previous._in_flight.stopwatch
             if previous.machines.owners == self.machines.owners:
                 self._outer = previous._outer
-            self.can_swap_in_until_step = previous.can_swap_in_until_step
         self._gossip = gossip
         self._transport = gossip.transport
         self._slices = gossip.slices
@@ -79,7 +73,8 @@ class Stream(WeightExchange):
         self._turns_taken = 0
         self._loaded: dict[str, Any] = {}  # from a checkpoint, until the parameters are known
         self._has_caught_up = False
-        self._swap: ModelSwap = ModelSwap(gossip)
+        self._has_skipped_preview = False
+        self._backups = ExitStack()  # closing it gives the parameters their local weights back
 
     @property
     def _outer_lr(self) -> float:
@@ -89,7 +84,7 @@ class Stream(WeightExchange):
     def _use_params(self, is_step: bool = False) -> Iterator[list[Tensor]]:
         """Return a context that yields the exchanged parameters, with gradients turned off. Collective.
 
-        It first restores the local weights, and any state loaded from a checkpoint.
+        It first restores any state that was loaded from a checkpoint.
         """
         if self.model is not None and not is_step:  # an evaluation may need the GPU's memory
             self.model.cache.write_back()
@@ -99,8 +94,6 @@ class Stream(WeightExchange):
             torch.no_grad(),
             self._gossip.record_peer_loss_or_abandon_if_stopping(),
         ):
-            if self._swap.awaits_step:
-                self._end_swap()
             params = self.get_buckets().list_deduplicated_params()
             self._restore(params)
             yield params
@@ -108,16 +101,9 @@ class Stream(WeightExchange):
     # ---- a step ----
 
     def prepare_params_for_update(self) -> None:
-        """Restore the local weights, create the shared model if needed, and set the outer learning rate."""
+        """Create the shared model if needed, and set the outer learning rate."""
         self._gossip.start_postponed_exchange()
         with self._use_params(is_step=True) as params:
-            if self._swap.awaits_step and not self.can_swap_in_until_step:
-                warn_once(
-                    "The script has written or loaded weights over the shared model of streamed gossip, "
-                    f"which lacked up to {self.lag_steps} steps. From now on that model catches up after "
-                    "each epoch, evaluation and wait_for_everyone(), which takes time."
-                )
-            self._swap.reset()
             if self.model is not None:
                 self.model.edits.detect()
             elif len(self.machines) > 1:
@@ -142,6 +128,7 @@ class Stream(WeightExchange):
 
     def _take_turn(self, model: SharedModel, step: int) -> None:
         self._has_caught_up = False
+        self._has_skipped_preview = False
         model.preview = None
         self._turns_taken += 1
         if self._turns_taken % PLACEMENT_STEPS == 0:
@@ -205,15 +192,11 @@ class Stream(WeightExchange):
             self._rebuild(buckets.list_deduplicated_params())
 
     def protect_loaded_weights_from_overwrite(self) -> None:
-        """Keep the weights that the script has loaded.
-
-        If they are the shared model of a loaded checkpoint, put that checkpoint's local weights in place.
-        """
-        self._swap.after_weights_load()
-        load_local_weights(self._loaded.get("local", {}), self._list_optimized())
-
-    def _list_optimized(self) -> list[Tensor]:
-        return self._slices.list_slices(get_params(self._gossip.optimizer))
+        """Put back the local weights in an optimizer's state of 0.8.0, once its model is loaded."""
+        params = self._slices.list_slices(get_params(self._gossip.optimizer))
+        for index, (checksum, weights) in self._loaded.get("local", {}).items():
+            if index < len(params) and compute_tensor_checksum(params[index]) == checksum:
+                to_local(params[index]).detach().copy_(weights)
 
     def continue_from(self, model: SharedModel) -> None:
         """Continue from a model that all workers hold, instead of from their exact mean. Collective."""
@@ -258,158 +241,131 @@ class Stream(WeightExchange):
     def release_model(self) -> SharedModel | None:
         """Apply what is in flight, and return the shared model for :meth:`continue_from`. Collective."""
         with self._use_params():
-            self._apply_all_messages()
+            if self.model is not None:
+                self.model.edits.detect()
+                self._in_flight.apply_all()
+                self.model.edits.record_weights()
         return self.model
-
-    def _apply_all_messages(self) -> None:
-        if self.model is None:
-            return
-        self.model.edits.detect()
-        self._in_flight.apply_all()
-        self.model.edits.record_weights()
 
     def catch_up(self) -> None:
         """Bring the shared model close to the workers' mean, by rounds that send every parameter."""
-        if self._swap.is_changed_on_any_worker():
-            return
         self.rewrites += 1
-        with self._slices.copy_to_model_on_exit(), self.use_local_weights(), self._use_params():
+        with self._slices.copy_to_model_on_exit(), self._use_params():
             model = self.model
             if model is None or self._has_caught_up:
                 return
-            if model.preview is not None:
-                self._gossip.discard_exchange()  # the preview has their content
-                model.accept_preview(self._outer_lr)
-            else:
-                self._apply_all_messages()
-                self._run_rounds(model)
-                model.edits.record_weights()
+            self._make_preview(model)  # so the result is the model that an evaluation gets
+            self._gossip.discard_exchange()  # the preview has their content
+            model.accept_preview(self._outer_lr)
             self._has_caught_up = True
 
-    def preview_catch_up(self) -> None:
+    def _make_preview(self, model: SharedModel) -> None:
         """Catch up a copy of the shared model, and leave the weights and the fragments as they are."""
-        if self._swap.is_changed_on_any_worker():
+        if model.preview is not None:
             return
-        with (
-            self._slices.copy_to_model_on_exit(),
-            self.use_local_weights(),
-            self._use_params(),
-            ExitStack() as stack,
-        ):
-            model = self.model
-            if model is None or self._has_caught_up or model.preview is not None:
-                return
-            if self._is_close_enough(model):
-                return
-            model.edits.detect()
-            self.wait()
+        if model.is_close_on_all_machines(len(self.machines), self._outer_lr):
+            model.preview = model.values
+            return
+        model.edits.detect()
+        self.wait()
+        with closing(self._backups):
             for weights in map(to_local, model.params):
-                stack.callback(weights.copy_, weights.to("cpu", copy=True))
-            copy = model.clone()
-            self._run_rounds(copy)
-            model.preview = copy.values
-
-    def _run_rounds(self, model: SharedModel) -> None:
-        max_bytes = _CATCH_UP_BYTES // len(self.machines)
-        fragments = plan_full_round(model.list_chunks(), self.machines.owners, max_bytes)
-        for _ in range(_MAX_CATCH_UP_ROUNDS):
-            if self._is_close_enough(model):
-                break
-            for fragment in fragments:
-                self._in_flight.exchange_now(model, fragment, self._outer_lr)
-
-    def _is_close_enough(self, model: SharedModel) -> bool:
-        return model.is_close_on_all_machines(len(self.machines), self._outer_lr)
+                self._backups.callback(weights.detach().copy_, weights.to("cpu", copy=True))
+            copy = model.clone(model.params, self._transport)
+            run_rounds(copy, self._in_flight, self.machines, self._outer_lr)
+        model.preview = copy.values
 
     @contextmanager
     def swap_in_averaged_weights(self) -> Iterator[None]:
-        """Return a context in which the parameters hold the shared model, and get their values back after."""
-        # The parameters already hold the shared model, or the script's edits of it.
-        if self._gossip.is_suspended or self._swap.is_changed_on_any_worker():
+        """Return a context in which the parameters hold the preview, and get their values back after."""
+        if self._gossip.is_suspended:
             yield
             return
         model = self.model
-        with self.use_local_weights(), self._use_params():  # a rebuild may change the weights for good
+        with self._use_params():  # a rebuild may change the weights for good
             is_rebuilt = any(self._transport.gather_in_shard_group(self.model is not model))
+            # After a stop signal there is no time for a preview, and the run will be resumed anyway.
+            is_signalled = stopping.is_stop_requested() or stopping.is_saving_after_signal()
+            if self.model is not None and not self._has_caught_up and self.model.preview is None:
+                self._has_skipped_preview = any(gather_from_all_processes(self._transport, is_signalled))
+                if not self._has_skipped_preview:
+                    self._make_preview(self.model)
         if is_rebuilt:
             self._slices.copy_to_model()
-        is_backed_up = self._slices.restores_slices and not self.is_swapped_in
-        # Closing ends the contexts alike after an error.
-        with closing(self._swap.context), ExitStack() as stack:
-            stack.enter_context(self._slices.restore_model_on_exit())
-            stack.enter_context(self.use_local_weights())
+        with closing(self._backups):
+            self._backups.enter_context(self._slices.restore_model_on_exit())
             with self._use_params() as params:
-                self._swap.context.push(stack.pop_all())  # only now, since _use_params() may close it
-                self._swap.write_shared_model(self.model, params, back_up=not is_backed_up)
-            self._slices.copy_to_model()
-            yield
-
-    def swap_in_until_step(self) -> None:
-        """Put the shared model into the parameters until the next step, and back up the local weights."""
-        if self._swap.awaits_step and all(gather_from_all_processes(self._transport, self.is_swapped_in)):
-            return
-        self.rewrites += 1
-        with self._slices.copy_to_model_on_exit(), self._use_params() as params:
-            self._swap.swap_in_until_step(self.model, params)
-
-    @property
-    def is_swapped_in(self) -> bool:
-        """Whether the parameters still hold what :meth:`swap_in_until_step` gave them."""
-        return self._swap.is_swapped_in
-
-    def use_local_weights(self) -> AbstractContextManager[None]:
-        """Return a context in which the local weights replace the model of :meth:`swap_in_until_step`."""
-        return self._swap.use_local_weights(lambda: self.model)
-
-    @contextmanager
-    def use_local_weights_in_model(self) -> Iterator[None]:
-        """Do what :meth:`use_local_weights` does, for all of a worker's processes. Collective among them."""
-        if not any(self._transport.gather_in_shard_group(self.is_swapped_in)):
-            yield
-            return
-        # closing() hides an error from the stack's contexts, so they swap the shared model back in even if
-        # the caller's block raises.
-        with self._slices.restore_model_on_exit(), closing(ExitStack()) as stack:
-            stack.enter_context(self.use_local_weights())
+                self._write_shared_model(params, back_up=not self._slices.restores_slices)
             self._slices.copy_to_model()
             yield
 
     def restore_local_weights(self) -> None:
-        """Give the parameters this worker's weights back, if they hold the shared model."""
-        self._swap.context.close()
-        if self.is_swapped_in:
-            self.rewrites += 1
-            self._swap.restore()
-
-    def _end_swap(self) -> None:
-        """Restore the local weights, or start again from a model that the script has loaded. Collective."""
-        self.restore_local_weights()
-        was_written, is_replaced = self._swap.gather_writes()
-        if was_written:  # each such write would lose the progress that the shared model lacks
-            self.can_swap_in_until_step = False
-        if is_replaced:
-            self._gossip.discard_exchange()
-            self.model = None
-
-    def lacks_progress(self) -> bool:
-        """Return whether the swapped-in model is far behind this worker."""
-        if self.model is None or self._has_caught_up or self.model.preview is not None:
-            return False
-        if self._swap.is_changed():  # an edit of it still lags, unlike a model that was loaded
-            return not self._swap.has_loaded
-        with self.use_local_weights():
-            distance = self._outer_lr**2 * self.model.measure_squared_distance()
-        return not is_close_enough(distance, float(self.model.progress), len(self.machines))
+        """End :meth:`swap_in_averaged_weights` from any thread, without communicating."""
+        self._backups.close()
 
     def adopt_averaged_weights(self) -> None:
         """Catch up, and give every worker the shared model for good."""
         self.restore_local_weights()
         self.catch_up()
         with self._use_params() as params:
-            self._swap.write_shared_model(self.model, params)
-        # The script may write the weights next, as when it loads its best checkpoint.
-        self.model = None
-        self._swap.reset()
+            self._write_shared_model(params, back_up=False)
+        self.model = None  # the script may write the weights next, as when it loads its best checkpoint
+
+    def _write_shared_model(self, params: Sequence[Tensor], back_up: bool) -> None:
+        """Give ``params`` the shared values, or the exact mean if the script edits them. Collective."""
+        model = self.model
+        shared: dict[Tensor, Tensor] = {}
+        if model is not None:
+            model.edits.detect()
+            edited = model.gather_edited_indices()
+            shared = {p: model.eval_values[k] for k, p in enumerate(model.params) if k not in edited}
+        for p in find_differing(params, self._transport):
+            weights = view_with_worker_axis(p, self._transport)
+            values = shared.get(p)
+            if values is None:
+                if model is not None and not self._transport.local[0]:
+                    print_notice_once(
+                        "The script prunes or changes weights, which streamed gossip follows only slowly. "
+                        "So each evaluation and checkpoint sends those weights in full."
+                    )
+                values = self._transport.average_(weights.clone(memory_format=torch.contiguous_format))
+            if back_up:
+                self._backups.callback(weights.copy_, weights.to("cpu", copy=True))
+            weights.copy_(values)
+
+    def copy_for_read(
+        self, tensors: Mapping[str, Tensor], values: Mapping[str, Tensor], transport: Transport
+    ) -> list[StreamCopy]:
+        """Return a copy that can catch up in another thread; none without a shared model of these tensors.
+
+        Args:
+            tensors: the models' tensors by name.
+            values: copies of their local values, which catching up overwrites.
+            transport: that thread's connection between the workers.
+        """
+        model = self.model
+        if model is None or not self._slices.are_views:
+            return []
+        names = {tensor: name for name, tensor in tensors.items()}
+        params = self._slices.list_model_params(model.params)
+        if not all(p in names and p.requires_grad for p in params):
+            return []
+        rows = [self._slices.view_slice(p, values[names[p]]) for p in params]
+        if [x.shape for x in rows] != [z.shape for z in model.values]:
+            return []
+        edited = model.edits.list_edited()
+        copy = StreamCopy(
+            self._gossip,
+            self.machines,
+            transport,
+            None if isinstance(self._transport, SpareTransport) else model.clone(rows, transport),
+            [names[p] for k, p in enumerate(params) if k not in edited],
+            [(names[p], p) for p in params],
+            self._in_flight.copy_applied_chunks(),
+            self._gossip.step,
+            self._outer_lr,
+        )
+        return [copy]
 
     # ---- checkpoints ----
 
@@ -419,8 +375,6 @@ class Stream(WeightExchange):
         A state for all workers has neither, since gossip then restarts from the saved weights.
         """
         state = {} if is_for_all_workers else self._collect_state()
-        if state and self.is_swapped_in:
-            state["local"] = self._swap.state_dict(self._list_optimized())
         return {"combined": False, "schedule": {}, "states": [state], "under_way": {}}
 
     def _collect_state(self) -> dict[str, Any]:
@@ -428,6 +382,7 @@ class Stream(WeightExchange):
             return dict(self._loaded)
         sent = self._in_flight.payloads
         state = {**self.model.state_dict(), "sent": sent, "has_caught_up": self._has_caught_up}
+        state["lags"] = self._has_skipped_preview
         if self.machines.owners:
             residuals = dict(self.model.residuals.tensors)
             state |= {"owners": self.machines.owners, "residuals": residuals, "gain": self._outer_lr}
@@ -441,7 +396,6 @@ class Stream(WeightExchange):
             raise checkpoint_mismatch_error(f"averaging {before!r}", f"averaging {now!r}")
         self._gossip.discard_exchange()
         self.model = None
-        self._swap.reset()
         self._loaded = deepcopy(dict((state.get("states") or [{}])[0]))
         saved_turns = build(before).stream, self._loaded.get("owners", 0)
         if self._loaded and saved_turns != (self.schedule, self.machines.owners):

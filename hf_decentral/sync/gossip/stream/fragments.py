@@ -11,6 +11,7 @@ The second hop is the shorter one, since a step sends its replies before its new
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass
 
@@ -66,6 +67,8 @@ class FragmentQueue:
         self._transport = gossip.transport
         self._shares = gossip.slices.worker_shares or machines.shares
         self._messages: dict[int, _Message] = {}
+        # A worker is at most so many steps ahead of one that reads the model.
+        self._applied: deque[tuple[int, Fragment, Tensor]] = deque(maxlen=delay + 1)
 
     @property
     def transfers(self) -> dict[int, BucketTransfer]:
@@ -83,8 +86,20 @@ class FragmentQueue:
     def iterate_sent_chunks(self) -> Iterator[tuple[Chunk, Tensor]]:
         """Yield each chunk in flight between three or more machines, with the local workers' payloads."""
         for message in self._messages.values():
-            payloads = owners.strip_headers(self._split(message.fragment), message.payload)
-            yield from zip(message.fragment, split_message(message.fragment, payloads), strict=True)
+            yield from self._split_payload(message.fragment, message.payload)
+
+    def copy_applied_chunks(self) -> list[tuple[int, Chunk, Tensor]]:
+        """Return the local workers' payloads that the last steps have applied, with step and chunk."""
+        return [
+            (step, chunk, payloads)
+            for step, fragment, payload in self._applied
+            for chunk, payloads in self._split_payload(fragment, payload.cpu())
+        ]
+
+    def _split_payload(self, fragment: Fragment, payload: Tensor) -> Iterator[tuple[Chunk, Tensor]]:
+        if self._machines.owners:
+            payload = owners.strip_headers(self._split(fragment), payload)
+        return zip(fragment, split_message(fragment, payload), strict=True)
 
     def encode(self, model: SharedModel, fragment: Fragment, outer_lr: float) -> Tensor:
         """Return each local worker's message for a fragment, ``[local workers, bytes]``."""
@@ -122,7 +137,9 @@ class FragmentQueue:
             if _is_reply_due(message, step):
                 self._reply(message, can_postpone=True)
         for sent in [sent for sent in self._messages if sent + self._delay <= step]:
-            self._apply(self._messages.pop(sent))
+            message = self._messages.pop(sent)
+            self._apply(message)
+            self._applied.append((step, message.fragment, message.payload))
 
     def apply_all(self) -> None:
         """Apply all fragments in flight, whether they are due or not."""
@@ -143,6 +160,7 @@ class FragmentQueue:
     def clear(self) -> None:
         """Forget the fragments in flight."""
         self._messages.clear()
+        self._applied.clear()
 
     # ---- one fragment ----
 

@@ -83,15 +83,15 @@ class SharedModel:
         """The values that an evaluation or a save gets: the preview, if any, else the shared values."""
         return self.preview or self.values
 
-    def clone(self) -> SharedModel:
-        """Return a model of the same parameters with a copy of these values."""
+    def clone(self, params: Sequence[Tensor], transport: Transport) -> SharedModel:
+        """Return a model of other tensors or the same, with a copy of these values."""
         progress = float(self.progress)  # this also waits for a GPU's writes to the values
-        model = SharedModel(self.params, self._transport, {k: z.clone() for k, z in enumerate(self.values)})
+        model = SharedModel(params, transport, {k: z.to("cpu", copy=True) for k, z in enumerate(self.values)})
         model.progress.fill_(progress)
         model.chunk_elements = self.chunk_elements
         model.edits.mark(self.edits.list_edited())
-        copies = {name: x.clone() for name, x in self.residuals.tensors.items()}
-        model.residuals = Residuals(self.residuals.chunks, self.values, copies)
+        copies = {name: x.to("cpu", copy=True) for name, x in self.residuals.tensors.items()}
+        model.residuals = Residuals(self.residuals.chunks, model.values, copies)
         return model
 
     def gather_edited_indices(self) -> set[int]:
@@ -142,10 +142,14 @@ class SharedModel:
             x.add_(difference.view_as(x), alpha=factor - 1)
         for chunk, payloads in sent:
             if chunk.parameter not in edited:
-                x, stored = self._view_chunk(chunk)
-                for weights, payload in zip(x, payloads.to(x.device), strict=True):
-                    weights.sub_(chunk.decode(payload, stored.dtype).view_as(weights), alpha=factor - 1)
+                self.add_payloads_to_weights(chunk, payloads, 1 - factor)
         self.edits.record_weights()
+
+    def add_payloads_to_weights(self, chunk: Chunk, payloads: Tensor, factor: float) -> None:
+        """Add a multiple of what each local worker has sent of a chunk to its weights."""
+        x, stored = self._view_chunk(chunk)
+        for weights, payload in zip(x, payloads.to(x.device), strict=True):
+            weights.add_(chunk.decode(payload, stored.dtype).view_as(weights), alpha=factor)
 
     def allocate_residuals(self, owners: int, local: Sequence[int], earlier: Mapping[str, Tensor]) -> None:
         """Allocate a residual for each chunk that this process owns, reusing those in ``earlier`` that fit.
@@ -277,16 +281,6 @@ class SharedModel:
         distances, residuals, progress = zip(*self._transport.gather(of_worker), strict=True)
         lacking = max(distances) + machines * sum(residuals)  # residuals do not cancel in a mean
         return is_close_enough(lacking, min(progress), machines)
-
-    def find_unequal(self, indices: Collection[int]) -> set[int]:
-        """Return those of ``indices`` whose parameters differ from :attr:`eval_values`."""
-        unequal = set()
-        for chunk in self.list_chunks():
-            if chunk.parameter in indices:
-                x, stored = self._view_chunk(chunk, self.eval_values)
-                if not torch.equal(x, stored.to(x).expand_as(x)):
-                    unequal.add(chunk.parameter)
-        return unequal
 
     def _iterate_differences(self, fragment: Fragment) -> Iterator[Tensor]:
         """Yield the weights minus this model for each chunk, ``[local workers, rows, columns]``."""

@@ -25,7 +25,7 @@ from hf_decentral.utils.network import COMM_TIMEOUT
 
 _OPEN_FILES = 8192
 _CONNECT_TIMEOUT = timedelta(seconds=COMM_TIMEOUT)
-_groups: Counter[tuple[int, ...]] = Counter()  # how many had these members
+_groups: Counter[str] = Counter()  # how many sets of stripes each group has
 
 
 def _stop_preempting() -> None:
@@ -77,9 +77,10 @@ def start_forwarding_devices() -> Future[list[Any]]:
 
 def start_connecting(group: dist.ProcessGroup, gloo: Any) -> Future[list[Any]]:
     """Return the future stripes of a group with the backend ``gloo``. Collective."""
-    members = tuple(dist.get_process_group_ranks(group))
-    _groups[members] += 1
-    name = f"hf_decentral/stripes/{members}/{_groups[members]}"
+    # Not a count over all groups, since two threads may connect theirs in different orders.
+    key = f"{dist.get_process_group_ranks(group)}/{group.group_name}"
+    _groups[key] += 1
+    name = f"hf_decentral/stripes/{key}/{_groups[key]}"
     if tunnel.is_tunnelled():
         start_forwarding_devices()  # ahead of the job that waits for them
     return _connector.submit(connect_stripes, gloo, _get_store_client, name, _CONNECT_TIMEOUT)

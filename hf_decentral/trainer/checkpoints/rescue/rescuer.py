@@ -207,6 +207,8 @@ class LastStepRescuer:
     def _begin_step(self, on_step_begin: Method, *args: Any, **kwargs: Any) -> Any:
         self._unsaved_since = self._unsaved_since or time.monotonic()
         if self._has_own_callbacks:  # training continues with what they have changed, as by pruning
+            for handle in self._trainer.plugin.handles:
+                handle.restore_local_weights()
             self._sample_weights()
         return on_step_begin(*args, **kwargs)
 

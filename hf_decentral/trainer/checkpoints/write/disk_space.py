@@ -173,8 +173,7 @@ def estimate_checkpoint_bytes(trainer: PluginTrainer, disks: int) -> float:
         # The first node's moments are stored only once, in optimizer.pt.
         total -= moment_bytes
     may_stream = replicas_differ and (is_stream(plugin.averaging) or plugin.settings.has_auto_topology)
-    # Streamed gossip keeps a float32 shared model, which a float32 model file can stand in for.
-    if may_stream and not (refers_to_stock_files and trained_bytes == float32_bytes):
+    if may_stream:  # its shared model is in float32
         total += float32_bytes * (1 if files.replaces_optimizer_files else workers_per_disk)
     if not replicas_differ and is_quantized(plugin.averaging):
         total += float32_bytes * math.ceil(plugin.handler.state.machines.num_hosts / disks)

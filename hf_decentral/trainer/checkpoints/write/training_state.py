@@ -17,7 +17,7 @@ import torch
 from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME
 
 from hf_decentral.job.balance.heads import is_method_defined_in
-from hf_decentral.job.checkpoint import deduplication, workers
+from hf_decentral.job.checkpoint import workers
 from hf_decentral.job.checkpoint.commit import CheckpointWriter
 from hf_decentral.job.checkpoint.edits import FSDP_OPTIMIZER, has_lost_optimizer
 from hf_decentral.job.checkpoint.folder import read_manifest
@@ -144,8 +144,6 @@ class TrainingStateFiles:
         )
         self.defers_optimizer_file = trainer.plugin.handler.node is not None and not self._has_custom_saving
         self._is_optimizer_file_pending = False
-        # The weights with these checksums are in the model file, so the worker's file leaves them out.
-        self._model_file_checksums: set[int] = set()
 
     def write_stock_files(self, original: Method, folder: Path) -> None:
         """Stand in for the Trainer's ``_save_optimizer_and_scheduler``."""
@@ -178,9 +176,7 @@ class TrainingStateFiles:
         needs_library_model = self._has_custom_saving or (
             args.load_best_model_at_end and files.layout.get("version") == 1
         )
-        self._model_file_checksums = files.write_library_model(
-            self._trainer.model, folder, needs_library_model
-        )
+        files.write_library_model(self._trainer.model, folder, needs_library_model)
         if args.should_save:
             save_guarded({}, folder / FSDP_OPTIMIZER)
         self._write_scheduler_state(folder, args.should_save)
@@ -222,7 +218,6 @@ class TrainingStateFiles:
         plugin = self._trainer.plugin
         if self._stock_files.needs_worker_files(writer.disks > 1):
             state = worker_files.collect_worker_state(plugin, trainer.lr_scheduler, local_tensors)
-            deduplication.drop_tensors_stored_in_model_file(state, self._model_file_checksums)
             workers.write_worker_file(plugin, writer, state)
         else:
             worker_files.save_residuals(plugin, writer.path)

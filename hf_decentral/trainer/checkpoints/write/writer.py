@@ -29,6 +29,7 @@ from hf_decentral.job.checkpoint.model_saves import (
 )
 from hf_decentral.job.checkpoint.position import ScriptPosition
 from hf_decentral.job.checkpoint.random_states import NUMBERED, WORLD_SIZE_FILE
+from hf_decentral.sync.gossip.reads.patches import use_local_weights
 from hf_decentral.sync.replicas.machines import get_machine
 from hf_decentral.trainer.checkpoints.write import worker_files
 from hf_decentral.trainer.checkpoints.write.disk_space import check_disk_space, rotate_checkpoints
@@ -242,7 +243,7 @@ class TrainerCheckpoints:
         # Frozen tensors that differ between the workers must go into each worker's own file.
         local_tensors = [] if self.has_only_stock_files else trainer.plugin.find_diverged(trainer.model)
         has_averaged_model = not replicas.must_save_without_averaging(trainer.plugin.handler)
-        with temporarily_set_attributes(save, errors=errors), ExitStack() as stack:
+        with temporarily_set_attributes(save, errors=errors), use_local_weights(), ExitStack() as stack:
             if not (has_averaged_model and save.state_files.defers_optimizer_file):
                 stack.enter_context(trainer.plugin.handler.checkpoints.gather_moments())
             model_context: AbstractContextManager[object]
@@ -267,7 +268,7 @@ class TrainerCheckpoints:
             if outcome.is_folder_moved:
                 writer.omit_manifest_from_commit()
             elif outcome.has_files and not self.has_only_stock_files:
-                with self.defer_errors(), trainer.plugin.handler.streams.use_local_weights():
+                with self.defer_errors():
                     self._write_worker_state(save, local_tensors, has_averaged_model)
 
         self._gather_checksums_and_raise_errors(writer, errors)

@@ -32,7 +32,7 @@ KINDS = {
     "plain, signal": (PLAIN, True, STOCK, set(), 8),
     "int4": (INT4, False, STOCK | RESIDUALS, ENTRIES, 10),
     "int4, signal": (INT4, True, STOCK | RESIDUALS, ENTRIES, 10),
-    "gossip": (GOSSIP, False, STOCK | WORKERS, ENTRIES, 13),
+    "gossip": (GOSSIP, False, STOCK | WORKERS, ENTRIES, 15),
     "gossip, signal": (GOSSIP, True, NO_MEAN | WORKERS, ENTRIES | {"replicas", "postponed"}, 11),
 }
 
