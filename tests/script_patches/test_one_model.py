@@ -243,6 +243,9 @@ def play(rank, scripts, folder):
 
 def check_read(script, results):
     readers = WHO[script.who]
+    if WRITES[script.write] and script.place in ("on_evaluate", "on_save"):  # a limit that the manual gives
+        assert all(torch.equal(results[rank][1], make_written_weights(rank)) for rank in readers)
+        return
     _, seen, step = results[readers[0]]
     assert all(torch.equal(results[rank][1], seen) for rank in readers)
     if WRITES[script.write]:
