@@ -238,7 +238,7 @@ class ScriptPatches:
         """Make this the script's current plugin."""
         # The reference is weak, so that a script that trains several models can free the earlier ones.
         self._plugins.append(weakref.ref(plugin))
-        self._latest_plugin = plugin
+        self._latest_plugin = plugin  # the script may have dropped its Accelerator
 
     def _warn_if_optim_flag_unused(self, flags: dict[str, str]) -> None:
         if "optim" in flags and not self._has_training_args:

@@ -20,3 +20,11 @@ def unwrap_compiled(model: nn.Module) -> nn.Module:
     inner: nn.Module = getattr(model, "_orig_mod", model)
     first = None if inner is model else _wrapped.setdefault(model, ref(inner))()
     return inner if first is None else first
+
+
+def unwrap_compiled_and_ddp(model: nn.Module) -> nn.Module:
+    """Return the module inside the wrappers of ``torch.compile`` and DDP, in any order."""
+    from torch.nn.parallel import DistributedDataParallel
+
+    model = unwrap_compiled(model)
+    return unwrap_compiled_and_ddp(model.module) if isinstance(model, DistributedDataParallel) else model

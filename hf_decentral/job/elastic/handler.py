@@ -13,7 +13,6 @@ import torch
 from torch import Tensor, nn
 from torch._compile import _disable_dynamo
 from torch.amp.grad_scaler import GradScaler
-from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
@@ -36,7 +35,7 @@ from hf_decentral.sync.replicas.parameters import get_params
 from hf_decentral.sync.transport.processes import compute_ring_traffic_factor
 from hf_decentral.utils.combinations import make_loop_not_fault_tolerant_error
 from hf_decentral.utils.log import print_status
-from hf_decentral.utils.wrappers import unwrap_compiled
+from hf_decentral.utils.wrappers import unwrap_compiled_and_ddp
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -167,7 +166,7 @@ class ElasticHandler(SyncHandler):
     def _create_training_state(
         self, step: int, stateful: Mapping[str, Any], shared_settings: Mapping[str, object]
     ) -> TrainingState:
-        model = nn.ModuleList(map(_unwrap_model, self.models))
+        model = nn.ModuleList(map(unwrap_compiled_and_ddp, self.models))
         trained = self._get_trained_param_ids()
         self._params = {name: p for name, p in model.named_parameters() if id(p) in trained}
         _check_parameters_supported(model, self._params, len(trained))
@@ -369,11 +368,6 @@ class _HostTraffic(Traffic):
 
     def _list_objects_that_count_traffic(self) -> Sequence[object]:
         return [self.handler._membership] if hasattr(self.handler, "_membership") else []
-
-
-def _unwrap_model(model: nn.Module) -> nn.Module:
-    model = unwrap_compiled(model)
-    return _unwrap_model(model.module) if isinstance(model, DistributedDataParallel) else model
 
 
 def _check_parameters_supported(model: nn.Module, params: Mapping[str, Tensor], num_trained: int) -> None:

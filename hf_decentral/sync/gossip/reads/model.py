@@ -14,7 +14,6 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import Tensor, nn
 from torch._compile import _disable_dynamo
-from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from hf_decentral.errors import PeerLost
@@ -30,7 +29,7 @@ from hf_decentral.sync.replicas.parameters import is_dtensor
 from hf_decentral.sync.replicas.step_listeners import add_step_end_listener, add_step_listener
 from hf_decentral.sync.replicas.steps import is_inside_step, is_nested_step
 from hf_decentral.utils.log import warn_once
-from hf_decentral.utils.wrappers import unwrap_compiled
+from hf_decentral.utils.wrappers import unwrap_compiled_and_ddp
 
 if TYPE_CHECKING:
     from hf_decentral.sync.gossip.handle import Gossip
@@ -97,12 +96,14 @@ class OneModel:
     def follow_models(self) -> None:
         """Follow the models and parameters that the handler has now."""
         handles = self._handler.handles
-        models = list(map(_unwrap, self._handler.models))
+        models = list(map(unwrap_compiled_and_ddp, self._handler.models))
         # A parameter that the script has frozen since may still differ between the workers.
         self._exchanged &= {p for model in models for p in model.parameters()}
         self._exchanged |= {p for handle in handles for p in handle.exchanged_params}
         found = [model for model in models if not self._exchanged.isdisjoint(model.parameters())]
-        self.trained_models = list(dict.fromkeys([*found, *map(_unwrap, self._handler.sharded_models)]))
+        self.trained_models = list(
+            dict.fromkeys([*found, *map(unwrap_compiled_and_ddp, self._handler.sharded_models)])
+        )
         self._buckets = [handle.buckets for handle in handles]
         self._owners.clear()
         self.weights.follow([] if self._rounds is None else models)
@@ -164,7 +165,9 @@ class OneModel:
             return
         if self._rounds is None:
             # Libraries read single layers, and what ZeRO-3 has gathered, on one process alone.
-            is_read = _unwrap(module) in self.trained_models and any(map(is_dtensor, module.parameters()))
+            is_read = unwrap_compiled_and_ddp(module) in self.trained_models and any(
+                map(is_dtensor, module.parameters())
+            )
         elif self._find_owners(module):
             is_read = True
         else:  # a prepared moving average, once the script has updated it
@@ -391,8 +394,3 @@ class OneModel:
         ]
         self.weights.keep_mean(offer.edition, mean)
         return True
-
-
-def _unwrap(model: nn.Module) -> nn.Module:
-    model = unwrap_compiled(model)
-    return unwrap_compiled(model.module) if isinstance(model, DistributedDataParallel) else model
