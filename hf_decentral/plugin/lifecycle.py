@@ -24,7 +24,7 @@ from hf_decentral.sync.handlers.state import Machines
 from hf_decentral.sync.replicas.configs import Description, describe_models
 from hf_decentral.sync.replicas.hyperparameters import describe_loop
 from hf_decentral.sync.replicas.machines import get_machine
-from hf_decentral.sync.replicas.parameters import get_full_shape, to_local
+from hf_decentral.sync.replicas.parameters import get_full_shape, has_pretrained_weights, to_local
 from hf_decentral.sync.transport.link_test import measure_link_bandwidth, ring_all_reduce_mean_
 from hf_decentral.sync.transport.places import assign_host_numbers
 from hf_decentral.sync.transport.processes import get_comm_device
@@ -71,6 +71,7 @@ class RunLifecycle:
         self._num_starts += 1
         if not self._state.machines.places:
             model_bytes = self._record_machines(model)
+            self._state.is_fine_tuning = has_pretrained_weights(model)
             self.handler.group_node_processes_into_one_worker(model)
             self.report.announce_run(model, device, sharding)
             # Only the model's configs are compared here, since a plain DDP script exposes nothing else.

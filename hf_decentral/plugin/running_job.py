@@ -57,6 +57,7 @@ def read_job(state: RunState, optimizers: Sequence[Optimizer], hosts: Sequence[i
         ModelWorkload(parameter_bytes, _FORWARD_SHARE, shapes=shapes if has_matrices else ()),
         about=about,
         steps=state.planned_steps,
+        is_fine_tuning=state.is_fine_tuning,
         looks_ahead=state.looks_ahead,
         is_measured_below_4_bits=has_measured_betas and not unmeasured,
         has_accumadam=all(issubclass(kind, AccumAdam) for kind in state.optimizer_types),

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Optional, TypedDict, get_type_hints
 
 from hf_decentral.job.config.hosts import parse_hosts
 from hf_decentral.job.config.options import option
-from hf_decentral.job.config.strategy import GPUS, NODES, SyncStrategy
+from hf_decentral.job.config.strategy import ALLREDUCE, AUTO, GPUS, NODES, SyncStrategy
 from hf_decentral.job.config.values import (
     EQUAL,
     make_choice_parser,
@@ -28,7 +28,7 @@ from hf_decentral.job.config.values import (
     parse_topology,
 )
 from hf_decentral.optimizers import HORIZONS, SHORT, USUAL_WINDOW, choose_short_window
-from hf_decentral.sync.codecs.gradients.formats import FORMATS, PLAIN
+from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT, FORMATS, PLAIN
 from hf_decentral.sync.gossip import Order
 from hf_decentral.utils.network import COMM_TIMEOUT, JOIN_TIMEOUT, LIGHTHOUSE_COMM_TIMEOUT
 
@@ -51,6 +51,12 @@ class Settings:
         sources: pairs of a setting's name and where it was found.
     """
 
+    method: str | None = option(
+        "How a job on several machines saves time. With `auto` it measures its link and its first steps, and "
+        "takes gradient compression, streamed gossip or neither. `compression` and `gossip` fix the kind of "
+        "method, and `off` is the stock job.",
+        parse=make_choice_parser(lambda: (AUTO, "compression", "gossip", "off")),
+    )
     topology: str = option(
         "How workers synchronize. `allreduce` averages gradients. On any other topology workers gossip: each "
         "averages its weights with a few others. These include aer, hierarchical, complete, "
@@ -190,6 +196,11 @@ class Settings:
         """Whether ``topology`` contains ``"auto"``, so that the run chooses it from measurements."""
         return self.strategy.has_auto_topology
 
+    @property
+    def chooses_method(self) -> bool:
+        """Whether the run may also take streamed gossip or stay the stock job, and not only a format."""
+        return (self.method, self.topology, self.averaging) == (AUTO, ALLREDUCE, AUTO_FORMAT)
+
     def build_algorithm(self) -> Algorithm | None:
         """Return the algorithm that the ``algorithm`` setting names, or None if it is not set."""
         return None if self.algorithm is None else import_algorithms_module().build(self.algorithm)
@@ -235,6 +246,7 @@ class Settings:
 class SettingsKwargs(TypedDict, total=False):
     """Types of the plugin's keyword settings, for editors and type checkers. None means not given."""
 
+    method: str | None
     accum: int | None
     horizon: str | None
     averaging: str | None

@@ -1,4 +1,4 @@
-"""Rank methods by their time to All-Reduce's loss. Callers supply the step times, simulated or measured."""
+"""Choose a method by its time to All-Reduce's loss. Callers supply the step times, simulated or measured."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ TIE_RATIO = 1.03
 """Methods that need less than 3 % more time than the fastest count as equally fast."""
 CLEARLY_SOONER = 0.9
 """A run changes or suggests another kind of method only if that needs at most this share of the time."""
-_ADAPTER_TIE_RATIO = 1.01  # small, since the step ratios already count what fewer bits cost
+SAME_LOSS_RATIO = 1.05
+"""A method with at most this step ratio counts as keeping the loss."""
+WORTH_MORE_STEPS = 1.2
+"""Any other method must reach the same loss this many times as soon."""
 
 Method = TypeVar("Method")
 
@@ -29,6 +32,46 @@ class Cost(NamedTuple):
     def seconds_to_loss(self) -> float:
         """The time in which the loss falls as much as in one step of All-Reduce."""
         return self.step_seconds * self.step_ratio
+
+
+class Choice(NamedTuple):
+    """What ``auto`` has chosen in a run, and the figures behind that. They are 0 if no step was timed.
+
+    Attributes:
+        averaging: a gradient format, or a schedule of streamed gossip. With ``plain`` it is the stock job.
+        step_seconds: the predicted step of that method.
+        stock_seconds: the predicted step of the same job without this package.
+        compute_seconds: the slowest worker's step without any communication.
+        obstacle: what has ruled out other methods, as a phrase such as "sparse gradients".
+        is_from_checkpoint: whether a resumed run has kept its earlier choice.
+    """
+
+    averaging: str
+    step_seconds: float = 0.0
+    step_ratio: float = 1.0
+    stock_seconds: float = 0.0
+    compute_seconds: float = 0.0
+    obstacle: str = ""
+    is_from_checkpoint: bool = False
+
+
+def choose_method(costs: Mapping[Method, Cost]) -> Method:
+    """Return the method that ``auto`` takes. A run, its advice and the planner all ask this function.
+
+    It is the most exact one within 5 % of the fastest, among those that keep the loss. One that needs more
+    steps wins only if it is :data:`WORTH_MORE_STEPS` times as soon at the same loss.
+
+    Args:
+        costs: the most exact method first.
+    """
+    tie_ratio = 1 + formats.get_allowed_slowdown(formats.AUTO_FORMAT)
+    usable = {method: cost for method, cost in costs.items() if cost.fits_memory and cost.trains_well}
+    by_ratio = dict(sorted((usable or costs).items(), key=lambda item: item[1].step_ratio))
+    keeping = {method: cost for method, cost in by_ratio.items() if cost.step_ratio <= SAME_LOSS_RATIO}
+    safe = rank_methods(keeping or by_ratio, tie_ratio)[0]
+    limit = costs[safe].seconds_to_loss / WORTH_MORE_STEPS
+    sooner = {method: cost for method, cost in by_ratio.items() if cost.seconds_to_loss <= limit}
+    return rank_methods(sooner, tie_ratio)[0] if sooner else safe
 
 
 def rank_methods(costs: Mapping[Method, Cost], tie_ratio: float = TIE_RATIO) -> list[Method]:
@@ -49,16 +92,14 @@ def rank_methods(costs: Mapping[Method, Cost], tie_ratio: float = TIE_RATIO) -> 
 
 
 def choose_format(averaging: str, seconds: Mapping[str, float], training: Training | None = None) -> str:
-    """Return the gradient format that ``auto`` or ``subbit`` takes, given the formats' step times.
-
-    Where it is clearly sooner, that is ``split``, or for ``training``'s adapter a format below 4 bits.
-    """
+    """Return the gradient format that ``auto`` or ``subbit`` takes, given the formats' step times."""
     training = training or Training()
-    costs = {name: Cost(step, estimate_format_ratio(training, name)) for name, step in seconds.items()}
-    choices = {name: costs[name] for name in formats.list_choices(averaging) if name in costs}
-    usual = rank_methods(choices, 1 + formats.get_allowed_slowdown(averaging))[0]
-    limit = CLEARLY_SOONER * costs[usual].seconds_to_loss
-    candidates = formats.ADAPTER_CHOICES if training.rank else (formats.SPLIT,)
-    smaller = [name for name in candidates if name in costs]
-    sooner = {name: costs[name] for name in smaller if costs[name].seconds_to_loss <= limit}
-    return rank_methods(sooner, _ADAPTER_TIE_RATIO)[0] if sooner else usual
+    known = formats.list_choices(averaging)
+    if averaging == formats.AUTO_FORMAT:
+        known += formats.list_choices_below_4_bits(training.rank)
+    costs = {
+        name: Cost(seconds[name], estimate_format_ratio(training, name)) for name in known if name in seconds
+    }
+    if averaging == formats.AUTO_FORMAT:
+        return choose_method(costs)
+    return rank_methods(costs, 1 + formats.get_allowed_slowdown(averaging))[0]

@@ -23,6 +23,7 @@ from hf_decentral.utils.launched import read_launch_info
 
 if TYPE_CHECKING:
     from hf_decentral.sync.allreduce.choice import RunConditions
+    from hf_decentral.sync.chooser.ranking import Choice
 
 logger = logging.getLogger(__name__)
 _RECENT_STEPS = 8
@@ -122,6 +123,8 @@ class RunState:
         round_trip: the seconds of the longest round trip from the first machine; 0 if it is unknown.
         has_low_latency: whether ``auto`` found the hosts as near as on a local network.
         chosen_formats: the gradient format that was chosen for each model; empty strings until then.
+        choice: what ``averaging=auto`` or ``method=auto`` has chosen last; None until then.
+        is_fine_tuning: whether the run's first model has pretrained weights.
         optimizer_refs: weak references to the optimizers, since a schedule may change their betas later.
         trained_models: those of the prepared models that an optimizer trains.
         can_look_ahead: False if the settings or the script's passes keep the steps from looking ahead.
@@ -139,6 +142,8 @@ class RunState:
     round_trip: float = field(default_factory=lambda: read_launch_info().round_trip)
     has_low_latency: bool = False
     chosen_formats: list[str] = field(default_factory=list)
+    choice: Choice | None = None
+    is_fine_tuning: bool = False
     shares: Shares = field(default_factory=Shares)
     has_trainer: bool = False
     optimizer_types: list[type] = field(default_factory=list)

@@ -26,6 +26,8 @@ SPLIT_BYTES_PER_ELEMENT = 6
 """The bytes that ``split`` needs per element: the look-ahead's offset, signs in flight, and a margin."""
 AUTO_CHOICES = PLAIN, "bf16", "int8", "int4"
 """The formats among which ``auto`` chooses, the most exact first."""
+DENSE_CHOICES = SPLIT, "subbit(32)"
+"""The further formats among which ``auto`` chooses if all weights are trained, the most exact first."""
 AUTO_SUGGESTIONS = "int1", "subbit"
 """The formats that ``auto`` may not choose itself, but suggests to the user if they would be faster."""
 PROVEN_BETA1 = (0.8, 0.95)
@@ -72,7 +74,7 @@ class GradientFormat(NamedTuple):
     arguments: tuple[str, ...] = ()
     caution: str = ""
     choices: str = ""
-    slack: float = 0.03
+    slack: float = 0.05
     adapter_bits: float = 0.0
 
 
@@ -211,6 +213,11 @@ def list_choices(averaging: str) -> tuple[str, ...]:
         values = import_object(FORMATS[averaging].choices)
         return tuple(f"{averaging}({value})" for value in values)
     return AUTO_CHOICES if averaging == AUTO_FORMAT else ()
+
+
+def list_choices_below_4_bits(rank: int) -> tuple[str, ...]:
+    """Return the further formats of ``auto`` for an adapter of this rank, or with 0 for all weights."""
+    return ADAPTER_CHOICES if rank else DENSE_CHOICES
 
 
 def get_allowed_slowdown(averaging: str) -> float:
