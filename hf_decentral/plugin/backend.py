@@ -40,10 +40,12 @@ class NodeBackend:
         workers: the number of replicas. Without an ``axis``, each process counts as one.
         has_full_weights: whether one process can read the model without the others.
         files_class: reads the library's checkpoint files.
+        obstacle: why ``method=auto`` leaves the job the stock job, as a noun phrase; empty if it need not.
     """
 
     files_class: type[StockFiles] = ForeignFiles
     has_full_weights = False
+    obstacle = ""
 
     def __init__(self, accelerator: Accelerator, sharding: str = "", axis: DeviceMesh | None = None) -> None:
         self._accelerator = accelerator

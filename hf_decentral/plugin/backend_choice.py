@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
@@ -21,12 +21,16 @@ _UNSHARDED_TYPES = ("NO", "MULTI_CPU", "MULTI_GPU", "MULTI_XPU", "MULTI_NPU")
 
 
 def choose_backend(
-    accelerator: Accelerator, settings: Settings, check_agreement: Callable[[], None]
+    accelerator: Accelerator,
+    settings: Settings,
+    check_agreement: Callable[[], None],
+    objects: Sequence[Any] = (),
 ) -> NodeBackend:
     """Return an Accelerator's backend, which shards only inside each node if the run needs that. Collective.
 
     Args:
         check_agreement: raises unless all processes have the same settings.
+        objects: the models and optimizers that will be prepared, as far as they are known.
     """
     distributed_type = accelerator.distributed_type
     if distributed_type == DistributedType.FSDP:

@@ -41,6 +41,7 @@ from hf_decentral.plugin.membership import count_gossiping_workers
 from hf_decentral.plugin.objects import gather_objects
 from hf_decentral.plugin.sync_config import build_sync_config, check_workers_agree
 from hf_decentral.plugin.wrapping import BackwardAndReportPatches, PrepareAndSavePatches
+from hf_decentral.sync.chooser.ranking import Choice
 from hf_decentral.sync.codecs.gradients.formats import PLAIN
 from hf_decentral.sync.gossip.registry import STATE_KEY
 from hf_decentral.sync.handlers.base import SyncHandler
@@ -121,8 +122,12 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
 
     # ---- attaching to an Accelerator ----
 
-    def attach(self, accelerator: Accelerator) -> DecentralizedPlugin:
+    def attach(self, accelerator: Accelerator, *objects: Any) -> DecentralizedPlugin:
         """Attach the plugin to an Accelerator, and return the plugin. Call it right after ``Accelerator()``.
+
+        Args:
+            objects: the models and optimizers that will be prepared, or an optimizer's name. From them,
+                ``method="auto"`` finds out whether a sharded job fits one node.
 
         Raises:
             LaunchError: it is attached twice or after ``prepare``; or the Accelerator shards other than by
@@ -137,7 +142,9 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         announce_worker()
 
         # 2. Choose the backend: DDP, FSDP or DeepSpeed.
-        self.backend = choose_backend(accelerator, settings, self.check_agreement)
+        self.backend = choose_backend(accelerator, settings, self.check_agreement, objects)
+        if self.backend.obstacle:
+            settings = self.settings = replace(self.settings, averaging=PLAIN)
         self.backend.check_settings(settings)
         self.axis = self.backend.axis
 
@@ -145,6 +152,8 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         self.lifecycle = self._make_handler_and_lifecycle(accelerator, settings)
         self._handler = self.lifecycle.handler
         self.report = self.lifecycle.report
+        if self.backend.obstacle:
+            self._handler.state.choice = Choice(PLAIN, obstacle=self.backend.obstacle)
         if not self._handler.uses_stock_all_reduce:
             launch.check_device_type_supported(accelerator)
 

@@ -36,9 +36,9 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
     _attached = 0
     _rendezvous: AllRanksCallDetector | None = None
 
-    def attach(self, accelerator: Accelerator) -> DecentralizedPlugin:
+    def attach(self, accelerator: Accelerator, *objects: Any) -> DecentralizedPlugin:
         """Attach to an Accelerator, and wrap ``save_state`` so that one process may call it alone."""
-        super().attach(accelerator)
+        super().attach(accelerator, *objects)
         self._weight_copies = WeightCopyTracker()
         install_wrappers(accelerator, self._load_state)
         if self.workers == 1:

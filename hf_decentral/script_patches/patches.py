@@ -168,7 +168,7 @@ class ScriptPatches:
             self._training_pid = os.getpid()
             if hasattr(accelerator, _PLUGIN):
                 self._flags.warn_of_unused_flags()
-            elif self._apply_launch_settings_to_loop(accelerator):
+            elif self._apply_launch_settings_to_loop(accelerator, objects):
                 # Attaching has wrapped this method, and the current call needs those wrappers too. Calling
                 # the method again would run a script's own patch of it twice.
                 resume_call = partial(self._attach_plugin_and_prepare, original, accelerator)
@@ -188,7 +188,7 @@ class ScriptPatches:
         with keep_accumadam(objects, convert):
             return original(accelerator, *args, **kwargs)
 
-    def _apply_launch_settings_to_loop(self, accelerator: Accelerator) -> bool:
+    def _apply_launch_settings_to_loop(self, accelerator: Accelerator, objects: tuple[Any, ...]) -> bool:
         """Apply the launch settings to a loop's Accelerator, and return whether its methods were wrapped."""
         flags = self._flags.export_flags_to_environment()
         has_called_decentralize = list_gossip_handles() and not self._plugins and not self._has_training_args
@@ -218,7 +218,7 @@ class ScriptPatches:
             return True
 
         _warn_of_settings_that_need_the_plugin(settings, uses_accumadam)
-        plugin.attach(accelerator)
+        plugin.attach(accelerator, *objects)
         if uses_accumadam:
             state = plugin.handler.state
             workers = plugin.workers

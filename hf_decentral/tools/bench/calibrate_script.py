@@ -46,9 +46,11 @@ def _run_script_until_measured(argv: Sequence[str], cluster_file: Path) -> None:
     attach = DecentralizedPlugin.attach
     init_save_triggers = SaveTriggers.__init__
 
-    def attach_measuring(plugin: DecentralizedPlugin, accelerator: Accelerator) -> DecentralizedPlugin:
+    def attach_measuring(
+        plugin: DecentralizedPlugin, accelerator: Accelerator, *objects: Any
+    ) -> DecentralizedPlugin:
         plugin._configure_calibration_run(str(cluster_file))
-        plugins.append(attach(plugin, accelerator))
+        plugins.append(attach(plugin, accelerator, *objects))
         install_wrappers(accelerator, _skip_state_saving)
         return plugin
 
