@@ -19,7 +19,7 @@ def test_the_stream_fits_where_ddp_does_and_a_model_that_may_not_fit_is_named_fi
 @pytest.mark.parametrize(
     ("flags", "expected"),
     [
-        ("--averaging stream(8,2)", ["recommended: gossip on complete with stream"]),
+        ("--averaging stream(8,2)", ["recommended: streamed gossip"]),
         ("--averaging bf16", ["aer+bf16", "left out: allreduce + bf16"]),
         ("--hosts 1 --topology aer", ["left out: aer"]),
         ("--lengths 150,100 --global-batch 64", ["recommended: streamed gossip", "--lengths is not used"]),

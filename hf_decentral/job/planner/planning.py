@@ -12,6 +12,7 @@ from hf_decentral.errors import out_of_range_error
 from hf_decentral.job.config.strategy import ALLREDUCE, AUTO
 from hf_decentral.job.config.values import EQUAL
 from hf_decentral.job.planner import stream
+from hf_decentral.job.planner.adapters import find_rank
 from hf_decentral.job.planner.candidates import (
     CandidateStrategy,
     get_parameter_dtype,
@@ -26,18 +27,21 @@ from hf_decentral.job.planner.prices import GOSSIP, find_given_ratio, validate_s
 from hf_decentral.job.planner.scaling import ScalingPoint
 from hf_decentral.job.planner.stream_costs import derive_conditions
 from hf_decentral.job.planner.units import format_number
-from hf_decentral.sync.chooser.ranking import CLEARLY_SOONER, Cost, rank_methods
+from hf_decentral.sync.chooser.ranking import CLEARLY_SOONER, Cost, choose_method, rank_methods
 from hf_decentral.sync.codecs.gradients.formats import (
+    AUTO_CHOICES,
     FORMATS,
     PLAIN,
     SPLIT,
     get_gradient_format_title,
     is_quantized,
+    list_choices_below_4_bits,
     parse_format,
     strip_arguments,
 )
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.topology.hierarchical import aer
+from hf_decentral.topology.static import complete
 from hf_decentral.utils.log import format_seconds, format_with_unit
 
 USUAL_TOPOLOGY = "aer"
@@ -82,11 +86,46 @@ def pick_best_prediction(rows: Sequence[Prediction]) -> Prediction:
 
 
 def _pick_in_order(rows: Sequence[Prediction]) -> Prediction:
-    costs = {
+    return rank_methods(_get_costs(rows))[0]
+
+
+def _get_costs(rows: Sequence[Prediction]) -> dict[Prediction, Cost]:
+    return {
         row: Cost(row.step_seconds, row.steps_to_same_loss, not row.missing_bytes, not row.mark)
         for row in rows
     }
-    return rank_methods(costs)[0]
+
+
+def choose_automatic(job: Job) -> Prediction:
+    """Return the prediction for what ``method=auto`` takes: a gradient format, or streamed gossip."""
+    formats = [CandidateStrategy(ALLREDUCE, name) for name in _list_auto_formats(job)]
+    rows = predict_candidate_performance(job, formats, interval=False)
+    if job.machines > 1:
+        rows.append(predict_stream(replace(job, has_accumadam=False)))
+    return choose_method(_get_costs(rows))
+
+
+def _list_auto_formats(job: Job) -> list[str]:
+    """Return the formats among which ``auto`` chooses for this job, the most exact first."""
+    if job.machines == 1:
+        return [PLAIN]
+    names = list(AUTO_CHOICES)
+    if job.is_sharded or get_parameter_dtype(job).itemsize == 2:
+        names.remove("bf16")  # FSDP2 has no hook for it, and half precision has no bytes to save
+    if job.is_measured_below_4_bits:
+        names += list_choices_below_4_bits(find_rank(job))
+    return names
+
+
+def predict_stream(job: Job) -> Prediction:
+    """Return the prediction for streamed gossip between the job's machines, with the job's optimizer."""
+    nodes = job.merge_nodes()
+    schedule = stream.format_stream(stream.fit_stream(derive_conditions(nodes)))
+    candidate = CandidateStrategy(stream.TOPOLOGY, schedule, complete(job.machines), between_nodes=True)
+    job = replace(job, spare_bytes=max(0.0, job.spare_bytes))  # streamed gossip fits any job that runs
+    if not job.is_measured_below_4_bits:  # at worst, a machine learns nothing from the others
+        job = replace(job, given_ratios={GOSSIP: float(job.machines), **job.given_ratios})
+    return predict_candidate_performance(job, [_BASELINE, candidate], interval=False)[1]
 
 
 def list_automatic_gossip(job: Job) -> list[CandidateStrategy]:
@@ -109,8 +148,10 @@ def format_method_name(prediction: Prediction | Recommendation | ScalingPoint) -
     """Return a configuration's readable name, such as ``"aer with int4"`` or ``"All-Reduce in 4 bits"``."""
     if prediction.topology == ALLREDUCE:
         return get_gradient_format_title(prediction.codec)
+    if is_stream(prediction.codec):
+        return "streamed gossip"
     if prediction.topology == AUTO:
-        return "streamed gossip" if is_stream(prediction.codec) else f"{prediction.codec} gossip"
+        return f"{prediction.codec} gossip"
     return (
         prediction.topology if prediction.codec == PLAIN else f"{prediction.topology} with {prediction.codec}"
     )
@@ -121,7 +162,9 @@ def name_method_in_advice(prediction: Prediction) -> str:
     if prediction.topology == ALLREDUCE and prediction.codec != PLAIN:
         return f"gradient compression in {prediction.codec}"
     name = format_method_name(prediction)
-    return name if prediction.topology in (ALLREDUCE, AUTO) else f"gossip on {name}"
+    if prediction.topology in (ALLREDUCE, AUTO) or prediction.is_streamed:
+        return name
+    return f"gossip on {name}"
 
 
 def format_launch_flags(prediction: Prediction) -> str:
