@@ -103,6 +103,7 @@ class RunReport:
         # These attributes are updated after each step.
         self._steps = 0
         self._chosen_format = ""
+        self._has_switched = False  # to another method, since the last step
         self._waited_seconds = 0.0
         self._weight_itemsize = 4
         self._pass_shares: deque[float] = deque(maxlen=_EARLY_SAMPLES)
@@ -123,6 +124,20 @@ class RunReport:
     @property
     def _is_reporting_rank(self) -> bool:
         return self._state.machines.is_reporter
+
+    def follow_method(self, settings: Settings) -> None:
+        """Follow a handler that has turned into the stock job or into gossip. The job's clock keeps running.
+
+        Args:
+            settings: those of the new method.
+        """
+        self._settings = settings
+        self._format_bits = None
+        self._has_switched = True
+        handler = self._handler()
+        if handler is not None:
+            self._is_ddp = handler.uses_stock_all_reduce
+            self._replicas_differ = handler.replicas_differ
 
     # ---- the startup message ----
 
@@ -333,6 +348,8 @@ class RunReport:
         self._chosen_format = "".join(self._state.chosen_formats)
         # Choosing a topology resets the step count, so a count of 1 also means a new way to synchronize.
         has_new_method = previous_format != self._chosen_format or tally.get_step_count() == 1
+        has_new_method = has_new_method or self._has_switched
+        self._has_switched = False
 
         # If this machine trained alone, its forward and backward passes would take `scale` times as long.
         machine_workers, workers = self._get_machine_speed_and_world_size(handler)
