@@ -41,15 +41,11 @@ class Training(NamedTuple):
 
 def estimate_format_ratio(training: Training, averaging: str) -> float:
     """Return the step ratio of All-Reduce in a gradient format."""
-    fmt = formats.parse_format(averaging).row
-    if averaging == formats.SPLIT and not training.rank:
-        return _list_rows(table.SPLIT)[0].ratio
+    if not formats.is_quantized(averaging):
+        return 1.0
+    ratio = _find_format_row(training, averaging).ratio
     if not formats.uses_adapter_format(averaging, training.rank):
-        return _find_ratio_by_bits(table.GRADIENTS, fmt.bits) if fmt.bits else 1.0
-    # A column's bits are what a format can spend on directions, and each hop quantizes again.
-    bits = fmt.adapter_bits * formats.count_messages(averaging) * training.rank
-    hops = max(1, formats.count_hops_between_hosts(training.machines))
-    ratio = _find_ratio_by_bits(table.ADAPTER_GRADIENTS, bits / hops)
+        return ratio
     if 0 < training.steps < table.ADAPTER_RUN_STEPS:
         ratio += table.ADAPTER_DELAY_STEPS * (1 / training.steps - 1 / table.ADAPTER_RUN_STEPS)
     return round(ratio if training.is_known_adapter else table.UNKNOWN_ADAPTER_FACTOR * ratio, 2)
@@ -57,8 +53,7 @@ def estimate_format_ratio(training: Training, averaging: str) -> float:
 
 def estimate_gossip_ratio(training: Training, topology: str = "aer", averaging: str = formats.PLAIN) -> float:
     """Return the step ratio of gossip that is not streamed."""
-    is_accurate = averaging in _ACCURATE_CODECS and not (training.rank and formats.is_quantized(averaging))
-    is_measured = topology in _MEASURED_TOPOLOGIES and is_accurate
+    is_measured = _is_measured_gossip(training, topology, averaging)
     if is_measured and training.has_accumadam:
         return round(_estimate_papers_ratio(training), 2)
     # Only the paper's method is known to catch up in a long run.
@@ -86,6 +81,51 @@ def estimate_stream_ratio(training: Training, period: int) -> float:
     return round(max(ratio, estimate_gossip_ratio(training) + table.LEAST_STREAM_COST), 2)
 
 
+def is_ratio_assumed(training: Training, topology: str, averaging: str) -> bool:
+    """Return whether a method's step ratio rests on an assumption, and not on runs of that kind."""
+    if topology == "allreduce":
+        if not formats.is_quantized(averaging):
+            return False
+        if formats.uses_adapter_format(averaging, training.rank) and not training.is_known_adapter:
+            return True
+        return _find_format_row(training, averaging).source.startswith(table.ASSUMED)
+
+    if not training.has_accumadam:
+        return True
+    if formats.strip_arguments(averaging) == "stream":  # its rows are fine-tunes of all weights
+        rows = _list_rows(table.STREAM) if training.is_fine_tuning and not training.rank else []
+        return all(row.optimizers < training.machines for row in rows)
+    if not _is_measured_gossip(training, topology, averaging):
+        return True
+    if training.rank:
+        rows = [row for row in _list_rows(table.ADAPTER_GOSSIP) if row.setting == training.rank]
+    else:
+        rows = _list_rows(table.FINE_TUNING if training.is_fine_tuning else table.PRETRAINING)
+    rows = [row for row in rows if row.optimizers >= training.optimizers]
+    length = max(1.0, training.tokens_per_parameter)
+    nearest = min(
+        rows, key=lambda row: (abs(log2((row.setting or 1) / length)), row.optimizers), default=None
+    )
+    return nearest is None or nearest.source.startswith(table.ASSUMED)
+
+
+def _find_format_row(training: Training, averaging: str) -> table.StepRatio:
+    fmt = formats.parse_format(averaging).row
+    if averaging == formats.SPLIT and not training.rank:
+        return _list_rows(table.SPLIT)[0]
+    if not formats.uses_adapter_format(averaging, training.rank):
+        return _find_row_by_bits(table.GRADIENTS, fmt.bits or 0.0)
+    # A column's bits are what a format can spend on directions, and each hop quantizes again.
+    bits = fmt.adapter_bits * formats.count_messages(averaging) * training.rank
+    hops = max(1, formats.count_hops_between_hosts(training.machines))
+    return _find_row_by_bits(table.ADAPTER_GRADIENTS, bits / hops)
+
+
+def _is_measured_gossip(training: Training, topology: str, averaging: str) -> bool:
+    is_accurate = averaging in _ACCURATE_CODECS and not (training.rank and formats.is_quantized(averaging))
+    return topology in _MEASURED_TOPOLOGIES and is_accurate
+
+
 def _estimate_papers_ratio(training: Training) -> float:
     for row in _list_rows(table.ADAPTER_GOSSIP):
         if training.rank == row.setting and training.optimizers <= row.optimizers:
@@ -106,8 +146,8 @@ def _list_rows(method: str) -> list[table.StepRatio]:
     return [row for row in table.STEP_RATIOS if row.method == method]
 
 
-def _find_ratio_by_bits(method: str, bits: float) -> float:
-    return min(row.ratio for row in _list_rows(method) if row.setting <= bits)
+def _find_row_by_bits(method: str, bits: float) -> table.StepRatio:
+    return min((row for row in _list_rows(method) if row.setting <= bits), key=lambda row: row.ratio)
 
 
 def _interpolate(ratios: Mapping[float, float], key: float) -> float:

@@ -13,6 +13,7 @@ from hf_decentral.sync.chooser.step_ratios import (
     Training,
     estimate_gossip_ratio,
     estimate_stream_ratio,
+    is_ratio_assumed,
 )
 from hf_decentral.tools.experiments import paper
 from hf_decentral.tools.experiments.paper_steps import FIGURE_6
@@ -158,3 +159,25 @@ def test_aer_takes_as_long_as_in_the_papers_figure_6(gpus, computing):
     rows = plan(build_nominal_cluster_profile(figures), topologies=["aer"], averagings=["plain"]).rows
     [milliseconds] = [1e3 * row.step_seconds for row in rows if row.topology == "aer"]
     assert milliseconds == pytest.approx(FIGURE_6["A40", gpus].get_milliseconds("aer"), rel=0.05)
+
+
+@pytest.mark.parametrize(
+    ("facts", "topology", "averaging", "is_assumed"),
+    [
+        ({}, "allreduce", "plain", False),
+        ({}, "allreduce", "int4", False),
+        ({"rank": 16}, "allreduce", "int1", False),
+        ({"rank": 16, "is_known_adapter": False}, "allreduce", "int1", True),
+        ({"rank": 4}, "allreduce", "subbit", True),
+        ({"is_fine_tuning": True}, "aer", "plain", False),
+        ({"is_fine_tuning": True}, "ring", "plain", True),
+        ({"optimizers": 8, "tokens_per_parameter": 20}, "aer", "plain", False),
+        ({"optimizers": 8, "tokens_per_parameter": 1}, "aer", "plain", True),
+        ({"is_fine_tuning": True}, "complete", "stream(25)", False),
+        ({"is_fine_tuning": True, "machines": 16}, "complete", "stream(25)", True),
+        ({"is_fine_tuning": True, "rank": 16}, "complete", "stream(25)", True),
+        ({}, "complete", "stream(25)", True),
+    ],
+)
+def test_a_ratio_is_assumed_unless_such_runs_were_measured(facts, topology, averaging, is_assumed):
+    assert is_ratio_assumed(Training(**facts), topology, averaging) == is_assumed
