@@ -30,10 +30,10 @@ _RESUME_VARIABLE = "HF_DECENTRAL_RESUME"
 
 # The next three patterns match the settings that change a run by themselves, and so cause a restart. They are
 # loose on purpose: a misspelt name must reach the settings parser, which reports it.
-_RESTART_VARIABLE_PATTERN = re.compile("DECENTRAL_(?:TOP|AV|ALG|BAL|LIGH|LOOK|OPTIM|SAME)")
+_RESTART_VARIABLE_PATTERN = re.compile("DECENTRAL_(?:METH|TOP|AV|ALG|BAL|LIGH|LOOK|OPTIM|SAME)")
 _RESTART_KEY_PATTERN = re.compile(
-    r"^[^#\n]*?(?<![\w-])(?:(?:hf.?)?dece[a-z]*[-_. ]?)?(?:topo|aver|algo|bala|lighth|look.?a|same.?b)"
-    r"[\w-]*[\"']?\s*:",
+    r"^[^#\n]*?(?<![\w-])(?:(?:hf.?)?dece[a-z]*[-_. ]?)?"
+    r"(?:meth|topo|aver|algo|bala|lighth|look.?a|same.?b)[\w-]*[\"']?\s*:",
     re.I | re.M,
 )
 _OPTIM_KEY_PATTERN = re.compile(r"^[^#\n]*?(?<![\w-])(?:decentral_optim\w*|optim)[\"']?\s*:", re.M)

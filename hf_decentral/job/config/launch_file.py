@@ -10,6 +10,7 @@ from typing import Any
 
 from hf_decentral.errors import SettingsError, unknown_name_error
 from hf_decentral.job.config.settings import Settings
+from hf_decentral.job.config.strategy import OFF
 from hf_decentral.utils.files import read_config_dict
 from hf_decentral.utils.log import warn_once
 
@@ -66,6 +67,8 @@ def read_settings_from_file(
     for key in entries:
         if key not in known:
             raise unknown_name_error(f"setting in {path}:", key, known)
+    if entries.get(f"{prefix}method") is False:  # YAML reads a bare `off` as a boolean.
+        entries[f"{prefix}method"] = OFF
     return {
         key.removeprefix(prefix): value
         for key, value in entries.items()
@@ -81,6 +84,8 @@ def _has_usable_value(path: Path, key: str, value: Any) -> bool:
     if isinstance(value, bool) and not isinstance(getattr(Settings, name, None), bool):
         if name == "balance":
             advice = "write `speed` to balance, or `equal` not to"
+        elif name == "method":
+            advice = "write auto, compression, gossip or off"
         else:
             advice = "remove the line to use the default; the topology `allreduce` turns gossip off"
         raise SettingsError(

@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Any
 
 from hf_decentral.errors import SettingsError, out_of_range_error, unsupported_period_error
 from hf_decentral.job.config.settings import Settings, import_algorithms_module
-from hf_decentral.job.config.strategy import ALLREDUCE, AUTO, SyncStrategy, is_auto_topology
+from hf_decentral.job.config.strategy import ALLREDUCE, AUTO, COMPRESSION, SyncStrategy, is_auto_topology
 from hf_decentral.sync.codecs.gradients.formats import (
+    AUTO_FORMAT,
     check_all_reduce_averaging,
     check_gossip_averaging,
     is_gradient_format,
@@ -56,6 +57,9 @@ def resolve_interdependent_settings(
         drop_gossip_settings(values, sources)
 
     _complete_fault_tolerance_settings(values, sources)
+    # With a fixed format there is nothing to choose, and a fault-tolerant run cannot change its method.
+    if values["method"] == AUTO and (values["averaging"] != AUTO_FORMAT or values["lighthouse"]):
+        values["method"] = COMPRESSION
     if not values["same_batch"] or sources["script_seed"] == "argument":
         _drop_setting(
             "script_seed", values, sources, "it needs same_batch, and both before the script starts"

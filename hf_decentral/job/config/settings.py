@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Optional, TypedDict, get_type_hints
 
 from hf_decentral.job.config.hosts import parse_hosts
 from hf_decentral.job.config.options import option
-from hf_decentral.job.config.strategy import ALLREDUCE, AUTO, GPUS, NODES, SyncStrategy
+from hf_decentral.job.config.strategy import ALLREDUCE, AUTO, GPUS, METHODS, NODES, SyncStrategy
 from hf_decentral.job.config.values import (
     EQUAL,
     make_choice_parser,
@@ -55,7 +55,7 @@ class Settings:
         "How a job on several machines saves time. With `auto` it measures its link and its first steps, and "
         "takes gradient compression, streamed gossip or neither. `compression` and `gossip` fix the kind of "
         "method, and `off` is the stock job.",
-        parse=make_choice_parser(lambda: (AUTO, "compression", "gossip", "off")),
+        parse=make_choice_parser(lambda: METHODS),
     )
     topology: str = option(
         "How workers synchronize. `allreduce` averages gradients. On any other topology workers gossip: each "

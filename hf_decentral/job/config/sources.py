@@ -10,10 +10,11 @@ import os
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from hf_decentral.errors import unknown_name_error
 from hf_decentral.job.config.launch_file import OPTIM, PREFIX, read_settings_from_file
+from hf_decentral.job.config.methods import Source, drop_overridden_settings, expand_method
 from hf_decentral.job.config.reconcile import drop_gossip_settings, resolve_interdependent_settings
 from hf_decentral.job.config.settings import NAMES, Settings, parse_setting
 from hf_decentral.job.config.strategy import ALLREDUCE, AUTO
@@ -32,13 +33,6 @@ _GOSSIP_CHOICES = ("topology", "averaging", "order", "delay", "algorithm", "ligh
 has_resolved_settings = False
 
 
-class _Source(NamedTuple):
-    """The unchecked settings of one source, and what messages call it, such as a file's path."""
-
-    label: str
-    settings: dict[str, Any]
-
-
 def resolve_settings(explicit: Mapping[str, Any], environment: Mapping[str, str] | None = None) -> Settings:
     """Merge arguments, environment variables and configuration files into a run's validated settings.
 
@@ -53,13 +47,11 @@ def resolve_settings(explicit: Mapping[str, Any], environment: Mapping[str, str]
     global has_resolved_settings
     has_resolved_settings = True
     _check_setting_names("setting", explicit)
-    candidates = [
-        _Source("argument", {name: value for name, value in explicit.items() if value is not None}),
-        *_read_environment_and_files(os.environ if environment is None else environment),
-        _Source("default", {name: getattr(Settings, name) for name in NAMES}),
-    ]
+    given = _read_sources(explicit, os.environ if environment is None else environment)
     if environment is None:
-        _warn_if_optim_has_no_effect(candidates)
+        _warn_if_optim_has_no_effect(drop_overridden_settings(given))
+    candidates = expand_method(given)
+    candidates.append(Source("default", {name: getattr(Settings, name) for name in NAMES}))
 
     precedence = {}
     sources = {}
@@ -77,7 +69,7 @@ def resolve_settings(explicit: Mapping[str, Any], environment: Mapping[str, str]
     return Settings(**values, sources=tuple(sources.items()))
 
 
-def _warn_if_optim_has_no_effect(sources: Sequence[_Source]) -> None:
+def _warn_if_optim_has_no_effect(sources: Sequence[Source]) -> None:
     for label, settings in sources:
         if OPTIM in settings and not is_script_patched():
             warn_once(
@@ -93,7 +85,7 @@ def read_raw_settings_with_sources() -> dict[str, tuple[Any, str]]:
     if default_averaging:
         found["averaging"] = (default_averaging, _DEFAULT_AVERAGING_VARIABLE)
     # The source of the highest precedence comes last, so that it overwrites the others.
-    for label, settings in reversed(_read_environment_and_files(os.environ)):
+    for label, settings in reversed(expand_method(_read_environment_and_files(os.environ))):
         for name, value in settings.items():
             found[name] = (value, label)
     return found
@@ -102,7 +94,7 @@ def read_raw_settings_with_sources() -> dict[str, tuple[Any, str]]:
 def read_settings_as_variables() -> dict[str, str]:
     """Return the environment variables that would give another machine the settings of this one's files."""
     variables = {}
-    for source in reversed(_read_environment_and_files(os.environ)):
+    for source in reversed(drop_overridden_settings(_read_environment_and_files(os.environ))):
         for name, value in source.settings.items():
             text = ",".join(map(str, value)) if isinstance(value, list) else str(value)
             variables[f"{PREFIX}{name}".upper()] = text
@@ -173,24 +165,29 @@ def list_gossip_choices(settings: Settings) -> list[str]:
     return [name for name in _GOSSIP_CHOICES if sources.get(name, "default") not in defaults]
 
 
-def _read_environment_and_files(environment: Mapping[str, str]) -> list[_Source]:
+def _read_sources(explicit: Mapping[str, Any], environment: Mapping[str, str]) -> list[Source]:
+    arguments = {name: value for name, value in explicit.items() if value is not None}
+    return [Source("argument", arguments), *_read_environment_and_files(environment)]
+
+
+def _read_environment_and_files(environment: Mapping[str, str]) -> list[Source]:
     """Return the settings of the environment and of the files, highest precedence first."""
     variables = {key.lower(): value for key, value in environment.items() if key.startswith(PREFIX.upper())}
     config_path = variables.pop(f"{PREFIX}config", "")
     variables.pop(_DEFAULT_AVERAGING_VARIABLE.lower(), None)
     _check_setting_names("setting in the environment:", variables, PREFIX, ("config", OPTIM))
     settings = {key.removeprefix(PREFIX): value for key, value in variables.items() if value}
-    sources = [_Source("environment", settings)]
+    sources = [Source("environment", settings)]
 
     if config_path:
         settings = read_settings_from_file(Path(config_path), "DECENTRAL_CONFIG", NAMES, prefix_optional=True)
-        sources.append(_Source(config_path, settings))
+        sources.append(Source(config_path, settings))
 
     launcher_config = find_launcher_config()
     if launcher_config is not None:
         origin = "accelerate launch --config_file"
         settings = read_settings_from_file(launcher_config, origin, NAMES, prefix_optional=False)
-        sources.append(_Source(str(launcher_config), settings))
+        sources.append(Source(str(launcher_config), settings))
     return sources
 
 

@@ -13,6 +13,12 @@ ALLREDUCE = "allreduce"
 AUTO = "auto"
 """The value of ``topology`` that stands for a graph that the run chooses once it knows its cluster."""
 
+COMPRESSION = "compression"
+GOSSIP = "gossip"
+OFF = "off"
+METHODS = (AUTO, COMPRESSION, GOSSIP, OFF)
+"""The values of ``method``."""
+
 NODES = "nodes"
 GPUS = "gpus"
 """The values of ``gossip_between``."""
