@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from statistics import median
 from typing import NamedTuple
 
 import torch
@@ -13,12 +14,17 @@ from torch import Tensor
 from hf_decentral.sync.transport.processes import compute_ring_traffic_factor
 from hf_decentral.utils.launched import read_launch_info
 
-# Links pass the first tens of kB in a burst, so smaller messages would overstate the rate.
-_MIN_BYTES = 2**17
+_FIRST_BYTES = 2**13
+# The transfer that ends a burst is slow, so small sizes grow gently where more round trips cost little.
+_BURST_BYTES = 2**18
+_SHORT_LATENCY = 0.05
 _SMALL_MODEL_BYTES = 2**20
 _MAX_BYTES = 2**25
 _TARGET_SECONDS = 0.25
-_SLOW_SECONDS = 0.5
+_TARGET_LATENCIES = 4  # the shorter of the two timed transfers must still wait for the link
+_SIZE_RATIO = 4  # of those two transfers
+_REPEATS = 3
+_REPEAT_SECONDS = 2.0  # longer transfers are not repeated, since jitter hardly changes them
 _RELIABLE_SECONDS = 0.05  # a shorter transfer shows the overheads of the hosts more than the link
 
 
@@ -40,8 +46,11 @@ def ring_all_reduce_mean_(values: Tensor) -> None:
 def measure_link_bandwidth(
     all_reduce_mean_: Callable[[Tensor], object], group_size: int, model_bytes: int, device: torch.device
 ) -> LinkBandwidth:
-    """Measure the bandwidth between hosts with All-Reduces of growing size, which take about a second in all.
-    Collective.
+    """Measure the bandwidth between hosts with All-Reduces of growing size, in a few seconds. Collective.
+
+    A shaped link passes a burst at once, and only then shows its rate. So the transfers grow until one has to
+    wait. The bandwidth follows from the difference between the short and long transfers right after it, in
+    which latency and overheads cancel.
 
     Args:
         all_reduce_mean_: replaces a tensor by its mean over the members, bitwise equal on all.
@@ -50,28 +59,45 @@ def measure_link_bandwidth(
     if measured := read_launch_info().link:  # where the test below would take dozens of long round trips
         return LinkBandwidth(measured, False)
 
-    def time_all_reduce(size: int) -> float:
-        # Zeros would be compressed to nothing. A generator of its own leaves the script's random state.
-        values = torch.randn(size // 4, generator=torch.Generator(), device="cpu")
-        times = []
-        values = values.to(device, torch.float32)
-        for _ in range(2):
-            began = time.perf_counter()
-            all_reduce_mean_(values)
-            values[0].item()  # waits for an accelerator
-            times.append(time.perf_counter() - began)
-        # A burst shortens the first transfer, and on a slow link by more than any jitter lengthens one.
-        seconds = values.new_tensor([times[-1] if min(times) > _SLOW_SECONDS else min(times)])
-        all_reduce_mean_(seconds)  # all members must choose the same next size
-        return float(seconds)
-
-    latency = time_all_reduce(64 * group_size)
-    size = _MIN_BYTES
     largest = min(max(model_bytes, _SMALL_MODEL_BYTES), _MAX_BYTES)
-    while (total := time_all_reduce(size)) - latency < _TARGET_SECONDS * 0.6 and size < largest:
-        size = min(largest, int(size * min(16, _TARGET_SECONDS / max(total - latency, 1e-6))))
-    reliable = total - latency >= max(_RELIABLE_SECONDS, latency)
-    return LinkBandwidth(
-        8 * compute_ring_traffic_factor(group_size) * size / (total - latency if reliable else total),
-        not reliable,
-    )
+    # Zeros would be compressed to nothing. A generator of its own leaves the script's random state.
+    noise = torch.randn(largest // 4, generator=torch.Generator(), device="cpu").to(device, torch.float32)
+
+    def time_all_reduce(size: int) -> float:
+        began = time.perf_counter()
+        all_reduce_mean_(noise[: size // 4])
+        noise[0].item()  # waits for an accelerator
+        return time.perf_counter() - began
+
+    def agree(seconds: float) -> float:
+        """Return the members' mean, since all must choose the same next size."""
+        mean = noise.new_tensor([seconds])
+        all_reduce_mean_(mean)
+        return float(mean)
+
+    smallest = 64 * group_size
+    latency = agree(min(time_all_reduce(smallest) for _ in range(2)))
+    target = max(_TARGET_SECONDS, _TARGET_LATENCIES * latency)
+    size = _FIRST_BYTES
+    while True:
+        seconds = agree(time_all_reduce(size))
+        if seconds < target / 2 and size < largest:
+            growth = 1.5 if size < _BURST_BYTES and latency < _SHORT_LATENCY else 3
+            size = min(largest, int(size * growth))
+            continue
+
+        scale = (target - latency) / max(seconds - latency, latency, 1e-6)
+        size = min(largest, max(_FIRST_BYTES, int(size * scale)))
+        short_size = size // _SIZE_RATIO
+        time_all_reduce(short_size)  # spends the burst that the link has saved up while the members agreed
+        repeats = _REPEATS if _REPEATS * target < _REPEAT_SECONDS else 1
+        pairs = [(time_all_reduce(short_size), time_all_reduce(size)) for _ in range(repeats)]
+        short = agree(median(pair[0] for pair in pairs))
+        long = agree(median(pair[1] for pair in pairs))
+        if long >= target / 2 or size == largest:  # otherwise a hiccup has ended the growth
+            break
+
+    bits_per_byte = 8 * compute_ring_traffic_factor(group_size)
+    if long - latency < max(_RELIABLE_SECONDS, latency) or long <= short:
+        return LinkBandwidth(bits_per_byte * size / long, True)
+    return LinkBandwidth(bits_per_byte * (size - short_size) / (long - short), False)
