@@ -18,5 +18,4 @@ gpu_ids: all
 # Where hf-decentral is installed, these settings apply to any script that is launched with this file. They are
 # under mpirun_config because Accelerate has no section for other packages.
 mpirun_config:
-  decentral_topology: auto    # the run chooses how to gossip from its link and step time
-  decentral_optim: accumadam  # an --optim on the command line overrides this
+  decentral_method: gossip    # the run chooses how to gossip from its link and step time

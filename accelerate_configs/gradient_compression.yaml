@@ -18,5 +18,4 @@ gpu_ids: all
 # Where hf-decentral is installed, these settings apply to any script that is launched with this file. They are
 # under mpirun_config because Accelerate has no section for other packages.
 mpirun_config:
-  decentral_topology: allreduce
-  decentral_averaging: auto   # the run compresses as far as its link needs it
+  decentral_method: compression   # the run compresses as far as its link needs it

@@ -15,7 +15,7 @@ _ONE_MACHINE = (
     "accelerate launch --config_file accelerate_configs/decentralized_aer.yaml scripts/examples/train.py "
     "--optim accumadam --output_dir runs/accumadam"
 )
-_SEVERAL_NODES = "For several nodes, accelerate_configs/ has gossip.yaml and gradient_compression.yaml."
+_SEVERAL_NODES = "For several nodes, take accelerate_configs/auto.yaml, which lets the job choose its method."
 
 
 @dataclass(frozen=True)
@@ -38,7 +38,7 @@ class InitCommand:
         lines = [_describe_copies(self.folder, len(result["copied"]), len(result["unchanged"]))]
         lines += [f"Kept your version of {name} (--force overwrites it)." for name in result["kept"]]
         lines += ["Try:", f"  cd {shlex.quote(str(self.folder.absolute()))}", f"  {_ONE_MACHINE}"]
-        lines += [_SEVERAL_NODES, f"To choose and launch one, read {get_docs_page_path('start/cluster.md')}"]
+        lines += [_SEVERAL_NODES, f"To launch it, read {get_docs_page_path('start/cluster.md')}"]
         console.out("\n".join(lines), highlight=False)
         write_json(self.json, result)
 

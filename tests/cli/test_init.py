@@ -27,8 +27,7 @@ def test_it_copies_what_the_suggested_command_needs(tmp_path, monkeypatch, insta
     assert "train.py --optim accumadam" in result.output and "--ssh" not in result.output
     for name in (CONFIG, "scripts/examples/train.py"):
         assert name in result.output and (folder / name).read_bytes() == (ROOT / name).read_bytes()
-    for name in ("gossip.yaml", "gradient_compression.yaml"):
-        assert name in result.output and (folder / "accelerate_configs" / name).is_file()
+    assert "auto.yaml" in result.output and (folder / "accelerate_configs/auto.yaml").is_file()
     assert not [*folder.rglob("*.pyc"), *folder.rglob("check_planner.py")]
 
 
