@@ -36,7 +36,9 @@ _RESTART_KEY_PATTERN = re.compile(
     r"(?:meth|topo|aver|algo|bala|lighth|look.?a|same.?b)[\w-]*[\"']?\s*:",
     re.I | re.M,
 )
-_OPTIM_KEY_PATTERN = re.compile(r"^[^#\n]*?(?<![\w-])(?:decentral_optim\w*|optim)[\"']?\s*:", re.M)
+_OPTIM_KEY_PATTERN = re.compile(
+    r"^[^#\n]*?(?<![\w-])(?:(?:decentral_optim\w*|optim)[\"']?\s*:|(?:decentral_)?method\W+(?i:gossip))", re.M
+)
 # Any other setting causes no restart, but a warning if the script never reads it.
 _ANY_KEY_PATTERN = re.compile(r"^[^#\n]*\bdecentral_\w+[\"']?\s*:", re.M)
 
@@ -380,6 +382,8 @@ def _find_setting_sources(is_launcher: bool = False) -> dict[str, bool]:
 
 def _has_optim_setting(source: str) -> bool:
     """Return whether a variable or file of :func:`_find_setting_sources` chooses the optimizer."""
+    if source == "DECENTRAL_METHOD":
+        return os.environ[source].strip().lower() == "gossip"
     return source == "DECENTRAL_OPTIM" or bool(
         _OPTIM_KEY_PATTERN.search(_read_ascii_characters(source) or "")
     )

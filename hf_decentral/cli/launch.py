@@ -114,6 +114,13 @@ class LaunchCommand:
     remote_python: str = option(
         "The Python to use on the remote machines.", "", metavar="PATH", **_SETUP_PANEL
     )
+    method: str = option(
+        "auto chooses the fastest method that keeps the loss. compression (the default) and gossip fix the "
+        "kind of method, and off is the stock job.",
+        "",
+        metavar="NAME",
+        **_SETTINGS_PANEL,
+    )
     topology: str = option(
         "allreduce (the default) averages gradients. aer, ring and the other topologies gossip.",
         "",
@@ -206,7 +213,7 @@ class LaunchCommand:
         from hf_decentral.launch.job.launcher import launch
 
         flags = dict(vars(self))
-        named = {name: flags.pop(name) for name in ("topology", "averaging", "balance", "optim")}
+        named = {name: flags.pop(name) for name in ("method", "topology", "averaging", "balance", "optim")}
         named["same_batch"] = "true" if flags.pop("same_batch") else ""
         flags["settings"] = parse_name_value_settings(flags.pop("set") or ()) | {
             n: v for n, v in named.items() if v

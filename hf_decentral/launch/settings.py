@@ -45,17 +45,22 @@ def merge_settings_sources(
 
     The earlier of these wins. An ``--optim`` in the script's ``command`` overrides all but the flags.
     """
-    found = {}
-    if config_file or any(name.startswith(_PREFIX) for name in os.environ):
+    found: dict[str, object] = dict(flags)
+    if "method" in flags or config_file or any(name.startswith(_PREFIX) for name in os.environ):
         from hf_decentral.job.config.launch_file import read_settings_from_file
+        from hf_decentral.job.config.methods import Source, merge_sources
         from hf_decentral.job.config.settings import NAMES
-        from hf_decentral.job.config.sources import read_raw_settings_with_sources
+        from hf_decentral.job.config.sources import read_environment_and_files
 
+        sources = [Source("the launcher's flags", dict(flags)), *read_environment_and_files(os.environ)]
         if config_file:
-            found = read_settings_from_file(Path(config_file), "--config_file", NAMES, prefix_optional=False)
-        found |= {name: value for name, (value, _) in read_raw_settings_with_sources().items()}
+            in_file = read_settings_from_file(
+                Path(config_file), "--config_file", NAMES, prefix_optional=False
+            )
+            sources.append(Source(config_file, in_file))
+        found = merge_sources(sources)
     given = find_optim_flag(command)
-    if given and "optim" in found:
+    if given and "optim" in found and "optim" not in flags:
         from hf_decentral.job.config.sources import warn_if_optim_overridden
 
         warn_if_optim_overridden(_format_setting(found.pop("optim")), "the launch's settings", given)
@@ -111,8 +116,13 @@ def check_settings(settings: Mapping[str, str]) -> None:
 def stays_on_one_connection(settings: Mapping[str, str], program: ScriptDescription) -> bool:
     """Return whether the settings fix torch's All-Reduce, and the script's arguments cannot override them."""
     flags = {word[2:].partition("=")[0] for word in program.arguments if word.startswith("--")}
-    if flags & {"topology", "averaging", "algorithm"} or program.files:
+    if flags & {"method", "decentral_method", "topology", "averaging", "algorithm"} or program.files:
         return False
+    if "method" in settings:
+        from hf_decentral.job.config.methods import Source, expand_method
+
+        given, implied = expand_method([Source("the launch", dict(settings))])
+        settings = implied.settings | given.settings
     # Without a topology, an optimizer or an algorithm may bring gossip, and the default format is auto.
     if "topology" not in settings and (
         "averaging" not in settings or {*_OPTIM_NAMES, "algorithm"} & {*flags, *settings}
@@ -149,6 +159,10 @@ def make_settings_environment(settings: Mapping[str, str]) -> dict[str, str]:
     if _OPTIM_SETTING in settings:
         variables[f"{_PREFIX}OPTIM"] = settings[_OPTIM_SETTING]
     variables = {f"{_PREFIX}BALANCE": "speed"} | variables
+    if "method" in settings or f"{_PREFIX}METHOD" in os.environ:
+        from hf_decentral.job.config.sources import make_blank_method_variables
+
+        variables = make_blank_method_variables() | variables
     if (seed := _choose_script_seed(settings)) is not None:
         variables["PYTHONHASHSEED"] = str(seed)
-    return variables if settings.keys() & {"topology", "algorithm"} else _DEFAULT | variables
+    return variables if settings.keys() & {"method", "topology", "algorithm"} else _DEFAULT | variables

@@ -27,9 +27,10 @@ from hf_decentral.errors import LaunchError, ParameterError, SettingsError
 from hf_decentral.job.checkpoint.model_saves import model_saver
 from hf_decentral.job.checkpoint.preemption import AccelerateLoopSignalHandler
 from hf_decentral.job.checkpoint.progress import CompletedStepCounter
+from hf_decentral.job.config.hosts import has_several_machines
 from hf_decentral.job.config.settings import Settings, SettingsKwargs
 from hf_decentral.job.config.sources import resolve_settings
-from hf_decentral.job.config.strategy import AUTO, SyncStrategy
+from hf_decentral.job.config.strategy import AUTO, GOSSIP, SyncStrategy
 from hf_decentral.optimizers import ACCUMADAM_NAMES, table
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.backend_choice import choose_backend
@@ -48,7 +49,6 @@ from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.replicas.presence import announce_worker
 from hf_decentral.sync.transport import messages
 from hf_decentral.topology.base import Topology
-from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.method_wrappers import install_wrappers
 from hf_decentral.utils.patch_list import check_accelerator_attributes, check_patched_names
 
@@ -108,6 +108,9 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         self.settings: Settings = resolve_settings(
             {"topology": None if self._topology_object else topology, **settings}
         )
+        if self._topology_object and self.settings.method:
+            # The object overrides or refines a method, as the name of any gossip topology does.
+            self.settings = resolve_settings({"topology": Settings.topology, **settings})
         algorithm = self.settings.build_algorithm()
         if self._topology_object and algorithm and algorithm.topology != "{topology}":
             raise SettingsError(
@@ -258,13 +261,14 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
             self.settings.balance,
             self.settings.same_batch,
             self.settings.gossip_between,
+            self.settings.method,
         )
 
     def _configure_calibration_run(self, path: str) -> None:
         """Make this run only measure the cluster and write the result to ``path``. Call before ``attach``."""
         forced: dict[str, Any] = {"topology": AUTO, "averaging": PLAIN, "order": "awc", "write_cluster": path}
         sources = dict(self.settings.sources) | dict.fromkeys(forced, "calibrate")
-        forced |= dict.fromkeys(("algorithm", "period", "delay", "cluster", "look_ahead"))
+        forced |= dict.fromkeys(("method", "algorithm", "period", "delay", "cluster", "look_ahead"))
         self.settings = replace(self.settings, sources=tuple(sources.items()), **forced)
         self._topology_object = None
 
@@ -322,7 +326,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
             return True
         # The default topology is "auto" on several machines but not on one. The same command must still
         # resume on one machine, so a run with the default topology accepts such a checkpoint.
-        is_one_machine = len(read_launch_info().workers) == 1
+        is_one_machine = not has_several_machines(self.settings.hosts)
         return is_one_machine and topology in (AUTO, "complete") and not self._is_topology_set_by_user
 
     def restore_auto_topology(self, optimizers: Sequence[dict[str, Any]], same: bool) -> None:
@@ -361,7 +365,9 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
 
     @property
     def default_optimizer(self) -> str:
-        """The optimizer name that the ``algorithm`` setting implies, or ``"accumadamw"`` without one."""
+        """The optimizer that ``algorithm`` or ``method`` implies; ``"accumadamw"`` without those settings."""
+        if self.settings.method not in (None, GOSSIP):
+            return "adamw"
         algorithm = self.settings.build_algorithm()
         return "accumadamw" if algorithm is None else algorithm.optimizer
 

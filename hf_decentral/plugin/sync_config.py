@@ -90,6 +90,7 @@ def check_workers_agree(
     balance: str | None = None,
     same_batch: bool = False,
     gossip_between: str | None = None,
+    method: str | None = None,
 ) -> None:
     """Raise a MismatchError on all workers unless they synchronize in the same way. Collective.
 
@@ -97,6 +98,7 @@ def check_workers_agree(
     """
     check_all_workers_present()
     local_settings: dict[str, object] = {
+        "the method": method,
         **config.list_shared_settings(topology),
         "the hosts": config.hosts,
         "the balance": balance,

@@ -134,7 +134,7 @@ class DDPPatches:
             given = f"topology={run.topology!r} ({dict(run.sources)['topology']}) was given to a DDP script"
             raise make_refusal(GOSSIP, "a DDP script", given)
         config = build_sync_config(run, workers)
-        check_workers_agree(config, run.topology, messages.gather)
+        check_workers_agree(config, run.topology, messages.gather, method=run.method)
         _warn_if_no_shared_filesystem()
         return RunLifecycle(AllReduceHandler(config), run)
 

@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import argparse
-import os
 import re
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 from hf_decentral.errors import DecentralizedError, unknown_name_error
 from hf_decentral.job.config import settings
 from hf_decentral.job.config.sources import (
     check_setting_values,
+    export_flags,
     read_optim_setting,
     read_raw_settings_with_sources,
 )
-from hf_decentral.job.config.variables import get_setting_variable
+from hf_decentral.job.config.strategy import AUTO, METHODS, OFF
 from hf_decentral.utils.log import logger, warn_once_per_terminal
 
 NAMES = ("optim", *settings.NAMES)
@@ -44,11 +45,10 @@ class DecentralFlagExtractor:
         for name in options:
             if name not in NAMES:
                 raise unknown_name_error("option", f"--{name}", [f"--{known}" for known in NAMES])
-        optim_setting = read_optim_setting(script_args)
-        self.applied = optim_setting | dict(options)
-        self.is_optim_a_flag = "optim" in options or not optim_setting
+        self._script_args = script_args
+        self._taken_flags = dict(options)
         self._unclaimed_flags = _find_decentral_flags(script_args)
-        self._set_env_vars_of_applied_flags()
+        self._apply_taken_flags({})
 
     def ignore_flags_declared_by(self, parser: argparse.ArgumentParser) -> None:
         """Leave to the script each flag that its ``parser`` declares, or accepts as an abbreviation."""
@@ -62,23 +62,29 @@ class DecentralFlagExtractor:
         for parser in self._parsers:
             self.ignore_flags_declared_by(parser)
 
-    def export_flags_to_environment(self) -> dict[str, str]:
+    def export_flags_to_environment(self, explicit: Mapping[str, Any] | None = None) -> dict[str, str]:
         """Export hf_decentral's command-line flags as environment variables, and return those in effect.
 
         A flag that the script's own parser declares is left to the script. So is one whose value our
         setting does not take, since the script may read it by fire, click or ``sys.argv``.
+
+        Args:
+            explicit: the settings that the script passes as arguments. Their method decides the optimizer.
         """
         self._ignore_flags_of_known_parsers()
         flags = {
             name: value for name, value in self._unclaimed_flags.items() if _is_valid_flag_value(name, value)
         }
+        # Many scripts have a --method. Only a parser shows that this one has not, as `auto` may be its value.
+        if not self._parsers and flags.get("method") in (AUTO, OFF):
+            del flags["method"]
         if _has_unambiguous_decentral_flag(flags):
             logger.debug("The script does not declare %s; hf_decentral takes it.", _format_flags(flags))
-            self.applied = flags | self.applied
+            self._taken_flags = flags | self._taken_flags
             self._unclaimed_flags = {
                 name: value for name, value in self._unclaimed_flags.items() if name not in flags
             }
-            self._set_env_vars_of_applied_flags()
+        self._apply_taken_flags(explicit or {})
         self.warn_of_unused_flags()
         return self.applied
 
@@ -101,9 +107,13 @@ class DecentralFlagExtractor:
                 "hf_decentral, put `-m hf_decentral.run` and the flag before the script's name."
             )
 
-    def _set_env_vars_of_applied_flags(self) -> None:
-        for name in self.applied.keys() & settings.NAMES:
-            os.environ[get_setting_variable(name)] = self.applied[name]
+    def _apply_taken_flags(self, explicit: Mapping[str, Any]) -> None:
+        self.applied = dict(self._taken_flags)
+        export_flags({name: value for name, value in self.applied.items() if name != "optim"})
+        optim_setting = read_optim_setting(self._script_args, explicit)
+        self.is_optim_a_flag = "optim" in self.applied or not optim_setting
+        if optim_setting:
+            self.applied.setdefault("optim", optim_setting)
 
 
 def read_launch_settings(options: Mapping[str, str]) -> dict[str, object]:
@@ -161,6 +171,8 @@ def _has_unambiguous_decentral_flag(flags: Mapping[str, str]) -> bool:
     unambiguous = {"topology", "averaging", "lighthouse", "same_batch"}
     if "lighthouse" in read_raw_settings_with_sources():
         unambiguous.add("slot")
+    if flags.get("method") in METHODS:
+        unambiguous.add("method")
     if re.fullmatch(r"speed|equal|[\d.]+(,[\d.]+)+", flags.get("balance", "")):
         unambiguous.add("balance")
     return not unambiguous.isdisjoint(flags) or flags.get("optim", "").lower() in GOSSIP_OPTIMIZERS
@@ -171,4 +183,5 @@ def _format_flags(flags: Mapping[str, str]) -> str:
 
 
 def _to_setting_name(flag: str) -> str:
-    return flag.lstrip("-").replace("-", "_")
+    name = flag.lstrip("-").replace("-", "_")
+    return "method" if name == settings.FLAG_FIELDS["method"] else name

@@ -22,7 +22,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 
 from hf_decentral.errors import CheckpointError, LaunchError
 from hf_decentral.job.checkpoint.folder import read_manifest
-from hf_decentral.job.config.settings import Settings
+from hf_decentral.job.config.settings import Settings, get_settings_from_flags
 from hf_decentral.job.config.sources import (
     default_to_all_reduce,
     default_to_auto_topology,
@@ -56,6 +56,7 @@ from hf_decentral.utils.progress_file import ProgressFile
 
 # A function that turns a script's optimizer into AccumAdam, in place.
 _Converter = Callable[..., None]
+_MAJOR_SETTINGS = ("method", "topology", "algorithm", "averaging", "lighthouse", "look_ahead", "same_batch")
 
 
 class ScriptPatches:
@@ -137,7 +138,7 @@ class ScriptPatches:
         from hf_decentral.trainer.arguments import apply_launch_optim
 
         self._has_training_args = True
-        flags = self._flags.export_flags_to_environment()
+        flags = self._flags.export_flags_to_environment(get_settings_from_flags(args))
         script_optim = args.optim
         if "optim" in flags:
             apply_launch_optim(args, flags["optim"], self._flags.is_optim_a_flag)
@@ -293,7 +294,7 @@ class ScriptPatches:
         unused = [
             f"{name}={value} ({source})"
             for name, (value, source) in given_settings.items()
-            if name in ("topology", "algorithm", "averaging", "lighthouse", "look_ahead", "same_batch")
+            if name in _MAJOR_SETTINGS
         ]
         if unused:
             message = (

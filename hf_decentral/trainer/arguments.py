@@ -8,9 +8,10 @@ from __future__ import annotations
 import ast
 import logging
 import os
+import sys
 from dataclasses import dataclass
-from functools import partial
-from typing import Any
+from functools import partial, wraps
+from typing import Any, TypeVar
 
 from transformers import Seq2SeqTrainingArguments, TrainingArguments
 from transformers.training_args import OptimizerNames
@@ -18,7 +19,13 @@ from transformers.training_args import OptimizerNames
 from hf_decentral.errors import SettingsError, unknown_name_error
 from hf_decentral.job.config.options import option
 from hf_decentral.job.config.settings import SettingFlags, Settings, get_settings_from_flags
-from hf_decentral.job.config.sources import default_to_all_reduce, default_to_auto_topology, resolve_settings
+from hf_decentral.job.config.sources import (
+    default_to_all_reduce,
+    default_to_auto_topology,
+    read_optim_setting,
+    resolve_settings,
+)
+from hf_decentral.job.config.strategy import GOSSIP
 from hf_decentral.optimizers import (
     ACCUM_WARMUP,
     ACCUMADAM_NAMES,
@@ -30,6 +37,7 @@ from hf_decentral.optimizers import (
 from hf_decentral.plugin.backend_choice import check_nodes_before_model_loads
 from hf_decentral.plugin.devices import should_use_cpu
 from hf_decentral.plugin.plugin import DecentralizedPlugin
+from hf_decentral.startup import is_script_patched
 from hf_decentral.utils.log import print_notice_once, warn_once
 
 STOCK_OPTIMIZERS = tuple(name.value for name in OptimizerNames)
@@ -41,6 +49,8 @@ _OPTIM_HELP = (
 _ADAM_NAMES = ("adamw_torch", "adamw_torch_fused", "adam", "adamw", "dadam", "dadamw")
 logger = logging.getLogger(__name__)
 
+C = TypeVar("C", bound=type[Any])
+
 
 @dataclass(repr=False)
 class DecentralizedArguments(SettingFlags):
@@ -48,7 +58,8 @@ class DecentralizedArguments(SettingFlags):
 
     Settings that are not given come from the environment (``DECENTRAL_TOPOLOGY`` ...), the file named by
     ``DECENTRAL_CONFIG``, or the file of ``accelerate launch``. Without a topology, an optimizer of
-    transformers uses All-Reduce, and one of this package gossips on ``aer``.
+    transformers uses All-Reduce, and one of this package gossips on ``aer``. On several machines,
+    AccumAdam takes ``topology="auto"``.
     """
 
     optim: str = option(_OPTIM_HELP, TrainingArguments.default_optim)
@@ -71,7 +82,7 @@ class DecentralizedArguments(SettingFlags):
     def __post_init__(self) -> None:
         if self.no_save_workers:
             self.save_workers = False
-        set_optim_from_algorithm(self)
+        set_optim_from_settings(self)
         name = parse_optimizer_name(self.optim)
         self.optim = name
         resolve_training_settings(self)  # This call rejects conflicting settings early.
@@ -101,15 +112,33 @@ class DecentralizedArguments(SettingFlags):
         return self
 
 
+def _accept_method_keyword(arguments_class: C) -> C:
+    """Let a constructor take ``method``. As a field, it would collide with a script's field of that name."""
+    init = arguments_class.__init__
+
+    @wraps(init)
+    def init_with_method(self: Any, *args: Any, method: str | None = None, **kwargs: Any) -> None:
+        if method is not None:
+            kwargs["decentral_method"] = method
+        init(self, *args, **kwargs)
+
+    arguments_class.__init__ = init_with_method
+    return arguments_class
+
+
+@_accept_method_keyword
 @dataclass(repr=False)
 class DecentralizedTrainingArguments(DecentralizedArguments, TrainingArguments):  # type: ignore[misc]
     """``transformers.TrainingArguments`` with a keyword argument for every setting.
 
     The settings are listed in docs/reference/settings.md. It also takes ``embedding_scale``, ``save_workers``
     and ``log_consensus``. ``optim`` also accepts this package's optimizers, such as ``"accumadamw"``.
+    The keyword ``method`` sets the field ``decentral_method``, which is the keyword in a dataclass that
+    inherits from this one.
     """
 
 
+@_accept_method_keyword
 @dataclass(repr=False)
 class DecentralizedSeq2SeqTrainingArguments(  # type: ignore[misc]
     Seq2SeqTrainingArguments, DecentralizedTrainingArguments
@@ -155,9 +184,20 @@ def get_requested_accumadam(args: Any) -> str | None:
     return name if name in ACCUMADAM_NAMES else getattr(args, "_requested_accumadam", None)
 
 
-def set_optim_from_algorithm(args: Any) -> None:
+def set_optim_from_settings(args: Any) -> None:
+    """Give training arguments the optimizer that ``method`` or ``algorithm`` implies."""
+    explicit = get_settings_from_flags(args)
+    settings = resolve_settings(explicit)
+    # A patched script has been given the launch's optimizer, which the launcher's --optim may override.
+    if settings.method == GOSSIP and not is_script_patched():
+        optim = read_optim_setting(sys.argv, explicit)
+        if optim:
+            apply_launch_optim(args, optim, is_flag=False)
+    _set_optim_from_algorithm(args, settings)
+
+
+def _set_optim_from_algorithm(args: Any, settings: Settings) -> None:
     """Replace the default ``--optim`` by the optimizer that ``--algorithm`` implies, and say so."""
-    settings = resolve_settings(get_settings_from_flags(args))
     algorithm = settings.build_algorithm()
     if algorithm is None or _optim_to_string(args.optim) != str(TrainingArguments.default_optim):
         return
@@ -311,7 +351,8 @@ def _parse_optim_args(text: str | None) -> dict[str, Any]:
 def resolve_training_settings(args: TrainingArguments) -> Settings:
     """Return the hf_decentral settings for a ``TrainingArguments`` object, with where each was set."""
     settings = resolve_settings(get_settings_from_flags(args))
-    if get_requested_accumadam(args):
+    keeps_papers_topology = getattr(args, "keeps_papers_topology", False) and settings.method is None
+    if get_requested_accumadam(args) and not keeps_papers_topology:
         return default_to_auto_topology(settings)
     if is_our_optimizer(args.optim):
         return settings

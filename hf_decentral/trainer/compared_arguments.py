@@ -9,7 +9,7 @@ import re
 
 from transformers import TrainingArguments
 
-from hf_decentral.job.config.settings import NAMES
+from hf_decentral.job.config.settings import FLAG_FIELDS
 from hf_decentral.sync.replicas.configs import Description, describe_fields, get_shown_fields
 
 _HARMLESS = re.compile(
@@ -33,7 +33,7 @@ def describe_arguments(args: TrainingArguments, is_data_shared: bool) -> Descrip
         is_data_shared: whether Accelerate deals the batches. Only a script's own loader can vary their size.
     """
     # This package's settings have checks of their own, and may come from the environment instead.
-    skipped = {*NAMES, *(() if is_data_shared else _BATCH)}
+    skipped = {*FLAG_FIELDS.values(), *(() if is_data_shared else _BATCH)}
     fields = {
         name: value
         for name, value in get_shown_fields(args).items()

@@ -16,7 +16,7 @@ from hf_decentral.utils.method_wrappers import Method, TrainerLayer, install_wra
 def attach_plugin(trainer: PluginTrainer) -> None:
     """Create ``trainer.plugin`` from the training arguments, and refuse those that gossip cannot follow."""
     args = trainer.args
-    arguments.set_optim_from_algorithm(args)  # A script may have passed stock TrainingArguments.
+    arguments.set_optim_from_settings(args)  # A script may have passed stock TrainingArguments.
     plugin = arguments.make_plugin(args).attach(trainer.accelerator, trainer.model, args.optim)
     trainer.plugin = plugin
     if plugin.handler.replicas_differ and args.n_gpu > 1:

@@ -8,7 +8,7 @@ from dataclasses import fields
 import pytest
 
 from hf_decentral import DecentralizedTrainingArguments
-from hf_decentral.job.config.settings import NAMES, SettingsKwargs
+from hf_decentral.job.config.settings import FLAG_FIELDS, NAMES, SettingsKwargs
 from hf_decentral.sync.codecs.gradients.formats import FORMATS
 from tests.style.sources import INSIDE, PACKAGE, PATHS, TEXTS, name, places
 from tests.warm import PYTHON
@@ -21,7 +21,9 @@ def files_with(text):
 def test_every_front_end_takes_every_setting():
     assert {"topology", *SettingsKwargs.__annotations__} == set(NAMES)
     flags = {field.name: field for field in fields(DecentralizedTrainingArguments)}
-    assert all(flags[setting].default is None and flags[setting].metadata["help"] for setting in NAMES)
+    assert all(
+        flags[field].default is None and flags[field].metadata["help"] for field in FLAG_FIELDS.values()
+    )
 
 
 def test_a_setting_is_declared_twice_in_one_file():

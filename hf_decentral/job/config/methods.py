@@ -23,7 +23,7 @@ _IMPLIED_SETTINGS = {
     OFF: {"topology": ALLREDUCE, "averaging": PLAIN},
 }
 # These settings together describe a method, so a lower source cannot add one of them to another method.
-_METHOD_SETTINGS = (
+METHOD_SETTINGS = (
     "method",
     "topology",
     "averaging",
@@ -61,7 +61,7 @@ def drop_overridden_settings(sources: Sequence[Source]) -> list[Source]:
     for label, given in sources:
         settings = dict(given)
         if "method" in higher:
-            settings = {name: value for name, value in given.items() if name not in _METHOD_SETTINGS}
+            settings = {name: value for name, value in given.items() if name not in METHOD_SETTINGS}
         elif "method" in settings:
             method = parse_setting("method", settings.pop("method"))
             _check_source_agrees(method, Source(label, settings))
@@ -83,6 +83,14 @@ def expand_method(sources: Sequence[Source]) -> list[Source]:
         if method is not None:
             expanded.append(Source(label_method(method), dict(_IMPLIED_SETTINGS[method])))
     return expanded
+
+
+def merge_sources(sources: Sequence[Source]) -> dict[str, Any]:
+    """Return the settings that mean in a single source what these sources mean together."""
+    merged: dict[str, Any] = {}
+    for source in drop_overridden_settings(sources):
+        merged = source.settings | merged
+    return merged
 
 
 def label_method(method: str) -> str:

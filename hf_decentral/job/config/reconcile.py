@@ -11,8 +11,16 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from hf_decentral.errors import SettingsError, out_of_range_error, unsupported_period_error
+from hf_decentral.job.config.methods import label_method
 from hf_decentral.job.config.settings import Settings, import_algorithms_module
-from hf_decentral.job.config.strategy import ALLREDUCE, AUTO, COMPRESSION, SyncStrategy, is_auto_topology
+from hf_decentral.job.config.strategy import (
+    ALLREDUCE,
+    AUTO,
+    COMPRESSION,
+    GOSSIP,
+    SyncStrategy,
+    is_auto_topology,
+)
 from hf_decentral.sync.codecs.gradients.formats import (
     AUTO_FORMAT,
     check_all_reduce_averaging,
@@ -43,6 +51,8 @@ def resolve_interdependent_settings(
     _apply_algorithm_settings(values, sources, precedence)
     _merge_workers_per_host_into_hosts(values, sources, precedence)
     _set_topology_for_streamed_gossip(values, sources)
+    if values["lighthouse"] and sources["topology"] == label_method(GOSSIP):
+        values["topology"] = Settings.topology  # A fault-tolerant run cannot choose its topology.
     _resolve_auto_topology_conflicts(values, sources, precedence)
 
     all_reduce_outranks_averaging = (

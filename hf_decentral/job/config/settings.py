@@ -6,6 +6,7 @@ The plugin's arguments, the environment, launch files, and the flags of the Trai
 
 from __future__ import annotations
 
+import argparse
 from collections.abc import Sequence
 from dataclasses import Field, dataclass, fields, make_dataclass
 from functools import cached_property
@@ -281,10 +282,35 @@ def parse_setting(name: str, value: Any) -> Any:
     return None if value is None else FIELDS[name].metadata["parse"](name, value)
 
 
+FLAG_FIELDS = {name: name for name in NAMES} | {"method": "decentral_method"}
+"""Each setting's field in a dataclass of flags. Many scripts have a field `method` of their own."""
+
+
+class _MethodFlag(argparse.Action):
+    """The flag ``--decentral_method``, which also takes ``--method`` unless that is the script's."""
+
+    # argparse reads `--method` as short for this name, unless the parser has a flag of exactly that name.
+    SHORT_NAME = "--method="
+
+    def __call__(
+        self, parser: Any, namespace: argparse.Namespace, value: Any, option_string: str | None = None
+    ) -> None:
+        if option_string == self.SHORT_NAME and value not in METHODS:
+            # The script may pass the arguments that remain to another parser.
+            remaining = vars(namespace).setdefault(argparse._UNRECOGNIZED_ARGS_ATTR, [])
+            remaining += ["--method", value]
+        else:
+            setattr(namespace, self.dest, value)
+
+
 def _make_flag_field(field: Field[Any]) -> tuple[str, Any, Any]:
     flag_type = field.metadata.get("flag_type") or get_type_hints(Settings)[field.name]
     default_text = "" if field.default is None else f" Default: {str(field.default).removesuffix('.0')}."
-    return field.name, Optional[flag_type], option(field.metadata["help"] + default_text)  # noqa: UP045
+    extra: dict[str, Any] = {}
+    if field.name == "method":
+        extra = {"action": _MethodFlag, "aliases": [_MethodFlag.SHORT_NAME], "metavar": "METHOD"}
+    flag = option(field.metadata["help"] + default_text, **extra)
+    return FLAG_FIELDS[field.name], Optional[flag_type], flag  # noqa: UP045
 
 
 SettingFlags: Any = make_dataclass(
@@ -295,4 +321,4 @@ SettingFlags: Any = make_dataclass(
 
 def get_settings_from_flags(flags: object) -> dict[str, Any]:
     """Return this package's settings from parsed command-line flags, as the plugin's keyword arguments."""
-    return {name: getattr(flags, name, None) for name in NAMES}
+    return {name: getattr(flags, field, None) for name, field in FLAG_FIELDS.items()}

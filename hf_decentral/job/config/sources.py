@@ -1,7 +1,8 @@
 """Take each setting from the first source that has it.
 
 The order is: an argument, the environment (``DECENTRAL_TOPOLOGY=ring``), the file named by
-``DECENTRAL_CONFIG``, the file of ``accelerate launch``, a named algorithm, the default.
+``DECENTRAL_CONFIG``, the file of ``accelerate launch``, a named algorithm, the default. A ``method`` has the
+precedence of the source that names it.
 """
 
 from __future__ import annotations
@@ -13,17 +14,25 @@ from pathlib import Path
 from typing import Any
 
 from hf_decentral.errors import unknown_name_error
+from hf_decentral.job.config.hosts import has_several_machines
 from hf_decentral.job.config.launch_file import OPTIM, PREFIX, read_settings_from_file
-from hf_decentral.job.config.methods import Source, drop_overridden_settings, expand_method
+from hf_decentral.job.config.methods import (
+    METHOD_SETTINGS,
+    Source,
+    drop_overridden_settings,
+    expand_method,
+    label_method,
+    merge_sources,
+)
 from hf_decentral.job.config.reconcile import drop_gossip_settings, resolve_interdependent_settings
 from hf_decentral.job.config.settings import NAMES, Settings, parse_setting
-from hf_decentral.job.config.strategy import ALLREDUCE, AUTO
+from hf_decentral.job.config.strategy import ALLREDUCE, AUTO, GOSSIP
+from hf_decentral.job.config.variables import get_setting_variable
 from hf_decentral.startup import find_launcher_config, find_optim_flag, is_script_patched
-from hf_decentral.sync.codecs.gradients.formats import check_all_reduce_averaging
-from hf_decentral.utils.launched import read_launch_info
+from hf_decentral.sync.codecs.gradients.formats import PLAIN, check_all_reduce_averaging
 from hf_decentral.utils.log import warn_once
 
-LAUNCHER = "hf-decentral launch"
+SEVERAL_MACHINES = "default on several machines"
 """The source of a topology that :func:`default_to_auto_topology` has set."""
 # `hf-decentral launch` sets this variable to the averaging for a run that falls back to All-Reduce, because
 # nothing names a topology.
@@ -85,7 +94,7 @@ def read_raw_settings_with_sources() -> dict[str, tuple[Any, str]]:
     if default_averaging:
         found["averaging"] = (default_averaging, _DEFAULT_AVERAGING_VARIABLE)
     # The source of the highest precedence comes last, so that it overwrites the others.
-    for label, settings in reversed(expand_method(_read_environment_and_files(os.environ))):
+    for label, settings in reversed(drop_overridden_settings(read_environment_and_files(os.environ))):
         for name, value in settings.items():
             found[name] = (value, label)
     return found
@@ -93,24 +102,45 @@ def read_raw_settings_with_sources() -> dict[str, tuple[Any, str]]:
 
 def read_settings_as_variables() -> dict[str, str]:
     """Return the environment variables that would give another machine the settings of this one's files."""
-    variables = {}
-    for source in reversed(drop_overridden_settings(_read_environment_and_files(os.environ))):
-        for name, value in source.settings.items():
-            text = ",".join(map(str, value)) if isinstance(value, list) else str(value)
-            variables[f"{PREFIX}{name}".upper()] = text
+    given = merge_sources(read_environment_and_files(os.environ))
+    variables = make_blank_method_variables()
+    for name, value in given.items():
+        text = ",".join(map(str, value)) if isinstance(value, list) else str(value)
+        variables[get_setting_variable(name)] = text
     return variables
 
 
-def read_optim_setting(script_args: Sequence[str]) -> dict[str, str]:
-    """Return the ``optim`` of the environment or a file as a flag, unless the script's arguments have one."""
-    raw_settings = read_raw_settings_with_sources()
-    if OPTIM not in raw_settings:
-        return {}
-    value, source = raw_settings[OPTIM]
-    optim = str(value).strip()
-    script_optim = find_optim_flag(script_args)
-    warn_if_optim_overridden(optim, source, script_optim)
-    return {} if script_optim else {OPTIM: optim}
+def make_blank_method_variables() -> dict[str, str]:
+    """Return an empty value for each variable here that describes a method, to put merged settings over it.
+
+    A process that inherited it would take it for part of the same source.
+    """
+    return {name: "" for name in map(get_setting_variable, METHOD_SETTINGS) if name in os.environ}
+
+
+def export_flags(flags: Mapping[str, str]) -> None:
+    """Put the settings of a command line into the environment, in place of those that they override."""
+    environment = read_environment_and_files(os.environ)[0]
+    merged = merge_sources([Source("flags", dict(flags)), environment])
+    for name in environment.settings.keys() - merged.keys():
+        os.environ.pop(get_setting_variable(name), None)
+    for name, value in merged.items():
+        os.environ[get_setting_variable(name)] = value
+
+
+def read_optim_setting(script_args: Sequence[str], explicit: Mapping[str, Any]) -> str | None:
+    """Return the optimizer that a variable, a file or ``method`` names, unless the script has ``--optim``.
+
+    Args:
+        explicit: the settings passed as arguments; None means not given.
+    """
+    for label, settings in expand_method(_read_sources(explicit, os.environ)):
+        if OPTIM in settings:
+            optim = str(settings[OPTIM]).strip()
+            script_optim = find_optim_flag(script_args)
+            warn_if_optim_overridden(optim, label, script_optim)
+            return None if script_optim else optim
+    return None
 
 
 def warn_if_optim_overridden(optim: str, source: str, given: str) -> None:
@@ -148,29 +178,35 @@ def default_to_all_reduce(settings: Settings) -> Settings:
 
 
 def default_to_auto_topology(settings: Settings) -> Settings:
-    """Return the settings with ``topology="auto"``, if ``hf-decentral launch`` has started several machines
-    and the user has said nothing of how they gossip.
+    """Return the settings of a run that is given AccumAdam, which asks for gossip.
+
+    The run chooses its topology under ``method="auto"``, and on several machines if the user has said nothing
+    of how they gossip.
     """
-    machines = len(read_launch_info().workers)
-    if machines < 2 or any(settings.is_explicitly_set(name) for name in _GOSSIP_CHOICES):
-        return settings
-    sources = dict(settings.sources) | {"topology": LAUNCHER}
-    return replace(settings, topology=AUTO, sources=tuple(sources.items()))
+    sources = dict(settings.sources)
+    if sources["topology"] == sources["averaging"] == label_method(AUTO):
+        topology = Settings.topology if settings.lighthouse else AUTO
+        settings = replace(settings, method=GOSSIP, topology=topology, averaging=PLAIN)
+        sources.update(topology=label_method(GOSSIP), averaging="default")
+    elif has_several_machines(settings.hosts) and not any(map(settings.is_explicitly_set, _GOSSIP_CHOICES)):
+        settings = replace(settings, topology=AUTO)
+        sources["topology"] = SEVERAL_MACHINES
+    return replace(settings, sources=tuple(sources.items()))
 
 
 def list_gossip_choices(settings: Settings) -> list[str]:
     """Return the settings by which the user, and not the launcher, has said how the workers synchronize."""
     sources = dict(settings.sources)
-    defaults = ("default", LAUNCHER, _DEFAULT_AVERAGING_VARIABLE)
+    defaults = ("default", SEVERAL_MACHINES, _DEFAULT_AVERAGING_VARIABLE)
     return [name for name in _GOSSIP_CHOICES if sources.get(name, "default") not in defaults]
 
 
 def _read_sources(explicit: Mapping[str, Any], environment: Mapping[str, str]) -> list[Source]:
     arguments = {name: value for name, value in explicit.items() if value is not None}
-    return [Source("argument", arguments), *_read_environment_and_files(environment)]
+    return [Source("argument", arguments), *read_environment_and_files(environment)]
 
 
-def _read_environment_and_files(environment: Mapping[str, str]) -> list[Source]:
+def read_environment_and_files(environment: Mapping[str, str]) -> list[Source]:
     """Return the settings of the environment and of the files, highest precedence first."""
     variables = {key.lower(): value for key, value in environment.items() if key.startswith(PREFIX.upper())}
     config_path = variables.pop(f"{PREFIX}config", "")

@@ -12,7 +12,7 @@ import logging
 import math
 import re
 import sys
-from argparse import Action, ArgumentDefaultsHelpFormatter, ArgumentTypeError, Namespace
+from argparse import SUPPRESS, Action, ArgumentDefaultsHelpFormatter, ArgumentTypeError, Namespace
 from collections.abc import Mapping, Sequence
 from dataclasses import fields
 from pathlib import Path
@@ -96,6 +96,9 @@ def parse_flag_values(kind: type, arguments: Sequence[str], description: str = "
         kind,  # type: ignore[arg-type]
         description=description, allow_abbrev=False, formatter_class=_HelpFormatter,
     )  # fmt: skip
+    if hasattr(kind, "decentral_method") and not hasattr(kind, "method"):
+        # This parser takes no abbreviations, and the settings' own --method is one.
+        parser.add_argument("--method", dest="decentral_method", help=SUPPRESS)
     arguments = [*_read_args_file(), *arguments]
     given, unknown = parser.parse_known_args(arguments)
     if unknown:

@@ -35,6 +35,7 @@ from hf_decentral.tools.text.models import read_attention_ffn_dropout
 from hf_decentral.tools.text.paper_protocol import VALIDATION_STRIDE
 from hf_decentral.trainer.arguments import DecentralizedSeq2SeqTrainingArguments, resolve_training_settings
 from hf_decentral.trainer.checkpoints.read.choice import RESUME_LATEST
+from hf_decentral.utils.launched import is_under_our_launcher
 from hf_decentral.utils.log import warn_once
 
 _INTERVALS = {
@@ -99,6 +100,11 @@ class TranslationFlags(DecentralizedSeq2SeqTrainingArguments):
     logging_nan_inf_filter: bool = option(
         "Hide losses that are not finite from the log. The host then waits for the GPU in each step.", False
     )
+
+    @property
+    def keeps_papers_topology(self) -> bool:
+        """Whether AccumAdam gossips on ``aer`` by default on several machines too, as the recipes assume."""
+        return not is_under_our_launcher()
 
     def __post_init__(self) -> None:
         check_intervals(self, _INTERVALS)
