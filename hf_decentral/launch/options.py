@@ -10,7 +10,6 @@ import shlex
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import pairwise
 
 from packaging.requirements import InvalidRequirement, Requirement
 
@@ -18,7 +17,7 @@ from hf_decentral.errors import SettingsError, out_of_range_error, unknown_name_
 from hf_decentral.launch.addresses import PORT, is_valid_address
 from hf_decentral.launch.credentials import list_secret_words
 from hf_decentral.launch.ssh.target import SshTarget, parse_ssh_targets
-from hf_decentral.utils.launched import is_in_detached_run
+from hf_decentral.utils.launched import find_output_dir, is_in_detached_run
 
 COMPARED = ("versions", "script", "arguments", "data")
 MAX_MACHINES = 256
@@ -124,9 +123,7 @@ class LaunchOptions:
     @property
     def output_dir(self) -> str:
         """The script's argument of that name, or ""."""
-        words = (part for word in self.command[1:] for part in word.split("=", 1))
-        named = {flag.replace("_", "-"): value for flag, value in pairwise(words)}
-        return named.get("--output-dir", "")
+        return find_output_dir(self.command[1:])
 
     @property
     def env_names(self) -> list[str]:

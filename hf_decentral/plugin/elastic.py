@@ -197,7 +197,7 @@ class ElasticRunReport(RunReport):
             sentence = join_lines(
                 f"{sentence}.", f"This is slot {run.slot} of the lighthouse at {run.lighthouse}"
             )
-        return format_start_line(sentence, run, slots > 1)
+        return format_start_line(sentence, run)
 
     def _describe_bits_per_parameter(
         self, model: nn.Module, workers: int, hosts: int, device: torch.device

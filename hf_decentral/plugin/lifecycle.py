@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 import timeit
 import uuid
@@ -29,6 +30,7 @@ from hf_decentral.sync.transport.link_test import measure_link_bandwidth, ring_a
 from hf_decentral.sync.transport.places import assign_host_numbers
 from hf_decentral.sync.transport.processes import get_comm_device
 from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
+from hf_decentral.utils.launched import find_output_dir
 
 # A link has low latency if a small All-Reduce takes less than this.
 _LOW_LATENCY_SECONDS = 0.005
@@ -52,6 +54,8 @@ class RunLifecycle:
         self.report = self.report_class(handler, settings, accelerator.trackers if accelerator else ())
         # A script without an Accelerator builds its DDP wrapper itself, so it cannot gossip.
         self.report.can_gossip = accelerator is not None
+        project_dir = accelerator.project_dir if accelerator else None
+        self.report.output_dir = str(project_dir or find_output_dir(sys.argv[1:]))
         self.comparison = MachineComparison(handler.state)
         self.report.on_end = self.comparison.compare_code
         self.handler = handler

@@ -46,6 +46,7 @@ class TrainerLifecycle:
             gather = trainer._make_desync_detecting_gather("train()")
         data.check_has_samples_and_sync_output_dir(trainer.args, trainer.train_dataset, gather)
         declare_checkpoint_folder(str(trainer.args.output_dir), trainer.args.save_total_limit)
+        trainer.plugin.report.output_dir = str(trainer.args.output_dir)
         if trainer.model_init is not None:
             trainer.plugin.handler.close()  # The stock Trainer will replace the model and the optimizer.
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 import io
 import json
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
+from itertools import pairwise
 from pathlib import Path
 
 VARIABLE = "HF_DECENTRAL_LAUNCH"
@@ -108,6 +109,13 @@ def get_shutdown_timeout() -> int:
 def is_in_detached_run() -> bool:
     """Return whether this machine's output is read on another one, which does not train."""
     return bool(os.environ.get(DETACHED_VARIABLE))
+
+
+def find_output_dir(arguments: Sequence[str]) -> str:
+    """Return the value of ``--output_dir`` among a script's arguments, or an empty string."""
+    words = (part for word in arguments for part in word.split("=", 1))
+    named = {flag.replace("_", "-"): value for flag, value in pairwise(words)}
+    return named.get("--output-dir", "")
 
 
 def declare_output_folder(folder: str | os.PathLike[str]) -> None:

@@ -15,10 +15,8 @@ from transformers import TrainerCallback
 from hf_decentral import AccumAdamW, DecentralizedPlugin
 from hf_decentral.job.checkpoint.commit import CheckpointWriter
 from hf_decentral.job.checkpoint.folder import MANIFEST, SHARDS
-from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.optimizers.accum_adam import AccumAdam, TrainerAccumAdam
 from hf_decentral.plugin.fsdp.files import load_sharded_adam_states
-from hf_decentral.plugin.report.start_line import describe_run
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.trainer.checkpoints.rescue import fsdp_shards
 from hf_decentral.trainer.optimizer import configure_and_announce_optimizer, describe_optimizer
@@ -290,14 +288,6 @@ def test_a_sharded_state_keeps_its_decay_horizon_and_scale(tmp_path, decoupled, 
         set_optimizer_state_dict(model, new, state)
     assert new.param_groups[0].get("decoupled_weight_decay", False) == decoupled
     assert list_horizons(new) == {"windows"} and new.param_groups[0]["step_scale"] == saved_scale
-
-
-@pytest.mark.parametrize(
-    ("averaging", "hosts", "hint"), [(None, 2, True), (None, 1, False), ("plain", 2, False)]
-)
-def test_allreduce_alone_names_the_flag_that_compresses(averaging, hosts, hint):
-    settings = resolve_settings({"topology": "allreduce", "averaging": averaging}, {})
-    assert ("add --averaging auto" in describe_run(settings, 2, 2, hosts)) == hint
 
 
 def search(rank, folder):

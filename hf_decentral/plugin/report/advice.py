@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from hf_decentral.plugin.report.fastest import WORTHWHILE
 from hf_decentral.plugin.report.gain import (
+    LATE_STREAM_ADVICE,
     advise_on_averaged_passes,
     advise_on_full_link,
-    advise_on_late_stream,
     explain_small_gain,
 )
-from hf_decentral.plugin.report.gossip_advice import describe_bf16_saving, is_link_the_cause
 from hf_decentral.plugin.report.summary import RunSummary
 from hf_decentral.sync.handlers.job_clock import JobTimes
 
@@ -35,14 +34,14 @@ def advise_on_small_gain(summary: RunSummary, times: JobTimes, waits: list[tuple
     return "; ".join(filter(None, (cause, leaving_out)))
 
 
-def describe_faster_method(summary: RunSummary, times: JobTimes) -> str:
-    """Return the advice to take another method, if the steps wait for their link and that would help."""
+def advise_on_method(summary: RunSummary, times: JobTimes) -> str:
+    """Return the advice to set ``method=auto``, if the run's traffic or further steps call for it."""
     link = summary.link
     local = summary.totals[0]
-    if link is None or link.is_lower_bound or local[0].steps < 2 or not times.spent["computing"]:
+    if summary.offer is None or link is None or local[0].steps < 2 or not times.spent["computing"]:
         return ""
     sent = sum((t.sent_bytes - t.averaged_bytes) / (t.steps - 1) for t in local if t.steps > 1)
-    transfer = 8 * sent / link.bits_per_second
+    transfer = 0.0 if link.is_lower_bound else 8 * sent / link.bits_per_second
     computing = local[0].compute_seconds
     # `times` may cover some steps or the whole job. This factor scales it to one step.
     to_one_step = computing / (times.spent["computing"] + times.spent["exchange"])
@@ -50,16 +49,13 @@ def describe_faster_method(summary: RunSummary, times: JobTimes) -> str:
     waits = (local[0].waited_seconds or 0.0) / (local[0].steps - 1)
     step = computing + min(waits, to_one_step * (times.spent["waiting"] + times.spent["collectives"]))
     slowest = max(computing, *_get_actual_compute_seconds(summary).values())
-    if summary.can_switch_to_bf16:
-        return describe_bf16_saving(transfer, slowest, step - slowest)
-    if summary.offer is None or not is_link_the_cause(transfer, slowest, step - slowest):
-        return ""
-    over_fastest = summary.baselines.compute_gain_over_fastest(times) / times.speedup
-    alone = to_one_step * times.alone["computing"] * over_fastest
-    gain = alone / step / summary.step_ratio
-    if gain >= WORTHWHILE and not summary.gossips:  # All-Reduce is fast enough, and its loss is safer
-        return ""
-    return summary.offer.describe_gain(slowest - to_one_step * times.spent["exchange"], alone, gain)
+    waited = max(0.0, step - slowest)
+    # Another method would have the waits that this run's bytes do not explain too.
+    for_link = min(waited, transfer) if transfer >= waited / 2 else 0.0
+    if local[0].steps == 2:  # so early, buffers and overlap still hide what each later step will wait for
+        for_link = max(for_link, transfer - slowest)
+    busy = slowest - to_one_step * times.spent["exchange"]
+    return summary.offer.describe_gain(busy, (slowest + for_link) * summary.step_ratio)
 
 
 def list_wait_causes(summary: RunSummary, steps: int, has_faster_method: bool) -> list[tuple[float, str]]:
@@ -71,13 +67,12 @@ def list_wait_causes(summary: RunSummary, steps: int, has_faster_method: bool) -
     extra_seconds = computing[slowest] - local_totals[0].compute_seconds
     if summary.stream is not None:  # streamed gossip always fills the link, so its bytes explain no wait
         late = summary.stream.waited_seconds - extra_seconds
-        waits.append((steps * late, advise_on_late_stream(summary.has_auto_topology)))
+        waits.append((steps * late, LATE_STREAM_ADVICE))
     elif summary.link is not None:
         sent = sum(t.sent_bytes - t.averaged_bytes for t in local_totals)
         seconds = 8 * sent / (local_totals[0].steps - 1) / summary.link.bits_per_second
-        is_compressed = sent < sum(t.ddp_bytes for t in local_totals) / 3
-        advice = advise_on_full_link(is_compressed, summary.has_smaller_format)
-        waits.append((steps * seconds, "this run's bytes fill the link" if has_faster_method else advice))
+        advice = "this run's bytes fill the link" if has_faster_method else advise_on_full_link()
+        waits.append((steps * seconds, advice))
     if summary.equal_reason:
         cure = f"and the shares are equal because {summary.equal_reason}"
     else:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from hf_decentral.plugin.report import stock
-from hf_decentral.plugin.report.advice import advise_on_small_gain, describe_faster_method, list_wait_causes
+from hf_decentral.plugin.report.advice import advise_on_method, advise_on_small_gain, list_wait_causes
 from hf_decentral.plugin.report.figures import (
     compute_run_metrics,
     estimate_stock_steps,
@@ -21,8 +21,12 @@ from hf_decentral.sync.handlers.job_clock import JobTimes
 from hf_decentral.utils.log import PREFIX, format_seconds
 
 
-def format_early_line(summary: RunSummary, steps: Sequence[JobTimes]) -> str:
-    """Return the line that compares a run's first steps with one machine, or with the stock job."""
+def format_early_line(summary: RunSummary, steps: Sequence[JobTimes], has_advised: bool = False) -> str:
+    """Return the line that compares a run's first steps with one machine, or with the stock job.
+
+    Args:
+        has_advised: whether the run has already advised ``method=auto``.
+    """
     # The longest step is left out, since it may have compiled.
     usual_steps = sorted(steps, key=lambda step: sum(step.spent.values()))[:-1]
     times = JobTimes.add_up(*usual_steps)
@@ -31,22 +35,31 @@ def format_early_line(summary: RunSummary, steps: Sequence[JobTimes]) -> str:
     stock_steps = _estimate_usual_stock_steps(replace(summary, recent_steps=usual_steps), seconds)
 
     if is_stock_job_the_baseline(summary, stock_steps):
-        gain = stock.describe_gain_over_stock(seconds, stock_steps, summary.step_ratio, end_share)
+        gain = stock.describe_gain_over_stock(
+            seconds, stock_steps, summary.step_ratio, end_share, summary.is_ratio_assumed
+        )
         if not summary.compares_with_stock:
             gain += f"; this run is {describe_gain(times, summary.baselines)}"
         elif stock_steps:
             gain += f"; {stock.describe_stock_steps(stock_steps)}"
     else:
-        gain = describe_gain(times, summary.baselines, summary.step_ratio, end_share, bool(stock_steps))
+        gain = describe_gain(
+            times,
+            summary.baselines,
+            summary.step_ratio,
+            end_share,
+            bool(stock_steps),
+            summary.is_ratio_assumed,
+        )
         gain = f"{format_seconds(seconds)}, {gain}"
 
-    faster = describe_faster_method(summary, times)
+    faster = advise_on_method(summary, times)
     advice = advise_on_small_gain(summary, times, list_wait_causes(summary, len(usual_steps), bool(faster)))
     line = f"{PREFIX} for the same global batch, a step takes {gain}"
     if advice:
         line += f"; {advice}"
     line = f"{line.removesuffix('.')}."  # the advice may end in a command with "..."
-    return f"{line} The steps wait for the link, and {faster}." if faster else line
+    return f"{line}\n{PREFIX} {faster}." if faster and not has_advised else line
 
 
 def _estimate_usual_stock_steps(summary: RunSummary, seconds: float) -> stock.StockSteps:

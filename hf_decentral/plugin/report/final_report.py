@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from hf_decentral.plugin.report import stock
-from hf_decentral.plugin.report.advice import advise_on_small_gain, describe_faster_method, list_wait_causes
+from hf_decentral.plugin.report.advice import advise_on_method, advise_on_small_gain, list_wait_causes
 from hf_decentral.plugin.report.fastest import NOTICEABLE
 from hf_decentral.plugin.report.figures import (
     estimate_stock_steps,
@@ -54,7 +54,7 @@ def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
     faster = ""
     times = summary.times
     if times is not None:
-        faster = describe_faster_method(summary, times)
+        faster = advise_on_method(summary, times)
         headline = _describe_duration_and_speedup(summary, times, metrics["step_seconds"], stock_steps)
         rows["time"] = f"{pace}; {describe_parts(times)}{_describe_mean_wait(times, metrics)}"
         pause = (metrics.get("paused_seconds", 0.0), "most of it was the pause for lost or joining machines")
@@ -91,12 +91,16 @@ def _describe_duration_and_speedup(
 ) -> str:
     job = "train()" if summary.is_trainer else "training"
     duration = f"{job} took {format_seconds(sum(times.spent.values()))}"
+    ratio = summary.step_ratio
+    is_assumed = summary.is_ratio_assumed
     if is_stock_job_the_baseline(summary, stock_steps):
-        step = stock.describe_gain_over_stock(step_seconds, stock_steps, summary.step_ratio)
+        step = stock.describe_gain_over_stock(step_seconds, stock_steps, ratio, is_assumed=is_assumed)
         return f"{duration}; a step takes {step}"
     if summary.is_ddp:
         duration += " as plain DDP"
-    gain = describe_gain(times, summary.baselines, summary.step_ratio, is_best_stock=bool(stock_steps))
+    gain = describe_gain(
+        times, summary.baselines, ratio, is_best_stock=bool(stock_steps), is_assumed=is_assumed
+    )
     return f"{duration}, {gain}"
 
 

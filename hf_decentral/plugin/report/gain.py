@@ -10,6 +10,7 @@ from hf_decentral.utils.launched import read_launch_info
 
 _STEPS_TO_LEARN_COSTS = 8
 _ACCUMULATE = "try more gradient accumulation"
+LATE_STREAM_ADVICE = f"the link delivers the stream late, so {_ACCUMULATE}"
 # Each part's name in the report, and what to do if it costs the most.
 _PARTS = {
     "computing": ("computing", ""),
@@ -36,12 +37,18 @@ def _get_name_and_advice(part: str) -> tuple[str, str]:
     return _DISPATCH if part == "collectives" and is_dispatch else _PARTS[part]
 
 
+def describe_step_ratio(ratio: float, is_assumed: bool) -> str:
+    """Return a phrase such as "1.2 times the steps"."""
+    return f"an assumed {ratio:g} times the steps" if is_assumed else f"{ratio:g} times the steps"
+
+
 def describe_gain(
     times: JobTimes,
     baselines: Baselines,
     step_ratio: float = 1.0,
     end_share: float = 0.0,
     is_best_stock: bool = False,
+    is_assumed: bool = False,
 ) -> str:
     """Return the gains over the fastest machine and over the reporting one, in that order.
 
@@ -49,6 +56,7 @@ def describe_gain(
         step_ratio: how many times as many steps the run's method needs for the same loss.
         end_share: a wait that is still to come at the end of the run, as a share of ``times``.
         is_best_stock: whether the fastest machine alone is known to beat the stock job on all machines.
+        is_assumed: whether the step ratio is assumed.
     """
     gains = [(baselines.own_name, times.speedup)]
     if baselines.faster_name:
@@ -60,7 +68,7 @@ def describe_gain(
     if step_ratio == 1:
         return text
     adjusted = " and ".join(f"{gain / step_ratio / (1 + end_share):.2f}" for _, gain in gains)
-    text += f", or {adjusted} to the same loss with {step_ratio:g} times the steps"
+    text += f", or {adjusted} to the same loss with {describe_step_ratio(step_ratio, is_assumed)}"
     if end_share:
         text += " and the wait at the end"
     return text
@@ -125,17 +133,9 @@ def advise_on_averaged_passes(advice: str, passes: float) -> str:
     return cure if _ACCUMULATE in advice else "; ".join(filter(None, (advice, cure)))
 
 
-def advise_on_late_stream(is_automatic: bool) -> str:
-    """Return the advice for a streamed run whose steps wait for fragments."""
-    cure = _ACCUMULATE if is_automatic else "let --topology auto choose the stream, without --averaging"
-    return f"the link delivers the stream late, so {cure}"
-
-
-def advise_on_full_link(keeps_topology: bool, has_smaller_format: bool = True) -> str:
+def advise_on_full_link() -> str:
     """Return the advice for a run that waits for its own bytes."""
-    compression = "gradient compression with --topology allreduce --averaging int4"
-    smaller = "a smaller --averaging" if keeps_topology else compression
-    cure = f"{_ACCUMULATE} or {smaller if has_smaller_format else 'fewer trained parameters'}"
+    cure = f"{_ACCUMULATE} or fewer trained parameters"
     loss = read_launch_info().loss
     if loss:
         return f"packet loss of {100 * loss:.2g}% slows the link, so find another route, or {cure}"

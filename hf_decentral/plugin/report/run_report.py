@@ -1,5 +1,7 @@
 """Follow a run's steps, and print its startup message, its early comparison and its final report.
 
+Under ``method=auto`` it prints only the choice and the time saved, and writes the rest to a file.
+
 The report only reads the ``RunState``, and no call is collective. So it survives workers that have failed.
 """
 
@@ -14,14 +16,17 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from pathlib import Path
 from statistics import median
 from typing import TYPE_CHECKING, Any
 
 import torch
 from accelerate import Accelerator
 from torch import nn
+from torch.nn.parameter import is_lazy
 
 from hf_decentral.job.config.settings import Settings
+from hf_decentral.job.config.strategy import AUTO
 from hf_decentral.plugin.global_batch import describe_loop_batch, explain_unused_balance
 from hf_decentral.plugin.report.fastest import compute_pass_share
 from hf_decentral.plugin.report.rank_totals import (
@@ -30,25 +35,28 @@ from hf_decentral.plugin.report.rank_totals import (
     warn_if_step_counts_differ,
 )
 from hf_decentral.plugin.report.start_line import describe_loop_optimizer, describe_run
-from hf_decentral.sync.codecs.gradients.adapters import find_adapter_rank
-from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT, PLAIN, is_quantized
+from hf_decentral.sync.chooser.step_ratios import is_ratio_assumed
+from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT, PLAIN, list_choices
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.handlers.tally import TrainingTotals
-from hf_decentral.sync.replicas.parameters import get_trainable_shards, has_pretrained_weights
+from hf_decentral.sync.replicas.parameters import get_trainable_shards
 from hf_decentral.sync.replicas.progress import transfer_totals
 from hf_decentral.sync.transport.script_totals import script_collectives
-from hf_decentral.utils.launched import is_under_our_launcher
-from hf_decentral.utils.log import PREFIX, join_lines, print_startup_message, print_status
+from hf_decentral.utils.launched import declare_output_file, is_under_our_launcher
+from hf_decentral.utils.log import PREFIX, format_seconds, join_lines, print_startup_message, print_status
 
 if TYPE_CHECKING:
     from hf_decentral.job.planner.job import Job
+    from hf_decentral.plugin.report.auto_advice import AutoOffer
     from hf_decentral.plugin.report.format_bits import FormatBits
-    from hf_decentral.plugin.report.gossip_advice import GossipOffer
     from hf_decentral.plugin.report.summary import RunSummary
+    from hf_decentral.sync.chooser.ranking import Choice
     from hf_decentral.sync.handlers.job_clock import JobTimes
 
 logger = logging.getLogger(__name__)
 Figures = dict[str, float]
+# A Trainer pushes no file to the Hub whose name begins with an underscore. This one has host names.
+FILE_NAME = "_decentral_report.txt"
 # The run's speed is first compared with one machine's at this step. By then the gradient format is chosen,
 # and the workers' shares of the batch have settled.
 _EARLY_STEP = 15
@@ -71,7 +79,8 @@ class RunReport:
 
     Attributes:
         optimizer: the description of the run's optimizer in the startup message.
-        can_gossip: whether the script could run with gossip, so that the report may suggest it.
+        can_gossip: whether the script could run with gossip, so that the advice may count on it.
+        output_dir: the folder for the file with the details of ``method=auto``; empty if there is none.
         on_end: called before a process publishes its final totals, and on rank 0 after it has read them.
     """
 
@@ -85,15 +94,21 @@ class RunReport:
         self._replicas_differ = handler.replicas_differ
         self._pid = os.getpid()
         self.can_gossip = True
+        self.output_dir = ""
         self.on_end: Callable[[], None] = lambda: None
 
         # These attributes make up the startup message.
         self.optimizer = ""
         self._batch_description = ""
         self._format_bits: FormatBits | None = None
-        self._is_fine_tuning = False
-        self._is_measured_below_4_bits = False
         self._has_estimated_step_ratio = False
+
+        # These attributes serve method=auto.
+        self._is_automatic = settings.method == AUTO
+        self._details: list[str] = []
+        self._announced_choice: Choice | None = None
+        self._model_bytes = 0  # which stock DDP sends at its start
+        self._alone_seconds: deque[float] = deque(maxlen=_EARLY_SAMPLES)
 
         # The report compares "units": the machines, or the workers if there is only one machine.
         self._unit = "machine"
@@ -108,10 +123,10 @@ class RunReport:
         self._weight_itemsize = 4
         self._pass_shares: deque[float] = deque(maxlen=_EARLY_SAMPLES)
         self._has_printed_early_line = False
-        self._has_warned_of_slow_link = False
+        self._has_advised = False
 
-        # These gossip settings and times are copies, since the optimizers may be freed before the report.
-        self._gossip_offer: GossipOffer | None = None
+        # These settings and times are copies, since the optimizers may be freed before the report.
+        self._offer: AutoOffer | None = None
         self._gossip_method: tuple[Job, str, str] | None = None  # the strings name topology and averaging
         self._stream_period = 0
         self._stream_late_seconds = 0.0
@@ -124,6 +139,19 @@ class RunReport:
     @property
     def _is_reporting_rank(self) -> bool:
         return self._state.machines.is_reporter
+
+    @property
+    def _has_stock_job(self) -> bool:
+        # A user who launches each node by hand could run the same job without this package. There is no such
+        # job under our launcher, or for a one-GPU script (same_batch).
+        return not (is_under_our_launcher() or self._settings.same_batch)
+
+    def _print_detail(self, text: str) -> None:
+        """Print a message, or under ``method=auto`` keep it for the file."""
+        if self._is_automatic:
+            self._details.append(text)
+        else:
+            print_status(text)
 
     def follow_method(self, settings: Settings) -> None:
         """Follow a handler that has turned into the stock job or into gossip. The job's clock keeps running.
@@ -138,6 +166,8 @@ class RunReport:
         if handler is not None:
             self._is_ddp = handler.uses_stock_all_reduce
             self._replicas_differ = handler.replicas_differ
+            if self._tally.clock is not None:
+                self._copy_gossip_state_for_report(handler, has_new_method=True)
 
     # ---- the startup message ----
 
@@ -158,16 +188,30 @@ class RunReport:
             optimizer = f"Optimizer: {self.optimizer}." if self.optimizer else ""
             bits = ""
             with _log_errors_as_warnings():
-                self._is_fine_tuning = has_pretrained_weights(model)
+                if self._is_automatic and self._state.stock.library == "DDP":
+                    tensors = (t for t in (*model.parameters(), *model.buffers()) if not is_lazy(t))
+                    self._model_bytes = sum(tensor.numel() * tensor.itemsize for tensor in tensors)
                 bits = "" if sharding else self._describe_bits_per_parameter(model, workers, hosts, device)
-            print_startup_message(join_lines(line, optimizer, bits, self._batch_description))
+            if self._is_automatic:
+                self._details.append(join_lines(line, optimizer))
+                self._print_batch(self._batch_description)
+            else:
+                print_startup_message(join_lines(line, optimizer, bits, self._batch_description))
         self._start_traffic_accounting(device, count_traffic=workers > 1 and not sharding)
 
     def announce_batch(self, sentence: str) -> None:
         """Add a sentence on the global batch to the startup message, or print it if it has changed since."""
         if self._unit_of_rank and self._is_reporting_rank and sentence != self._batch_description:
-            print_status(f"{PREFIX} {sentence}")
+            self._print_batch(sentence)
         self._batch_description = sentence
+
+    def _print_batch(self, sentence: str) -> None:
+        if not sentence:
+            return
+        if self._is_automatic and self._state.spans_machines and not self._has_stock_job:
+            # The user has never run this job on all machines, so its global batch is news.
+            print_status(f"{PREFIX} {' '.join(sentence.split())}")
+        self._print_detail(f"{PREFIX} {sentence}")
 
     def announce_loop_batch(self, accelerator: Accelerator, prepared: Iterable[object]) -> None:
         """Announce a loop's global batch, once the script prepares its first loader."""
@@ -182,7 +226,7 @@ class RunReport:
     def announce_optimizer(self, description: str) -> None:
         """Put the optimizer into the startup message, or on a line of its own if that is already out."""
         if self._unit_of_rank and self._is_reporting_rank and description != self.optimizer:
-            print_status(f"{PREFIX} Optimizer: {description}.")
+            self._print_detail(f"{PREFIX} Optimizer: {description}.")
         self.optimizer = description
 
     def announce_loop_optimizers(self, *optimizers: torch.optim.Optimizer) -> None:
@@ -197,6 +241,9 @@ class RunReport:
         Args:
             steps: the planned length of the run, or 0 if it is unknown.
         """
+        if self._is_automatic:  # its choice gives the further steps
+            self._announce_choice()
+            return
         handler = self._handler()
         if (
             self._has_estimated_step_ratio
@@ -238,20 +285,45 @@ class RunReport:
         from hf_decentral.plugin.report import further_steps  # imported late, since it loads the planner
 
         if gossips:
-            return further_steps.describe_gossip_steps(handler, self._settings, steps, self._is_fine_tuning)
+            return further_steps.describe_gossip_steps(handler, self._settings, steps)
         if self._settings.strategy.gradient_format == AUTO_FORMAT:
             return ""  # the extra steps are printed later, when the gradient format is chosen
-        return further_steps.describe_format_steps(
-            self._estimate_step_ratio_of_quantization(steps), self._get_gradient_format()
-        )
+        if self._format_bits is None or not self._knows_ratios_of_formats():
+            return ""
+        return further_steps.describe_format_steps(self._format_bits, self._get_gradient_format(), steps)
 
-    def _estimate_step_ratio_of_quantization(self, steps: int) -> float:
-        """Return how many times as many steps the gradient format needs for the same loss; 1 if unknown."""
-        if self._format_bits is None:
-            return 1.0
+    def _knows_ratios_of_formats(self) -> bool:
+        """Return whether the gradient formats' step ratios hold for the run's optimizer."""
         conditions = self._state.get_run_conditions()
-        is_known = conditions.has_known_optimizer or conditions.has_adam
-        return self._format_bits.get_step_ratio(self._get_gradient_format(), steps) if is_known else 1.0
+        return conditions.has_known_optimizer or conditions.has_adam
+
+    def _announce_choice(self) -> None:
+        """Print what ``method=auto`` has chosen, if that is new."""
+        choice = self._state.choice
+        if choice is None or choice == self._announced_choice:
+            return
+        if not (self._is_automatic and self._unit_of_rank and self._is_reporting_rank):
+            return
+        self._announced_choice = choice
+        with _log_errors_as_warnings():
+            from hf_decentral.plugin.report.auto_lines import describe_choice
+
+            alone_seconds = median(self._alone_seconds or [0.0])
+            for line in describe_choice(choice, self._state, alone_seconds, self._is_ratio_assumed()):
+                print_status(line)
+                self._details.append(line)
+            if choice.step_seconds:
+                self._details.append(
+                    f"  That is averaging={choice.averaging}, with a step ratio of {choice.step_ratio:g}. "
+                    f"The slowest worker computes for {format_seconds(choice.compute_seconds)} in a step."
+                )
+
+    def _is_ratio_assumed(self) -> bool:
+        """Return whether the step ratio of the run's method was not measured for such a job."""
+        if self._gossip_method is not None:
+            job, topology, averaging = self._gossip_method
+            return is_ratio_assumed(job.training, topology, averaging)
+        return bool(self._format_bits and self._format_bits.is_ratio_assumed(self._get_gradient_format()))
 
     def _get_gradient_format(self) -> str:
         for chosen_format in self._state.chosen_formats:
@@ -271,6 +343,7 @@ class RunReport:
             _unfinished_reports[self] = None
         if self._tally.clock is not None and not self._steps:
             self._tally.clock.end_lap("start")
+        self._announce_choice()
 
     @contextmanager
     def time_part(self, part: str) -> Iterator[None]:
@@ -342,6 +415,7 @@ class RunReport:
         clock = tally.clock
         handler = self._handler()
         if clock is None or handler is None:
+            self._announce_choice()
             return
 
         previous_format = self._chosen_format
@@ -358,20 +432,19 @@ class RunReport:
         clock.end_step(scale, pass_sizes, has_new_method, tally.tokens.latest)
         if clock.recent and scale > 1:
             self._pass_shares.append(compute_pass_share(clock.recent[-1], scale))
+        if clock.recent:
+            self._alone_seconds.append(clock.latest.alone["computing"])
 
         if has_new_method:
             self._record_weight_itemsize(handler)
-            if self._format_bits is not None:
-                is_adapter = find_adapter_rank(self._format_bits.shapes) > 0
-                conditions = self._state.get_run_conditions()
-                self._is_measured_below_4_bits = not conditions.find_unmeasured(is_adapter)
         self._copy_gossip_state_for_report(handler, has_new_method)
+        self._announce_choice()
 
         if self._has_printed_early_line:
             return
-        if not self._has_warned_of_slow_link:
+        if len(clock.recent) == 1 and not self._has_advised:
             with _log_errors_as_warnings():
-                self._warn_of_slow_link(clock.latest, scale)
+                self._advise_at_once(clock.latest)
         if self._steps >= _EARLY_STEP and len(clock.recent) >= _EARLY_SAMPLES:
             self._has_printed_early_line = True
             with _log_errors_as_warnings():
@@ -404,10 +477,10 @@ class RunReport:
             self._stream_late_seconds = handler.streams.late_seconds
 
     def _record_gossip_method_and_advice(self, handler: SyncHandler) -> None:
-        from hf_decentral.plugin.report.gossip_advice import find_gossip_offer
+        from hf_decentral.plugin.report.auto_advice import find_auto_offer
         from hf_decentral.plugin.running_job import read_job
 
-        self._gossip_offer = find_gossip_offer(handler, self._settings) if self.can_gossip else None
+        self._offer = find_auto_offer(handler, self._settings, self.can_gossip)
         if handler.handles and self._settings.strategy.switch_step is None:
             handle = handler.handles[0]
             state = self._state
@@ -416,32 +489,27 @@ class RunReport:
             self._gossip_method = (job, handle.topology.name, handle.plan.averaging)
             self._stream_period = handler.streams.lag_steps
 
-    def _warn_of_slow_link(self, step: JobTimes, scale: float) -> None:
-        """Warn at once if traffic makes the run slower than one machine, since a step may take minutes."""
-        totals = self._tally.get_totals()
-        averaging = self._get_gradient_format()
-        if self._gossip_offer is None or totals.waited_seconds is None:
+    def _advise_at_once(self, step: JobTimes) -> None:
+        """Advise ``method=auto`` after one usual step of the run's method, since a step may take minutes."""
+        is_choosing_topology = (
+            self._settings.has_auto_topology and self._tally.get_step_count() == self._steps
+        )
+        if self._offer is None or is_choosing_topology or list_choices(self._get_gradient_format()):
             return
-        if (
-            self._format_bits is not None
-            and not self._settings.strategy.uses_gossip
-            and is_quantized(averaging)
-        ):
-            sent = self._format_bits.count_least_bytes(averaging, self._is_measured_below_4_bits)
-        else:  # the byte totals leave out the first step, so they are divided by one step fewer
-            sent = (totals.sent_bytes - totals.averaged_bytes) / max(1, totals.steps - 1)
-        busy = step.spent["computing"]
-        warning = self._gossip_offer.warn_of_slow_link(sent, busy, scale * busy)
-        if warning:
-            self._has_warned_of_slow_link = True
-            print_status(warning)
+        from hf_decentral.plugin.report.advice import advise_on_method
+
+        summary = self._build_run_summary("early")
+        advice = advise_on_method(summary, step) if summary.times is not None else ""
+        if advice:
+            self._has_advised = True
+            print_status(f"{PREFIX} {advice}.")
 
     def _print_early_speed_comparison(self, recent_steps: Sequence[JobTimes]) -> None:
         from hf_decentral.plugin.report.early_line import format_early_line
 
         summary = self._build_run_summary("early")
         if summary.times is not None:
-            print_status(format_early_line(summary, recent_steps))
+            self._print_detail(format_early_line(summary, recent_steps, self._has_advised))
 
     # ---- the final report ----
 
@@ -450,6 +518,7 @@ class RunReport:
 
         All processes should call it, but it is not collective, and it never raises.
         """
+        self._announce_choice()
         figures = self.compute_metrics()
         with _log_errors_as_warnings():
             if self._metrics_and_text is not None and self._metrics_and_text[1]:
@@ -479,8 +548,32 @@ class RunReport:
                 else:
                     summary = self._build_run_summary("end")
                     figures = compute_run_metrics(summary)
-                    self._metrics_and_text = figures, format_report(summary, figures)
+                    text = format_report(summary, figures)
+                    if self._is_automatic:
+                        text = self._end_automatic_run(summary, text)
+                    self._metrics_and_text = figures, text
         return self._metrics_and_text[0]
+
+    def _end_automatic_run(self, summary: RunSummary, report: str) -> str:
+        """Write the details to their file, and return the line on the time saved. A stock job has neither."""
+        from hf_decentral.plugin.report.saving import describe_saving
+
+        choice = self._state.choice
+        if choice is not None and choice.averaging == PLAIN:
+            return ""
+        line = describe_saving(summary, choice, self._model_bytes)
+        self._model_bytes = 0  # a further training has no new start
+        self._details += [report, line]
+        # The folder is not created, since the script may still do that, and expect it to be absent.
+        if not os.path.isdir(self.output_dir):
+            return line
+        path = Path(self.output_dir, FILE_NAME)
+        try:
+            path.write_text("\n".join(self._details) + "\n", encoding="utf-8")
+        except OSError as error:
+            return f"{line} The details could not be written to {path} ({error.strerror})."
+        declare_output_file(path)
+        return f"{line} Details: {path}"
 
     def discard_statistics(self) -> None:
         """Drop the steps counted so far without reporting them, as after an error."""
@@ -509,23 +602,15 @@ class RunReport:
         """Return what rank 0 knows of the run at the stage "early" or "end"."""
         tally = self._tally
         state = self._state
-        strategy = self._settings.strategy
         are_waits_timed = tally.get_totals().waited_seconds is not None
         times = tally.clock.read_job_times() if tally.clock and are_waits_timed else None
-        # A user who launches each node by hand could run the same job without this package, so the report
-        # compares with that stock job. There is none under our launcher, or for a one-GPU script
-        # (same_batch).
-        has_stock_job = not (is_under_our_launcher() or self._settings.same_batch)
         summary = replace(
             self._summarize_totals_of_all_ranks(stage),
             times=times,
             job_steps=self._steps,
             reads=list(self._tally.reads.values()),
-            offer=self._gossip_offer,
-            gossips=strategy.uses_gossip,
-            has_auto_topology=strategy.has_auto_topology
-            and not self._settings.is_explicitly_set("averaging"),
-            can_switch_to_bf16=tally.faults is not None and strategy.gossip_averaging == PLAIN,
+            offer=self._offer,
+            is_ratio_assumed=self._is_ratio_assumed(),
             pass_share=median(self._pass_shares or [1.0]),
             tokens=tally.tokens,
             is_trainer=state.has_trainer,
@@ -534,20 +619,16 @@ class RunReport:
             stock_job=state.stock,
             weight_itemsize=self._weight_itemsize,
             recent_steps=list(tally.clock.recent) if tally.clock else [],
-            compares_with_stock=has_stock_job,
+            compares_with_stock=self._has_stock_job,
         )
         if self._are_machines_on_one_computer():
             summary = replace(summary, is_one_computer=True, compares_with_stock=True)
-        if self._format_bits is not None:
-            has_smaller_format = self._format_bits.has_smaller_format(
-                self._get_gradient_format(), self._is_measured_below_4_bits
-            )
-            summary = replace(
-                summary,
-                has_smaller_format=has_smaller_format,
-                step_ratio=self._estimate_step_ratio_of_quantization(state.planned_steps),
-            )
+        if self._format_bits is not None and self._knows_ratios_of_formats():
+            ratio = self._format_bits.get_step_ratio(self._get_gradient_format(), state.planned_steps)
+            summary = replace(summary, step_ratio=ratio)
         summary = self._add_gossip_costs(summary, stage)
+        if self._is_automatic and state.choice is not None and state.choice.step_seconds:
+            summary = replace(summary, step_ratio=state.choice.step_ratio)
         return self._add_batch_shares_to_summary(summary)
 
     def _summarize_totals_of_all_ranks(self, stage: str) -> RunSummary:
@@ -600,7 +681,6 @@ class RunReport:
         if self._gossip_method is None:
             return summary
         job, topology, averaging = self._gossip_method
-        job = replace(job, is_fine_tuning=self._is_fine_tuning)
         if stage == "end" and not job.steps:
             job = replace(job, steps=self._steps)
         waited = self._stream_late_seconds / max(1, self._tally.get_step_count())

@@ -8,7 +8,7 @@ from typing import Any
 from torch.optim import Optimizer
 
 from hf_decentral.job.config.settings import Settings
-from hf_decentral.job.config.strategy import ALLREDUCE, AUTO, SyncStrategy
+from hf_decentral.job.config.strategy import AUTO, SyncStrategy
 from hf_decentral.optimizers import SHORT, describe_rule, describe_window
 from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT, PLAIN
 from hf_decentral.sync.replicas.parameters import get_script_optimizer
@@ -38,20 +38,13 @@ def describe_run(
     if sharding:
         how = f"are synchronized by {sharding} alone, with no quantization or gossip"
     machines = "1 machine" if hosts == 1 else f"{hosts} machines"
-    return format_start_line(f"{who} on {machines} {how}", settings, hosts > 1 and not sharding)
+    return format_start_line(f"{who} on {machines} {how}", settings)
 
 
-def format_start_line(sentence: str, settings: Settings, could_compress: bool = False) -> str:
+def format_start_line(sentence: str, settings: Settings) -> str:
     """Return ``sentence`` as a run's first log line, with the package name and non-default settings added."""
     changed = ", ".join(_list_non_default_settings(settings))
-    asks_for_all_reduce = settings.topology == ALLREDUCE and settings.is_explicitly_set("topology")
-    is_plain_by_default = settings.averaging == PLAIN and not settings.is_explicitly_set("averaging")
-    lines = [f"{PREFIX} {sentence}."]
-    if could_compress and asks_for_all_reduce and is_plain_by_default:
-        lines.append("--topology allreduce alone turns compression off; add --averaging auto to compress.")
-    if changed:
-        lines.append(f"Settings: {changed}.")
-    return join_lines(*lines)
+    return join_lines(f"{PREFIX} {sentence}.", f"Settings: {changed}." if changed else "")
 
 
 def describe_loop_optimizer(optimizer: Optimizer) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from hf_decentral.job.planner.ddp_wait import DdpJob
+from hf_decentral.plugin.report.gain import describe_step_ratio
 from hf_decentral.sync.transport.processes import compute_ring_traffic_factor
 from hf_decentral.utils.log import format_seconds
 
@@ -35,12 +36,13 @@ def can_all_machines_win(choices: StockSteps) -> bool:
 
 
 def describe_gain_over_stock(
-    step: float, choices: StockSteps, step_ratio: float, end_share: float = 0.0
+    step: float, choices: StockSteps, step_ratio: float, end_share: float = 0.0, is_assumed: bool = False
 ) -> str:
     """Return a step's seconds, and the range of its gain over the best stock choice if any is estimated.
 
     Args:
         end_share: a wait that is still to come at the end of the run, as a share of ``step``.
+        is_assumed: whether the step ratio is assumed.
     """
     if not choices:
         return format_seconds(step)
@@ -51,10 +53,14 @@ def describe_gain_over_stock(
     to_loss = step * step_ratio * (1 + end_share)
     if step_ratio != 1:
         adjusted = _format_range(f"{shortest / to_loss:.2f}", f"{longest / to_loss:.2f}")
-        text += f", or {adjusted} to the same loss with {step_ratio:g} times the steps"
+        text += f", or {adjusted} to the same loss with {describe_step_ratio(step_ratio, is_assumed)}"
         if end_share:
             text += " and the wait at the end"
-    return f"{text}, so the stock job is faster" if round(longest / to_loss, 2) < 1 else text
+    if round(longest / to_loss, 2) >= 1:
+        return text
+    _, on_one_machine = next(iter(choices.values()))
+    winner = "one machine" if on_one_machine == longest else "the stock job on all machines"
+    return f"{text}, so {winner} is faster"
 
 
 def describe_stock_steps(choices: StockSteps) -> str:

@@ -30,12 +30,9 @@ class StreamCosts:
     def explain_further_steps(self) -> str:
         """Return the advice for a run whose steps are fast enough, but too many."""
         in_long_run = estimate_stream_ratio(self.job.training._replace(steps=0), self.period)
-        if estimate_stream_ratio(self.job.training, self.period) > in_long_run:
-            cure = (
-                f"the link carries one bit of each weight in {self.period} steps, so a longer job gains more"
-            )
-        elif not self.job.has_accumadam:
-            cure = "--optim accumadam needs fewer"
-        else:
+        if estimate_stream_ratio(self.job.training, self.period) <= in_long_run:
             return ""
-        return f"the further steps take most of the gain; {cure}"
+        return (
+            "the further steps take most of the gain; "
+            f"the link carries one bit of each weight in {self.period} steps, so a longer job gains more"
+        )

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
+from hf_decentral.plugin.report.auto_advice import AutoOffer
 from hf_decentral.plugin.report.fastest import Baselines
-from hf_decentral.plugin.report.gossip_advice import GossipOffer
 from hf_decentral.plugin.report.stream_gain import StreamCosts
 from hf_decentral.sync.handlers.job_clock import JobTimes
 from hf_decentral.sync.handlers.state import Shares, StockJob
@@ -39,13 +39,10 @@ class RunSummary:
         chosen_format: the gradient format that the run chose, or took from a checkpoint.
         times: the job's times on the reporting machine; None on one machine, or if waits were not timed.
         job_steps: the steps that ``times`` covers. The totals are reset when a run chooses its topology.
-        offer: the gossip method to suggest if the run waits for its link.
+        offer: what ``method=auto`` would choose from, if the run could take that.
         stream: the costs of the run's streamed gossip, if it uses that.
-        gossips: whether the workers exchange weights.
-        has_auto_topology: whether the run chooses its gossip method by itself.
-        can_switch_to_bf16: whether the run is fault-tolerant gossip that could send bf16 instead of fp32.
-        has_smaller_format: False if no gradient format would send fewer bytes of this model.
         step_ratio: the steps that the run's method needs for All-Reduce's loss, over All-Reduce's steps.
+        is_ratio_assumed: whether that ratio was not measured for such a job.
         reporting_unit: the unit that prints the report.
         processes: each unit's number of processes.
         speeds: each unit's samples in a fixed time, if the balancer has timed its workers.
@@ -78,13 +75,10 @@ class RunSummary:
     chosen_format: str = ""
     times: JobTimes | None = None
     job_steps: int = 0
-    offer: GossipOffer | None = None
+    offer: AutoOffer | None = None
     stream: StreamCosts | None = None
-    gossips: bool = False
-    has_auto_topology: bool = False
-    can_switch_to_bf16: bool = False
-    has_smaller_format: bool = True
     step_ratio: float = 1.0
+    is_ratio_assumed: bool = False
     reporting_unit: int = 0
     processes: Mapping[int, int] = field(default_factory=dict)
     speeds: Mapping[int, float] = field(default_factory=dict)

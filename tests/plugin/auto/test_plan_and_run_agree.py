@@ -12,10 +12,10 @@ from hf_decentral import AccumAdam
 from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.job.planner.codec_costs import guess_transformer_shapes
 from hf_decentral.job.planner.plan_settings import PlanSettings
-from hf_decentral.job.planner.planning import choose_gossip, plan, recommend_gossip
+from hf_decentral.job.planner.planning import choose_automatic, choose_gossip, plan, recommend_gossip
 from hf_decentral.plugin.auto import TopologyChooser
+from hf_decentral.plugin.report.auto_advice import AutoOffer
 from hf_decentral.plugin.report.format_bits import FormatBits
-from hf_decentral.plugin.report.gossip_advice import GossipOffer
 from hf_decentral.plugin.running_job import add_step_time, read_job
 from hf_decentral.plugin.stream_choice import AutoTopologyChoice
 from hf_decentral.sync.gossip import averaged, decentralize
@@ -83,9 +83,10 @@ def test_plan_run_and_report_agree(seed):
     ratio = row.steps_to_same_loss
     assert chosen.codec == row.codec and f"Expect about {ratio:.2f} times" in chosen.why
     assert running.estimate_step_ratio(chosen.topology, chosen.codec) == ratio  # as the report asks
-    alone = 2 * row.loss_adjusted_step_seconds
-    advice = GossipOffer(running, "").describe_gain(get_step_seconds(running), alone, 1.0)
-    assert f"about 2.0 times as fast as one machine, with {ratio:g} times" in advice
+    seconds_to_loss = 2 * choose_automatic(running).loss_adjusted_step_seconds
+    assert "about 2.0 times as soon" in AutoOffer(running).describe_gain(
+        get_step_seconds(running), seconds_to_loss
+    )
     bits = FormatBits({str(k): shape for k, shape in enumerate(SHAPES)}, flags.workers, flags.machines)
     for row in planned.rows:
         assert row.topology != "allreduce" or bits.get_step_ratio(row.codec) == row.steps_to_same_loss

@@ -211,7 +211,7 @@ def choose_and_resume(rank, folder):
     assert whole.plugin.handler.state.chosen_formats == ["subbit"]
     if rank == 0:
         bits = 8 * whole.plugin.sent_bytes / 8 / len(join_trained(whole.model))  # no step was in int4
-        assert 0.55 < bits < 0.65 and f"and {bits:.2f} in subbit." in printed
+        assert 0.55 < bits < 0.65
         assert "auto sends this adapter in subbit until it has chosen" in printed
         assert re.search(rf"subbit .* {bits:.2f} bits .* times the steps; --averaging int4 forbids", printed)
         assert "to the same loss with" in printed and "smaller --averaging" not in printed

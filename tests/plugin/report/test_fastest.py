@@ -71,9 +71,7 @@ def test_under_another_launcher_both_lines_compare_with_the_stock_job():
     step.alone["computing"] = 10.0
     for text in (describe(run), format_early_line(run, [step] * 2)):
         assert "a step takes 3 s, an estimated 0.72 to 0.83 times as fast as the best stock choice" in text
-        assert (
-            "(DDP on rented or DDP with bf16 gradients on all machines), so the stock job is faster" in text
-        )
+        assert "(DDP on rented or DDP with bf16 gradients on all machines), so one machine is faster" in text
         assert not re.search("alone|leave|launch", text)
     assert "or 0.36 to 0.42 to the same loss with 2 times" in describe(replace(run, step_ratio=2))
     assert "2.5 s for DDP on rented, and 2.16 s to 3.12 s for DDP with" in describe(run)
@@ -89,7 +87,7 @@ def test_the_best_stock_choice_depends_on_the_link(rate, gain, best, does_stock_
     run = make_run((1, 1), 55, rate, stock_job=StockJob("ZeRO-3", "ZeRO-3", 1.5), step_ratio=1.2)
     text = describe(replace(run, compares_with_stock=True))
     assert f"an estimated {gain} times as fast as the best stock choice ({best})" in text
-    assert ("so the stock job is faster" in text) == does_stock_win
+    assert ("so the stock job on all machines is faster" in text) == does_stock_win
 
 
 def test_under_our_launcher_the_gain_over_one_machine_comes_second_if_the_stock_job_needs_all():
@@ -102,7 +100,7 @@ def test_under_our_launcher_the_gain_over_one_machine_comes_second_if_the_stock_
             ("1.00", "the best stock choice"),
             ("1.82", "this machine"),
         ]
-        assert text.count("so the stock job is faster") == text.count("same loss") == 1
+        assert text.count("so the stock job on all machines is faster") == text.count("same loss") == 1
     assert "took 55 s as plain DDP, about 1.82 times" in describe(replace(run, is_ddp=True))
 
 

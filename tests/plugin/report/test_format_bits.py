@@ -1,4 +1,4 @@
-"""The start line has a format's real bits, and the report advises only formats that send less."""
+"""The startup message has a format's real bits, and the report its step ratio."""
 
 import pytest
 
@@ -24,8 +24,6 @@ FULL = FormatBits({"a": (1024, 4096), "b": (4096, 1024)}, 2)
     [
         (adapter(16), "int4", "this model takes 5.01 bits a parameter."),
         (adapter(16), "subbit", "this model takes 0.65 bits a parameter."),
-        (adapter(16), "auto", "This adapter takes 5.01 bits a parameter in int4, and 0.65 in subbit."),
-        (FULL, "auto", "Unless it resumes, the run starts in int4, which takes 4.13 bits a parameter."),
         (FULL, "subbit", "bits a parameter until it has chosen."),
     ],
 )
@@ -36,14 +34,6 @@ def test_the_start_line_has_the_bits(model, averaging, words):
 def test_both_messages_of_split_count():
     assert 1 < FULL.count_bits("split") - FULL.count_bits("subbit(32)") < 1.15
     assert adapter(16).count_bits("split") == 2 * adapter(16).count_bits("subbit")
-    assert FULL.count_least_bytes("auto", may_take_split=True) == FULL.count_least_bytes("split")
-    assert FULL.count_least_bytes("auto") == FULL.count_least_bytes("int4")
-
-
-def test_a_smaller_format_exists_only_where_it_sends_less():
-    assert all(adapter(16).has_smaller_format(name) for name in ("bf16", "int8", "auto", "int1"))
-    assert not adapter(16).has_smaller_format("subbit(2)") and FULL.has_smaller_format("subbit(2)")
-    assert not FormatBits({"a": (16, 4096)}, 2).has_smaller_format("int4")  # narrow, but no adapter
 
 
 def test_the_gain_counts_an_adapters_further_steps():

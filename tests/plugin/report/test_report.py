@@ -146,11 +146,11 @@ def test_the_estimate_of_ddp_takes_the_rate_of_one_connection(monkeypatch):
 
 
 def test_a_run_that_gains_little_gets_the_cause_and_advice(monkeypatch):
-    def advice(part="waiting", alone=10.0, sent=1.25e6, seconds=(0.5, 0.5), rate=1e9, **more):
+    def advice(part="waiting", alone=10.0, seconds=(0.5, 0.5), rate=1e9, **more):
         times = JobTimes.add_up()
         times.spent["computing"], times.alone["computing"] = 5.0, alone
         times.spent[part] += 5.0
-        totals = [[TrainingTotals(11, 10.0, 5.0, sent, 1e7, own)] for own in seconds]
+        totals = [[TrainingTotals(11, 10.0, 5.0, 1.25e6, 1e7, own)] for own in seconds]
         link, names = LinkBandwidth(rate, False), {0: "a", 1: "b"}
         run = RunSummary("machine", totals, dict(enumerate(seconds)), names, link, times=times, **more)
         text = format_report(run, compute_run_metrics(run))
@@ -164,9 +164,7 @@ def test_a_run_that_gains_little_gets_the_cause_and_advice(monkeypatch):
     assert "evaluation took 50%" in advice("evaluation") and "save less" in advice("checkpoints")
     assert "gather metrics" in advice("collectives", rate=2e6)
     assert "b computes" in advice("collectives", seconds=(0.5, 1.0))
-    assert "int4" in advice(sent=2e7, rate=4e7) and "smaller --averaging" in advice(rate=2e6)
-    assert "--averaging" not in (smallest := advice(rate=2e6, has_smaller_format=False))
-    assert "fewer trained parameters" in smallest
+    assert "fill the link, so try more gradient accumulation or fewer" in advice(rate=2e6)
     assert "pause" in advice(faults=HostFaultCounts(1, 1, 0, 4.0))
     monkeypatch.setenv(*LaunchInfo(loss=0.001).to_environment().popitem())
     assert "packet loss of 0.1%" in advice(rate=2e6) and "packet loss" not in advice(seconds=(0.5, 1.0))

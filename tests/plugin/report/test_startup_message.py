@@ -1,13 +1,9 @@
 """What a run says before its first step: its workers, its optimizer, and the further steps that it needs."""
 
-import re
-
 import pytest
 from transformers import GPT2LMHeadModel, TrainerCallback
 
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
-from hf_decentral.plugin.report.further_steps import describe_format_steps
-from hf_decentral.startup import build_reexec_arguments
 from hf_decentral.sync.chooser import table
 from tests.job.elastic import hosts
 from tests.plugin.report.loops import Loop, listen
@@ -23,12 +19,8 @@ RATIOS = (
     table.StepRatio(table.FINE_TUNING, 4, 0, 1.15, ""),
     table.StepRatio(table.OTHER_GOSSIP, 2, 0, 1.2, ""),
     table.StepRatio(table.STREAM, 2, 2, 1.4, ""),
-    table.StepRatio(table.GRADIENTS, 1, 0, 1.5, ""),
+    table.StepRatio(table.GRADIENTS, 1, 0, 1.5, table.ASSUMED),
     table.StepRatio(table.GRADIENTS, 1, 1, 1.0, ""),
-)
-ALL_REDUCE = (
-    "use gradient compression with your usual optimizer.\n"
-    "  It takes DECENTRAL_TOPOLOGY=allreduce DECENTRAL_AVERAGING=auto."
 )
 RUNS = {
     "gpus": {"optim": "accumadam"},
@@ -76,30 +68,15 @@ def said(tmp_path_factory):
     return first
 
 
-def test_many_further_steps_are_announced_with_the_settings_that_avoid_them(said):
-    assert "expect about 1.6 times All-Reduce's steps for the same loss.\n" in said["gpus"]
-    assert f"To avoid that, {ALL_REDUCE}" in said["gpus"]
-    assert "Gossip with --topology aer --gossip_between nodes needs about 1.1 times" in said["gpus"]
-    assert "expect at least 1.6 times" in said["auto"]
-    assert "expect about 1.4 times" in said["stream"] and "Gossip with" not in said["stream"]
-    assert f"on a fast link, {ALL_REDUCE}" in said["stream"]
-    assert describe_format_steps(1.5, "subbit") in said["subbit"]
-
-
-def test_the_advice_works_for_a_script_that_had_only_our_optimizer_flag(said, monkeypatch, tmp_path):
-    script = tmp_path / "train.py"
-    script.write_text("from transformers import Trainer")
-    monkeypatch.setenv("LOCAL_RANK", "0")
-    assert build_reexec_arguments([str(script)]) is None
-    for name, value in re.findall(r"(DECENTRAL_\w+)=(\w+)", said["gpus"]):
-        monkeypatch.setenv(name, value)
-    assert "hf_decentral.run" in build_reexec_arguments([str(script)])
+def test_many_further_steps_are_announced_and_marked_if_assumed(said):
+    assert said["gpus"].endswith("expect about 1.6 times All-Reduce's steps for the same loss.")
+    assert "expect at least 1.6 times" in said["auto"] and "expect about 1.4 times" in said["stream"]
+    assert "1.5 times plain All-Reduce's steps for the same loss in subbit (an assumed" in said["subbit"]
 
 
 def test_a_loop_of_unknown_length_is_told_once(said):
-    warning = "expect about 2.2 times All-Reduce's steps for the same loss, unless the run is long."
+    warning = "expect about 2.2 times All-Reduce's steps for the same loss, unless the run is long ("
     assert said["loop"].count(warning) == 1
-    assert "--optim accumadam --topology aer, and without --averaging, needs about 1.6" in said["loop"]
 
 
 def start_elastic_run(rank, store, folder):

@@ -1,4 +1,4 @@
-"""What a run says of streamed gossip: when it suggests that, and what it reports of its own."""
+"""When a run advises ``method=auto``, and what a streamed run reports of its costs."""
 
 import os
 import re
@@ -8,13 +8,15 @@ import pytest
 import torch
 
 from hf_decentral.job.planner.job import Job
+from hf_decentral.job.planner.planning import choose_automatic
 from hf_decentral.plugin import lifecycle
+from hf_decentral.plugin.report.auto_advice import AutoOffer
 from hf_decentral.plugin.report.early_line import format_early_line
 from hf_decentral.plugin.report.figures import compute_run_metrics
 from hf_decentral.plugin.report.final_report import format_report
-from hf_decentral.plugin.report.gossip_advice import GossipOffer
 from hf_decentral.plugin.report.stream_gain import StreamCosts
 from hf_decentral.plugin.report.summary import RunSummary
+from hf_decentral.plugin.running_job import add_step_time
 from hf_decentral.sync.chooser.step_ratios import (
     Training,
     estimate_gossip_ratio,
@@ -29,13 +31,11 @@ from tests.plugin.report.loops import Loop, listen
 from tests.processes import OUR_LAUNCHER, run
 from tests.trainer import runs
 
-RATIO = estimate_stream_ratio(Training(), 2)
 
-
-def make_offer(transfer, steps=0):
+def make_offer(transfer, steps=0, averaging="plain"):
     """Return the offer for a model of 8 MB that takes so many seconds to send."""
     profile = cluster(2, link=f"{64 / transfer}mbit", parameter_bytes=8e6)
-    return GossipOffer(Job.from_profile(profile, steps=steps), "FLAGS")
+    return AutoOffer(Job.from_profile(profile, steps=steps), averaging, ("topology",))
 
 
 def describe(transfer, waited, slowest=1.0, end=0.0, **more):
@@ -51,43 +51,35 @@ def describe(transfer, waited, slowest=1.0, end=0.0, **more):
     return format_early_line(summary, [times] * 2), format_report(summary, compute_run_metrics(summary))
 
 
-def suggest(transfer, waited, steps=0, **more):
-    early, report = describe(transfer, waited, offer=make_offer(transfer, steps), **more)
+def advise(transfer, waited, averaging="plain", **more):
+    early, report = describe(transfer, waited, offer=make_offer(transfer, averaging=averaging), **more)
     text = report.partition("  faster")[2].strip()
-    assert early.partition("wait for the link, and ")[2][:-1] == text
-    assert not (text and "allreduce" in report)
+    assert early.partition("\nhf-decentral: ")[2][:-1] == text
     return text
 
 
-def test_the_stream_is_suggested_where_the_link_costs_time_and_it_would_win():
-    text = suggest(16, 15)
-    assert f"about {2 / RATIO:.1f} times as fast as one machine, with {RATIO:g} times the steps" in text
-    assert text.endswith("start a new run with FLAGS")
-    assert suggest(1.6, 0.6, gossips=True) and not suggest(1.6, 0.6)  # All-Reduce still gains 1.25
-    assert not suggest(1.05, 0.05, gossips=True)
-    assert not suggest(2, 15)  # the link is not the cause
-    assert not suggest(16, 15, slowest=2)
-    assert suggest(1600, 1599) and not suggest(1600, 1599, steps=50)
+def test_auto_is_advised_with_the_gain_that_the_planner_gives_it():
+    row = choose_automatic(add_step_time(make_offer(4).job, 1.0))
+    text = advise(4, 3)
+    assert f"the same loss about {4 / row.loss_adjusted_step_seconds:.1f} times as soon" in text
+    assert text.endswith("Set `decentral_method: auto` (or DECENTRAL_METHOD=auto), drop topology, and resume")
+    assert "with streamed gossip and an assumed" in advise(1600, 1599)
 
 
-def test_fault_tolerant_gossip_is_told_of_bf16():
-    assert "bf16, a step would take about 2 s instead of 4 s" in describe(4, 3, can_switch_to_bf16=True)[1]
-    assert "faster" not in describe(1.05, 0.05, can_switch_to_bf16=True)[1]
-
-
-def test_the_first_warning_needs_a_certain_loss_and_a_stream_that_wins():
-    offer = make_offer(16)
-    assert "sends at least 8 MB, which takes 16 s" in offer.warn_of_slow_link(8e6, 1.0, 2.0)
-    assert not offer.warn_of_slow_link(9e5, 1.0, 2.0)
-    assert not offer.warn_of_slow_link(8e6, 1.0, 1.1)
-    assert not make_offer(1600, steps=50).warn_of_slow_link(8e6, 1.0, 2.0)
+def test_auto_is_advised_only_where_it_is_clearly_sooner():
+    assert not advise(1.15, 0.15)
+    assert advise(0.1, 0.0, "", step_ratio=1.45)  # gossip's further steps
+    assert not advise(2, 15)  # the link is not the cause
+    assert not advise(4, 15, slowest=16)
+    assert not advise(4, 3, "auto") and advise(1600, 1599, "auto")
+    assert not advise(1600, 1599, "stream(25, 2)")
 
 
 def report_stream(waited=0.0, end=0.0, steps=0, waited_seconds=0.0, transfer=0.8):
     """Describe a stream whose period's messages take 250 s."""
     job = replace(make_offer(64, steps).job, stream_figures={"payload_bytes": 250e6 / 8})
     stream, ratio = StreamCosts(job, 25, waited_seconds), estimate_stream_ratio(job.training, 25)
-    return describe(transfer, waited, end=end, stream=stream, step_ratio=ratio, has_auto_topology=True)
+    return describe(transfer, waited, end=end, stream=stream, step_ratio=ratio)
 
 
 def test_a_streamed_gain_counts_the_further_steps_and_the_end():
@@ -126,7 +118,7 @@ def _train_on_a_slow_link(rank, folder):
     lifecycle.measure_link_bandwidth = lambda *_: LinkBandwidth(1e4, False)  # loopback is too fast
     log, said = listen(), []
     for topology, averaging, steps in (
-        ("allreduce", "auto", 1),
+        ("allreduce", "int4", 2),
         ("complete", "plain", 3),
         ("complete", "stream(2, 2)", 16),
     ):
@@ -140,23 +132,20 @@ def _train_on_a_slow_link(rank, folder):
 
 
 @pytest.mark.processes
-def test_runs_warn_in_their_first_steps_and_a_streamed_one_counts_its_steps(tmp_path):
+def test_runs_advise_in_their_first_steps_and_a_streamed_one_counts_its_steps(tmp_path):
     (reduced, gossiped, streamed, automatic), others = run(2, _train_on_a_slow_link, str(tmp_path))
-    warning = r"slower than one machine: a step sends at least (\S+) kB.*new run with (.*)\."
-    flags = "--optim accumadam --topology auto, and without --averaging"
-    [(size, advice)] = re.findall(warning, reduced)
-    int4_bits = 4.2  # auto goes no lower for this model
-    assert float(size) == pytest.approx(256 * 256 * int4_bits / 8e3, rel=0.15) and advice == flags
-    assert re.findall(warning, gossiped) == [("262", flags)]
-    assert (
-        f"same loss with {estimate_gossip_ratio(Training(has_accumadam=False)):g} times the steps" in gossiped
-    )
+    advice = "DECENTRAL_METHOD=auto), drop topology and averaging, and resume"
+    assert f"{advice}.\n" in reduced and f"{advice}.\n" in gossiped
+    ratio = estimate_gossip_ratio(Training(has_accumadam=False))
+    assert f"same loss with an assumed {ratio:g} times the steps" in gossiped
     ratio = estimate_stream_ratio(Training(steps=16, has_accumadam=False), 2)
-    assert streamed.count(f"to the same loss with {ratio:g} times the steps") == 2, streamed
+    assert streamed.count(f"to the same loss with an assumed {ratio:g} times the steps") == 2, streamed
     [period] = re.findall(r"auto: complete, stream\((\d+)", automatic)
     ratio = estimate_stream_ratio(Training(steps=20), int(period))
     assert f"Expect about {ratio:.2f} times the steps" in automatic
-    assert f"with {ratio:g} times the steps and the wait at the end" in automatic, automatic
-    assert automatic.count(f"with {ratio:g} times the steps") == 2 and "incomplete" not in automatic
+    assert f"with an assumed {ratio:g} times the steps and the wait at the end" in automatic, automatic
+    assert (
+        automatic.count(f"with an assumed {ratio:g} times the steps") == 2 and "incomplete" not in automatic
+    )
     assert "20 steps, " in automatic
-    assert "new run" not in streamed + automatic + "".join(others)
+    assert "DECENTRAL_METHOD" not in "".join(others)

@@ -1,0 +1,77 @@
+"""Estimate the time that a run under ``method=auto`` has saved against the user's own job."""
+
+from __future__ import annotations
+
+from hf_decentral.plugin.report import stock
+from hf_decentral.plugin.report.auto_lines import name_method
+from hf_decentral.plugin.report.gain import describe_step_ratio
+from hf_decentral.plugin.report.summary import RunSummary
+from hf_decentral.sync.chooser.ranking import SAME_LOSS_RATIO, TIE_RATIO, Choice
+from hf_decentral.sync.handlers.job_clock import JobTimes
+from hf_decentral.utils.log import PREFIX
+
+
+def describe_saving(summary: RunSummary, choice: Choice | None, model_bytes: int) -> str:
+    """Return the line that ends a run.
+
+    Args:
+        model_bytes: the weights and buffers that the stock job would have sent at its start.
+    """
+    if choice is None:
+        return f"{PREFIX} The run ended before it had chosen a method."
+    times = summary.times
+    if times is None or summary.link is None or summary.is_one_computer:
+        return f"{PREFIX} Trained with {name_method(choice.averaging)}. The time saved is not known."
+
+    ratio = summary.step_ratio if summary.step_ratio > SAME_LOSS_RATIO else 1.0
+    spent = sum(times.spent.values())
+    if summary.compares_with_stock:
+        baseline = "the stock job"
+        other = _estimate_stock_training(summary, times, choice) / ratio
+        if not summary.is_trainer:  # only a Trainer's clock counts what this run has sent as its start
+            model_bytes = max(0, model_bytes - summary.totals[0][0].transfer_bytes)
+        if not summary.link.is_lower_bound:
+            other += 8 * model_bytes / summary.link.bits_per_second
+    else:
+        baseline = "one machine"
+        other = sum(times.alone.values()) / ratio
+
+    if other > TIE_RATIO * spent:
+        verdict = f"Saved about {_format_duration(other - spent)}"
+    elif spent > TIE_RATIO * other:
+        verdict = f"Lost about {_format_duration(spent - other)}"
+    else:
+        verdict = "Saved no time"
+    line = (
+        f"{PREFIX} {verdict}: training took {_format_duration(spent)} with its start, "
+        f"and {baseline} would take about {_format_duration(other)}"
+    )
+    if ratio > 1:
+        line += f" to the same loss (counting {describe_step_ratio(ratio, summary.is_ratio_assumed)})"
+    return f"{line}."
+
+
+def _estimate_stock_training(summary: RunSummary, times: JobTimes, choice: Choice) -> float:
+    """Return the stock job's seconds for this run's steps: the same work, and All-Reduce's waits.
+
+    The work is taken from the whole run, since its steps may differ from the few that were timed.
+    """
+    local = summary.totals[0][0]
+    slowest = max(summary.compute_seconds.values())
+    wait = choice.stock_seconds - choice.compute_seconds
+    if not choice.stock_seconds and summary.link is not None:  # a resumed run has timed no step
+        sent = sum(t.ddp_bytes / max(1, t.steps - 1) for t in summary.totals[0])
+        machines = len(summary.names)
+        wait = stock.predict_even_step(sent, machines, slowest, summary.link.bits_per_second) - slowest
+    wait += max(0.0, slowest - local.compute_seconds)
+    outside_steps = times.spent["evaluation"] + times.spent["checkpoints"] - sum(summary.reads)
+    return times.spent["computing"] + summary.job_steps * wait + max(0.0, outside_steps)
+
+
+def _format_duration(seconds: float) -> str:
+    if seconds < 100:
+        return f"{float(f'{seconds:.2g}'):g} s"
+    minutes = seconds / 60
+    if minutes < 10:
+        return f"{minutes:.1f} min"
+    return f"{minutes:.0f} min" if minutes < 180 else f"{minutes / 60:.1f} h"

@@ -1,0 +1,111 @@
+"""The few lines of a run under ``method=auto``: its choice, and the time that it has saved."""
+
+from dataclasses import replace
+
+import pytest
+import torch
+
+from hf_decentral.plugin.report.auto_lines import describe_choice, name_method
+from hf_decentral.plugin.report.saving import describe_saving
+from hf_decentral.plugin.report.summary import RunSummary
+from hf_decentral.sync.chooser.ranking import Choice
+from hf_decentral.sync.handlers.job_clock import JobTimes
+from hf_decentral.sync.handlers.state import Machines, RunState
+from hf_decentral.sync.handlers.tally import TrainingTotals
+from hf_decentral.sync.transport.link_test import LinkBandwidth
+
+STATE = RunState(
+    Machines(hosts=(0, 1)), link=LinkBandwidth(53.2e6, False), optimizer_types=[torch.optim.AdamW]
+)
+INT4 = Choice("int4", 0.301, 1.0, 0.843, 0.22)
+STREAM = Choice("stream(25, 2)", 0.22, 1.27, 30.0, 0.21)
+
+
+def test_a_choice_takes_three_lines():
+    assert describe_choice(INT4, STATE, 0.42) == [
+        "hf-decentral: 2 machines, 53 Mbit/s. Using 4-bit gradients with your AdamW.",
+        "hf-decentral: A step takes 300 ms. Without this package: about 840 ms. "
+        "On one machine: about 420 ms.",
+        "hf-decentral: The loss at each step should stay the same.",
+    ]
+    first, _, _ = describe_choice(INT4._replace(obstacle="several optimizers"), STATE)
+    assert first.endswith("your AdamW. A faster method is ruled out by several optimizers.")
+
+
+@pytest.mark.parametrize(
+    ("choice", "state", "words"),
+    [
+        (Choice("plain"), RunState(Machines(hosts=(0, 0))), "1 machine. Running the stock job, since there"),
+        (Choice("plain", obstacle="sparse gradients"), STATE, "stock job, because of sparse gradients."),
+        (Choice("plain", 0.2, 1.0, 0.2, 0.2), STATE, "stock job, since the link is fast enough."),
+        (Choice("plain"), replace(STATE, link=LinkBandwidth(2e9, True)), "at least 2 Gbit/s. Running the"),
+        (
+            STREAM._replace(is_from_checkpoint=True),
+            STATE,
+            "gossip with your AdamW, as before the checkpoint.",
+        ),
+    ],
+)
+def test_the_stock_job_and_a_resumed_run_take_one_line(choice, state, words):
+    [line] = describe_choice(choice, state)
+    assert words in line
+
+
+def test_further_steps_are_given_at_once_and_marked_if_assumed():
+    planned = replace(STATE, planned_steps=1000)
+    measured = "hf-decentral: For the same loss, add about 270 to your 1,000 steps (27 % more)."
+    assert describe_choice(STREAM, planned, 0.42)[2] == measured
+    assert "about 27 % more steps. That figure is assumed" in describe_choice(STREAM, STATE, 0.42, True)[2]
+    assert "add" not in describe_choice(INT4._replace(step_ratio=1.03), planned, 0.42, True)[2]
+
+
+def test_one_machine_is_named_if_it_reaches_the_loss_sooner():
+    assert describe_choice(STREAM, STATE, 0.25)[2].endswith("One machine would reach the same loss sooner.")
+
+
+def test_methods_are_named_by_their_bits():
+    assert [name_method(name) for name in ("bf16", "int1", "split", "subbit-idle", "subbit(32)")] == [
+        "16-bit gradients",
+        "1-bit gradients",
+        "about 1-bit gradients",
+        "about 1-bit gradients",
+        "gradients of less than 1 bit",
+    ]
+
+
+def summarize(waiting=100.0, **changes):
+    """Return 1,000 steps that compute for 1 s each, on a link that carries 1 MB a second."""
+    times = JobTimes.add_up()
+    times.spent.update(computing=1000.0, waiting=waiting, start=20.0, evaluation=80.0)
+    times.alone.update(computing=1900.0, evaluation=140.0)
+    totals = [[TrainingTotals(1001, 1100.0, waiting, ddp_bytes=3e9, compute_seconds=1.0)]] * 2
+    link = LinkBandwidth(8e6, False)
+    summary = RunSummary("machine", totals, {0: 1.0, 1: 1.0}, {0: "a", 1: "b"}, link, times=times)
+    return replace(summary, job_steps=1000, is_trainer=True, **{"compares_with_stock": True, **changes})
+
+
+def test_the_saving_counts_the_steps_and_both_starts():
+    choice = Choice("int4", 1.1, 1.0, 3.4, 1.0)
+    # The stock job waits for 2.4 s in each step, and for 120 s at its start.
+    assert describe_saving(summarize(), choice, 120_000_000) == (
+        "hf-decentral: Saved about 40 min: training took 20 min with its start, "
+        "and the stock job would take about 60 min."
+    )
+    assert "take about 59 min" in describe_saving(summarize(reads=[60.0]), choice, 120_000_000)
+    slower = summarize(compute_seconds={0: 1.0, 1: 1.6})
+    assert "take about 70 min" in describe_saving(slower, choice, 120_000_000)
+    resumed = Choice("int4", is_from_checkpoint=True)
+    assert "Saved about 4" in describe_saving(summarize(), resumed, 0)  # 3 MB take 3 s in each step
+
+
+def test_the_saving_counts_further_steps_and_admits_a_loss():
+    choice = Choice("stream(25, 2)", 1.1, 2.0, 1.6, 1.0)
+    line = describe_saving(summarize(step_ratio=2.0, is_ratio_assumed=True), choice, 0)
+    assert "Lost about 6.0 min" in line
+    assert line.endswith("14 min to the same loss (counting an assumed 2 times the steps).")
+    assert "Saved no time" in describe_saving(summarize(waiting=580.0, step_ratio=1.04), choice, 0)
+
+
+def test_a_script_for_one_machine_is_compared_with_one_machine():
+    line = describe_saving(summarize(compares_with_stock=False), INT4, 120_000_000)
+    assert "Saved about 14 min" in line and line.endswith("one machine would take about 34 min.")
