@@ -62,6 +62,8 @@ def upgrade_manifest(manifest: Record, folder: Path, any_version: bool) -> Recor
     missing: Record = {"files": {}, "crc32": {}, "finite": True, "has_adapter_format": False}
     if "workers" in manifest:
         missing["processes"] = manifest["workers"]
+    # Up to 0.8.0, a manifest named neither the link nor who had chosen. A resume keeps such a method.
+    missing["chosen_for"] = {"sending_seconds": 0.0, "workers_per_host": None, "by_method": False}
     return missing | manifest
 
 

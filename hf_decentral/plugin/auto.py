@@ -28,6 +28,7 @@ from hf_decentral.job.planner.codec_costs import METHODS
 from hf_decentral.job.planner.job import Job
 from hf_decentral.job.planner.measured import ClusterProfile, read_cluster_file, write_cluster_file
 from hf_decentral.job.planner.planning import USUAL_TOPOLOGY, choose_gossip, recommend_gossip
+from hf_decentral.job.planner.stream import TOPOLOGY as STREAM_TOPOLOGY
 from hf_decentral.plugin import stream_choice
 from hf_decentral.plugin.running_job import read_job
 from hf_decentral.plugin.stream_choice import AutoTopologyChoice, PeriodTuner
@@ -50,7 +51,7 @@ from hf_decentral.sync.handlers.state import RunState
 from hf_decentral.sync.replicas.handshake import build_and_check_ranks_agree
 from hf_decentral.sync.transport.processes import gather_from_all_processes
 from hf_decentral.topology.base import group_by_host
-from hf_decentral.utils.log import print_status
+from hf_decentral.utils.log import PREFIX, print_status
 
 State = dict[str, Any]
 _SINGLE_WORKER_TOPOLOGY = "complete"
@@ -94,6 +95,10 @@ class TopologyChooser:
                     self._replace_auto_in_topology(_SINGLE_WORKER_TOPOLOGY), settings.averaging, why
                 )
             )
+
+    def begin_with_stream(self, averaging: str) -> None:
+        """Take the stream that ``method="auto"`` has chosen, so that only its period is left to retune."""
+        self._set_chosen_topology(AutoTopologyChoice(STREAM_TOPOLOGY, averaging, ""))
 
     def get_decentralize_kwargs(self) -> dict[str, Any]:
         """Return the topology and averaging arguments for ``decentralize()``.
@@ -493,7 +498,10 @@ class TopologyChooser:
         self.chosen = choice
         for trial in self._trials:
             trial.stop_timing()
-        if self._first:
+        if self._first and self._state.chooses_method:  # the report announces the method
+            if not is_first_choice:
+                print_status(f"{PREFIX} Streamed gossip continues as {choice.averaging}, since {choice.why}.")
+        elif self._first:
             print_status(f"topology auto: {choice.topology}, {choice.averaging} averaging: {choice.why}")
             will_save = self._state.saves_after_failure and is_stream(choice.averaging)
             if is_first_choice and self._state.machines.num_hosts > 1 and not will_save:

@@ -72,6 +72,10 @@ class NodeBackend:
         handler.has_full_weights = self.has_full_weights
         self._settings = settings
 
+    def follow_gossip(self, settings: Settings) -> None:
+        """Adapt what is prepared to a handler that has turned from All-Reduce to gossip."""
+        self._settings = settings
+
     def send_only_differing_weights(self) -> AbstractContextManager[None]:
         """Return a context in which preparing a model sends no weights that all workers have."""
         return replace_ddp_broadcast()

@@ -25,7 +25,7 @@ from hf_decentral.job.checkpoint.stock_files import StockFiles
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.plugin.backend import NodeBackend
 from hf_decentral.sync.allreduce.reducer.wrapper import wrap_without_reducer
-from hf_decentral.sync.codecs.gradients.formats import is_quantized
+from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT, is_quantized
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler, may_span_multiple_hosts
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.replicas.initial_weights import replace_ddp_broadcast
@@ -98,10 +98,15 @@ def choose_ddp_bucket_cap_mb(handler: SyncHandler, model: nn.Module) -> float | 
     """Return a default DDP ``bucket_cap_mb`` for this model, or None to keep torch's. Collective."""
     config = handler.config
     between_hosts = isinstance(handler, AllReduceHandler)
-    if handler.uses_stock_all_reduce or (
-        not may_span_multiple_hosts(handler.messages.find_worker_hosts())
-        if between_hosts
-        else config.averaging == "plain"
+    # Until auto quantizes, it keeps the buckets of the stock job, on which the rounding depends.
+    if (
+        handler.uses_stock_all_reduce
+        or (config.averaging == AUTO_FORMAT and not handler.replicas_differ)
+        or (
+            not may_span_multiple_hosts(handler.messages.find_worker_hosts())
+            if between_hosts
+            else config.averaging == "plain"
+        )
     ):
         return None
     from hf_decentral.sync.allreduce.buckets import suggest_bucket_mb  # plain All-Reduce loads no codec
@@ -161,7 +166,14 @@ def _guard_local_sgd() -> WeakSet[Accelerator]:
 
     @wraps(original)
     def enter(local_sgd: LocalSGD) -> Any:
-        if local_sgd.enabled and local_sgd.accelerator in refused:
+        plugin = getattr(local_sgd.accelerator, "_hf_decentral_plugin", None) if local_sgd.enabled else None
+        if plugin is not None and plugin.settings.chooses_method:
+            plugin.method_switch.stay_stock("Accelerate's LocalSGD")
+        if (
+            plugin is not None
+            and not plugin.handler.uses_stock_all_reduce
+            and local_sgd.accelerator in refused
+        ):
             period = local_sgd.local_sgd_steps
             raise SettingsError(
                 f"accelerate.LocalSGD with a period of {period} was given with gossip or compression",

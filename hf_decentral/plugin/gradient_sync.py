@@ -27,11 +27,17 @@ from hf_decentral.sync.allreduce.reducer.join import NodeJoin
 from hf_decentral.sync.allreduce.reducer.owners import (
     find_synchronizer,
     keep_with_model,
+    remove_owner,
     retire_synchronizers,
     stop_keeping,
 )
 from hf_decentral.sync.allreduce.reducer.synchronizer import GradientSynchronizer
-from hf_decentral.sync.allreduce.reducer.wrapper import TransparentWrapper, attach_synchronizer, has_reducer
+from hf_decentral.sync.allreduce.reducer.wrapper import (
+    TransparentWrapper,
+    attach_synchronizer,
+    has_reducer,
+    mark_as_gossiping,
+)
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.replicas.parameters import get_params
@@ -86,6 +92,21 @@ class DDPSynchronizerPatches:
             self._free_memory,
         )
         add_step_listener(self)
+
+    def follow_gossip(self) -> None:
+        """Make the prepared wrappers average only inside a node, or not at all, for gossip. Collective."""
+        node = self._handler.node
+        for wrapper in _list_live_referents(self._current_wrappers):
+            if node is None:
+                retire_synchronizers(wrapper.module)
+                mark_as_gossiping(wrapper)
+                continue
+            remove_owner(wrapper)
+            wrapper._comm_hooks.clear()
+            vars(wrapper).update(process_group=node.group, find_unused_parameters=True)
+            attach_synchronizer(wrapper, self, self._get_or_open_node_exchange_order())
+            for synchronizer in self._list_synchronizers([weakref.ref(wrapper)]):
+                synchronizer.has_local_gradients = False  # All-Reduce has averaged any that there are
 
     @property
     def _accelerator(self) -> Any:

@@ -16,6 +16,7 @@ from torch.nn.parameter import is_lazy
 
 from hf_decentral.errors import MismatchError
 from hf_decentral.job.config.settings import Settings
+from hf_decentral.job.config.strategy import AUTO
 from hf_decentral.plugin.comparison import MachineComparison
 from hf_decentral.plugin.global_batch import explain_unused_balance, refuse_same_batch_in_loop
 from hf_decentral.plugin.report import RunReport
@@ -51,6 +52,7 @@ class RunLifecycle:
     def __init__(
         self, handler: SyncHandler, settings: Settings, accelerator: Accelerator | None = None
     ) -> None:
+        handler.state.chooses_method = settings.method == AUTO
         self.report = self.report_class(handler, settings, accelerator.trackers if accelerator else ())
         # A script without an Accelerator builds its DDP wrapper itself, so it cannot gossip.
         self.report.can_gossip = accelerator is not None
@@ -62,6 +64,7 @@ class RunLifecycle:
         self._state = handler.state
         self._settings = settings
         self._num_starts = 0
+        self._model_bytes = 0  # of the largest process's trained weights
         self._compared_objects: tuple[int, ...] = ()
         self._has_checked_loss_scaling = False
 
@@ -73,20 +76,21 @@ class RunLifecycle:
         """
         began = time.perf_counter()
         self._num_starts += 1
-        if not self._state.machines.places:
-            model_bytes = self._record_machines(model)
-            self._state.is_fine_tuning = has_pretrained_weights(model)
+        if self._num_starts == 1:
+            self.find_machines(model)
             self.handler.group_node_processes_into_one_worker(model)
             self.report.announce_run(model, device, sharding)
             # Only the model's configs are compared here, since a plain DDP script exposes nothing else.
             self.comparison.compare(self.handler.gather, partial(describe_models, [model]))
-            if self._state.machines.num_hosts > 1 and not sharding:
-                with self.handler.translate_errors():
-                    self._measure_link(model_bytes, get_comm_device(device))
+            if not sharding:
+                self.measure_link(device)
         self.report.start_measuring_steps(began, device)
 
-    def _record_machines(self, model: nn.Module) -> int:
-        """Record the machines, and return the bytes of the largest process's trained weights."""
+    def find_machines(self, model: nn.Module) -> None:
+        """Record the machines and the run's first model, unless they are known. Collective."""
+        if self._state.machines.places:
+            return
+        self._state.is_fine_tuning = has_pretrained_weights(model)
         trained = (to_local(p) for p in model.parameters() if p.requires_grad and not is_lazy(p))
         size = sum(get_full_shape(p).numel() * p.itemsize for p in trained)
         gathered = self.handler.gather((get_machine(), size, uuid.uuid4().hex))
@@ -98,7 +102,13 @@ class RunLifecycle:
         rank = dist.get_rank() if len(places) > 1 else 0
         is_reporter = rank == 0 and not self._is_secondary_launch
         self._state.machines = Machines(places, hosts, rank, is_reporter, run_ids[0])
-        return int(max(sizes))
+        self._model_bytes = int(max(sizes))
+
+    def measure_link(self, device: torch.device) -> None:
+        """Measure the link between the machines, if there is one and it is not known. Collective."""
+        if self._state.machines.num_hosts > 1 and not self._state.sending_seconds:
+            with self.handler.translate_errors():
+                self._measure_link(self._model_bytes, get_comm_device(device))
 
     def _measure_link(self, model_bytes: int, device: torch.device) -> None:
         state = self._state
@@ -110,6 +120,7 @@ class RunLifecycle:
             times.append(read_clock_after_device_sync(device) - began)
 
         state.link = measure_link_bandwidth(time_all_reduce, len(state.machines.places), model_bytes, device)
+        state.sending_seconds = 8 * max(1, model_bytes) / state.link.bits_per_second
         if not times:
             return  # no All-Reduce was timed, because the launcher has already measured the link
 

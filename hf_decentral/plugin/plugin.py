@@ -15,6 +15,7 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 import torch.distributed as dist
@@ -24,6 +25,7 @@ from torch.optim import Optimizer
 from typing_extensions import Unpack
 
 from hf_decentral.errors import LaunchError, ParameterError, SettingsError
+from hf_decentral.job.checkpoint.folder import read_manifest
 from hf_decentral.job.checkpoint.model_saves import model_saver
 from hf_decentral.job.checkpoint.preemption import AccelerateLoopSignalHandler
 from hf_decentral.job.checkpoint.progress import CompletedStepCounter
@@ -43,7 +45,7 @@ from hf_decentral.plugin.objects import gather_objects
 from hf_decentral.plugin.sync_config import build_sync_config, check_workers_agree
 from hf_decentral.plugin.wrapping import BackwardAndReportPatches, PrepareAndSavePatches
 from hf_decentral.sync.chooser.ranking import Choice
-from hf_decentral.sync.codecs.gradients.formats import PLAIN
+from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT, PLAIN
 from hf_decentral.sync.gossip.registry import STATE_KEY
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.replicas.presence import announce_worker
@@ -59,8 +61,11 @@ if TYPE_CHECKING:
     from hf_decentral.job.elastic.handler import ElasticHandler
     from hf_decentral.plugin.auto import TopologyChooser
     from hf_decentral.plugin.backend import NodeBackend
+    from hf_decentral.plugin.method_switch import MethodSwitch
     from hf_decentral.plugin.report.run_report import RunReport
     from hf_decentral.sync.gossip import Gossip
+    from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
+    from hf_decentral.sync.handlers.gossip import GossipHandler
 
 # The attribute in which an Accelerator holds its plugin.
 _PLUGIN = "_hf_decentral_plugin"
@@ -72,8 +77,8 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
     A setting that is not given here is taken from the environment (``DECENTRAL_TOPOLOGY``, ...), the file
     named by ``DECENTRAL_CONFIG``, or the file of ``accelerate launch``.
 
-    ``backend``, ``stock_files`` and the members of ``lifecycle``, ``report`` and ``auto`` are internal,
-    except for ``report.finish()`` and ``report.time_part()``.
+    ``backend``, ``stock_files`` and the members of ``lifecycle``, ``report``, ``auto`` and ``method_switch``
+    are internal, except for ``report.finish()`` and ``report.time_part()``.
 
     Args:
         topology: a name (``hf-decentral topology list``) or a :class:`Topology` for gossip; ``"allreduce"``
@@ -84,6 +89,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
     Attributes:
         settings: the resolved settings.
         auto: the chooser for ``topology="auto"``, set by :meth:`attach`; None for other topologies.
+        method_switch: changes the method under ``method="auto"``, set by :meth:`attach`; otherwise None.
         axis: the device mesh dimension across model replicas; None unless FSDP or ZeRO shards each.
         progress: the counter of steps completed in :meth:`steps`, which is saved in checkpoints.
         lifecycle: starts the run and compares its machines, set by :meth:`attach`.
@@ -121,6 +127,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         self._accelerator: Accelerator | None = None
         self.axis: DeviceMesh | None = None
         self.auto: TopologyChooser | None = None
+        self.method_switch: MethodSwitch | None = None
         self.progress = CompletedStepCounter()
 
     # ---- attaching to an Accelerator ----
@@ -199,14 +206,15 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
 
         if self.settings.has_auto_topology:
             self._install_topology_chooser(accelerator)
-        DDPSynchronizerPatches(accelerator, self._handler, self.settings, self.backend).install()
+        self._synchronizers = DDPSynchronizerPatches(accelerator, self._handler, self.settings, self.backend)
+        self._synchronizers.install()
         model_saver.attach(accelerator)
         # Step listeners run in the order in which they are added. Under FSDP, connect() adds one that gives
         # an unprepared optimizer the sharded parameters. It must run before the listener of
         # PrepareAndSavePatches, which makes that optimizer gossip.
         self.backend.connect(self._handler, self.settings)
         BackwardAndReportPatches(accelerator, self.lifecycle).install()
-        patches = PrepareAndSavePatches(
+        self._patches = PrepareAndSavePatches(
             accelerator,
             self.lifecycle,
             self.average_parameters,
@@ -214,7 +222,12 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
             self.auto,
             self.backend,
         )
-        patches.install()
+        self._patches.install()
+        if self.settings.chooses_method:
+            from hf_decentral.plugin.method_switch import MethodSwitch  # only such a run needs it
+
+            self.method_switch = MethodSwitch(self)
+            self.method_switch.install()
         if not self.backend.stock_sharding:
             install_wrappers(
                 accelerator, self._save_loop_state, self._load_loop_state, self._clip_and_record_norm
@@ -226,7 +239,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
                 accelerator, self.topology if self._is_topology_set_by_user else None
             )
 
-    def _install_topology_chooser(self, accelerator: Accelerator) -> None:
+    def _install_topology_chooser(self, accelerator: Accelerator) -> TopologyChooser:
         # The import is local, so that runs with a fixed topology do not load the planner.
         from hf_decentral.plugin.auto import TopologyChooser
 
@@ -236,6 +249,41 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         self.auto.on_choice = self._handler.tally.discard_trial_steps
         self.auto.read_waited_seconds = self._handler.traffic.read_waited_seconds_including_script
         self._handler.full_average_context = self.auto.avoid_slow_mean
+        return self.auto
+
+    def _continue_with_stream(self, averaging: str, model: nn.Module) -> None:
+        """Turn gradient compression into streamed gossip, while all workers are equal. Collective.
+
+        From then on the run is one with ``topology="auto"`` that has chosen ``averaging``.
+        """
+        handler = self._handler
+        models = handler.models
+        cast("AllReduceHandler", handler).stop_averaging()
+
+        sources = dict(self.settings.sources) | {"averaging": "default"}
+        self.settings = replace(self.settings, topology=AUTO, averaging=PLAIN, sources=tuple(sources.items()))
+        config = replace(handler.config, averaging=PLAIN)
+        gossip = make_handler(self.settings, self._strategy, config, self._get_gossip_options, False)
+        cast("GossipHandler", gossip).take_over(handler)
+        handler.group_node_processes_into_one_worker(model)
+
+        chooser = self._install_topology_chooser(self.accelerator)
+        chooser.begin_with_stream(averaging)
+        self._synchronizers.follow_gossip()
+        self.backend.follow_gossip(self.settings)
+        self._patches.follow_gossip(chooser, models)
+        self.report.follow_method(self.settings)
+
+    def follow_checkpoint(self, folder: Path, model: nn.Module) -> None:
+        """Take up the stream of a checkpoint of ``method="auto"``, before it is loaded. Collective."""
+        if self.method_switch is not None and self.settings.chooses_method:
+            manifests = self.handler.gather(read_manifest(folder))  # a new machine has no copy yet
+            self.method_switch.follow_checkpoint(next(filter(None, manifests), {}), model)
+
+    @property
+    def is_choosing(self) -> bool:
+        """Whether ``auto`` chooses the topology or the gradient format."""
+        return self.auto is not None or self.settings.averaging == AUTO_FORMAT
 
     @property
     def _strategy(self) -> SyncStrategy:

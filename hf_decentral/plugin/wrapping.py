@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -127,8 +127,23 @@ class PrepareAndSavePatches:
         if not self._backend.stock_sharding:
             install_wrappers(accelerator, self._get_state_dict, self._save_model)
         if self._handler.replicas_differ:
-            install_wrappers(accelerator, self._wait_for_everyone, _no_sync, self._join_uneven_inputs)
-            add_step_listener(self)
+            self._install_for_gossip()
+
+    def _install_for_gossip(self) -> None:
+        install_wrappers(self._accelerator, self._wait_for_everyone, _no_sync, self._join_uneven_inputs)
+        add_step_listener(self)
+
+    def follow_gossip(self, auto: TopologyChooser, models: Sequence[nn.Module]) -> None:
+        """Register the prepared objects again with a handler that has turned to gossip. Collective.
+
+        Args:
+            models: those that the handler had under All-Reduce.
+        """
+        self._topology_chooser = auto
+        self._install_for_gossip()
+        if not self._backend.sharding:  # a sharded model is known by its optimizer
+            self._new_models = list(models)
+        self._register_new_objects_with_handler()
 
     @wraps_method(AcceleratorLayer.PLUGIN, "prepare")
     def _prepare(self, original: Method, *args: Any, **kwargs: Any) -> Any:

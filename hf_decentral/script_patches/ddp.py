@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import os
 import weakref
-from collections.abc import Callable, MutableMapping
+from collections.abc import Callable, Mapping, MutableMapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -20,16 +20,19 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hf_decentral.job.checkpoint.disks import elect_one_writer_per_disk
+from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.sources import default_to_all_reduce, resolve_settings
 from hf_decentral.optimizers.conversion import convert_state_loaded_into_adam
 from hf_decentral.plugin.ddp_backend import choose_ddp_bucket_cap_mb
 from hf_decentral.plugin.global_batch import refuse_same_batch_in_loop
 from hf_decentral.plugin.lifecycle import RunLifecycle
+from hf_decentral.plugin.method_switch import SCRIPT_HOOK, find_compression_obstacle, stay_stock
 from hf_decentral.plugin.sync_config import build_sync_config, check_workers_agree
 from hf_decentral.script_patches.flags import DecentralFlagExtractor
 from hf_decentral.script_patches.methods import Method, replace_method
 from hf_decentral.sync.allreduce.reducer.owners import retire_synchronizers
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
+from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.replicas.ddp import comm_hook
 from hf_decentral.sync.replicas.initial_weights import replace_ddp_broadcast
 from hf_decentral.sync.replicas.managed_ddp import IS_DDP_MANAGED, mark_ddp_as_managed
@@ -66,6 +69,16 @@ def _select_gpu_of(module: torch.nn.Module) -> None:
         torch.cuda.set_device(gpus[0])
 
 
+def _find_obstacle(handler: SyncHandler, arguments: Mapping[str, Any]) -> str:
+    """Return why ``method=auto`` cannot compress the gradients of a DDP with these arguments, or nothing."""
+    group = arguments.get("process_group")
+    if arguments.get("device_mesh") or (group is not None and group.size() != dist.get_world_size()):
+        return "DDP over a group of its own"
+    if arguments.get("skip_all_reduce_unused_params"):
+        return "DDP's skip_all_reduce_unused_params"
+    return find_compression_obstacle(handler, arguments["module"])
+
+
 class _ReplaceableCommHook:
     """A communication hook that can be replaced. DDP accepts only one, and a script may bring its own."""
 
@@ -83,6 +96,7 @@ class DDPPatches:
     def __init__(self, flags: DecentralFlagExtractor) -> None:
         self._flags = flags
         self._run: RunLifecycle | None = None
+        self._settings = Settings()
         self._slots: MutableMapping[DistributedDataParallel, _ReplaceableCommHook] = (
             weakref.WeakKeyDictionary()
         )
@@ -106,6 +120,9 @@ class DDPPatches:
         _select_gpu_of(call.arguments["module"])
         self._run = self._run or self._create_run()
         handler = self._run.handler
+        if self._settings.chooses_method:
+            self._run.find_machines(call.arguments["module"])
+            self._stay_stock_for(_find_obstacle(handler, call.arguments))
         sized = any(call.arguments.get(name) for name in ("bucket_cap_mb", "bucket_cap_mb_list"))
         if not sized:
             call.arguments["bucket_cap_mb"] = choose_ddp_bucket_cap_mb(handler, call.arguments["module"])
@@ -136,7 +153,12 @@ class DDPPatches:
         config = build_sync_config(run, workers)
         check_workers_agree(config, run.topology, messages.gather, method=run.method)
         _warn_if_no_shared_filesystem()
+        self._settings = run
         return RunLifecycle(AllReduceHandler(config), run)
+
+    def _stay_stock_for(self, obstacle: str) -> None:
+        if obstacle and self._run is not None:
+            self._settings = stay_stock(self._run, self._settings, obstacle)
 
     def _register_comm_hook(
         self, original: Method, model: DistributedDataParallel, state: Any, hook: Method
@@ -144,7 +166,9 @@ class DDPPatches:
         slot = self._slots.get(model)
         if self._run is not None and model in self._run.handler.models:  # the script's own call
             self._run.report.discard_statistics()  # its traffic is unknown
-            if slot is not None and hook is not comm_hook:
+            if slot is not None and hook is not comm_hook and self._settings.chooses_method:
+                self._stay_stock_for(SCRIPT_HOOK)
+            elif slot is not None and hook is not comm_hook:
                 warn_once("The averaging is not used: the script registers its own communication hook.")
                 config = self._run.handler.config  # nor is the format's default look-ahead
                 self._run.handler.config = replace(config, look_ahead=config.look_ahead or 0.0)

@@ -51,7 +51,7 @@ def install_features(
     plugin = trainer.plugin
     settings = plugin.settings
     replaces_ddp = not trainer._is_plain_ddp
-    replicas_differ = replaces_ddp and plugin.handler.replicas_differ
+    may_gossip = replaces_ddp and (plugin.handler.replicas_differ or settings.chooses_method)
     splits_one_batch = settings.same_batch and not settings.has_one_worker(plugin.processes)
 
     # Every run has these features.
@@ -61,10 +61,10 @@ def install_features(
     checkpoint_patches = CheckpointPatches(trainer, checkpoint_saver)
     checkpoint_patches.install()
 
-    # The next features serve runs that replace DDP's All-Reduce; only under gossip do the replicas differ.
+    # The next features serve runs that replace DDP's All-Reduce. Those for gossip wait until a run gossips.
     # The look-ahead is for runs that reduce gradients, which includes an elastic run with plain DDP.
     streamed_gossip = None
-    if replicas_differ:
+    if may_gossip:
         streamed_gossip = StreamedGossipPatches(trainer)
         streamed_gossip.wrap_step_start()
         install_for_gossip(trainer)
@@ -78,9 +78,9 @@ def install_features(
     else:
         before_step_in_callbacks = before_step
     if replaces_ddp:
-        _install_synced_callbacks(trainer, before_step_in_callbacks)
+        _install_synced_callbacks(trainer, before_step_in_callbacks, may_gossip)
         averaged_weights.install_for_evaluation_and_saving(trainer)
-    if replicas_differ:
+    if may_gossip:
         checkpoint_patches.wrap_outermost_save_checkpoint()
     if replaces_ddp or (plugin.elastic and plugin.handler.reduces_gradients):
         averaged_weights.install_for_training(trainer)
@@ -113,10 +113,12 @@ def install_features(
     return InstalledFeatures(batches, checkpoint_patches)
 
 
-def _install_synced_callbacks(trainer: PluginTrainer, before_optimizer_step: Callable[[], None]) -> None:
+def _install_synced_callbacks(
+    trainer: PluginTrainer, before_optimizer_step: Callable[[], None], may_gossip: bool
+) -> None:
     """Replace the Trainer's callback handler by one under which all workers follow a callback's decision."""
     use_averaged_weights = None
-    if trainer.plugin.handler.replicas_differ:
+    if may_gossip:
         use_averaged_weights = partial(trainer._use_averaged_weights, "a checkpoint")
     trainer.callback_handler = SyncedCallbackHandler(
         trainer.callback_handler,

@@ -28,6 +28,8 @@ def install_for_gossip(trainer: PluginTrainer) -> None:
 
 @wraps_method(TrainerLayer.GOSSIP_LOSS, "get_batch_samples")
 def _count_own_tokens(trainer: PluginTrainer, original: Method, /, *args: Any, **kwargs: Any) -> Any:
+    if not trainer.plugin.handler.replicas_differ:  # method=auto may turn to gossip later
+        return original(*args, **kwargs)
     # A step must not wait for the others' token counts. An evaluation gathers them, as the stock job does.
     with temporarily_set_attributes(trainer.args, average_tokens_across_devices=False):
         return original(*args, **kwargs)
@@ -35,6 +37,8 @@ def _count_own_tokens(trainer: PluginTrainer, original: Method, /, *args: Any, *
 
 @wraps_method(TrainerLayer.GOSSIP_LOSS, "training_step")
 def _compute_own_loss(trainer: PluginTrainer, original: Method, /, *args: Any, **kwargs: Any) -> Any:
+    if not trainer.plugin.handler.replicas_differ:
+        return original(*args, **kwargs)
     with temporarily_set_attributes(trainer.args, average_tokens_across_devices=False):
         loss = original(*args, **kwargs)
     if not trainer.args.logging_nan_inf_filter:

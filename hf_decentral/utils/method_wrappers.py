@@ -45,6 +45,7 @@ class AcceleratorLayer(IntEnum):
     MODEL_SAVES = auto()
     HANDLER = auto()
     PLUGIN = auto()  # The plugin must average the parameters before HANDLER releases them.
+    METHOD_SWITCH = auto()  # It changes the handler, so no call of that may be running.
     CALL_TRACKING = auto()  # The other workers must learn of a collective before PLUGIN waits in it.
     UNMODIFIED_SCRIPT = auto()
     RESUME = auto()

@@ -186,6 +186,8 @@ class RowAgreement:
 
     def agree(self, reader: GlobalBatchReader, step: GlobalBatch) -> list[WorkerSpeedAndLabelCounts]:
         """Load this worker's ranges, and return the live workers' reports once all have the same view."""
+        if self._handler.replicas_differ:  # a run that has turned to gossip no longer regroups by length
+            self._sharing.phase = Phase.ENDED
         steps = self._steps - self._policy_began
         due = steps in _EARLY_GOSSIP_REVIEWS or steps % _GOSSIP_REVIEW_EVERY == 0
         due |= self._policy is not None and self._policy.is_trying

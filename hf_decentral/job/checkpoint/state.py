@@ -280,6 +280,7 @@ def _find_and_share_checkpoint(
     else:
         folder = _require_checkpoint_path(input_dir)
         check_format_versions([folder], plugin.handler.gather)
+    plugin.follow_checkpoint(folder, torch.nn.ModuleList(accelerator._models))
     saving = CheckpointWriter(folder, accelerator.process_index, plugin.handler.gather)
     first = accelerator.is_local_main_process and folder.parent.is_dir()
     run_on_all_ranks(

@@ -9,9 +9,10 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from accelerate import Accelerator
+from torch import nn
 
 from hf_decentral.errors import CheckpointError
-from hf_decentral.job.checkpoint import deduplication, edits, snapshot
+from hf_decentral.job.checkpoint import choices, deduplication, edits, snapshot
 from hf_decentral.job.checkpoint.commit import CheckpointWriter
 from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.job.checkpoint.folder import (
@@ -39,7 +40,7 @@ from hf_decentral.sync.codecs.gradients.formats import (
     ADAPTER_CHOICES,
     AUTO_FORMAT,
     DENSE,
-    SPLIT,
+    DENSE_CHOICES,
     has_adapter_format,
     is_quantized,
     list_choices,
@@ -78,6 +79,13 @@ class CheckpointablePlugin(Protocol):
     @property
     def averaging(self) -> str:
         """The name of the averaging method."""
+
+    @property
+    def is_choosing(self) -> bool:
+        """Whether ``auto`` chooses the topology or the gradient format."""
+
+    def follow_checkpoint(self, folder: Path, model: nn.Module) -> None:
+        """Take up the method that ``method="auto"`` has saved a checkpoint with, before it is loaded."""
 
     def accepts_topology(self, topology: str) -> bool:
         """Return whether this run can resume from a checkpoint that was saved with ``topology``."""
@@ -266,6 +274,7 @@ def describe_run(plugin: CheckpointablePlugin) -> dict[str, Any]:
         "topology": plugin.topology,
         "averaging": plugin.averaging,
         "has_adapter_format": True,
+        choices.CHOSEN_FOR: choices.describe_conditions(plugin.handler.state) if plugin.is_choosing else None,
     }
     if plugin.stock_files.layout:
         entries[LAYOUT] = plugin.stock_files.layout
@@ -276,42 +285,45 @@ def describe_run(plugin: CheckpointablePlugin) -> dict[str, Any]:
     return entries
 
 
-def agree_on_saved_formats(plugin: CheckpointablePlugin, folder: Path) -> list[str]:
-    """Return each model's gradient format in a checkpoint, if this run could have chosen it. Collective.
+def agree_on_saved_formats(plugin: CheckpointablePlugin, folder: Path) -> list[str] | None:
+    """Return each model's gradient format in a checkpoint, if this run keeps it. Collective.
 
     The manifest has them, since the workers' files are not read on another number of hosts or after a rescue.
+
+    Returns:
+        An empty string for each format that is not kept, or None if ``auto`` is to choose again.
     """
-    choices = list_choices(plugin.averaging)
-    if not choices and not has_adapter_format(plugin.averaging):
+    allowed = list_choices(plugin.averaging)
+    if not allowed and not has_adapter_format(plugin.averaging):
         return []
-    manifest = read_manifest(folder) or read_formats_without_manifest(folder)
+    manifest = plugin.handler.gather(read_manifest(folder) or read_formats_without_manifest(folder))[0]
     saved = manifest.get("chosen_formats")
     if not isinstance(saved, list):
         fixed = SyncStrategy.parse(str(manifest.get("topology")), str(manifest.get("averaging")))
         saved = [fixed.gradient_format] * len(plugin.handler.models)
-    saved, had_adapter_format, saved_averaging = plugin.handler.gather(
-        (saved, manifest["has_adapter_format"], manifest.get("averaging"))
-    )[0]
 
-    if saved_averaging == plugin.averaging == AUTO_FORMAT:
-        choices += (SPLIT, *ADAPTER_CHOICES)
-    elif has_adapter_format(plugin.averaging):
-        base_formats = plugin.averaging, *choices
-        choices += tuple(name + DENSE for name in base_formats)
-        if not had_adapter_format and _trains_an_adapter(plugin):
-            saved = [name + DENSE if name in base_formats else name for name in saved]
+    if plugin.averaging == AUTO_FORMAT:
+        state = plugin.handler.state
+        is_own = manifest.get("averaging", AUTO_FORMAT) == AUTO_FORMAT
+        if not (is_own and choices.keeps_choice(state, manifest)):
+            return None
+        kept = [name if name in (*allowed, *DENSE_CHOICES, *ADAPTER_CHOICES) else "" for name in saved]
+        if any(kept):
+            choices.restore_choice(state, manifest, next(filter(None, reversed(kept))))
+        return kept
 
+    base_formats = plugin.averaging, *allowed
+    allowed += tuple(name + DENSE for name in base_formats)
+    if not manifest["has_adapter_format"] and _trains_an_adapter(plugin):
+        saved = [name + DENSE if name in base_formats else name for name in saved]
     for name in saved:
-        if (
-            list_choices(plugin.averaging)
-            and name not in (*choices, plugin.averaging)
-            and is_quantized(str(name))
-        ):
+        is_other = name not in (*allowed, plugin.averaging) and is_quantized(str(name))
+        if is_other and list_choices(plugin.averaging):
             warn_once(
                 f"{folder} was trained in {name}, but {plugin.averaging} will choose another format. "
                 f"To keep it, pass --averaging '{name}'."
             )
-    return [name if name in choices else "" for name in saved]
+    return [name if name in allowed else "" for name in saved]
 
 
 def _trains_an_adapter(plugin: CheckpointablePlugin) -> bool:
@@ -322,27 +334,34 @@ def _trains_an_adapter(plugin: CheckpointablePlugin) -> bool:
     return any(find_adapter_matrices(get_trainable_shapes(model)) for model in plugin.handler.models)
 
 
-def load_handler_state(plugin: CheckpointablePlugin, residuals: Sequence[State], formats: list[str]) -> None:
+def load_handler_state(
+    plugin: CheckpointablePlugin, residuals: Sequence[State], formats: list[str] | None
+) -> None:
     """Load each model's residuals, and its format from :func:`agree_on_saved_formats`."""
     residuals = [
         {name: deduplication.unpack_residual(packed) for name, packed in model_residuals.items()}
         for model_residuals in residuals
     ]
-    if not any(formats):
+    if formats is not None and not any(formats):
         plugin.handler.load_state_dict(residuals)
         return
     # Only quantized runs need these modules.
     from hf_decentral.sync.allreduce import choice, mean
 
-    choices = (mean.encode_choice(plugin.averaging, name) for name in formats)
+    if formats is None:
+        plugin.handler.state.choice = None
+        plugin.handler.state.choice_sending_seconds = 0.0
+        plugin.handler.load_state_dict([mean.drop_choice(plugin.averaging, state) for state in residuals])
+        return
+    encoded = (mean.encode_choice(plugin.averaging, name) for name in formats)
     plugin.handler.load_state_dict(
         [
             choice_state | residual_state
-            for choice_state, residual_state in zip_longest(choices, residuals, fillvalue=dict[str, Any]())
+            for choice_state, residual_state in zip_longest(encoded, residuals, fillvalue=dict[str, Any]())
         ]
     )
     names = [name for name in plugin.handler.state.chosen_formats if name]
-    if names:
+    if names and not plugin.handler.state.chooses_method:  # under which the report says it
         kept = ", ".join(names)
         message = f"{plugin.averaging} keeps {kept}, as in the checkpoint; --averaging can name another."
         if any(parse_format(name).is_dense for name in names):
@@ -386,6 +405,7 @@ def restore_worker_states(
     has_other_nodes = manifest.get(NODE_RANKS) != describe_run(plugin).get(NODE_RANKS)
     # The plan of streamed gossip depends only on the machines; any other topology depends on the workers.
     keeps_plan = not has_other_nodes or has_shared_model(manifest)
+    keeps_plan = keeps_plan and choices.keeps_choice(plugin.handler.state, manifest)
     plugin.restore_auto_topology(state["optimizers"], exact and keeps_plan)
     if exact and has_other_nodes and has_differing_replicas(manifest):
         _join_replicas_of_node(plugin, folder, state)

@@ -1,11 +1,11 @@
 """Choose a gradient format once, from the link and the first steps, for ``auto`` and ``subbit``.
 
-Those steps are sent in a small candidate. Each worker then predicts its step in every candidate, and all
-decide by the slowest worker's times. To try them instead could take minutes a step on a slow link, and steps
-with rows of other lengths differ by more than the formats do.
+Those steps are sent in a format that the link carries in about a step. Each worker then predicts its step in
+every candidate, and all decide by the slowest worker's times. To try them instead could take minutes a step
+on a slow link, and steps with rows of other lengths differ by more than the formats do.
 
-``auto`` also has ``split``, or for an adapter the formats below 4 bits, and counts their further steps.
-It takes those only in the jobs that low_bit_rule.py allows.
+``auto`` goes below 4 bits only in the jobs that low_bit_rule.py allows. Under ``method=auto``, streamed
+gossip is one more candidate.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import math
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import NamedTuple
 
 import torch
@@ -23,9 +24,17 @@ from hf_decentral.sync.allreduce import step_model
 from hf_decentral.sync.allreduce.low_bit_rule import SEVERAL_MEANS, find_unmeasured_feature
 from hf_decentral.sync.allreduce.reduction import QuantizedReducer
 from hf_decentral.sync.allreduce.residuals import fits_host_memory
-from hf_decentral.sync.chooser.ranking import choose_format
+from hf_decentral.sync.chooser.ranking import (
+    SAME_LOSS_RATIO,
+    WORTH_MORE_STEPS,
+    Choice,
+    Cost,
+    choose_method,
+    rank_methods,
+)
 from hf_decentral.sync.chooser.step_ratios import Training, estimate_format_ratio
 from hf_decentral.sync.codecs.gradients import formats
+from hf_decentral.sync.codecs.gradients.adapters import find_adapter_rank
 from hf_decentral.sync.codecs.gradients.tiles import Shapes, compute_bits_per_element
 from hf_decentral.sync.transport.collectives import CollectiveKind, Steps, UncountedRequest, WorkerPosition
 from hf_decentral.sync.transport.layout import get_staged_backend
@@ -36,11 +45,23 @@ from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.log import PREFIX, format_seconds, format_with_unit, print_status
 
 TIMED_STEPS = 4  # the fastest counts, since others may compile, evaluate or save
-_WORTH_SUGGESTING = 0.1  # of a step
-_SLOW_TRANSFER = 1.0  # seconds a step; if int4 takes longer, an adapter's first steps are sent below 4 bits
+_FOUR_BITS = formats.AUTO_CHOICES[-1]
+_DDP_BUCKET_BYTES = 25 * 2**20
 _ADAM_OF_BITSANDBYTES = "bitsandbytes.optim.adam", "bitsandbytes.optim.adamw"  # modules
 _COMPILED_WORK = 0.6  # of the eager quantizer's time, by benchmarks/quantizer_cost.py
 _SOCKET_SECONDS_PER_BYTE = 1e-9  # of a processor, to send one byte and receive one
+
+
+class StreamOffer(NamedTuple):
+    """Streamed gossip's schedule and cost in a run, and what keeps the run from taking it, if anything."""
+
+    averaging: str
+    cost: Cost
+    obstacle: str = ""
+
+
+PredictStream = Callable[["RunConditions", float, float], StreamOffer]
+"""Takes the conditions, the seconds of a step's computing and those of its work in int4. Collective."""
 
 
 class RunConditions(NamedTuple):
@@ -59,6 +80,13 @@ class RunConditions(NamedTuple):
         num_optimizers: how many train them.
         can_look_ahead: False if the settings or the script's passes keep the steps from looking ahead.
         has_several_means: whether the script has averaged gradients more than once in a step.
+        is_fine_tuning: whether the model was pretrained.
+        is_link_fast: whether all gradients cross the link too quickly for its test to time them.
+        ring_latency: the seconds for which torch's All-Reduce of a bucket waits for round trips, beyond those
+            of the other formats; None unless it sends ``plain``, as it does for DDP.
+        stock_itemsize: the bytes of an element in the stock job's All-Reduce; 0 for those of the gradients.
+        predict_stream: None unless the run may turn to streamed gossip.
+        announces: False under ``method=auto``, where the report says what was chosen.
     """
 
     link_rate: float = 0.0
@@ -73,6 +101,12 @@ class RunConditions(NamedTuple):
     num_optimizers: int = 1
     can_look_ahead: bool = True
     has_several_means: bool = False
+    is_fine_tuning: bool = False
+    is_link_fast: bool = False
+    ring_latency: float | None = None
+    stock_itemsize: float = 0.0
+    predict_stream: PredictStream | None = None
+    announces: bool = True
 
     def find_unmeasured_optimizer(self, is_adapter: bool) -> str:
         """Return the optimizer's name if the loss below 4 bits was not measured with it; else nothing."""
@@ -99,6 +133,7 @@ class FormatChooser:
         run: runs generators of collectives to their end.
         gather_shards: joins a tensor of all processes that share this worker's model.
         conditions: those of the run.
+        timed: the format of those steps.
         compiles: whether a chosen quantizer will be compiled.
         rank: that of the adapter, if nothing else is trained; otherwise 0.
     """
@@ -109,133 +144,159 @@ class FormatChooser:
     run: Callable[[Iterable[Steps]], None]
     gather_shards: Callable[[Tensor], Tensor]
     conditions: RunConditions
+    timed: str
     compiles: bool
     rank: int = 0
 
     def __post_init__(self) -> None:
         self._like = self.reducers[0].checksum
         self._shards = len(self.gather_shards(self._like))
+        self._numel = sum(sum(reducer.sizes.values()) for reducer in self.reducers)
+        self._itemsize = max(dtype.itemsize for dtype in self.timer.dtypes)
+        self._work: dict[str, float] = {}
 
-    def choose(self, averaging: str, timed: str) -> str:
-        """Return the same format on all workers after steps in ``timed``, and say why. Collective."""
-        unmeasured = self.conditions.find_unmeasured(is_adapter=self.rank > 0)
+    def choose(self, averaging: str) -> tuple[str, Choice]:
+        """Return the best format, and the choice, which is that format or streamed gossip. Collective.
+
+        Both are the same on all workers.
+        """
+        conditions = self.conditions
+        self._is_auto = averaging == formats.AUTO_FORMAT
+        unmeasured = conditions.find_unmeasured(is_adapter=self.rank > 0)
         bandwidth, is_unmeasured, steps = self._find_largest(
-            [self.conditions.link_rate, bool(unmeasured), self.conditions.planned_steps]
+            [conditions.link_rate, bool(unmeasured), conditions.planned_steps]
         )
-        bandwidth = bandwidth or self._measure_bandwidth()
-        names = formats.list_choices(averaging)
-        if averaging == formats.AUTO_FORMAT and not is_unmeasured:
-            names += formats.ADAPTER_CHOICES if self.rank else (formats.SPLIT,)
-        seconds = self._predict(timed, names, bandwidth)
-        training = Training(self.position.hosts, steps=int(steps), rank=self.rank)
-        usual = choose_format(averaging, {name: x for name, x in seconds.items() if name != formats.SPLIT})
-        chosen = choose_format(averaging, seconds, training)
-        if chosen != usual:
-            announce(self._describe_low_bit_choice(chosen, usual, seconds, bandwidth, training))
-            return chosen
-
-        line = _describe_choice(averaging, chosen, seconds, bandwidth)
-        # An adapter's smaller formats have been compared already, unless the rule has left them out.
-        if chosen == formats.AUTO_CHOICES[-1] and (is_unmeasured or not self.rank):
-            smaller = self._predict(timed, self._list_smaller(chosen), bandwidth)
-            line += _describe_savings(seconds[chosen], smaller, bool(is_unmeasured), unmeasured)
-        announce(line)
-        return chosen
-
-    def _describe_low_bit_choice(
-        self, chosen: str, usual: str, seconds: Mapping[str, float], bandwidth: float, training: Training
-    ) -> str:
-        evidence = _describe_times((usual, formats.SPLIT, *formats.ADAPTER_CHOICES), seconds, bandwidth)
-        numel = sum(sum(reducer.sizes.values()) for reducer in self.reducers)
-        bits = 8 * self._count_bytes(chosen) / numel
-        subject = "adapter" if self.rank else "model"
-        ratio = estimate_format_ratio(training, chosen)
-        return (
-            f"{formats.AUTO_FORMAT} chose {chosen} for this {subject}, {bits:.2f} bits a parameter: "
-            f"{evidence} The same loss takes about {ratio:g} times the steps; "
-            f"--averaging {usual} forbids that."
+        self._bandwidth = bandwidth or self._measure_bandwidth()
+        self._training = Training(
+            self.position.hosts, steps=int(steps), is_fine_tuning=conditions.is_fine_tuning, rank=self.rank
+        )
+        stock_bytes = self._numel * (conditions.stock_itemsize or self._itemsize)
+        stock, computing = self._find_largest(
+            [self._predict_unquantized(stock_bytes), self._predict_step(formats.PLAIN, 0.0, 0.0)]
         )
 
-    def _count_bytes(self, name: str) -> float:
-        """Return the size of all of a step's messages in a format."""
-        awaited = step_model.count_message_bytes(self.reducers, name)
-        return awaited + step_model.count_residual_bytes(self.reducers, name)
+        obstacle = ""
+        if self._is_auto:
+            costs = self._predict_auto_formats(computing, goes_below_4_bits=not is_unmeasured)
+            best = choose_method(costs)
+            if is_unmeasured and costs[best].step_seconds > WORTH_MORE_STEPS * computing:
+                obstacle = unmeasured or "the script of another worker"
+        else:
+            costs = self._predict(formats.list_choices(averaging))
+            best = rank_methods(costs, 1 + formats.get_allowed_slowdown(averaging))[0]
 
-    def _list_smaller(self, chosen: str) -> list[str]:
-        """Return the suggestions that send fewer bytes than ``chosen``, and than each other."""
-        names = chosen, *formats.AUTO_SUGGESTIONS
-        sizes = self._find_largest([step_model.count_message_bytes(self.reducers, name) for name in names])
-        return [
-            name
-            for k, name in enumerate(names)
-            if k and sizes[k] < formats.MAX_BYTES_SHARE_TO_SUGGEST * min(sizes[:k])
-        ]
+        chosen = best
+        if conditions.announces:
+            announce(_describe_choice(averaging, best, costs, self._bandwidth, obstacle))
+        may_gain = costs[best].seconds_to_loss > SAME_LOSS_RATIO * computing and not conditions.is_link_fast
+        if conditions.predict_stream is not None and may_gain:
+            (work,) = self._find_largest([self._estimate_work(_FOUR_BITS)])
+            stream = conditions.predict_stream(conditions, computing, work)
+            costs[stream.averaging] = stream.cost
+            if choose_method(costs) == stream.averaging:
+                obstacle = stream.obstacle
+                chosen = best if obstacle else stream.averaging
+        cost = costs[chosen]
+        return best, Choice(chosen, cost.step_seconds, cost.step_ratio, stock, computing, obstacle)
 
-    def _predict(self, timed: str, names: Sequence[str], bandwidth: float) -> dict[str, float]:
-        """Return the slowest worker's step time in each format that all workers can use."""
-        if not names:
-            return {}
+    def _predict_auto_formats(self, computing: float, goes_below_4_bits: bool) -> dict[str, Cost]:
+        """Return the costs of ``auto``'s formats. Only the most exact is timed if the link hides it."""
+        names = formats.AUTO_CHOICES
+        exact = self._predict(names[:1]) or self._predict(names[1:2])
+        hidden = (1 + formats.get_allowed_slowdown(formats.AUTO_FORMAT)) * computing
+        if self.conditions.is_link_fast or min(exact.values()).step_seconds <= hidden:
+            return exact
+        if goes_below_4_bits:
+            names += formats.list_choices_below_4_bits(self.rank)
+        return self._predict(names)
+
+    def _predict(self, names: Sequence[str]) -> dict[str, Cost]:
+        """Return the slowest worker's cost in each format that all workers can use."""
+        local = [self._predict_format(name) if self._can_use(name) else math.inf for name in names]
+        return {
+            name: Cost(seconds, estimate_format_ratio(self._training, name))
+            for name, seconds in zip(names, self._find_largest(local), strict=True)
+            if seconds < math.inf
+        }
+
+    def _predict_format(self, name: str) -> float:
+        if name == formats.PLAIN and self.conditions.ring_latency is not None:
+            return self._predict_unquantized(self._numel * self._itemsize)
+        transfer = self._compute_transfer_seconds(step_model.count_message_bytes(self.reducers, name))
+        early = self._compute_transfer_seconds(step_model.count_residual_bytes(self.reducers, name))
+        return self._predict_step(name, self._estimate_work(name), transfer, early)
+
+    def _predict_unquantized(self, nbytes: float) -> float:
+        """Return the time of a step in which torch's own All-Reduce sends so many bytes."""
+        latency = (self.conditions.ring_latency or 0.0) * math.ceil(nbytes / _DDP_BUCKET_BYTES)
+        transfer = self._compute_transfer_seconds(nbytes) + latency
+        return self._predict_step(formats.PLAIN, self._estimate_socket_work(nbytes), transfer)
+
+    def _compute_transfer_seconds(self, nbytes: float) -> float:
+        return 8 * nbytes * self._shards * compute_ring_traffic_factor(self.position.hosts) / self._bandwidth
+
+    @cached_property
+    def _timed_step(self) -> tuple[step_model.TimedStep, float]:
+        """An average one of the timed steps, and the work of their format in it. Collective at first."""
         step = self.timer.estimate_average_step(self.conditions.step_costs)
         # The shares may not have settled yet. Once they have, a slow worker hides less of the transfer.
         balanced = 1 / float(self._gather([step.seconds]).reciprocal().mean())
         scale = balanced / step.seconds if self.conditions.is_balanced else 1.0
-        step = step.scaled(scale)
-        per_byte = 8 * self._shards * compute_ring_traffic_factor(self.position.hosts) / bandwidth
-        timed_work = scale * self._estimate_work(timed)
+        return step.scaled(scale), scale * self._estimate_work(self.timed)
+
+    def _predict_step(self, name: str, work: float, transfer: float, early: float = 0.0) -> float:
+        """Return this worker's step time, given a format's seconds of work and of its two messages."""
+        step, timed_work = self._timed_step
+        if name == formats.SPLIT and len(self.reducers) > 1:  # averaged after backward
+            return max(step.seconds, early) + work + transfer
         # FSDP2 waits for each module's mean. Only under NCCL does backward go on meanwhile.
-        overlaps = len(self.reducers) == 1 or (self._like.is_cuda and not get_staged_backend())
-
-        def predict(name: str) -> float:
-            work = self._estimate_work(name)
-            early = per_byte * step_model.count_residual_bytes(self.reducers, name)
-            transfer = per_byte * step_model.count_message_bytes(self.reducers, name)
-            if name == formats.SPLIT and len(self.reducers) > 1:  # averaged after backward
-                return max(step.seconds, early) + work + transfer
-            if overlaps:
-                chunks = step_model.plan_chunks(self.reducers, name)
-                return step_model.predict_step_seconds(step, chunks, timed_work, work, transfer, early)
-            stall = max(0.0, early - min(step.ready.values(), default=step.seconds))
-            return step.seconds + work + stall + transfer
-
-        local = [predict(name) if self._can_use(name, timed) else math.inf for name in names]
-        return {name: x for name, x in zip(names, self._find_largest(local), strict=True) if x < math.inf}
+        if len(self.reducers) == 1 or (self._like.is_cuda and not get_staged_backend()):
+            chunks = step_model.plan_chunks(self.reducers, name)
+            return step_model.predict_step_seconds(step, chunks, timed_work, work, transfer, early)
+        stall = max(0.0, early - min(step.ready.values(), default=step.seconds))
+        return step.seconds + work + stall + transfer
 
     def _estimate_work(self, name: str) -> float:
-        seconds = step_model.measure_work_seconds(self.reducers, name, self.position, bool(self.rank))
-        if self.compiles and formats.is_quantized(name) and name in formats.AUTO_CHOICES:
-            seconds *= _COMPILED_WORK
-        if self._like.is_cpu:
-            copies = compute_ring_traffic_factor(self.position.hosts) / self.position.workers_per_host
-            seconds += _SOCKET_SECONDS_PER_BYTE * copies * self._count_bytes(name)
-        return seconds
+        """Return the seconds in which this worker's device encodes, decodes and sends a step's gradients."""
+        if name == formats.PLAIN and self.conditions.ring_latency is not None:
+            return self._estimate_socket_work(self._numel * self._itemsize)
+        if name not in self._work:
+            seconds = step_model.measure_work_seconds(self.reducers, name, self.position, bool(self.rank))
+            if self.compiles and formats.is_quantized(name) and name in formats.AUTO_CHOICES:
+                seconds *= _COMPILED_WORK
+            nbytes = step_model.count_message_bytes(self.reducers, name)
+            nbytes += step_model.count_residual_bytes(self.reducers, name)
+            self._work[name] = seconds + self._estimate_socket_work(nbytes)
+        return self._work[name]
 
-    def _can_use(self, name: str, current: str) -> bool:
+    def _estimate_socket_work(self, nbytes: float) -> float:
+        copies = compute_ring_traffic_factor(self.position.hosts) / self.position.workers_per_host
+        return _SOCKET_SECONDS_PER_BYTE * copies * nbytes if self._like.is_cpu else 0.0
+
+    def _can_use(self, name: str) -> bool:
         fmt = step_model.build_wire_format(name)[0]
-        device = self._like.device
-        if name == formats.PLAIN and self.timer.dtypes == {torch.bfloat16}:
-            return False  # bf16 is as exact as DDP for them, in half the bytes
+        if name == formats.PLAIN and self.conditions.ring_latency is None:
+            return self.timer.dtypes != {torch.bfloat16}  # for those, bf16 is as exact in half the bytes
+        if fmt is None:
+            return True
         if formats.count_messages(name) > 1 and not self.conditions.can_use_idle_link:
             return False
-        if fmt and not fmt.runs_on(device):
-            return False
-        if name == formats.SPLIT:
-            return formats.is_quantized(current) and self._fits_split()
-        return not fmt or formats.is_quantized(current) or self._has_memory_for_residuals()
-
-    def _fits_split(self) -> bool:
-        """Return whether ``split`` has matrices to send, and fits beside the residuals."""
-        if not step_model.count_residual_bytes(self.reducers, formats.SPLIT):
+        if name == formats.SPLIT and not step_model.count_residual_bytes(self.reducers, name):
             return False  # all matrices are too thin for it
-        needed = formats.SPLIT_BYTES_PER_ELEMENT * sum(
-            sum(reducer.sizes.values()) for reducer in self.reducers
-        )
+        if self._is_auto and name in formats.DENSE_CHOICES and not self._has_memory_to_look_ahead():
+            return False
+        has_memory = formats.is_quantized(self.timed) or self._has_memory_for_residuals()
+        return has_memory and fmt.runs_on(self._like.device)
+
+    def _has_memory_to_look_ahead(self) -> bool:
+        needed = formats.SPLIT_BYTES_PER_ELEMENT * self._numel
         # An optimizer may be offloaded to the host.
         return has_free_host_memory(needed) and (
             not self._like.is_cuda or needed <= read_spare_gpu_bytes(self._like.device, MEMORY_MARGIN)
         )
 
     def _has_memory_for_residuals(self) -> bool:
-        numel = sum(sum(reducer.sizes.values()) for reducer in self.reducers)
+        numel = self._numel
         device = self._like.device
         if device.type != "cuda" or self.reducers[0].offloads:
             return fits_host_memory(numel, self.position.workers_per_host)
@@ -261,33 +322,41 @@ class FormatChooser:
         return self.gather_shards(gather_rows(self._like.new_tensor([values]), self.position, self.run))
 
 
-def choose_first_format(
+def choose_timed_format(
     shapes: Shapes,
     conditions: RunConditions,
     position: WorkerPosition,
-    run: Callable[[Iterable[Steps]], None],
+    gather: Callable[[Tensor], Tensor],
     like: Tensor,
+    step_seconds: float,
 ) -> str:
-    """Return the format of an adapter's timed steps under ``auto``, and say why if it is below 4 bits.
-    Collective.
+    """Return the format of ``auto``'s timed steps: the most exact that takes the link at most a step.
+
+    So those steps are cheap on any link, and are the stock job's if the link hides All-Reduce. Collective.
+
+    Args:
+        gather: returns a row of every process.
+        like: has the gradients' device and dtype.
+        step_seconds: for how long this process has computed in a step.
     """
-    usual = formats.AUTO_CHOICES[-1]
-    smallest = formats.ADAPTER_CHOICES[-1]
-    is_measured = not conditions.find_unmeasured(is_adapter=True)
-    is_allowed = is_measured and formats.build_format(smallest).runs_on(like.device)
-    local = like.new_tensor([[conditions.link_rate, is_allowed]], dtype=torch.float32)
-    bandwidths, allowed = gather_rows(local, position, run).T.tolist()
-    if not max(bandwidths) or not all(allowed):
-        return formats.AUTO_FORMAT
-    workers = position.hosts * position.workers_per_host
+    is_adapter = find_adapter_rank(shapes) > 0
+    smallest = formats.list_choices_below_4_bits(is_adapter)[-1]
+    is_ruled_out = bool(conditions.find_unmeasured(is_adapter))
+    is_ruled_out |= not formats.build_format(smallest).runs_on(like.device)
+    local = like.new_tensor([[conditions.link_rate, step_seconds, is_ruled_out]], dtype=torch.float32)
+    bandwidth, step_seconds, stays_at_4_bits = gather(local).amax(0).tolist()
+    if not bandwidth:
+        return _FOUR_BITS
     numel = sum(map(math.prod, shapes.values()))
-    bits = numel * compute_bits_per_element(shapes, workers, formats.build_format(usual))
-    if (seconds := bits * compute_ring_traffic_factor(position.hosts) / max(bandwidths)) < _SLOW_TRANSFER:
-        return formats.AUTO_FORMAT
-    announce(
-        f"{formats.AUTO_FORMAT} sends this adapter in {smallest} until it has chosen, since {usual} would "
-        f"fill the link for {format_seconds(seconds)} a step."
-    )
+    carried_bits = bandwidth * step_seconds / (numel * compute_ring_traffic_factor(position.hosts))
+    plain_bits = 8 * (torch.float32 if conditions.ring_latency is None else like.dtype).itemsize
+    if conditions.is_link_fast or carried_bits >= plain_bits:
+        return formats.PLAIN
+    workers = position.hosts * position.workers_per_host
+    if stays_at_4_bits or carried_bits >= compute_bits_per_element(
+        shapes, workers, formats.build_format(_FOUR_BITS)
+    ):
+        return _FOUR_BITS
     return smallest
 
 
@@ -311,29 +380,17 @@ def gather_rows(row: Tensor, position: WorkerPosition, run: Callable[[Iterable[S
     return rows
 
 
-def _describe_choice(averaging: str, chosen: str, seconds: Mapping[str, float], bandwidth: float) -> str:
-    slack = formats.get_allowed_slowdown(averaging)
-    evidence = _describe_times(formats.list_choices(averaging), seconds, bandwidth)
-    return f"{averaging} chose {chosen}, the most exact format within {slack:.0%} of the fastest: {evidence}"
-
-
-def _describe_times(names: Iterable[str], seconds: Mapping[str, float], bandwidth: float) -> str:
-    times = ", ".join(f"{format_seconds(seconds[name])} in {name}" for name in names if name in seconds)
-    return f"at {format_with_unit(bandwidth, 'bit/s')} a step would take about {times}."
-
-
-def _describe_savings(seconds: float, smaller: Mapping[str, float], is_unmeasured: bool, feature: str) -> str:
-    """Return what smaller formats would save. Only a job of a measured kind is advised to take one."""
-    savings = {name: 1 - shorter / seconds for name, shorter in smaller.items()}
-    worth = [f"{x:.0%} with --averaging {name}" for name, x in savings.items() if x >= _WORTH_SUGGESTING]
-    if not worth:
-        return ""
-    if is_unmeasured:
-        return (
-            f" Fewer bits would save up to {max(savings.values()):.0%}, but their loss was not measured for "
-            f"{feature or 'the script of another worker'}."
-        )
-    return f" You could save {' or '.join(worth)}, but compare the loss."
+def _describe_choice(
+    averaging: str, chosen: str, costs: Mapping[str, Cost], bandwidth: float, obstacle: str
+) -> str:
+    times = ", ".join(f"{format_seconds(cost.step_seconds)} in {name}" for name, cost in costs.items())
+    rate = format_with_unit(bandwidth, "bit/s")
+    line = f"{averaging} chose {chosen}: at {rate} a step would take about {times}."
+    if costs[chosen].step_ratio > SAME_LOSS_RATIO:
+        line += f" The same loss takes about {costs[chosen].step_ratio:g} times the steps."
+    if obstacle:
+        line += f" The loss below 4 bits was not measured for {obstacle}."
+    return line
 
 
 def announce(line: str) -> None:

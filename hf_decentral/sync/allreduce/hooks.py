@@ -30,6 +30,7 @@ from collections.abc import Collection, Mapping
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
+from weakref import WeakSet
 
 import torch
 import torch.distributed as dist
@@ -102,6 +103,7 @@ class QuantizedAllReduce:
         self._mean = HostMean(code, self._pipeline)
         self._deferred: dict[str, set[str]] = {}  # gradients that FSDP2 was told not to reduce yet, by module
         self._used_parameters: UsedParametersGroup | None = None
+        self._fsdp_modules: WeakSet[Any] = WeakSet()
         # State of the current backward pass:
         self._buckets: list[tuple[torch.futures.Future[Tensor], Tensor]] = []
         self._postponed: dict[str, FsdpBuffer] = {}  # by module
@@ -164,6 +166,7 @@ class QuantizedAllReduce:
         self._mean.set_model_shapes(get_trainable_shapes(model))
         self._mean.check_memory(self._numel, like, self._pipeline.gather_in_shard_group)
         self._names = {id(module): f"{name}." if name else "" for name, module in model.named_modules()}
+        self._fsdp_modules = WeakSet(module for _, module in groups)
         for name, module in groups:
             cast("FSDPModule", module).set_all_reduce_hook(partial(self._reduce_fsdp_gradients, name))
         self._mean.cache.watch(model, like.device)
@@ -252,6 +255,7 @@ class QuantizedAllReduce:
         @_disable_dynamo
         def send(module: nn.Module, inputs: Any) -> None:
             if getattr(module, "module", module).training and torch.is_grad_enabled():
+                self._mean.record_forward()
                 self.send_residuals()
 
         if self._mean.averaging == AUTO_FORMAT or count_messages(self._mean.averaging) > 1:
@@ -281,6 +285,11 @@ class QuantizedAllReduce:
             self._closed = True
             self._mean.clear()
             self._pipeline.close()
+
+    def _detach_from_fsdp(self) -> None:
+        """Leave the gradients of the attached FSDP2 model to each worker."""
+        for module in self._fsdp_modules:
+            module.set_all_reduce_hook(None)
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the pickled state of a closed, unusable copy of this object. Copying a DDP model pickles its
@@ -332,7 +341,7 @@ class QuantizedAllReduce:
     def _average_slices(self, gradients: Mapping[str, Tensor], device: torch.device) -> None:
         """Replace all of a step's gradients by their mean, which is computed on ``device``. Collective."""
         self._check_not_closed()
-        self._mean.choose_first_format(torch.zeros(1, device=device))
+        self._mean.choose_first_format(torch.zeros(1, device=device), self._pipeline.gather_in_shard_group)
         units: dict[str, dict[str, Tensor]] = {}
         offloaded = 0
         for name, gradient in gradients.items():
@@ -382,7 +391,7 @@ class QuantizedAllReduce:
                 "the last micro-batch of a step uses all parameters of a module that the others used",
                 "accumulate with set_requires_gradient_sync(False) instead",
             )
-        self._mean.choose_first_format(buffer)
+        self._mean.choose_first_format(buffer, self._pipeline.gather_in_shard_group)
         if module not in self._mean.reducers or self._mean.reducers[module].sizes != sizes:
             self._mean.plan(contents.shapes, buffer.device, self._numel, module)
         if self._mean.averaging == SPLIT and contents.becomes_gradients:

@@ -79,6 +79,7 @@ class LookAhead:
 
     # A default share is reduced for parameter groups with a low beta1.
     _fits_share_to_beta1 = False
+    _prints_notice = True
     # This is set once a run calls shift_model_weights() before its forward passes.
     _sees_forward_passes = False
     # In such a run, a step may end with the real weights, and leave the offsets to the next forward pass.
@@ -166,7 +167,8 @@ class LookAhead:
             is_reduced = any(
                 self._get_share_for_group(group) < self._share for group in optimizer.param_groups
             )
-            _print_look_ahead_notice(self._share, is_reduced)
+            if self._prints_notice:
+                _print_look_ahead_notice(self._share, is_reduced)
             _warn_if_custom_step_method(optimizer)
 
         step_arguments = None if closure is None else _evaluate_closure(closure, args, kwargs)
@@ -383,7 +385,10 @@ def attach_look_ahead(optimizer: Optimizer, step_fraction: float, handler: SyncH
     def is_active_by_default(optimizer: Optimizer, handler: SyncHandlerProtocol) -> bool:
         if has_flat_weights:
             # A ZeRO job in any other format may have no memory for the offsets.
-            return is_adam(type(optimizer)) and formats.SPLIT in _list_formats(handler)
+            checked = (
+                formats.DENSE_CHOICES if handler.config.averaging == formats.AUTO_FORMAT else [formats.SPLIT]
+            )
+            return is_adam(type(optimizer)) and not set(checked).isdisjoint(_list_formats(handler))
         return (
             handler.quantizes_gradients_of(optimizer)
             and _format_looks_ahead_by_default(optimizer, handler)
@@ -397,11 +402,26 @@ def attach_look_ahead(optimizer: Optimizer, step_fraction: float, handler: SyncH
         if live_handler is not None:
             has_equal_replicas = live_handler.keeps_replicas_equal(optimizer)
             active = has_equal_replicas and (is_share_given or is_active_by_default(optimizer, live_handler))
+            if not is_share_given:  # auto may have chosen a format that lags less than split
+                default = max(
+                    formats.resolve_look_ahead_setting(name, None) for name in _list_formats(live_handler)
+                )
+                vars(_unwrap_optimizer(optimizer))[_LOOK_AHEAD_ATTRIBUTE]._share = min(
+                    step_fraction, default or 1
+                )
         return active
 
     look_ahead = _LookAheadFromSettings(optimizer, step_fraction, is_active)
     look_ahead._fits_share_to_beta1 = not is_share_given
+    look_ahead._prints_notice = not handler.state.chooses_method
     return look_ahead
+
+
+def remove_look_ahead(optimizer: Optimizer) -> None:
+    """End the look-ahead of a run's settings, once the optimizer's weights lack the offsets."""
+    inner = _unwrap_optimizer(optimizer)
+    vars(inner)[_LOOK_AHEAD_ATTRIBUTE].remove()
+    _OffsetCleaner().drop_offsets(inner)
 
 
 def can_shift_weights_between_steps(optimizer: Optimizer) -> bool:

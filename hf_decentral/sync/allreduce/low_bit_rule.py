@@ -20,6 +20,7 @@ from hf_decentral.sync.codecs.gradients import adapters
 from hf_decentral.sync.replicas.parameters import MIN_PRUNED_SHARE, has_pruned_weights, is_dtensor
 
 SEVERAL_MEANS = "a script that averages gradients several times in a step"
+SEVERAL_OPTIMIZERS = "several optimizers"
 MASKS = "a script that prunes weights or masks gradients"
 _REPEATED_STEPS = 3  # a script may skip a few bad batches
 _LIBRARIES = "hf_decentral.", "deepspeed."  # whose hooks change no gradient
@@ -31,7 +32,7 @@ def find_unmeasured_feature(models: Sequence[nn.Module], num_optimizers: int) ->
     It reads all trained weights, so call it once, and not in every step.
     """
     if num_optimizers > 1:
-        return "several optimizers"
+        return SEVERAL_OPTIMIZERS
     for model in models:
         if not trains_language_model(model):
             return "other models than the generative language models of transformers"
@@ -39,6 +40,12 @@ def find_unmeasured_feature(models: Sequence[nn.Module], num_optimizers: int) ->
         is_measured = adapters.find_adapter_rank(shapes) and adapters.is_measured_adapter(shapes)
         if adapters.find_adapter_matrices(shapes) and not is_measured:
             return "other adapters than LoRA and DoRA on the blocks' linear layers alone"
+    return find_gradient_edits(models)
+
+
+def find_gradient_edits(models: Sequence[nn.Module]) -> str:
+    """Return a phrase for a script's masks or hooks, which a message without zeros would undo; or nothing."""
+    for model in models:
         params = [p for p in model.parameters() if p.requires_grad]
         if prune.is_pruned(model) or any(map(has_pruned_weights, params)):
             return MASKS

@@ -9,6 +9,7 @@ runner      CollectivePipeline, with or without a lighthouse
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -23,7 +24,7 @@ from hf_decentral.sync.allreduce.choice import (
     FormatChooser,
     RunConditions,
     announce,
-    choose_first_format,
+    choose_timed_format,
     gather_rows,
 )
 from hf_decentral.sync.allreduce.low_bit_rule import MASKS, SEVERAL_MEANS, MaskDetector, MeanCounter
@@ -36,10 +37,12 @@ from hf_decentral.sync.allreduce.residual_cache import ResidualCache
 from hf_decentral.sync.allreduce.residuals import fits_host_memory
 from hf_decentral.sync.allreduce.solver_handles import reserve_solver_handles
 from hf_decentral.sync.allreduce.step_model import StepTimer, build_wire_format
+from hf_decentral.sync.chooser.ranking import Choice
 from hf_decentral.sync.codecs.gradients import formats
 from hf_decentral.sync.codecs.gradients.adapters import find_adapter_rank
 from hf_decentral.sync.codecs.gradients.tiles import GradientChunk, Shapes, TileFormat
 from hf_decentral.sync.transport.collectives import CollectivePipeline, Steps
+from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
 from hf_decentral.utils.log import warn_once
 
 MIN_ELEMENTS_TO_COMPILE = 1 << 25  # gradient elements per process; with fewer, compiling does not pay off
@@ -66,6 +69,7 @@ class HostMean:
     Attributes:
         averaging: the current format.
         chosen: the format that has replaced the configured one, or an empty string.
+        choice: what ``auto`` or ``subbit`` has chosen in this run, and why; None until then.
         get_conditions: is asked when a format is chosen.
         reducers: each unit's chunks and residuals.
         cache: has offloaded residuals on the GPU while it has room.
@@ -78,10 +82,16 @@ class HostMean:
         self._runner = runner
         self._in_order = in_order
         self._compiles = compiles
-        self._configured = self._initial = averaging
+        self._configured = averaging
+        # The format of the steps that are timed for a choice. Under auto it follows the link.
+        self._initial = formats.PLAIN if averaging == formats.AUTO_FORMAT else averaging
+        self._has_memory_for_residuals = True
         self._offloads = False
         self._rank = 0
-        self._unstarted: Shapes = {}  # an adapter's shapes, until choose_first_format has run
+        self._shapes: Shapes = {}
+        self._has_first_format = self._has_seen_forward = False
+        self._step_began = time.perf_counter()
+        self.choice: Choice | None = None
         self.get_conditions: Callable[[], RunConditions] = RunConditions
         self._select_format(None)
         if caution := formats.get_loss_warning(averaging):
@@ -108,7 +118,7 @@ class HostMean:
     def set_model_shapes(self, shapes: Shapes) -> None:
         """Take the full model's shapes, which are the same on all processes, before the first plan."""
         self._rank = find_adapter_rank(shapes)
-        self._unstarted = shapes if self._rank and self._runner.position.hosts > 1 else {}
+        self._shapes = shapes
         self._select_format(self.chosen or None)
 
     def change_model_shapes(self, shapes: Shapes, numel: int) -> None:
@@ -118,11 +128,10 @@ class HostMean:
         (_, device, numel_before) = self._plans[""]
         before = self._format
         self._rank = find_adapter_rank(shapes)
-        self._unstarted = shapes if self._unstarted and self._rank else {}
+        self._shapes = shapes
         # Before the first mean, a chosen format is that of a checkpoint, which had these parameters.
         if self._configured == formats.AUTO_FORMAT and numel > 2 * numel_before and self._has_averaged:
-            if self._initial != _WITHOUT_RESIDUALS:
-                self._initial = self._configured
+            self._has_first_format = False
             self._select_format(None)
             self._replan(before, self._initial)
         else:
@@ -136,18 +145,17 @@ class HostMean:
 
     def check_memory(self, numel: int, like: Tensor, gather_shards: Callable[[Tensor], Tensor]) -> None:
         """Decide, before the first plan, where the residuals of ``numel`` gradient elements go. If a host
-        lacks the memory, ``auto`` begins without any on all workers. Collective.
+        lacks the memory, ``auto`` times its steps without any on all workers. Collective.
         """
-        position = self._runner.position
         self.choose_residual_device(numel)
         self._reserve_solver_handles(like.device)  # FSDP2 plans only during backward
-        if self._configured != formats.AUTO_FORMAT or position.hosts == 1:
+        if self._configured != formats.AUTO_FORMAT or self._runner.position.hosts == 1:
             return
         row = like.new_tensor([[self._offloads]], dtype=torch.float32)
-        if not gather_shards(gather_rows(row, position, partial(self._run, like))).all():
-            self._initial = _WITHOUT_RESIDUALS
-            self._select_format(self.chosen or None)
-            announce(f"auto begins in {self._initial}: a machine lacks the memory for the residuals of int4.")
+        self._has_memory_for_residuals = bool(self._gather_from_processes(row, gather_shards).all())
+
+    def _gather_from_processes(self, row: Tensor, gather_shards: Callable[[Tensor], Tensor]) -> Tensor:
+        return gather_shards(gather_rows(row, self._runner.position, partial(self._run, row)))
 
     def _reserve_solver_handles(self, device: torch.device) -> None:
         """Reserve the GPU solver's handles, which the formats below 4 bits need.
@@ -200,6 +208,12 @@ class HostMean:
         return self._compiles and numel >= MIN_ELEMENTS_TO_COMPILE and device.type in ("cpu", "cuda")
 
     # ---- a step ----
+
+    def record_forward(self) -> None:
+        """Note that a training pass begins. The first format is chosen by the time since the first one."""
+        if not self._has_seen_forward:
+            self._has_seen_forward = True
+            self._step_began = time.perf_counter()
 
     def send_residuals(self, unit: str | None = None) -> None:
         """Start to send one or all units' residuals, if the format does so and this step has not yet.
@@ -264,11 +278,25 @@ class HostMean:
         for name, gradient in gradients.items():
             self._accumulated[name] = gradient.float() + self._accumulated.get(name, 0.0)
 
-    def flush_into(self, buffer: Tensor, sizes: Iterable[tuple[str, int]]) -> None:
+    def flush_into(self, buffer: Tensor, get_sizes: Callable[[], Mapping[str, int]]) -> None:
         """Add what remains of residuals to a buffer of these gradients, which the caller averages itself."""
         self._has_averaged = True
-        if self._stored or self._carried:
-            self._add_backlog(split_by_parameter(buffer, dict(sizes)))
+        if self._timer is not None or self._stored or self._carried:
+            gradients = split_by_parameter(buffer, get_sizes())
+            self._add_backlog(gradients)
+            if self._timer is not None:
+                self._timer.record_gradients(gradients)
+
+    def finish_flushed_step(self, means: Sequence[torch.futures.Future[Tensor]]) -> None:
+        """End a step whose gradients the caller averages. If it is timed, wait for these. Collective."""
+        if self._timer is None:
+            self._step_began = time.perf_counter()
+            return
+        reducer = self.reducers[""]
+        with self._timer.pause(reducer.checksum.device):
+            for mean in means:
+                reducer.checksum.add_(mean.wait().sum(dtype=torch.float32))
+        self.finish_step()
 
     def _add_backlog(self, gradients: Mapping[str, Tensor]) -> None:
         for kept in (self._stored, self._accumulated, self._carried):
@@ -296,6 +324,7 @@ class HostMean:
             while_planning: the context of a change of format, which may compile for a minute.
         """
         self.passes += 1
+        self._step_began = time.perf_counter()
         self._has_finished_pass = True
         local = [reducer.checksum for reducer in self.reducers.values()]
         checksums = gather_shards(local[0] if len(local) == 1 else torch.stack(local).sum(0))
@@ -307,20 +336,24 @@ class HostMean:
             self._check_optimizer(while_planning)
             self.cache.place(self.reducers.values())  # not earlier, since the choice reads the peak memory
             return
-        self._timer.finish_step(local[0].device)
-        if len(self._timer.steps) >= TIMED_STEPS:
-            chosen = self._choose_format(self._timer, gather_shards)
+        timer = self._timer
+        timer.finish_step(local[0].device)
+        if timer.count >= TIMED_STEPS:
+            best, self.choice = self._choose_format(timer, gather_shards)
             with while_planning():
-                self.set_format(chosen)
+                self.set_format(best)
+        elif timer.count == 1 and self.averaging == formats.AUTO_FORMAT:  # the first step may have compiled
+            like = local[0].to(max(timer.dtypes, key=lambda dtype: dtype.itemsize))
+            self._fit_timed_format(like, timer.steps[0].seconds, gather_shards)
 
     @property
-    def _sent_format(self) -> str:
+    def sent_format(self) -> str:
         """The format on the wire, also before ``auto`` has chosen."""
         return self._initial if self.averaging == self._configured else self.averaging
 
     @property
     def _is_below_4_bits(self) -> bool:
-        bits = formats.parse_format(self._sent_format).row.bits
+        bits = formats.parse_format(self.sent_format).row.bits
         return bits is not None and bits < 4 and self._runner.position.hosts > 1
 
     def _check_optimizer(self, while_planning: Callable[[], AbstractContextManager[object]]) -> None:
@@ -352,7 +385,7 @@ class HostMean:
             return
         if self._configured in (formats.AUTO_FORMAT, formats.SPLIT):
             announce(
-                f"The run continues in {_FALLBACK}, since {self._sent_format} does not suit {SEVERAL_MEANS}. "
+                f"The run continues in {_FALLBACK}, since {self.sent_format} does not suit {SEVERAL_MEANS}. "
                 "If it accumulates gradients, run the passes inside accelerator.accumulate(model)."
             )
             self.set_format(_FALLBACK)
@@ -376,7 +409,7 @@ class HostMean:
                     f"choose averaging='auto' or {_FALLBACK!r}, or mask the gradients after backward",
                 )
         elif self._masks.has_seen_mask or self._masks.has_hook_on_pruned_weights:
-            announce(f"The run continues in {_FALLBACK}, since {self._sent_format} does not suit {MASKS}.")
+            announce(f"The run continues in {_FALLBACK}, since {self.sent_format} does not suit {MASKS}.")
             self.set_format(_FALLBACK)
             self._carried = {}  # the residuals were not masked
 
@@ -391,21 +424,40 @@ class HostMean:
     @property
     def needs_first_format(self) -> bool:
         """Whether :meth:`choose_first_format` has yet to communicate."""
-        return bool(self._unstarted) and self.averaging == self._initial == formats.AUTO_FORMAT
+        is_timing = self.averaging == formats.AUTO_FORMAT and self._timer is not None
+        return is_timing and not self._has_first_format
 
-    def choose_first_format(self, like: Tensor) -> None:
-        """Let ``auto`` begin an adapter below 4 bits on a slow link. Collective in the first step, by which
-        the link and the optimizer are known.
+    def choose_first_format(
+        self, like: Tensor, gather_shards: Callable[[Tensor], Tensor] = lambda local: local
+    ) -> None:
+        """Fit ``auto``'s first steps to the link, before their first mean. Collective there.
+
+        Args:
+            like: has the gradients' device and dtype.
         """
-        if not self.needs_first_format:
-            return
+        if self.needs_first_format:
+            self._has_first_format = True
+            seconds = read_clock_after_device_sync(like.device) - self._step_began
+            self._fit_timed_format(like, seconds, gather_shards)
+
+    def _fit_timed_format(
+        self, like: Tensor, step_seconds: float, gather_shards: Callable[[Tensor], Tensor]
+    ) -> None:
+        gather = partial(self._gather_from_processes, gather_shards=gather_shards)
         position = self._runner.position
+        name = choose_timed_format(
+            self._shapes, self._read_conditions(), position, gather, like, step_seconds
+        )
+        if formats.is_quantized(name) and not self._has_memory_for_residuals:
+            name = _WITHOUT_RESIDUALS
+        if name == self._initial:
+            return
         before = self._format
-        run = partial(self._run, like)
-        self._initial = choose_first_format(self._unstarted, self.get_conditions(), position, run, like)
-        self._unstarted = {}
-        self._select_format(None)
-        self._replan(before, self._initial)
+        self._initial = name
+        self._format, self._dtype = build_wire_format(name)
+        self._replan(before, name)
+        if self._timer is not None:
+            self._timer.steps.clear()  # they include another format's work
 
     def set_format(self, averaging: str) -> None:
         """Change the format, keeping all residuals. Every worker must do so between the same two steps."""
@@ -446,20 +498,31 @@ class HostMean:
         measures = formats.list_choices(name) and runner.position.hosts > 1 and not is_settled
         self._timer = StepTimer(lambda: runner.waited_seconds) if measures else None
 
-    def _choose_format(self, timer: StepTimer, gather_shards: Callable[[Tensor], Tensor]) -> str:
-        reducers = list(self.reducers.values())
-        compiles = self._should_compile(self._unit)
-        run = partial(self._run, reducers[0].checksum)
-        position = self._runner.position
+    def _read_conditions(self) -> RunConditions:
         conditions = self.get_conditions()
         # Where steps are not reported, as under a lighthouse, all means would seem to belong to one.
-        if conditions.can_use_idle_link:
-            has_several = self._counter.steps_with_several > 0 or self._counter.has_several_in_this_step()
-            conditions = conditions._replace(has_several_means=has_several)
+        if not conditions.can_use_idle_link:
+            return conditions
+        has_several = self._counter.steps_with_several > 0 or self._counter.has_several_in_this_step()
+        return conditions._replace(has_several_means=has_several)
+
+    def _choose_format(
+        self, timer: StepTimer, gather_shards: Callable[[Tensor], Tensor]
+    ) -> tuple[str, Choice]:
+        reducers = list(self.reducers.values())
+        run = partial(self._run, reducers[0].checksum)
         chooser = FormatChooser(
-            timer, reducers, position, run, gather_shards, conditions, compiles, self._rank
+            timer,
+            reducers,
+            self._runner.position,
+            run,
+            gather_shards,
+            self._read_conditions(),
+            self.sent_format,
+            self._should_compile(self._unit),
+            self._rank,
         )
-        return chooser.choose(self.averaging, self._sent_format)
+        return chooser.choose(self.averaging)
 
     # ---- checkpoints ----
 
@@ -485,6 +548,8 @@ class HostMean:
         self.cache.write_back()
         before = self.averaging
         self._select_format(decode_choice(self._configured, state) or None)
+        self._has_first_format = self._has_seen_forward = False
+        self.choice = None
         rest = {key: x for key, x in state.items() if not key.startswith(":") and not key.endswith(_CARRIED)}
         for unit in self._plans:
             reducer = self.reducers[unit] if self.averaging == before else self._build_reducer(unit)
@@ -511,6 +576,11 @@ class HostMean:
 def encode_choice(configured: str, chosen: str) -> dict[str, Tensor]:
     """Return the part of a :class:`HostMean`'s state that holds its chosen format, if there is one."""
     return {_FORMAT + configured: torch.tensor([*chosen.encode()], dtype=torch.uint8)} if chosen else {}
+
+
+def drop_choice(configured: str, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return a :class:`HostMean`'s state without its chosen format, so that the run chooses again."""
+    return {key: x for key, x in state.items() if key != _FORMAT + configured}
 
 
 def decode_choice(configured: str, state: Mapping[str, Tensor]) -> str:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
 import torch
@@ -48,11 +48,13 @@ class StepTimer:
     """Times the steps after the first, which warms up.
 
     Attributes:
+        count: the number of timed steps, including forgotten ones.
         dtypes: those of the gradients.
     """
 
     def __init__(self, get_waited_seconds: Callable[[], float]) -> None:
         self.steps: list[TimedStep] = []
+        self.count = 0
         self.dtypes: set[torch.dtype] = set()
         self._get_waited_seconds = get_waited_seconds
         self._began = 0.0
@@ -68,11 +70,19 @@ class StepTimer:
         if self._last_numel and self._unmarked.total() * _MARKS >= self._last_numel:
             self._mark(next(iter(gradients.values())).device)
 
+    @contextmanager
+    def pause(self, device: torch.device) -> Iterator[None]:
+        """Return the context of a wait at the end of a step that ``get_waited_seconds`` does not count."""
+        before = self._mark(device)
+        yield
+        self._began += self._mark(device) - before
+
     def finish_step(self, device: torch.device) -> None:
         """End a step, and begin the next."""
         seconds = self._mark(device)
         if self._last_numel:
             self.steps.append(TimedStep(seconds, self._ready))
+            self.count += 1
         self._began += seconds
         self._last_numel = max(1, self._numel)
         self._numel = 0
@@ -151,7 +161,7 @@ def measure_work_seconds(
     """
     device = reducers[0].checksum.device
     numel = sum(sum(own.sizes.values()) for own in reducers)
-    shapes = _sample_shapes([chunk for own in reducers for chunk in own.chunks], is_adapter)
+    shapes = _sample_shapes(plan_chunks(reducers, formats.AUTO_CHOICES[-1]), is_adapter)
     (fmt, dtype) = build_wire_format(averaging)
     draw = torch.Generator(device).manual_seed(0)
     sample = type(reducers[0])(shapes, fmt, position, device, numel, dtype)

@@ -7,6 +7,7 @@ import weakref
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -21,13 +22,15 @@ from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.sync.allreduce.reducer.guard import ReducerGuard
 from hf_decentral.sync.allreduce.reducer.owners import find_synchronizer
-from hf_decentral.sync.codecs.gradients.formats import SPLIT, is_quantized
+from hf_decentral.sync.chooser.ranking import Choice
+from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT, PLAIN, SPLIT, is_quantized
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.handlers.config import SyncConfig
 from hf_decentral.sync.handlers.earlier_trainings import free_earlier_trainings
 from hf_decentral.sync.handlers.parts.look_ahead import LookAheadOffsets
 from hf_decentral.sync.handlers.parts.messages import SmallMessages
 from hf_decentral.sync.handlers.parts.traffic import Traffic
+from hf_decentral.sync.handlers.state import RunState, StockJob
 from hf_decentral.sync.handlers.tally import TrafficCounters
 from hf_decentral.sync.replicas import replicas
 from hf_decentral.sync.replicas.backward import call_after_gradients_are_averaged
@@ -52,10 +55,12 @@ from hf_decentral.sync.transport.groups import (
     destroy_unused_groups,
 )
 from hf_decentral.topology.base import Hosts
+from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.log import format_with_unit
 from hf_decentral.utils.wrappers import unwrap_compiled
 
 if TYPE_CHECKING:
+    from hf_decentral.sync.allreduce.choice import PredictStream, RunConditions
     from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
 
 logger = logging.getLogger(__name__)
@@ -68,6 +73,7 @@ class AllReduceHandler(SyncHandler):
 
     Attributes:
         on_forward: a callback that runs before DDP communicates at the start of a forward pass.
+        predict_stream: lets ``auto`` weigh streamed gossip too; None unless the run has ``method=auto``.
     """
 
     reduces_gradients = True
@@ -83,8 +89,10 @@ class AllReduceHandler(SyncHandler):
         self._hook_handles: list[RemovableHandle] = []
         self._warned_of_local_steps = False
         self.on_forward: Callable[[], None] = lambda: None
+        self.predict_stream: PredictStream | None = None
         self._all_reduce_counts: weakref.WeakKeyDictionary[nn.Module, int] = weakref.WeakKeyDictionary()
         self._passes_at_last_step: weakref.WeakKeyDictionary[Optimizer, int] = weakref.WeakKeyDictionary()
+        self._quantized_bucket_bytes = weakref.WeakKeyDictionary[nn.Module, int]()
         self._models_to_check: weakref.WeakSet[nn.Module] = weakref.WeakSet()
         self._reducer_guards: weakref.WeakKeyDictionary[nn.Module, ReducerGuard] = weakref.WeakKeyDictionary()
 
@@ -104,17 +112,55 @@ class AllReduceHandler(SyncHandler):
             reducer = self._create_quantized_all_reduce(model)
             reducer.prepare_ddp_model(model)
             hook = reducer.reduce
-            if self.state.has_low_latency:
-                from hf_decentral.sync.allreduce.near_hosts import ChosenFormatHook
+            if synchronizer and model.bucket_bytes_cap_default:
+                from hf_decentral.sync.allreduce.buckets import suggest_bucket_mb
+
+                megabytes = min(self.config.bucket_mb, suggest_bucket_mb(model))
+                self._quantized_bucket_bytes[model] = round(megabytes * 2**20)
+            if self._may_use_torch_ring(model):
+                from hf_decentral.sync.allreduce.torch_ring import AutoFormatHook
 
                 with self.translate_errors():
-                    ring = partial(_average_unquantized, create_ring_group(model, self.config.comm_timeout))
-                hook = ChosenFormatHook(reducer, ring, self.traffic.add_ring_bytes)
+                    ring = create_ring_group(model, self.config.comm_timeout)
+                hook = AutoFormatHook(reducer, ring, self.state.has_low_latency, self.traffic.add_ring_bytes)
 
         schedule_check = weakref.WeakMethod(self._schedule_replica_check)
         on_reduction = partial(_call_weak_method, schedule_check, weakref.ref(model))
         hook_state = _CommHookState(hook, self._make_should_reduce_callback(model), on_reduction)
+        hook_state.yields_to_script = self.state.chooses_method
         model.register_comm_hook(hook_state, comm_hook)
+
+    def _may_use_torch_ring(self, model: nn.Module) -> bool:
+        """Return whether ``auto`` leaves plain gradients to torch, which has one connection to each peer."""
+        is_distant = read_launch_info().link > 0  # our launcher then opens several
+        is_auto = self.config.averaging == AUTO_FORMAT
+        return is_auto and isinstance(model, DistributedDataParallel) and not is_distant
+
+    def has_script_comm_hook(self) -> bool:
+        """Return whether a script's own communication hook has taken the place of this handler's."""
+        wrappers = [model for model in map(unwrap_compiled, self.models) if model in self.quantized_reducers]
+        hooks = [getattr(model, "_comm_hooks", None) for model in wrappers]
+        return any(own is not None and not (own and own[0][0] is comm_hook) for own in hooks)
+
+    def stop_compressing(self) -> None:
+        """Average plain gradients from now on, as the stock job does. Collective."""
+        self.config = replace(self.config, averaging=PLAIN)
+        for reducer in self.quantized_all_reduces:
+            reducer.set_format(PLAIN)
+            reducer._mean.choice = None
+
+    def stop_averaging(self) -> None:
+        """Leave the prepared models and optimizers ready for another method, and drop them. Collective."""
+        models = [*map(unwrap_compiled, self.models), *self.state.trained_models]
+        self.look_ahead.stop(models)
+        self.traffic.store_sent_bytes_and_waited_seconds()
+        for reducer in self.quantized_all_reduces:
+            reducer._detach_from_fsdp()
+            reducer.close()
+        for model in models:
+            vars(model).pop("_pre_forward", None)
+        self.state.chosen_formats = []
+        self.release_models_and_optimizers()
 
     def _schedule_replica_check(self, model: DistributedDataParallel) -> None:
         """If a periodic or requested check is due, compare the workers' weights at the end of this backward
@@ -231,8 +277,9 @@ class AllReduceHandler(SyncHandler):
         reducer = create_and_track_process_groups(
             partial(QuantizedAllReduce, config.averaging, hosts, timeout, config.mesh)
         )
+        has_ring = self._may_use_torch_ring(model)
         reducer._mean.get_conditions = partial(
-            self.state.get_run_conditions, _count_link_users(hosts), can_use_idle_link=True
+            _get_run_conditions, self.state, _count_link_users(hosts), has_ring, self.predict_stream
         )
         self.quantized_reducers[unwrap_compiled(model)] = reducer
         return reducer
@@ -258,6 +305,8 @@ class AllReduceHandler(SyncHandler):
         if model is None or not torch.is_grad_enabled():
             return
         self._reducer_guards[model].is_wrapper_used = True
+        if model in self.quantized_reducers and self.averages_gradients_of(model.get_submodule("module")):
+            self.quantized_reducers[model]._mean.record_forward()
         self.look_ahead.apply_offsets_if_training(model)
         if not self._sends_residuals_at_backward:
             # The residuals are sent after DDP's buffers, which would otherwise queue behind them.
@@ -413,6 +462,15 @@ class AllReduceHandler(SyncHandler):
         for reducer in self.quantized_all_reduces:
             reducer._mean.record_optimizer_step()
         self._record_chosen_formats()
+        self._shrink_quantized_buckets()
+
+    def _shrink_quantized_buckets(self) -> None:
+        """Give up stock DDP's buckets once ``auto`` quantizes, since smaller ones overlap more."""
+        for model, nbytes in self._quantized_bucket_bytes.items():
+            synchronizer = find_synchronizer(model)
+            reducer = self.quantized_reducers.get(model)
+            if synchronizer and reducer and is_quantized(reducer._mean.sent_format):
+                synchronizer.averager.limit_buckets(nbytes)
 
     def _count_passes_for(self, optimizer: Optimizer) -> int:
         models = self.models if len(self.models) == 1 else find_trained_models(optimizer, self.models)
@@ -426,6 +484,12 @@ class AllReduceHandler(SyncHandler):
 
     def _record_chosen_formats(self) -> None:
         self.state.chosen_formats = [reducer._mean.chosen for reducer in self.quantized_all_reduces]
+        self.state.choice = self.find_choice() or self.state.choice
+
+    def find_choice(self) -> Choice | None:
+        """Return what ``auto`` has chosen for the last model that has timed its steps, if any has."""
+        choices = [reducer._mean.choice for reducer in self.quantized_all_reduces]
+        return next(filter(None, reversed(choices)), None)
 
 
 class _GradientTraffic(Traffic):
@@ -527,7 +591,12 @@ class _CommHookState:
     or returns it unchanged.
 
     DDP holds it in C++, unseen by the garbage collector, so it must not refer to the model.
+
+    Attributes:
+        yields_to_script: whether a script may register a hook of its own in place of this one.
     """
+
+    yields_to_script = False
 
     def __init__(
         self, hook: Hook, should_reduce: Callable[[], bool], on_reduction: Callable[[], None]
@@ -557,6 +626,18 @@ def _call_weak_method(method_ref: Callable[[], Any], model_ref: Callable[[], Any
     method = method_ref()
     if method is not None:
         method(model_ref())
+
+
+def _get_run_conditions(
+    state: RunState, link_users: float, has_ring: bool, predict_stream: PredictStream | None
+) -> RunConditions:
+    """Return the conditions of a model, whose plain gradients torch's ring averages if ``has_ring``."""
+    conditions = state.get_run_conditions(link_users, can_use_idle_link=True)
+    conditions = conditions._replace(predict_stream=predict_stream)
+    if state.stock != StockJob():  # the model is sharded
+        return conditions._replace(stock_itemsize=torch.bfloat16.itemsize * state.stock.relative_traffic)
+    round_trips = 0 if state.has_low_latency else len(state.machines.places) - 1
+    return conditions._replace(ring_latency=round_trips * state.round_trip) if has_ring else conditions
 
 
 def _count_link_users(hosts: Hosts) -> float:

@@ -57,7 +57,7 @@ class NodeGossipHandler(GossipHandler):
     def group_node_processes_into_one_worker(self, model: nn.Module) -> None:
         """Make this process's node one worker, if the run and its first model allow it. Collective."""
         nodes = find_nodes(tuple(self.state.machines.hosts))
-        if not self._are_workers(nodes):
+        if self.node is not None or not self._are_workers(nodes):
             return
         if not self._is_required and (obstacle := max(self.gather(_name_obstacle_to_ddp(model)))):
             warn_once(f"Each GPU is a worker, since DDP inside a node may fail on {obstacle}.")

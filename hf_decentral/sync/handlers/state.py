@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 _RECENT_STEPS = 8
+NEGLIGIBLE_SENDING_SECONDS = 0.05
+"""A shorter transfer shows the overheads of the hosts more than their link."""
 
 
 @dataclass(frozen=True)
@@ -121,9 +123,12 @@ class RunState:
         has_other_launches: whether other hosts may join, each as a launch of its own.
         link: the bandwidth between hosts in the slower direction; None on one host.
         round_trip: the seconds of the longest round trip from the first machine; 0 if it is unknown.
+        sending_seconds: the time in which that link carries the first model's gradients once, or 0.
         has_low_latency: whether ``auto`` found the hosts as near as on a local network.
         chosen_formats: the gradient format that was chosen for each model; empty strings until then.
         choice: what ``averaging=auto`` or ``method=auto`` has chosen last; None until then.
+        choice_sending_seconds: ``sending_seconds`` of the run that has made that choice, if it was another.
+        chooses_method: whether the run began under ``method=auto``.
         is_fine_tuning: whether the run's first model has pretrained weights.
         optimizer_refs: weak references to the optimizers, since a schedule may change their betas later.
         trained_models: those of the prepared models that an optimizer trains.
@@ -140,9 +145,12 @@ class RunState:
     has_other_launches: bool = False
     link: LinkBandwidth | None = None
     round_trip: float = field(default_factory=lambda: read_launch_info().round_trip)
+    sending_seconds: float = 0.0
     has_low_latency: bool = False
     chosen_formats: list[str] = field(default_factory=list)
     choice: Choice | None = None
+    choice_sending_seconds: float = 0.0
+    chooses_method: bool = False
     is_fine_tuning: bool = False
     shares: Shares = field(default_factory=Shares)
     has_trainer: bool = False
@@ -161,6 +169,12 @@ class RunState:
     def spans_machines(self) -> bool:
         """Whether the run has several machines, or room for them."""
         return self.machines.num_hosts > 1 or self.has_other_launches
+
+    @property
+    def is_link_fast(self) -> bool:
+        """Whether the link carries all gradients too quickly for its test to time that."""
+        is_unmeasured = self.link is not None and self.link.is_lower_bound
+        return is_unmeasured and 0 < self.sending_seconds < NEGLIGIBLE_SENDING_SECONDS
 
     @property
     def upload(self) -> float:
@@ -214,6 +228,9 @@ class RunState:
             list(self.trained_models),
             len(self.optimizer_types),
             self.can_look_ahead,
+            is_fine_tuning=self.is_fine_tuning,
+            is_link_fast=self.is_link_fast,
+            announces=not self.chooses_method,
         )
 
     def warn_of_equal_shares(self, reason: str) -> None:

@@ -139,6 +139,18 @@ class BucketAverager:
         self._step += not self.is_applied
         self.is_applied = True
 
+    def limit_buckets(self, nbytes: int) -> None:
+        """Give the buckets another size, between two passes. All workers must do so alike."""
+        if self._layout.limits == [nbytes]:
+            return
+        self._layout = self._layout._replace(limits=[nbytes])
+        if self._needs_order or not self._layout.follows_arrivals:
+            self._build_buckets()
+        else:
+            order = [param for bucket in self._buckets for param in bucket.parameters()]
+            self._set_buckets(self._layout.build_ordered_buckets(order))
+        self._is_reordered = True
+
     def release_memory(self) -> None:
         """Free the buckets and remove the hooks, until a pass needs them again."""
         for bucket in self._buckets:

@@ -51,6 +51,7 @@ _NEED_TORCH_REDUCER = (
     "join_hook", "_set_static_graph", "_register_builtin_comm_hook", "_register_fused_optim",
     "_register_buffer_comm_hook", "_update_process_group",
 )  # fmt: skip
+_REGISTER_HOOK = "register_comm_hook", "_register_builtin_comm_hook", "_register_fused_optim"
 
 
 def attach_synchronizer(model: DistributedDataParallel, run: Run, join: NodeJoin | None = None) -> None:
@@ -67,14 +68,24 @@ def attach_synchronizer(model: DistributedDataParallel, run: Run, join: NodeJoin
         retire_synchronizers(model.module)
     else:
         # DDP's other code needs a reducer. One for a dummy tensor frees the buckets, and never runs.
-        _replace_reducer(model, [torch.zeros(1, device=model.device, requires_grad=True)])
+        _replace_reducer(model, _make_dummy_parameters(model))
         set_owner(model, NodeSynchronizer(model, run, join) if join else GradientSynchronizer(model, run))
     if hasattr(model.module, "dim"):  # DDP no longer uses its attribute of that name
         del model.dim
     vars(model)[_FORWARDS] = True
-    vars(model)[_GOSSIPS] = join is not None
+    vars(model)[_GOSSIPS] = False
     if join is not None:
-        model.register_load_state_dict_pre_hook(_add_prefix_before_load)  # type: ignore[no-untyped-call]
+        mark_as_gossiping(model)
+
+
+def mark_as_gossiping(model: DistributedDataParallel) -> None:
+    """Make a wrapper's forward passes, copies and pickles independent of the other workers."""
+    vars(model).update({_GOSSIPS: True}, broadcast_buffers=False)
+    model.register_load_state_dict_pre_hook(_add_prefix_before_load)  # type: ignore[no-untyped-call]
+
+
+def _make_dummy_parameters(model: DistributedDataParallel) -> list[Tensor]:
+    return [torch.zeros(1, device=model.device, requires_grad=True)]
 
 
 @contextmanager
@@ -236,6 +247,15 @@ def _call_with_torch_reducer(original: _Method, model: Any, *args: Any, **kwargs
     return original(model, *args, **kwargs) if has_reducer(model) else None
 
 
+def _replace_yielding_hook(original: _Method, model: Any, *args: Any, **kwargs: Any) -> Any:
+    """Register a script's communication hook in place of one that yields to it. DDP takes only one."""
+    if any(getattr(state, "yields_to_script", False) for _, state in model._comm_hooks):
+        model._comm_hooks.clear()
+        trained = [p for p in model._module_parameters if p.requires_grad]
+        _replace_reducer(model, _make_dummy_parameters(model) if find_synchronizer(model) else trained)
+    return original(model, *args, **kwargs)
+
+
 def _add_prefix_before_load(model: nn.Module, state_dict: dict[str, Any], prefix: str, *_: Any) -> None:
     """Accept the bare model's names, which the prepared model has saved under the gossip of 0.8.0."""
     names = [name for name in state_dict if name.startswith(prefix)]
@@ -316,3 +336,5 @@ def _patch_class() -> None:
     _patch_method("__reduce_ex__", _reduce)
     for name in _NEED_TORCH_REDUCER:
         _patch_method(name, _call_with_torch_reducer)
+    for name in _REGISTER_HOOK:
+        _patch_method(name, _replace_yielding_hook)

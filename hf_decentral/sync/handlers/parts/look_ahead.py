@@ -76,6 +76,14 @@ class LookAheadOffsets:
         while self._hook_handles:
             self._hook_handles.pop().remove()
 
+    def stop(self, models: Sequence[nn.Module]) -> None:
+        """Give the models their real weights, and make the optimizers stop looking ahead."""
+        for model in models:
+            self.remove_offsets(model)
+        for optimizer in self._optimizers_with_offsets:
+            look_ahead.remove_look_ahead(optimizer)
+        self.release_optimizers()
+
     def watch_passes(self) -> None:
         """Hook into the trained models, unless the run will never look ahead."""
         if not self.is_used:

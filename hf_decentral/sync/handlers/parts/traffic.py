@@ -42,6 +42,12 @@ class Traffic:
         self._total_sent = _RunningTotal("sent_bytes")
         self._total_waited = _RunningTotal("waited_seconds")
 
+    def continue_from(self, earlier: Traffic) -> None:
+        """Count on from the totals of the method that the run has left."""
+        self.stopwatch = earlier.stopwatch
+        self._total_sent = _RunningTotal("sent_bytes", earlier.sent_bytes)
+        self._total_waited = _RunningTotal("waited_seconds", earlier.waited_seconds)
+
     @property
     def sent_bytes(self) -> float:
         """Bytes that this process has sent."""
@@ -113,9 +119,9 @@ class Traffic:
 class _RunningTotal:
     """The sum of one attribute, such as ``sent_bytes``, over a changing set of senders."""
 
-    def __init__(self, attribute: str) -> None:
+    def __init__(self, attribute: str, start: float = 0.0) -> None:
         self._attribute = attribute
-        self._stored_total = 0.0
+        self._stored_total = start
         self._stored_by_sender: weakref.WeakKeyDictionary[object, float] = weakref.WeakKeyDictionary()
 
     def get_total(self, senders: Sequence[object]) -> float:

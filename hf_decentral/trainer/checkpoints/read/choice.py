@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 from zipfile import BadZipFile, ZipFile
 
+from torch import nn
 from transformers.trainer import TRAINER_STATE_NAME, TRAINING_ARGS_NAME
 
 from hf_decentral.errors import CheckpointError, SettingsError
@@ -69,7 +70,12 @@ def _check_checkpoint_readable(plugin: DecentralizedPlugin, folder: Path) -> Non
 
 
 def resolve_checkpoint(
-    plugin: DecentralizedPlugin, output_dir: str, resume_from: Any, is_stock: bool, compares: bool
+    plugin: DecentralizedPlugin,
+    model: nn.Module,
+    output_dir: str,
+    resume_from: Any,
+    is_stock: bool,
+    compares: bool,
 ) -> str | None:
     """Return the folder that ``resume_from_checkpoint`` selects, or None for a new run. Collective.
 
@@ -103,6 +109,7 @@ def resolve_checkpoint(
     output = CheckpointDir(output_dir, TRAINER_PREFIX, by_run=is_auto)
     folder = named_folder or _require_latest_checkpoint(plugin, output)
     skipped.check_format_versions([folder], gather)
+    plugin.follow_checkpoint(folder, model)
     _share_checkpoint_and_best(plugin, folder, compares)
     copies.warn_of_missing_files(folder)
     _warn_of_partial_rescue(folder)

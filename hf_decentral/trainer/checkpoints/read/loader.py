@@ -13,6 +13,7 @@ from typing import Any
 
 from hf_decentral.errors import CheckpointError, SettingsError
 from hf_decentral.job.checkpoint import copies, snapshot
+from hf_decentral.job.checkpoint.choices import keeps_choice
 from hf_decentral.job.checkpoint.clipping import read_headroom
 from hf_decentral.job.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
 from hf_decentral.job.checkpoint.disks import Gather, elect_one_writer_per_disk
@@ -102,7 +103,7 @@ class CheckpointLoader:
 
             compares_files = checkpoints.has_several_disks and checkpoints.is_writer
             checkpoint = choice.resolve_checkpoint(
-                plugin, folder, request, checkpoints.has_only_stock_files, compares_files
+                plugin, trainer.model, folder, request, checkpoints.has_only_stock_files, compares_files
             )
             if (
                 checkpoint
@@ -305,7 +306,11 @@ class CheckpointLoader:
 
         def restore(_: Any, state: dict[str, Any]) -> None:
             if is_stream(state.get(STATE_KEY, {}).get("averaging", "")):
-                plugin.restore_auto_topology([state], has_file_for_each_rank(plugin, read_manifest(folder)))
+                manifest = read_manifest(folder)
+                is_kept = has_file_for_each_rank(plugin, manifest) and keeps_choice(
+                    plugin.handler.state, manifest
+                )
+                plugin.restore_auto_topology([state], is_kept)
                 # One replica fits any averaging method, also that of a machine that continues alone.
                 state[STATE_KEY] = {name: state[STATE_KEY][name] for name in ("step", "skipped")}
 

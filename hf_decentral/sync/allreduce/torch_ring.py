@@ -1,0 +1,65 @@
+"""Send DDP's buckets by torch's own All-Reduce while ``auto`` does not quantize them."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
+from hf_decentral.sync.codecs.gradients.formats import PLAIN
+from hf_decentral.sync.replicas.ddp import average_bucket
+from hf_decentral.sync.transport.background import start_all_reduce
+
+
+class AutoFormatHook:
+    """Passes buckets to a reducer, or averages them on torch's ring.
+
+    In ``plain`` it takes the ring, so that the run has the stock job's bits. In ``bf16`` it does so between
+    near hosts: the ring copies less than the reducer, but each bucket waits for several round trips.
+    """
+
+    def __init__(
+        self,
+        reducer: QuantizedAllReduce,
+        group: Any,
+        has_low_latency: bool,
+        count_bytes: Callable[[int], None],
+    ) -> None:
+        self._reducer = reducer
+        self._group = group
+        self._ring_formats = (PLAIN, "bf16") if has_low_latency else (PLAIN,)
+        self._count_bytes = weakref.WeakMethod(count_bytes)
+        self._means: list[torch.futures.Future[Tensor]] = []
+
+    def __call__(self, bucket: Any) -> torch.futures.Future[Tensor]:
+        """Start averaging a bucket, and return a future for the result."""
+        mean = self._reducer._mean
+        buffer = bucket.buffer()
+        if bucket.index() == 0:
+            mean.choose_first_format(buffer)
+            self._means = []
+        if mean.sent_format not in self._ring_formats:
+            return self._reducer.reduce(bucket)
+
+        mean.flush_into(buffer, partial(self._reducer.get_gradient_sizes, bucket))
+        if mean.sent_format == PLAIN:
+            itemsize = buffer.itemsize
+            share = buffer.mul_(1 / self._group.size())  # which rounds as torch's reducer does
+            future = start_all_reduce(share, self._group).then(lambda summed: summed.value()[0])
+        else:
+            itemsize = torch.bfloat16.itemsize
+            future = average_bucket(self._group, bucket, torch.bfloat16)
+        if count_bytes := self._count_bytes():
+            count_bytes(buffer.numel() * itemsize)
+
+        self._means.append(future)
+        if bucket.is_last():
+            means = self._means
+            self._means = []
+            mean.finish_flushed_step(means)
+        return future

@@ -1,0 +1,24 @@
+"""Give ``auto`` a link and a step time, so that its choice does not depend on this machine."""
+
+from contextlib import contextmanager
+from unittest.mock import patch
+
+from hf_decentral.plugin import lifecycle
+from hf_decentral.sync.allreduce.step_model import StepTimer, TimedStep
+from hf_decentral.sync.transport.link_test import LinkBandwidth
+
+STEP_SECONDS = 100.0  # beside which the real work of a format is nothing
+
+
+@contextmanager
+def measured_link(sending_steps):
+    """Make the runs in this context find a link that carries their gradients in so many steps."""
+
+    def measure(all_reduce, group_size, model_bytes, device):
+        return LinkBandwidth(8 * model_bytes / (sending_steps * STEP_SECONDS), False)
+
+    with (
+        patch.object(lifecycle, "measure_link_bandwidth", measure),
+        patch.object(StepTimer, "estimate_average_step", lambda *_: TimedStep(STEP_SECONDS, {})),
+    ):
+        yield

@@ -1,0 +1,182 @@
+"""``method="auto"``: the stock job on a fast link, streamed gossip on a slow one, and what a resume keeps."""
+
+from copy import deepcopy
+from unittest.mock import patch
+
+import pytest
+import torch
+from accelerate import DistributedDataParallelKwargs
+from accelerate.local_sgd import LocalSGD
+from accelerate.utils import DDPCommunicationHookType
+from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
+from transformers import Trainer, TrainingArguments
+
+from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, DecentralizedTrainingArguments
+from hf_decentral.job.checkpoint.folder import read_manifest
+from hf_decentral.sync.gossip.averaging import is_stream
+from tests.plugin import loops
+from tests.plugin.auto.links import measured_link
+from tests.plugin.wide_models import wide_mlp
+from tests.processes import run
+from tests.trainer import runs
+
+pytestmark = pytest.mark.processes
+SLOW = 100  # steps in which the link carries the gradients
+
+
+def make_trainer(folder, hosts="1,1", steps=10, **changed):
+    how = changed.pop("how", {"method": "auto"})
+    flags = runs.settings(folder, max_steps=steps, hosts=hosts, **how, **changed)
+    model = runs.model(dropout=0.1, n_embd=64)
+    return DecentralizedTrainer(model, DecentralizedTrainingArguments(**flags), train_dataset=runs.Rows())
+
+
+def name_method(plugin):
+    return plugin.averaging if plugin.gossips else "".join(plugin.handler.state.chosen_formats)
+
+
+def train_beside_stock(rank, folder):
+    flags = runs.settings(folder, max_steps=7, ddp_find_unused_parameters=False, ddp_bucket_cap_mb=None)
+    stock = Trainer(runs.model(dropout=0.1, n_embd=64), TrainingArguments(**flags), train_dataset=runs.Rows())
+    stock.train()
+    ours = make_trainer(folder, "1,1,1", 7, ddp_find_unused_parameters=False)
+    ours.train()
+    assert ours.plugin.handler.state.choice.averaging == "plain"
+    return torch.equal(runs.weights(ours.model), runs.weights(stock.model))
+
+
+def test_on_a_fast_link_the_weights_are_those_of_the_stock_job(tmp_path):
+    # With three workers, the rounding depends on the buckets and on how the mean is divided.
+    assert run(3, train_beside_stock, str(tmp_path)) == [True] * 3
+
+
+class SparseModel(nn.Sequential):
+    def __init__(self):
+        torch.manual_seed(0)
+        super().__init__(nn.Embedding(40, 64, sparse=True), nn.Linear(64, 64))
+
+
+def train_loop(rank, script, is_stock):
+    hook = DDPCommunicationHookType.FP16 if script == "hook argument" else DDPCommunicationHookType.NO
+    accelerator = loops.accelerator(kwargs_handlers=[DistributedDataParallelKwargs(comm_hook=hook)])
+    hosts = (2,) if script == "one machine" else (1, 1)
+    plugin = None if is_stock else DecentralizedPlugin(method="auto", hosts=hosts).attach(accelerator)
+    model = SparseModel()
+    model[0].sparse = script == "sparse"
+    model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
+    if script == "hook":
+        model.register_comm_hook(None, default_hooks.fp16_compress_hook)
+    with LocalSGD(accelerator, model, 2, enabled=script == "LocalSGD") as local_sgd:
+        for step in range(6):
+            accelerator.backward(model(torch.tensor([step + rank, 7])).square().mean())
+            optimizer.step()
+            optimizer.zero_grad()
+            local_sgd.step()
+    return runs.weights(model), plugin and plugin.handler.state.choice
+
+
+OBSTACLES = {
+    "sparse": "sparse gradients",
+    "hook": "communication hook",
+    "hook argument": "communication hook",
+    "one machine": "one machine",
+    "LocalSGD": "LocalSGD",
+}
+
+
+def fall_back(rank):
+    with measured_link(SLOW):
+        for script, obstacle in OBSTACLES.items():
+            stock, _ = train_loop(rank, script, is_stock=True)
+            ours, choice = train_loop(rank, script, is_stock=False)
+            assert choice.averaging == "plain" and obstacle in choice.obstacle, (script, choice)
+            assert torch.equal(ours, stock), script
+
+
+def test_what_compression_refuses_stays_the_stock_job_on_a_slow_link():
+    run(2, fall_back)
+
+
+def stream_and_resume(rank, folder, hosts):
+    saves = {"save_strategy": "steps", "save_steps": 8, "steps": 12, "hosts": hosts}
+    with measured_link(SLOW):
+        whole = make_trainer(f"{folder}/whole", **saves)
+        whole.train()
+        plugin = whole.plugin
+        assert is_stream(plugin.averaging) and plugin.handler.num_separate_workers == 2
+        assert type(whole.optimizer.optimizer) is torch.optim.AdamW
+        losses = [entry["loss"] for entry in whole.state.log_history if "loss" in entry]
+        assert losses[-1] < losses[2] < losses[0]
+
+        resumed = make_trainer(f"{folder}/resumed", **saves)
+        resumed.train(resume_from_checkpoint=f"{folder}/whole/checkpoint-8")
+        assert resumed.plugin.handler.state.choice.is_from_checkpoint
+        assert torch.equal(runs.weights(resumed.model), runs.weights(whole.model))
+
+    with measured_link(0.001):
+        faster = make_trainer(f"{folder}/faster", hosts, 14)
+        faster.train(resume_from_checkpoint=f"{folder}/whole/checkpoint-8")
+        assert name_method(faster.plugin) == "plain"
+    return runs.weights(whole.model), runs.weights(faster.model)
+
+
+@pytest.mark.parametrize("hosts", ["1,1", "2,2"])
+def test_a_trainer_turns_to_the_stream_resumes_it_exactly_and_leaves_it_on_a_fast_link(tmp_path, hosts):
+    first, *others = run(sum(map(int, hosts.split(","))), stream_and_resume, str(tmp_path), hosts)
+    assert all(torch.equal(a, b) for own in others for a, b in zip(own, first, strict=True))
+
+
+@patch.object(loops, "model", wide_mlp)
+def stream_in_a_loop(rank, folder):
+    def continue_run(r):
+        for batch in list(loops.data().tensors[0].view(8, 8, -1))[rank::2]:
+            r.step(batch, batch[:, :1])
+        return deepcopy(r.accelerator.get_state_dict(r.model))
+
+    with measured_link(SLOW):
+        whole = loops.Run(None, method="auto", hosts="1,1")
+        whole.train(7, noisy=False)
+        assert is_stream(whole.plugin.averaging)
+        assert whole.plugin.handler.state.choice.step_ratio == 2  # its loss was not measured for an MLP
+        whole.accelerator.save_state(folder)
+        expected = continue_run(whole)
+
+        resumed = loops.Run(None, method="auto", hosts="1,1", seed=3)
+        resumed.accelerator.load_state(folder)
+        assert loops.same(continue_run(resumed), expected)
+
+        masked = loops.Run(None, method="auto", hosts="1,1")
+        next(masked.model.parameters()).register_hook(lambda gradient: gradient)
+        masked.train(7, noisy=False)
+        choice = masked.plugin.handler.state.choice
+        assert choice.averaging == "int4" and "hooks on gradients" in choice.obstacle
+
+
+def test_a_loop_turns_to_the_stream_unless_it_edits_gradients(tmp_path):
+    run(2, stream_in_a_loop, str(tmp_path / "saved"))
+
+
+def resume_with_other_conditions(rank, folder):
+    def train(sending_steps, name, checkpoint=None, steps=12, **how):
+        with measured_link(sending_steps):
+            saves = {"save_strategy": "steps", "save_steps": 6} if checkpoint is None else {}
+            trainer = make_trainer(f"{folder}/{name}", steps=steps, how=how or {"method": "auto"}, **saves)
+            trainer.train(resume_from_checkpoint=checkpoint and f"{folder}/{checkpoint}/checkpoint-6")
+        return trainer.plugin
+
+    assert name_method(train(0.25, "own", steps=6)) == "int8"
+    assert name_method(train(0.4, "similar", "own", steps=7)) == "int8"  # by itself it would take int4
+    assert name_method(train(0.4, "fresh", steps=5)) == "int4"
+    assert name_method(train(0.01, "faster", "own")) == "plain"
+    assert is_stream(name_method(train(SLOW, "slower", "own")))
+
+    train(0.25, "named", steps=6, topology="allreduce", averaging="int4")
+    assert name_method(train(0.25, "after named", "named")) == "int8"
+    train(SLOW, "aer", steps=6, topology="aer", optim="accumadam")
+    assert is_stream(train(SLOW, "after aer", "aer", steps=18, method="gossip").averaging)
+
+
+def test_a_resume_chooses_again_for_another_link_or_after_a_named_method(tmp_path):
+    run(2, resume_with_other_conditions, str(tmp_path))
+    assert read_manifest(tmp_path / "named/checkpoint-6")["chosen_for"] is None
