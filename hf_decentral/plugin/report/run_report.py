@@ -308,7 +308,8 @@ class RunReport:
         with _log_errors_as_warnings():
             from hf_decentral.plugin.report.auto_lines import describe_choice
 
-            alone_seconds = median(self._alone_seconds or [0.0])
+            are_waits_timed = self._tally.get_totals().waited_seconds is not None
+            alone_seconds = median(self._alone_seconds or [0.0]) if are_waits_timed else 0.0
             for line in describe_choice(choice, self._state, alone_seconds, self._is_ratio_assumed()):
                 print_status(line)
                 self._details.append(line)
