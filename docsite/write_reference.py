@@ -33,6 +33,7 @@ METAVARS = {bool: "", int: "N", float: "NUMBER", str: "TEXT"}
 SHARES_FLAGS_WITH = {"bench": "calibrate"}
 # The page that explains each setting, relative to docs/reference/settings.md.
 SETTING_GUIDES = {
+    "method": "[The method](#the-method)",
     "topology": "[Topologies](../methods/gossip.md#choosing-a-topology)",
     "averaging": "[Formats](../methods/compression.md#the-formats)",
     "balance": "[Sharing a batch](../rented/balance.md)",
@@ -243,7 +244,7 @@ def build_variables_page() -> str:
         "## Variables of the settings",
         wrap(
             "Every [setting](settings.md) has a public variable: `DECENTRAL_` and its name in capitals, "
-            f"such as `{variables.get_setting_variable('comm_timeout')}` for `comm_timeout`. An "
+            f"such as `{variables.get_setting_variable('method')}` for `method`. An "
             "argument in the script overrides it, and an empty value counts as not given. An unknown name "
             "that begins with `DECENTRAL_` is an error."
         ),

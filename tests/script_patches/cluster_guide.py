@@ -21,14 +21,12 @@ def read_sharding_block(library):
     return yaml.safe_dump(lines, sort_keys=False)
 
 
-COMPRESSION_BLOCK, GOSSIP_BLOCK, DDP_FILE = read_blocks(PAGE, "yaml")
-BLOCKS = {"gradient compression": COMPRESSION_BLOCK, "gossip": GOSSIP_BLOCK}
-TWO_LINES = GOSSIP_BLOCK.replace("  decentral_optim: accumadam\n", "")  # as in the files auto_*.yaml
+AUTO_BLOCK, DDP_FILE, COMPRESSION_BLOCK, GOSSIP_BLOCK = read_blocks(PAGE, "yaml")
+TWO_LINES = "mpirun_config:\n  decentral_topology: auto\n"  # as in the files auto_*.yaml
 FSDP_BLOCK = read_sharding_block("fsdp")
 DEEPSPEED_BLOCK = read_sharding_block("deepspeed")
 COMMANDS = read_shell_commands(PAGE)
 LAUNCHES = [words for words in COMMANDS if words[:2] == ["accelerate", "launch"]]
-VARIABLES = dict(zip(BLOCKS, (words[1:] for words in COMMANDS if words[0] == "export"), strict=False))
 EXAMPLE = (ROOT / "scripts/examples/train.py").read_text()
 SHARDS_ON_CPUS = f"""
 import os, sys

@@ -12,7 +12,8 @@ from tests import warm
 from tests.launch.rig import Machines, needs_namespaces
 from tests.manual import ROOT, read_blocks, read_page
 from tests.script_patches.cluster_guide import (
-    BLOCKS,
+    AUTO_BLOCK,
+    COMMANDS,
     COMPRESSION_BLOCK,
     DDP_FILE,
     DEEPSPEED_BLOCK,
@@ -23,7 +24,6 @@ from tests.script_patches.cluster_guide import (
     PAGE,
     SHARDS_ON_CPUS,
     TWO_LINES,
-    VARIABLES,
 )
 from tests.versions import needs_fsdp_on_cpus
 
@@ -219,15 +219,10 @@ def test_the_shipped_files_have_the_guides_settings(library, block):
     assert {name for name in shown if shown[name] != shipped[name]} == {"num_processes"}
 
 
-def test_the_readme_and_the_variables_have_the_guides_blocks():
-    shown = [yaml.safe_load(block) for block in read_blocks(ROOT / "README.md", "yaml")]
-    assert len(shown) == len(BLOCKS)
-    for exported in re.findall(r"export (DECENTRAL_\S+ DECENTRAL_\w+=\w+)", read_page(ROOT / "README.md")):
-        assert exported.split() in VARIABLES.values()
-    for method, block in BLOCKS.items():
-        assert yaml.safe_load(block) in shown
-        lines = yaml.safe_load(block)["mpirun_config"]
-        assert VARIABLES[method] == [f"{name.upper()}={value}" for name, value in lines.items()]
+def test_the_readme_and_the_variable_have_the_guides_setting():
+    setting = {"mpirun_config": {"decentral_method": "auto"}}
+    assert yaml.safe_load(AUTO_BLOCK) == setting and ["export", "DECENTRAL_METHOD=auto"] in COMMANDS
+    assert setting in map(yaml.safe_load, read_blocks(ROOT / "README.md", "yaml"))
 
 
 def test_the_readme_has_the_papers_losses():

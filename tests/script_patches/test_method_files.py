@@ -1,4 +1,4 @@
-"""The config files of the two methods hold the manual's blocks, and train on two emulated nodes."""
+"""The config files of the methods hold the manual's blocks, and train on two emulated nodes."""
 
 import pytest
 import yaml
@@ -12,13 +12,13 @@ CONFIGS = ROOT / "accelerate_configs"
 EXAMPLE = ROOT / "scripts/examples/train.py"
 
 
-@pytest.mark.parametrize("method", ["gossip", "gradient_compression"])
+@pytest.mark.parametrize("method", ["auto", "gossip", "gradient_compression"])
 def test_a_file_is_the_ddp_job_with_a_block_of_the_guide(method):
     file = yaml.safe_load((CONFIGS / f"{method}.yaml").read_text())
     ddp_job = yaml.safe_load((CONFIGS / "auto_ddp.yaml").read_text())
     blocks = [yaml.safe_load(block) for block in read_blocks("start/cluster.md", "yaml")]
     assert file in [ddp_job | block for block in blocks if block.keys() == {"mpirun_config"}]
-    assert (file["mpirun_config"]["decentral_topology"] == "auto") == (method == "gossip")
+    assert file["mpirun_config"] == {"decentral_method": method.removeprefix("gradient_")}
 
 
 @needs_namespaces

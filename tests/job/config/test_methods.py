@@ -78,9 +78,8 @@ def test_a_method_has_the_precedence_of_its_source(tmp_path, higher, lower, expe
     file = write_file(tmp_path, lower)
     os.environ = as_variables(higher) | {"DECENTRAL_CONFIG": file}  # noqa: B003
     assert resolve() == expected
-    os.environ |= sources.read_settings_as_variables() | {
-        "DECENTRAL_CONFIG": ""
-    }  # as DeepSpeed forwards them
+    os.environ |= sources.read_settings_as_variables()  # as DeepSpeed forwards them
+    del os.environ["DECENTRAL_CONFIG"]
     assert resolve() == expected
 
     os.environ = as_variables(lower)  # noqa: B003
