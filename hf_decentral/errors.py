@@ -43,6 +43,7 @@ class DecentralizedError(Exception):
 
     is_consequence = False  # of another worker's error, which the launcher shows instead
     is_permanent = False  # a restart would raise it again; some classes always count as that
+    obstacle = ""  # a refusal's cause as a noun phrase, if method=auto runs the stock job instead
 
     def __init__(self, given: str, expected: str, advice: str) -> None:
         super().__init__(_PART_SEPARATOR.join(map(_capitalize_and_punctuate, (given, expected, advice))))

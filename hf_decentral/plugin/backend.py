@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from accelerate import Accelerator
@@ -19,6 +20,7 @@ from hf_decentral.job.config.strategy import GPUS
 from hf_decentral.sync.codecs.gradients.formats import PLAIN
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.replicas.initial_weights import replace_ddp_broadcast
+from hf_decentral.sync.transport.link_test import LinkBandwidth
 from hf_decentral.utils.combinations import BETWEEN_GPUS, ELASTIC, NOT_STOCK, make_refusal
 from hf_decentral.utils.method_wrappers import Method
 
@@ -41,11 +43,13 @@ class NodeBackend:
         has_full_weights: whether one process can read the model without the others.
         files_class: reads the library's checkpoint files.
         obstacle: why ``method=auto`` leaves the job the stock job, as a noun phrase; empty if it need not.
+        link: the bandwidth between the nodes, if that choice has measured it.
     """
 
     files_class: type[StockFiles] = ForeignFiles
     has_full_weights = False
     obstacle = ""
+    link: LinkBandwidth | None = None
 
     def __init__(self, accelerator: Accelerator, sharding: str = "", axis: DeviceMesh | None = None) -> None:
         self._accelerator = accelerator
@@ -104,6 +108,11 @@ class NodeBackend:
         return False
 
 
+def make_stock_settings(settings: Settings) -> Settings:
+    """Return the settings with which a run of ``method=auto`` is the stock job."""
+    return replace(settings, averaging=PLAIN, look_ahead=None)
+
+
 def must_shard_inside_nodes(settings: Settings) -> bool:
     """Return whether a sharding library must stay inside each node, or else runs as stock."""
     return (settings.strategy.uses_gossip or settings.averaging != PLAIN) and not settings.lighthouse
@@ -123,16 +132,21 @@ def check_node_sizes(library: str, sizes: Sequence[int], smallest: int) -> None:
             f"command{split if half >= smallest and not is_odd else ''}",
         )
     if fewest < smallest:
-        raise LaunchError(
+        refusal = LaunchError(
             given,
             "each node holds the whole model, and a node with one GPU has nothing to shard it over",
             "write `distributed_type: MULTI_GPU` in the launch file, and leave out fsdp_config and --fsdp",
         )
-    if fewest != max(sizes):
-        raise LaunchError(
+        refusal.obstacle = f"{library} on a machine with one GPU"
+    elif fewest != max(sizes):
+        refusal = LaunchError(
             given,
             "expected the same number on each, since a GPU exchanges its shard with one GPU of another node",
             f"put `CUDA_VISIBLE_DEVICES={','.join(map(str, range(fewest)))}` before each node's command, and "
             f"give Accelerate `--num_processes {fewest * len(sizes)}`, or torchrun "
             f"`--nproc-per-node {fewest}`",
         )
+        refusal.obstacle = f"{library} on machines with different numbers of GPUs"
+    else:
+        return
+    raise refusal

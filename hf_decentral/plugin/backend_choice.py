@@ -9,9 +9,10 @@ import torch.distributed as dist
 from accelerate import Accelerator
 from accelerate.state import AcceleratorState
 from accelerate.utils import DistributedType, parse_flag_from_env
+from torch import nn
 
 from hf_decentral.job.config.settings import Settings
-from hf_decentral.plugin.backend import NodeBackend, must_shard_inside_nodes
+from hf_decentral.plugin.backend import NodeBackend, make_stock_settings, must_shard_inside_nodes
 from hf_decentral.plugin.ddp_backend import DDPBackend
 
 if TYPE_CHECKING:
@@ -24,14 +25,38 @@ def choose_backend(
     accelerator: Accelerator,
     settings: Settings,
     check_agreement: Callable[[], None],
-    objects: Sequence[Any] = (),
+    models: Sequence[nn.Module] = (),
+    output_dir: str | None = None,
 ) -> NodeBackend:
     """Return an Accelerator's backend, which shards only inside each node if the run needs that. Collective.
 
     Args:
         check_agreement: raises unless all processes have the same settings.
-        objects: the models and optimizers that will be prepared, as far as they are known.
+        models, output_dir: from which ``method=auto`` decides how to shard, if they are known.
     """
+    is_sharded = (
+        accelerator.distributed_type not in _UNSHARDED_TYPES
+        or accelerator.parallelism_config is not None
+        or any(getattr(model, "is_distributed_loading_by_transformers", False) for model in models)
+    )
+    if not (settings.chooses_method and is_sharded):
+        return _make_backend(accelerator, settings, check_agreement)
+
+    from hf_decentral.plugin.sharding_choice import find_obstacle
+
+    check_agreement()
+    obstacle, link = find_obstacle(accelerator, settings, models, output_dir)
+    backend = _make_backend(
+        accelerator, make_stock_settings(settings) if obstacle else settings, lambda: None
+    )
+    backend.obstacle = obstacle
+    backend.link = link
+    return backend
+
+
+def _make_backend(
+    accelerator: Accelerator, settings: Settings, check_agreement: Callable[[], None]
+) -> NodeBackend:
     distributed_type = accelerator.distributed_type
     if distributed_type == DistributedType.FSDP:
         from hf_decentral.plugin.fsdp import backend, mesh
@@ -58,6 +83,8 @@ def choose_backend(
 
 def check_nodes_before_model_loads(args: Any, settings: Settings) -> None:
     """Check the nodes before a Trainer's script loads its model, which ZeRO-3 shards at once. Collective."""
+    if settings.chooses_method:
+        return  # it loads as in the stock job, since the choice needs its size
     choose_zero_groups(getattr(args, "deepspeed_plugin", None), settings)
     state = getattr(args, "distributed_state", None)
     distributed_type = getattr(state, "distributed_type", None)

@@ -92,6 +92,12 @@ def check_world_size(accelerator: Accelerator) -> None:
             warn_once(f"NCCL fails if processes share a GPU, and {shortage}")
 
 
+def check_accelerate_prepares_model(model: object) -> None:
+    """Raise a LaunchError if transformers distributes the model itself, which bypasses our hooks."""
+    if getattr(model, "is_distributed_loading_by_transformers", False):
+        raise make_refusal(NOT_STOCK, "distributed_config")
+
+
 def check_device_type_supported(accelerator: Accelerator) -> None:
     """Raise LaunchError if several workers use devices other than CPU or CUDA, where they would hang."""
     if accelerator.num_processes > 1 and accelerator.device.type not in ("cpu", "cuda"):

@@ -119,10 +119,14 @@ class RunLifecycle:
             ring_all_reduce_mean_(values)
             times.append(read_clock_after_device_sync(device) - began)
 
-        state.link = measure_link_bandwidth(time_all_reduce, len(state.machines.places), model_bytes, device)
+        if state.link:  # the backend has measured it, to choose how to shard
+            state.round_trip = state.round_trip or max(self.handler.gather(self._measure_store_round_trip()))
+        else:
+            processes = len(state.machines.places)
+            state.link = measure_link_bandwidth(time_all_reduce, processes, model_bytes, device)
         state.sending_seconds = 8 * max(1, model_bytes) / state.link.bits_per_second
         if not times:
-            return  # no All-Reduce was timed, because the launcher has already measured the link
+            return  # no All-Reduce was timed, because the link was known
 
         gathered = self.handler.gather((min(times), self._measure_store_round_trip()))
         shortest_times, round_trips = zip(*gathered, strict=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
 from torch.utils.data import DataLoader
@@ -142,3 +143,16 @@ class TrainingLoopHelpersMixin:
         load = partial(load_state, self)
         with use_local_weights():
             return call_with_replaced_method(self.accelerator, "load_state", load, *args, **kwargs)
+
+    @wraps_method(AcceleratorLayer.PLUGIN, "save_state")
+    def _save_stock_sharded_state(self: Plugin, original: Method, *args: Any, **kwargs: Any) -> Any:
+        folder = original(*args, **kwargs)
+        if folder and self.accelerator.is_local_main_process:
+            self.progress.save_beside_stock_files(Path(folder))
+        return folder
+
+    @wraps_method(AcceleratorLayer.PLUGIN, "load_state")
+    def _load_stock_sharded_state(self: Plugin, original: Method, *args: Any, **kwargs: Any) -> None:
+        from hf_decentral.job.checkpoint.stock_sharding import load_state
+
+        load_state(self, original, *args, **kwargs)

@@ -26,6 +26,7 @@ Part = Literal["weights", "gradients", "optimizer"]
 
 ALL_PARTS: tuple[Part, ...] = ("weights", "gradients", "optimizer")
 _GOSSIP_COPIES = {PLAIN: 2, "bf16": 4, "fp16": 4}
+_KEPT_ROOM = 2 / 3
 _EXPECTED = "each node holds the whole model, however many nodes there are"
 
 
@@ -139,12 +140,37 @@ def check_model_fits_node(
         )
 
 
+def leaves_room_for_activations(
+    ours: Footprint, gpus: int, stock: Footprint, stock_gpus: int, capacity: Capacity
+) -> bool:
+    """Return whether a replica on a node of ``gpus`` GPUs leaves most of the memory that the stock job does.
+
+    The activations are not known before the first step, but they fit into what the stock job leaves.
+
+    Args:
+        stock_gpus: the number of GPUs over which the stock job shards.
+    """
+    our_gpu, our_host = _count_process_bytes(ours, ALL_PARTS, gpus, capacity)
+    stock_gpu, stock_host = _count_process_bytes(stock, ALL_PARTS, stock_gpus, capacity)
+    rows = [(capacity.host / gpus, our_host, stock_host), (capacity.gpu or 0, our_gpu, stock_gpu)]
+    return all(total - used >= _KEPT_ROOM * (total - stock_used) for total, used, stock_used in rows)
+
+
+def _count_process_bytes(
+    footprint: Footprint, parts: Collection[Part], gpus: int, capacity: Capacity
+) -> tuple[float, float]:
+    """Return the bytes that ``parts`` take for each of ``gpus`` processes, on its GPU and on the host."""
+    on_host = {part for part in parts if capacity.gpu is None or part in footprint.offloaded}
+    on_gpu = set(parts) - on_host
+    return footprint.count_node_bytes(on_gpu, gpus) / gpus, footprint.count_node_bytes(on_host, gpus) / gpus
+
+
 def _describe_shortage(footprint: Footprint, parts: Collection[Part], gpus: int, capacity: Capacity) -> str:
     """Return a phrase with the memory that ``parts`` need and that this node has; ``""`` if they fit."""
-    on_host = {part for part in parts if capacity.gpu is None or part in footprint.offloaded}
-    gpu = footprint.count_node_bytes(set(parts) - on_host, gpus) / gpus
+    gpu, host_share = _count_process_bytes(footprint, parts, gpus, capacity)
+    host = host_share * gpus
     if capacity.gpu and gpu > capacity.gpu:
         return f"{gpu / 1e9:.1f} GB on each of a node's {gpus} GPUs, and one has {capacity.gpu / 1e9:.1f} GB"
-    if (host := footprint.count_node_bytes(on_host, gpus)) > capacity.host:
+    if host > capacity.host:
         return f"{host / 1e9:.1f} GB of host memory, and a node has {capacity.host / 1e9:.1f} GB"
     return ""

@@ -35,6 +35,7 @@ from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.job.config.strategy import AUTO, GOSSIP, SyncStrategy
 from hf_decentral.optimizers import ACCUMADAM_NAMES, table
 from hf_decentral.plugin import launch
+from hf_decentral.plugin.backend import NodeBackend, make_stock_settings
 from hf_decentral.plugin.backend_choice import choose_backend
 from hf_decentral.plugin.gradient_sync import DDPSynchronizerPatches
 from hf_decentral.plugin.handler_choice import make_handler
@@ -60,7 +61,6 @@ if TYPE_CHECKING:
     from hf_decentral.job.checkpoint.stock_files import StockFiles
     from hf_decentral.job.elastic.handler import ElasticHandler
     from hf_decentral.plugin.auto import TopologyChooser
-    from hf_decentral.plugin.backend import NodeBackend
     from hf_decentral.plugin.method_switch import MethodSwitch
     from hf_decentral.plugin.report.run_report import RunReport
     from hf_decentral.sync.gossip import Gossip
@@ -132,12 +132,16 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
 
     # ---- attaching to an Accelerator ----
 
-    def attach(self, accelerator: Accelerator, *objects: Any) -> DecentralizedPlugin:
+    def attach(
+        self, accelerator: Accelerator, *models: nn.Module, output_dir: str | None = None
+    ) -> DecentralizedPlugin:
         """Attach the plugin to an Accelerator, and return the plugin. Call it right after ``Accelerator()``.
 
         Args:
-            objects: the models and optimizers that will be prepared, or an optimizer's name. From them,
-                ``method="auto"`` finds out whether a sharded job fits one node.
+            models: those that FSDP or ZeRO will shard. ``method="auto"`` needs them to tell whether they fit
+                one node, and otherwise runs the stock job.
+            output_dir: the folder with that job's checkpoints, whose sharding it keeps on a similar link.
+                By default it is the Accelerator's ``project_dir``.
 
         Raises:
             LaunchError: it is attached twice or after ``prepare``; or the Accelerator shards other than by
@@ -152,9 +156,10 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         announce_worker()
 
         # 2. Choose the backend: DDP, FSDP or DeepSpeed.
-        self.backend = choose_backend(accelerator, settings, self.check_agreement, objects)
+        output_dir = output_dir or accelerator.project_dir
+        self.backend = choose_backend(accelerator, settings, self.check_agreement, models, output_dir)
         if self.backend.obstacle:
-            settings = self.settings = replace(self.settings, averaging=PLAIN)
+            settings = self.settings = make_stock_settings(self.settings)
         self.backend.check_settings(settings)
         self.axis = self.backend.axis
 
@@ -162,6 +167,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         self.lifecycle = self._make_handler_and_lifecycle(accelerator, settings)
         self._handler = self.lifecycle.handler
         self.report = self.lifecycle.report
+        self._handler.state.link = self.backend.link
         if self.backend.obstacle:
             self._handler.state.choice = Choice(PLAIN, obstacle=self.backend.obstacle)
         if not self._handler.uses_stock_all_reduce:
@@ -228,7 +234,9 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
 
             self.method_switch = MethodSwitch(self)
             self.method_switch.install()
-        if not self.backend.stock_sharding:
+        if self.backend.stock_sharding:
+            install_wrappers(accelerator, self._save_stock_sharded_state, self._load_stock_sharded_state)
+        else:
             install_wrappers(
                 accelerator, self._save_loop_state, self._load_loop_state, self._clip_and_record_norm
             )

@@ -36,12 +36,12 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
     _attached = 0
     _rendezvous: AllRanksCallDetector | None = None
 
-    def attach(self, accelerator: Accelerator, *objects: Any) -> DecentralizedPlugin:
+    def attach(self, accelerator: Accelerator, *args: Any, **kwargs: Any) -> DecentralizedPlugin:
         """Attach to an Accelerator, and wrap ``save_state`` so that one process may call it alone."""
-        super().attach(accelerator, *objects)
+        super().attach(accelerator, *args, **kwargs)
         self._weight_copies = WeightCopyTracker()
         install_wrappers(accelerator, self._load_state)
-        if self.workers == 1:
+        if self.workers == 1 or self.backend.stock_sharding:
             return self
         if self.backend.has_full_weights:  # else these calls are collective in stock Accelerate too
             UnmodifiedScriptPlugin._attached += 1

@@ -219,7 +219,7 @@ class ScriptPatches:
             return True
 
         _warn_of_settings_that_need_the_plugin(settings, uses_accumadam)
-        plugin.attach(accelerator, *objects)
+        plugin.attach(accelerator, *(item for item in objects if isinstance(item, nn.Module)))
         if uses_accumadam:
             state = plugin.handler.state
             workers = plugin.workers

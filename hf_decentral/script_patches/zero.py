@@ -27,7 +27,10 @@ from hf_decentral.utils.patching import temporarily_set_attributes
 
 
 class EarlyZeroGroups:
-    """Chooses ZeRO's groups before the model loads, unless training arguments have done so."""
+    """Chooses ZeRO's groups before the model loads, unless training arguments have done so.
+
+    Under ``method=auto`` it loads as in the stock job, since that choice needs its size.
+    """
 
     def __init__(
         self, resolve_settings: Callable[[], Settings], has_training_args: Callable[[], bool]
@@ -46,7 +49,7 @@ class EarlyZeroGroups:
         if self._has_training_args():
             return
         deepspeed_plugin = find_deepspeed_plugin()
-        if deepspeed_plugin:
+        if deepspeed_plugin and not self._resolve_settings().chooses_method:
             choose_zero_groups(deepspeed_plugin, self._resolve_settings())
 
     def _patch_zero_init(self) -> None:
@@ -58,7 +61,8 @@ class EarlyZeroGroups:
         self._has_partitioned = True
         config = kwargs.get("config_dict_or_path")
         # A script that uses DeepSpeed without Accelerate gets no plugin, so its nodes would never average.
-        if is_early and isinstance(config, dict) and parse_flag_from_env("ACCELERATE_USE_DEEPSPEED"):
+        is_ours = is_early and isinstance(config, dict) and parse_flag_from_env("ACCELERATE_USE_DEEPSPEED")
+        if is_ours and not self._resolve_settings().chooses_method:
             import deepspeed
 
             from hf_decentral.plugin.deepspeed.nodes import choose_groups

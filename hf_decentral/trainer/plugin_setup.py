@@ -17,7 +17,8 @@ def attach_plugin(trainer: PluginTrainer) -> None:
     """Create ``trainer.plugin`` from the training arguments, and refuse those that gossip cannot follow."""
     args = trainer.args
     arguments.set_optim_from_settings(args)  # A script may have passed stock TrainingArguments.
-    plugin = arguments.make_plugin(args).attach(trainer.accelerator, trainer.model, args.optim)
+    models = [] if trainer.model is None else [trainer.model]  # model_init is called later
+    plugin = arguments.make_plugin(args).attach(trainer.accelerator, *models, output_dir=args.output_dir)
     trainer.plugin = plugin
     if plugin.handler.replicas_differ and args.n_gpu > 1:
         raise make_refusal(GOSSIP, "DataParallel", f"DataParallel would use {args.n_gpu} GPUs")

@@ -21,6 +21,7 @@ from transformers import Seq2SeqTrainer, Trainer, TrainingArguments
 
 from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.optimizers import table
+from hf_decentral.plugin.launch import check_accelerate_prepares_model
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.trainer import arguments, data, features, lockstep, upstream
 from hf_decentral.trainer.averaged_weights import use_averaged_weights
@@ -75,7 +76,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
 
         super().__init__(*args, **kwargs)
         if not self._is_plain_ddp:
-            upstream.check_accelerate_prepares_model(self)
+            check_accelerate_prepares_model(self.model)
         upstream.warn_if_loss_is_divided_twice(self)
 
         installed = features.install_features(trainer, self._decentral_batches, self._checkpoint_saver)

@@ -9,7 +9,6 @@ from packaging.version import Version
 from transformers import Trainer
 
 from hf_decentral.job.balance.heads import STOCK, is_defined_in
-from hf_decentral.utils.combinations import NOT_STOCK, make_refusal
 from hf_decentral.utils.log import warn_once
 
 # The base of our mixin. Type checkers see a Trainer; at run time the concrete class chooses which one.
@@ -38,9 +37,3 @@ def warn_if_loss_is_divided_twice(trainer: Trainer) -> None:
             f"The Trainer of transformers {transformers.__version__} makes accumulated gradients {steps} "
             "times too small, also without hf_decentral. That affects clipping and SGD; upgrade transformers."
         )
-
-
-def check_accelerate_prepares_model(trainer: Trainer) -> None:
-    """Raise a LaunchError if transformers distributes the model itself, which bypasses our hooks."""
-    if getattr(trainer, "is_distributed_loading_by_transformers", False):
-        raise make_refusal(NOT_STOCK, "distributed_config")

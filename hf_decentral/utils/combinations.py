@@ -131,10 +131,6 @@ REFUSED = {
             "only the call that Accelerate makes without sequence parallelism is adapted",
             "leave that call to accelerator.prepare(), and remove `parallelism_config` from the launch file",
         ),
-        "a model that was loaded first": Conflict(
-            "stage 3 shards a model while it loads, and needs the run's settings then",
-            "create DecentralizedTrainingArguments, or call plugin.attach(accelerator), before the model",
-        ),
         "DeepSpeed's MoE layer": Conflict(
             "that layer spreads its experts over the processes of all nodes",
             "use a mixture of experts from transformers, whose layers ZeRO shards like any other",
@@ -206,7 +202,9 @@ FALLS_BACK = {
 def make_refusal(feature: str, other: str, given: str = "") -> DecentralizedError:
     """Return the error for a row of ``REFUSED``. ``given`` replaces its first sentence, to name values."""
     reason, advice, error = REFUSED[feature][other]
-    return error(given or f"{other} was given with {feature}", reason, advice)
+    refusal = error(given or f"{other} was given with {feature}", reason, advice)
+    refusal.obstacle = other
+    return refusal
 
 
 def make_loop_not_fault_tolerant_error() -> DecentralizedError:

@@ -5,13 +5,16 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack
+from pathlib import Path
 from typing import Any
 
+import torch
 from torch.optim import Optimizer
 
 from hf_decentral.utils.log import print_status
 
 logger = logging.getLogger(__name__)
+_STOCK_PROGRESS = "loop_position.pt"
 
 
 class CompletedStepCounter:
@@ -67,3 +70,16 @@ class CompletedStepCounter:
         """Restore the step count and the loaders' seeds."""
         self._done = self._loaded = state["steps"]
         self.seeds.update(state["seeds"])
+
+    def save_beside_stock_files(self, folder: Path) -> None:
+        """Add the position to a checkpoint of stock Accelerate, if the loop has used this counter."""
+        if self._done:
+            torch.save(self.state_dict(), folder / _STOCK_PROGRESS)
+
+
+def read_stock_progress(folder: Path) -> dict[str, Any]:
+    """Return the position that was saved with a checkpoint of stock Accelerate, or that of the first step."""
+    path = folder / _STOCK_PROGRESS
+    if not path.is_file():
+        return {"steps": 0, "seeds": {}}
+    return dict(torch.load(path, weights_only=True))

@@ -43,6 +43,7 @@ from hf_decentral.job.checkpoint.folder import (
     read_manifest,
     run_on_all_ranks,
 )
+from hf_decentral.job.checkpoint.progress import read_stock_progress
 from hf_decentral.job.checkpoint.rescue import report_loop_checkpoint
 from hf_decentral.job.checkpoint.shards import clone_step_counts, read_state
 from hf_decentral.job.checkpoint.skipped import check_format_versions, set_aside_skipped_checkpoints
@@ -301,7 +302,7 @@ def _load_accelerate_checkpoint(plugin: CheckpointablePlugin, folder: Path, opti
         keep_state_dict_sharded(),
     ):
         run_on_all_ranks(plugin.handler.gather, load, describe_partly_loaded_checkpoint(folder))
-    plugin.progress.load_state_dict({"steps": 0, "seeds": {}})
+    plugin.progress.load_state_dict(read_stock_progress(folder))
     plugin.handler.load_state_dict(())
     for handle in plugin.handler.handles:
         handle.average_parameters()  # resets the averaging method's state, which belonged to one worker

@@ -14,7 +14,7 @@ import torch
 from accelerate import Accelerator
 
 from hf_decentral.job.checkpoint import snapshot
-from hf_decentral.job.checkpoint.folder import SHARDS
+from hf_decentral.job.checkpoint.folder import LAYOUT, SHARDS, read_manifest
 from hf_decentral.job.checkpoint.model_saves import SHARDING
 from hf_decentral.job.checkpoint.snapshot import State
 from hf_decentral.sync.handlers.base import SyncHandler
@@ -139,6 +139,10 @@ class ForeignFiles(StockFiles):
     """Leaves the loading to a library that shards one model over all processes."""
 
     reads_worker_files = False
+
+    def needs_export(self, folder: Path) -> bool:
+        """Return whether stock DeepSpeed is to resume from nodes under ZeRO. Collective."""
+        return all(self._handler.gather(read_manifest(folder).get(LAYOUT, {}).get("name") == "ZeRO"))
 
 
 def describe_restart_from_weights(folder: Path) -> str:

@@ -49,7 +49,9 @@ _REFUSED = {
 def make_zero_refusal(row: str, given: str) -> LaunchError:
     """Return the error for a row of ZeRO's refusals, with the way back to stock DeepSpeed."""
     reason, advice, _ = combinations.REFUSED[combinations.ZERO][row]
-    return LaunchError(given, reason, f"{advice}; {_USE_STOCK}")
+    refusal = LaunchError(given, reason, f"{advice}; {_USE_STOCK}")
+    refusal.obstacle = f"ZeRO with {row}"
+    return refusal
 
 
 def resolve_aliases(config: Config) -> Config:

@@ -1,11 +1,12 @@
 """Give DeepSpeed the node as its data-parallel group, wherever it would take all processes.
 
 ZeRO-3 partitions a model while it loads, so this begins with the training arguments or the Accelerator.
+A model that was loaded before the groups were chosen is partitioned again.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import timedelta
 from functools import cache, wraps
 from types import SimpleNamespace
@@ -73,6 +74,7 @@ class NodeGroups:
 
 
 _active: NodeGroups | None = None
+_node_groups: set[dist.ProcessGroup] = set()  # all that have been active
 
 
 def get_node_groups() -> NodeGroups | None:
@@ -98,6 +100,7 @@ def choose_groups(config: configs.Config, settings: Settings) -> None:
     configs.check_config(config)
     run = build_sync_config(settings, dist.get_world_size())
     _active = _create_groups(dist.group.WORLD, run.hosts, run.comm_timeout)
+    _node_groups.add(_active.inside)
     groups.mpu = _active.mpu
     _patch_deepspeed()
 
@@ -124,17 +127,23 @@ def _patch_deepspeed() -> None:
         )
     _wrap_while_active(deepspeed.zero.Init, "__init__", _partition_inside_node)
     _wrap_while_active(deepspeed.zero.GatheredParameters, "__exit__", _send_edits_to_nodes)
-    _wrap_while_active(deepspeed, "initialize", _initialize_inside_node)
+    _wrap_while_active(deepspeed, "initialize", _initialize_inside_node, _initialize_stock)
     # On CPUs, DeepSpeed would compile an operation that only its inference uses.
     deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
 
 
-def _wrap_while_active(owner: object, name: str, wrapper: Method) -> None:
+def _call(original: Method, *args: Any, **kwargs: Any) -> Any:
+    return original(*args, **kwargs)
+
+
+def _wrap_while_active(owner: object, name: str, wrapper: Method, otherwise: Method = _call) -> None:
     original = getattr(owner, name)
 
     @wraps(original)
     def call(*args: Any, **kwargs: Any) -> Any:
-        return original(*args, **kwargs) if _active is None else wrapper(_active, original, *args, **kwargs)
+        if _active is None:
+            return otherwise(original, *args, **kwargs)
+        return wrapper(_active, original, *args, **kwargs)
 
     setattr(owner, name, call)
 
@@ -213,7 +222,11 @@ def _initialize_inside_node(groups: NodeGroups, original: Method, *args: Any, **
         )
     config = configs.fit_config_to_node(config)
     check_same_on_all_workers("ZeRO's stage", messages.gather(str(config[configs.ZERO].get("stage"))))
-    _check_model(groups, model)
+    check_model(model)
+    strays = (
+        p for p in model.parameters() if getattr(p, "ds_process_group", groups.inside) is not groups.inside
+    )
+    _partition_again(strays, config)
     tensors = get_named_tensors(model)
     _clear_padding([tensor for tensor in tensors.values() if hasattr(tensor, "ds_tensor")])
     # Of whole trained parameters, ZeRO itself passes on those of each node's first process.
@@ -226,13 +239,28 @@ def _initialize_inside_node(groups: NodeGroups, original: Method, *args: Any, **
     return original(**kwargs | {"config": config, "mpu": groups.mpu})
 
 
-def _check_model(groups: NodeGroups, model: nn.Module) -> None:
+def _initialize_stock(original: Method, *args: Any, **kwargs: Any) -> Any:
+    """Create a stock engine, also of a model that was loaded with an earlier run's groups. Collective."""
+    if "model" in kwargs:
+        params = kwargs["model"].parameters()
+        strays = (p for p in params if getattr(p, "ds_process_group", None) in _node_groups)
+        _partition_again(strays, kwargs.get("config_params") or kwargs.get("config"))
+    return original(*args, **kwargs)
+
+
+def _partition_again(params: Iterable[Any], config: Any) -> None:
+    """Move ZeRO-3 parameters to the group that ``zero.Init`` now takes, one at a time. Collective."""
+    import deepspeed
+
+    for p in params:
+        p.all_gather()
+        del p.ds_id  # by which Init tells that a parameter is partitioned
+        deepspeed.zero.Init(module=nn.ParameterList([p]), config_dict_or_path=config)
+
+
+def check_model(model: nn.Module) -> None:
+    """Refuse a model that forms groups of its own."""
     for name, p in model.named_parameters():
-        if getattr(p, "ds_process_group", groups.inside) is not groups.inside:
-            raise make_zero_refusal(
-                "a model that was loaded first",
-                f"ZeRO-3 has already spread {name!r} over the processes of all nodes",
-            )
         if getattr(p, "allreduce", True) is False:
             raise make_zero_refusal(
                 "DeepSpeed's MoE layer", f"{name!r} belongs to an expert of DeepSpeed's MoE layer"

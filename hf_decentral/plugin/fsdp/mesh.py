@@ -17,7 +17,7 @@ from hf_decentral.plugin.sync_config import read_default_group_timeout
 from hf_decentral.sync.transport.nodes import find_nodes
 from hf_decentral.utils.launched import read_launch_info
 
-_check_sizes = partial(check_node_sizes, "FSDP", smallest=2)
+check_sizes = partial(check_node_sizes, "FSDP", smallest=2)
 
 
 class NodeParallelism(ParallelismConfig):  # type: ignore[misc]
@@ -41,7 +41,7 @@ def shard_inside_nodes(accelerator: Accelerator, settings: Settings) -> None:
     """
     hosts = assign_workers_to_hosts(settings.hosts, accelerator.num_processes) if settings.hosts else None
     nodes = find_nodes(hosts)
-    _check_sizes([len(ranks) for ranks in nodes])
+    check_sizes([len(ranks) for ranks in nodes])
     if not accelerator.is_fsdp2:
         convert_to_fsdp2(accelerator)
     config = NodeParallelism(dp_replicate_size=len(nodes), dp_shard_size=len(nodes[0]))
@@ -59,11 +59,11 @@ def check_launched_nodes(settings: Settings, processes: int) -> None:
     nodes, local = (int(os.environ.get(name) or 0) for name in ("GROUP_WORLD_SIZE", "LOCAL_WORLD_SIZE"))
     if settings.hosts:
         hosts = assign_workers_to_hosts(settings.hosts, processes)
-        _check_sizes([len(ranks) for ranks in find_nodes(hosts)])
+        check_sizes([len(ranks) for ranks in find_nodes(hosts)])
     elif sum(sizes := read_launch_info().workers) == processes:
-        _check_sizes(sizes)
+        check_sizes(sizes)
     elif nodes in (1, processes):
-        _check_sizes([processes // nodes] * nodes)
+        check_sizes([processes // nodes] * nodes)
     elif nodes == 2 and 0 < local < processes:
         first = local if os.environ.get("GROUP_RANK") == "0" else processes - local
-        _check_sizes([first, processes - first])
+        check_sizes([first, processes - first])

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Sequence, Set
 from contextlib import contextmanager
 from typing import Any
 
 import torch
 from accelerate import Accelerator
-from torch import nn
+from torch import Tensor, nn
 from torch.distributed.fsdp import CPUOffloadPolicy
 from torch.optim import Optimizer
 
@@ -47,22 +47,12 @@ class ShardedWorker:
     def _check_memory(self, items: Sequence[Any]) -> None:
         accelerator = self._accelerator
         models = [item for item in (*items, *accelerator._models) if isinstance(item, nn.Module)]
-        params = set(nn.ModuleList(models).parameters())
+        model = nn.ModuleList(models)
         optimizer = next((item for item in items if isinstance(item, Optimizer)), None)
         optimized = get_params(optimizer) if optimizer else ()
-        trained = {p for p in optimized if p.requires_grad} & params
-        # Accelerate keeps trainable weights in fp32, unless the model has weights of 4 bits.
-        is_upcast = accelerator.mixed_precision != "no" and not any(hasattr(p, "quant_state") for p in params)
-        is_offloaded = isinstance(accelerator.state.fsdp_plugin.cpu_offload, CPUOffloadPolicy)
-        footprint = node_memory.Footprint(
-            trained=sum(p.numel() for p in trained),
-            frozen_bytes=sum(p.numel() * p.itemsize for p in params - trained),
-            weight_bytes=torch.float32.itemsize
-            if is_upcast
-            else min((p.itemsize for p in trained), default=0),
-            copies=node_memory.count_state_copies(optimizer, self._settings),
-            offloaded=node_memory.ALL_PARTS if is_offloaded else (),
-        )
+        trained = {p for p in optimized if p.requires_grad} & set(model.parameters())
+        copies = node_memory.count_state_copies(optimizer, self._settings)
+        footprint = compute_footprint(accelerator, model, trained, copies)
         gpus = accelerator.num_processes // self._handler.config.workers
         capacity = node_memory.Capacity.read(accelerator.device)
         # A declared replica may span several hosts.
@@ -72,6 +62,23 @@ class ShardedWorker:
         node_memory.check_model_fits_node(
             footprint, gpus, capacity, self._handler.gather, "fsdp_offload_params: true"
         )
+
+
+def compute_footprint(
+    accelerator: Accelerator, model: nn.Module, trained: Set[Tensor], copies: int
+) -> node_memory.Footprint:
+    """Return a model's memory needs under FSDP2, with ``copies`` further values for each trained weight."""
+    params = set(model.parameters())
+    # Accelerate keeps trainable weights in fp32, unless the model has weights of 4 bits.
+    is_upcast = accelerator.mixed_precision != "no" and not any(hasattr(p, "quant_state") for p in params)
+    is_offloaded = isinstance(accelerator.state.fsdp_plugin.cpu_offload, CPUOffloadPolicy)
+    return node_memory.Footprint(
+        trained=sum(p.numel() for p in trained),
+        frozen_bytes=sum(p.numel() * p.itemsize for p in params - trained),
+        weight_bytes=torch.float32.itemsize if is_upcast else min((p.itemsize for p in trained), default=0),
+        copies=copies,
+        offloaded=node_memory.ALL_PARTS if is_offloaded else (),
+    )
 
 
 @wraps_method(AcceleratorLayer.BACKEND, "no_sync")

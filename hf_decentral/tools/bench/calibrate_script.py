@@ -47,10 +47,10 @@ def _run_script_until_measured(argv: Sequence[str], cluster_file: Path) -> None:
     init_save_triggers = SaveTriggers.__init__
 
     def attach_measuring(
-        plugin: DecentralizedPlugin, accelerator: Accelerator, *objects: Any
+        plugin: DecentralizedPlugin, accelerator: Accelerator, *args: Any, **kwargs: Any
     ) -> DecentralizedPlugin:
         plugin._configure_calibration_run(str(cluster_file))
-        plugins.append(attach(plugin, accelerator, *objects))
+        plugins.append(attach(plugin, accelerator, *args, **kwargs))
         install_wrappers(accelerator, _skip_state_saving)
         return plugin
 

@@ -194,7 +194,7 @@ def train_with_foreign_config(folder):
 
 
 def use_stock_deepspeed(folder):
-    """Return a stock run's weights, after checking that the nodes load its checkpoint, not its model."""
+    """Return a stock run's weights, after checking that the nodes take its checkpoint and its model."""
     trainer = make_trainer(folder, 3, topology="allreduce", optim="adamw_torch", **SAVES)
     trainer.train()
     assert trainer.deepspeed.dp_world_size == dist.get_world_size()
@@ -205,10 +205,8 @@ def use_stock_deepspeed(folder):
         assert_close(read_weights(engine.module), weights)
         assert engine.global_steps == 4
         assert bool(plugin.handler.optimizers[0].state_dict()["state"]) == loads_optimizer
-    with pytest.raises(LaunchError, match=r"already spread 'model\.embed_tokens"):
-        DecentralizedTrainer(
-            spread, runs.make_arguments(folder, 3), train_dataset=runs.make_samples()
-        ).train()
+    DecentralizedTrainer(spread, runs.make_arguments(folder, 3), train_dataset=runs.make_samples()).train()
+    assert_close(read_weights(spread), runs.train(folder, stage=3))
     return weights
 
 

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import logging
 import shutil
-import uuid
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -16,14 +14,12 @@ from hf_decentral.job.checkpoint import copies, snapshot
 from hf_decentral.job.checkpoint.choices import keeps_choice
 from hf_decentral.job.checkpoint.clipping import read_headroom
 from hf_decentral.job.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
-from hf_decentral.job.checkpoint.disks import Gather, elect_one_writer_per_disk
+from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.job.checkpoint.edits import OPTIMIZER_FILES, has_lost_worker_states
 from hf_decentral.job.checkpoint.folder import (
-    describe_unreadable_checkpoint,
     has_rescued_shards,
     lacks_averaged_weights,
     read_manifest,
-    run_on_all_ranks,
 )
 from hf_decentral.job.checkpoint.position import read_position
 from hf_decentral.job.checkpoint.rescue import CALL_VARIABLE, RESUME_VARIABLE
@@ -48,7 +44,6 @@ from hf_decentral.utils.method_wrappers import Method, TrainerLayer, wraps_metho
 from hf_decentral.utils.patching import temporarily_set_attributes
 from hf_decentral.utils.shard_reads import keep_state_dict_sharded
 
-logger = logging.getLogger(__name__)
 resume_observers: list[Callable[[train_calls.TrainCall, Gather], None]] = []
 """Each is called on all workers before a ``train()`` loads its checkpoint."""
 
@@ -115,7 +110,10 @@ class CheckpointLoader:
                     f"call from its own checkpoint, put {RESUME_VARIABLE}=auto before the command."
                 )
             if checkpoint and plugin.stock_files.needs_export(Path(checkpoint)):
-                checkpoint = stack.enter_context(self._export_temporarily(Path(checkpoint), output))
+                from hf_decentral.job.checkpoint.stock_sharding import export_temporarily
+
+                export = export_temporarily(plugin, Path(checkpoint), output, trainer.args.max_grad_norm)
+                checkpoint = stack.enter_context(export)
             if checkpoint:
                 plugin.stock_files.check_checkpoint(Path(checkpoint))
 
@@ -133,34 +131,6 @@ class CheckpointLoader:
         if resume_request and not call.later_resume_request and checkpoints.is_writer:
             for repeated in output.glob(train_calls.REPEATED_PREFIX + "[0-9a-f]" * 8):
                 shutil.rmtree(repeated, ignore_errors=True)
-
-    @contextmanager
-    def _export_temporarily(self, folder: Path, output: Path) -> Iterator[str]:
-        """Yield a copy of a checkpoint in the stock format. Collective."""
-        from hf_decentral.job.checkpoint.convert.export import export_checkpoint
-        from hf_decentral.job.checkpoint.slow_disks import DiskBarrier
-
-        args = self._trainer.args
-        gather = self._trainer.plugin.handler.gather
-        is_writer = args.process_index in elect_one_writer_per_disk(output, args.process_index, gather)
-        copy = output / ".exported" / folder.name
-
-        def export() -> None:
-            if is_writer:
-                logger.debug("%s is exported to %s, which is deleted after training.", folder, copy)
-                shutil.rmtree(copy.parent, ignore_errors=True)
-                notes = export_checkpoint(folder, copy, max_grad_norm=args.max_grad_norm, for_resume=True)
-                logger.debug(" ".join(notes))
-
-        try:
-            with closing(DiskBarrier(gather(uuid.uuid4().hex)[0])) as barrier:
-                run_on_all_ranks(
-                    partial(barrier.gather, gather), export, describe_unreadable_checkpoint(folder)
-                )
-            yield str(copy)
-        finally:
-            if is_writer:
-                shutil.rmtree(copy.parent, ignore_errors=True)
 
     def _check_best_model_loads(self) -> None:
         trainer = self._trainer

@@ -1,0 +1,123 @@
+"""Decide under ``method=auto`` whether a model is sharded inside each node, or the job stays the stock job.
+
+That cannot change once the model is prepared, so it is decided without the time of a step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+import torch.distributed as dist
+from accelerate import Accelerator
+from accelerate.utils import DistributedType
+from torch import nn
+
+from hf_decentral.errors import DecentralizedError
+from hf_decentral.job.checkpoint.directory import ACCELERATE_PREFIX, TRAINER_PREFIX, CheckpointDir
+from hf_decentral.job.checkpoint.folder import LAYOUT, read_manifest
+from hf_decentral.job.config.settings import Settings
+from hf_decentral.plugin import launch, node_memory
+from hf_decentral.plugin.backend import check_node_sizes
+from hf_decentral.plugin.sync_config import build_sync_config
+from hf_decentral.sync.handlers.state import NEGLIGIBLE_SENDING_SECONDS
+from hf_decentral.sync.replicas.parameters import get_full_shape
+from hf_decentral.sync.transport import messages
+from hf_decentral.sync.transport.link_test import LinkBandwidth, measure_link_bandwidth, ring_all_reduce_mean_
+from hf_decentral.sync.transport.nodes import find_nodes
+from hf_decentral.sync.transport.processes import get_comm_device
+from hf_decentral.utils.combinations import NOT_STOCK, make_refusal
+
+# Bits per second from which sharding over all nodes is overlapped with compute. For GPUs it lies between
+# 100 Gbit Ethernet and the InfiniBand for which FSDP and ZeRO were made.
+_FAST_LINK = {"cuda": 150e9, "cpu": 1.5e9}
+_CHANGED_LINK_RATIO = 2  # a resumed job keeps its choice, unless the link is this far on the other side
+_ADAM_COPIES = 2
+_COMPRESSION_COPIES = 2  # residuals, and the shards in which gradients accumulate
+
+
+def find_obstacle(
+    accelerator: Accelerator, settings: Settings, models: Sequence[nn.Module], output_dir: str | None
+) -> tuple[str, LinkBandwidth | None]:
+    """Return why a sharded job stays the stock job, or ``""``; and the link, if it was measured. Collective.
+
+    Args:
+        output_dir: where the job saves its checkpoints, if that is known.
+    """
+    processes = accelerator.num_processes
+    nodes = find_nodes(build_sync_config(settings, processes).hosts) if processes > 1 else ((0,),)
+    if len(nodes) == 1:
+        return "a job on one machine", None
+    model = nn.ModuleList(models)
+    try:
+        obstacle = _find_local_obstacle(accelerator, model, [len(ranks) for ranks in nodes])
+    except DecentralizedError as refusal:
+        if not refusal.obstacle:
+            raise
+        obstacle = refusal.obstacle
+    obstacles = messages.gather(obstacle)  # the nodes' memory and configs may differ
+    if any(obstacles):
+        return next(filter(None, obstacles)), None
+
+    sizes = messages.gather(sum(get_full_shape(p).numel() * p.itemsize for p in model.parameters()))
+    device = accelerator.device
+    link = measure_link_bandwidth(ring_all_reduce_mean_, processes, max(sizes), get_comm_device(device))
+    fast = min(_FAST_LINK[device.type], 8 * max(sizes) / NEGLIGIBLE_SENDING_SECONDS)
+    checkpoint = _find_latest_checkpoint(output_dir)
+    if checkpoint:
+        was_inside_nodes = LAYOUT in read_manifest(checkpoint, any_version=True)
+        fast *= _CHANGED_LINK_RATIO if was_inside_nodes else 1 / _CHANGED_LINK_RATIO
+    is_fast = messages.gather(link.bits_per_second >= fast)[0]
+    return "a link that is fast enough to shard over all machines" if is_fast else "", link
+
+
+def _find_local_obstacle(accelerator: Accelerator, model: nn.ModuleList, node_sizes: list[int]) -> str:
+    """Raise what compression would refuse, or return what only ``auto`` avoids. It does not communicate."""
+    launch.check_device_type_supported(accelerator)
+    for part in model:
+        launch.check_accelerate_prepares_model(part)
+    config = accelerator.parallelism_config
+    gpus = node_sizes[0]
+    stock_gpus = accelerator.num_processes
+    if accelerator.distributed_type == DistributedType.FSDP:
+        from hf_decentral.plugin.fsdp import mesh, worker
+
+        if not accelerator.is_fsdp2:  # what a script needs of FSDP1's wrapper shows only once it trains
+            return "FSDP1 instead of `fsdp_version: 2`"
+        if mesh.is_flat(config):
+            mesh.check_sizes(node_sizes)
+        elif config.dp_replicate_enabled:
+            gpus = stock_gpus = stock_gpus // config.dp_replicate_size  # the job's mesh is kept
+        else:
+            raise make_refusal(NOT_STOCK, "sharding across all processes")
+        trained = {p for p in model.parameters() if p.requires_grad}
+        stock = worker.compute_footprint(accelerator, model, trained, _ADAM_COPIES)
+    elif accelerator.distributed_type == DistributedType.DEEPSPEED and config is None:
+        from hf_decentral.plugin.deepspeed import config as configs
+        from hf_decentral.plugin.deepspeed import memory, nodes
+
+        zero_config = accelerator.state.deepspeed_plugin.deepspeed_config
+        check_node_sizes("DeepSpeed", node_sizes, smallest=1)
+        configs.check_config(zero_config)
+        nodes.check_model(model)
+        largest = max((get_full_shape(p).numel() for p in model.parameters() if p.requires_grad), default=0)
+        if model and largest < 2 * gpus**2:  # with more, ZeRO's padding leaves each process a slice
+            raise configs.make_zero_refusal("too few trained weights", f"at most {largest} in a parameter")
+        stock = memory.compute_footprint(model, zero_config, _ADAM_COPIES)
+    else:
+        raise make_refusal(NOT_STOCK, "sharding across all processes")
+
+    if not model:
+        return "a sharded model of unknown size (model_init, or attach() without the model)"
+    ours = replace(stock, copies=_ADAM_COPIES + _COMPRESSION_COPIES)
+    capacity = node_memory.Capacity.read(accelerator.device)
+    if not node_memory.leaves_room_for_activations(ours, gpus, stock, stock_gpus, capacity):
+        return "a sharded model that does not fit one machine"
+    return ""
+
+
+def _find_latest_checkpoint(output_dir: str | None) -> Path | None:
+    if output_dir is None or dist.get_rank() > 0:
+        return None
+    return CheckpointDir(output_dir, TRAINER_PREFIX).find_latest(CheckpointDir(output_dir, ACCELERATE_PREFIX))

@@ -1,0 +1,164 @@
+"""``method=auto`` shards inside the nodes where that helps and works, and otherwise runs the stock job."""
+
+import os
+from copy import deepcopy
+from unittest.mock import patch
+
+import pytest
+import torch.distributed as dist
+from accelerate import Accelerator, DeepSpeedPlugin, PartialState
+from torch.optim import AdamW
+from torch.utils.data import DataLoader
+
+from hf_decentral import DecentralizedPlugin, DecentralizedTrainer
+from hf_decentral.plugin.node_memory import Capacity
+from hf_decentral.utils.launched import LaunchInfo
+from tests.cells import select_cases
+from tests.plugin.backends import jobs
+from tests.plugin.deepspeed import runs
+from tests.plugin.fsdp import jobs as fsdp_jobs
+from tests.versions import needs_fsdp_on_cpus
+
+pytestmark = [pytest.mark.processes, needs_fsdp_on_cpus]
+AUTO = {"method": "auto", "topology": None, "optim": "adamw_torch"}
+OFF = AUTO | {"method": "off"}
+# The model has 11 kB, so links from 1.8 Mbit/s send it in no time.
+FAST, NEARLY_FAST, NEARLY_SLOW, SLOW = 1e10, 1.5e6, 2.2e6, 1e5
+FAST_LINK = "a link that is fast enough to shard over all machines"
+
+
+def give_link(bits_per_second):
+    """Return a context in which the launcher has measured the link, so that a busy machine does not count."""
+    return patch.dict(os.environ, LaunchInfo(link=bits_per_second).to_environment())
+
+
+def train(folder, library, link, checkpoint=None, **options):
+    """Return the obstacle, or None if the nodes are the workers, and the weights."""
+    with give_link(link), jobs.open_trainer(folder, library, **AUTO | options) as trainer:
+        trainer.train(checkpoint and str(folder / checkpoint))
+        plugin = trainer.plugin
+        obstacle = plugin.handler.state.choice.obstacle if plugin.axis is None else None
+        return obstacle, jobs.read_weights(trainer.model)
+
+
+def run_loop(folder, library, link, resumes=False):
+    """Return the same for a loop, and the steps that it took."""
+    version, options = jobs.LIBRARIES[library]
+    stage = options["stage"]
+    with give_link(link), fsdp_jobs.launch(version):
+        runs.start_again(stage)
+        PartialState(cpu=True)
+        config = runs.make_config(stage, None, {"gradient_clipping": 0.3, "gradient_accumulation_steps": 1})
+        accelerator = Accelerator(deepspeed_plugin=DeepSpeedPlugin(config) if stage else None)
+        model = runs.load_model().train()
+        plugin = DecentralizedPlugin(method="auto").attach(accelerator, model)
+        loader = DataLoader(runs.make_samples(are_uneven=False), 3)
+        optimizer = AdamW(model.parameters(), 1e-2, eps=1e-4)
+        model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
+        if resumes:
+            accelerator.load_state(folder)
+        steps = []
+        for step, (batch,) in plugin.batches(loader, runs.STEPS):
+            runs.take_step(accelerator, model, optimizer, batch)
+            steps.append(step)
+            if step == 1:
+                accelerator.save_state(folder)
+                dist.barrier()
+        return plugin.backend.obstacle or None, jobs.read_weights(accelerator.unwrap_model(model)), steps
+
+
+def compare_with_stock(folder, library, link=SLOW, host_bytes=10**12, **options):
+    # Only the second node is small.
+    capacity = Capacity(None, host_bytes if runs.get_node() else 10**12)
+    with patch.object(Capacity, "read", lambda device: capacity):
+        obstacle, weights = train(folder, library, link, max_steps=2, **deepcopy(options))
+    return obstacle, weights, jobs.train(folder, library, max_steps=2, **OFF, **options)
+
+
+def train_with_model_init(folder):
+    with give_link(SLOW):
+        args = runs.make_arguments(folder, 3, max_steps=1, **AUTO)
+        trainer = DecentralizedTrainer(
+            args=args, model_init=lambda: runs.load_model(), train_dataset=runs.make_samples()
+        )
+        trainer.train()
+    return trainer.plugin.handler.state.choice.obstacle
+
+
+def resume(folder, library, links, is_loop=False, has_own_disk=False, **options):
+    folder = runs.enter_own_disk(folder) if has_own_disk else folder
+    if is_loop:
+        return run_loop(folder, library, links[0]), run_loop(folder, library, links[1], resumes=True)
+    whole = train(folder, library, links[0], **runs.SAVES, **options)
+    return whole, train(folder, library, links[1], "checkpoint-2", **options)
+
+
+TOO_LARGE = "a sharded model that does not fit one machine"
+# The obstacle, and the job.
+STOCK_JOBS = {
+    "FSDP2 on a fast link": (FAST_LINK, {"library": "FSDP2", "link": FAST}),
+    "ZeRO-3 on a fast link": (FAST_LINK, {"library": "ZeRO-3", "link": FAST}),
+    "ZeRO-3 too large": (TOO_LARGE, {"library": "ZeRO-3", "host_bytes": 80_000}),
+    "ZeRO-0": ("ZeRO with stage 0", {"library": "ZeRO-2", "zero": {"stage": 0}}),
+    "FSDP2 too large": (TOO_LARGE, {"library": "FSDP2", "host_bytes": 80_000}),
+    "FSDP1": ("FSDP1 instead of `fsdp_version: 2`", {"library": "FSDP1"}),
+    "one node": ("a job on one machine", {"library": "ZeRO-2", "hosts": "1"}),
+    "one GPU each": ("FSDP on a machine with one GPU", {"library": "FSDP2", "hosts": "1,1,1,1"}),
+    "unequal": (
+        "DeepSpeed on machines with different numbers of GPUs",
+        {"library": "ZeRO-3", "hosts": "3,1"},
+    ),
+}
+CHANGED_LINKS = {
+    f"{library} {name} {change}": {"library": library, "links": links, **options}
+    for library in ("FSDP2", "ZeRO-2", "ZeRO-3")
+    for name, options in {"Trainer": {}, "loop": {"is_loop": True}}.items()
+    for change, links in {"faster": (SLOW, FAST), "slower": (FAST, SLOW)}.items()
+}
+CHANGED_LINKS["two disks"] = {"library": "ZeRO-3", "links": (SLOW, FAST), "has_own_disk": True}
+SIMILAR_LINKS = {
+    "stays inside": {"library": "FSDP2", "links": (NEARLY_FAST, NEARLY_SLOW)},
+    "stays stock": {"library": "ZeRO-2", "links": (NEARLY_SLOW, NEARLY_FAST)},
+}
+
+
+@pytest.fixture(scope="module")
+def results(request, tmp_path_factory):
+    root = tmp_path_factory.mktemp("auto")
+    runs.write_model(root / "model")
+    cases = {name: (compare_with_stock, job) for name, (_, job) in STOCK_JOBS.items()}
+    cases |= {name: (resume, job) for name, job in (CHANGED_LINKS | SIMILAR_LINKS).items()}
+    cases["model_init"] = train_with_model_init, {}
+    return runs.run_on_nodes(2, root, select_cases(request, cases))
+
+
+@pytest.mark.ci_cells("FSDP2 on a fast link", "ZeRO-3 too large", "ZeRO-0")
+@pytest.mark.parametrize("name", STOCK_JOBS)
+def test_the_job_stays_the_stock_job_bit_for_bit(results, name):
+    for obstacle, weights, stock in results[name]:
+        assert obstacle == STOCK_JOBS[name][0]
+        runs.assert_close(weights, stock)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("name", ["model_init"])
+def test_a_model_that_is_not_known_in_time_stays_stock(results, name):
+    assert all("unknown size" in obstacle for obstacle in results[name])
+
+
+@pytest.mark.ci_cells("ZeRO-3 loop faster")
+@pytest.mark.parametrize("name", CHANGED_LINKS)
+def test_a_resume_follows_a_changed_link(results, name):
+    expected = [FAST_LINK if link == FAST else None for link in CHANGED_LINKS[name]["links"]]
+    for whole, resumed in results[name]:
+        assert [whole[0], resumed[0]] == expected
+        runs.assert_close(resumed[1], whole[1], 1e-5)  # this model is too small to be quantized
+        assert resumed[2:] in ((), ([2, 3],))
+
+
+@pytest.mark.ci_cells("stays inside")
+@pytest.mark.parametrize("name", SIMILAR_LINKS)
+def test_a_resume_on_a_similar_link_is_exact(results, name):
+    for whole, resumed in results[name]:
+        assert resumed[0] == whole[0] == (FAST_LINK if name == "stays stock" else None)
+        runs.assert_close(resumed[1], whole[1])
