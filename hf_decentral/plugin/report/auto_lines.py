@@ -24,14 +24,24 @@ def name_method(averaging: str) -> str:
     return f"{bits:g}-bit gradients" if bits >= 1 else "gradients of less than 1 bit"
 
 
+def is_stock_job(choice: Choice, is_sharded: bool) -> bool:
+    """Return whether a run with this choice trains as it would without this package."""
+    return choice.averaging == formats.PLAIN and not is_sharded
+
+
 def describe_choice(
-    choice: Choice, state: RunState, alone_seconds: float = 0.0, is_assumed: bool = False
+    choice: Choice,
+    state: RunState,
+    alone_seconds: float = 0.0,
+    is_assumed: bool = False,
+    is_sharded: bool = False,
 ) -> list[str]:
     """Return the lines that announce a choice.
 
     Args:
         alone_seconds: a step of the same global batch on one machine; 0 if it is unknown.
         is_assumed: whether the choice's step ratio was not measured for such a job.
+        is_sharded: whether the model is sharded inside each machine, where the stock job shards over all.
     """
     machines = state.machines.num_hosts
     opening = f"{PREFIX} 1 machine" if machines == 1 else f"{PREFIX} {machines} machines"
@@ -39,10 +49,12 @@ def describe_choice(
         bandwidth = format_with_unit(_round(state.link.bits_per_second), "bit/s")
         opening += f", at least {bandwidth}" if state.link.is_lower_bound else f", {bandwidth}"
 
-    if choice.averaging == formats.PLAIN:
+    if is_stock_job(choice, is_sharded):
         return [f"{opening}. Running the stock job{_explain_stock_job(choice, machines)}."]
     optimizers = " and ".join(dict.fromkeys(kind.__name__ for kind in state.optimizer_types))
     method = f"{name_method(choice.averaging)} with your {optimizers or 'optimizer'}"
+    if is_sharded:
+        method += ", and sharding inside each machine"
     if choice.is_from_checkpoint:
         return [f"{opening}. Using {method}, as before the checkpoint."]
     first = f"{opening}. Using {method}."
@@ -52,7 +64,7 @@ def describe_choice(
         return [first]
 
     times = (
-        f"A step takes {format_seconds(_round(choice.step_seconds))}. "
+        f"A step takes about {format_seconds(_round(choice.step_seconds))}. "
         f"Without this package: about {format_seconds(_round(choice.stock_seconds))}."
     )
     loss = _describe_loss(choice.step_ratio, state.planned_steps, is_assumed)

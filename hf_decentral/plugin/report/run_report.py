@@ -105,6 +105,7 @@ class RunReport:
 
         # These attributes serve method=auto.
         self._is_automatic = settings.method == AUTO
+        self._is_sharded = handler.config.mesh is not None
         self._details: list[str] = []
         self._announced_choice: Choice | None = None
         self._model_bytes = 0  # which stock DDP sends at its start
@@ -310,7 +311,8 @@ class RunReport:
 
             are_waits_timed = self._tally.get_totals().waited_seconds is not None
             alone_seconds = median(self._alone_seconds or [0.0]) if are_waits_timed else 0.0
-            for line in describe_choice(choice, self._state, alone_seconds, self._is_ratio_assumed()):
+            is_assumed = self._is_ratio_assumed()
+            for line in describe_choice(choice, self._state, alone_seconds, is_assumed, self._is_sharded):
                 print_status(line)
                 self._details.append(line)
             if choice.step_seconds:
@@ -557,10 +559,11 @@ class RunReport:
 
     def _end_automatic_run(self, summary: RunSummary, report: str) -> str:
         """Write the details to their file, and return the line on the time saved. A stock job has neither."""
+        from hf_decentral.plugin.report.auto_lines import is_stock_job
         from hf_decentral.plugin.report.saving import describe_saving
 
         choice = self._state.choice
-        if choice is not None and choice.averaging == PLAIN:
+        if choice is not None and is_stock_job(choice, self._is_sharded):
             return ""
         line = describe_saving(summary, choice, self._model_bytes)
         self._model_bytes = 0  # a further training has no new start
@@ -628,8 +631,9 @@ class RunReport:
             ratio = self._format_bits.get_step_ratio(self._get_gradient_format(), state.planned_steps)
             summary = replace(summary, step_ratio=ratio)
         summary = self._add_gossip_costs(summary, stage)
-        if self._is_automatic and state.choice is not None and state.choice.step_seconds:
-            summary = replace(summary, step_ratio=state.choice.step_ratio)
+        if self._is_automatic and state.choice is not None:
+            # A longer period or a shorter run than the choice has expected needs more steps.
+            summary = replace(summary, step_ratio=max(summary.step_ratio, state.choice.step_ratio))
         return self._add_batch_shares_to_summary(summary)
 
     def _summarize_totals_of_all_ranks(self, stage: str) -> RunSummary:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from hf_decentral.plugin.report import stock
-from hf_decentral.plugin.report.auto_lines import name_method
 from hf_decentral.plugin.report.gain import describe_step_ratio
 from hf_decentral.plugin.report.summary import RunSummary
 from hf_decentral.sync.chooser.ranking import SAME_LOSS_RATIO, TIE_RATIO, Choice
@@ -15,23 +14,23 @@ def describe_saving(summary: RunSummary, choice: Choice | None, model_bytes: int
     """Return the line that ends a run.
 
     Args:
+        choice: None if the run has ended or left ``auto`` before it could choose.
         model_bytes: the weights and buffers that the stock job would have sent at its start.
     """
-    if choice is None:
-        return f"{PREFIX} The run ended before it had chosen a method."
     times = summary.times
     if times is None or summary.link is None or summary.is_one_computer:
-        return f"{PREFIX} Trained with {name_method(choice.averaging)}. The time saved is not known."
+        return f"{PREFIX} The time saved is not known, since this run's waits or its link could not be timed."
 
     ratio = summary.step_ratio if summary.step_ratio > SAME_LOSS_RATIO else 1.0
     spent = sum(times.spent.values())
     if summary.compares_with_stock:
         baseline = "the stock job"
-        other = _estimate_stock_training(summary, times, choice) / ratio
+        bandwidth = summary.link.bits_per_second
+        other = _estimate_stock_training(summary, times, choice, bandwidth) / ratio
         if not summary.is_trainer:  # only a Trainer's clock counts what this run has sent as its start
             model_bytes = max(0, model_bytes - summary.totals[0][0].transfer_bytes)
         if not summary.link.is_lower_bound:
-            other += 8 * model_bytes / summary.link.bits_per_second
+            other += 8 * model_bytes / bandwidth
     else:
         baseline = "one machine"
         other = sum(times.alone.values()) / ratio
@@ -51,18 +50,21 @@ def describe_saving(summary: RunSummary, choice: Choice | None, model_bytes: int
     return f"{line}."
 
 
-def _estimate_stock_training(summary: RunSummary, times: JobTimes, choice: Choice) -> float:
+def _estimate_stock_training(
+    summary: RunSummary, times: JobTimes, choice: Choice | None, bandwidth: float
+) -> float:
     """Return the stock job's seconds for this run's steps: the same work, and All-Reduce's waits.
 
     The work is taken from the whole run, since its steps may differ from the few that were timed.
     """
     local = summary.totals[0][0]
     slowest = max(summary.compute_seconds.values())
-    wait = choice.stock_seconds - choice.compute_seconds
-    if not choice.stock_seconds and summary.link is not None:  # a resumed run has timed no step
+    if choice is not None and choice.stock_seconds:
+        wait = choice.stock_seconds - choice.compute_seconds
+    else:
         sent = sum(t.ddp_bytes / max(1, t.steps - 1) for t in summary.totals[0])
         machines = len(summary.names)
-        wait = stock.predict_even_step(sent, machines, slowest, summary.link.bits_per_second) - slowest
+        wait = stock.predict_even_step(sent, machines, slowest, bandwidth) - slowest
     wait += max(0.0, slowest - local.compute_seconds)
     outside_steps = times.spent["evaluation"] + times.spent["checkpoints"] - sum(summary.reads)
     return times.spent["computing"] + summary.job_steps * wait + max(0.0, outside_steps)

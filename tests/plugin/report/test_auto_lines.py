@@ -1,11 +1,17 @@
 """The few lines of a run under ``method=auto``: its choice, and the time that it has saved."""
 
+import os
+import re
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 import torch
+from accelerate.utils import ProjectConfiguration
+from transformers import TrainerCallback
 
 from hf_decentral.plugin.report.auto_lines import describe_choice, name_method
+from hf_decentral.plugin.report.run_report import FILE_NAME
 from hf_decentral.plugin.report.saving import describe_saving
 from hf_decentral.plugin.report.summary import RunSummary
 from hf_decentral.sync.chooser.ranking import Choice
@@ -13,6 +19,10 @@ from hf_decentral.sync.handlers.job_clock import JobTimes
 from hf_decentral.sync.handlers.state import Machines, RunState
 from hf_decentral.sync.handlers.tally import TrainingTotals
 from hf_decentral.sync.transport.link_test import LinkBandwidth
+from tests.plugin.auto.links import measured_link
+from tests.plugin.report.loops import Loop, listen
+from tests.processes import OUR_LAUNCHER, run
+from tests.trainer import runs
 
 STATE = RunState(
     Machines(hosts=(0, 1)), link=LinkBandwidth(53.2e6, False), optimizer_types=[torch.optim.AdamW]
@@ -24,7 +34,7 @@ STREAM = Choice("stream(25, 2)", 0.22, 1.27, 30.0, 0.21)
 def test_a_choice_takes_three_lines():
     assert describe_choice(INT4, STATE, 0.42) == [
         "hf-decentral: 2 machines, 53 Mbit/s. Using 4-bit gradients with your AdamW.",
-        "hf-decentral: A step takes 300 ms. Without this package: about 840 ms. "
+        "hf-decentral: A step takes about 300 ms. Without this package: about 840 ms. "
         "On one machine: about 420 ms.",
         "hf-decentral: The loss at each step should stay the same.",
     ]
@@ -49,6 +59,11 @@ def test_a_choice_takes_three_lines():
 def test_the_stock_job_and_a_resumed_run_take_one_line(choice, state, words):
     [line] = describe_choice(choice, state)
     assert words in line
+
+
+def test_exact_gradients_of_a_model_that_is_sharded_inside_machines_are_not_the_stock_job():
+    first, _, _ = describe_choice(INT4._replace(averaging="plain"), STATE, is_sharded=True)
+    assert first.endswith("uncompressed gradients with your AdamW, and sharding inside each machine.")
 
 
 def test_further_steps_are_given_at_once_and_marked_if_assumed():
@@ -94,8 +109,8 @@ def test_the_saving_counts_the_steps_and_both_starts():
     assert "take about 59 min" in describe_saving(summarize(reads=[60.0]), choice, 120_000_000)
     slower = summarize(compute_seconds={0: 1.0, 1: 1.6})
     assert "take about 70 min" in describe_saving(slower, choice, 120_000_000)
-    resumed = Choice("int4", is_from_checkpoint=True)
-    assert "Saved about 4" in describe_saving(summarize(), resumed, 0)  # 3 MB take 3 s in each step
+    for untimed in (Choice("int4", is_from_checkpoint=True), None):
+        assert "Saved about 4" in describe_saving(summarize(), untimed, 0)  # 3 MB take 3 s in each step
 
 
 def test_the_saving_counts_further_steps_and_admits_a_loss():
@@ -109,3 +124,56 @@ def test_the_saving_counts_further_steps_and_admits_a_loss():
 def test_a_script_for_one_machine_is_compared_with_one_machine():
     line = describe_saving(summarize(compares_with_stock=False), INT4, 120_000_000)
     assert "Saved about 14 min" in line and line.endswith("one machine would take about 34 min.")
+
+
+def _train_under_auto(rank, folder):
+    os.environ.update(GROUP_RANK=str(rank), LOCAL_RANK="0")
+    log = listen()
+    said = {}
+    metrics = {}
+
+    def record(name, figures):
+        said[name] = [record.getMessage() for record in log.buffer if "hf-decentral:" in record.getMessage()]
+        metrics[name] = figures
+        log.buffer.clear()
+
+    for name, sending_steps in (("fast", 0.001), ("slow", 3), ("stream", 1000)):
+        with measured_link(sending_steps):
+            trainer = runs.shallow_trainer(folder / name, method="auto", max_steps=1000, callbacks=[Stop()])
+            record(name, trainer.train().metrics)
+    os.environ.update(OUR_LAUNCHER)
+    for name in ("unwritable", "absent"):
+        with measured_link(3):
+            loop = Loop(ProjectConfiguration(project_dir=folder / name), method="auto")
+            loop.train(7)
+        record(name, loop.figures())
+    return said, metrics
+
+
+class Stop(TrainerCallback):
+    def on_step_end(self, args, state, control, **kwargs):
+        control.should_training_stop = state.global_step == 8
+
+
+@pytest.mark.processes
+def test_a_run_prints_its_choice_and_its_saving_and_writes_the_rest_to_a_file(tmp_path):
+    (tmp_path / "unwritable" / FILE_NAME).mkdir(parents=True)
+    (said, metrics), (others, _) = run(2, _train_under_auto, tmp_path)
+    assert not any(others.values())
+    assert all("sync_step_seconds" in figures for figures in metrics.values())
+
+    [line] = said["fast"]
+    assert "Running the stock job" in line and not (tmp_path / "fast" / FILE_NAME).exists()
+    for name, method in (
+        ("slow", "gradients with your AdamW"),
+        ("stream", "streamed gossip with your AdamW"),
+    ):
+        choice, times, loss, end = said[name]
+        assert method in choice and "On one machine: about" in times
+        assert re.match(r"hf-decentral: Saved about .* the stock job would take", end)
+        details = Path(end.partition("Details: ")[2]).read_text()
+        assert "2 workers on 2 machines" in details and "\n  time      8 steps" in details
+    assert re.search(r"add about \d+ to your 1,000 steps .* is assumed", loss) and "in int4" not in details
+
+    assert "one machine would take" in said["unwritable"][-1] and "not be written" in said["unwritable"][-1]
+    assert "Details" not in said["absent"][-1] and not (tmp_path / "absent").exists()
