@@ -1,4 +1,4 @@
-"""``hf-decentral plan``: predict the fastest configuration for a cluster."""
+"""``hf-decentral plan``: predict what a job will choose on a cluster, and what it gains."""
 
 from __future__ import annotations
 
@@ -13,12 +13,10 @@ from rich.table import Table
 
 from hf_decentral.job.planner.plan_settings import WARNING, PlanSettings
 from hf_decentral.job.planner.units import format_number
-from hf_decentral.sync.codecs.gradients.formats import AUTO_SUGGESTIONS
 from hf_decentral.utils import files
 
 if TYPE_CHECKING:
     from hf_decentral.job.planner.measured import ClusterProfile
-    from hf_decentral.job.planner.planning import PlannerResult as PlanResult
     from hf_decentral.job.planner.predict import Prediction
     from hf_decentral.job.planner.verdict import Verdict
 
@@ -27,7 +25,7 @@ WIDTH = 80  # characters per line
 
 @dataclass(frozen=True)
 class PlanCommand(PlanSettings):
-    """Estimate what gossip and gradient compression gain for a job, and recommend one, or no change.
+    """Estimate which method `decentral_method: auto` will choose for a job, and what it gains.
 
     For a cluster that you have measured (`hf-decentral calibrate`):
 
@@ -43,25 +41,24 @@ class PlanCommand(PlanSettings):
     hf-decentral plan --params 42M --rank 16 --step-seconds 9 --accumulation 4 --same-batch --hosts 2
     --link 200mbit --uplink 20mbit --round-trip 0.05
 
-    The output begins with the method, the lines to add, and their gain over the best stock choice: the
+    The output begins with the run's choice, the lines to add, and their gain over the best stock choice: the
     fastest of one machine, DDP with or without bf16 gradients, and hybrid sharding. Below a gain of 3 %, it
-    says "Change nothing". A further line gives the gain of the other method. In the table, allreduce with a
-    format is gradient compression. The row auto is the gossip of topology=auto: plain, in bf16 or streamed. A
-    model that does not fit --gpu-memory is sharded.
+    says "Change nothing". In the table, allreduce with a format is gradient compression, and the row gossip
+    is `decentral_method: gossip`. A model that does not fit --gpu-memory is sharded. If --balance speed saves
+    3 % or more, all rows assume it.
 
     Gossip needs more steps than All-Reduce for the same loss. For the paper's method, their number
     follows from --fine-tuning, and from the tokens per parameter that --steps and --step-tokens give.
     --prices replaces the built-in step ratios with custom ones. The most specific name wins: aer+int4, aer,
     gossip+int4, gossip.
 
-    The recommendation leaves out topologies on which workers drift more than 10 steps apart. Rows within 3 %
-    of the fastest count as equal; of those it prefers All-Reduce, then the more exact format, then faster
-    mixing. Without --averaging, it then takes topology=auto or averaging=auto, unless the named method saves
-    a tenth of the time. It passes over gossip that does not fit the GPUs. If --balance speed saves 3 % or
-    more, all rows assume it.
+    With --topology allreduce alone, the plan is for `decentral_method: compression`. With other names in
+    --topology or --averaging, it recommends the best of those. It then passes over gossip that does not fit
+    the GPUs, or whose workers drift more than 10 steps apart. Rows within 3 % of the fastest count as equal;
+    of those it prefers All-Reduce, then the more exact format, then faster mixing.
 
     The rows of --json are described by help(hf_decentral.job.planner.Prediction). Its recommendation is the
-    best method on all machines, and speedup_over_stock is that method's gain over best_stock_choice.
+    method for all machines, and speedup_over_stock is that method's gain over best_stock_choice.
     """
 
     def run(self) -> None:
@@ -70,6 +67,7 @@ class PlanCommand(PlanSettings):
         given, notes = self.load_cluster_profile()
         from hf_decentral.job.planner import plan_report, prices  # here, so that --help loads no numpy
         from hf_decentral.job.planner.adapters import find_rank
+        from hf_decentral.job.planner.job import Job
         from hf_decentral.job.planner.launch_file import format_launch_command, format_launch_file
         from hf_decentral.job.planner.planning import plan
         from hf_decentral.job.planner.scaling import predict_scaling
@@ -97,12 +95,8 @@ class PlanCommand(PlanSettings):
             planned = replace(planned, rows=rows)
         job = replace(given, steps=self.steps or 0, is_fine_tuning=self.fine_tuning)
         verdict = Verdict(job, planned, list_stock_choices(job))
-        # Both plans still recommend their fastest method, so they differ only by the balancing.
         compares = measured is not given and not self.lengths
         gain = [plan_report.describe_batch_balancing_gain(planned, make_plan(given))] if compares else []
-        if averagings is None:
-            verdict = verdict.prefer_automatic_settings()
-        planned = verdict.plan
         # These may raise, so compute them before anything is printed.
         launch = None if self.write is None else format_launch_file(measured, verdict.advice)
         points = [] if self.png is None else predict_scaling(measured, topologies, averagings)
@@ -112,7 +106,7 @@ class PlanCommand(PlanSettings):
         notes = [note for note in notes if note not in warnings]
         head = [
             *(line for warning in warnings for line in (warning, "")),
-            *self._describe_verdict(verdict, measured, make_plan),
+            *verdict.describe(measured),
         ]
         show(
             _wrap_lines(
@@ -122,19 +116,17 @@ class PlanCommand(PlanSettings):
         # The user named them, or they decide the gain, as they do for an adapter.
         all_formats = bool(averagings or find_rank(measured))
         console.print(_build_table(verdict, all_formats, self.global_batch is not None), width=WIDTH)
-        as_planned = replace(
-            job,
+        if any(row.is_ratio_assumed for row in plan_report.select_rows_to_print(planned, all_formats)):
+            show("* assumed, not measured for such a job")
+        as_planned = Job.from_profile(
+            measured,
             steps=self.steps or ASSUMED_STEPS,
             step_tokens=self.step_tokens or 0.0,
+            is_fine_tuning=self.fine_tuning,
             given_ratios=prices.validate_steps_to_loss_ratios(given_ratios or {}),
         )
         footnotes = plan_report.list_table_footnotes(
-            planned,
-            [*gain, *notes],
-            all_formats,
-            as_planned,
-            verdict.is_worthwhile,
-            verdict.stock[0].step_seconds,
+            planned, as_planned, [*gain, *notes], all_formats, verdict.is_worthwhile
         )
         show(_wrap_lines(["", *footnotes]))
         result = {
@@ -154,26 +146,6 @@ class PlanCommand(PlanSettings):
             files.write_text(self.write, launch)
             show(format_launch_command(measured, self.write))
 
-    def _describe_verdict(
-        self, verdict: Verdict, measured: ClusterProfile, make_plan: Callable[..., PlanResult]
-    ) -> list[str]:
-        """Return the verdict, and the flags that could change it: another format, or the run's length."""
-        from hf_decentral.job.planner import plan_report
-        from hf_decentral.job.planner.adapters import find_rank
-        from hf_decentral.job.planner.verdict import PAPER_STEPS
-
-        job = verdict.job
-        planned = verdict.plan
-        lines = verdict.describe(measured)
-        has_all_formats = self.averaging or find_rank(measured)  # an adapter's plan has every format
-        if plan_report.is_one_machine_faster(job, planned) and not has_all_formats:
-            smallest = make_plan(measured, topologies=["allreduce"], averagings=AUTO_SUGGESTIONS[-1:])
-            lines += plan_report.suggest_uncompared_format(job, smallest)
-        if self.steps is None and planned.gossip_break_even is not None:  # else no step ratio matters
-            longer = replace(verdict, plan=make_plan(measured, steps=PAPER_STEPS)).prefer_automatic_settings()
-            lines += ["", verdict.describe_longer_run(longer)]
-        return lines
-
     def _balance(self, given: ClusterProfile, notes: list[str]) -> ClusterProfile:
         from hf_decentral.job.balance.planning import balance_by_tokens, balance_cluster_profile
 
@@ -187,16 +159,26 @@ def _wrap_lines(lines: Sequence[str]) -> str:
     return "\n".join(fill(line, WIDTH, break_long_words=False, break_on_hyphens=False) for line in lines)
 
 
+def _format_row_name(row: Prediction) -> str:
+    topology = "gossip" if row.topology == "auto" else row.topology  # as the setting `method` calls it
+    return topology if row.codec == "plain" else f"{topology}+{row.codec}"
+
+
+def _format_step_ratio(row: Prediction) -> str:
+    mark = "*" if row.is_ratio_assumed else ""
+    return f"x {row.steps_to_same_loss:.3g}{mark}"
+
+
 def _build_table(verdict: Verdict, all_formats: bool, samples: bool) -> Table:
     """Return a row for each selected configuration; omit columns without values."""
     from hf_decentral.job.planner import plan_report
 
     plan = verdict.plan
     columns: dict[str, Callable[[Prediction], str | None]] = {
-        "topology+averaging": lambda row: row.topology + (f"+{row.codec}" if row.codec != "plain" else ""),
+        "topology+averaging": _format_row_name,
         "ms a\nstep": lambda row: plan_report.format_milliseconds(row.step_seconds),
         "samples\nper s": lambda row: format_number(row.throughput) if samples else None,
-        "steps to\nsame loss": lambda row: f"x {row.steps_to_same_loss:.3g}",
+        "steps to\nsame loss": _format_step_ratio,
         "hours": lambda row: (
             None if row.hours_to_same_loss is None else format_number(row.hours_to_same_loss)
         ),

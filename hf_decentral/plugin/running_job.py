@@ -58,7 +58,6 @@ def read_job(state: RunState, optimizers: Sequence[Optimizer], hosts: Sequence[i
         about=about,
         steps=state.planned_steps,
         is_fine_tuning=state.is_fine_tuning,
-        looks_ahead=state.looks_ahead,
         is_measured_below_4_bits=has_measured_betas and not unmeasured,
         has_accumadam=all(issubclass(kind, AccumAdam) for kind in state.optimizer_types),
         gpus_per_worker=processes // len(hosts),

@@ -75,7 +75,9 @@ def test_from_plain_figures(typed, tmp_path: Path):
         *("verdict", "speedup_over_stock", "best_stock_choice", "assumed_steps"),
         *("rows", "recommendation", "gossip_break_even", "speedup_over_one_machine"),
     }
-    assert content["recommendation"].keys() == {"topology", "codec", "why", "speedup_over_allreduce", "optim"}
+    assert content["recommendation"].keys() == {
+        *("topology", "codec", "why", "speedup_over_allreduce", "optim", "method")
+    }
     assert all(row.keys() >= KEYS for row in content["rows"])
     steps = [row["step_seconds"] * row["steps_to_same_loss"] for row in content["rows"]]
     assert steps == sorted(steps)
@@ -92,11 +94,11 @@ def test_from_plain_figures(typed, tmp_path: Path):
     base = next(r for r in content["rows"] if (r["topology"], r["codec"]) == ("allreduce", "plain"))
     assert base["hours"] == pytest.approx(600_000 * base["step_seconds"] / 3600)
     assert base["cost"] == pytest.approx(16 * 1.2 * base["hours"])
-    advice = content["recommendation"]
-    assert out.startswith(f"To reach the same loss {content['speedup_over_stock']:.2f} times as fast")
+    assert out.startswith(content["verdict"]) and "decentral_method: auto" in content["verdict"]
+    assert f"the same loss {content['speedup_over_stock']:.2f} times as fast" in content["verdict"]
     assert "in 600,000 steps of pre-training" in out and content["assumed_steps"] is None
     assert "allreduce" in out and "samples" in out and "nothing was measured" in out
-    assert yaml.safe_load(launch.read_text())["mpirun_config"]["decentral_topology"] == advice["topology"]
+    assert yaml.safe_load(launch.read_text())["mpirun_config"] == {"decentral_method": "auto"}
     assert f"accelerate launch --config_file {launch} --machine_rank RANK --main_process_ip ADDRESS" in out
 
 
@@ -160,8 +162,8 @@ def test_unequal_speeds_are_balanced(typed, tmp_path: Path):
     assert predict("--speeds 1.02,1")[:2] == (1.02, "equal")
 
 
-def test_the_gain_from_balancing_does_not_include_the_cost_of_auto(typed):
-    job = "--params 124M --hosts 4 --link 2gbit --step-seconds 1 --speeds 2,1,1,1"
+def test_the_gain_from_balancing_is_named(typed):
+    job = "--params 124M --hosts 4 --link 100gbit --step-seconds 1 --speeds 2,1,1,1 --step-cv 0"
     _, out, _ = typed(*job.split())
     # The machines' speeds add up to 5, and with equal shares all four have the slowest one's.
     assert "which is 1.25 times as fast" in " ".join(out.split())
@@ -176,7 +178,7 @@ def test_there_is_one_answer_and_it_tops_the_table(typed, tmp_path: Path, second
     _, out, _ = typed(*job.split(), "--json", str(tmp_path / "plan.json"))
     advice = json.loads((tmp_path / "plan.json").read_text())["recommendation"]
     assert f"─ {advice['topology']}+{advice['codec']} " in out
-    assert "start with" not in out and len(re.findall("topology:? allreduce", out)) == 1
+    assert f"use gradient compression in {advice['codec']}," in out
 
 
 @pytest.mark.slow
@@ -195,7 +197,7 @@ def test_a_large_model_is_sharded_and_one_machine_averages_inside_too(typed, tmp
     assert "140 GB" in out and file["distributed_type"] == "FSDP"
     assert not file["fsdp_config"]["fsdp_offload_params"]
     out, file = write("--gpu-memory 16")  # enough for AdamW, but not for AccumAdam
-    assert file["mpirun_config"]["decentral_topology"] == "allreduce" and "each GPU lacks 1.5 GB" in out
+    assert file["mpirun_config"] == {"decentral_method": "auto"} and "each GPU lacks 1.5 GB" in out
     assert write("--gpu-memory 8")[1]["fsdp_config"]["fsdp_offload_params"]
     assert write("--gpu-memory 192")[1]["distributed_type"] == "MULTI_GPU"
     assert write("--gpu-memory 192 --sharded")[1]["distributed_type"] == "FSDP"
@@ -232,9 +234,9 @@ def test_it_recommends_one_machine_if_several_are_slower(typed, tmp_path: Path, 
 @pytest.mark.parametrize(
     ("flags", "best", "opening"),
     [
-        ("--link 100mbit", "one machine alone", "Change nothing, and stay on one machine:"),
-        ("--link 2gbit --sharded", "FSDP or ZeRO on one machine", "To reach"),
-        ("--link 10gbit --sharded", "FSDP's hybrid sharding with bf16 gradients on 2 machines", "To reach"),
+        ("--link 10mbit", "one machine alone", "Change nothing, and stay on one machine:"),
+        ("--link 2gbit --sharded", "FSDP or ZeRO on one machine", "With"),
+        ("--link 10gbit --sharded", "FSDP's hybrid sharding with bf16 gradients on 2 machines", "With"),
         (
             "--link 10gbit --averaging plain",
             "DDP with bf16 gradients on 2 machines",
@@ -262,7 +264,7 @@ def test_the_output_and_both_files_record_one_gain_over_the_best_stock_choice(ty
         assert re.findall(r"([\d.]+) times as fast", text) == [f"{gain:.2f}"]
         assert f"the best stock choice ({best}), assuming 10,000 steps" in text
     lines = re.search(r"mpirun_config: .*?(?= recommended:)", out)[0]
-    assert lines in written and "decentral_averaging" in lines
+    assert lines in written and "decentral_method: auto" in lines
     assert content["assumed_steps"] == 10_000 and not any(row["hours"] for row in content["rows"])
 
 
@@ -277,65 +279,43 @@ def test_all_weights_on_a_slow_link_get_streamed_gossip(typed, tmp_path: Path):
     path, launch = tmp_path / "plan.json", tmp_path / "launch.yaml"
     code, out, _ = typed(*job.split(), "--json", str(path), "--write", str(launch))
     assert code == 0 and "recommended: streamed gossip, with" in out
-    assert "the other method: gradient compression in split, with a speedup of 0.07" in out
-    assert "Give --steps" in out
+    assert "times as many steps (assumed)" in out and re.search(r"complete\+stream\(.*?\) \S+ x \S+\* x", out)
     speedup = json.loads(path.read_text())["speedup_over_one_machine"]
-    assert speedup == pytest.approx(2 / estimate_stream_ratio(Training(), 30), rel=0.05)
+    assert speedup == pytest.approx(2 / estimate_stream_ratio(Training(has_accumadam=False), 30), rel=0.05)
     settings = yaml.safe_load(launch.read_text())["mpirun_config"]
-    assert settings["decentral_topology"] == "auto" and "decentral_averaging" not in settings
-    assert settings["decentral_optim"] == "accumadam"
-
-
-def test_the_advice_to_stay_on_one_machine_names_subbit_where_that_would_win(typed):
-    job = ["--params", "124M", "--same-batch", "--hosts", "2", "--link", "30mbit"]
-    job += ["--topology", "allreduce", "--step-seconds"]
-    _, out, _ = typed(*job, "4")
-    assert "stay on one machine" in out and "subbit may make the machines 1.27 times as fast" in out
-    _, out, _ = typed(*job, "4", "--averaging", "auto,subbit")
-    assert "1.27 times as fast as the best stock choice (one machine alone)" in out and "stay on" not in out
-    assert "start with" not in out and "reaches one machine's loss with 50 % more steps" in out  # int4 loses
-    _, out, _ = typed(*job, "0.1")
-    assert "stay on one machine" in out and "subbit" not in out
+    assert settings == {"decentral_method": "auto", "decentral_same_batch": True}
 
 
 def test_a_faster_row_with_a_warning_does_not_overrule_one_machine(typed):
     job = "--params 124M --step-seconds 1 --hosts 4 --link 200mbit --averaging plain"
     _, out, _ = typed(*job.split(), "--topology", "every(64, ring)")
-    assert "stay on one machine" in out and "the best that we can advise" in out and "mixes slowly" in out
-
-
-def test_it_says_plainly_that_gossip_cannot_win(typed):
-    job = "--params 42M --rank 16 --step-seconds 2.5 --same-batch --hosts 2 --link 50mbit --topology aer"
-    _, out, _ = typed(*job.split())
-    assert "gossip would not be the better choice even if it needed no extra steps" in out
-    assert "stay on" not in out
+    assert "stay on one machine" in out and "with this package: uncompressed" in out and "mixes slowly" in out
 
 
 @pytest.mark.parametrize(
-    ("link", "method", "other_method"),
+    ("flags", "lines"),
     [
-        ("100mbit", "gossip", "gradient compression in split, with a speedup of 0."),
-        ("2gbit", "gradient compression", "streamed gossip, with a speedup of 1."),
+        ("", "decentral_method: auto"),
+        ("--topology allreduce", "decentral_method: compression"),
+        ("--topology allreduce --averaging auto", "decentral_method: compression"),
+        (
+            "--topology allreduce --averaging int4,int2",
+            "decentral_topology: allreduce decentral_averaging: int2",
+        ),
     ],
 )
-def test_it_names_its_method_and_gives_the_gain_of_the_other(typed, link, method, other_method):
-    _, out, _ = typed("--params", "1B", "--hosts", "2", "--link", link, "--step-seconds", "4")
-    assert f", use {method}. Add these lines" in out
-    assert f"the other method: {other_method}" in out
+def test_the_run_chooses_unless_methods_are_named(typed, flags, lines):
+    job = f"--params 124M --hosts 2 --link 800mbit --step-seconds 1 {flags}"
+    assert f"mpirun_config: {lines} recommended" in typed(*job.split())[1]
 
 
-@pytest.mark.parametrize(("flags", "averaging"), [("", "auto"), ("--averaging int4,int2", "int2")])
-def test_it_takes_auto_over_a_slightly_faster_format_unless_formats_are_named(typed, flags, averaging):
-    job = f"--params 124M --hosts 2 --link 800mbit --step-seconds 1 --topology allreduce {flags}"
-    assert f"decentral_averaging: {averaging} recommended" in typed(*job.split())[1]
-
-
-def test_auto_stands_for_its_formats_and_the_choice_is_named(typed):
-    asked = "--hosts", "2", "--link", "100mbit", "--topology", "allreduce", "--averaging", "auto,subbit"
-    code, out, _ = typed(*SLOW, *asked)
-    assert code == 0 and "allreduce+subbit" in out
-    condition = "for a language model under Adam or AdamW with usual betas"
-    assert f"would take split {condition}, and otherwise int4" in out
+def test_only_a_language_model_goes_below_4_bits(typed):
+    job = ["--hosts", "2", "--link", "1gbit", "--step-seconds", "0.4", "--topology", "allreduce", "--model"]
+    out = typed(*job, "gpt2")[1]
+    assert "will use gradient compression in split" in out
+    assert "another job would use gradient compression in int4" in out
+    out = typed(*job, "bert-base")[1]
+    assert "use gradient compression in int4, and reach" in out and "another job" not in out
 
 
 def test_from_a_calibrated_cluster(typed, file):
@@ -382,7 +362,7 @@ def test_marks_are_reported(typed):
     )
     assert code == 0
     assert "mixes slowly" in out and "every(32, ring)" in out
-    assert "recommended: gossip on aer" in out
+    assert "With gossip on aer" in out
 
 
 def test_one_worker(typed, tmp_path: Path):
@@ -461,7 +441,7 @@ def test_few_rows_hold_all_reduce_and_the_advice():
         (("--steps", "0"), "--steps"),
         (("--rank", "0"), "--rank=0"),
         (("--rank", "1"), "--rank=1 was given. Expected 2 to 4,096. Give the r of the LoraConfig."),
-        (("--rank", "16"), "--params"),
+        (("--rank", "16"), "built-in --model 'gpt2'"),
         (("--accumulation", "0"), "--accumulation=0"),
         (("--uplink", "2MB/s"), "--uplink="),
         (("--global-batch", "-3"), "--global-batch"),

@@ -45,8 +45,8 @@ def test_the_first_command_prints_what_its_page_shows(page):
 def test_the_planner_overrates_the_job_with_a_high_learning_rate_as_the_guide_says():
     high_learning_rate = "--params 1.7M --step-seconds 0.67 --same-batch --steps 600 --fine-tuning"
     output = plan(f"plan --hosts 2 --link 500kbit --round-trip 0.05 {high_learning_rate}".split())
-    [speedup] = re.findall(r"it expects a speedup of\s([\d.]+),", read_page(GUIDE))
-    assert output.startswith(f"To reach the same loss {speedup} times as fast")
+    [speedup] = re.findall(r"expects a speedup of\s([\d.]+),", read_page(GUIDE))
+    assert f"reach the same loss {speedup} times as fast" in " ".join(output.split())
 
 
 @pytest.mark.processes

@@ -1,15 +1,16 @@
 """Predict step times on a measured or assumed cluster, and choose the fastest synchronization method.
 
-It serves ``hf-decentral plan`` and the simulator, but also a running job: ``topology="auto"`` and streamed
-gossip choose by it.
+It serves ``hf-decentral plan`` and the simulator, but also a running job: ``method="auto"``,
+``topology="auto"`` and streamed gossip choose by it.
 
 The main modules::
 
     calibration.py   measures a cluster, which measured.py describes; assumed.py takes nominal figures
+    models.py        counts the trained parameters of a named model
     job.py           adds the run: its length, optimizer, sharding and memory
     iteration.py     simulates the duration of a step (clock.py, links.py)
     predict.py       predicts each candidate's step time, and takes its step ratio from sync/chooser/
-    planning.py      ranks the candidates, and recommends one (launch_file.py, scaling.py)
+    planning.py      predicts the choice of auto, or ranks named methods (launch_file.py, scaling.py)
     verdict.py       compares that one with the fastest setup without this package
     ddp_wait.py      gives DDP's predicted step to the verdicts of experiments and to a run's report
     stream.py        fits streamed gossip to a link and a step time

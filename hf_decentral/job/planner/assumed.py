@@ -10,16 +10,9 @@ from typing import Any
 from hf_decentral.errors import SettingsError, missing_flag_error, out_of_range_error
 from hf_decentral.job.planner.cluster import Cluster, Distribution
 from hf_decentral.job.planner.measured import ClusterProfile, ModelWorkload
-from hf_decentral.job.planner.units import MODELS, format_rate, parse_bit_rate, serialize_rate
+from hf_decentral.job.planner.units import format_rate, parse_bit_rate, serialize_rate
 from hf_decentral.topology.base import MAX_WORKERS
 from hf_decentral.utils.network import estimate_tcp_rate
-
-
-def get_parameter_count(name: str) -> int:
-    """Return the number of parameters of a model in :data:`MODELS`."""
-    key = name.strip().lower()
-    return MODELS[key if key in MODELS else name]
-
 
 STEP_PASSES = 7
 COMBINE_PASSES = 3

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterator, Mapping, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from math import inf
@@ -21,14 +21,10 @@ from hf_decentral.job.planner.codec_costs import (
 )
 from hf_decentral.job.planner.measured import ClusterProfile, CompressionCost, Shapes
 from hf_decentral.job.planner.units import DTYPES
-from hf_decentral.sync.chooser.ranking import choose_format
-from hf_decentral.sync.chooser.step_ratios import Training
 from hf_decentral.sync.codecs import signs
 from hf_decentral.sync.codecs.gradients.formats import (
-    ADAPTER_CHOICES,
     AUTO_CHOICES,
     AUTO_FORMAT,
-    AUTO_SUGGESTIONS,
     FORMATS,
     GRADIENT_ONLY,
     IDLE,
@@ -40,7 +36,7 @@ from hf_decentral.sync.codecs.gradients.formats import (
     get_gossip_compatible_averaging,
     is_gradient_format,
     is_gradient_only,
-    is_quantized,
+    list_choices_below_4_bits,
     strip_arguments,
     uses_adapter_format,
 )
@@ -236,7 +232,7 @@ def find_most_exact_equivalent(profile: ClusterProfile, fmt: str) -> str:
     """Return the more exact format that sends about as many bytes as ``fmt``, or else ``fmt`` itself."""
     if fmt == SPLIT:
         if find_rank(profile):
-            return find_most_exact_equivalent(profile, AUTO_SUGGESTIONS[-1] + IDLE)
+            return find_most_exact_equivalent(profile, "subbit" + IDLE)
         # It gains by when it sends, unless all matrices are too thin for a second message.
         return fmt if count_early_messages(profile, fmt) else find_most_exact_equivalent(profile, "int4")
     family = strip_arguments(fmt) if uses_adapter_format(fmt, find_rank(profile)) else fmt
@@ -325,30 +321,16 @@ def list_candidates(
 
 
 def _list_default_averagings(profile: ClusterProfile) -> list[str]:
-    """Return the methods to compare if the user names none. A format's caution does not concern adapters."""
-    usual = dict.fromkeys((*AVERAGINGS, *profile.work.codings))
-    level = (name for name in GRADIENT_ONLY if not FORMATS[name].caution)
-    return [*usual, *(ADAPTER_CHOICES if find_rank(profile) else level)]
+    """Return the methods to compare if the user names none. They include all formats of ``auto``."""
+    names = [*AVERAGINGS, *profile.work.codings, *list_auto_formats(profile)]
+    if not find_rank(profile):
+        names += [name for name in GRADIENT_ONLY if not FORMATS[name].caution]
+    return list(dict.fromkeys(names))
 
 
 def list_auto_formats(profile: ClusterProfile) -> tuple[str, ...]:
-    """Return the formats among which ``auto`` chooses for this model."""
-    return (*AUTO_CHOICES, *ADAPTER_CHOICES) if find_rank(profile) else (*AUTO_CHOICES, SPLIT)
-
-
-def predict_auto_choice(
-    profile: ClusterProfile, training: Training, step_seconds: Mapping[str, float]
-) -> tuple[str, str] | None:
-    """Return the format that ``--averaging auto`` would choose under Adam, and that under other optimizers.
-
-    Args:
-        step_seconds: All-Reduce's step time by format. If it lacks one of ``auto``'s, the result is None.
-    """
-    quantized = filter(is_quantized, list_auto_formats(profile))
-    if any(find_most_exact_equivalent(profile, name) not in step_seconds for name in quantized):
-        return None
-    usual = {name: seconds for name, seconds in step_seconds.items() if name != SPLIT}
-    return choose_format(AUTO_FORMAT, step_seconds, training), choose_format(AUTO_FORMAT, usual)
+    """Return the formats among which ``auto`` chooses for this model, the most exact first."""
+    return (*AUTO_CHOICES, *list_choices_below_4_bits(find_rank(profile)))
 
 
 def merge_equivalent_formats(

@@ -39,7 +39,6 @@ class Job(ClusterProfile):
         is_relayed: whether all traffic passes the first machine, as through ssh.
         stream_figures: the fields of ``StreamConditions`` that a run has measured.
         given_ratios: the user's step ratios by name.
-        looks_ahead: whether other formats than ``split`` look ahead by default.
         is_measured_below_4_bits: whether the step ratios there hold for the model, the script and the betas.
     """
 
@@ -54,7 +53,6 @@ class Job(ClusterProfile):
     is_relayed: bool = False
     stream_figures: Mapping[str, Any] = field(default_factory=dict)
     given_ratios: Mapping[str, float] = field(default_factory=dict)
-    looks_ahead: bool = True
     is_measured_below_4_bits: bool = True
 
     @classmethod
@@ -91,6 +89,11 @@ class Job(ClusterProfile):
         if schedule := find_schedule(topology, averaging):
             return step_ratios.estimate_stream_ratio(self.training, schedule.period)
         return step_ratios.estimate_gossip_ratio(self.training, topology, averaging)
+
+    def is_ratio_assumed(self, topology: str, averaging: str) -> bool:
+        """Return whether a method's step ratio is given or assumed, and not measured in such runs."""
+        is_given = find_given_ratio(topology, averaging, self.given_ratios) is not None
+        return is_given or step_ratios.is_ratio_assumed(self.training, topology, averaging)
 
     def count_missing_bytes(self, topology: str, averaging: str) -> float:
         """Return the memory that each GPU lacks for gossip or ``split``. Other formats are taken to fit."""

@@ -6,16 +6,15 @@ import shlex
 from pathlib import Path
 from textwrap import wrap
 
-from hf_decentral.job.config.strategy import ALLREDUCE, AUTO
+from hf_decentral.job.config.strategy import ALLREDUCE
 from hf_decentral.job.planner.assumed import check_equal_host_sizes, count_workers_per_host
 from hf_decentral.job.planner.job import Job
 from hf_decentral.job.planner.measured import ClusterProfile
-from hf_decentral.job.planner.planning import Recommendation, format_method_name
-from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT, PLAIN
-from hf_decentral.utils.network import COMM_TIMEOUT
+from hf_decentral.job.planner.planning import Recommendation
+from hf_decentral.sync.codecs.gradients.formats import PLAIN
 
 _LAUNCH_TEMPLATE = """\
-# The best method that hf-decentral plan found for {machines}: {advice}.
+# Written by hf-decentral plan for {machines}.
 {why}
 compute_environment: LOCAL_MACHINE
 distributed_type: {distributed}
@@ -69,15 +68,13 @@ def format_launch_command(profile: ClusterProfile, file: Path) -> str:
 
 def format_setting_lines(profile: ClusterProfile, recommendation: Recommendation) -> list[str]:
     """Return the lines under ``mpirun_config`` that select the recommended configuration."""
-    settings = {
-        "topology": f"'{recommendation.topology}'"
-        if "(" in recommendation.topology
-        else recommendation.topology
-    }
-    if recommendation.codec != PLAIN and recommendation.topology != AUTO:
-        settings["averaging"] = (
-            f"'{recommendation.codec}'" if "(" in recommendation.codec else recommendation.codec
-        )
+    if recommendation.method:
+        settings = {"method": recommendation.method}
+    else:
+        settings = {"topology": recommendation.topology}
+        if recommendation.codec != PLAIN:
+            settings["averaging"] = recommendation.codec
+        settings = {name: f"'{value}'" if "(" in value else value for name, value in settings.items()}
     if recommendation.optim is not None:
         settings["optim"] = recommendation.optim
     if "balance" in profile.about:
@@ -99,20 +96,17 @@ def format_launch_file(profile: ClusterProfile, recommendation: Recommendation) 
     known = profile.about.get("mixed_precision")
     each = f"{sizes[0]} workers" if sizes[0] > 1 else f"{sizes[0]} worker"
     settings = format_setting_lines(profile, recommendation)
-    if several:
-        settings.append(f"  decentral_comm_timeout: {COMM_TIMEOUT:g}")
     # The launcher's name for one process per worker, on CPUs too. YAML reads a bare NO as false.
     distributed = "MULTI_GPU" if profile.workers > 1 else "'NO'"
     sharding = ""
     if (job := Job.from_profile(profile)).is_sharded:
         distributed = "FSDP"
         sharding = _FSDP_LINES.format(offloads=str(job.is_offloaded).lower())
-        if several and (recommendation.topology, recommendation.codec) == (ALLREDUCE, PLAIN):
+        is_stock_job = (recommendation.topology, recommendation.codec) == (ALLREDUCE, PLAIN)
+        if several and is_stock_job and not recommendation.method:
             sharding += _REPLICA_LINES.format(hosts=len(sizes), gpus=sizes[0])  # or FSDP spans all machines
-    is_automatic = recommendation.codec == AUTO_FORMAT
     text = _LAUNCH_TEMPLATE.format(
         machines=f"{len(sizes)} machines with {each} each" if several else "one machine",
-        advice="gradient compression" if is_automatic else format_method_name(recommendation),
         why="\n".join(
             wrap(recommendation.why, 110, initial_indent="# ", subsequent_indent="# ", break_on_hyphens=False)
         ),

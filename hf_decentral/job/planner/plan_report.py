@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from hf_decentral.job.config.strategy import AUTO
 from hf_decentral.job.planner import units
 from hf_decentral.job.planner.adapters import find_rank
 from hf_decentral.job.planner.assumed import count_workers_per_host
@@ -15,9 +15,10 @@ from hf_decentral.job.planner.measured import ClusterProfile
 from hf_decentral.job.planner.plan_settings import UNMEASURED
 from hf_decentral.job.planner.planning import (
     PlannerResult,
-    format_launch_flags,
+    choose_automatic,
     format_method_name,
     gossips_between_nodes,
+    name_method_in_advice,
     pick_best_prediction,
 )
 from hf_decentral.job.planner.predict import Prediction
@@ -69,27 +70,9 @@ def predict_speedup_over_one_machine(profile: ClusterProfile, plan: PlannerResul
     return predict_one_machine_seconds(profile) / plan.recommended_row.loss_adjusted_step_seconds
 
 
-def is_one_machine_faster(profile: ClusterProfile, plan: PlannerResult) -> bool:
-    """Return whether the fastest host alone beats the method that is recommended for all hosts."""
-    return (predict_speedup_over_one_machine(profile, plan) or 1.0) < 1
-
-
 def name_one_machine(profile: ClusterProfile) -> str:
     """Return the words for the machine that would train alone."""
     return "one machine" if len(set(_sum_host_speeds(profile))) == 1 else "the fastest machine"
-
-
-def suggest_uncompared_format(profile: ClusterProfile, plan: PlannerResult) -> list[str]:
-    """Return a paragraph on a ``plan`` whose format is compared only on request, if it beats one machine."""
-    if is_one_machine_faster(profile, plan):
-        return []
-    codec = plan.recommendation.codec
-    speedup = predict_speedup_over_one_machine(profile, plan)
-    return [
-        "",
-        f"If you are fine-tuning, {codec} may make the machines {speedup:.2f} times as fast as one. Its loss "
-        f"is less certain, so it is not compared here. Add --averaging auto,{codec} to see it.",
-    ]
 
 
 def select_rows_to_print(plan: PlannerResult, all_formats: bool = False) -> list[Prediction]:
@@ -100,7 +83,7 @@ def select_rows_to_print(plan: PlannerResult, all_formats: bool = False) -> list
     others = [row for row in plan.rows if (row.topology, row.codec) not in always]
     names = dict.fromkeys(row.topology for row in others)
     first = [pick_best_prediction([row for row in others if row.topology == name]) for name in names]
-    first.sort(key=lambda row: (row.topology != "allreduce", bool(row.mark)))
+    first.sort(key=lambda row: (row.topology not in ("allreduce", AUTO), bool(row.mark)))
     rows = [row for row in plan.rows if (row.topology, row.codec) in always]
     rows = (rows + first)[:MAX_ROWS]
     if all_formats:
@@ -110,32 +93,23 @@ def select_rows_to_print(plan: PlannerResult, all_formats: bool = False) -> list
 
 
 def list_table_footnotes(
-    plan: PlannerResult,
-    notes: Sequence[str],
-    all_formats: bool = False,
-    profile: ClusterProfile | None = None,
-    is_advised: bool = True,
-    stock_seconds: float = math.inf,
+    plan: PlannerResult, job: Job, notes: Sequence[str], all_formats: bool = False, is_advised: bool = True
 ) -> list[str]:
     """Return the notes below the plan's table: at most :data:`MAX_NOTES`, the most important first.
 
     The first three kinds of note are therefore never left out.
 
     Args:
+        job: with the length and the step ratios of the plan.
         notes: what the plan assumes about the job.
-        profile: the cluster, or the :class:`Job` with the length and the step ratios of the plan.
         is_advised: False if the verdict is to change nothing.
-        stock_seconds: the step time of the best stock choice.
     """
     rows = select_rows_to_print(plan, all_formats)
-    job = None if profile is None else Job.from_profile(profile)
-    one_machine_wins = job is not None and is_one_machine_faster(job, plan)
     ranked = [
         "; ".join(_list_row_problems(plan, rows)),
-        _describe_loss_risk(plan.recommended_row, job, is_advised),
+        _describe_loss_risk(plan, job, is_advised),
         "; ".join(note for note in notes if note != UNMEASURED),
-        _describe_auto_choice(plan),
-        "" if one_machine_wins else _describe_gossip_break_even(plan, stock_seconds),
+        _describe_choice_for_other_jobs(plan, job),
         UNMEASURED if UNMEASURED in notes else "",
     ]
     if len(rows) < len(plan.rows):
@@ -161,26 +135,27 @@ def describe_batch_balancing_gain(balanced: PlannerResult, equal: PlannerResult)
     before = equal.recommended_row
     gain = before.loss_adjusted_step_seconds / after.loss_adjusted_step_seconds
     return (
-        f"all rows assume --balance {after.balance}, which is {gain:.2f} times as fast as the best method "
-        f"with equal shares ({format_launch_flags(before)}: "
+        f"all rows assume --balance {after.balance}, which is {gain:.2f} times as fast as "
+        f"equal shares ({name_method_in_advice(before)}: "
         f"{format_milliseconds(before.step_seconds)} ms a step)"
     )
 
 
-def _describe_loss_risk(row: Prediction, job: Job | None, is_advised: bool) -> str:
+def _describe_loss_risk(plan: PlannerResult, job: Job, is_advised: bool) -> str:
     """Return what to know about the recommended method's loss, if its step ratio varies by model."""
+    row = plan.recommended_row
     if row.topology == "allreduce" and not is_gradient_only(row.codec):
         return ""
-    if job is not None and uses_adapter_format(row.codec, find_rank(job)):  # measured, so auto takes it too
+    if uses_adapter_format(row.codec, find_rank(job)):  # measured, so auto takes it too
         return ""
-    check = _suggest_checking_loss(row, job) if is_advised and job is not None else ""
+    check = _suggest_checking_loss(row, job) if is_advised else ""
     return "; ".join(filter(None, (check, get_loss_warning(row.codec))))
 
 
 def _suggest_checking_loss(row: Prediction, job: Job) -> str:
     """Return the advice to check the step ratio in a trial, or a warning if the trial's ratio is higher."""
     steps = min(_TRIAL_STEPS, max(1, job.steps // 10)) if job.steps else _TRIAL_STEPS
-    trial = replace(job, steps=steps)
+    trial = replace(job, steps=steps, has_accumadam=row.optim is not None)
     if gossips_between_nodes(trial, row.topology, row.codec):
         trial = trial.merge_nodes()
     trial_ratio = trial.estimate_step_ratio(row.topology, row.codec)
@@ -201,28 +176,19 @@ def _format_extra_steps(ratio: float) -> str:
     return f"with {abs(percent)} % {'more' if percent > 0 else 'fewer'} steps"
 
 
-def _describe_auto_choice(plan: PlannerResult) -> str:
-    """Return what ``--averaging auto`` would choose, if that is known and All-Reduce is recommended."""
-    if plan.auto_choice is None or plan.recommendation.topology != "allreduce":
+def _describe_choice_for_other_jobs(plan: PlannerResult, job: Job) -> str:
+    """Return what a run would choose for a kind of job whose step ratios were not measured, if it differs."""
+    method = plan.recommendation.method
+    if method is None:
         return ""
-    chosen, usual = plan.auto_choice
-    measured = "for a language model under Adam or AdamW with usual betas"
-    condition = "" if chosen == usual else f" {measured}, and otherwise {usual}"
-    return f"decentral_averaging: auto would take {chosen}{condition}"
-
-
-def _describe_gossip_break_even(plan: PlannerResult, stock_seconds: float) -> str:
-    """Return how many more steps gossip may need, and still beat All-Reduce and the best stock choice."""
-    gossip = [replace(row, steps_to_same_loss=1.0) for row in plan.rows if row.topology != "allreduce"]
-    if not gossip or (plan.gossip_break_even is None and plan.recommendation.topology != "allreduce"):
+    other = choose_automatic(replace(job, is_measured_below_4_bits=False), allows_stream=method == AUTO)
+    if other.codec == plan.recommendation.codec:
         return ""
-    limit = min(plan.gossip_break_even or 0.0, stock_seconds / pick_best_prediction(gossip).step_seconds)
-    if limit < 1:
-        return "gossip would not be the better choice even if it needed no extra steps"
-    text = f"gossip is the better choice if it needs at most {limit:.2f} times All-Reduce's steps"
-    if any(row.optim for row in gossip):
-        text += ". Its step ratios assume AccumAdam"
-    return f"{text}; --prices takes your own"
+    slowdown = other.loss_adjusted_step_seconds / plan.recommended_row.loss_adjusted_step_seconds
+    return (
+        "this plan is for a language model under Adam or AdamW with usual betas; another job would use "
+        f"{name_method_in_advice(other)}, and take {slowdown:.2f} times as long"
+    )
 
 
 def format_milliseconds(seconds: float) -> str:

@@ -28,6 +28,7 @@ from hf_decentral.utils import files
 if TYPE_CHECKING:
     from hf_decentral.job.planner.job import Job
     from hf_decentral.job.planner.measured import ClusterProfile
+    from hf_decentral.job.planner.models import TrainedModel
 
 WARNING = "warning: "  # begins a note that is printed before the answer
 UNMEASURED = "nothing was measured; `hf-decentral calibrate` narrows the uncertainty"
@@ -45,7 +46,9 @@ class PlanSettings:
     """The flags of ``hf-decentral plan``."""
 
     cluster: Path | None = option("File of `hf-decentral calibrate`; other flags override its values.")
-    model: str | None = _cluster_option(f"One of {', '.join(MODELS)}.", metavar="NAME")
+    model: str | None = _cluster_option(
+        f"A model on the Hub, a local folder, or one of {', '.join(MODELS)}.", metavar="NAME"
+    )
     params: str | None = _cluster_option("Trained parameters: 124M, 1.5B.", metavar="COUNT")
     dtype: str | None = _cluster_option(
         f"Type of the parameters: {', '.join(DTYPES)}. Default: as measured, or float32."
@@ -86,7 +89,9 @@ class PlanSettings:
     uplink: str | None = _cluster_option(
         "The slowest machine's upload bandwidth, if it differs from --link: 20mbit.", metavar="RATE"
     )
-    rank: int | None = _cluster_option("Rank of a LoRA adapter, whose trained parameters --params counts.")
+    rank: int | None = _cluster_option(
+        "Rank of a LoRA adapter. --params counts only the adapter; with --model, it covers all linear layers."
+    )
     accumulation: int | None = _run_option("Micro-batches in --step-seconds. Default: as measured, or 1.")
     same_batch: bool = _run_option(
         "The workers share the batch that one computes in --step-seconds, as with `launch --same-batch`.",
@@ -111,7 +116,6 @@ class PlanSettings:
         Raises:
             SettingsError: a flag is invalid; the message names it.
         """
-        check_known_name("model", self.model and self.model.strip().lower(), MODELS)
         check_known_name("dtype", self.dtype, DTYPES)
         for method in self.parse_list_flag("averaging") or ():
             if is_gradient_only(method):
@@ -141,11 +145,9 @@ class PlanSettings:
             raise SettingsError(
                 "both --speeds and --slow-worker were given", "expected one of them", "leave one out"
             )
-        if self.rank is not None and self.model is not None:
+        if self.model is not None and self.params is not None:
             raise SettingsError(
-                "both --rank and --model were given",
-                "expected the adapter's size, and --model counts all parameters",
-                "give the trained parameters with --params",
+                "both --model and --params were given", "expected one of them", "leave one out"
             )
         if self.write is not None and self.write.is_file() and not self.force:
             raise SettingsError(
@@ -193,11 +195,12 @@ class PlanSettings:
         from hf_decentral.job.planner.balancing import replace_worker_speeds
         from hf_decentral.job.planner.candidates import get_parameter_dtype
         from hf_decentral.job.planner.measured import read_cluster_file
+        from hf_decentral.job.planner.models import describe_model
 
         known = None if self.cluster is None else read_cluster_file(self.cluster)
-        size = self._count_parameter_bytes(
-            "float32" if known is None else str(get_parameter_dtype(known)).removeprefix("torch.")
-        )
+        model = None if self.model is None else describe_model(self.model, self.rank)
+        dtype = "float32" if known is None else str(get_parameter_dtype(known)).removeprefix("torch.")
+        size = self._count_parameter_bytes(model, dtype)
         figures = NominalClusterSpec(
             parameter_bytes=size,
             hosts=self.hosts,
@@ -219,6 +222,8 @@ class PlanSettings:
         else:
             profile = build_nominal_cluster_profile(figures, self.model or f"{self.params} parameters")
             notes = [UNMEASURED]
+        if model is not None and model.shapes:
+            profile = replace(profile, work=replace(profile.work, shapes=model.shapes))
         profile = self._apply_job_flags(profile, known)
         if self.speeds is not None:
             profile = replace_worker_speeds(profile, parse_speeds("--speeds", self.speeds))
@@ -226,7 +231,8 @@ class PlanSettings:
         if self.loss:
             profile, note = apply_packet_loss(profile, self.loss)
             notes.append(note)
-        return self._fit_memory(profile, notes), notes
+        job = self._fit_memory(profile, notes)
+        return replace(job, is_measured_below_4_bits=model is None or model.is_language_model), notes
 
     def _warn_of_large_adapter(self) -> list[str]:
         """Return a warning if ``--params`` seems to count the base model instead of its adapter."""
@@ -309,24 +315,16 @@ class PlanSettings:
         read = f", with {parameter_bytes / 1e6:,.4g} MB of parameters to be read" if least > 1e-3 else ""
         return units.check_flag_in_range("--step-seconds", seconds, least, most, f"seconds{read}", question)
 
-    def _count_parameter_bytes(self, dtype: str) -> float | None:
+    def _count_parameter_bytes(self, model: TrainedModel | None, dtype: str) -> float | None:
         """Return the size of the parameters in ``--dtype``, or in ``dtype`` if that flag was not given."""
-        if self.model is not None and self.params is not None:
-            raise SettingsError(
-                "both --model and --params were given", "expected one of them", "leave one out"
-            )
-        if self.model is None and self.params is None:
-            if self.dtype is not None:
-                raise missing_flag_error("--model or --params", "to compute the parameters' size in --dtype")
-            return None
-        from hf_decentral.job.planner.assumed import get_parameter_count
-
-        count = (
-            float(get_parameter_count(self.model))
-            if self.model
-            else units.parse_parameter_count("--params", self.params or "")
-        )
-        return count * DTYPES[self.dtype or dtype]
+        width = DTYPES[self.dtype or dtype]
+        if model is not None:
+            return float(model.parameters * width)
+        if self.params is not None:
+            return units.parse_parameter_count("--params", self.params) * width
+        if self.dtype is not None:
+            raise missing_flag_error("--model or --params", "to compute the parameters' size in --dtype")
+        return None
 
     def parse_list_flag(self, name: str) -> list[str] | None:
         """Return the names listed in ``--topology`` or ``--averaging``; None selects the defaults."""

@@ -9,16 +9,15 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from hf_decentral.errors import out_of_range_error
-from hf_decentral.job.config.strategy import ALLREDUCE, AUTO
+from hf_decentral.job.config.strategy import ALLREDUCE, AUTO, COMPRESSION
 from hf_decentral.job.config.values import EQUAL
 from hf_decentral.job.planner import stream
-from hf_decentral.job.planner.adapters import find_rank
 from hf_decentral.job.planner.candidates import (
     CandidateStrategy,
     get_parameter_dtype,
+    list_auto_formats,
     list_candidates,
     merge_equivalent_formats,
-    predict_auto_choice,
 )
 from hf_decentral.job.planner.job import Job
 from hf_decentral.job.planner.measured import ClusterProfile
@@ -27,16 +26,14 @@ from hf_decentral.job.planner.prices import GOSSIP, find_given_ratio, validate_s
 from hf_decentral.job.planner.scaling import ScalingPoint
 from hf_decentral.job.planner.stream_costs import derive_conditions
 from hf_decentral.job.planner.units import format_number
-from hf_decentral.sync.chooser.ranking import CLEARLY_SOONER, Cost, choose_method, rank_methods
+from hf_decentral.sync.chooser.ranking import Cost, choose_method, rank_methods
 from hf_decentral.sync.codecs.gradients.formats import (
     AUTO_CHOICES,
+    AUTO_FORMAT,
     FORMATS,
     PLAIN,
-    SPLIT,
     get_gradient_format_title,
     is_quantized,
-    list_choices_below_4_bits,
-    parse_format,
     strip_arguments,
 )
 from hf_decentral.sync.gossip.averaging import is_stream
@@ -55,12 +52,13 @@ class Recommendation:
     """The configuration that the planner recommends, and why.
 
     Attributes:
-        topology: the topology's name for :func:`hf_decentral.topology.build`, ``"allreduce"``, or ``"auto"``
-            for the gossip that a run chooses by itself.
+        topology: the topology's name for :func:`hf_decentral.topology.build`, or ``"allreduce"``.
         codec: the averaging method, as the plugin reads it; ``"plain"``: none.
         why: an explanation with the predicted times.
         speedup_over_allreduce: the speedup over plain All-Reduce, in time to the same loss.
         optim: the optimizer that this speedup assumes; None if it needs no particular one.
+        method: the value of the setting ``method`` under which a run takes this configuration by itself;
+            None if it must be named.
     """
 
     topology: str
@@ -68,6 +66,7 @@ class Recommendation:
     why: str
     speedup_over_allreduce: float
     optim: str | None = None
+    method: str | None = None
 
 
 def pick_best_prediction(rows: Sequence[Prediction]) -> Prediction:
@@ -96,36 +95,40 @@ def _get_costs(rows: Sequence[Prediction]) -> dict[Prediction, Cost]:
     }
 
 
-def choose_automatic(job: Job) -> Prediction:
-    """Return the prediction for what ``method=auto`` takes: a gradient format, or streamed gossip."""
-    formats = [CandidateStrategy(ALLREDUCE, name) for name in _list_auto_formats(job)]
+def choose_automatic(job: Job, allows_stream: bool = True) -> Prediction:
+    """Return the prediction for what ``method=auto`` takes: a gradient format, or streamed gossip.
+
+    Args:
+        allows_stream: False for ``method=compression``.
+    """
+    names = list(list_auto_formats(job) if job.is_measured_below_4_bits else AUTO_CHOICES)
+    if job.machines == 1:
+        names = [PLAIN]
+    elif job.is_sharded or get_parameter_dtype(job).itemsize == 2:
+        names.remove("bf16")  # FSDP2 has no hook for it, and half precision has no bytes to save
+    formats = [CandidateStrategy(ALLREDUCE, name) for name in names]
     rows = predict_candidate_performance(job, formats, interval=False)
-    if job.machines > 1:
+    if allows_stream and job.machines > 1:
         rows.append(predict_stream(replace(job, has_accumadam=False)))
     return choose_method(_get_costs(rows))
 
 
-def _list_auto_formats(job: Job) -> list[str]:
-    """Return the formats among which ``auto`` chooses for this job, the most exact first."""
-    if job.machines == 1:
-        return [PLAIN]
-    names = list(AUTO_CHOICES)
-    if job.is_sharded or get_parameter_dtype(job).itemsize == 2:
-        names.remove("bf16")  # FSDP2 has no hook for it, and half precision has no bytes to save
-    if job.is_measured_below_4_bits:
-        names += list_choices_below_4_bits(find_rank(job))
-    return names
+def predict_stream(
+    job: Job, *, interval: bool = False, global_batch: float | None = None, price: float | None = None
+) -> Prediction:
+    """Return the prediction for streamed gossip between the job's machines, with the job's optimizer.
 
-
-def predict_stream(job: Job) -> Prediction:
-    """Return the prediction for streamed gossip between the job's machines, with the job's optimizer."""
-    nodes = job.merge_nodes()
-    schedule = stream.format_stream(stream.fit_stream(derive_conditions(nodes)))
+    The keyword arguments are those of :func:`predict_candidate_performance`.
+    """
+    schedule = stream.format_stream(stream.fit_stream(derive_conditions(job.merge_nodes())))
     candidate = CandidateStrategy(stream.TOPOLOGY, schedule, complete(job.machines), between_nodes=True)
     job = replace(job, spare_bytes=max(0.0, job.spare_bytes))  # streamed gossip fits any job that runs
     if not job.is_measured_below_4_bits:  # at worst, a machine learns nothing from the others
         job = replace(job, given_ratios={GOSSIP: float(job.machines), **job.given_ratios})
-    return predict_candidate_performance(job, [_BASELINE, candidate], interval=False)[1]
+    _, row = predict_candidate_performance(
+        job, [_BASELINE, candidate], interval=interval, global_batch=global_batch, price=price
+    )
+    return row
 
 
 def list_automatic_gossip(job: Job) -> list[CandidateStrategy]:
@@ -144,7 +147,7 @@ def choose_gossip(job: Job) -> Prediction:
     return _pick_in_order(rows)
 
 
-def format_method_name(prediction: Prediction | Recommendation | ScalingPoint) -> str:
+def format_method_name(prediction: Prediction | ScalingPoint) -> str:
     """Return a configuration's readable name, such as ``"aer with int4"`` or ``"All-Reduce in 4 bits"``."""
     if prediction.topology == ALLREDUCE:
         return get_gradient_format_title(prediction.codec)
@@ -159,10 +162,12 @@ def format_method_name(prediction: Prediction | Recommendation | ScalingPoint) -
 
 def name_method_in_advice(prediction: Prediction) -> str:
     """Return the method's name with its format or topology, such as ``"gradient compression in int4"``."""
-    if prediction.topology == ALLREDUCE and prediction.codec != PLAIN:
+    if (prediction.topology, prediction.codec) == (ALLREDUCE, PLAIN):
+        return "uncompressed All-Reduce"
+    if prediction.topology == ALLREDUCE:
         return f"gradient compression in {prediction.codec}"
     name = format_method_name(prediction)
-    if prediction.topology in (ALLREDUCE, AUTO) or prediction.is_streamed:
+    if prediction.topology == AUTO or prediction.is_streamed:
         return name
     return f"gossip on {name}"
 
@@ -174,8 +179,6 @@ def format_launch_flags(prediction: Prediction) -> str:
         prediction.topology,
         *([] if prediction.codec == PLAIN else ["--averaging", prediction.codec]),
     ]
-    if prediction.topology == AUTO:  # `hf-decentral launch` implies it with AccumAdam
-        words = []
     if prediction.ddp_bucket_mb is not None:
         words += ["--ddp_bucket_cap_mb", str(prediction.ddp_bucket_mb)]
     if prediction.balance != EQUAL:
@@ -193,30 +196,23 @@ class PlannerResult:
         rows: the predictions, including All-Reduce's, sorted by the time to reach the same loss.
         recommendation: the configuration to use.
         left_out: the reason for each requested configuration that cannot run.
-        gossip_break_even: the highest step ratio of gossip at which it would be recommended; None if no
-            ratio of 1 or more changes the advice.
-        auto_choice: the format that ``--averaging auto`` would choose under Adam, and that under other
-            optimizers; None if its formats were not compared.
+        gossip_break_even: the highest step ratio at which gossip ranks before All-Reduce; None if no ratio
+            of 1 or more changes that order.
     """
 
     rows: list[Prediction]
     recommendation: Recommendation
     left_out: Mapping[str, str] = field(default_factory=dict)
     gossip_break_even: float | None = None
-    auto_choice: tuple[str, str] | None = None
 
     @property
     def recommended_row(self) -> Prediction:
         """The prediction for the recommended configuration."""
-        advice = self.recommendation
-        return next(row for row in self.rows if (row.topology, row.codec) == (advice.topology, advice.codec))
+        return _find_row(self.rows, self.recommendation.topology, self.recommendation.codec)
 
-    def find_automatic_row(self, gossips: bool) -> Prediction | None:
-        """Return the prediction for ``topology=auto`` or for ``averaging=auto``, if it was compared."""
-        if gossips:
-            return next((row for row in self.rows if row.topology == AUTO), None)
-        chosen, _ = self.auto_choice or (None, None)
-        return next((row for row in self.rows if (row.topology, row.codec) == (ALLREDUCE, chosen)), None)
+
+def _find_row(rows: Sequence[Prediction], topology: str, codec: str) -> Prediction:
+    return next(row for row in rows if (row.topology, row.codec) == (topology, codec))
 
 
 def plan(
@@ -233,11 +229,13 @@ def plan(
 ) -> PlannerResult:
     """Predict when All-Reduce and decentralized configurations reach the same loss, and recommend one.
 
+    Without ``topologies`` and ``averagings``, the recommendation is what ``method=auto`` takes. With
+    ``topologies=["allreduce"]`` alone, it is what ``method=compression`` takes. Otherwise it is the best row.
+
     Args:
         measured: from a file (:func:`hf_decentral.job.planner.measured.read_cluster_file`) or
             from nominal figures (:func:`hf_decentral.job.planner.assumed.build_nominal_cluster_profile`).
-        topologies: compare these with All-Reduce; None: the default ones. The choice of ``auto`` is among
-            them if ``averagings`` is None too.
+        topologies: compare these with All-Reduce; None: the default ones.
         averagings: compare these averaging methods only; None: all formats and the measured codecs.
         steps: the length of the run, to predict its hours and the further steps that gossip needs.
         global_batch: samples of a step over all workers, for the throughput.
@@ -264,19 +262,30 @@ def plan(
         given_ratios=validate_steps_to_loss_ratios(prices or {}),
     )
     compared, left_out = _list_job_candidates(job, topologies, averagings)
+    method = _find_method(topologies, averagings)
+    chosen = None if method is None else choose_automatic(job, allows_stream=method == AUTO)
+    if chosen and not chosen.is_streamed and CandidateStrategy(ALLREDUCE, chosen.codec) not in compared:
+        compared.append(CandidateStrategy(ALLREDUCE, chosen.codec))  # it was merged with a similar format
     rows = predict_candidate_performance(job, compared, global_batch=global_batch, price=price)
-    reduced = {
-        row.codec: math.inf if row.missing_bytes else row.step_seconds
-        for row in rows
-        if row.topology == ALLREDUCE
-    }
+    if method == AUTO and job.machines > 1:
+        unconverted = replace(job, has_accumadam=False)
+        rows.append(predict_stream(unconverted, interval=True, global_batch=global_batch, price=price))
+    best = pick_best_prediction(rows) if chosen is None else _find_row(rows, chosen.topology, chosen.codec)
     return PlannerResult(
         sorted(rows, key=lambda row: row.loss_adjusted_step_seconds),
-        make_recommendation(job, rows, pick_best_prediction(rows)),
+        _make_recommendation(job, rows, best, method),
         left_out,
         _find_gossip_break_even(rows, job.given_ratios),
-        predict_auto_choice(job, job.training, reduced),
     )
+
+
+def _find_method(topologies: Sequence[str] | None, averagings: Sequence[str] | None) -> str | None:
+    """Return the value of ``method`` that chooses among these names by itself, if there is one."""
+    if topologies is None and averagings is None:
+        return AUTO
+    if set(topologies or ()) == {ALLREDUCE} and set(averagings or ()) <= {AUTO_FORMAT}:
+        return COMPRESSION
+    return None
 
 
 def _list_job_candidates(
@@ -355,14 +364,11 @@ def recommend_strategy(
         f"{_format_step_time(row)} a step, {row.speedup_over_allreduce:.2f} times as fast as All-Reduce "
         f"to the same loss; {reason}; All-Reduce would take {_format_step_time(rows[0])}"
     )
-    return _build_recommendation_from_prediction(row, why + _suggest_all_reduce(row, reduced))
+    return _build_recommendation_from_prediction(row, why)
 
 
 def recommend_gossip(job: Job) -> Recommendation:
-    """Return the gossip that ``topology="auto"`` takes between machines, with an explanation.
-
-    The explanation also names an All-Reduce format, if one would reach the loss clearly sooner.
-    """
+    """Return the gossip that ``topology="auto"`` takes between machines, with an explanation."""
     row = choose_gossip(job)
     conditions = derive_conditions(job)
     why = (
@@ -379,36 +385,8 @@ def recommend_gossip(job: Job) -> Recommendation:
             f"{schedule.steps_between_turns} steps. "
         )
     why += f"Expect about {row.steps_to_same_loss:.2f} times the steps for All-Reduce's loss"
-    tuned = replace(job, is_fine_tuning=True).estimate_step_ratio(row.topology, row.codec)
-    if tuned < row.steps_to_same_loss:  # a run does not know whether its model is pretrained
-        why += f" in pre-training, which this estimate assumes (in fine-tuning, about {tuned:.2f})"
-    reduced = predict_candidate_performance(job, _list_job_candidates(job, (), None)[0], interval=False)
-    if not job.looks_ahead:  # the step ratios below 4 bits assume that it does
-        reduced = [
-            each for each in reduced if each.codec == SPLIT or not parse_format(each.codec).row.look_ahead
-        ]
-    if not job.is_measured_below_4_bits:
-        reduced = [each for each in reduced if not parse_format(each.codec).row.look_ahead]
-    why += _suggest_all_reduce(row, reduced[1:] if job.is_sharded else reduced)  # plain shards over all nodes
     topology = stream.TOPOLOGY if schedule else USUAL_TOPOLOGY
     return _build_recommendation_from_prediction(replace(row, topology=topology), why)
-
-
-def _suggest_all_reduce(chosen: Prediction, reduced: Sequence[Prediction]) -> str:
-    """Return advice to launch the best All-Reduce among the predictions in ``reduced``.
-
-    The text is empty unless that All-Reduce reaches the loss clearly sooner than ``chosen``.
-    """
-    best = pick_best_prediction([chosen, *reduced])
-    share = best.loss_adjusted_step_seconds / chosen.loss_adjusted_step_seconds
-    if share > CLEARLY_SOONER:
-        return ""
-    name = name_method_in_advice(best)
-    return (
-        f". {name[0].upper()}{name[1:]} should reach that loss {1 / share:.2f} times as fast. To take it, "
-        f"launch with your usual optimizer and {format_launch_flags(best)}, or with these lines under "
-        f"mpirun_config:\n  decentral_topology: {best.topology}\n  decentral_averaging: {best.codec}"
-    )
 
 
 def _build_recommendation_from_prediction(prediction: Prediction, explanation: str) -> Recommendation:
@@ -450,17 +428,21 @@ def _find_gossip_break_even(
     return percents[first - 1] / 100 if 0 < first < len(percents) else None
 
 
-def make_recommendation(job: Job, predictions: Sequence[Prediction], row: Prediction) -> Recommendation:
+def _make_recommendation(
+    job: Job, predictions: Sequence[Prediction], row: Prediction, method: str | None
+) -> Recommendation:
     """Return the recommendation of one of the predictions, compared with plain All-Reduce."""
-    baseline = next(each for each in predictions if (each.topology, each.codec) == (ALLREDUCE, PLAIN))
+    baseline = _find_row(predictions, ALLREDUCE, PLAIN)
     others = [each for each in predictions if each is not baseline]
+    selection = format_launch_flags(row) if method is None else f"decentral_method: {method}"
     if job.workers == 1:
         why = "one worker has nobody to average with: train without this package"
     elif row is baseline:
-        why = f"stay with All-Reduce ({format_launch_flags(row)}): {_explain_why_all_reduce_wins(others)}"
+        reason = "compression would gain too little" if method else _explain_why_all_reduce_wins(others)
+        why = f"stay with All-Reduce ({selection}): {reason}"
     else:
         why = (
-            f"{format_method_name(row)} ({format_launch_flags(row)}) reaches the same loss "
+            f"{format_method_name(row)} ({selection}) reaches the same loss "
             f"{row.speedup_over_allreduce:.2f} times as fast as All-Reduce: {_format_step_time(row)} "
             f"a step instead of {_format_step_time(baseline)}"
         )
@@ -469,7 +451,7 @@ def make_recommendation(job: Job, predictions: Sequence[Prediction], row: Predic
         worst = min(baseline.low / row.low, baseline.high / row.high) / row.steps_to_same_loss
         if worst < 1:
             why += f". Within these figures' uncertainty it may lose {100 * (1 - worst):.0f} %, so calibrate"
-    return _build_recommendation_from_prediction(row, why)
+    return replace(_build_recommendation_from_prediction(row, why), method=method)
 
 
 def _explain_why_all_reduce_wins(alternatives: Sequence[Prediction]) -> str:

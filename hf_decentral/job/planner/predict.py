@@ -74,7 +74,7 @@ class Prediction(StepTimeBreakdown):
 
     Attributes:
         topology: the topology's name, or ``"allreduce"`` for DistributedDataParallel; ``"auto"`` for the
-            gossip that a run chooses by itself.
+            gossip that ``method=gossip`` takes.
         codec: the averaging method; ``"plain"``: none.
         low: the step time at the optimistic end of the measurements.
         high: the step time at the pessimistic end of the measurements.
@@ -91,6 +91,7 @@ class Prediction(StepTimeBreakdown):
         balance: the setting ``balance`` that the times assume.
         optim: the optimizer that ``steps_to_same_loss`` assumes; None if it needs no particular one.
         missing_bytes: the memory that each GPU lacks for it.
+        is_ratio_assumed: whether ``steps_to_same_loss`` rests on an assumption, and not on such runs.
     """
 
     topology: str
@@ -110,6 +111,7 @@ class Prediction(StepTimeBreakdown):
     balance: str = EQUAL
     optim: str | None = None
     missing_bytes: float = 0.0
+    is_ratio_assumed: bool = False
 
     @property
     def is_streamed(self) -> bool:
@@ -174,6 +176,7 @@ def predict_candidate_performance(
             balance=profile.about.get("balance", EQUAL),
             optim="accumadam" if needs_accumadam or candidate.topology == AUTO else None,
             missing_bytes=job.count_missing_bytes(*names),
+            is_ratio_assumed=job.is_ratio_assumed(*names),
         )
         rows.append(row)
     return rows

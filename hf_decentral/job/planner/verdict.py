@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from hf_decentral.job.config.strategy import ALLREDUCE, AUTO
+from hf_decentral.job.config.strategy import ALLREDUCE
 from hf_decentral.job.planner.adapters import find_rank
 from hf_decentral.job.planner.candidates import CandidateStrategy
 from hf_decentral.job.planner.job import Job
@@ -18,18 +18,14 @@ from hf_decentral.job.planner.plan_report import (
 from hf_decentral.job.planner.planning import (
     PlannerResult,
     Recommendation,
-    format_launch_flags,
-    make_recommendation,
     name_method_in_advice,
 )
 from hf_decentral.job.planner.predict import Prediction, predict_step_time, shift_profile_by_uncertainty
-from hf_decentral.sync.chooser.ranking import CLEARLY_SOONER, TIE_RATIO
-from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT, PLAIN
+from hf_decentral.sync.chooser.ranking import TIE_RATIO
+from hf_decentral.sync.codecs.gradients.formats import PLAIN
 
 ASSUMED_STEPS = 10_000
 """The run's length if none is given."""
-PAPER_STEPS = 600_000
-"""The length of the paper's GPT-2 run, in which gossip catches up with All-Reduce."""
 
 
 @dataclass(frozen=True)
@@ -94,48 +90,27 @@ class Verdict:
 
     @property
     def advice(self) -> Recommendation:
-        """The recommendation as settings: with ``averaging=auto`` where that would take its format."""
-        advice = replace(self.plan.recommendation, why=self.summarize())
-        is_automatic = self.plan.recommended_row is self.plan.find_automatic_row(gossips=False)
-        return replace(advice, codec=AUTO_FORMAT) if is_automatic and advice.codec != PLAIN else advice
+        """The recommendation, with the verdict as its reason."""
+        return replace(self.plan.recommendation, why=self.summarize())
 
     def compute_speedup(self, row: Prediction) -> float:
         """Return how many times as fast as the best stock choice a row reaches the same loss."""
         return self.stock[0].step_seconds / row.loss_adjusted_step_seconds
 
-    def prefer_automatic_settings(self) -> Verdict:
-        """Return the verdict for the ``auto`` setting of the recommended kind of method, if it is as good.
-
-        A run then fits itself to the real link, and the plan's lines are those of the manual. A named
-        topology or format remains where it is clearly sooner, or where only it beats the stock choice.
-        """
-        gossips = self.plan.recommended_row.topology != ALLREDUCE
-        automatic = self._recommend_automatic_row(gossips)
-        if automatic is None or not automatic.is_worthwhile:
-            return self
-        if automatic.speedup <= CLEARLY_SOONER * self.speedup:
-            return self
-        # The recommended row may have won a near tie, which its slower auto setting would lose.
-        other = self._recommend_automatic_row(not gossips)
-        if other is not None and other.speedup > TIE_RATIO * automatic.speedup:
-            return other
-        return automatic
-
-    def _recommend_automatic_row(self, gossips: bool) -> Verdict | None:
-        """Return the verdict for ``auto`` under gossip or gradient compression, unless that is ruled out."""
-        row = self.plan.find_automatic_row(gossips=gossips)
-        if row is None or row.mark or row.missing_bytes:
-            return None
-        advice = make_recommendation(self.job, self.plan.rows, row)
-        return replace(self, plan=replace(self.plan, recommendation=advice))
-
     def summarize(self) -> str:
         """Return the verdict in one sentence."""
         if self.job.workers == 1:
             return "Change nothing: one worker has nobody to average with."
+        method = self.plan.recommendation.method
+        name = name_method_in_advice(self.plan.recommended_row)
+        gain = self._describe_gain()
+        if self.is_worthwhile and method:
+            return f"With decentral_method: {method}, this job will use {name}, and reach {gain}."
         if self.is_worthwhile:
-            return f"These settings reach {self._describe_gain()}."
-        return f"{self.stock[0].advice}: this package would reach {self._describe_gain()}."
+            return f"With {name}, this job will reach {gain}."
+        if method:
+            return f"{self.stock[0].advice}: decentral_method: {method} would use {name}, and reach {gain}."
+        return f"{self.stock[0].advice}: {name} would reach {gain}."
 
     def describe(self, balanced: ClusterProfile) -> list[str]:
         """Return the lines that open a plan: the verdict, what to add, and the step times behind it."""
@@ -144,37 +119,25 @@ class Verdict:
             return [self.summarize()]
         stock = ["stock choices, with a step's time for the same global batch:"]
         stock += [f"  {each.name}: {format_milliseconds(each.step_seconds)} ms" for each in self.stock]
-        cost = f"with {format_milliseconds(row.step_seconds)} ms a step"
+        cost = f"{name_method_in_advice(row)}, with {format_milliseconds(row.step_seconds)} ms a step"
         if row.steps_to_same_loss != 1:
             cost += f" and {row.steps_to_same_loss:.3g} times as many steps"
+            if row.is_ratio_assumed:
+                cost += " (assumed)"
         if not self.is_worthwhile:
-            best = f"the best that we can advise with this package: {_name_with_flags(row)}, {cost}"
-            return [self.summarize(), "", best, *stock]
+            return [self.summarize(), "", f"with this package: {cost}", *stock]
         flag = ""
         if row.ddp_bucket_mb is not None:
             flag = f", and give your script --ddp_bucket_cap_mb {row.ddp_bucket_mb}"
         return [
-            f"To reach {self._describe_gain()}, use {_name_method_kind(row)}. "
-            f"Add these lines to each machine's accelerate config{flag}:",
+            f"{self.summarize()} Add these lines to each machine's accelerate config{flag}:",
             "",
             "mpirun_config:",
             *format_setting_lines(balanced, self.advice),
             "",
-            f"recommended: {name_method_in_advice(row)}, {cost}{self._describe_risk()}",
-            *self._describe_other_method(),
+            f"recommended: {cost}{self._describe_risk()}",
             *stock,
         ]
-
-    def describe_longer_run(self, longer: Verdict) -> str:
-        """Return the advice to give the run's length, and what the paper's length gains if that is more."""
-        advice = "Give --steps, since gossip gains less in a shorter run and more in a longer one."
-        if not longer.is_worthwhile or longer.speedup < TIE_RATIO * self.speedup:
-            return advice
-        method = _name_with_flags(longer.plan.recommended_row)
-        return (
-            f"{advice} In {PAPER_STEPS:,} steps, as in the paper, {method} would be "
-            f"{longer.speedup:.2f} times as fast as the best stock choice."
-        )
 
     def _describe_gain(self) -> str:
         length = f"in {self.job.steps:,} steps" if self.job.steps else f"assuming {ASSUMED_STEPS:,} steps"
@@ -182,15 +145,6 @@ class Verdict:
             length += " of fine-tuning" if self.job.is_fine_tuning else " of pre-training"
         gain = f"the same loss {self.speedup:.2f} times as fast"
         return f"{gain} as the best stock choice ({self.stock[0].name}), {length}"
-
-    def _describe_other_method(self) -> list[str]:
-        """Return what the job gains with the other of the two methods, gossip and gradient compression."""
-        is_other_gossip = self.plan.recommendation.topology == ALLREDUCE
-        row = self.plan.find_automatic_row(gossips=is_other_gossip)
-        if row is None or row.missing_bytes:
-            return []
-        name = name_method_in_advice(row)
-        return [f"the other method: {name}, with a speedup of {self.compute_speedup(row):.2f}"]
 
     def _describe_risk(self) -> str:
         """Return a warning if the stock job wins at either end of the figures' uncertainty."""
@@ -201,16 +155,3 @@ class Verdict:
         if percent <= 0:
             return ""
         return f". Within these figures' uncertainty it may lose {percent} %, so calibrate"
-
-
-def _name_method_kind(row: Prediction) -> str:
-    """Return the manual's name for a row's method, without its topology or format."""
-    if row.topology != ALLREDUCE:
-        return "gossip"
-    return "uncompressed All-Reduce" if row.codec == PLAIN else "gradient compression"
-
-
-def _name_with_flags(row: Prediction) -> str:
-    """Return a method's name, and the flags that select it in a Trainer script."""
-    topology = f"--topology {AUTO} " if row.topology == AUTO else ""  # only our launcher implies it
-    return f"{name_method_in_advice(row)} ({topology}{format_launch_flags(row)})"

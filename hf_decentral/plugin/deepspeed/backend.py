@@ -94,7 +94,6 @@ class ZeroBackend(NodeBackend):
             return
         configs.check_config(engine.config)  # the script may have changed it, or selected another
         self._handler.state.stock = _describe_stock_job(engine, self._accelerator.num_processes, self.workers)
-        self._handler.state.looks_ahead = False
         partition = Partition(engine)
         for shard, _ in partition.list_masters():
             setattr(shard.param, LOCAL_RANGE, slice(shard.start, shard.start + shard.size))

@@ -137,7 +137,6 @@ class RunState:
         differences: phrases for how the machines differ, by "script", "data" and "arguments".
         machines_have_different_data: whether all workers know of such a difference, which stops balancing.
         saves_after_failure: whether a Trainer is ready to write a checkpoint if another machine fails.
-        looks_ahead: whether the backend uses the look-ahead by default in other formats than ``split``.
     """
 
     machines: Machines = Machines()
@@ -163,7 +162,6 @@ class RunState:
     machines_have_different_data: bool = False
     saves_after_failure: bool = False
     stock: StockJob = StockJob()
-    looks_ahead: bool = True
 
     @property
     def spans_machines(self) -> bool:

@@ -21,11 +21,10 @@ from hf_decentral.job.planner.adapters import (
 )
 from hf_decentral.job.planner.job import Job
 from hf_decentral.job.planner.measured import write_cluster_file
-from hf_decentral.job.planner.plan_report import list_table_footnotes
 from hf_decentral.job.planner.plan_settings import PlanSettings
 from hf_decentral.job.planner.planning import plan, recommend_strategy
 from hf_decentral.sync.allreduce.reduction import QuantizedReducer
-from hf_decentral.sync.chooser.ranking import choose_format
+from hf_decentral.sync.chooser.ranking import Cost, choose_method
 from hf_decentral.sync.chooser.step_ratios import (
     Training,
     estimate_format_ratio,
@@ -109,9 +108,10 @@ def test_the_gain_and_the_choice_of_auto_count_the_step_ratio(predict, rank, hos
     for name, row in rows.items():
         assert row["steps_to_same_loss"] == estimate_format_ratio(Training(hosts, rank=rank), name)
         assert f"allreduce+{name} ".replace("+plain", "") in out
-    chosen = choose_format("auto", get_seconds(rows), Training(hosts, rank=rank))
-    condition = "for a language model under Adam or AdamW with usual betas"
-    assert f"would take {chosen} {condition}, and otherwise int4" in out
+    names = (*formats.AUTO_CHOICES, *formats.ADAPTER_CHOICES)
+    chosen = choose_method({n: Cost(rows[n]["step_seconds"], rows[n]["steps_to_same_loss"]) for n in names})
+    assert f"will use gradient compression in {chosen}," in out
+    assert "another job would use gradient compression in int4" in out
     best = rows[chosen]
     gain = 9.2 / best["step_seconds"] / best["steps_to_same_loss"]
     assert f"same loss {gain:.2f} times as fast as the best stock choice (one machine alone)" in out
@@ -125,11 +125,6 @@ def test_a_second_message_costs_time_only_where_the_link_is_not_idle(predict):
         assert (seconds["subbit-idle"] < 1.05 * seconds["subbit"]) == is_hidden
 
 
-def test_the_choice_of_auto_is_named_only_if_all_its_formats_were_compared(predict):
-    assert "would take" not in predict(f"{JOB} {SHARED} {CABLE} --averaging int8,int4")[0]
-    assert "would take" in predict(f"{JOB} {SHARED} {CABLE} --averaging auto")[0]
-
-
 def test_ratios_of_ones_own_hold_for_an_adapter():
     rows = plan(make_adapter(16), topologies=["allreduce"], prices={"allreduce+subbit": 3}).rows
     assert [row.steps_to_same_loss for row in rows if row.codec == "subbit"] == [3]
@@ -140,8 +135,6 @@ def test_gossip_gets_the_adapters_step_ratio_with_few_optimizers(each, ratio):
     profile = make_adapter(16, each=each)
     planned = plan(profile, topologies=["aer"], averagings=["plain"])
     assert [row.steps_to_same_loss for row in planned.rows if row.topology == "aer"] == [ratio]
-    notes = " ".join(list_table_footnotes(planned, [], profile=profile))
-    assert "step ratios assume AccumAdam" in notes
 
 
 def test_auto_counts_the_step_ratio_of_the_runs_optimizer():
@@ -153,7 +146,7 @@ def test_auto_counts_the_step_ratio_of_the_runs_optimizer():
     assert chosen.speedup_over_allreduce == pytest.approx(row.speedup_over_allreduce * 1.02 / ratio)
 
 
-@pytest.mark.parametrize(("ratios", "count"), [("{}", 2), ('{"gossip": 1.0}', 0)])
+@pytest.mark.parametrize(("ratios", "count"), [("{}", 1), ('{"gossip": 1.0}', 0)])
 def test_the_recommended_flags_name_the_optimizer_of_the_step_ratio(tmp_path, ratios, count):
     (tmp_path / "ratios.json").write_text(ratios)
     flags = f"{JOB} {SHARED} {CABLE} --topology aer --averaging plain"
@@ -162,14 +155,12 @@ def test_the_recommended_flags_name_the_optimizer_of_the_step_ratio(tmp_path, ra
     out = " ".join(result.output.split())
     assert "with this package: gossip on aer" in out  # without compression, one machine is faster
     written = (tmp_path / "launch.yaml").read_text()
-    assert (
-        out.count("(--topology aer --optim accumadam)") + written.count("decentral_optim: accumadam") == count
-    )
+    assert written.count("decentral_optim: accumadam") == count
 
 
 def test_a_format_with_the_same_bytes_gives_way_to_the_more_exact_one(predict):
     out, rows = predict(f"{JOB} {SHARED} --link 2mbit --params 5M --rank 2")
-    assert "int2" in rows and "int1" not in out and "subbit" not in out and "would take int2" in out
+    assert "int2" in rows and "int1" not in out and "subbit" not in out and "compression in int2" in out
     planned = plan(make_adapter(16), topologies=["allreduce"], averagings=["subbit(8)", "subbit(2)"])
     assert {row.codec for row in planned.rows} == {"plain", "subbit"} and len(planned.left_out) == 2
     # Narrow matrices that are no adapter's are sent in 4 bits.

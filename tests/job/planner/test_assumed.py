@@ -16,7 +16,6 @@ from hf_decentral.job.planner.assumed import (
     build_nominal_cluster_profile,
     count_workers_per_host,
     format_lognormal_spec,
-    get_parameter_count,
     override_measurements,
 )
 from hf_decentral.job.planner.candidates import estimate_averaging_cost
@@ -219,9 +218,3 @@ def test_bert_and_t5():
     assert count(lambda: BertModel(large)) == MODELS["bert-large"]
     assert count(lambda: T5ForConditionalGeneration(T5Config())) == MODELS["t5-small"]
     assert count(lambda: T5ForConditionalGeneration(base)) == MODELS["t5-base"]
-
-
-def test_names():
-    assert get_parameter_count(" GPT2 ") == MODELS["gpt2-small"]
-    with pytest.raises(SettingsError, match="gpt2-xl"):
-        get_parameter_count("gpt-2-xl")

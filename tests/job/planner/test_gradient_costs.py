@@ -12,7 +12,7 @@ from hf_decentral.job.planner.candidates import CandidateStrategy, estimate_quan
 from hf_decentral.job.planner.codec_costs import measure_quantizer_costs
 from hf_decentral.job.planner.measured import CompressionCost, read_cluster_file, write_cluster_file
 from hf_decentral.job.planner.plan_settings import PlanSettings
-from hf_decentral.job.planner.planning import plan, recommend_strategy
+from hf_decentral.job.planner.planning import plan
 from hf_decentral.job.planner.predict import predict_candidate_performance
 from hf_decentral.job.planner.prices import validate_steps_to_loss_ratios
 from hf_decentral.sync.allreduce.reduction import QuantizedReducer
@@ -88,16 +88,16 @@ def test_split_hides_its_second_message_until_the_link_is_full(gpus):
         return planned, next(row.step_seconds for row in planned.rows if row.codec == "split")
 
     planned, seconds = predict("500mbit")  # 2 bits for each parameter and step
-    assert planned.recommendation.codec == "split" and planned.auto_choice == ("split", "int4")
+    assert planned.recommendation.codec == "split"
     assert seconds < 1.1 * predict("100gbit")[1]
     assert 11 < predict("100mbit")[1] < 14
     tight, _ = predict("500mbit", gpu_memory=21)
-    assert tight.recommendation.codec != "split" and tight.auto_choice == ("int4", "int4")
+    assert tight.recommendation.codec != "split"
 
 
 def test_one_bit_is_compared_by_default():
     compared = {row.codec for row in plan(cluster(link="20mbit"), topologies=["allreduce"]).rows}
-    assert {"int2", "int1"} <= compared and "subbit" not in compared
+    assert {"int2", "int1", "subbit(32)"} <= compared
 
 
 def test_subbit_is_compared_on_request_and_pays_for_its_steps():
@@ -106,11 +106,6 @@ def test_subbit_is_compared_on_request_and_pays_for_its_steps():
     one, more, fewest = map({row.codec: row for row in planned.rows}.get, asked)
     assert one.sent_bytes > more.sent_bytes > fewest.sent_bytes and planned.recommendation.codec == "subbit"
     assert more.steps_to_same_loss == fewest.steps_to_same_loss > 1
-
-
-def test_auto_names_one_bit_where_it_beats_gossip():
-    choice = recommend_strategy(cluster(link="20mbit"), topologies=["ring"], averagings=["int4", "int1"])
-    assert choice.topology == "ring" and "--topology allreduce --averaging int1" in choice.why
 
 
 def test_what_cannot_send_one_bit_is_reported():

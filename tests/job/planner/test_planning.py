@@ -21,9 +21,10 @@ from hf_decentral.job.planner import plan, recommend_strategy
 from hf_decentral.job.planner.assumed import NominalClusterSpec, build_nominal_cluster_profile
 from hf_decentral.job.planner.candidates import list_candidates
 from hf_decentral.job.planner.iteration import SyncMethodSpec, simulate_step_breakdown
+from hf_decentral.job.planner.job import Job
 from hf_decentral.job.planner.launch_file import format_launch_file
 from hf_decentral.job.planner.measured import read_cluster_file, write_cluster_file
-from hf_decentral.job.planner.planning import Recommendation
+from hf_decentral.job.planner.planning import Recommendation, choose_automatic, predict_stream
 from hf_decentral.job.planner.predict import predict_step_time
 from hf_decentral.job.planner.scaling import SCALING_TOPOLOGIES, predict_scaling
 from hf_decentral.sync.chooser.ranking import TIE_RATIO
@@ -77,12 +78,13 @@ def test_a_step_that_hides_its_exchange_is_all_computing():
 
 
 def test_gossip_pays_where_its_steps_are_so_much_faster_that_it_may_take_more_of_them():
-    """At 500 Mbit/s All-Reduce in 4 bits hides behind backward, and no step can be shorter."""
+    """At 500 Mbit/s All-Reduce in 8 bits nearly hides behind backward."""
     measured = cluster(link="500mbit", codings=CODINGS)
     advice = plan(measured).recommendation
-    assert (advice.topology, advice.codec) == ("allreduce", "int4")
-    assert "(--topology allreduce --averaging int4)" in advice.why
-    free = plan(measured, prices={"gossip": 0.8}).recommendation
+    assert (advice.topology, advice.codec) == ("allreduce", "int8")
+    assert advice.method == "auto" and "(decentral_method: auto)" in advice.why
+    free = plan(measured, topologies=["aer"], prices={"gossip": 0.8}).recommendation
+    assert free.method is None and "(--topology aer" in free.why
     assert free.topology != "allreduce" and "0.8 times as many steps" in free.why
 
 
@@ -95,6 +97,24 @@ def test_on_a_slow_wire_fewer_bytes_are_recommended():
     chosen = rows(planned)[advice.topology, advice.codec]
     assert chosen.speedup_over_allreduce == advice.speedup_over_allreduce
     assert chosen.mark == ""
+
+
+@pytest.mark.parametrize(
+    ("link", "expected"),
+    [("400gbit", "plain"), ("500mbit", "int8"), ("60mbit", "split"), ("1mbit", "stream")],
+)
+def test_the_plan_recommends_what_auto_takes(link, expected):
+    measured = cluster(hosts=2, link=link)
+    chosen = choose_automatic(Job.from_profile(measured))
+    row = plan(measured).recommended_row
+    assert chosen.codec.startswith(expected) and chosen.optim is None
+    assert replace(row, low=chosen.low, high=chosen.high) == chosen
+
+
+def test_a_job_of_an_unmeasured_kind_keeps_4_bits_and_gives_the_stream_the_worst_ratio():
+    job = Job.from_profile(cluster(link="100mbit"), is_measured_below_4_bits=False)
+    assert choose_automatic(job).codec == "int4"
+    assert predict_stream(job).steps_to_same_loss == 4 and predict_stream(job).is_ratio_assumed
 
 
 def test_all_reduce_has_the_buckets_that_hide_it_best():
@@ -112,7 +132,8 @@ def test_on_a_fast_wire_it_advises_to_stay():
     assert (planned.recommendation.topology, planned.recommendation.codec) == ("allreduce", "plain")
     assert planned.recommendation.speedup_over_allreduce == 1
     assert "stay with All-Reduce" in planned.recommendation.why
-    assert "%" in planned.recommendation.why or "nothing" in planned.recommendation.why
+    why = plan(cluster(link="400gbit", latency=1e-6), topologies=["aer"]).recommendation.why
+    assert "%" in why or "nothing" in why
 
 
 def test_a_gain_that_may_be_a_loss_comes_with_a_warning():
@@ -239,7 +260,8 @@ def test_choose_is_the_best_decentralized_row_and_pure():
         result = rows(plan_for(**changes))
         row = result[choice.topology, choice.codec]
         assert row.speedup_over_allreduce == choice.speedup_over_allreduce
-        others = [r for r in result.values() if r.topology not in ("allreduce", "auto") and not r.mark]
+        others = [r for r in result.values() if r.topology not in ("allreduce", "auto")]
+        others = [r for r in others if not r.mark and not r.is_streamed]
         assert row.loss_adjusted_step_seconds <= TIE_RATIO * min(r.loss_adjusted_step_seconds for r in others)
         assert f"{1000 * row.step_seconds:,.4g} ms" in choice.why
         saved = result["allreduce", "plain"].step_seconds

@@ -90,8 +90,8 @@ def test_plan_run_and_report_agree(seed):
     bits = FormatBits({str(k): shape for k, shape in enumerate(SHAPES)}, flags.workers, flags.machines)
     for row in planned.rows:
         assert row.topology != "allreduce" or bits.get_step_ratio(row.codec) == row.steps_to_same_loss
-    if "decentral_topology: allreduce" in chosen.why:
-        assert planned.recommendation.topology != "auto"
+    if flags.workers == flags.machines:  # a run describes a node of several GPUs as one worker
+        assert planned.recommendation.codec == choose_automatic(running).codec
     slower = plan(flags.stretched(link=1 / 0.95), steps=running.steps or None)
     assert get_recommended_seconds(slower) < 1.15 * get_recommended_seconds(planned)
 
@@ -130,26 +130,10 @@ def test_gossip_that_does_not_fit_gives_way_to_the_stream():
     assert chosen.codec.startswith("stream(") and "would not fit in memory" in chosen.why
 
 
-def test_the_lines_for_compression_are_printed_only_where_it_is_clearly_sooner():
-    lines = "\n  decentral_topology: allreduce\n  decentral_averaging: split"
-    assert lines in recommend_gossip(describe_twice(4, bits=30)[1]).why
-    assert "allreduce" not in recommend_gossip(describe_twice(4, bits=30, steps=10**6)[1]).why
-    assert "allreduce" not in recommend_gossip(describe_twice(4, bits=0.25)[1]).why
-
-
-def test_the_lines_for_split_are_printed_where_it_is_sooner_and_fits():
+def test_auto_takes_split_only_where_it_fits():
     _, job = describe_twice(4, bits=4)
-    chosen = recommend_gossip(job)
-    assert chosen.topology == "complete" and chosen.why.endswith("allreduce\n  decentral_averaging: split")
-    assert "split" not in recommend_gossip(replace(job, spare_bytes=NUMEL)).why
-
-
-def test_one_bit_is_advised_without_overlap_and_only_where_it_looks_ahead():
-    job = replace(describe_twice(8, bits=15)[1], spare_bytes=0.0)
-    assert recommend_gossip(job).why.endswith("int1")
-    [row] = [row for row in plan(job, topologies=["allreduce"]).rows if row.codec == "int1"]
-    assert row.wire_seconds == pytest.approx(8 * row.sent_bytes / (15 * NUMEL), rel=0.1)
-    assert not recommend_gossip(replace(job, looks_ahead=False)).why.endswith(("int1", "int2"))
+    assert choose_automatic(job).codec == "split"
+    assert choose_automatic(replace(job, spare_bytes=NUMEL)).codec != "split"
 
 
 def test_a_run_advises_fewer_than_4_bits_only_for_a_job_that_auto_would_send_so():
@@ -158,8 +142,8 @@ def test_a_run_advises_fewer_than_4_bits_only_for_a_job_that_auto_would_send_so(
     for model, is_measured in ((language_model, True), (torch.nn.Linear(8, 8), False)):
         state = RunState(Machines(hosts=(0, 1)), trained_models=WeakSet([model]))
         running = read_job(state, [torch.optim.AdamW(model.parameters())], (0, 1))
-        advice = recommend_gossip(replace(job, is_measured_below_4_bits=running.is_measured_below_4_bits)).why
-        assert advice.endswith(("int1", "int2", "split")) == is_measured
+        chosen = choose_automatic(replace(job, is_measured_below_4_bits=running.is_measured_below_4_bits))
+        assert (chosen.codec == "split") == is_measured
 
 
 @pytest.mark.parametrize(
@@ -181,7 +165,8 @@ def test_a_near_tie_on_a_slow_link_keeps_the_checkpoint_after_a_failure(caplog, 
 def test_a_run_gives_the_ratio_that_the_plan_has_for_fine_tuning():
     flags, running = describe_twice(4, bits=100)
     [row] = [row for row in plan(flags, fine_tuning=True).rows if row.topology == "auto"]
-    assert f"in fine-tuning, about {row.steps_to_same_loss:.2f}" in recommend_gossip(running).why
+    why = recommend_gossip(replace(running, is_fine_tuning=True)).why
+    assert f"Expect about {row.steps_to_same_loss:.2f} times" in why
 
 
 def test_where_no_gossip_fits_the_plan_shows_the_smallest_as_a_run_would_take_it():
