@@ -106,7 +106,11 @@ def main() -> None:
         return
     say = PartialState().print
     for passes in flags.passes:
-        with patch("hf_decentral.sync.allreduce.choice.choose_format", lambda *_: flags.then):
+        with (
+            patch("hf_decentral.sync.allreduce.choice.choose_method", lambda *_: flags.then),
+            patch("hf_decentral.sync.allreduce.mean.choose_timed_format", lambda *_: "int4"),
+            patch("hf_decentral.sync.handlers.state.RunState.get_link_bandwidth", lambda _: 1e6),
+        ):
             peaks = [measure_both_runs(flags, passes, is_stock) for is_stock in (True, False)]
         for run, stock, ours in zip(("new", "resumed"), *peaks, strict=True):
             say(f"accumulation {passes}, {run}: DDP {stock:.2f}, here {ours:.2f}, {ours - stock:+.2f}")

@@ -64,7 +64,6 @@ class RunLifecycle:
         self._state = handler.state
         self._settings = settings
         self._num_starts = 0
-        self._model_bytes = 0  # of the largest process's trained weights
         self._compared_objects: tuple[int, ...] = ()
         self._has_checked_loss_scaling = False
 
@@ -102,13 +101,13 @@ class RunLifecycle:
         rank = dist.get_rank() if len(places) > 1 else 0
         is_reporter = rank == 0 and not self._is_secondary_launch
         self._state.machines = Machines(places, hosts, rank, is_reporter, run_ids[0])
-        self._model_bytes = int(max(sizes))
+        self._state.model_bytes = int(max(sizes))
 
     def measure_link(self, device: torch.device) -> None:
         """Measure the link between the machines, if there is one and it is not known. Collective."""
-        if self._state.machines.num_hosts > 1 and not self._state.sending_seconds:
+        if self._state.machines.num_hosts > 1 and self._state.link is None:
             with self.handler.translate_errors():
-                self._measure_link(self._model_bytes, get_comm_device(device))
+                self._measure_link(self._state.model_bytes, get_comm_device(device))
 
     def _measure_link(self, model_bytes: int, device: torch.device) -> None:
         state = self._state
@@ -124,7 +123,6 @@ class RunLifecycle:
         else:
             processes = len(state.machines.places)
             state.link = measure_link_bandwidth(time_all_reduce, processes, model_bytes, device)
-        state.sending_seconds = 8 * max(1, model_bytes) / state.link.bits_per_second
         if not times:
             return  # no All-Reduce was timed, because the link was known
 

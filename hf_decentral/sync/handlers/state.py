@@ -123,7 +123,7 @@ class RunState:
         has_other_launches: whether other hosts may join, each as a launch of its own.
         link: the bandwidth between hosts in the slower direction; None on one host.
         round_trip: the seconds of the longest round trip from the first machine; 0 if it is unknown.
-        sending_seconds: the time in which that link carries the first model's gradients once, or 0.
+        model_bytes: the size of the first model's trained weights, on the process that has most.
         has_low_latency: whether ``auto`` found the hosts as near as on a local network.
         chosen_formats: the gradient format that was chosen for each model; empty strings until then.
         choice: what ``averaging=auto`` or ``method=auto`` has chosen last; None until then.
@@ -144,7 +144,7 @@ class RunState:
     has_other_launches: bool = False
     link: LinkBandwidth | None = None
     round_trip: float = field(default_factory=lambda: read_launch_info().round_trip)
-    sending_seconds: float = 0.0
+    model_bytes: int = 0
     has_low_latency: bool = False
     chosen_formats: list[str] = field(default_factory=list)
     choice: Choice | None = None
@@ -167,6 +167,12 @@ class RunState:
     def spans_machines(self) -> bool:
         """Whether the run has several machines, or room for them."""
         return self.machines.num_hosts > 1 or self.has_other_launches
+
+    @property
+    def sending_seconds(self) -> float:
+        """The time in which the link carries the first model's gradients once; 0 if it is unknown."""
+        bandwidth = self.get_link_bandwidth()
+        return 8 * self.model_bytes / bandwidth if bandwidth else 0.0
 
     @property
     def is_link_fast(self) -> bool:

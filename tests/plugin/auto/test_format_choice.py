@@ -7,6 +7,8 @@ from unittest.mock import patch
 
 import pytest
 import torch
+from hypothesis import given
+from hypothesis import strategies as st
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
@@ -14,16 +16,15 @@ from hf_decentral import QuantizedAllReduce
 from hf_decentral.errors import PeerLost, SettingsError
 from hf_decentral.job.checkpoint.folder import read_manifest
 from hf_decentral.job.config.sources import resolve_settings
-from hf_decentral.plugin import lifecycle
 from hf_decentral.sync.allreduce import step_model
 from hf_decentral.sync.allreduce.choice import RunConditions
 from hf_decentral.sync.allreduce.step_model import TimedStep, predict_step_seconds
-from hf_decentral.sync.chooser.ranking import choose_format
+from hf_decentral.sync.chooser.ranking import Cost, choose_method
 from hf_decentral.sync.codecs.gradients.tiles import split_gradients_into_chunks
-from hf_decentral.sync.transport.link_test import LinkBandwidth
 from tests.job.elastic import hosts as elastic_hosts
 from tests.job.elastic.launched import as_launched, meet
 from tests.plugin import loops
+from tests.plugin.auto.links import measured_link
 from tests.plugin.wide_models import SWITCH, continued, wide_mlp
 from tests.processes import run
 from tests.sync.allreduce.callers import SIDE, make_caller
@@ -39,9 +40,32 @@ def in_one_chunk(**sizes):
     return split_gradients_into_chunks({name: (size,) for name, size in sizes.items()}, 1 << 18, 2, None)
 
 
-def test_the_most_exact_format_within_three_percent_is_taken_and_none_below_four_bits():
-    seconds = {"int1": 0.1, "int4": 1.0, "int8": 1.01, "bf16": 1.029, "plain": 1.031}
-    assert choose_format("auto", seconds) == "bf16"
+def test_the_most_exact_format_within_five_percent_is_taken():
+    seconds = {"int4": 1.0, "int8": 1.01, "bf16": 1.049, "plain": 1.051}
+    assert choose_method({name: Cost(seconds[name], 1.0) for name in reversed(seconds)}) == "bf16"
+
+
+@pytest.mark.parametrize(
+    ("other", "expected"),
+    [
+        (Cost(0.9, 1.03), "other"),
+        (Cost(0.94, 1.03), "exact"),
+        (Cost(0.7, 1.25), "exact"),  # it is sooner at the same loss, but not 1.2 times
+        (Cost(0.66, 1.25), "other"),
+        (Cost(0.1, 1.0, fits_memory=False), "exact"),
+    ],
+)
+def test_a_method_that_needs_more_steps_must_gain_more(other, expected):
+    assert choose_method({"exact": Cost(1.0, 1.0), "other": other}) == expected
+
+
+@given(st.lists(st.tuples(st.floats(0.01, 100), st.floats(1, 3)), max_size=6), st.floats(0.01, 100))
+def test_no_method_is_much_sooner_than_the_chosen_one_which_is_never_later_than_plain(others, plain):
+    costs = dict(enumerate([Cost(plain, 1.0), *(Cost(*other) for other in others)]))
+    chosen = costs[choose_method(costs)]
+    assert chosen.seconds_to_loss <= 1.2 * min(cost.seconds_to_loss for cost in costs.values()) + 1e-9
+    assert chosen.seconds_to_loss <= plain
+    assert chosen.step_ratio <= 1.05 or 1.2 * chosen.seconds_to_loss <= plain + 1e-9
 
 
 @pytest.mark.parametrize(
@@ -67,10 +91,10 @@ def test_it_implies_all_reduce_and_gossip_refuses_it():
 
 LINKS = {
     RunConditions(1e6): "plain",
-    RunConditions(4e4): "bf16",
-    RunConditions(2e4): "int8",
+    RunConditions(2.6e4): "bf16",
+    RunConditions(1.3e4): "int8",
     RunConditions(1e3): "int4",
-    RunConditions(2e4, is_balanced=True): "int4",  # the slow worker's step will shrink
+    RunConditions(1.3e4, is_balanced=True): "int4",  # the slow worker's step will shrink
     RunConditions(): "plain",  # the real link is measured
 }
 
@@ -110,6 +134,7 @@ def test_unequal_workers_agree_on_what_the_link_carries(hosts, kinds):
     assert run(len(hosts), choose_on_links, hosts, kinds) == [expected] * len(hosts)
 
 
+@measured_link(4)
 @patch.object(loops, "model", wide_mlp)
 def resume(rank, folder, hosts="1,1"):
     r = loops.Run("allreduce", averaging="auto", hosts=hosts, seed=3)
@@ -117,45 +142,39 @@ def resume(rank, folder, hosts="1,1"):
     return continued(r)[0], r.plugin.handler.state.chosen_formats
 
 
+@measured_link(4)
 @patch.object(loops, "model", wide_mlp)
 def save_and_resume(rank, folder):
-    for averaging, kept in (("auto", "split"), ("int4", "int4"), ("int8", "int8"), ("int1", "")):
+    for averaging in ("auto", "int4", "int1"):
         r = loops.Run("allreduce", averaging=averaging, hosts="1,1")
-        r.plugin.handler.state.link = LinkBandwidth(10.0, False)
-        # Release 0.8.0 chose split for such a model too, and a resumed run keeps its format.
         with patch("hf_decentral.sync.allreduce.low_bit_rule.trains_language_model", lambda _: True):
             r.train(5, noisy=False)
         r.accelerator.save_state(f"{folder}/{averaging}")
-        with patch("hf_decentral.utils.log.logger.warning") as warn:
-            whole, (again, formats) = continued(r)[0], resume(rank, f"{folder}/{averaging}")
-        assert rank or any(f"--averaging '{averaging}'" in c.args[0] for c in warn.call_args_list) != bool(
-            kept
-        )
-        assert formats == [kept] and torch.equal(whole, again) == bool(kept)
+        whole, (again, formats) = continued(r)[0], resume(rank, f"{folder}/{averaging}")
+        is_kept = averaging == "auto"
+        assert formats == ["split" if is_kept else ""] and torch.equal(whole, again) == is_kept
     assert resume(rank, f"{folder}/auto", "1")[1] == []
 
 
 @pytest.mark.processes
-def test_a_loop_keeps_a_chosen_or_given_format_also_on_more_hosts(tmp_path):
+def test_a_loop_keeps_only_a_chosen_format_and_only_on_the_same_hosts(tmp_path):
     run(2, save_and_resume, str(tmp_path))
-    assert [formats for _, formats in run(3, resume, f"{tmp_path}/auto", "1,1,1")] == [["split"]] * 3
+    assert [formats for _, formats in run(3, resume, f"{tmp_path}/auto", "1,1,1")] == [[""]] * 3
 
 
 @takes_the_most_exact
 def train_and_resume(rank, folder):
     results, how = [], {"topology": "allreduce", "averaging": "auto", "hosts": "1,1"}
-    saved = f"{folder}/0/checkpoint-5"  # it holds the residuals of int4
-    for checkpoint, is_near in ((None, True), (saved, True), (saved, False)):
-        lifecycle._LOW_LATENCY_SECONDS = 1e9 * is_near
+    for checkpoint in (None, f"{folder}/0/checkpoint-5"):
         output_dir = f"{folder}/{len(results)}"
         trainer = runs.trainer(output_dir, save_strategy="steps", save_steps=5, max_steps=7, **how)
         with redirect_stderr(io.StringIO()) as output:
             trainer.train(resume_from_checkpoint=checkpoint)
         assert rank or " step in plain" in output.getvalue(), output.getvalue()  # the report
-        assert rank or checkpoint or "auto chose plain, " in output.getvalue()
+        assert rank or checkpoint or "auto chose plain: " in output.getvalue()
         results.append(weights(trainer.model))
-        if checkpoint:  # near hosts use torch's ring
-            assert (trainer.plugin.handler.quantized_all_reduces[0].sent_bytes == 0) == is_near
+        if checkpoint:  # torch's ring has sent them
+            assert trainer.plugin.handler.quantized_all_reduces[0].sent_bytes == 0
             assert trainer.plugin.sent_bytes == 2 * results[-1].nbytes
     assert list(trainer.plugin.handler.state_dict()[0]) == [":format after auto"]
     return results
@@ -170,7 +189,6 @@ def test_the_trainer_resumes_exactly_from_the_step_of_the_change(tmp_path):
 
 @takes_the_most_exact
 @patch.object(loops, "model", wide_mlp)
-@patch.object(lifecycle, "_LOW_LATENCY_SECONDS", 1e9)
 def fall_silent_after_the_choice(rank):
     r = loops.Run("allreduce", averaging="auto", hosts="1,1", comm_timeout=4)
     r.train(6)
@@ -183,7 +201,7 @@ def fall_silent_after_the_choice(rank):
 
 
 @pytest.mark.processes
-def test_comm_timeout_holds_once_near_hosts_use_the_hooks_of_torch():
+def test_comm_timeout_holds_on_the_ring_of_torch():
     run(2, fall_silent_after_the_choice)
 
 

@@ -22,7 +22,7 @@ from hf_decentral.sync.allreduce.buckets import get_trainable_shapes
 from hf_decentral.sync.allreduce.choice import RunConditions, are_known_optimizers
 from hf_decentral.sync.allreduce.look_ahead import PENDING
 from hf_decentral.sync.allreduce.mean import HostMean
-from hf_decentral.sync.chooser.ranking import choose_format
+from hf_decentral.sync.chooser.ranking import Cost, choose_method
 from hf_decentral.sync.chooser.step_ratios import (
     Training,
     estimate_format_ratio,
@@ -212,10 +212,9 @@ def choose_and_resume(rank, folder):
     if rank == 0:
         bits = 8 * whole.plugin.sent_bytes / 8 / len(join_trained(whole.model))  # no step was in int4
         assert 0.55 < bits < 0.65
-        assert "auto sends this adapter in subbit until it has chosen" in printed
-        assert re.search(rf"subbit .* {bits:.2f} bits .* times the steps; --averaging int4 forbids", printed)
+        assert re.search(r"auto chose subbit: .* The same loss takes about [\d.]+ times the steps", printed)
         assert "to the same loss with" in printed and "smaller --averaging" not in printed
-    resumed, _ = train(f"{folder}/resumed", FAST, f"{folder}/whole/checkpoint-6", hosts="1,1")
+    resumed, _ = train(f"{folder}/resumed", SLOW, f"{folder}/whole/checkpoint-6", hosts="1,1")
     assert torch.equal(join_trained(resumed.model), join_trained(whole.model))
     assert all(state[PENDING].any() for state in whole.optimizer.state.values())  # as if it were named
     chosen = []
@@ -230,12 +229,11 @@ def choose_and_resume(rank, folder):
         chosen += trainer.plugin.handler.state.chosen_formats
         looks_ahead = any(PENDING in state for state in trainer.optimizer.state.values())
         assert looks_ahead == (chosen[-1] == "subbit")
-        assert rank or ("until it has chosen" in printed) == (chosen[-1] == "subbit")
     assert chosen[:3] == ["subbit", "int4", "int4"] and chosen[3] in ("plain", "bf16", "int8", "int4")
     assert chosen[4] == "int4"
     trainer, printed = train(folder, SLOW, variant="adalora", hosts="1,1", max_steps=6)
     assert trainer.plugin.handler.state.chosen_formats == ["int4"]
-    assert rank or ("not measured for other adapters" in printed and "You could save" not in printed)
+    assert rank or "not measured for other adapters" in printed
 
 
 def choose_the_idle_link(rank, folder):
@@ -254,9 +252,9 @@ def choose_the_idle_link(rank, folder):
         whole, printed = train(f"{folder}/whole", SLOW, **how)
     assert whole.plugin.handler.state.chosen_formats == ["subbit-idle"]
     assert starts[-3:] == [True, True, False]  # both forward passes, and then the backward pass
-    assert rank or re.search(r"auto chose subbit-idle for this adapter, 1\.2\d bits .* 1.09 times", printed)
+    assert rank or re.search(r"auto chose subbit-idle: .* 1.09 times", printed)
     assert whole.plugin.handler.state.planned_steps == 8  # a long run has 1.04
-    resumed, _ = train(f"{folder}/resumed", FAST, f"{folder}/whole/checkpoint-6", **how)
+    resumed, _ = train(f"{folder}/resumed", SLOW, f"{folder}/whole/checkpoint-6", **how)
     assert torch.equal(join_trained(resumed.model), join_trained(whole.model))
 
 
@@ -290,8 +288,8 @@ def test_auto_goes_below_four_bits_only_where_that_was_measured_and_pays(tmp_pat
 
 def train_under_a_lighthouse(rank, store, folder):
     as_launched(rank, store)
-    trainer, printed = train(f"{folder}/{rank}", SLOW)
-    assert trainer.plugin.handler.state.chosen_formats == ["subbit"] and "until it has chosen" in printed
+    trainer, _ = train(f"{folder}/{rank}", SLOW)
+    assert trainer.plugin.handler.state.chosen_formats == ["subbit"]
     meet(rank, store, "trained")
     return join_trained(trainer.model)
 
@@ -319,24 +317,29 @@ def test_elastic_hosts_begin_and_stay_below_four_bits(tmp_path):
     ("lower", "rank", "expected"),
     [
         ((9.5, 9.2, 9.0), 16, "int4"),  # 10 % faster, but not with its further steps
-        ((8.0, 6.5, 5.0), 16, "subbit"),
+        ((8.0, 6.5, 5.0), 16, "int1"),  # subbit is sooner, but not enough for its further steps
+        ((8.0, 7.0, 5.0), 16, "subbit"),
         ((5.0, 5.0, 5.0), 16, "int2"),
         ((8.0, 5.1, 5.0), 8, "int1"),
     ],
 )
 def test_the_choice_counts_the_further_steps(lower, rank, expected):
     seconds = {"int8": 20.0, "int4": 10.0} | dict(zip(("int2", "int1", "subbit"), lower, strict=True))
-    assert choose_format("auto", seconds, Training(rank=rank)) == expected
+    assert choose_format(seconds, Training(rank=rank)) == expected
+
+
+def choose_format(seconds, training):
+    return choose_method(
+        {name: Cost(x, estimate_format_ratio(training, name)) for name, x in seconds.items()}
+    )
 
 
 def test_an_unmeasured_kind_and_a_short_run_must_save_more():
-    seconds = {"int4": 10.0, "subbit": 7.7}
-    assert choose_format("auto", seconds, Training(rank=16, steps=1000)) == "subbit"
-    assert choose_format("auto", seconds, Training(rank=16, steps=10)) == "int4"
-    assert choose_format("auto", seconds, Training(rank=16, is_known_adapter=False)) == "int4"
-    assert (
-        choose_format("auto", seconds | {"int4": 20.0}, Training(rank=16, is_known_adapter=False)) == "subbit"
-    )
+    seconds = {"int4": 10.0, "subbit": 7.1}
+    assert choose_format(seconds, Training(rank=16, steps=1000)) == "subbit"
+    assert choose_format(seconds, Training(rank=16, steps=10)) == "int4"
+    assert choose_format(seconds, Training(rank=16, is_known_adapter=False)) == "int4"
+    assert choose_format(seconds | {"int4": 20.0}, Training(rank=16, is_known_adapter=False)) == "subbit"
     assert (
         estimate_format_ratio(Training(rank=16, steps=60), "subbit")
         == estimate_format_ratio(Training(rank=16), "subbit")

@@ -3,7 +3,6 @@
 import io
 from contextlib import contextmanager, nullcontext, redirect_stderr
 from functools import partial
-from unittest.mock import patch
 
 import pytest
 import torch
@@ -16,7 +15,7 @@ from transformers import GenerationMixin, PreTrainedConfig, PreTrainedModel
 
 from hf_decentral import DecentralizedPlugin
 from hf_decentral.sync.allreduce.look_ahead import OFFSET, LookAhead
-from hf_decentral.sync.handlers.state import RunState
+from tests.plugin.auto.links import measured_link
 from tests.plugin.deepspeed import runs
 
 pytestmark = pytest.mark.processes
@@ -59,7 +58,7 @@ class Loop:
 
 @contextmanager
 def open_loop(averaging="auto", *args, **settings):
-    with patch.object(RunState, "get_link_bandwidth", lambda _: 1e3):
+    with measured_link(4):
         yield Loop(averaging, *args, **settings)
 
 
