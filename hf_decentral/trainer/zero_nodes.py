@@ -40,8 +40,8 @@ class ZeroTrainerPatches:
     def _prepare_for_training(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         with temporarily_set_attributes(transformers.trainer, deepspeed_load_checkpoint=self._load_weights):
             prepared = original(*args, **kwargs)
-        for handle in self._trainer.plugin.handles:
-            handle.optimizer.before_step = self._before_optimizer_step
+        for optimizer in self._trainer.plugin.handler.optimizers:
+            optimizer.before_step = self._before_optimizer_step
         # If none of the script's code reads the weights, the look-ahead can spare a gather in each step.
         handler = self._trainer.plugin.handler
         callbacks = self._trainer.callback_handler.callbacks

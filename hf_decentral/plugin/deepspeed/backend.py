@@ -10,6 +10,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from hf_decentral.job.checkpoint.snapshot import LOCAL_RANGE
+from hf_decentral.job.config.settings import Settings
 from hf_decentral.plugin import node_memory
 from hf_decentral.plugin.backend import BETWEEN, NodeBackend
 from hf_decentral.plugin.deepspeed import config as configs
@@ -52,7 +53,7 @@ class ZeroBackend(NodeBackend):
         self._check_memory(args, config)
         if self._overlaps_nccl_with_passes(config):
             steps = config.get("gradient_accumulation_steps", "auto")
-            if self._settings.averaging == AUTO_FORMAT:
+            if self._settings.averaging == AUTO_FORMAT and not self._settings.chooses_method:
                 steps = 1  # keeps overlap_comm, since auto may choose a format that sends only after backward
             configs.avoid_device_waits(
                 config, accelerator.gradient_accumulation_steps if steps == "auto" else steps
@@ -64,6 +65,16 @@ class ZeroBackend(NodeBackend):
         for engine in accelerator._models[models:]:
             self._connect_engine(engine)
         return prepared
+
+    def follow_gossip(self, settings: Settings) -> None:
+        """Stop averaging the gradients of the prepared engines, whose weights are equal."""
+        super().follow_gossip(settings)
+        for listed in self._accelerator._optimizers:
+            listed.optimizer.average_gradients = None
+        engines = self._accelerator._models
+        self._handler.models += [
+            engine for engine in engines if isinstance(engine.basic_optimizer, Optimizer)
+        ]
 
     def _overlaps_nccl_with_passes(self, config: dict[str, Any]) -> bool:
         """Return whether NCCL sends between the nodes during the passes. No GPU waits for gloo."""

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+import torch.distributed as dist
 
 from hf_decentral.errors import CheckpointError
 from hf_decentral.job.checkpoint import snapshot
@@ -48,6 +49,7 @@ class EngineFiles:
     def __init__(self, engine: Any, groups: NodeGroups, handler: SyncHandler) -> None:
         self._engine = engine
         self._handler = handler
+        self._between = groups.between
         self.optimizer: Any = None
         self._local_name = f"decentral_process_{groups.inside.rank()}.pt"
         self._is_writer = groups.inside.rank() == 0
@@ -102,6 +104,8 @@ class EngineFiles:
         state = read_state(path, mmap=True)
         handle = self._find_gossip()
         self._handler.load_state_dict(state.get("residuals", ()))
+        if "gossip" in state and self._handler.reduces_gradients:  # as method=auto does in its first steps
+            self._average_moments()
         if handle is not None and "gossip" in state:
             snapshot.load_weights_non_strict(self._engine.module, state["weights"])
             # Under another method, as before auto has chosen, gossip begins again from these weights.
@@ -111,6 +115,14 @@ class EngineFiles:
                 if key in _SETTINGS
             ):
                 handle.load_state_dict(state["gossip"])
+
+    def _average_moments(self) -> None:
+        """Give all nodes the mean of their moments, since All-Reduce needs equal ones. Collective."""
+        entries = self.optimizer.flat_optimizer.state.values()
+        for moment in (value for entry in entries for value in entry.values() if torch.is_tensor(value)):
+            if moment.dim() and moment.is_floating_point():
+                dist.all_reduce(moment, group=self._between)
+                moment.div_(self._between.size())
 
     def _load_stock(self, folder: Path, given: dict[str, Any]) -> tuple[str, Any]:
         stock = StockCheckpoint(folder, self._engine.module, self._handler.gather)

@@ -36,4 +36,4 @@ def average_before_steps(
         reducer._average_slices(rows, engine.device)
         partition.record_changed_gradients(gradients)
 
-    optimizer.before_step = average
+    optimizer.average_gradients = average

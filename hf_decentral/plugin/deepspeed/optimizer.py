@@ -38,6 +38,7 @@ class ZeroOptimizer(Optimizer):
         flat_optimizer: the script's optimizer, which updates ZeRO's flat buffers.
         local_slices: this process's rows of the master weights.
         before_step: runs when the node's gradients are complete, before any step hook.
+        average_gradients: runs next, under gradient compression.
     """
 
     def __init__(self, engine: Any, partition: Partition, slices: MasterSlices) -> None:
@@ -47,6 +48,7 @@ class ZeroOptimizer(Optimizer):
         self._slices = slices
         self.flat_optimizer: Optimizer = self._zero.optimizer
         self.before_step: Callable[[], None] = lambda: None
+        self.average_gradients: Callable[[], None] | None = None
         super().__init__([shard.param for shard, _ in partition.list_masters()], {})
         self._follow_param_groups()
         self.flat_optimizer.register_load_state_dict_post_hook(lambda _: self._follow_param_groups())
@@ -71,6 +73,8 @@ class ZeroOptimizer(Optimizer):
     def _step_with_hooks(self, closure: None = None) -> None:
         with self._slices.watch_step():
             self.before_step()
+            if self.average_gradients:
+                self.average_gradients()
             self.step()
 
     def step(self, closure: Any = None) -> Any:

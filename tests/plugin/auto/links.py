@@ -3,7 +3,7 @@
 from contextlib import contextmanager
 from unittest.mock import patch
 
-from hf_decentral.plugin import lifecycle
+from hf_decentral.plugin import lifecycle, sharding_choice
 from hf_decentral.sync.allreduce.step_model import StepTimer, TimedStep
 from hf_decentral.sync.transport.link_test import LinkBandwidth
 
@@ -19,6 +19,7 @@ def measured_link(sending_steps):
 
     with (
         patch.object(lifecycle, "measure_link_bandwidth", measure),
+        patch.object(sharding_choice, "measure_link_bandwidth", measure),
         patch.object(StepTimer, "estimate_average_step", lambda *_: TimedStep(STEP_SECONDS, {})),
     ):
         yield

@@ -1,6 +1,7 @@
 """``method=auto`` shards inside the nodes where that helps and works, and otherwise runs the stock job."""
 
 import os
+from contextlib import contextmanager
 from copy import deepcopy
 from unittest.mock import patch
 
@@ -9,11 +10,14 @@ import torch.distributed as dist
 from accelerate import Accelerator, DeepSpeedPlugin, PartialState
 from torch.optim import AdamW
 from torch.utils.data import DataLoader
+from transformers import LlamaConfig
 
 from hf_decentral import DecentralizedPlugin, DecentralizedTrainer
 from hf_decentral.plugin.node_memory import Capacity
+from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.utils.launched import LaunchInfo
 from tests.cells import select_cases
+from tests.plugin.auto.links import measured_link
 from tests.plugin.backends import jobs
 from tests.plugin.deepspeed import runs
 from tests.plugin.fsdp import jobs as fsdp_jobs
@@ -41,20 +45,27 @@ def train(folder, library, link, checkpoint=None, **options):
         return obstacle, jobs.read_weights(trainer.model)
 
 
-def run_loop(folder, library, link, resumes=False):
-    """Return the same for a loop, and the steps that it took."""
+@contextmanager
+def open_loop(library, suffix=""):
+    """Yield a loop's plugin, and its prepared model, optimizer and loader."""
     version, options = jobs.LIBRARIES[library]
     stage = options["stage"]
-    with give_link(link), fsdp_jobs.launch(version):
+    with fsdp_jobs.launch(version):
         runs.start_again(stage)
         PartialState(cpu=True)
         config = runs.make_config(stage, None, {"gradient_clipping": 0.3, "gradient_accumulation_steps": 1})
         accelerator = Accelerator(deepspeed_plugin=DeepSpeedPlugin(config) if stage else None)
-        model = runs.load_model().train()
+        model = runs.load_model(suffix=suffix).train()
         plugin = DecentralizedPlugin(method="auto").attach(accelerator, model)
         loader = DataLoader(runs.make_samples(are_uneven=False), 3)
         optimizer = AdamW(model.parameters(), 1e-2, eps=1e-4)
-        model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
+        yield plugin, *accelerator.prepare(model, optimizer, loader)
+
+
+def run_loop(folder, library, link, resumes=False):
+    """Return the same as ``train`` for a loop, and the steps that it took."""
+    with give_link(link), open_loop(library) as (plugin, model, optimizer, loader):
+        accelerator = plugin.accelerator
         if resumes:
             accelerator.load_state(folder)
         steps = []
@@ -93,6 +104,51 @@ def resume(folder, library, links, is_loop=False, has_own_disk=False, **options)
     return whole, train(folder, library, links[1], "checkpoint-2", **options)
 
 
+def stream_in_trainer(folder, library, resumes, **options):
+    options |= AUTO | {"suffix": " wide", "max_steps": 10, "save_strategy": "steps", "save_steps": 7}
+    with jobs.open_trainer(folder, library, **options) as trainer:
+        trainer.train(str(folder / "checkpoint-7") if resumes else None)
+        return trainer.plugin, jobs.read_weights(trainer.model)
+
+
+def stream_in_loop(folder, library, resumes):
+    with open_loop(library, " wide") as (plugin, model, optimizer, loader):
+        accelerator = plugin.accelerator
+        if resumes:
+            accelerator.load_state(folder)
+        for step, (batch,) in plugin.batches(loader, 10):
+            runs.take_step(accelerator, model, optimizer, batch)
+            if step == 6:
+                accelerator.save_state(folder)
+        return plugin, jobs.read_weights(accelerator.unwrap_model(model))
+
+
+def stream_and_resume(folder, library, run, **options):
+    """Return the weights of a run that turns to the stream, and of one that resumes from its checkpoint."""
+    weights = []
+    for resumes in (False, True):
+        with measured_link(1000):
+            plugin, final = run(folder, library, resumes, **options)
+        assert is_stream(plugin.averaging) and len(plugin.handles) == 1, plugin.handler.state.choice
+        assert plugin.handler.state.choice.is_from_checkpoint == resumes
+        weights.append(final)
+    return weights
+
+
+def resume_from_engine_files(folder):
+    """Return the master weights after a step of All-Reduce from a stream's ``engine.save_checkpoint``."""
+    with measured_link(1000):
+        with open_loop("ZeRO-2", " wide") as (plugin, engine, optimizer, loader):
+            for batch in loader:
+                runs.take_step(plugin.accelerator, engine, optimizer, batch)
+            assert plugin.gossips
+            engine.save_checkpoint(folder)
+        with open_loop("ZeRO-2", " wide") as (plugin, engine, optimizer, loader):
+            engine.load_checkpoint(folder)
+            runs.take_step(plugin.accelerator, engine, optimizer, next(iter(loader)))
+            return jobs.read_weights(engine.module)
+
+
 TOO_LARGE = "a sharded model that does not fit one machine"
 # The obstacle, and the job.
 STOCK_JOBS = {
@@ -120,14 +176,32 @@ SIMILAR_LINKS = {
     "stays inside": {"library": "FSDP2", "links": (NEARLY_FAST, NEARLY_SLOW)},
     "stays stock": {"library": "ZeRO-2", "links": (NEARLY_SLOW, NEARLY_FAST)},
 }
+STREAMS = {
+    f"{library} {name} stream": {"library": library, "run": run}
+    for library in ("FSDP2", "ZeRO-2", "ZeRO-3")
+    for name, run in {"Trainer": stream_in_trainer, "loop": stream_in_loop}.items()
+}
+STREAMS |= {
+    f"{library} {name} stream": STREAMS[f"{library} Trainer stream"] | options
+    for library in ("FSDP2", "ZeRO-3")
+    for name, options in {
+        "LoRA": {"has_lora": True},
+        "accumulating bf16": {"gradient_accumulation_steps": 2, "bf16": True},
+    }.items()
+}
 
 
 @pytest.fixture(scope="module")
 def results(request, tmp_path_factory):
     root = tmp_path_factory.mktemp("auto")
     runs.write_model(root / "model")
+    runs.write_model(
+        root / "model wide", LlamaConfig(**runs.SIZES | {"hidden_size": 64, "intermediate_size": 96})
+    )
     cases = {name: (compare_with_stock, job) for name, (_, job) in STOCK_JOBS.items()}
     cases |= {name: (resume, job) for name, job in (CHANGED_LINKS | SIMILAR_LINKS).items()}
+    cases |= {name: (stream_and_resume, job) for name, job in STREAMS.items()}
+    cases["engine files"] = resume_from_engine_files, {}
     cases["model_init"] = train_with_model_init, {}
     return runs.run_on_nodes(2, root, select_cases(request, cases))
 
@@ -162,3 +236,15 @@ def test_a_resume_on_a_similar_link_is_exact(results, name):
     for whole, resumed in results[name]:
         assert resumed[0] == whole[0] == (FAST_LINK if name == "stays stock" else None)
         runs.assert_close(resumed[1], whole[1])
+
+
+@pytest.mark.ci_cells("FSDP2 loop stream", "ZeRO-3 Trainer stream")
+@pytest.mark.parametrize("name", STREAMS)
+def test_a_run_turns_to_the_stream_and_resumes_it_exactly(results, name):
+    runs.assert_resumed_exactly(results[name])
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("name", ["engine files"])
+def test_the_nodes_stay_equal_after_a_streams_engine_checkpoint(results, name):
+    runs.assert_close(results[name][0], results[name][-1])
