@@ -70,12 +70,14 @@ def load_causal_task(
     held_out: int = HELD_OUT,
     vocabulary: int = VOCABULARY,
     width: int = 128,
+    layers: int | None = None,
 ) -> Task:
     """Return a language model and a text file as blocks of tokens. All rare tokens become the last one.
 
     Args:
         scratch: take a tiny untrained GPT-2 instead of the pretrained model.
         width: that GPT-2's.
+        layers: keep only so many of the pretrained model's first layers.
     """
     tokenizer = transformers.AutoTokenizer.from_pretrained(name)
     ids = torch.tensor(tokenizer(path.read_text(encoding="utf-8-sig"))["input_ids"])
@@ -92,9 +94,11 @@ def load_causal_task(
         )  # fmt: skip
         model = transformers.GPT2LMHeadModel(config)
     else:
-        model = cut_vocabulary(
-            transformers.AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32), kept
-        )
+        config = transformers.AutoConfig.from_pretrained(name)
+        if layers:
+            config.num_hidden_layers = layers
+        model = transformers.AutoModelForCausalLM.from_pretrained(name, config=config, dtype=torch.float32)
+        cut_vocabulary(model, kept)
     test = select(rows, slice(held_out))
     return Task(model, select(rows, slice(held_out, None)), lambda own: {"loss": compute_loss(own, test)})
 

@@ -1,4 +1,4 @@
-"""Measure the steps that gossip and `split` need for one machine's loss, on simulated machines.
+"""Measure the steps that a method needs for one machine's loss, on simulated machines.
 
     python benchmarks/step_ratios.py tune TEXT --rates 1e-4 1.4e-4 2e-4
     python benchmarks/step_ratios.py translate PAIRS --model google-t5/t5-small --rates 3e-4
@@ -16,10 +16,11 @@ batch. The best of --rates is that of one machine with AdamW, on the first seed.
     bf16               a tenth, with weights, gradients and moments in bfloat16, and passes in float32
     large              150 steps of 4,096 tokens, at the best of --large_rates; only for `tune`
 
---methods (all but the first four get the period at which a machine sends --bits per parameter and step):
+--methods (all but the first five get the period at which a machine sends --bits per parameter and step):
     half_batch         one machine with half of each batch
     nesterov           one machine with the horizon `short` and no window: Adam with that rule's momentum
     split              one AdamW with `averaging=split`; its bits are those that a step waits for
+    subbit             one AdamW with `averaging=subbit(32)`
     gossip             AccumAdam on `aer`, with one worker on each machine
     stream             AccumAdam with streamed gossip, as `launch --optim accumadam` runs it
     stream_adamw       the same with AdamW
@@ -80,7 +81,8 @@ from hf_decentral.sync.gossip.averaging.base import StreamSchedule
 from hf_decentral.sync.transport import InMemoryTransport
 
 ONE_MACHINE = ("half_batch", "nesterov")
-UNPACED = (*ONE_MACHINE, "split", "gossip")  # they have no period
+COMPRESSED = ("split", "subbit")
+UNPACED = (*ONE_MACHINE, *COMPRESSED, "gossip")  # they have no period
 METHODS = (*UNPACED, "stream", "stream_adamw", "streaming_diloco", "sparseloco")
 WITH_ACCUMADAM = ("gossip", "stream")
 # The factor on the best learning rate, and the weights' dtype.
@@ -113,7 +115,7 @@ class Run(NamedTuple):
 
     @property
     def optimizers(self) -> int:
-        return 1 if self.method == "split" else self.machines
+        return 1 if self.method in COMPRESSED else self.machines
 
 
 def choose_gossip(run: Run, replicas: nn.ParameterList) -> dict[str, Any]:
@@ -147,7 +149,7 @@ def build_optimizer(run: Run, replicas: nn.ParameterList) -> torch.optim.Optimiz
         optimizer = TrainerAccumAdam(replicas, accum=1, horizon=SHORT, **settings)
     else:
         optimizer = torch.optim.AdamW(replicas, fused=True, **settings)
-    if run.method == "split":
+    if run.method in COMPRESSED:
         LookAhead(optimizer, resolve_look_ahead_setting(run.method, None))
     if run.optimizers == 1:
         return optimizer
@@ -202,7 +204,7 @@ def train(task: Task, run: Run, seed: int) -> dict[str, float]:
     named = {name: p for name, p in model.named_parameters() if p.requires_grad}
     params = list(named.values())
     stacked = ((name, p.expand(run.machines, *p.shape)) for name, p in named.items())
-    all_reduce = SimulatedAllReduce(run.method, stacked) if run.method == "split" else None
+    all_reduce = SimulatedAllReduce(run.method, stacked) if run.method in COMPRESSED else None
     replicas = nn.ParameterList(torch.stack([p.detach().to(run.dtype)] * run.optimizers) for p in params)
     optimizer = build_optimizer(run, replicas)
     schedule = transformers.get_linear_schedule_with_warmup(optimizer, max(10, run.steps // 20), run.steps)
@@ -294,7 +296,7 @@ def load_task(args: argparse.Namespace) -> Task:
     if args.task == "recommend":
         return make_recommendation_task(needed)
     if args.task == "tune":
-        task = load_causal_task(args.model, args.data, needed, held_out=HELD_OUT)
+        task = load_causal_task(args.model, args.data, needed, held_out=HELD_OUT, layers=args.layers)
         return add_adapter(task, args.lora) if args.lora else task
     task = load_causal_task(args.model, args.data, 0, True, HELD_OUT, NEW_VOCABULARY, NEW_WIDTH)
     args.steps = TOKENS_PER_PARAMETER * task.model.num_parameters() // (BLOCK * args.batch)
@@ -309,6 +311,7 @@ def main() -> None:
     parser.add_argument("task", choices=("tune", "translate", "pretrain", "classify", "recommend"))
     parser.add_argument("data", type=Path, nargs="?", help="plain text; for translate, English-German pairs")
     parser.add_argument("--model", default="EleutherAI/pythia-14m", help="for pretrain, only its tokenizer")
+    parser.add_argument("--layers", type=int, help="for tune, keep only the model's first layers")
     parser.add_argument("--rates", nargs="+", type=float, required=True, help="to try on one machine")
     parser.add_argument("--methods", nargs="+", choices=METHODS, default=["stream"])
     parser.add_argument("--machines", nargs="+", type=int, default=[2])

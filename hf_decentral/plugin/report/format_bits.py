@@ -20,6 +20,7 @@ class FormatBits:
     workers: int
     hosts: int = 2
     on_cpu: bool = False
+    is_fine_tuning: bool = False
 
     def count_bits(self, averaging: str) -> float:
         """Return the bits a parameter of a step's messages, including scales, factors and vectors."""
@@ -40,8 +41,13 @@ class FormatBits:
         return is_ratio_assumed(self._describe_training(), ALLREDUCE, averaging)
 
     def _describe_training(self, steps: int = 0) -> Training:
-        rank = find_adapter_rank(self.shapes)
-        return Training(self.hosts, steps=steps, rank=rank, is_known_adapter=is_measured_adapter(self.shapes))
+        return Training(
+            self.hosts,
+            steps=steps,
+            is_fine_tuning=self.is_fine_tuning,
+            rank=find_adapter_rank(self.shapes),
+            is_known_adapter=is_measured_adapter(self.shapes),
+        )
 
     def describe(self, averaging: str) -> str:
         """Return the startup message's sentence on a quantized format; nothing for ``auto``."""

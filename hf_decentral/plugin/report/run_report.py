@@ -275,7 +275,8 @@ class RunReport:
 
         # The shapes are reversed to match the order in which backward produces the gradients.
         shapes = dict(reversed(list(get_trainable_shapes(model).items())))
-        self._format_bits = FormatBits(shapes, workers, hosts, device.type == "cpu") if shapes else None
+        bits = FormatBits(shapes, workers, hosts, device.type == "cpu", self._state.is_fine_tuning)
+        self._format_bits = bits if shapes else None
         return self._format_bits.describe(self._get_gradient_format()) if self._format_bits else ""
 
     def _describe_extra_steps_to_same_loss(self, handler: SyncHandler, steps: int) -> str:

@@ -113,6 +113,10 @@ def _find_format_row(training: Training, averaging: str) -> table.StepRatio:
     fmt = formats.parse_format(averaging).row
     if averaging == formats.SPLIT and not training.rank:
         return _list_rows(table.SPLIT)[0]
+    if formats.strip_arguments(averaging) == "subbit" and training.is_fine_tuning and not training.rank:
+        for row in _list_rows(table.SUBBIT):
+            if training.machines <= row.setting:
+                return row
     if not formats.uses_adapter_format(averaging, training.rank):
         return _find_row_by_bits(table.GRADIENTS, fmt.bits or 0.0)
     # A column's bits are what a format can spend on directions, and each hop quantizes again.

@@ -10,6 +10,7 @@ from typing import NamedTuple
 # Each method's name ends in the unit of its rows' `setting`.
 GRADIENTS = "All-Reduce, by bits per parameter"
 SPLIT = "All-Reduce in split"
+SUBBIT = "All-Reduce in subbit in fine-tuning, by machines"
 ADAPTER_GRADIENTS = "All-Reduce of an adapter, by bits per column"
 PRETRAINING = "gossip in pre-training, by tokens per parameter"
 FINE_TUNING = "gossip in fine-tuning"
@@ -41,12 +42,19 @@ _TWO_NODES = "--methods gossip --machines 16 --machine_size 8"
 _LIKE_FINE_TUNING = "assumed from fine-tuning with a window of 4"
 _PRETRAIN = "step_ratios.py pretrain TEXT --conditions best --batch 32 --rates 5.6e-3 --seeds 0"
 _LORA = "step_ratios.py tune TEXT --conditions best --lora 16 --steps 100 --batch 16 --rates 2e-3"
+_WIDE = (
+    "step_ratios.py tune TEXT --model distilbert/distilgpt2 --layers 2 --steps 100 --conditions best "
+    "--rates 1.2e-3 --seeds 0 --methods subbit --machines"
+)
 _ADAPTER = "adapter_loss.py TEXT --model MODEL --task TASK --rates RATES"
 
 STEP_RATIOS = (
     StepRatio(GRADIENTS, 1, 0, 1.5, ASSUMED),
     StepRatio(GRADIENTS, 1, 1, 1.0, f"{_PLAN}look_ahead.yaml"),
     StepRatio(SPLIT, 1, 0, 1.03, f"{ASSUMED} from the highest ratios of step_ratios.py"),
+    StepRatio(SUBBIT, 1, 2, 1.16, f"{_WIDE} 2"),
+    StepRatio(SUBBIT, 1, 4, 1.31, f"{_WIDE} 4"),
+    StepRatio(SUBBIT, 1, 8, 1.37, f"{_WIDE} 8"),
     StepRatio(ADAPTER_GRADIENTS, 1, 0, 1.3, ASSUMED),
     StepRatio(ADAPTER_GRADIENTS, 1, 10, 1.15, _ADAPTER),
     StepRatio(ADAPTER_GRADIENTS, 1, 20, 1.04, _ADAPTER),

@@ -11,6 +11,7 @@ from hf_decentral.job.planner.job import Job
 from hf_decentral.sync.chooser import table
 from hf_decentral.sync.chooser.step_ratios import (
     Training,
+    estimate_format_ratio,
     estimate_gossip_ratio,
     estimate_stream_ratio,
     is_ratio_assumed,
@@ -181,3 +182,13 @@ def test_aer_takes_as_long_as_in_the_papers_figure_6(gpus, computing):
 )
 def test_a_ratio_is_assumed_unless_such_runs_were_measured(facts, topology, averaging, is_assumed):
     assert is_ratio_assumed(Training(**facts), topology, averaging) == is_assumed
+
+
+@pytest.mark.parametrize(
+    ("machines", "is_fine_tuning", "expected"),
+    [(2, True, 1.16), (3, True, 1.31), (8, True, 1.37), (16, True, 1.5), (2, False, 1.5)],
+)
+def test_subbit_has_measured_ratios_only_for_fine_tunes_on_few_machines(machines, is_fine_tuning, expected):
+    training = Training(machines, is_fine_tuning=is_fine_tuning)
+    assert estimate_format_ratio(training, "subbit(32)") == expected
+    assert is_ratio_assumed(training, "allreduce", "subbit(32)") == (expected == 1.5)
