@@ -26,21 +26,22 @@ def test_a_file_is_the_ddp_job_with_a_block_of_the_guide(method):
 @pytest.mark.parametrize(
     ("method", "phrases"),
     [
-        ("gossip", ["choose how to gossip", "accumadam", "topology auto: "]),
-        ("gradient_compression", ["use gradient compression", "adamw", "auto chose "]),
+        ("gossip", ["2 workers on 2 machines choose how to gossip", "accumadam", "topology auto: "]),
+        ("auto", ["hf-decentral: 2 machines, ", "with your adamw", "without this package: ", "details: "]),
     ],
 )
 def test_a_file_trains_an_unmodified_script_on_two_nodes(tmp_path, method, phrases):
     file = (CONFIGS / f"{method}.yaml").read_text()
     launch = [warm.PYTHON, "-m", "accelerate.commands.launch", "--config_file=job.yaml", "--num_processes=2"]
     script = [str(EXAMPLE), "--output_dir=out", "--max_steps=13"]
-    with Machines(tmp_path) as machines:
+    # No processor is so slow that it would hide this link, and so keep the job the stock job.
+    with Machines(tmp_path, rate="2mbit" if method == "auto" else "200mbit") as machines:
         nodes = []
         for rank, folder in enumerate(machines.folders):
             (folder / "job.yaml").write_text(file.replace("192.0.2.1", machines.address(0)))
             nodes.append(machines.start(rank, [*launch, f"--machine_rank={rank}", *script]))
         assert [node.end() for node in nodes] == [0, 0], nodes[0].output + nodes[1].output
-    for phrase in ("2 workers on 2 machines", *phrases):
+    for phrase in phrases:
         assert phrase in nodes[0].output.lower(), nodes[0].output
     first, second = (load_file(folder / "out/model.safetensors") for folder in machines.folders)
     assert all(first[name].equal(second[name]) for name in first)

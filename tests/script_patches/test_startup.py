@@ -170,6 +170,7 @@ def test_a_script_that_sets_itself_up_is_not_patched(worker, source, redirected)
         ("# a comment\rmpirun_config:\r  decentral_topology: aer\r", True),
         ("mpirun_config:\n  decentral_optim: accumadam", True),
         ("optim: accumadam", True),
+        ("mpirun_config:\n  decentral_method: off", True),
         ("megatron_lm_config:\n  use_distributed_optim: true", False),
         ("look_ahead: 0.5", True),
         ("mpirun_config:\n  decentral_same_batch: true", True),
@@ -183,6 +184,18 @@ def test_files_that_name_a_way_to_synchronize(worker, text, named, encoding):
     Path("launch.yaml").write_text(text, encoding=encoding)
     worker.update(DECENTRAL_AVERAGING="", DECENTRAL_CONFIG="launch.yaml")
     assert (startup.build_reexec_arguments(["train.py"]) is not None) == named
+
+
+@pytest.mark.parametrize("method", ["auto", "gossip"])
+def test_a_method_restarts_a_script_that_sets_itself_up_only_for_its_optimizer(worker, method):
+    Path("stock.py").touch()
+    Path("ours.py").write_text("from hf_decentral import DecentralizedPlugin")
+    Path("launch.yaml").write_text(f"mpirun_config:\n  decentral_method: '{method}'")
+    for source in ({"DECENTRAL_METHOD": method}, {"DECENTRAL_CONFIG": "launch.yaml"}):
+        worker.clear()
+        worker.update(WORKER | {"DECENTRAL_AVERAGING": ""} | source)
+        assert startup.build_reexec_arguments(["stock.py"]) == [*RUN, "stock.py"]
+        assert (startup.build_reexec_arguments(["ours.py"]) is not None) == (method == "gossip")
 
 
 def test_it_knows_the_switches_of_accelerate(tmp_path):

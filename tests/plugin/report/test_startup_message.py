@@ -23,8 +23,8 @@ RATIOS = (
     table.StepRatio(table.GRADIENTS, 1, 1, 1.0, ""),
 )
 RUNS = {
-    "gpus": {"optim": "accumadam"},
-    "fine-tune": {"optim": "accumadam"},
+    "gpus": {"optim": "accumadam", "topology": "aer"},
+    "fine-tune": {"optim": "accumadam", "topology": "aer"},
     "nodes": {"optim": "accumadam", "topology": "aer", "gossip_between": "nodes"},
     "auto": {"optim": "accumadam", "topology": "auto", "gossip_between": "gpus"},
     "stream": {"optim": "accumadam", "topology": "complete", "averaging": "stream(2, 1)"},

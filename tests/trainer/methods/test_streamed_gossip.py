@@ -217,7 +217,7 @@ def check_slow_link(folder):
     assert whole.plugin.topology == "complete" and whole.plugin.averaging.startswith("stream(")
     manifest = json.loads(Path(folder, f"checkpoint-{STEPS - 2}", "decentral.json").read_text())
     assert manifest["averaging"] == whole.plugin.averaging and has_learnt(whole)
-    with launched(FAST):
+    with launched(SLOW):
         again = make(f"{folder}/again", max_steps=STEPS)
         assert torch.equal(train(again, f"{folder}/checkpoint-{STEPS - 2}"), final)
 
@@ -242,15 +242,16 @@ def check_early_evaluations_on_a_slow_link(folder):
 
 
 def check_fast_link(folder):
-    """The launcher's ``auto`` takes the topology of earlier releases, and continues their checkpoints."""
+    """On a fast link ``auto`` takes ``aer``. It chooses again after a checkpoint that it did not choose."""
     with launched(FAST):
         train(trainer := make(f"{folder}/auto", max_steps=STEPS, eval_strategy="steps", eval_steps=1))
     assert (trainer.plugin.topology, trainer.plugin.averaging) == ("aer", "plain")
     with launched(0.0, [2]):
-        final = train(trainer := make(folder, **EVERY_FOURTH))
+        train(trainer := make(folder, hosts=None, **EVERY_FOURTH))
     assert trainer.plugin.auto is None and trainer.plugin.topology == "aer"
     with launched(SLOW):
-        assert torch.equal(train(make(f"{folder}/again", **EVERY_FOURTH), f"{folder}/checkpoint-4"), final)
+        train(again := make(f"{folder}/again", max_steps=4 + STEPS), f"{folder}/checkpoint-4")
+        assert again.plugin.averaging.startswith("stream(")
         for said in ({"topology": "ring"}, {"averaging": "int8"}, {"order": "atc"}):
             assert make(folder, **said).plugin.auto is None
 

@@ -108,6 +108,34 @@ def test_optim_reaches_a_script_that_parses_no_flags(tmp_path, monkeypatch, word
     assert lines == ["DecentralizedTrainer TrainerAccumAdam aer 3"] * 2
 
 
+OWN_METHOD = """
+from dataclasses import dataclass
+from transformers import HfArgumentParser, TrainingArguments
+from trl import SFTConfig
+
+@dataclass
+class Options:
+    method: str = "lora"
+
+@dataclass
+class Config(SFTConfig):
+    method: str = "lora"
+
+options, args = HfArgumentParser((Options, TrainingArguments)).parse_args_into_dataclasses()
+(config,) = HfArgumentParser(Config).parse_args_into_dataclasses()
+stock = TrainingArguments(use_cpu=True, optim="adamw_torch", method="off")
+print(options.method, config.method, args.optim, config.optim, stock.optim.value)
+"""
+
+
+def test_a_script_keeps_its_own_method_beside_ours(tmp_path):
+    (tmp_path / "train.py").write_text(OWN_METHOD)
+    words = [PYTHON, "-m", "hf_decentral.run", "train.py", "--method", "off", "--use_cpu", "--bf16=false"]
+    variables = environment(DECENTRAL_METHOD="gossip")
+    ended = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, timeout=200, env=variables)
+    assert ended.stdout.split() == ["off", "off", "accumadam", "accumadam", "adamw_torch"], ended.stderr
+
+
 def test_help() -> None:
     words = [PYTHON, "-m", "hf_decentral.run", "--help"]
     shown = subprocess.run(words, capture_output=True, text=True, timeout=100, env=environment()).stdout
