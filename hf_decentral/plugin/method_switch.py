@@ -20,7 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral.job.checkpoint import choices
 from hf_decentral.job.config.settings import Settings
-from hf_decentral.plugin.backend import NodeBackend
+from hf_decentral.plugin.backend import NodeBackend, make_stock_settings
 from hf_decentral.plugin.lifecycle import RunLifecycle
 from hf_decentral.sync.allreduce.choice import RunConditions, StreamOffer, are_known_optimizers
 from hf_decentral.sync.allreduce.look_ahead import is_adam
@@ -189,6 +189,6 @@ def stay_stock(lifecycle: RunLifecycle, settings: Settings, obstacle: str) -> Se
     handler = cast(AllReduceHandler, lifecycle.handler)
     handler.stop_compressing()
     handler.state.choice = Choice(PLAIN, obstacle=obstacle)
-    settings = replace(settings, averaging=PLAIN)
+    settings = make_stock_settings(settings)
     lifecycle.report.follow_method(settings)
     return settings

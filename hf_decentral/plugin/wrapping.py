@@ -42,6 +42,8 @@ from hf_decentral.utils.wrappers import unwrap_compiled
 if TYPE_CHECKING:
     from hf_decentral.plugin.auto import TopologyChooser
 
+CHECKPOINT_METHODS = "save_state", "load_state"
+
 
 class BackwardAndReportPatches:
     """Notifies the handler and the report of an Accelerator's backward passes and the end of training."""
@@ -421,7 +423,7 @@ def refuse_patched_checkpoint_methods(accelerator: Accelerator) -> None:
 
     It holds Accelerate's own function, which knows nothing of the workers' states.
     """
-    for name in ("save_state", "load_state"):
+    for name in CHECKPOINT_METHODS:
         if is_patched(accelerator, name):
             raise CheckpointError(
                 f"the script has assigned its own function to Accelerator.{name}",

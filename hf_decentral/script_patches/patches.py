@@ -32,12 +32,14 @@ from hf_decentral.job.config.sources import (
 from hf_decentral.optimizers import ACCUMADAM_NAMES
 from hf_decentral.optimizers.accum_adam import AccumAdam
 from hf_decentral.plugin import launch
+from hf_decentral.plugin.backend import make_stock_settings
 from hf_decentral.plugin.devices import should_use_cpu
 from hf_decentral.plugin.global_batch import refuse_same_batch_in_loop
 from hf_decentral.plugin.membership import count_gossiping_workers
 from hf_decentral.plugin.optimizer import convert_to_accumadam
 from hf_decentral.plugin.plugin import _PLUGIN
 from hf_decentral.plugin.report import finish_reports
+from hf_decentral.plugin.wrapping import CHECKPOINT_METHODS, is_patched
 from hf_decentral.script_patches.ddp import DDPPatches
 from hf_decentral.script_patches.deferred import call_when_imports_settle
 from hf_decentral.script_patches.flags import DecentralFlagExtractor
@@ -210,12 +212,16 @@ class ScriptPatches:
         if settings.lighthouse:
             raise make_loop_not_fault_tolerant_error()
 
+        obstacle = ""
+        if settings.chooses_method and any(is_patched(accelerator, name) for name in CHECKPOINT_METHODS):
+            obstacle = "the script's own save_state() or load_state()"
+            settings = plugin.settings = make_stock_settings(settings)
         is_plain_ddp = not plugin.gossips and plugin.averaging == PLAIN
         if is_plain_ddp:
             launch.check_world_size(accelerator)
             plugin.check_agreement()
             accelerator.register_load_state_pre_hook(_refuse_decentralized_checkpoint)
-            PlainDDPLoopPatches(accelerator, settings)
+            PlainDDPLoopPatches(accelerator, settings, obstacle)
             return True
 
         _warn_of_settings_that_need_the_plugin(settings, uses_accumadam)

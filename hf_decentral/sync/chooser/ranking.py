@@ -5,13 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple, TypeVar
 
-from hf_decentral.sync.chooser.step_ratios import Training, estimate_format_ratio
 from hf_decentral.sync.codecs.gradients import formats
 
 TIE_RATIO = 1.03
 """Methods that need less than 3 % more time than the fastest count as equally fast."""
-CLEARLY_SOONER = 0.9
-"""A run changes or suggests another kind of method only if that needs at most this share of the time."""
 SAME_LOSS_RATIO = 1.05
 """A method with at most this step ratio counts as keeping the loss."""
 WORTH_MORE_STEPS = 1.2
@@ -89,17 +86,3 @@ def rank_methods(costs: Mapping[Method, Cost], tie_ratio: float = TIE_RATIO) -> 
         method for method in costs if keys[method] <= (lacks_memory, trains_badly, tie_ratio * seconds)
     )
     return sorted(costs, key=lambda method: (method != best, keys[method]))
-
-
-def choose_format(averaging: str, seconds: Mapping[str, float], training: Training | None = None) -> str:
-    """Return the gradient format that ``auto`` or ``subbit`` takes, given the formats' step times."""
-    training = training or Training()
-    known = formats.list_choices(averaging)
-    if averaging == formats.AUTO_FORMAT:
-        known += formats.list_choices_below_4_bits(training.rank)
-    costs = {
-        name: Cost(seconds[name], estimate_format_ratio(training, name)) for name in known if name in seconds
-    }
-    if averaging == formats.AUTO_FORMAT:
-        return choose_method(costs)
-    return rank_methods(costs, 1 + formats.get_allowed_slowdown(averaging))[0]

@@ -144,7 +144,7 @@ class AllReduceHandler(SyncHandler):
 
     def stop_compressing(self) -> None:
         """Average plain gradients from now on, as the stock job does. Collective."""
-        self.config = replace(self.config, averaging=PLAIN)
+        self.config = replace(self.config, averaging=PLAIN, look_ahead=None)
         for reducer in self.quantized_all_reduces:
             reducer.set_format(PLAIN)
             reducer._mean.choice = None

@@ -15,10 +15,10 @@ from hf_decentral.errors import PeerLost
 from hf_decentral.job.checkpoint.rescue import RescueFolder
 from hf_decentral.sync.allreduce.look_ahead import PENDING
 from hf_decentral.sync.allreduce.reduction import QuantizedReducer
-from hf_decentral.sync.handlers.state import RunState
 from hf_decentral.sync.replicas.parameters import get_script_optimizer
 from hf_decentral.utils.launched import FOLDER_VARIABLE
 from tests.cells import select_cases
+from tests.plugin.auto.links import measured_link
 from tests.plugin.backends import jobs
 from tests.plugin.deepspeed import runs, scenarios
 from tests.plugin.fsdp import jobs as fsdp_jobs
@@ -29,7 +29,7 @@ LIBRARIES = [jobs.UNSHARDED, "FSDP2", "ZeRO-2", "ZeRO-3"]
 SPLIT = runs.INT4 | {"averaging": "split"}
 WIDE = SPLIT | {"suffix": "-wide", "learning_rate": 1e-3}  # the usual model is too small to be quantized
 AUTO = WIDE | {"averaging": "auto", "max_steps": 7}
-SLOW, FAST = 1e3, 1e13  # bits per second
+SLOW, FAST = 4, 1e-4  # steps in which the link carries the gradients
 
 
 def train_and_resume(folder, library, step=2, **options):
@@ -74,10 +74,10 @@ def count_messages_during_backward(folder, has_hooks):
         return counts[0], jobs.read_weights(trainer.model)
 
 
-def choose(folder, library=jobs.UNSHARDED, bandwidth=SLOW, is_masked=False, has_memory=True, **options):
+def choose(folder, library=jobs.UNSHARDED, sending_steps=SLOW, is_masked=False, has_memory=True, **options):
     """Return auto's format, whether the optimizer looks ahead, and the weights."""
     with (
-        patch.object(RunState, "get_link_bandwidth", lambda _: bandwidth),
+        measured_link(sending_steps),
         patch(
             "hf_decentral.sync.allreduce.choice.has_free_host_memory", lambda _: has_memory or runs.get_node()
         ),
@@ -94,7 +94,8 @@ def choose(folder, library=jobs.UNSHARDED, bandwidth=SLOW, is_masked=False, has_
 
 def choose_and_resume(folder, library):
     whole = choose(folder, library, save_strategy="steps", save_steps=6)
-    return *whole, jobs.train(folder, library, folder / "checkpoint-6", **AUTO)
+    with measured_link(SLOW):
+        return *whole, jobs.train(folder, library, folder / "checkpoint-6", **AUTO)
 
 
 class ScriptCallback(TrainerCallback):
@@ -200,7 +201,7 @@ WITHOUT_SPLIT = {
         "adam_beta1": 0.5,
         "max_steps": 5,
     },
-    "a fast link": {"bandwidth": FAST},
+    "a fast link": {"sending_steps": FAST},
     "another optimizer": {"optim": "adafactor"},
     "a masked gradient": {"is_masked": True},
     "no look-ahead": {"look_ahead": 0.0},
