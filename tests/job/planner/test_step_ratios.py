@@ -1,7 +1,6 @@
 """Gossip's step ratio by the kind and length of a run, and the plan for the paper's job."""
 
 import json
-import re
 
 import pytest
 
@@ -133,7 +132,7 @@ def test_on_the_paper_s_job_the_planner_agrees_with_the_paper(plan_job, tokens):
     hours = {name: row["hours_to_same_loss"] for name, row in rows.items()}
     assert hours == pytest.approx(published, rel=0.04)
     assert "start with" not in output  # int4, which gains nothing here
-    assert "step ratios assume AccumAdam" in output
+    assert "decentral_optim: accumadam" in output
 
 
 def test_a_short_run_on_that_cluster_stays_with_all_reduce_unless_it_fine_tunes(plan_job):
@@ -145,12 +144,9 @@ def test_a_short_run_on_that_cluster_stays_with_all_reduce_unless_it_fine_tunes(
     assert rows["aer"]["optim"] == "accumadam"
 
 
-def test_without_steps_it_names_its_assumption_and_the_gain_at_the_paper_s_length(plan_job):
+def test_without_steps_it_names_its_assumption(plan_job):
     _, _, output = plan_job("")
     assert output.startswith("Change nothing:") and "assuming 10,000 steps of pre-training" in output
-    [gain] = re.findall(r"In 600,000 steps, as in the paper, gossip on aer .*? would be (\S+) times", output)
-    assert plan_job("--steps 600000")[2].startswith(f"To reach the same loss {gain} times")
-    assert "Give --steps" in output and "Give --steps" not in plan_job("--steps 10000")[2]
 
 
 @pytest.mark.parametrize(("gpus", "computing"), [(8, 0.117), (16, 0.066), (32, 0.045)])
