@@ -86,7 +86,8 @@ class MethodSwitch:
     def _prepare(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         plugin = self._plugin
         models = [item for item in (*args, *kwargs.values()) if isinstance(item, nn.Module)]
-        if models and plugin.settings.chooses_method and not kwargs.get("evaluation_mode"):
+        is_open = plugin.settings.chooses_method and not plugin.backend.sharding  # see sharding_choice.py
+        if models and is_open and not kwargs.get("evaluation_mode"):
             model = nn.ModuleList(models)
             plugin.check_agreement()
             plugin.lifecycle.find_machines(model)

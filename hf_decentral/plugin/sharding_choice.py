@@ -21,6 +21,7 @@ from hf_decentral.job.config.settings import Settings
 from hf_decentral.plugin import launch, node_memory
 from hf_decentral.plugin.backend import check_node_sizes
 from hf_decentral.plugin.sync_config import build_sync_config
+from hf_decentral.sync.allreduce.reducer.wrapper import name_feature_of_torch_reducer
 from hf_decentral.sync.handlers.state import NEGLIGIBLE_SENDING_SECONDS
 from hf_decentral.sync.replicas.parameters import get_full_shape
 from hf_decentral.sync.transport import messages
@@ -69,7 +70,7 @@ def find_obstacle(
         was_inside_nodes = LAYOUT in read_manifest(checkpoint, any_version=True)
         fast *= _CHANGED_LINK_RATIO if was_inside_nodes else 1 / _CHANGED_LINK_RATIO
     is_fast = messages.gather(link.bits_per_second >= fast)[0]
-    return "a link that is fast enough to shard over all machines" if is_fast else "", link
+    return "a fast link" if is_fast else "", link
 
 
 def _find_local_obstacle(accelerator: Accelerator, model: nn.ModuleList, node_sizes: list[int]) -> str:
@@ -77,6 +78,8 @@ def _find_local_obstacle(accelerator: Accelerator, model: nn.ModuleList, node_si
     launch.check_device_type_supported(accelerator)
     for part in model:
         launch.check_accelerate_prepares_model(part)
+    if feature := name_feature_of_torch_reducer(model):  # such as sparse gradients
+        return feature
     config = accelerator.parallelism_config
     gpus = node_sizes[0]
     stock_gpus = accelerator.num_processes

@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 import pytest
 import torch.distributed as dist
-from accelerate import Accelerator, DeepSpeedPlugin, PartialState
+from accelerate import Accelerator, DeepSpeedPlugin, ParallelismConfig, PartialState
 from torch.optim import AdamW
 from torch.utils.data import DataLoader
 from transformers import LlamaConfig
@@ -28,7 +28,7 @@ AUTO = {"method": "auto", "topology": None, "optim": "adamw_torch"}
 OFF = AUTO | {"method": "off"}
 # The model has 11 kB, so links from 1.8 Mbit/s send it in no time.
 FAST, NEARLY_FAST, NEARLY_SLOW, SLOW = 1e10, 1.5e6, 2.2e6, 1e5
-FAST_LINK = "a link that is fast enough to shard over all machines"
+FAST_LINK = "a fast link"
 
 
 def give_link(bits_per_second):
@@ -41,7 +41,7 @@ def train(folder, library, link, checkpoint=None, **options):
     with give_link(link), jobs.open_trainer(folder, library, **AUTO | options) as trainer:
         trainer.train(checkpoint and str(folder / checkpoint))
         plugin = trainer.plugin
-        obstacle = plugin.handler.state.choice.obstacle if plugin.axis is None else None
+        obstacle = plugin.handler.state.choice.obstacle if plugin.backend.obstacle else None
         return obstacle, jobs.read_weights(trainer.model)
 
 
@@ -83,7 +83,7 @@ def compare_with_stock(folder, library, link=SLOW, host_bytes=10**12, **options)
     capacity = Capacity(None, host_bytes if runs.get_node() else 10**12)
     with patch.object(Capacity, "read", lambda device: capacity):
         obstacle, weights = train(folder, library, link, max_steps=2, **deepcopy(options))
-    return obstacle, weights, jobs.train(folder, library, max_steps=2, **OFF, **options)
+    return obstacle, weights, jobs.train(folder, library, max_steps=2, **OFF, **deepcopy(options))
 
 
 def train_with_model_init(folder):
@@ -105,7 +105,11 @@ def resume(folder, library, links, is_loop=False, has_own_disk=False, **options)
 
 
 def stream_in_trainer(folder, library, resumes, **options):
-    options |= AUTO | {"suffix": " wide", "max_steps": 10, "save_strategy": "steps", "save_steps": 7}
+    options = (
+        deepcopy(options)
+        | AUTO
+        | {"suffix": " wide", "max_steps": 10, "save_strategy": "steps", "save_steps": 7}
+    )
     with jobs.open_trainer(folder, library, **options) as trainer:
         trainer.train(str(folder / "checkpoint-7") if resumes else None)
         return trainer.plugin, jobs.read_weights(trainer.model)
@@ -135,6 +139,17 @@ def stream_and_resume(folder, library, run, **options):
     return weights
 
 
+def leave_stream(folder, library, run, has_own_disk=False):
+    """Return the weights of a stream, and of the stock job that resumes from it on a fast link."""
+    folder = runs.enter_own_disk(folder) if has_own_disk else folder
+    with measured_link(1000):
+        _, streamed = run(folder, library, False)
+    with give_link(FAST):
+        plugin, resumed = run(folder, library, True)
+    assert plugin.backend.obstacle == FAST_LINK
+    return streamed, resumed
+
+
 def resume_from_engine_files(folder):
     """Return the master weights after a step of All-Reduce from a stream's ``engine.save_checkpoint``."""
     with measured_link(1000):
@@ -150,6 +165,7 @@ def resume_from_engine_files(folder):
 
 
 TOO_LARGE = "a sharded model that does not fit one machine"
+REPLICAS = ParallelismConfig(dp_replicate_size=2, dp_shard_size=2)
 # The obstacle, and the job.
 STOCK_JOBS = {
     "FSDP2 on a fast link": (FAST_LINK, {"library": "FSDP2", "link": FAST}),
@@ -157,6 +173,7 @@ STOCK_JOBS = {
     "ZeRO-3 too large": (TOO_LARGE, {"library": "ZeRO-3", "host_bytes": 80_000}),
     "ZeRO-0": ("ZeRO with stage 0", {"library": "ZeRO-2", "zero": {"stage": 0}}),
     "FSDP2 too large": (TOO_LARGE, {"library": "FSDP2", "host_bytes": 80_000}),
+    "a declared mesh": (FAST_LINK, {"library": "FSDP2", "link": FAST, "parallelism_config": REPLICAS}),
     "FSDP1": ("FSDP1 instead of `fsdp_version: 2`", {"library": "FSDP1"}),
     "one node": ("a job on one machine", {"library": "ZeRO-2", "hosts": "1"}),
     "one GPU each": ("FSDP on a machine with one GPU", {"library": "FSDP2", "hosts": "1,1,1,1"}),
@@ -189,6 +206,14 @@ STREAMS |= {
         "accumulating bf16": {"gradient_accumulation_steps": 2, "bf16": True},
     }.items()
 }
+STREAMS["one process a node stream"] = STREAMS["ZeRO-3 Trainer stream"] | {"nodes": 4}
+STREAMS["declared mesh stream"] = STREAMS["FSDP2 Trainer stream"] | {"parallelism_config": REPLICAS}
+LEFT_STREAMS = {
+    "FSDP2 Trainer leaves": STREAMS["FSDP2 Trainer stream"],
+    "FSDP2 loop leaves": STREAMS["FSDP2 loop stream"],
+    "ZeRO-2 loop leaves": STREAMS["ZeRO-2 loop stream"],
+    "ZeRO-3 Trainer leaves": STREAMS["ZeRO-3 Trainer stream"] | {"has_own_disk": True},
+}
 
 
 @pytest.fixture(scope="module")
@@ -201,6 +226,7 @@ def results(request, tmp_path_factory):
     cases = {name: (compare_with_stock, job) for name, (_, job) in STOCK_JOBS.items()}
     cases |= {name: (resume, job) for name, job in (CHANGED_LINKS | SIMILAR_LINKS).items()}
     cases |= {name: (stream_and_resume, job) for name, job in STREAMS.items()}
+    cases |= {name: (leave_stream, job) for name, job in LEFT_STREAMS.items()}
     cases["engine files"] = resume_from_engine_files, {}
     cases["model_init"] = train_with_model_init, {}
     return runs.run_on_nodes(2, root, select_cases(request, cases))
@@ -242,6 +268,14 @@ def test_a_resume_on_a_similar_link_is_exact(results, name):
 @pytest.mark.parametrize("name", STREAMS)
 def test_a_run_turns_to_the_stream_and_resumes_it_exactly(results, name):
     runs.assert_resumed_exactly(results[name])
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("name", LEFT_STREAMS)
+def test_the_stock_job_resumes_from_a_stream(results, name):
+    for streamed, resumed in results[name]:
+        runs.assert_close(resumed, results[name][0][1])
+        runs.assert_close(resumed, streamed, 0.05)  # three steps of at most the learning rate, in each run
 
 
 @pytest.mark.exhaustive
