@@ -67,6 +67,12 @@ def read_job(state: RunState, optimizers: Sequence[Optimizer], hosts: Sequence[i
     )
 
 
+def read_gossiping_job(state: RunState, optimizers: Sequence[Optimizer]) -> Job:
+    """Return the job of a run that gossips, between its nodes or between its processes."""
+    hosts = range(len(state.nodes)) if state.nodes else state.machines.hosts
+    return read_job(state, optimizers, hosts)
+
+
 def add_step_time(job: Job, seconds: float) -> Job:
     """Return the job with a step that computes for ``seconds``.
 

@@ -52,7 +52,9 @@ def describe_choice(
     if is_stock_job(choice, is_sharded):
         return [f"{opening}. Running the stock job{_explain_stock_job(choice, machines)}."]
     optimizers = " and ".join(dict.fromkeys(kind.__name__ for kind in state.optimizer_types))
-    method = f"{name_method(choice.averaging)} with your {optimizers or 'optimizer'}"
+    method = name_method(choice.averaging)
+    if optimizers:  # a resumed run may take up its choice before the optimizer is prepared
+        method += f" with your {optimizers}"
     if is_sharded:
         method += ", and sharding inside each machine"
     if choice.is_from_checkpoint:

@@ -9,7 +9,7 @@ from hf_decentral.job.config.strategy import replace_auto_topology
 from hf_decentral.job.planner.planning import USUAL_TOPOLOGY
 from hf_decentral.plugin.membership import Membership
 from hf_decentral.plugin.report.format_bits import FormatBits
-from hf_decentral.plugin.running_job import read_job
+from hf_decentral.plugin.running_job import read_gossiping_job
 from hf_decentral.sync.chooser.step_ratios import is_ratio_assumed
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.utils.log import PREFIX
@@ -34,9 +34,7 @@ def describe_gossip_steps(handler: SyncHandler, settings: Settings, steps: int) 
     Args:
         steps: the run's length, or 0 if it is unknown.
     """
-    state = handler.state
-    hosts = range(len(state.nodes)) if state.nodes else state.machines.hosts
-    job = replace(read_job(state, handler.optimizers, hosts), steps=steps)
+    job = replace(read_gossiping_job(handler.state, handler.optimizers), steps=steps)
     membership = Membership.from_settings(settings)
     if membership.can_change:  # fault-tolerant gossip makes each machine one worker, with all its GPUs
         job = replace(

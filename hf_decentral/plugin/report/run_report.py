@@ -317,9 +317,10 @@ class RunReport:
                 print_status(line)
                 self._details.append(line)
             if choice.step_seconds:
+                computing = format_seconds(choice.compute_seconds)
                 self._details.append(
-                    f"  That is averaging={choice.averaging}, with a step ratio of {choice.step_ratio:g}. "
-                    f"The slowest worker computes for {format_seconds(choice.compute_seconds)} in a step."
+                    f"{PREFIX} That is averaging={choice.averaging}, with a step ratio of "
+                    f"{choice.step_ratio:g}. The slowest step computes for {computing}."
                 )
 
     def _is_ratio_assumed(self) -> bool:
@@ -482,14 +483,12 @@ class RunReport:
 
     def _record_gossip_method_and_advice(self, handler: SyncHandler) -> None:
         from hf_decentral.plugin.report.auto_advice import find_auto_offer
-        from hf_decentral.plugin.running_job import read_job
+        from hf_decentral.plugin.running_job import read_gossiping_job
 
         self._offer = find_auto_offer(handler, self._settings, self.can_gossip)
         if handler.handles and self._settings.strategy.switch_step is None:
             handle = handler.handles[0]
-            state = self._state
-            hosts = range(len(state.nodes)) if state.nodes else state.machines.hosts
-            job = read_job(state, handler.optimizers, hosts)
+            job = read_gossiping_job(self._state, handler.optimizers)
             self._gossip_method = (job, handle.topology.name, handle.plan.averaging)
             self._stream_period = handler.streams.lag_steps
 

@@ -54,6 +54,7 @@ def test_a_choice_takes_three_lines():
             STATE,
             "gossip with your AdamW, as before the checkpoint.",
         ),
+        (INT4._replace(is_from_checkpoint=True), replace(STATE, optimizer_types=[]), "gradients, as before"),
     ],
 )
 def test_the_stock_job_and_a_resumed_run_take_one_line(choice, state, words):
