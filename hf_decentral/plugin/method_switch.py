@@ -18,8 +18,11 @@ from torch import nn
 from torch._compile import _disable_dynamo
 from torch.nn.parallel import DistributedDataParallel
 
-from hf_decentral.job.checkpoint import choices
+from hf_decentral.job.checkpoint import choices, switch
+from hf_decentral.job.checkpoint.clipping import measure_headroom
 from hf_decentral.job.config.settings import Settings
+from hf_decentral.job.config.strategy import AUTO
+from hf_decentral.optimizers import conversion
 from hf_decentral.plugin.backend import NodeBackend, make_stock_settings
 from hf_decentral.plugin.lifecycle import RunLifecycle
 from hf_decentral.sync.allreduce.choice import RunConditions, StreamOffer, are_known_optimizers
@@ -32,7 +35,7 @@ from hf_decentral.sync.codecs.gradients.formats import PLAIN
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 from hf_decentral.sync.handlers.base import SyncHandler
-from hf_decentral.sync.replicas.parameters import get_trainable_shards
+from hf_decentral.sync.replicas.parameters import get_script_optimizer, get_trainable_shards
 from hf_decentral.sync.transport.pinned import has_free_host_memory
 from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
 from hf_decentral.utils.patching import temporarily_set_attributes
@@ -121,7 +124,19 @@ class MethodSwitch:
         choice = self._all_reduce.find_choice()
         if choice is not None and is_stream(choice.averaging):
             plugin.handler.state.choice = choice
+            self._scale_second_moments()
             plugin._continue_with_stream(choice.averaging, nn.ModuleList(plugin.accelerator._models))
+
+    def _scale_second_moments(self) -> None:
+        """Prepare Adam for each machine's own, noisier gradients, or its steps would grow. Collective."""
+        handler = self._plugin.handler
+        headroom = measure_headroom(self._plugin.accelerator, handler.gather)
+        gossip = switch.Method(AUTO, handler.state.machines.num_hosts)
+        noise = switch.Switch(switch.Method(), gossip, headroom).compute_noise(step=0)
+        for optimizer in map(get_script_optimizer, handler.optimizers):
+            state = optimizer.state_dict()
+            if noise != 1 and conversion.is_convertible(state):
+                conversion.convert_state(state, optimizer.param_groups, noise, in_place=True)
 
     def follow_checkpoint(self, manifest: Mapping[str, Any], model: nn.Module) -> None:
         """Take up the stream before its checkpoint is loaded, unless the run chooses again. Collective."""

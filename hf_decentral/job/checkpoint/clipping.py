@@ -46,12 +46,17 @@ def restore_headroom(accelerator: Accelerator, folder: Path) -> float:
 
 def describe_loop_clipping(accelerator: Accelerator, gather: Gather) -> dict[str, float]:
     """Return the manifest's entry for a loop's headroom; none if it is not known. Collective."""
+    headroom = measure_headroom(accelerator, gather)
+    return {_HEADROOM: headroom} if headroom < math.inf else {}
+
+
+def measure_headroom(accelerator: Accelerator, gather: Gather) -> float:
+    """Return the headroom of a running job's recent steps. Collective."""
     clips = _clips.get(accelerator._optimizers[0], ()) if len(accelerator._optimizers) == 1 else ()
     local = [
         (float(max_norm), float(norm.full_tensor() if is_dtensor(norm) else norm)) for max_norm, norm in clips
     ]
-    headroom = _compute_headroom([clip for worker in gather(local) for clip in worker])
-    return {_HEADROOM: headroom} if headroom < math.inf else {}
+    return _compute_headroom([clip for worker in gather(local) for clip in worker])
 
 
 def read_headroom(folder: Path, max_grad_norm: float | None = None) -> float:

@@ -157,6 +157,30 @@ def test_a_loop_turns_to_the_stream_unless_it_edits_gradients(tmp_path):
     run(2, stream_in_a_loop, str(tmp_path / "saved"))
 
 
+def switch_late(rank):
+    """Return Adam's mean second moment on gradients of pure noise, whose variance is 1."""
+    accelerator = loops.accelerator()
+    plugin = DecentralizedPlugin(method="auto", hosts="1,1,1").attach(accelerator)
+    model = nn.Linear(64, 64, bias=False)
+    optimizer = torch.optim.Adam(model.parameters(), lr=1.0)
+    # The moments of a long run under All-Reduce, whose mean gradients have a third of a worker's variance.
+    square = torch.full_like(model.weight, 1 / 3)
+    optimizer.state[model.weight].update(step=torch.tensor(1e4), exp_avg=0 * square, exp_avg_sq=square)
+    torch.manual_seed(rank)
+    with measured_link(SLOW):
+        wrapper, optimizer = accelerator.prepare(model, optimizer)
+        for _ in range(7):
+            accelerator.backward((wrapper(torch.eye(64)) * torch.randn(64, 64)).sum())
+            optimizer.step()
+            optimizer.zero_grad()
+    assert is_stream(plugin.averaging)
+    return float(optimizer.state[model.weight]["exp_avg_sq"].mean())
+
+
+def test_a_late_switch_fits_adams_second_moment_to_the_noise_of_one_machine():
+    assert all(0.9 < square < 1.1 for square in run(3, switch_late))
+
+
 def resume_with_other_conditions(rank, folder):
     def train(sending_steps, name, checkpoint=None, steps=12, **how):
         with measured_link(sending_steps):
