@@ -52,6 +52,7 @@ from hf_decentral.topology.spectrum import make_mixing_function, measure_mixing_
 MAX_DRIFT = 10.0
 """The drift above which a configuration gets a warning; see :func:`explain_poor_mixing`."""
 
+_FEWEST_GPUS_FOR_TREE = 6  # on two nodes; with fewer, NCCL rates its ring higher
 _MIN_BUCKET_GAIN = 1.01  # All-Reduce keeps DDP's default buckets unless small ones gain this much
 
 # (max workers, steps to simulate). Each is three times a power of two, so all candidates get the same steps.
@@ -294,7 +295,18 @@ def _adapt_profile(profile: ClusterProfile, candidate: CandidateStrategy) -> Clu
         profile = replace(profile, cluster=replace(profile.cluster, collective=1 / ring))
     if SyncStrategy.parse(candidate.topology, candidate.averaging).uses_one_connection:
         profile = limit_to_one_connection(profile)
+    if candidate.rounds is None and not is_quantized(candidate.averaging) and _takes_nccl_tree(job):
+        profile = profile.stretched(link=1 / compute_ring_traffic_factor(job.workers))
     return _replace_model_size_with_sent_bytes(profile, candidate)
+
+
+def _takes_nccl_tree(job: Job) -> bool:
+    """Return whether NCCL sends DDP's buckets on its tree, which puts only one copy on the link.
+
+    It does so between two nodes of several GPUs (``src/graph/tuning.cc``); otherwise it takes the ring. A
+    calibration has timed the real All-Reduce, so this holds only for nominal figures.
+    """
+    return job.machines == 2 and job.workers >= _FEWEST_GPUS_FOR_TREE and bool(job.about.get("assumed"))
 
 
 def _replace_model_size_with_sent_bytes(
