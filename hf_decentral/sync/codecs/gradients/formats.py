@@ -28,8 +28,6 @@ AUTO_CHOICES = PLAIN, "bf16", "int8", "int4"
 """The formats among which ``auto`` chooses, the most exact first."""
 DENSE_CHOICES = SPLIT, "subbit(32)"
 """The further formats among which ``auto`` chooses if all weights are trained, the most exact first."""
-AUTO_SUGGESTIONS = "int1", "subbit"
-"""The formats that ``auto`` may not choose itself, but suggests to the user if they would be faster."""
 PROVEN_BETA1 = (0.8, 0.95)
 PROVEN_BETA2 = (0.95, 0.999)
 """The ranges of Adam's betas in which ``auto`` may go below 4 bits; see benchmarks/late_gradients.py."""
