@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from hf_decentral.sync.chooser.ranking import SAME_LOSS_RATIO, TIE_RATIO, Choice
+from hf_decentral.sync.chooser.ranking import CLEARLY_SOONER, SAME_LOSS_RATIO, Choice
 from hf_decentral.sync.codecs.gradients import formats
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.handlers.state import RunState
@@ -72,7 +72,7 @@ def describe_choice(
     loss = _describe_loss(choice.step_ratio, state.planned_steps, is_assumed)
     if alone_seconds:
         times += f" On one machine: about {format_seconds(_round(alone_seconds))}."
-        if TIE_RATIO * alone_seconds < choice.step_seconds * choice.step_ratio:
+        if alone_seconds <= CLEARLY_SOONER * choice.step_seconds * choice.step_ratio:
             loss += " One machine would reach the same loss sooner."
     return [first, f"{PREFIX} {times}", f"{PREFIX} {loss}"]
 

@@ -109,7 +109,7 @@ class RunReport:
         self._details: list[str] = []
         self._announced_choice: Choice | None = None
         self._model_bytes = 0  # which stock DDP sends at its start
-        self._alone_seconds: deque[float] = deque(maxlen=_EARLY_SAMPLES)
+        self._timed_steps: deque[JobTimes] = deque(maxlen=_EARLY_SAMPLES)
 
         # The report compares "units": the machines, or the workers if there is only one machine.
         self._unit = "machine"
@@ -310,8 +310,7 @@ class RunReport:
         with _log_errors_as_warnings():
             from hf_decentral.plugin.report.auto_lines import describe_choice
 
-            are_waits_timed = self._tally.get_totals().waited_seconds is not None
-            alone_seconds = median(self._alone_seconds or [0.0]) if are_waits_timed else 0.0
+            alone_seconds = self._estimate_step_on_one_machine(choice)
             is_assumed = self._is_ratio_assumed()
             for line in describe_choice(choice, self._state, alone_seconds, is_assumed, self._is_sharded):
                 print_status(line)
@@ -322,6 +321,16 @@ class RunReport:
                     f"{PREFIX} That is averaging={choice.averaging}, with a step ratio of "
                     f"{choice.step_ratio:g}. The slowest step computes for {computing}."
                 )
+
+    def _estimate_step_on_one_machine(self, choice: Choice) -> float:
+        """Return the seconds of the same global batch on this machine, or 0 if they are unknown."""
+        steps = self._timed_steps
+        if not steps or self._tally.get_totals().waited_seconds is None:
+            return 0.0
+        growth = median(step.alone["computing"] / step.spent["computing"] for step in steps)
+        # The choice's figures rest on the slowest machine's step, and this machine may be faster.
+        busy = median(step.spent["computing"] + step.spent["exchange"] for step in steps)
+        return growth * min(busy, choice.compute_seconds)
 
     def _is_ratio_assumed(self) -> bool:
         """Return whether the step ratio of the run's method was not measured for such a job."""
@@ -437,8 +446,8 @@ class RunReport:
         clock.end_step(scale, pass_sizes, has_new_method, tally.tokens.latest)
         if clock.recent and scale > 1:
             self._pass_shares.append(compute_pass_share(clock.recent[-1], scale))
-        if clock.recent:
-            self._alone_seconds.append(clock.latest.alone["computing"])
+        if clock.recent and clock.latest.spent["computing"] > 0:
+            self._timed_steps.append(clock.latest)
 
         if has_new_method:
             self._record_weight_itemsize(handler)
