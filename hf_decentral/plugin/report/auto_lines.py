@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import math
 
-from hf_decentral.sync.chooser.ranking import CLEARLY_SOONER, SAME_LOSS_RATIO, Choice
+from hf_decentral.sync.chooser.ranking import SAME_LOSS_RATIO, Choice
 from hf_decentral.sync.codecs.gradients import formats
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.handlers.state import RunState
 from hf_decentral.utils.log import PREFIX, format_seconds, format_with_unit
+
+_CLEARLY_SOONER = 1.1  # both times are estimated from a few steps
 
 
 def name_method(averaging: str) -> str:
@@ -72,7 +74,7 @@ def describe_choice(
     loss = _describe_loss(choice.step_ratio, state.planned_steps, is_assumed)
     if alone_seconds:
         times += f" On one machine: about {format_seconds(_round(alone_seconds))}."
-        if alone_seconds <= CLEARLY_SOONER * choice.step_seconds * choice.step_ratio:
+        if _CLEARLY_SOONER * alone_seconds <= choice.step_seconds * choice.step_ratio:
             loss += " One machine would reach the same loss sooner."
     return [first, f"{PREFIX} {times}", f"{PREFIX} {loss}"]
 
