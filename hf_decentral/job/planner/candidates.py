@@ -23,6 +23,7 @@ from hf_decentral.job.planner.measured import ClusterProfile, CompressionCost, S
 from hf_decentral.job.planner.units import DTYPES
 from hf_decentral.sync.codecs import signs
 from hf_decentral.sync.codecs.gradients.formats import (
+    ADAPTER_CHOICES,
     AUTO_CHOICES,
     AUTO_FORMAT,
     FORMATS,
@@ -232,7 +233,8 @@ def find_most_exact_equivalent(profile: ClusterProfile, fmt: str) -> str:
     """Return the more exact format that sends about as many bytes as ``fmt``, or else ``fmt`` itself."""
     if fmt == SPLIT:
         if find_rank(profile):
-            return find_most_exact_equivalent(profile, "subbit" + IDLE)
+            twice_sent = next(name for name in ADAPTER_CHOICES if count_messages(name) > 1)
+            return find_most_exact_equivalent(profile, twice_sent)
         # It gains by when it sends, unless all matrices are too thin for a second message.
         return fmt if count_early_messages(profile, fmt) else find_most_exact_equivalent(profile, "int4")
     family = strip_arguments(fmt) if uses_adapter_format(fmt, find_rank(profile)) else fmt

@@ -407,6 +407,13 @@ def test_accelerate_and_the_package_read_it(topology, codec, tmp_path):
     assert (result.topology, result.averaging) == (topology, codec)
 
 
+def test_the_file_of_a_default_plan_lets_the_run_choose(tmp_path):
+    automatic = replace(advice("allreduce", "int4"), method="auto")
+    path = written(format_launch_file(SEVERAL, automatic), tmp_path)
+    assert load_config_from_file(str(path)).mpirun_config == {"decentral_method": "auto"}
+    assert resolve_settings({}, {"DECENTRAL_CONFIG": str(path)}).chooses_method
+
+
 def test_one_machine_and_one_worker(tmp_path):
     for item in (1, 4):
         content = yaml.safe_load(format_launch_file(cluster(hosts=1, each=item), advice("complete")))
