@@ -44,8 +44,17 @@ def choose_backend(
 
     from hf_decentral.plugin.sharding_choice import find_obstacle
 
+    ask_library = None
+    if accelerator.distributed_type == DistributedType.FSDP:
+        from hf_decentral.plugin.fsdp.backend import find_fsdp_obstacle
+
+        ask_library = find_fsdp_obstacle
+    elif accelerator.distributed_type == DistributedType.DEEPSPEED and accelerator.parallelism_config is None:
+        from hf_decentral.plugin.deepspeed.backend import find_zero_obstacle
+
+        ask_library = find_zero_obstacle
     check_agreement()
-    obstacle, link = find_obstacle(accelerator, settings, models, output_dir)
+    obstacle, link = find_obstacle(accelerator, settings, models, output_dir, ask_library)
     backend = _make_backend(
         accelerator, make_stock_settings(settings) if obstacle else settings, lambda: None
     )

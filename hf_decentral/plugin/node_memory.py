@@ -7,7 +7,7 @@ pass uses gets no gradient and no moments. So only weights that do not fit are r
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Literal, NamedTuple
 
 import psutil
@@ -26,6 +26,8 @@ Part = Literal["weights", "gradients", "optimizer"]
 
 ALL_PARTS: tuple[Part, ...] = ("weights", "gradients", "optimizer")
 _GOSSIP_COPIES = {PLAIN: 2, "bf16": 4, "fp16": 4}
+ADAM_COPIES = 2
+_COMPRESSION_COPIES = 2  # residuals, and the shards in which gradients accumulate
 _KEPT_ROOM = 2 / 3
 _EXPECTED = "each node holds the whole model, however many nodes there are"
 
@@ -89,7 +91,7 @@ def read_spare_bytes(device: torch.device, host_processes: int) -> float:
 
 def count_state_copies(optimizer: Optimizer | None, settings: Settings) -> int:
     """Return how many values the optimizer and gossip keep for a parameter, counting only what is known."""
-    moments = 2 if isinstance(optimizer, Adam | AccumAdam) else 0
+    moments = ADAM_COPIES if isinstance(optimizer, Adam | AccumAdam) else 0
     has_window = isinstance(optimizer, AccumAdam) and all(g["accum"] != 1 for g in optimizer.param_groups)
     # auto takes plain gossip only if that fits, and streamed gossip keeps its shared model on the host.
     may_stream = settings.has_auto_topology and not settings.is_explicitly_set("averaging")
@@ -140,20 +142,22 @@ def check_model_fits_node(
         )
 
 
-def leaves_room_for_activations(
-    ours: Footprint, gpus: int, stock: Footprint, stock_gpus: int, capacity: Capacity
-) -> bool:
-    """Return whether a replica on a node of ``gpus`` GPUs leaves most of the memory that the stock job does.
+def find_memory_obstacle(stock: Footprint, gpus: int, stock_gpus: int, device: torch.device) -> str:
+    """Return why ``method=auto`` cannot hold a replica on ``gpus`` GPUs, or an empty string.
 
-    The activations are not known before the first step, but they fit into what the stock job leaves.
+    The activations are not known before the first step, but they fit into what the stock job leaves free.
+    So the replica must leave most of that.
 
     Args:
-        stock_gpus: the number of GPUs over which the stock job shards.
+        stock: the footprint of the stock job, which shards over ``stock_gpus`` GPUs.
     """
+    capacity = Capacity.read(device)
+    ours = replace(stock, copies=stock.copies + _COMPRESSION_COPIES)
     our_gpu, our_host = _count_process_bytes(ours, ALL_PARTS, gpus, capacity)
     stock_gpu, stock_host = _count_process_bytes(stock, ALL_PARTS, stock_gpus, capacity)
     rows = [(capacity.host / gpus, our_host, stock_host), (capacity.gpu or 0, our_gpu, stock_gpu)]
-    return all(total - used >= _KEPT_ROOM * (total - stock_used) for total, used, stock_used in rows)
+    fits = all(total - used >= _KEPT_ROOM * (total - stock_used) for total, used, stock_used in rows)
+    return "" if fits else "a sharded model that does not fit one machine"
 
 
 def _count_process_bytes(

@@ -5,21 +5,18 @@ That cannot change once the model is prepared, so it is decided without the time
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import replace
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import torch.distributed as dist
 from accelerate import Accelerator
-from accelerate.utils import DistributedType
 from torch import nn
 
 from hf_decentral.errors import DecentralizedError
 from hf_decentral.job.checkpoint.directory import ACCELERATE_PREFIX, TRAINER_PREFIX, CheckpointDir
 from hf_decentral.job.checkpoint.folder import LAYOUT, read_manifest
 from hf_decentral.job.config.settings import Settings
-from hf_decentral.plugin import launch, node_memory
-from hf_decentral.plugin.backend import check_node_sizes
+from hf_decentral.plugin import launch
 from hf_decentral.plugin.sync_config import build_sync_config
 from hf_decentral.sync.allreduce.reducer.wrapper import name_feature_of_torch_reducer
 from hf_decentral.sync.handlers.state import NEGLIGIBLE_SENDING_SECONDS
@@ -34,17 +31,23 @@ from hf_decentral.utils.combinations import NOT_STOCK, make_refusal
 # 100 Gbit Ethernet and the InfiniBand for which FSDP and ZeRO were made.
 _FAST_LINK = {"cuda": 150e9, "cpu": 1.5e9}
 _CHANGED_LINK_RATIO = 2  # a resumed job keeps its choice, unless the link is this far on the other side
-_ADAM_COPIES = 2
-_COMPRESSION_COPIES = 2  # residuals, and the shards in which gradients accumulate
+
+FindObstacle = Callable[[Accelerator, nn.ModuleList, list[int]], str]
 
 
 def find_obstacle(
-    accelerator: Accelerator, settings: Settings, models: Sequence[nn.Module], output_dir: str | None
+    accelerator: Accelerator,
+    settings: Settings,
+    models: Sequence[nn.Module],
+    output_dir: str | None,
+    ask_library: FindObstacle | None,
 ) -> tuple[str, LinkBandwidth | None]:
     """Return why a sharded job stays the stock job, or ``""``; and the link, if it was measured. Collective.
 
     Args:
         output_dir: where the job saves its checkpoints, if that is known.
+        ask_library: raises or names what FSDP or ZeRO cannot do on nodes of some sizes. It is None under any
+            other sharding.
     """
     processes = accelerator.num_processes
     nodes = find_nodes(build_sync_config(settings, processes).hosts) if processes > 1 else ((0,),)
@@ -52,7 +55,7 @@ def find_obstacle(
         return "a job on one machine", None
     model = nn.ModuleList(models)
     try:
-        obstacle = _find_local_obstacle(accelerator, model, [len(ranks) for ranks in nodes])
+        obstacle = _find_local_obstacle(accelerator, model, [len(ranks) for ranks in nodes], ask_library)
     except DecentralizedError as refusal:
         if not refusal.obstacle:
             raise
@@ -73,51 +76,19 @@ def find_obstacle(
     return "a fast link" if is_fast else "", link
 
 
-def _find_local_obstacle(accelerator: Accelerator, model: nn.ModuleList, node_sizes: list[int]) -> str:
+def _find_local_obstacle(
+    accelerator: Accelerator, model: nn.ModuleList, node_sizes: list[int], ask_library: FindObstacle | None
+) -> str:
     """Raise what compression would refuse, or return what only ``auto`` avoids. It does not communicate."""
     launch.check_device_type_supported(accelerator)
     for part in model:
         launch.check_accelerate_prepares_model(part)
-    if feature := name_feature_of_torch_reducer(model):  # such as sparse gradients
-        return feature
-    config = accelerator.parallelism_config
-    gpus = node_sizes[0]
-    stock_gpus = accelerator.num_processes
-    if accelerator.distributed_type == DistributedType.FSDP:
-        from hf_decentral.plugin.fsdp import mesh, worker
-
-        if not accelerator.is_fsdp2:  # what a script needs of FSDP1's wrapper shows only once it trains
-            return "FSDP1 instead of `fsdp_version: 2`"
-        if mesh.is_flat(config):
-            mesh.check_sizes(node_sizes)
-        elif config.dp_replicate_enabled:
-            gpus = stock_gpus = stock_gpus // config.dp_replicate_size  # the job's mesh is kept
-        else:
-            raise make_refusal(NOT_STOCK, "sharding across all processes")
-        trained = {p for p in model.parameters() if p.requires_grad}
-        stock = worker.compute_footprint(accelerator, model, trained, _ADAM_COPIES)
-    elif accelerator.distributed_type == DistributedType.DEEPSPEED and config is None:
-        from hf_decentral.plugin.deepspeed import config as configs
-        from hf_decentral.plugin.deepspeed import memory, nodes
-
-        zero_config = accelerator.state.deepspeed_plugin.deepspeed_config
-        check_node_sizes("DeepSpeed", node_sizes, smallest=1)
-        configs.check_config(zero_config)
-        nodes.check_model(model)
-        largest = max((get_full_shape(p).numel() for p in model.parameters() if p.requires_grad), default=0)
-        if model and largest < 2 * gpus**2:  # with more, ZeRO's padding leaves each process a slice
-            raise configs.make_zero_refusal("too few trained weights", f"at most {largest} in a parameter")
-        stock = memory.compute_footprint(model, zero_config, _ADAM_COPIES)
-    else:
+    if ask_library is None:
         raise make_refusal(NOT_STOCK, "sharding across all processes")
-
-    if not model:
+    obstacle = name_feature_of_torch_reducer(model) or ask_library(accelerator, model, node_sizes)
+    if not (obstacle or model):
         return "a sharded model of unknown size (model_init, or attach() without the model)"
-    ours = replace(stock, copies=_ADAM_COPIES + _COMPRESSION_COPIES)
-    capacity = node_memory.Capacity.read(accelerator.device)
-    if not node_memory.leaves_room_for_activations(ours, gpus, stock, stock_gpus, capacity):
-        return "a sharded model that does not fit one machine"
-    return ""
+    return obstacle
 
 
 def _find_latest_checkpoint(output_dir: str | None) -> Path | None:

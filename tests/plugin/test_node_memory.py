@@ -1,6 +1,7 @@
 """A model that will not fit one node is told so, and none that might run is refused."""
 
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -14,6 +15,7 @@ from hf_decentral.plugin.node_memory import (
     Footprint,
     check_model_fits_node,
     count_state_copies,
+    find_memory_obstacle,
     warn_of_one_thread,
 )
 from tests.streamed import record_warnings
@@ -76,3 +78,13 @@ def test_offloaded_parts_count_against_the_host():
 def test_weights_that_do_not_fit_are_refused():
     with pytest.raises(LaunchError, match=r"128\.0 GB on each"):
         check(replace(LARGE, sharded=("optimizer",)))
+
+
+@pytest.mark.parametrize(
+    ("billions", "frozen_gb", "gpu_gb", "fits"),
+    [(8, 0, 80, True), (8, 0, 40, False), (0.1, 140, 80, True), (0.1, 140, 24, False)],
+)
+def test_auto_leaves_most_of_the_room_that_the_stock_job_has(billions, frozen_gb, gpu_gb, fits):
+    footprint = Footprint(int(billions * 1e9), frozen_gb * 10**9, copies=2)
+    with patch.object(Capacity, "read", lambda device: Capacity(gpu_gb * 10**9, 10**12)):
+        assert (find_memory_obstacle(footprint, 8, 16, torch.device("cuda")) == "") == fits

@@ -12,19 +12,20 @@ from torch.optim import Optimizer
 from hf_decentral.job.checkpoint.snapshot import LOCAL_RANGE
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.plugin import node_memory
-from hf_decentral.plugin.backend import BETWEEN, NodeBackend
+from hf_decentral.plugin.backend import BETWEEN, NodeBackend, check_node_sizes
 from hf_decentral.plugin.deepspeed import config as configs
 from hf_decentral.plugin.deepspeed import memory
 from hf_decentral.plugin.deepspeed.engine_files import EngineFiles
 from hf_decentral.plugin.deepspeed.gradients import average_before_steps
 from hf_decentral.plugin.deepspeed.model_files import ZeroFiles
-from hf_decentral.plugin.deepspeed.nodes import NodeGroups
+from hf_decentral.plugin.deepspeed.nodes import NodeGroups, check_model
 from hf_decentral.plugin.deepspeed.optimizer import ZeroOptimizer
 from hf_decentral.plugin.deepspeed.partition import Partition
 from hf_decentral.plugin.deepspeed.weights import MasterSlices, ZeroWeights
 from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT, count_messages
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 from hf_decentral.sync.handlers.state import StockJob
+from hf_decentral.sync.replicas.parameters import get_full_shape
 from hf_decentral.sync.transport.processes import compute_ring_traffic_factor, get_backend
 from hf_decentral.utils.method_wrappers import Method
 
@@ -116,6 +117,20 @@ class ZeroBackend(NodeBackend):
             average_before_steps(engine, partition, optimizer, self._handler)
         else:
             self._handler.models.append(engine)  # its weights are equal already
+
+
+def find_zero_obstacle(accelerator: Accelerator, model: nn.ModuleList, node_sizes: list[int]) -> str:
+    """Raise what ZeRO inside these nodes would refuse, or return why ``method=auto`` avoids it."""
+    config = accelerator.state.deepspeed_plugin.deepspeed_config
+    check_node_sizes("DeepSpeed", node_sizes, smallest=1)
+    configs.check_config(config)
+    check_model(model)
+    gpus = node_sizes[0]
+    largest = max((get_full_shape(p).numel() for p in model.parameters() if p.requires_grad), default=0)
+    if model and largest < 2 * gpus**2:  # with more, ZeRO's padding leaves each process a slice
+        raise configs.make_zero_refusal("too few trained weights", f"no parameter has over {largest}")
+    footprint = memory.compute_footprint(model, config, node_memory.ADAM_COPIES)
+    return node_memory.find_memory_obstacle(footprint, gpus, accelerator.num_processes, accelerator.device)
 
 
 def _describe_stock_job(engine: Any, processes: int, nodes: int) -> StockJob:

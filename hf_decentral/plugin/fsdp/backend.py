@@ -12,17 +12,19 @@ from torch import Tensor, nn
 from torch._compile import _disable_dynamo
 
 from hf_decentral.job.config.settings import Settings
+from hf_decentral.plugin import node_memory
 from hf_decentral.plugin.backend import BETWEEN, INSIDE, NodeBackend
+from hf_decentral.plugin.fsdp import mesh
 from hf_decentral.plugin.fsdp.conversion import was_fsdp1
 from hf_decentral.plugin.fsdp.files import FsdpFiles
-from hf_decentral.plugin.fsdp.worker import ShardedWorker
+from hf_decentral.plugin.fsdp.worker import ShardedWorker, compute_footprint
 from hf_decentral.plugin.sharded_start import replace_fsdp_broadcast
 from hf_decentral.sync.allreduce.reducer.sharded import ShardedUsageCheck
 from hf_decentral.sync.codecs.gradients.formats import PLAIN, is_quantized
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.handlers.state import StockJob
 from hf_decentral.sync.transport import messages
-from hf_decentral.utils.combinations import FSDP2, make_refusal
+from hf_decentral.utils.combinations import FSDP2, NOT_STOCK, make_refusal
 from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
 
 
@@ -131,3 +133,21 @@ class FsdpBackend(NodeBackend):
         config = self._accelerator.parallelism_config
         is_data_parallel = config is None or config.non_data_parallel_size == 1
         return same_batch and self._accelerator.is_fsdp2 and is_data_parallel
+
+
+def find_fsdp_obstacle(accelerator: Accelerator, model: nn.ModuleList, node_sizes: list[int]) -> str:
+    """Raise what sharding inside these nodes would refuse, or return why ``method=auto`` avoids it."""
+    if not accelerator.is_fsdp2:  # what a script needs of FSDP1's wrapper shows only once it trains
+        return "FSDP1 instead of `fsdp_version: 2`"
+    config = accelerator.parallelism_config
+    if mesh.is_flat(config):
+        mesh.check_sizes(node_sizes)
+        gpus = node_sizes[0]
+        stock_gpus = accelerator.num_processes
+    elif config.dp_replicate_enabled:  # the job's mesh is kept
+        gpus = stock_gpus = accelerator.num_processes // config.dp_replicate_size
+    else:
+        raise make_refusal(NOT_STOCK, "sharding across all processes")
+    trained = {p for p in model.parameters() if p.requires_grad}
+    footprint = compute_footprint(accelerator, model, trained, node_memory.ADAM_COPIES)
+    return node_memory.find_memory_obstacle(footprint, gpus, stock_gpus, accelerator.device)
