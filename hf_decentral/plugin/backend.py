@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from accelerate import Accelerator
 from torch import nn
+from torch.optim import Optimizer
 
 from hf_decentral.errors import LaunchError
 from hf_decentral.job.checkpoint.stock_files import ForeignFiles, StockFiles
@@ -79,6 +80,10 @@ class NodeBackend:
     def follow_gossip(self, settings: Settings) -> None:
         """Adapt what is prepared to a handler that has turned from All-Reduce to gossip."""
         self._settings = settings
+
+    def view_optimizer_state(self, optimizer: Optimizer) -> dict[str, Any]:
+        """Return a ``state_dict()`` with the very moments that this process updates."""
+        return optimizer.state_dict()
 
     def send_only_differing_weights(self) -> AbstractContextManager[None]:
         """Return a context in which preparing a model sends no weights that all workers have."""

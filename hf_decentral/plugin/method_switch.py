@@ -35,7 +35,7 @@ from hf_decentral.sync.codecs.gradients.formats import PLAIN
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 from hf_decentral.sync.handlers.base import SyncHandler
-from hf_decentral.sync.replicas.parameters import get_script_optimizer, get_trainable_shards
+from hf_decentral.sync.replicas.parameters import get_trainable_shards
 from hf_decentral.sync.transport.pinned import has_free_host_memory
 from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
 from hf_decentral.utils.patching import temporarily_set_attributes
@@ -133,10 +133,10 @@ class MethodSwitch:
         headroom = measure_headroom(self._plugin.accelerator, handler.gather)
         gossip = switch.Method(AUTO, handler.state.machines.num_hosts)
         noise = switch.Switch(switch.Method(), gossip, headroom).compute_noise(step=0)
-        for optimizer in map(get_script_optimizer, handler.optimizers):
-            state = optimizer.state_dict()
+        for optimizer in handler.optimizers:
+            state = self._plugin.backend.view_optimizer_state(optimizer)
             if noise != 1 and conversion.is_convertible(state):
-                conversion.convert_state(state, optimizer.param_groups, noise, in_place=True)
+                conversion.convert_state(state, state["param_groups"], noise, in_place=True)
 
     def follow_checkpoint(self, manifest: Mapping[str, Any], model: nn.Module) -> None:
         """Take up the stream before its checkpoint is loaded, unless the run chooses again. Collective."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, cast
 
 from accelerate import Accelerator
 from accelerate.optimizer import AcceleratedOptimizer
@@ -76,6 +76,10 @@ class ZeroBackend(NodeBackend):
         self._handler.models += [
             engine for engine in engines if isinstance(engine.basic_optimizer, Optimizer)
         ]
+
+    def view_optimizer_state(self, optimizer: Optimizer) -> dict[str, Any]:
+        """Return the state of ZeRO's flat buffers."""
+        return cast(ZeroOptimizer, optimizer).view_flat_state()
 
     def _overlaps_nccl_with_passes(self, config: dict[str, Any]) -> bool:
         """Return whether NCCL sends between the nodes during the passes. No GPU waits for gloo."""

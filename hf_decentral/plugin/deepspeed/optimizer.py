@@ -90,6 +90,14 @@ class ZeroOptimizer(Optimizer):
         self._slices.refresh_from_model()
         return self._slices.copy_to_model_on_exit()
 
+    def view_flat_state(self) -> State:
+        """Return the flat optimizer's state and groups. Between two steps, ZeRO-3 leaves those empty."""
+        groups = [
+            group | {"params": [buffer.weights for buffer in self._list_buffers(k)]}
+            for k, group in enumerate(self.flat_optimizer.param_groups)
+        ]
+        return {"state": self.flat_optimizer.state, "param_groups": groups}
+
     # ---- checkpoints ----
 
     def state_dict(self) -> State:

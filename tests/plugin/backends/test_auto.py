@@ -256,7 +256,7 @@ def test_a_resume_follows_a_changed_link(results, name):
         assert resumed[2:] in ((), ([2, 3],))
 
 
-@pytest.mark.ci_cells("stays inside")
+@pytest.mark.ci_cells("stays stock")
 @pytest.mark.parametrize("name", SIMILAR_LINKS)
 def test_a_resume_on_a_similar_link_is_exact(results, name):
     for whole, resumed in results[name]:
