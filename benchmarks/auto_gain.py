@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import argparse
 import ctypes
+import gc
 import json
 import math
 import multiprocessing
@@ -264,9 +265,10 @@ def format_row(record: dict[str, Any]) -> str:
         run = next(run for run in record["runs"] if run["method"] == AUTO)
         choice = run["choice"]
         best = min((found[0] for found in rivals.values() if found), default=None)
+        without_rival = "below 1" if rivals else ""
         columns += [
             f"{seconds:.0f}",
-            f"{seconds / best:.2f}" if best else "below 1",
+            f"{seconds / best:.2f}" if best else without_rival,
             f"`{choice['averaging']}`",
             f"{run['step_seconds']:.2f} ({choice['step_seconds']:.2f})",
             f"{steps / record['target']['steps']:.2f} ({choice['step_ratio']:.2f})",
@@ -326,6 +328,7 @@ def main() -> None:
     parameters = write_task(options)
     for name in PRELOADED:
         import_module(name)
+    gc.freeze()  # or each worker's first collection would copy all the modules' pages
 
     combinations = product(options.sending_times, options.weights, options.machines)
     cells = [Cell(weights, machines, sending_time) for sending_time, weights, machines in combinations]

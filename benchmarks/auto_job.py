@@ -85,11 +85,13 @@ def main() -> None:
 
     plugin = getattr(trainer, "plugin", None)
     choice = plugin.handler.state.choice if plugin else None
+    steps = [end - start for start, end in pairwise(starts)]
     result = {
         "seconds": ended - began,
         "loss": trainer.evaluate()["eval_loss"],
         "start_seconds": starts[0] - began,
-        "step_seconds": median(end - start for start, end in pairwise(starts)),
+        "first_steps": [round(seconds, 2) for seconds in steps[:10]],
+        "step_seconds": median(steps),
         "end_seconds": ended - starts[-1],
         "choice": choice._asdict() if choice else None,
     }
