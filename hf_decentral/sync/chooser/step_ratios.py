@@ -113,7 +113,8 @@ def _find_format_row(training: Training, averaging: str) -> table.StepRatio:
     fmt = formats.parse_format(averaging).row
     if averaging == formats.SPLIT and not training.rank:
         return _list_rows(table.SPLIT)[0]
-    if formats.strip_arguments(averaging) == "subbit" and training.is_fine_tuning and not training.rank:
+    is_below_one_bit = fmt.bits is not None and fmt.bits < 1
+    if is_below_one_bit and training.is_fine_tuning and not training.rank:
         for row in _list_rows(table.SUBBIT):
             if training.machines <= row.setting:
                 return row
