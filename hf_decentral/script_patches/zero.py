@@ -61,8 +61,8 @@ class EarlyZeroGroups:
         self._has_partitioned = True
         config = kwargs.get("config_dict_or_path")
         # A script that uses DeepSpeed without Accelerate gets no plugin, so its nodes would never average.
-        is_ours = is_early and isinstance(config, dict) and parse_flag_from_env("ACCELERATE_USE_DEEPSPEED")
-        if is_ours and not self._resolve_settings().chooses_method:
+        is_ours = is_early and parse_flag_from_env("ACCELERATE_USE_DEEPSPEED")
+        if is_ours and isinstance(config, dict) and not self._resolve_settings().chooses_method:
             import deepspeed
 
             from hf_decentral.plugin.deepspeed.nodes import choose_groups

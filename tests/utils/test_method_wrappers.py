@@ -13,6 +13,7 @@ import torch
 from accelerate import Accelerator
 from transformers import Trainer
 
+from hf_decentral import DecentralizedPlugin
 from hf_decentral.job.checkpoint import request
 from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.script_patches.flags import DecentralFlagExtractor
@@ -242,6 +243,8 @@ def use_all_features(rank, folder):
         plugin = UnmodifiedScriptPlugin("ring").attach(accelerator := loops.accelerator())
     plugin.exit_if_preempted(f"{folder}/stopped")
     use_loop(called, accelerator, f"{folder}/loop", skipped=REPLACED)
+    DecentralizedPlugin(method="auto", hosts=(1, 1)).attach(choosing := loops.accelerator())
+    use_loop(called, choosing, f"{folder}/auto", skipped=REPLACED)
     prepares = count_first_prepare()
     with patch_class(called, accelerator):
         accelerator.end_training()

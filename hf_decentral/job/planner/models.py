@@ -102,7 +102,7 @@ def _build_without_weights(name: str, folder: Path) -> nn.Module:
             model: nn.Module = (
                 saved_class(config)
                 if saved_class
-                else transformers.AutoModel.from_config(config, trust_remote_code=False)
+                else transformers.AutoModel.from_config(config, trust_remote_code=False)  # type: ignore[no-untyped-call]
             )
     except Exception as error:  # each model's code has its own errors for a bad config
         reason = str(error).strip().partition("\n")[0]

@@ -201,7 +201,7 @@ class FormatChooser:
 
     def _predict_auto_formats(self, computing: float, goes_below_4_bits: bool) -> dict[str, Cost]:
         """Return the costs of ``auto``'s formats. Only the most exact is timed if the link hides it."""
-        names = formats.AUTO_CHOICES
+        names: tuple[str, ...] = formats.AUTO_CHOICES
         exact = self._predict(names[:1]) or self._predict(names[1:2])
         hidden = (1 + formats.get_allowed_slowdown(formats.AUTO_FORMAT)) * computing
         if self.conditions.is_link_fast or min(exact.values()).step_seconds <= hidden:

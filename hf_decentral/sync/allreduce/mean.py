@@ -93,6 +93,8 @@ class HostMean:
         self._step_began = time.perf_counter()
         self.choice: Choice | None = None
         self.get_conditions: Callable[[], RunConditions] = RunConditions
+        self._format: TileFormat | None
+        self._timer: StepTimer | None
         self._select_format(None)
         if caution := formats.get_loss_warning(averaging):
             warn_once(caution)
