@@ -246,6 +246,8 @@ def measure_cell(
         except LaunchError as error:  # the other methods and cells are still worth their time
             record["failures"][method] = str(error)
             print(f"{cell.name}: {error}", flush=True)
+        except (KeyboardInterrupt, SystemExit):
+            os._exit(1)  # or the pool would begin its next cell
         write_json(path, record)
 
 

@@ -498,7 +498,7 @@ class TopologyChooser:
         self.chosen = choice
         for trial in self._trials:
             trial.stop_timing()
-        if self._first and self._state.chooses_method:  # the report announces the method
+        if self._first and self._state.began_under_auto:  # the report announces the method
             if not is_first_choice:
                 print_status(f"{PREFIX} Streamed gossip continues as {choice.averaging}, since {choice.why}.")
         elif self._first:

@@ -12,6 +12,7 @@ from accelerate.utils import DistributedType, parse_flag_from_env
 from torch import nn
 
 from hf_decentral.job.config.settings import Settings
+from hf_decentral.plugin import launch
 from hf_decentral.plugin.backend import NodeBackend, make_stock_settings, must_shard_inside_nodes
 from hf_decentral.plugin.ddp_backend import DDPBackend
 
@@ -40,7 +41,10 @@ def choose_backend(
         or any(getattr(model, "is_distributed_loading_by_transformers", False) for model in models)
     )
     if not (settings.chooses_method and is_sharded):
-        return _make_backend(accelerator, settings, check_agreement)
+        backend = _make_backend(accelerator, settings, check_agreement)
+        if settings.chooses_method and not launch.is_device_type_supported(accelerator):
+            backend.obstacle = f"the device type {accelerator.device.type}"
+        return backend
 
     from hf_decentral.plugin.sharding_choice import find_obstacle
 

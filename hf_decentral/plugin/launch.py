@@ -98,7 +98,12 @@ def check_accelerate_prepares_model(model: object) -> None:
         raise make_refusal(NOT_STOCK, "distributed_config")
 
 
+def is_device_type_supported(accelerator: Accelerator) -> bool:
+    """Return whether gossip and compression can run on the Accelerator's devices."""
+    return accelerator.num_processes == 1 or accelerator.device.type in ("cpu", "cuda")
+
+
 def check_device_type_supported(accelerator: Accelerator) -> None:
     """Raise LaunchError if several workers use devices other than CPU or CUDA, where they would hang."""
-    if accelerator.num_processes > 1 and accelerator.device.type not in ("cpu", "cuda"):
+    if not is_device_type_supported(accelerator):
         raise make_refusal(NOT_STOCK, "other devices", f"the workers train on {accelerator.device.type!r}")

@@ -52,7 +52,7 @@ class RunLifecycle:
     def __init__(
         self, handler: SyncHandler, settings: Settings, accelerator: Accelerator | None = None
     ) -> None:
-        handler.state.chooses_method = settings.method == AUTO
+        handler.state.began_under_auto = settings.method == AUTO
         self.report = self.report_class(handler, settings, accelerator.trackers if accelerator else ())
         # A script without an Accelerator builds its DDP wrapper itself, so it cannot gossip.
         self.report.can_gossip = accelerator is not None
@@ -64,6 +64,7 @@ class RunLifecycle:
         self._state = handler.state
         self._settings = settings
         self._num_starts = 0
+        self._has_measured_link = False
         self._compared_objects: tuple[int, ...] = ()
         self._has_checked_loss_scaling = False
 
@@ -104,8 +105,9 @@ class RunLifecycle:
         self._state.model_bytes = int(max(sizes))
 
     def measure_link(self, device: torch.device) -> None:
-        """Measure the link between the machines, if there is one and it is not known. Collective."""
-        if self._state.machines.num_hosts > 1 and self._state.link is None:
+        """Measure the link between the machines, once, if there is one. Collective."""
+        if self._state.machines.num_hosts > 1 and not self._has_measured_link:
+            self._has_measured_link = True
             with self.handler.translate_errors():
                 self._measure_link(self._state.model_bytes, get_comm_device(device))
 

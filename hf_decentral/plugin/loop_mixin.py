@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
 from torch.utils.data import DataLoader
@@ -146,10 +145,9 @@ class TrainingLoopHelpersMixin:
 
     @wraps_method(AcceleratorLayer.PLUGIN, "save_state")
     def _save_stock_sharded_state(self: Plugin, original: Method, *args: Any, **kwargs: Any) -> Any:
-        folder = original(*args, **kwargs)
-        if folder and self.accelerator.is_local_main_process:
-            self.progress.save_beside_stock_files(Path(folder))
-        return folder
+        from hf_decentral.job.checkpoint.stock_sharding import save_state
+
+        return save_state(self, original, *args, **kwargs)
 
     @wraps_method(AcceleratorLayer.PLUGIN, "load_state")
     def _load_stock_sharded_state(self: Plugin, original: Method, *args: Any, **kwargs: Any) -> None:

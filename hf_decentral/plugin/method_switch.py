@@ -35,6 +35,7 @@ from hf_decentral.sync.codecs.gradients.formats import PLAIN
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.sync.handlers.gathered_loss import watch_for_gathered_loss
 from hf_decentral.sync.replicas.parameters import get_trainable_shards
 from hf_decentral.sync.transport.pinned import has_free_host_memory
 from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
@@ -57,19 +58,14 @@ class _Plugin(Protocol):
 
     def check_agreement(self) -> None: ...
 
-    def _continue_with_stream(self, averaging: str, model: nn.Module) -> None: ...
+    def continue_with_stream(self, averaging: str, model: nn.Module) -> None: ...
 
 
 class MethodSwitch:
-    """Changes the method of one plugin's run. It does nothing once the run has left gradient compression.
-
-    Attributes:
-        stream_obstacle: what a front end knows to rule out gossip, as a noun phrase.
-    """
+    """Changes the method of one plugin's run. It does nothing once the run has left gradient compression."""
 
     def __init__(self, plugin: _Plugin) -> None:
         self._plugin = plugin
-        self.stream_obstacle = "the setting look_ahead" if plugin.settings.look_ahead else ""
         self._is_in_backward = False
 
     def install(self) -> None:
@@ -78,6 +74,9 @@ class MethodSwitch:
         # DDP holds the chooser unseen by the garbage collector, so that must not keep the run alive.
         predict = weakref.WeakMethod(self._predict_stream)
         self._all_reduce.predict_stream = lambda *figures: cast("Any", predict())(*figures)
+        watch_for_gathered_loss(self._all_reduce)
+        if self._plugin.settings.look_ahead:
+            self._all_reduce.state.gossip_obstacle = "the setting look_ahead"
 
     @property
     def _all_reduce(self) -> AllReduceHandler:
@@ -125,7 +124,7 @@ class MethodSwitch:
         if choice is not None and is_stream(choice.averaging):
             plugin.handler.state.choice = choice
             self._scale_second_moments()
-            plugin._continue_with_stream(choice.averaging, nn.ModuleList(plugin.accelerator._models))
+            plugin.continue_with_stream(choice.averaging, nn.ModuleList(plugin.accelerator._models))
 
     def _scale_second_moments(self) -> None:
         """Prepare Adam for each machine's own, noisier gradients, or its steps would grow. Collective."""
@@ -143,11 +142,13 @@ class MethodSwitch:
         plugin = self._plugin
         if not (plugin.settings.chooses_method and is_stream(manifest.get("averaging", PLAIN))):
             return
+        if any(plugin.handler.gather(plugin.handler.state.gossip_obstacle)):
+            return
         plugin.lifecycle.find_machines(model)
         plugin.lifecycle.measure_link(plugin.accelerator.device)
         if choices.keeps_choice(plugin.handler.state, manifest):
             choices.restore_choice(plugin.handler.state, manifest, manifest["averaging"])
-            plugin._continue_with_stream(manifest["averaging"], model)
+            plugin.continue_with_stream(manifest["averaging"], model)
 
     def _predict_stream(self, conditions: RunConditions, computing: float, int4_work: float) -> StreamOffer:
         """Return the stream that fits the link and a step of ``computing`` seconds. Collective."""
@@ -177,7 +178,6 @@ class MethodSwitch:
         shared_model_bytes = torch.float32.itemsize * sum(shard.numel() for shard in shards)
         is_adam_like = bool(kinds) and (all(map(is_adam, kinds)) or are_known_optimizers(kinds))
         obstacles = {
-            self.stream_obstacle: bool(self.stream_obstacle),
             SEVERAL_OPTIMIZERS: len(kinds) > 1,
             "several models": len(handler.quantized_reducers) > 1,
             SEVERAL_MEANS: conditions.has_several_means,
@@ -188,7 +188,7 @@ class MethodSwitch:
             "a lack of host memory": not has_free_host_memory(shared_model_bytes),
         }
         found = (name for name, applies in obstacles.items() if applies)
-        return next(found, "") or find_gradient_edits(conditions.models)
+        return handler.state.gossip_obstacle or next(found, "") or find_gradient_edits(conditions.models)
 
 
 def find_compression_obstacle(handler: SyncHandler, model: nn.Module) -> str:

@@ -259,7 +259,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         self._handler.full_average_context = self.auto.avoid_slow_mean
         return self.auto
 
-    def _continue_with_stream(self, averaging: str, model: nn.Module) -> None:
+    def continue_with_stream(self, averaging: str, model: nn.Module) -> None:
         """Turn gradient compression into streamed gossip, while all workers are equal. Collective.
 
         From then on the run is one with ``topology="auto"`` that has chosen ``averaging``.

@@ -13,6 +13,7 @@ from accelerate import Accelerator
 from torch import nn
 
 from hf_decentral.errors import DecentralizedError
+from hf_decentral.job.checkpoint.choices import CHANGED_LINK_RATIO
 from hf_decentral.job.checkpoint.directory import ACCELERATE_PREFIX, TRAINER_PREFIX, CheckpointDir
 from hf_decentral.job.checkpoint.folder import LAYOUT, read_manifest
 from hf_decentral.job.config.settings import Settings
@@ -30,7 +31,6 @@ from hf_decentral.utils.combinations import NOT_STOCK, make_refusal
 # Bits per second from which sharding over all nodes is overlapped with compute. For GPUs it lies between
 # 100 Gbit Ethernet and the InfiniBand for which FSDP and ZeRO were made.
 _FAST_LINK = {"cuda": 150e9, "cpu": 1.5e9}
-_CHANGED_LINK_RATIO = 2  # a resumed job keeps its choice, unless the link is this far on the other side
 
 FindObstacle = Callable[[Accelerator, nn.ModuleList, list[int]], str]
 
@@ -69,9 +69,9 @@ def find_obstacle(
     link = measure_link_bandwidth(ring_all_reduce_mean_, processes, max(sizes), get_comm_device(device))
     fast = min(_FAST_LINK[device.type], 8 * max(sizes) / NEGLIGIBLE_SENDING_SECONDS)
     checkpoint = _find_latest_checkpoint(output_dir)
-    if checkpoint:
+    if checkpoint:  # a resumed job keeps its choice, unless the link is far on the other side
         was_inside_nodes = LAYOUT in read_manifest(checkpoint, any_version=True)
-        fast *= _CHANGED_LINK_RATIO if was_inside_nodes else 1 / _CHANGED_LINK_RATIO
+        fast *= CHANGED_LINK_RATIO if was_inside_nodes else 1 / CHANGED_LINK_RATIO
     is_fast = messages.gather(link.bits_per_second >= fast)[0]
     return "a fast link" if is_fast else "", link
 

@@ -13,6 +13,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.trainer.consensus import WorkerMetrics
+from hf_decentral.trainer.label_count import LossFactor
 from hf_decentral.trainer.upstream import TrainerMixin
 
 if TYPE_CHECKING:
@@ -33,4 +34,5 @@ class PluginTrainer(TrainerMixin):
     _deferred_metrics: DeferredMetrics | None
     _report_global_batch: Callable[[Any], None]
     _worker_metrics: WorkerMetrics
+    _loss_factor: LossFactor
     _make_desync_detecting_gather: Callable[[str], Gather]

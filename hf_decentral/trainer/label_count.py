@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from typing import Any
 
 from torch import Tensor, nn
@@ -11,6 +12,20 @@ from torch import Tensor, nn
 # The names of autograd's nodes for torch's loss functions and means, and for what does not rescale a loss.
 _PLAIN_LOSS = re.compile(r"(\w*Loss\w*|BinaryCrossEntropy\w*|Mean)Backward\d")
 _SAME_SCALE = re.compile(r"(Add|Sum|Neg|ToCopy|Clone|View|Squeeze)Backward\d")
+
+
+@dataclass
+class LossFactor:
+    """Whether gossip keeps the factor by which transformers multiplies a loss that ignores the count.
+
+    A run that turns to gossip needs it, since Adam's moments and the log have followed that scale.
+    """
+
+    is_kept: bool = False
+
+    def keep(self) -> None:
+        """Keep the factor from now on."""
+        self.is_kept = True
 
 
 def call_if_count_is_ignored(model: nn.Module, wrapped: nn.Module, callback: Callable[[], None]) -> None:

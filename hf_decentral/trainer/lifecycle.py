@@ -89,7 +89,7 @@ class TrainerLifecycle:
         # accelerator.prepare() would start the run too, but a second train() does not call it.
         plugin.lifecycle.start(trainer.model, trainer.accelerator.device)
         data.check_machines_train_alike(trainer, loader)
-        losses.warn_if_loss_scaled_by_world_size(trainer)
+        losses.watch_loss_factor(trainer)
         self._residuals.restore(plugin.handler, trainer.model)
         trainer._worker_metrics.reset_counters(plugin)
         self._checkpoint_patches.saver.record_layout_and_check_disk_space()

@@ -39,7 +39,8 @@ def _count_own_tokens(trainer: PluginTrainer, original: Method, /, *args: Any, *
 def _compute_own_loss(trainer: PluginTrainer, original: Method, /, *args: Any, **kwargs: Any) -> Any:
     if not trainer.plugin.handler.replicas_differ:
         return original(*args, **kwargs)
-    with temporarily_set_attributes(trainer.args, average_tokens_across_devices=False):
+    keeps_factor = trainer._loss_factor.is_kept
+    with temporarily_set_attributes(trainer.args, average_tokens_across_devices=keeps_factor):
         loss = original(*args, **kwargs)
     if not trainer.args.logging_nan_inf_filter:
         return loss
@@ -109,8 +110,8 @@ def gather_log_figures_once(
         yield by_process
 
 
-def warn_if_loss_scaled_by_world_size(trainer: PluginTrainer) -> None:
-    """Warn if this model's losses are multiplied by the world size, which gossip's training loss is not.
+def watch_loss_factor(trainer: PluginTrainer) -> None:
+    """Warn if this model's losses are multiplied by the world size, and keep that under ``method=auto``.
 
     With ``average_tokens_across_devices``, the Trainer assumes that the model has divided its loss by the
     token count of all processes, and multiplies by the world size to compensate. Many models return a plain
@@ -123,10 +124,11 @@ def warn_if_loss_scaled_by_world_size(trainer: PluginTrainer) -> None:
     overrides_loss = type(trainer).compute_loss is not Trainer.compute_loss
     if overrides_loss or trainer.compute_loss_func or trainer.label_smoother:
         return
-    if plugin.processes == 1 or args.process_index or not args.average_tokens_across_devices:
+    if plugin.processes == 1 or not args.average_tokens_across_devices:
         return
 
-    gossips = plugin.handler.replicas_differ and plugin.workers > 1
+    may_switch = plugin.method_switch is not None
+    gossips = plugin.handler.replicas_differ and plugin.workers > 1 and not may_switch
     model = trainer.accelerator.unwrap_model(trainer.model, keep_torch_compile=False)
     head = model.get_base_model() if hasattr(model, "get_base_model") else model
     effect = "Under gossip only the evaluation loss has that factor" if gossips else "That holds for this run"
@@ -139,4 +141,7 @@ def warn_if_loss_scaled_by_world_size(trainer: PluginTrainer) -> None:
         f"its training loss, evaluation loss and gradients by the {plugin.processes} processes. {effect}. "
         "To compare training losses, give --average_tokens_across_devices false."
     )
-    call_if_count_is_ignored(model, trainer.model_wrapped, partial(warn_once_per_terminal, message))
+    if may_switch:
+        call_if_count_is_ignored(model, trainer.model_wrapped, trainer._loss_factor.keep)
+    if args.process_index == 0:
+        call_if_count_is_ignored(model, trainer.model_wrapped, partial(warn_once_per_terminal, message))

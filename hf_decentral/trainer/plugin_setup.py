@@ -24,8 +24,8 @@ def attach_plugin(trainer: PluginTrainer) -> None:
         raise make_refusal(GOSSIP, "DataParallel", f"DataParallel would use {args.n_gpu} GPUs")
 
     plugin.handler.state.has_trainer = True
-    if plugin.method_switch is not None and (args.auto_find_batch_size or args.n_gpu > 1):
-        plugin.method_switch.stream_obstacle = "DataParallel" if args.n_gpu > 1 else "auto_find_batch_size"
+    if args.auto_find_batch_size or args.n_gpu > 1:
+        plugin.handler.state.gossip_obstacle = "DataParallel" if args.n_gpu > 1 else "auto_find_batch_size"
     if arguments.is_our_optimizer(args.optim):
         keep_optimizer_under_deepspeed(args.optim)
     arguments.warn_of_all_reduce_or_fsdp_fallback(plugin, args)

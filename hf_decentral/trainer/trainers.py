@@ -29,6 +29,7 @@ from hf_decentral.trainer.batches import BatchLockstep
 from hf_decentral.trainer.checkpoints.write.writer import TrainerCheckpoints
 from hf_decentral.trainer.consensus import WorkerMetrics
 from hf_decentral.trainer.interface import PluginTrainer
+from hf_decentral.trainer.label_count import LossFactor
 from hf_decentral.trainer.lifecycle import TrainerLifecycle
 from hf_decentral.trainer.plugin_setup import attach_plugin
 from hf_decentral.trainer.reporting import add_metrics_to_log
@@ -69,6 +70,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         trainer = cast(PluginTrainer, self)
         # These attributes come first, since a base class's constructor may call the overrides that use them.
         self._worker_metrics = WorkerMetrics()
+        self._loss_factor = LossFactor()
         self._deferred_metrics: DeferredMetrics | None = None
         self._decentral_batches = BatchLockstep(trainer)
         self._checkpoint_saver = TrainerCheckpoints(trainer)

@@ -13,7 +13,7 @@ from hf_decentral.sync.handlers.state import NEGLIGIBLE_SENDING_SECONDS, RunStat
 
 CHOSEN_FOR = "chosen_for"
 """The manifest's entry on the conditions of the choice. It is None if the user has named the method."""
-_LINK_FACTOR = 2.0  # two tests of one link differ by less
+CHANGED_LINK_RATIO = 2.0  # two tests of one link differ by less
 
 
 def describe_conditions(state: RunState) -> dict[str, Any]:
@@ -21,7 +21,7 @@ def describe_conditions(state: RunState) -> dict[str, Any]:
     return {
         "sending_seconds": state.choice_sending_seconds or state.sending_seconds,
         "workers_per_host": _count_workers_per_host(state),
-        "by_method": state.chooses_method,
+        "by_method": state.began_under_auto,
         "figures": state.choice._asdict() if state.choice else {},
     }
 
@@ -34,7 +34,7 @@ def keeps_choice(state: RunState, manifest: Mapping[str, Any]) -> bool:
     saved = manifest.get(CHOSEN_FOR)
     if state.has_other_launches:  # machines come and go, and one that joins takes the others' format
         return True
-    if saved is None or (state.chooses_method and not saved["by_method"]):
+    if saved is None or (state.began_under_auto and not saved["by_method"]):
         return False
     if saved["workers_per_host"] not in (None, _count_workers_per_host(state)):
         return False
@@ -42,8 +42,8 @@ def keeps_choice(state: RunState, manifest: Mapping[str, Any]) -> bool:
     now = state.sending_seconds
     if not (before and now):
         return True
-    is_faster = before > _LINK_FACTOR * now + NEGLIGIBLE_SENDING_SECONDS
-    is_slower = now > _LINK_FACTOR * before + NEGLIGIBLE_SENDING_SECONDS
+    is_faster = before > CHANGED_LINK_RATIO * now + NEGLIGIBLE_SENDING_SECONDS
+    is_slower = now > CHANGED_LINK_RATIO * before + NEGLIGIBLE_SENDING_SECONDS
     # A stream fits its period to a slower link by itself, and to leave it would send all weights.
     return not is_faster and (not is_slower or is_stream(manifest.get("averaging", PLAIN)))
 

@@ -1,4 +1,4 @@
-"""Resume a job that stock FSDP or ZeRO shards over all processes, also from a checkpoint of sharded nodes."""
+"""Save and resume a job that stock FSDP or ZeRO shards, also from a checkpoint of sharded nodes."""
 
 from __future__ import annotations
 
@@ -12,9 +12,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from hf_decentral.errors import CheckpointError
 from hf_decentral.job.checkpoint.directory import ACCELERATE_PREFIX, CheckpointDir
 from hf_decentral.job.checkpoint.disks import elect_one_writer_per_disk
 from hf_decentral.job.checkpoint.folder import (
+    MANIFEST,
     WORKER,
     describe_unreadable_checkpoint,
     read_manifest,
@@ -26,6 +28,20 @@ from hf_decentral.job.checkpoint.slow_disks import DiskBarrier
 from hf_decentral.job.checkpoint.workers import CheckpointablePlugin, choose_rank_to_load_from
 
 logger = logging.getLogger(__name__)
+
+
+def save_state(
+    plugin: CheckpointablePlugin, save_stock: Callable[..., Any], *args: Any, **kwargs: Any
+) -> Any:
+    """Run Accelerate's ``save_state``, and add the position of ``plugin.steps``. Collective."""
+    saved = save_stock(*args, **kwargs)
+    if saved and plugin.accelerator.is_local_main_process:
+        folder = Path(saved)
+        # Those of an earlier checkpoint in this folder would be loaded in place of the new files.
+        for path in (folder / MANIFEST, *folder.glob(WORKER.format("*"))):
+            path.unlink(missing_ok=True)
+        plugin.progress.save_beside_stock_files(folder)
+    return saved
 
 
 def load_state(
@@ -41,9 +57,16 @@ def load_state(
     if folder is None and accelerator.project_configuration.automatic_checkpoint_naming:
         saved = CheckpointDir(accelerator.project_dir, ACCELERATE_PREFIX).list_all_checkpoints()
         folder = saved[max(saved)] if saved else None
+    has_manifest = plugin.handler.gather(folder is not None and bool(read_manifest(folder)))
+    if any(has_manifest) and not all(has_manifest):
+        raise CheckpointError(
+            f"rank {has_manifest.index(False)} lacks the checkpoint that other ranks load",
+            "the same checkpoint on all machines",
+            "copy its folder to every machine",
+        )
     if folder is None:
         load_stock(input_dir, *args, **kwargs)  # which says what is missing
-    elif read_manifest(folder):
+    elif all(has_manifest):
         # The copy lies inside neither the checkpoint nor the folder in which Accelerate counts checkpoints.
         with export_temporarily(plugin, folder, Path(accelerator.project_dir or folder.parent)) as copy:
             load_stock(copy, *args, **kwargs)

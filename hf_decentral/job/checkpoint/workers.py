@@ -361,7 +361,7 @@ def load_handler_state(
         ]
     )
     names = [name for name in plugin.handler.state.chosen_formats if name]
-    if names and not plugin.handler.state.chooses_method:  # under which the report says it
+    if names and not plugin.handler.state.began_under_auto:  # under which the report says it
         kept = ", ".join(names)
         message = f"{plugin.averaging} keeps {kept}, as in the checkpoint; --averaging can name another."
         if any(parse_format(name).is_dense for name in names):

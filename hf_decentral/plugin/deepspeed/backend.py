@@ -72,10 +72,9 @@ class ZeroBackend(NodeBackend):
         super().follow_gossip(settings)
         for listed in self._accelerator._optimizers:
             listed.optimizer.average_gradients = None
-        engines = self._accelerator._models
-        self._handler.models += [
-            engine for engine in engines if isinstance(engine.basic_optimizer, Optimizer)
-        ]
+        for model in self._accelerator._models:  # one that only evaluates may be no engine
+            if isinstance(getattr(model, "basic_optimizer", None), Optimizer):
+                self._handler.models.append(model)
 
     def view_optimizer_state(self, optimizer: Optimizer) -> dict[str, Any]:
         """Return the state of ZeRO's flat buffers."""

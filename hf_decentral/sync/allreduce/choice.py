@@ -49,6 +49,7 @@ _FOUR_BITS = formats.AUTO_CHOICES[-1]
 _DDP_BUCKET_BYTES = 25 * 2**20
 _ADAM_OF_BITSANDBYTES = "bitsandbytes.optim.adam", "bitsandbytes.optim.adamw"  # modules
 _COMPILED_WORK = 0.6  # of the eager quantizer's time, by benchmarks/quantizer_cost.py
+_HEADER_BYTES = 350  # of gloo and TCP around one message to one peer, as measured on loopback
 _SOCKET_SECONDS_PER_BYTE = 1e-9  # of a processor, to send one byte and receive one
 
 
@@ -190,8 +191,10 @@ class FormatChooser:
             announce(_describe_choice(averaging, best, costs, self._bandwidth, obstacle))
         may_gain = costs[best].seconds_to_loss > SAME_LOSS_RATIO * computing and not conditions.is_link_fast
         if conditions.predict_stream is not None and may_gain:
-            (work,) = self._find_largest([self._estimate_work(_FOUR_BITS)])
-            stream = conditions.predict_stream(conditions, computing, work)
+            # The stream waits for no other collective either.
+            busy = self._predict_step(formats.PLAIN, 0.0, 0.0) - self._timed_step[0].other_waits
+            busy, work = self._find_largest([busy, self._estimate_work(_FOUR_BITS)])
+            stream = conditions.predict_stream(conditions, busy, work)
             costs[stream.averaging] = stream.cost
             if choose_method(costs) == stream.averaging:
                 obstacle = stream.obstacle
@@ -224,6 +227,10 @@ class FormatChooser:
             return self._predict_unquantized(self._numel * self._itemsize)
         transfer = self._compute_transfer_seconds(step_model.count_message_bytes(self.reducers, name))
         early = self._compute_transfer_seconds(step_model.count_residual_bytes(self.reducers, name))
+        chunks = step_model.plan_chunks(self.reducers, name)
+        transfer += self._compute_header_seconds(len(chunks))
+        if early:
+            early += self._compute_header_seconds(sum(chunk.residual_bits > 0 for chunk in chunks))
         return self._predict_step(name, self._estimate_work(name), transfer, early)
 
     def _predict_unquantized(self, nbytes: float) -> float:
@@ -234,6 +241,11 @@ class FormatChooser:
 
     def _compute_transfer_seconds(self, nbytes: float) -> float:
         return 8 * nbytes * self._shards * compute_ring_traffic_factor(self.position.hosts) / self._bandwidth
+
+    def _compute_header_seconds(self, chunks: int) -> float:
+        hosts = self.position.hosts
+        messages = chunks * self._shards * (1 if hosts == 2 else 2 * (hosts - 1))
+        return 8 * _HEADER_BYTES * messages / self._bandwidth
 
     @cached_property
     def _timed_step(self) -> tuple[step_model.TimedStep, float]:

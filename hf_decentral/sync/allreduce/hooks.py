@@ -286,7 +286,7 @@ class QuantizedAllReduce:
             self._mean.clear()
             self._pipeline.close()
 
-    def _detach_from_fsdp(self) -> None:
+    def detach_from_fsdp(self) -> None:
         """Leave the gradients of the attached FSDP2 model to each worker."""
         for module in self._fsdp_modules:
             module.set_all_reduce_hook(None)

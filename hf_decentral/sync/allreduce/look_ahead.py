@@ -413,7 +413,7 @@ def attach_look_ahead(optimizer: Optimizer, step_fraction: float, handler: SyncH
 
     look_ahead = _LookAheadFromSettings(optimizer, step_fraction, is_active)
     look_ahead._fits_share_to_beta1 = not is_share_given
-    look_ahead._prints_notice = not handler.state.chooses_method
+    look_ahead._prints_notice = not handler.state.began_under_auto
     return look_ahead
 
 

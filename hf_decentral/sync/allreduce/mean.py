@@ -93,6 +93,7 @@ class HostMean:
         self._step_began = time.perf_counter()
         self.choice: Choice | None = None
         self.get_conditions: Callable[[], RunConditions] = RunConditions
+        self.get_other_waits: Callable[[], float] = float
         self._format: TileFormat | None
         self._timer: StepTimer | None
         self._select_format(None)
@@ -134,6 +135,7 @@ class HostMean:
         # Before the first mean, a chosen format is that of a checkpoint, which had these parameters.
         if self._configured == formats.AUTO_FORMAT and numel > 2 * numel_before and self._has_averaged:
             self._has_first_format = False
+            self.choice = None
             self._select_format(None)
             self._replan(before, self._initial)
         else:
@@ -383,6 +385,8 @@ class HostMean:
         apply most of a mean that it discards. Under ``auto`` it leaves any format below 4 bits.
         """
         self._counter.count_step()
+        if self._timer is not None:
+            self._timer.record_optimizer_step()
         if not (self._counter.is_repeated and self._is_below_4_bits):
             return
         if self._configured in (formats.AUTO_FORMAT, formats.SPLIT):
@@ -498,7 +502,7 @@ class HostMean:
         runner = self._runner
         is_settled = formats.uses_adapter_format(name, self._rank)  # its choices send an adapter alike
         measures = formats.list_choices(name) and runner.position.hosts > 1 and not is_settled
-        self._timer = StepTimer(lambda: runner.waited_seconds) if measures else None
+        self._timer = StepTimer(lambda: runner.waited_seconds, self.get_other_waits) if measures else None
 
     def _read_conditions(self) -> RunConditions:
         conditions = self.get_conditions()

@@ -26,14 +26,17 @@ class TimedStep(NamedTuple):
     Attributes:
         seconds: the time until its mean.
         ready: the time at which each gradient was ready, by name.
+        other_waits: the part of ``seconds`` in other collectives, as for token counts and DDP's buffers.
     """
 
     seconds: float
     ready: Mapping[str, float]
+    other_waits: float = 0.0
 
     def scaled(self, factor: float) -> TimedStep:
         """Return a step that takes ``factor`` times as long."""
-        return TimedStep(factor * self.seconds, {name: factor * at for name, at in self.ready.items()})
+        ready = {name: factor * at for name, at in self.ready.items()}
+        return TimedStep(factor * self.seconds, ready, factor * self.other_waits)
 
     def list_arrivals(self, chunks: Iterable[GradientChunk]) -> list[tuple[float, float]]:
         """Return the times at which chunks are complete, each with their share of all elements."""
@@ -47,24 +50,40 @@ class TimedStep(NamedTuple):
 class StepTimer:
     """Times the steps after the first, which warms up.
 
+    Args:
+        get_waited_seconds: returns the waits so far for the gradients' mean.
+        get_other_waits: returns those for all other collectives.
+
     Attributes:
         count: the number of timed steps, including forgotten ones.
         dtypes: those of the gradients.
     """
 
-    def __init__(self, get_waited_seconds: Callable[[], float]) -> None:
+    def __init__(
+        self, get_waited_seconds: Callable[[], float], get_other_waits: Callable[[], float] = float
+    ) -> None:
         self.steps: list[TimedStep] = []
         self.count = 0
         self.dtypes: set[torch.dtype] = set()
         self._get_waited_seconds = get_waited_seconds
+        self._get_other_waits = get_other_waits
+        self._waits_at_update: float | None = None
+        self._other_waits = 0.0
         self._began = 0.0
         self._numel = 0
         self._last_numel = 0
         self._unmarked: Counter[str] = Counter()  # elements by gradient
         self._ready: dict[str, float] = {}
 
+    def record_optimizer_step(self) -> None:
+        """Note that the waits for the last mean are over."""
+        self._waits_at_update = self._get_other_waits()
+
     def record_gradients(self, gradients: Mapping[str, Tensor]) -> None:
         """Note that these gradients are ready."""
+        if self._waits_at_update is not None:
+            self._other_waits = self._get_other_waits() - self._waits_at_update
+            self._waits_at_update = None
         self.dtypes.update(gradient.dtype for gradient in gradients.values())
         self._unmarked.update({name: gradient.numel() for name, gradient in gradients.items()})
         if self._last_numel and self._unmarked.total() * _MARKS >= self._last_numel:
@@ -81,12 +100,13 @@ class StepTimer:
         """End a step, and begin the next."""
         seconds = self._mark(device)
         if self._last_numel:
-            self.steps.append(TimedStep(seconds, self._ready))
+            self.steps.append(TimedStep(seconds, self._ready, self._other_waits))
             self.count += 1
         self._began += seconds
         self._last_numel = max(1, self._numel)
         self._numel = 0
         self._ready = {}
+        self._other_waits = 0.0
 
     def estimate_average_step(self, costs: Sequence[float]) -> TimedStep:
         """Return the least disturbed step, scaled to an average one by relative costs, the latest first."""

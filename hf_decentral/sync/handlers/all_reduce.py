@@ -48,12 +48,14 @@ from hf_decentral.sync.replicas.parameters import (
     get_trainable_params,
     get_trainable_shards,
 )
-from hf_decentral.sync.transport import find_host_of_each_worker
+from hf_decentral.sync.transport import ProcessTransport, find_host_of_each_worker
 from hf_decentral.sync.transport.groups import (
     create_and_track_process_groups,
     create_ring_group,
     destroy_unused_groups,
 )
+from hf_decentral.sync.transport.script_totals import script_collectives
+from hf_decentral.sync.transport.stopwatch import Stopwatch
 from hf_decentral.topology.base import Hosts
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.log import format_with_unit
@@ -127,7 +129,7 @@ class AllReduceHandler(SyncHandler):
         schedule_check = weakref.WeakMethod(self._schedule_replica_check)
         on_reduction = partial(_call_weak_method, schedule_check, weakref.ref(model))
         hook_state = _CommHookState(hook, self._make_should_reduce_callback(model), on_reduction)
-        hook_state.yields_to_script = self.state.chooses_method
+        hook_state.yields_to_script = self.state.began_under_auto
         model.register_comm_hook(hook_state, comm_hook)
 
     def _may_use_torch_ring(self, model: nn.Module) -> bool:
@@ -155,7 +157,7 @@ class AllReduceHandler(SyncHandler):
         self.look_ahead.stop(models)
         self.traffic.store_sent_bytes_and_waited_seconds()
         for reducer in self.quantized_all_reduces:
-            reducer._detach_from_fsdp()
+            reducer.detach_from_fsdp()
             reducer.close()
         for model in models:
             vars(model).pop("_pre_forward", None)
@@ -280,6 +282,9 @@ class AllReduceHandler(SyncHandler):
         has_ring = self._may_use_torch_ring(model)
         reducer._mean.get_conditions = partial(
             _get_run_conditions, self.state, _count_link_users(hosts), has_ring, self.predict_stream
+        )
+        reducer._mean.get_other_waits = partial(
+            _read_other_waits, self.traffic.stopwatch, self.messages.transport_if_open
         )
         self.quantized_reducers[unwrap_compiled(model)] = reducer
         return reducer
@@ -454,7 +459,9 @@ class AllReduceHandler(SyncHandler):
         self.look_ahead.watch_passes()  # the checkpoint's format may look ahead
 
     @_disable_dynamo
-    def _record_optimizer_step(self, optimizer: Optimizer, *_: object) -> None:
+    def _record_optimizer_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+        if kwargs.get("closure") or any(args[1:]):  # the first argument is the optimizer
+            self.state.gossip_obstacle = "a closure in optimizer.step()"
         passes = self._count_passes_for(optimizer)
         self.tally.passes = max(1, passes - self._passes_at_last_step.get(optimizer, passes))
         self._passes_at_last_step[optimizer] = passes
@@ -638,6 +645,11 @@ def _get_run_conditions(
         return conditions._replace(stock_itemsize=torch.bfloat16.itemsize * state.stock.relative_traffic)
     round_trips = 0 if state.has_low_latency else len(state.machines.places) - 1
     return conditions._replace(ring_latency=round_trips * state.round_trip) if has_ring else conditions
+
+
+def _read_other_waits(stopwatch: Stopwatch, transport: ProcessTransport | None) -> float:
+    """Return the seconds in the collectives of torch, the Trainer and the script."""
+    return stopwatch.seconds + script_collectives.seconds + (transport.waited_seconds if transport else 0.0)
 
 
 def _count_link_users(hosts: Hosts) -> float:

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from enum import IntEnum
 from functools import cache
 from typing import Any, NamedTuple
 from weakref import WeakSet
@@ -41,6 +42,12 @@ _ADVICE = (
 )
 
 
+class _Use(IntEnum):
+    NONE = 0
+    POSSIBLE = 1
+    CERTAIN = 2
+
+
 class _AllGatherRecord(NamedTuple):
     """One All-Gather of the script.
 
@@ -52,10 +59,10 @@ class _AllGatherRecord(NamedTuple):
     next_node: int
     samples: int
 
-    def check_graph(self, nodes: set[Any]) -> None:
-        """Raise if the graph with these nodes uses the gathered samples, and warn if that is uncertain."""
+    def find_use(self, nodes: set[Any]) -> _Use:
+        """Return whether the graph with these nodes uses the gathered samples."""
         if not any(node._sequence_nr() < self.next_node for node in nodes):
-            return
+            return _Use.NONE
         # A parameter's node has no inputs, and the highest number.
         later = {node for node in nodes if node._sequence_nr() >= self.next_node and node.next_functions}
         inputs = {source for node in later for source, _ in node.next_functions if source} - later
@@ -63,16 +70,11 @@ class _AllGatherRecord(NamedTuple):
         # Two views of a batch, or its positives and hard negatives, are often concatenated.
         matching_sizes = _collect_sizes(products) & {self.samples, 2 * self.samples}
         if not matching_sizes:
-            return
+            return _Use.NONE
         is_differentiable = any("AllGather" in node.name() for node in inputs | later)
         if is_differentiable or matching_sizes - _collect_sizes(inputs):
-            raise SettingsError(
-                "gossip was given to a loss that uses the features of all workers, as for in-batch negatives",
-                _HARM,
-                _ADVICE,
-            )
-        # A layer has as many features as there are gathered samples, so the size proves nothing.
-        warn_once(f"The loss may use features that are gathered from all workers: {_HARM}. If so, {_ADVICE}.")
+            return _Use.CERTAIN
+        return _Use.POSSIBLE  # a layer has as many features as there are gathered samples
 
 
 def _collect_sizes(nodes: Iterable[Any]) -> set[int]:
@@ -94,7 +96,7 @@ class _AllGatherWatcher:
         if (
             self.passes_left
             and is_features
-            and self._is_any_handler_gossiping()
+            and (self._is_any_handler_gossiping() or self._list_choosing_handlers())
             and group.size() == dist.get_world_size()
         ):
             self._gathers.append(
@@ -106,11 +108,27 @@ class _AllGatherWatcher:
         if self._gathers:
             self.passes_left -= 1
             nodes = find_nodes_in_graph(losses)
-            gathers = list(self._gathers)
+            use = max(gather.find_use(nodes) for gather in self._gathers)
             self._gathers.clear()
-            for gather in gathers:
-                gather.check_graph(nodes)
+            if use:
+                self._keep_from_gossip(use)
         return nullcontext()
+
+    def _keep_from_gossip(self, use: _Use) -> None:
+        for handler in self._list_choosing_handlers():
+            handler.state.gossip_obstacle = "a loss that may use the features of all workers"
+        if not self._is_any_handler_gossiping():
+            return
+        if use is _Use.CERTAIN:
+            raise SettingsError(
+                "gossip was given to a loss that uses the features of all workers, as for in-batch negatives",
+                _HARM,
+                _ADVICE,
+            )
+        warn_once(f"The loss may use features that are gathered from all workers: {_HARM}. If so, {_ADVICE}.")
+
+    def _list_choosing_handlers(self) -> list[SyncHandler]:
+        return [own for own in self.handlers if own.state.began_under_auto and own.state.choice is None]
 
     def _is_any_handler_gossiping(self) -> bool:
         for handler in self.handlers:
@@ -120,7 +138,7 @@ class _AllGatherWatcher:
 
 
 def watch_for_gathered_loss(handler: SyncHandler) -> None:
-    """Check the first losses that follow an All-Gather, while this handler's workers gossip."""
+    """Check the first losses that follow an All-Gather, while this handler's workers gossip or may yet."""
     if handler.config.workers > 1:
         watch = _install_all_gather_watcher()
         watch.handlers.add(handler)

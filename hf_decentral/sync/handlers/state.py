@@ -128,7 +128,8 @@ class RunState:
         chosen_formats: the gradient format that was chosen for each model; empty strings until then.
         choice: what ``averaging=auto`` or ``method=auto`` has chosen last; None until then.
         choice_sending_seconds: ``sending_seconds`` of the run that has made that choice, if it was another.
-        chooses_method: whether the run began under ``method=auto``.
+        began_under_auto: whether the run began under ``method=auto``.
+        gossip_obstacle: what this process has seen that gossip would refuse, as a noun phrase; or nothing.
         is_fine_tuning: whether the run's first model has pretrained weights.
         optimizer_refs: weak references to the optimizers, since a schedule may change their betas later.
         trained_models: those of the prepared models that an optimizer trains.
@@ -149,7 +150,8 @@ class RunState:
     chosen_formats: list[str] = field(default_factory=list)
     choice: Choice | None = None
     choice_sending_seconds: float = 0.0
-    chooses_method: bool = False
+    began_under_auto: bool = False
+    gossip_obstacle: str = ""
     is_fine_tuning: bool = False
     shares: Shares = field(default_factory=Shares)
     has_trainer: bool = False
@@ -234,7 +236,7 @@ class RunState:
             self.can_look_ahead,
             is_fine_tuning=self.is_fine_tuning,
             is_link_fast=self.is_link_fast,
-            announces=not self.chooses_method,
+            announces=not self.began_under_auto,
         )
 
     def warn_of_equal_shares(self, reason: str) -> None:

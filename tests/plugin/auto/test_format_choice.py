@@ -18,7 +18,7 @@ from hf_decentral.job.checkpoint.folder import read_manifest
 from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.sync.allreduce import step_model
 from hf_decentral.sync.allreduce.choice import RunConditions
-from hf_decentral.sync.allreduce.step_model import TimedStep, predict_step_seconds
+from hf_decentral.sync.allreduce.step_model import StepTimer, TimedStep, predict_step_seconds
 from hf_decentral.sync.chooser.ranking import Cost, choose_method
 from hf_decentral.sync.codecs.gradients.tiles import split_gradients_into_chunks
 from tests.job.elastic import hosts as elastic_hosts
@@ -38,6 +38,18 @@ STEP = TimedStep(10, {"early": 8, "late": 10})
 
 def in_one_chunk(**sizes):
     return split_gradients_into_chunks({name: (size,) for name, size in sizes.items()}, 1 << 18, 2, None)
+
+
+def test_other_collectives_count_only_between_the_update_and_the_first_gradient():
+    waits = []
+    timer = StepTimer(float, lambda: sum(waits))
+    for _ in range(3):
+        waits.append(0.25)  # for the token counts
+        timer.record_gradients({"weight": torch.zeros(4)})
+        timer.finish_step(torch.device("cpu"))
+        waits.append(8.0)  # for the mean, at the end of backward
+        timer.record_optimizer_step()
+    assert [step.other_waits for step in timer.steps] == [0.25, 0.25]
 
 
 def test_the_most_exact_format_within_five_percent_is_taken():

@@ -1,5 +1,6 @@
 """``method="auto"``: the stock job on a fast link, streamed gossip on a slow one, and what a resume keeps."""
 
+import math
 from copy import deepcopy
 from unittest.mock import patch
 
@@ -155,6 +156,74 @@ def stream_in_a_loop(rank, folder):
 
 def test_a_loop_turns_to_the_stream_unless_it_edits_gradients(tmp_path):
     run(2, stream_in_a_loop, str(tmp_path / "saved"))
+
+
+class GathersFeatures(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, features):
+        gathered = [torch.empty_like(features) for _ in range(2)]
+        torch.distributed.all_gather(gathered, features)
+        return torch.cat(gathered)
+
+    @staticmethod
+    def backward(ctx, gradient):
+        return gradient.chunk(2)[torch.distributed.get_rank()]
+
+
+def train_what_gossip_refuses(rank, script):
+    accelerator = loops.accelerator()
+    plugin = DecentralizedPlugin(method="auto", hosts="1,1").attach(accelerator)
+    model = nn.Linear(64, 64)
+    model, optimizer = accelerator.prepare(model, torch.optim.AdamW(model.parameters()))
+
+    def compute_gradients():
+        optimizer.zero_grad()
+        features = model(torch.randn(5, 64))
+        others = GathersFeatures.apply(features) if script == "features of all workers" else features
+        accelerator.backward((features @ others.T).logsumexp(1).mean())
+
+    for _ in range(8):
+        if script == "closure":
+            optimizer.step(compute_gradients)
+        else:
+            compute_gradients()
+            optimizer.step()
+    return plugin.handler.state.choice
+
+
+def keep_compressing(rank):
+    with measured_link(SLOW):
+        assert is_stream(train_what_gossip_refuses(rank, "neither").averaging)
+        for script in ("closure", "features of all workers"):
+            choice = train_what_gossip_refuses(rank, script)
+            assert choice.averaging == "int4" and script in choice.obstacle, choice
+
+
+def test_what_only_gossip_refuses_keeps_compression():
+    run(2, keep_compressing)
+
+
+class IgnoresCount(nn.Linear):
+    def forward(self, input_ids, labels, **kwargs):
+        logits = super().forward(nn.functional.one_hot(input_ids, 64).float())
+        return {"loss": nn.functional.cross_entropy(logits.transpose(1, 2), labels)}
+
+
+def log_losses(rank, folder):
+    flags = runs.settings(
+        folder, max_steps=9, hosts="1,1", method="auto", logging_steps=1, learning_rate=1e-4
+    )
+    with measured_link(SLOW):
+        args = DecentralizedTrainingArguments(**flags)
+        trainer = DecentralizedTrainer(IgnoresCount(64, 64), args, train_dataset=runs.Rows())
+        trainer.train()
+    assert is_stream(trainer.plugin.averaging)
+    return [entry["loss"] for entry in trainer.state.log_history if "loss" in entry]
+
+
+def test_a_loss_that_transformers_multiplies_by_the_processes_keeps_its_scale(tmp_path):
+    losses = run(2, log_losses, str(tmp_path))[0]
+    assert losses == pytest.approx([2 * math.log(64)] * 9, rel=0.05)
 
 
 def switch_late(rank):

@@ -3,6 +3,7 @@
 import os
 from contextlib import contextmanager
 from copy import deepcopy
+from pathlib import Path
 from unittest.mock import patch
 
 import pytest
@@ -13,6 +14,7 @@ from torch.utils.data import DataLoader
 from transformers import LlamaConfig
 
 from hf_decentral import DecentralizedPlugin, DecentralizedTrainer
+from hf_decentral.job.checkpoint.folder import was_written_by_hf_decentral
 from hf_decentral.plugin.node_memory import Capacity
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.utils.launched import LaunchInfo
@@ -102,6 +104,12 @@ def resume(folder, library, links, is_loop=False, has_own_disk=False, **options)
         return run_loop(folder, library, links[0]), run_loop(folder, library, links[1], resumes=True)
     whole = train(folder, library, links[0], **runs.SAVES, **options)
     return whole, train(folder, library, links[1], "checkpoint-2", **options)
+
+
+def save_over_sharded_nodes(folder):
+    run_loop(folder, "FSDP2", SLOW)
+    run_loop(folder, "FSDP2", FAST)
+    return was_written_by_hf_decentral(Path(folder))
 
 
 def stream_in_trainer(folder, library, resumes, **options):
@@ -228,6 +236,7 @@ def results(request, tmp_path_factory):
     cases |= {name: (stream_and_resume, job) for name, job in STREAMS.items()}
     cases |= {name: (leave_stream, job) for name, job in LEFT_STREAMS.items()}
     cases["engine files"] = resume_from_engine_files, {}
+    cases["one folder"] = save_over_sharded_nodes, {}
     cases["model_init"] = train_with_model_init, {}
     return runs.run_on_nodes(2, root, select_cases(request, cases))
 
@@ -282,3 +291,9 @@ def test_the_stock_job_resumes_from_a_stream(results, name):
 @pytest.mark.parametrize("name", ["engine files"])
 def test_the_nodes_stay_equal_after_a_streams_engine_checkpoint(results, name):
     runs.assert_close(results[name][0], results[name][-1])
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("name", ["one folder"])
+def test_a_stock_save_replaces_the_checkpoint_of_sharded_nodes(results, name):
+    assert not any(results[name])
