@@ -108,7 +108,7 @@ def main() -> None:
     for passes in flags.passes:
         with (
             patch("hf_decentral.sync.allreduce.choice.choose_method", lambda *_: flags.then),
-            patch("hf_decentral.sync.allreduce.mean.choose_timed_format", lambda *_: "int4"),
+            patch("hf_decentral.sync.allreduce.mean.choose_timed_format", lambda *_: ("int4", False)),
             patch("hf_decentral.sync.handlers.state.RunState.get_link_bandwidth", lambda _: 1e6),
         ):
             peaks = [measure_both_runs(flags, passes, is_stock) for is_stock in (True, False)]

@@ -45,6 +45,7 @@ from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.log import PREFIX, format_seconds, format_with_unit, print_status
 
 TIMED_STEPS = 4  # the fastest counts, since others may compile, evaluate or save
+_LINK_BOUND = 2  # steps of sending, beyond which exact times of the computing hardly change a choice
 _FOUR_BITS = formats.AUTO_CHOICES[-1]
 _DDP_BUCKET_BYTES = 25 * 2**20
 _ADAM_OF_BITSANDBYTES = "bitsandbytes.optim.adam", "bitsandbytes.optim.adamw"  # modules
@@ -231,7 +232,9 @@ class FormatChooser:
         transfer += self._compute_header_seconds(len(chunks))
         if early:
             early += self._compute_header_seconds(sum(chunk.residual_bits > 0 for chunk in chunks))
-        return self._predict_step(name, self._estimate_work(name), transfer, early)
+        step, timed_work = self._timed_step
+        work = timed_work if transfer > _LINK_BOUND * step.seconds else self._estimate_work(name)
+        return self._predict_step(name, work, transfer, early)
 
     def _predict_unquantized(self, nbytes: float) -> float:
         """Return the time of a step in which torch's own All-Reduce sends so many bytes."""
@@ -334,6 +337,13 @@ class FormatChooser:
         return self.gather_shards(gather_rows(self._like.new_tensor([values]), self.position, self.run))
 
 
+class TimedFormat(NamedTuple):
+    """The format of ``auto``'s timed steps, and whether they wait so long that one must suffice."""
+
+    name: str
+    is_link_bound: bool = False
+
+
 def choose_timed_format(
     shapes: Shapes,
     conditions: RunConditions,
@@ -341,7 +351,7 @@ def choose_timed_format(
     gather: Callable[[Tensor], Tensor],
     like: Tensor,
     step_seconds: float,
-) -> str:
+) -> TimedFormat:
     """Return the format of ``auto``'s timed steps: the most exact that takes the link at most a step.
 
     So those steps are cheap on any link, and are the stock job's if the link hides All-Reduce. Collective.
@@ -358,18 +368,19 @@ def choose_timed_format(
     local = like.new_tensor([[conditions.link_rate, step_seconds, is_ruled_out]], dtype=torch.float32)
     bandwidth, step_seconds, stays_at_4_bits = gather(local).amax(0).tolist()
     if not bandwidth:
-        return _FOUR_BITS
+        return TimedFormat(_FOUR_BITS)
     numel = sum(map(math.prod, shapes.values()))
     carried_bits = bandwidth * step_seconds / (numel * compute_ring_traffic_factor(position.hosts))
     plain_bits = 8 * (torch.float32 if conditions.ring_latency is None else like.dtype).itemsize
     if conditions.is_link_fast or carried_bits >= plain_bits:
-        return formats.PLAIN
+        return TimedFormat(formats.PLAIN)
     workers = position.hosts * position.workers_per_host
-    if stays_at_4_bits or carried_bits >= compute_bits_per_element(
-        shapes, workers, formats.build_format(_FOUR_BITS)
-    ):
-        return _FOUR_BITS
-    return smallest
+
+    def count_bits(name: str) -> float:
+        return compute_bits_per_element(shapes, workers, formats.build_format(name))
+
+    name = _FOUR_BITS if stays_at_4_bits or carried_bits >= count_bits(_FOUR_BITS) else smallest
+    return TimedFormat(name, count_bits(name) > _LINK_BOUND * carried_bits)
 
 
 def are_known_optimizers(kinds: Sequence[type]) -> bool:

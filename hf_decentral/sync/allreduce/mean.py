@@ -342,13 +342,15 @@ class HostMean:
             return
         timer = self._timer
         timer.finish_step(local[0].device)
-        if timer.count >= TIMED_STEPS:
+        is_done = timer.count >= TIMED_STEPS
+        if timer.count == 1 and self.averaging == formats.AUTO_FORMAT:  # the first step may have compiled
+            (step,) = timer.steps
+            like = local[0].to(max(timer.dtypes, key=lambda dtype: dtype.itemsize))
+            is_done = self._fit_timed_format(like, step.seconds - step.other_waits, gather_shards)
+        if is_done:
             best, self.choice = self._choose_format(timer, gather_shards)
             with while_planning():
                 self.set_format(best)
-        elif timer.count == 1 and self.averaging == formats.AUTO_FORMAT:  # the first step may have compiled
-            like = local[0].to(max(timer.dtypes, key=lambda dtype: dtype.itemsize))
-            self._fit_timed_format(like, timer.steps[0].seconds, gather_shards)
 
     @property
     def sent_format(self) -> str:
@@ -448,22 +450,24 @@ class HostMean:
 
     def _fit_timed_format(
         self, like: Tensor, step_seconds: float, gather_shards: Callable[[Tensor], Tensor]
-    ) -> None:
+    ) -> bool:
+        """Send the next steps in the format that suits the link. Return whether the last one suffices."""
         gather = partial(self._gather_from_processes, gather_shards=gather_shards)
         position = self._runner.position
-        name = choose_timed_format(
+        name, is_link_bound = choose_timed_format(
             self._shapes, self._read_conditions(), position, gather, like, step_seconds
         )
         if formats.is_quantized(name) and not self._has_memory_for_residuals:
             name = _WITHOUT_RESIDUALS
         if name == self._initial:
-            return
+            return is_link_bound
         before = self._format
         self._initial = name
         self._format, self._dtype = build_wire_format(name)
         self._replan(before, name)
         if self._timer is not None:
             self._timer.steps.clear()  # they include another format's work
+        return False
 
     def set_format(self, averaging: str) -> None:
         """Change the format, keeping all residuals. Every worker must do so between the same two steps."""

@@ -164,14 +164,14 @@ def save_and_resume(rank, folder):
         r.accelerator.save_state(f"{folder}/{averaging}")
         whole, (again, formats) = continued(r)[0], resume(rank, f"{folder}/{averaging}")
         is_kept = averaging == "auto"
-        assert formats == ["split" if is_kept else ""] and torch.equal(whole, again) == is_kept
+        assert formats == ["split" if is_kept else "int4"] and torch.equal(whole, again) == is_kept
     assert resume(rank, f"{folder}/auto", "1")[1] == []
 
 
 @pytest.mark.processes
 def test_a_loop_keeps_only_a_chosen_format_and_only_on_the_same_hosts(tmp_path):
     run(2, save_and_resume, str(tmp_path))
-    assert [formats for _, formats in run(3, resume, f"{tmp_path}/auto", "1,1,1")] == [[""]] * 3
+    assert [formats for _, formats in run(3, resume, f"{tmp_path}/auto", "1,1,1")] == [["int4"]] * 3
 
 
 @takes_the_most_exact

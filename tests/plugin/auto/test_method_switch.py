@@ -199,6 +199,17 @@ def keep_compressing(rank):
             assert choice.averaging == "int4" and script in choice.obstacle, choice
 
 
+def count_timed_steps(rank):
+    with measured_link(SLOW), patch.object(loops, "model", wide_mlp):
+        job = loops.Run(None, method="auto", hosts="1,1")
+        job.train(2)
+    return is_stream(job.plugin.averaging)
+
+
+def test_a_very_slow_link_is_left_after_two_steps():
+    assert all(run(2, count_timed_steps))
+
+
 def test_what_only_gossip_refuses_keeps_compression():
     run(2, keep_compressing)
 
