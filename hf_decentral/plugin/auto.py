@@ -500,7 +500,9 @@ class TopologyChooser:
             trial.stop_timing()
         if self._first and self._state.began_under_auto:  # the report announces the method
             if not is_first_choice:
-                print_status(f"{PREFIX} Streamed gossip continues as {choice.averaging}, since {choice.why}.")
+                print_status(
+                    f"{PREFIX} Streamed gossip changes its schedule to {choice.averaging}: {choice.why}."
+                )
         elif self._first:
             print_status(f"topology auto: {choice.topology}, {choice.averaging} averaging: {choice.why}")
             will_save = self._state.saves_after_failure and is_stream(choice.averaging)

@@ -96,7 +96,7 @@ def test_from_plain_figures(typed, tmp_path: Path):
     assert base["cost"] == pytest.approx(16 * 1.2 * base["hours"])
     assert out.startswith(content["verdict"]) and "decentral_method: auto" in content["verdict"]
     assert f"the same loss {content['speedup_over_stock']:.2f} times as fast" in content["verdict"]
-    assert "in 600,000 steps of pre-training" in out and content["assumed_steps"] is None
+    assert "for a job of 600,000 steps of pre-training" in out and content["assumed_steps"] is None
     assert "allreduce" in out and "samples" in out and "nothing was measured" in out
     assert yaml.safe_load(launch.read_text())["mpirun_config"] == {"decentral_method": "auto"}
     assert f"accelerate launch --config_file {launch} --machine_rank RANK --main_process_ip ADDRESS" in out

@@ -17,10 +17,10 @@ JOBS = {
     "one worker": (SMALL, "distributed_type: 'NO'"),
     "balanced": (f"{SMALL} --hosts 2 --link 2gbit --speeds 2,1 --same-batch", "balance: speed"),
     "a schedule": (f"{SMALL} --hosts 2 --link 1gbit --topology every(4,complete) --averaging bf16", "'every"),
-    "sharded gossip": (f"{LARGE} --hosts 2 --link 1gbit", "topology: auto"),
-    "sharded compression": (f"{LARGE} --hosts 2 --link 25gbit", "averaging: auto"),
+    "sharded gossip": (f"{LARGE} --hosts 2 --link 1gbit", "method: auto"),
+    "sharded compression": (f"{LARGE} --hosts 2 --link 25gbit --topology allreduce", "method: compression"),
     "sharded named gossip": (f"{LARGE} --hosts 2 --link 1gbit --averaging int4 --gpu-memory 130", "'every"),
-    "sharded replicas": (f"{LARGE} --hosts 2 --link 800gbit", "dp_replicate_size: 2"),
+    "sharded replicas": (f"{LARGE} --hosts 2 --link 800gbit --averaging plain", "dp_replicate_size: 2"),
     "sharded on one machine": (LARGE, "distributed_type: FSDP"),
 }
 

@@ -39,6 +39,8 @@ def test_weights_optimizer_state_and_residuals_are_loaded(archive, tmp_path):
         assert len(saved["optimizer"]) == len(saved["weights"]) == 4
         if archive.match("released_e906e03/*_adapter.zip"):  # it notes that it keeps the checkpoint's bits
             del loaded["residuals"][0][f":format after {CASES[name][1]['averaging']}"]
+        if "auto" in name:  # until it has fitted a format to the link, it keeps no residuals that are zero
+            saved["residuals"] = [{key: x for key, x in own.items() if x.any()} for own in saved["residuals"]]
         torch.testing.assert_close(loaded, saved, rtol=0, atol=0)
         if "adafactor" in name:  # a new run would not look ahead
             assert all(own["look_ahead_pending"].any() for own in later["optimizer"].values())

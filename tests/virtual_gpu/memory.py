@@ -104,7 +104,7 @@ def choose_in_a_full_container(folder: Path) -> str:
         reducer.attach(model)
     reducer.load_state_dict({})
     reducer._mean.get_conditions = lambda: RunConditions(1.0)
-    for _ in range(5):
+    for _ in range(2):  # on such a link, no more steps are timed
         assert not reducer.state_dict()
         model(torch.randn(64, device=GPU)).sum().backward()
     return reducer._mean.chosen

@@ -5,15 +5,16 @@ from __future__ import annotations
 import math
 from collections import Counter
 from pathlib import Path
-from typing import NamedTuple
-
-import torch
-from torch import nn
+from typing import TYPE_CHECKING, NamedTuple
 
 from hf_decentral.errors import SettingsError, unknown_name_error
-from hf_decentral.job.planner.measured import Shapes
 from hf_decentral.job.planner.units import MODELS
-from hf_decentral.sync.allreduce.low_bit_rule import trains_language_model
+
+# The libraries are imported late, so that a misspelt name is refused at once.
+if TYPE_CHECKING:
+    from torch import nn
+
+    from hf_decentral.job.planner.measured import Shapes
 
 _NOT_GENERATIVE = "bert-base", "bert-large", "resnet-50"  # of the built-in models
 _SAMPLE_PARAMETERS = 2**30  # tiling all matrices of a 70B model would take the planner 20 s
@@ -54,6 +55,9 @@ def describe_model(name: str, rank: int | None = None) -> TrainedModel:
     folder = Path(name).expanduser()
     if not folder.is_dir():
         folder = _download_config(name).parent
+
+    from hf_decentral.sync.allreduce.low_bit_rule import trains_language_model
+
     model = _build_without_weights(name, folder)
     if rank is None:
         shapes = tuple(tuple(p.shape) for p in model.parameters() if p.requires_grad)
@@ -92,6 +96,7 @@ def _download_config(name: str) -> Path:
 
 def _build_without_weights(name: str, folder: Path) -> nn.Module:
     """Return the model that a folder's config describes, on the meta device."""
+    import torch
     import transformers
 
     try:
@@ -116,6 +121,7 @@ def _build_without_weights(name: str, folder: Path) -> nn.Module:
 
 def _list_adapter_shapes(model: nn.Module, rank: int) -> Shapes:
     """Return the shapes of LoRA with PEFT's ``target_modules="all-linear"``."""
+    from torch import nn
     from transformers.pytorch_utils import Conv1D
 
     head = model.get_output_embeddings()  # type: ignore[operator]

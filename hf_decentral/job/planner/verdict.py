@@ -140,7 +140,8 @@ class Verdict:
         ]
 
     def _describe_gain(self) -> str:
-        length = f"in {self.job.steps:,} steps" if self.job.steps else f"assuming {ASSUMED_STEPS:,} steps"
+        steps = self.job.steps
+        length = f"for a job of {steps:,} steps" if steps else f"assuming {ASSUMED_STEPS:,} steps"
         if not find_rank(self.job):
             length += " of fine-tuning" if self.job.is_fine_tuning else " of pre-training"
         gain = f"the same loss {self.speedup:.2f} times as fast"

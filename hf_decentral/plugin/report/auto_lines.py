@@ -10,7 +10,7 @@ from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.handlers.state import RunState
 from hf_decentral.utils.log import PREFIX, format_seconds, format_with_unit
 
-_CLEARLY_SOONER = 1.1  # both times are estimated from a few steps
+CLEARLY_SOONER = 1.1  # both times are estimated from a few steps
 
 
 def name_method(averaging: str) -> str:
@@ -74,7 +74,7 @@ def describe_choice(
     loss = _describe_loss(choice.step_ratio, state.planned_steps, is_assumed)
     if alone_seconds:
         times += f" On one machine: about {format_seconds(_round(alone_seconds))}."
-        if _CLEARLY_SOONER * alone_seconds <= choice.step_seconds * choice.step_ratio:
+        if CLEARLY_SOONER * alone_seconds <= choice.step_seconds * choice.step_ratio:
             loss += " One machine would reach the same loss sooner."
     return [first, f"{PREFIX} {times}", f"{PREFIX} {loss}"]
 

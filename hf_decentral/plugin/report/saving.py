@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from hf_decentral.plugin.report import stock
+from hf_decentral.plugin.report.auto_lines import CLEARLY_SOONER
 from hf_decentral.plugin.report.gain import describe_step_ratio
 from hf_decentral.plugin.report.summary import RunSummary
 from hf_decentral.sync.chooser.ranking import SAME_LOSS_RATIO, TIE_RATIO, Choice
 from hf_decentral.sync.handlers.job_clock import JobTimes
 from hf_decentral.utils.log import PREFIX
+
+_NOTABLE_SHARE = 0.2
 
 
 def describe_saving(summary: RunSummary, choice: Choice | None, model_bytes: int) -> str:
@@ -23,6 +26,8 @@ def describe_saving(summary: RunSummary, choice: Choice | None, model_bytes: int
 
     ratio = summary.step_ratio if summary.step_ratio > SAME_LOSS_RATIO else 1.0
     spent = sum(times.spent.values())
+    alone = sum(times.alone.values()) / ratio
+    start = 0.0
     if summary.compares_with_stock:
         baseline = "the stock job"
         bandwidth = summary.link.bits_per_second
@@ -30,10 +35,11 @@ def describe_saving(summary: RunSummary, choice: Choice | None, model_bytes: int
         if not summary.is_trainer:  # only a Trainer's clock counts what this run has sent as its start
             model_bytes = max(0, model_bytes - summary.totals[0][0].transfer_bytes)
         if not summary.link.is_lower_bound:
-            other += 8 * model_bytes / bandwidth
+            start = 8 * model_bytes / bandwidth
+        other += start
     else:
         baseline = "one machine"
-        other = sum(times.alone.values()) / ratio
+        other = alone
 
     if other > TIE_RATIO * spent:
         verdict = f"Saved about {_format_duration(other - spent)}"
@@ -46,7 +52,11 @@ def describe_saving(summary: RunSummary, choice: Choice | None, model_bytes: int
         f"and {baseline} would take about {_format_duration(other)}"
     )
     if ratio > 1:
-        line += f" to the same loss (counting {describe_step_ratio(ratio, summary.is_ratio_assumed)})"
+        line += f" to the same loss (this run needs {describe_step_ratio(ratio, summary.is_ratio_assumed)})"
+    if start > _NOTABLE_SHARE * other:
+        line += f", of which {_format_duration(start)} to send the model at its start"
+    if summary.compares_with_stock and CLEARLY_SOONER * alone <= min(spent, other):
+        line += f". One machine would be sooner than both, at about {_format_duration(alone)}"
     return f"{line}."
 
 

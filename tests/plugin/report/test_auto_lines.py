@@ -118,8 +118,16 @@ def test_the_saving_counts_further_steps_and_admits_a_loss():
     choice = Choice("stream(25, 2)", 1.1, 2.0, 1.6, 1.0)
     line = describe_saving(summarize(step_ratio=2.0, is_ratio_assumed=True), choice, 0)
     assert "Lost about 6.0 min" in line
-    assert line.endswith("14 min to the same loss (counting an assumed 2 times the steps).")
+    assert line.endswith("14 min to the same loss (this run needs an assumed 2 times the steps).")
     assert "Saved no time" in describe_saving(summarize(waiting=580.0, step_ratio=1.04), choice, 0)
+
+
+def test_the_saving_names_a_long_start_of_the_stock_job_and_a_faster_machine_alone():
+    choice = Choice("int4", 1.1, 1.0, 3.4, 1.0)
+    line = describe_saving(summarize(), choice, 1_200_000_000)
+    assert line.endswith("78 min, of which 20 min to send the model at its start.")
+    line = describe_saving(summarize(waiting=1500.0), choice, 0)
+    assert "Saved about" in line and line.endswith("One machine would be sooner than both, at about 34 min.")
 
 
 def test_a_script_for_one_machine_is_compared_with_one_machine():
