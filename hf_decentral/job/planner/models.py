@@ -5,16 +5,15 @@ from __future__ import annotations
 import math
 from collections import Counter
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
-from hf_decentral.errors import SettingsError, unknown_name_error
-from hf_decentral.job.planner.units import MODELS
+import torch
+from torch import nn
 
-# The libraries are imported late, so that a misspelt name is refused at once.
-if TYPE_CHECKING:
-    from torch import nn
-
-    from hf_decentral.job.planner.measured import Shapes
+from hf_decentral.errors import SettingsError
+from hf_decentral.job.planner.measured import Shapes
+from hf_decentral.job.planner.units import MODELS, check_model_name
+from hf_decentral.sync.allreduce.low_bit_rule import trains_language_model
 
 _NOT_GENERATIVE = "bert-base", "bert-large", "resnet-50"  # of the built-in models
 _SAMPLE_PARAMETERS = 2**30  # tiling all matrices of a 70B model would take the planner 20 s
@@ -42,6 +41,7 @@ def describe_model(name: str, rank: int | None = None) -> TrainedModel:
     Raises:
         SettingsError: the model cannot be found or built.
     """
+    check_model_name(name)
     key = name.strip().lower()
     if key in MODELS:
         if rank is not None:
@@ -55,9 +55,6 @@ def describe_model(name: str, rank: int | None = None) -> TrainedModel:
     folder = Path(name).expanduser()
     if not folder.is_dir():
         folder = _download_config(name).parent
-
-    from hf_decentral.sync.allreduce.low_bit_rule import trains_language_model
-
     model = _build_without_weights(name, folder)
     if rank is None:
         shapes = tuple(tuple(p.shape) for p in model.parameters() if p.requires_grad)
@@ -77,8 +74,6 @@ def _download_config(name: str) -> Path:
     """Return the path of a Hub model's config file, which is downloaded unless the cache has it."""
     from huggingface_hub import errors, hf_hub_download
 
-    if "/" not in name:
-        raise unknown_name_error("model", name, [*MODELS, "any OWNER/NAME on the Hub", "any folder"])
     given = f"--model {name!r} was given"
     try:
         return Path(hf_hub_download(name, "config.json"))
@@ -96,7 +91,6 @@ def _download_config(name: str) -> Path:
 
 def _build_without_weights(name: str, folder: Path) -> nn.Module:
     """Return the model that a folder's config describes, on the meta device."""
-    import torch
     import transformers
 
     try:
@@ -121,7 +115,6 @@ def _build_without_weights(name: str, folder: Path) -> nn.Module:
 
 def _list_adapter_shapes(model: nn.Module, rank: int) -> Shapes:
     """Return the shapes of LoRA with PEFT's ``target_modules="all-linear"``."""
-    from torch import nn
     from transformers.pytorch_utils import Conv1D
 
     head = model.get_output_embeddings()  # type: ignore[operator]

@@ -116,6 +116,8 @@ class PlanSettings:
         Raises:
             SettingsError: a flag is invalid; the message names it.
         """
+        if self.model:
+            units.check_model_name(self.model)
         check_known_name("dtype", self.dtype, DTYPES)
         for method in self.parse_list_flag("averaging") or ():
             if is_gradient_only(method):

@@ -8,8 +8,9 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Mapping
+from pathlib import Path
 
-from hf_decentral.errors import SettingsError, out_of_range_error
+from hf_decentral.errors import SettingsError, out_of_range_error, unknown_name_error
 from hf_decentral.utils.names import NameRegistry
 
 MODELS = NameRegistry(
@@ -139,3 +140,9 @@ def _make_invalid_rate_error(problem: str) -> SettingsError:
         f"expected a number above 0 with kbit, mbit, gbit or tbit (bits per second), or {', '.join(LINKS)}",
         "write for example 200mbit or 25gbit, or none for an unlimited link",
     )
+
+
+def check_model_name(name: str) -> None:
+    """Raise SettingsError unless a model's name is built in, has the Hub's form, or is a folder."""
+    if not (name.strip().lower() in MODELS or "/" in name or Path(name).expanduser().is_dir()):
+        raise unknown_name_error("model", name, [*MODELS, "any OWNER/NAME on the Hub", "any folder"])

@@ -146,7 +146,7 @@ def _train_under_auto(rank, folder):
         metrics[name] = figures
         log.buffer.clear()
 
-    for name, sending_steps in (("fast", 0.001), ("slow", 3), ("stream", 1000)):
+    for name, sending_steps in (("fast", 0.001), ("slow", 1), ("stream", 1000)):
         with measured_link(sending_steps):
             trainer = runs.shallow_trainer(folder / name, method="auto", max_steps=1000, callbacks=[Stop()])
             record(name, trainer.train().metrics)
