@@ -153,8 +153,9 @@ def run_job(job: dict[str, Any], method: str, hosts: NamespaceHosts | None = Non
             return run | {"seconds": job["limit"], "loss": None}
         for rank, code in enumerate(codes):
             if code:
+                print(outputs[rank], flush=True)
                 raise LaunchError(
-                    f"worker {rank} ended with code {code} under {method}:\n{outputs[rank]}",
+                    f"worker {rank} ended with code {code} under {method}",
                     "expected exit code 0",
                     "fix the error above",
                 )

@@ -102,7 +102,7 @@ def test_the_tuned_recipe_decays_whatever_learning_rate_is_given(flags, last):
 
 
 def test_every_setting_of_the_plugin_is_a_flag() -> None:
-    flags = {field.name for field in fields(script().Settings)}
+    flags = {field.name.removeprefix("decentral_") for field in fields(script().Settings)}
     assert flags >= set(SettingsKwargs.__annotations__) >= {"algorithm", "join_timeout"}
 
 

@@ -299,13 +299,15 @@ class RunReport:
         conditions = self._state.get_run_conditions()
         return conditions.has_known_optimizer or conditions.has_adam
 
-    def _announce_choice(self) -> None:
+    def _announce_choice(self, is_end: bool = False) -> None:
         """Print what ``method=auto`` has chosen, if that is new."""
         choice = self._state.choice
         if choice is None or choice == self._announced_choice:
             return
         if not (self._is_automatic and self._unit_of_rank and self._is_reporting_rank):
             return
+        if choice.step_seconds and self._tally.clock and not (self._timed_steps or is_end):
+            return  # the time on one machine needs a usual step
         self._announced_choice = choice
         with _log_errors_as_warnings():
             from hf_decentral.plugin.report.auto_lines import describe_choice
@@ -446,7 +448,7 @@ class RunReport:
         clock.end_step(scale, pass_sizes, has_new_method, tally.tokens.latest)
         if clock.recent and scale > 1:
             self._pass_shares.append(compute_pass_share(clock.recent[-1], scale))
-        if clock.recent and clock.latest.spent["computing"] > 0:
+        if clock.steps > 1 and clock.recent and clock.latest.spent["computing"] > 0:
             self._timed_steps.append(clock.latest)
 
         if has_new_method:
@@ -530,7 +532,7 @@ class RunReport:
 
         All processes should call it, but it is not collective, and it never raises.
         """
-        self._announce_choice()
+        self._announce_choice(is_end=True)
         figures = self.compute_metrics()
         with _log_errors_as_warnings():
             if self._metrics_and_text is not None and self._metrics_and_text[1]:

@@ -89,6 +89,7 @@ class RunConditions(NamedTuple):
         stock_itemsize: the bytes of an element in the stock job's All-Reduce; 0 for those of the gradients.
         predict_stream: None unless the run may turn to streamed gossip.
         announces: False under ``method=auto``, where the report says what was chosen.
+        began_without_gradients: whether this step began with a pass without gradients, as under PPO.
     """
 
     link_rate: float = 0.0
@@ -109,6 +110,7 @@ class RunConditions(NamedTuple):
     stock_itemsize: float = 0.0
     predict_stream: PredictStream | None = None
     announces: bool = True
+    began_without_gradients: bool = False
 
     def find_unmeasured_optimizer(self, is_adapter: bool) -> str:
         """Return the optimizer's name if the loss below 4 bits was not measured with it; else nothing."""
@@ -365,8 +367,9 @@ def choose_timed_format(
     smallest = formats.list_choices_below_4_bits(is_adapter)[-1]
     is_ruled_out = bool(conditions.find_unmeasured(is_adapter))
     is_ruled_out |= not formats.build_format(smallest).runs_on(like.device)
-    local = like.new_tensor([[conditions.link_rate, step_seconds, is_ruled_out]], dtype=torch.float32)
-    bandwidth, step_seconds, stays_at_4_bits = gather(local).amax(0).tolist()
+    local = [conditions.link_rate, step_seconds, is_ruled_out, conditions.began_without_gradients]
+    rows = gather(like.new_tensor([local], dtype=torch.float32))
+    bandwidth, step_seconds, stays_at_4_bits, needs_more_steps = rows.amax(0).tolist()
     if not bandwidth:
         return TimedFormat(_FOUR_BITS)
     numel = sum(map(math.prod, shapes.values()))
@@ -380,7 +383,7 @@ def choose_timed_format(
         return compute_bits_per_element(shapes, workers, formats.build_format(name))
 
     name = _FOUR_BITS if stays_at_4_bits or carried_bits >= count_bits(_FOUR_BITS) else smallest
-    return TimedFormat(name, count_bits(name) > _LINK_BOUND * carried_bits)
+    return TimedFormat(name, count_bits(name) > _LINK_BOUND * carried_bits and not needs_more_steps)
 
 
 def are_known_optimizers(kinds: Sequence[type]) -> bool:

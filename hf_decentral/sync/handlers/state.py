@@ -134,6 +134,7 @@ class RunState:
         optimizer_refs: weak references to the optimizers, since a schedule may change their betas later.
         trained_models: those of the prepared models that an optimizer trains.
         can_look_ahead: False if the settings or the script's passes keep the steps from looking ahead.
+        began_without_gradients: whether the latest step began with a pass that computes no gradients.
         planned_steps: the run's length, or 0 if it is unknown.
         differences: phrases for how the machines differ, by "script", "data" and "arguments".
         machines_have_different_data: whether all workers know of such a difference, which stops balancing.
@@ -159,6 +160,7 @@ class RunState:
     optimizer_refs: list[ref[Any]] = field(default_factory=list)
     trained_models: WeakSet[nn.Module] = field(default_factory=WeakSet)
     can_look_ahead: bool = True
+    began_without_gradients: bool = False
     planned_steps: int = 0
     differences: dict[str, list[str]] = field(default_factory=dict)
     machines_have_different_data: bool = False
@@ -236,6 +238,7 @@ class RunState:
             self.can_look_ahead,
             is_fine_tuning=self.is_fine_tuning,
             is_link_fast=self.is_link_fast,
+            began_without_gradients=self.began_without_gradients,
             announces=not self.began_under_auto,
         )
 

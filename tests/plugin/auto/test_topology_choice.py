@@ -482,12 +482,11 @@ def test_given_settings_are_kept(settings: dict[str, Any], topology: str, averag
     assert re.fullmatch(topology, chosen.topology) and re.fullmatch(averaging, chosen.averaging), chosen
 
 
-def test_it_says_where_all_reduce_is_the_better_choice() -> None:
+def test_it_compares_with_all_reduce_and_leaves_the_advice_to_the_report() -> None:
     slow = _choose_among({}, _measured(4, (0, 1, 2, 3), "100mbit", "lognormal(0.1, 0.1)", size=1e6))
     assert "times as fast as All-Reduce" in slow.why
-    assert "--topology allreduce --averaging split" in slow.why and "decentral_averaging: split" in slow.why
     quick = _choose_among({}, _measured(4, (0, 0, 0, 0), "none", "10"))
-    assert "--topology allreduce" in quick.why and "--averaging" not in quick.why
+    assert "All-Reduce" in quick.why and "--" not in slow.why + quick.why
 
 
 def test_unsupported_settings_are_refused_before_the_first_step() -> None:

@@ -116,6 +116,7 @@ class LookAheadOffsets:
             return
         if self._step_begins_without_gradients is None:
             self._step_begins_without_gradients = not torch.is_grad_enabled()
+            self.handler.state.began_without_gradients = self._step_begins_without_gradients
         if not torch.is_grad_enabled():
             for optimizer in self._optimizers_with_offsets:
                 look_ahead.zero_pending_offsets(optimizer)

@@ -25,7 +25,7 @@ RESIDUALS = {"decentral.json", "decentral_owed_0.pt", "decentral_owed_1.pt"}
 WORKERS = {"decentral.json", "decentral_worker_0.pt", "decentral_worker_1.pt"}
 NO_MEAN = {"NO_MODEL_HERE.txt", "frozen_weights.pt"}
 ENTRIES = {"version", "workers", "processes", "topology", "averaging", "finite", "token", "files", "crc32"}
-ENTRIES |= {"has_adapter_format"}
+ENTRIES |= {"has_adapter_format", "chosen_for"}
 # The settings and whether a signal causes the save; its further files, its manifest's entries, its gathers.
 KINDS = {
     "plain": (PLAIN, False, STOCK, set(), 8),
