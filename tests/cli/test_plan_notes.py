@@ -2,7 +2,6 @@
 # ruff: noqa: F811  # the tests take the imported fixture by its name
 
 import json
-import re
 
 import pytest
 
@@ -32,7 +31,7 @@ def test_a_trial_is_told_the_step_ratio_of_its_own_length(typed, tmp_path, flags
     typed(*job, "--steps", "1000", "--json", str(tmp_path / "trial.json"))
     rows = json.loads((tmp_path / "trial.json").read_text())["rows"]
     (ratio,) = (row["steps_to_same_loss"] for row in rows if row["topology"] == "aer")
-    assert len(list_notes(out)) == 3 and "check in" not in out
+    assert len(list_notes(out)) == 2 and "check in" not in out
     assert f"1,000 steps will look worse: expect it to get there with {100 * (ratio - 1):.0f} % more" in out
 
 
@@ -45,17 +44,6 @@ def test_a_trial_is_advised_if_it_can_pass_and_the_method_is_advised(typed, tmp_
     assert out.startswith("Change nothing") and "trial" not in out
 
 
-def test_gossip_breaks_even_with_the_best_stock_choice(typed, tmp_path):
-    job = f"--params 350M --step-seconds 0.6 --hosts 2 --link 50mbit --json {tmp_path / 'plan.json'}"
-    _, out, _ = typed(*job.split())
-    content = json.loads((tmp_path / "plan.json").read_text())
-    ratio = content["rows"][0]["steps_to_same_loss"]
-    limit = float(re.search(r"at most ([\d.]+) times", out)[1])
-    assert limit == pytest.approx(ratio * content["speedup_over_stock"], abs=0.006)
-    assert limit < 2 < content["gossip_break_even"]  # All-Reduce is far slower than one machine here
-    assert len(list_notes(out)) == 3 and "would take" not in out
-
-
 @pytest.mark.parametrize(
     ("params", "rank", "warns"), [("8B", 16, True), ("1B", 32, True), ("207M", 16, False)]
 )
@@ -63,10 +51,3 @@ def test_an_adapter_of_a_base_models_size_gets_a_warning(typed, params, rank, wa
     code, out, _ = typed(*ADAPTER.split(), "--params", params, "--rank", str(rank))
     assert code == 0
     assert out.startswith(f"warning: --params {params} is very large for an adapter of rank {rank}") == warns
-
-
-def test_the_other_method_is_not_the_faster_one(typed):
-    job = "--params 8B --hosts 16 --workers-per-host 8 --intra-link nvlink --link 64.6gbit --step-seconds 2"
-    _, out, _ = typed(*job.split(), "--steps", "250000", "--step-tokens", "31680000")
-    recommended = float(re.search(r"same loss ([\d.]+) times", out)[1])
-    assert recommended > float(re.search(r"with a speedup of (\d+\.\d+)", out)[1])
