@@ -249,7 +249,7 @@ class FormatChooser:
 
     def _compute_header_seconds(self, chunks: int) -> float:
         hosts = self.position.hosts
-        messages = chunks * self._shards * (1 if hosts == 2 else 2 * (hosts - 1))
+        messages = chunks * self._shards * formats.count_hops_between_hosts(hosts) * (hosts - 1)
         return 8 * _HEADER_BYTES * messages / self._bandwidth
 
     @cached_property
