@@ -33,7 +33,7 @@ def test_training_survives_a_killed_machine_which_returns_with_the_same_line(tmp
         machines.wait_until_empty()
     assert first.output.index("in the module recipe") < first.output.index("{'loss'")
     first.expect("  files .*gamma.* in the module recipe.*; beta has another file notes.txt")
-    assert "in int4" in first.output and first.output.count("{'loss'") == 40
+    assert "auto chose " in first.output and first.output.count("{'loss'") == 40
     assert (machines.folders[0] / "runs/first/model.safetensors").exists()
 
 

@@ -10,6 +10,11 @@ from hf_decentral.sync.transport.link_test import LinkBandwidth
 STEP_SECONDS = 100.0  # beside which the real work of a format is nothing
 
 
+def long_steps():
+    """Return a context in which the runs find that a step takes :data:`STEP_SECONDS`."""
+    return patch.object(StepTimer, "estimate_average_step", lambda *_: TimedStep(STEP_SECONDS, {}))
+
+
 @contextmanager
 def measured_link(sending_steps):
     """Make the runs in this context find a link that carries their gradients in so many steps."""
@@ -20,6 +25,6 @@ def measured_link(sending_steps):
     with (
         patch.object(lifecycle, "measure_link_bandwidth", measure),
         patch.object(sharding_choice, "measure_link_bandwidth", measure),
-        patch.object(StepTimer, "estimate_average_step", lambda *_: TimedStep(STEP_SECONDS, {})),
+        long_steps(),
     ):
         yield

@@ -19,7 +19,7 @@ from hf_decentral.plugin.node_memory import Capacity
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.utils.launched import LaunchInfo
 from tests.cells import select_cases
-from tests.plugin.auto.links import measured_link
+from tests.plugin.auto.links import long_steps, measured_link
 from tests.plugin.backends import jobs
 from tests.plugin.deepspeed import runs
 from tests.plugin.fsdp import jobs as fsdp_jobs
@@ -100,10 +100,11 @@ def train_with_model_init(folder):
 
 def resume(folder, library, links, is_loop=False, has_own_disk=False, **options):
     folder = runs.enter_own_disk(folder) if has_own_disk else folder
-    if is_loop:
-        return run_loop(folder, library, links[0]), run_loop(folder, library, links[1], resumes=True)
-    whole = train(folder, library, links[0], **runs.SAVES, **options)
-    return whole, train(folder, library, links[1], "checkpoint-2", **options)
+    with long_steps():  # with short ones, the slow link would make the run turn to the stream
+        if is_loop:
+            return run_loop(folder, library, links[0]), run_loop(folder, library, links[1], resumes=True)
+        whole = train(folder, library, links[0], **runs.SAVES, **options)
+        return whole, train(folder, library, links[1], "checkpoint-2", **options)
 
 
 def save_over_sharded_nodes(folder):
