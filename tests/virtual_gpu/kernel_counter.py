@@ -6,12 +6,17 @@ from tests.operations import Operations
 
 
 class Kernels(Operations):
-    """Counts a foreach copy of tensors with gaps as a loop, as the virtual GPU does."""
+    """Counts a foreach copy as a loop if a tensor has gaps or a pair differs in layout, as CUDA runs it."""
 
     def __torch_dispatch__(self, operation, types, args=(), kwargs=None):
-        if operation is torch.ops.aten._foreach_copy_.default and not all(map(is_dense, args[0] + args[1])):
+        if operation is torch.ops.aten._foreach_copy_.default and not all(map(is_dense_pair, *args[:2])):
             self.counts["copy_"] += len(args[0]) - 1
         return super().__torch_dispatch__(operation, types, args, kwargs)
+
+
+def is_dense_pair(x, y):
+    axes = zip(x.shape, x.stride(), y.stride(), strict=True)
+    return is_dense(x) and x.shape == y.shape and all(size == 1 or a == b for size, a, b in axes)
 
 
 def is_dense(x):

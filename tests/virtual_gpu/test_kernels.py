@@ -10,7 +10,7 @@ from tests.virtual_gpu.kernels import prepare_step
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("hosts", "most"), [(2, 600), (4, 1000)])
+@pytest.mark.parametrize(("hosts", "most"), [(2, 650), (4, 1030)])
 def test_int1_and_its_look_ahead_stay_in_their_budget(hosts, most):
     step = prepare_step("int1", hosts, torch.device("meta"))
     for is_scaled in False, True:

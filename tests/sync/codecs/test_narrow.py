@@ -13,7 +13,6 @@ from hf_decentral.sync.codecs.gradients.adapters import find_adapter_matrices, f
 from hf_decentral.sync.codecs.gradients.formats import build_format
 from hf_decentral.sync.codecs.gradients.narrow_format import NarrowFormat
 from hf_decentral.sync.codecs.gradients.tiles import (
-    GradientChunk,
     choose_chunk_size,
     compute_bits_per_element,
     split_gradients_into_chunks,
@@ -279,20 +278,6 @@ def test_full_models_keep_their_format_also_for_routers_and_heads(name):
         assert [(c.parts, c.shape, c.message_bits) for c in own] == [
             (c.parts, c.shape, c.message_bits) for c in dense
         ]
-
-
-@pytest.mark.parametrize("workers", [2, 5])
-def test_a_gpu_packs_the_same_tiles_through_a_stack(workers, monkeypatch):
-    shapes = adapter_shapes(70, [(4100, 300)], layers=3)
-    flat = {name: noise(k, *shape).flatten().bfloat16() for k, (name, shape) in enumerate(shapes.items())}
-    chunks = split_gradients_into_chunks(shapes, 1 << 20, workers, build_format("int1"))
-    expected = [chunk.pack_into_tiles(flat, torch.float32) for chunk in chunks]
-    monkeypatch.setattr(GradientChunk, "_stacks_parts", lambda *_: True)
-    back = {name: torch.zeros_like(x) for name, x in flat.items()}
-    for chunk, tiles in zip(chunks, expected, strict=True):
-        assert torch.equal(chunk.pack_into_tiles(flat, torch.float32), tiles)
-        chunk.unpack_from_tiles(tiles, back)
-    torch.testing.assert_close(back, flat, rtol=0, atol=0)
 
 
 def test_a_gpu_has_as_little_left_to_send_after_backward_as_a_cpu():

@@ -46,7 +46,6 @@ class NarrowFormat(TileFormat):
     is_tall: bool = False
 
     needs_float64 = True
-    has_equal_parts = True
     can_send_residual = True
 
     def plan_chunk(self, parts: tuple[GradientRowRange, ...], workers: int) -> GradientChunk:

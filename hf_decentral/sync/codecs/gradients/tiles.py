@@ -11,16 +11,18 @@ import math
 from abc import ABC, abstractmethod
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import product
-from typing import Any, ClassVar, NamedTuple, Protocol, runtime_checkable
+from typing import Any, ClassVar, Protocol, runtime_checkable
 
 import torch
 from torch import Tensor
 
 from hf_decentral.sync.codecs.gradients.adapters import WIDE, find_adapter_matrices, list_matrices
 from hf_decentral.sync.codecs.gradients.adapters import Shapes as Shapes
+from hf_decentral.sync.codecs.gradients.packing import GradientRowRange as GradientRowRange
+from hf_decentral.sync.codecs.gradients.packing import TilePacker
 
 SCALE_BITS = 16
 _CHUNKS_PER_MODEL = 11  # chunks per model: more would overlap better with backward, and launch more kernels
@@ -31,15 +33,6 @@ _SHARE_OF_REST = 1 / 3  # of an adapter's unsent matrices; a larger chunk would 
 _SMALLEST_VECTOR_CHUNK = 1 << 13  # elements
 _HIDDEN_COST = 0.5  # of a bit that is sent during compute, relative to one that a step waits for
 _FOLDED = 16  # columns; so few that every format sends such a matrix in 4 bits
-
-
-class GradientRowRange(NamedTuple):
-    """A range of consecutive rows of one parameter's gradient, which is viewed as a matrix."""
-
-    name: str
-    first: int
-    height: int
-    width: int
 
 
 class TileQuantizer(Protocol):
@@ -78,7 +71,6 @@ class TileFormat(ABC):
         takes_turn: whether ``encode`` takes ``turn``, the number of means that the hosts have finished.
         vector_chunks: into about how many chunks the vectors are split. A single one is ready only when
             backward ends.
-        has_equal_parts: whether a chunk holds whole matrices of one shape, which a GPU copies together.
         can_send_residual: whether ``encode`` sends the residual of zero tiles if it gets no state.
         adapter: the format of an adapter's matrices, if it is another.
     """
@@ -86,7 +78,6 @@ class TileFormat(ABC):
     needs_float64: ClassVar[bool] = False
     takes_turn: ClassVar[bool] = False
     vector_chunks: ClassVar[int] = 1
-    has_equal_parts: ClassVar[bool] = False
     can_send_residual: ClassVar[bool] = False
     adapter: TileFormat | None = None
 
@@ -136,6 +127,7 @@ class GradientChunk:
     parts: tuple[GradientRowRange, ...]
     shape: tuple[int, int, int]
     format: TileFormat | None
+    _packers: dict[bool, TilePacker] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     @property
     def message_bits(self) -> int:
@@ -164,83 +156,20 @@ class GradientChunk:
         """Copy this chunk's gradients from ``flat`` (flattened, by parameter name) into a new zero-padded
         tensor ``[tiles, height, width]``.
         """
-        like = flat[self.parts[0].name]
-        padded = sum(part.height * part.width for part in self.parts) < math.prod(self.shape)
-        tiles = (like.new_zeros if padded else like.new_empty)(self.shape, dtype=dtype)
-        if self._stacks_parts(like):
-            views = self._iter_stacked_views(tiles, torch.stack([flat[part.name] for part in self.parts]))
-        else:
-            views = self._iter_tile_and_gradient_views(tiles, flat)
-        tiled, plain = zip(*views, strict=True)
-        torch._foreach_copy_(tiled, plain)
-        return tiles
+        device = flat[self.parts[0].name].device
+        return self._get_packer(device).pack(flat, dtype, device)
 
     def unpack_from_tiles(self, tiles: Tensor, flat: Mapping[str, Tensor]) -> None:
         """Copy this chunk's tensor ``[tiles, height, width]`` back into the flattened gradients; the inverse
         of :meth:`pack_into_tiles`.
         """
-        like = flat[self.parts[0].name]
-        tiles = tiles.view(self.shape)
-        if self._stacks_parts(like):
-            stacked = tiles.new_empty(len(self.parts), like.numel())
-            for source, target in self._iter_stacked_views(tiles, stacked):
-                target.copy_(source)
-            torch._foreach_copy_([flat[part.name] for part in self.parts], stacked.unbind())
-            return
-        tiled, plain = zip(*self._iter_tile_and_gradient_views(tiles, flat), strict=True)
-        torch._foreach_copy_(plain, tiled)
+        self._get_packer(tiles.device).unpack(tiles, flat)
 
-    def _stacks_parts(self, like: Tensor) -> bool:
-        """Return whether to copy through a stack: a strided copy takes a GPU a kernel for each matrix."""
-        return self.format is not None and self.format.has_equal_parts and not like.is_cpu
-
-    def _iter_stacked_views(self, tiles: Tensor, stacked: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-        *_, (part, span) = self.iter_row_ranges_with_tiles()
-        return _iter_matching_views(tiles[: span.stop], stacked.view(-1, part.height, part.width))
-
-    def _iter_tile_and_gradient_views(
-        self, tiles: Tensor, flat: Mapping[str, Tensor]
-    ) -> Iterator[tuple[Tensor, Tensor]]:
-        """Yield matching views of the tiled tensor and of the flattened gradients, for copying between the
-        two.
-        """
-        for part, span in self.iter_row_ranges_with_tiles():
-            matrix = flat[part.name].view(-1, part.width)[part.first : part.first + part.height]
-            if self.format is None:
-                yield tiles[span].view_as(matrix), matrix
-            else:
-                yield from _iter_matching_views(tiles[span], matrix[None])
-
-
-def _iter_matching_views(tiles: Tensor, matrices: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-    """Yield matching views of matrices ``[count, rows, columns]`` and of their tiles."""
-    (_, height, width) = tiles.shape
-    (count, *sides) = matrices.shape
-    grid = tiles.view(count, -1, _ceil_div(sides[1], width), height, width).transpose(2, 3)
-    for rows, columns in product(*map(_split_axis_into_tiles, sides, (height, width))):
-        tiled = grid[:, rows.tiles, : rows.used, columns.tiles, : columns.used]
-        yield tiled, matrices[:, rows.source, columns.source].view_as(tiled)
-
-
-class _AxisTileRange(NamedTuple):
-    """A run of tiles along one axis of a matrix that all hold the same number of rows or columns: the tiles'
-    slice, that number, and the slice of the matrix that they cover.
-    """
-
-    tiles: slice
-    used: int
-    source: slice
-
-
-def _split_axis_into_tiles(length: int, tile_length: int) -> Iterator[_AxisTileRange]:
-    """Split a matrix axis of ``length`` into tiles of ``tile_length``; yield the run of full tiles, then the
-    partly filled last tile.
-    """
-    full, rest = divmod(length, tile_length)
-    if full:
-        yield _AxisTileRange(slice(full), tile_length, slice(full * tile_length))
-    if rest:
-        yield _AxisTileRange(slice(full, None), rest, slice(full * tile_length, None))
+    def _get_packer(self, device: torch.device) -> TilePacker:
+        stacks = device.type != "cpu"
+        if stacks not in self._packers:
+            self._packers[stacks] = TilePacker(self.iter_row_ranges_with_tiles(), self.shape, stacks)
+        return self._packers[stacks]
 
 
 def choose_chunk_size(numel: int, on_cpu: bool = False) -> int:
