@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 
-from hf_decentral.sync.codecs.gradients import quantizer
+from hf_decentral.sync.codecs.gradients import compiling
 from hf_decentral.sync.codecs.gradients.quantizer import Quantizer
 
 CPU = torch.device("cpu")
@@ -64,7 +64,7 @@ def test_compiled_kernels_run_on_another_thread_and_return_the_eager_bits(monkey
 
 @pytest.mark.parametrize("for_means", [False, True])
 def test_a_compiler_that_computes_something_else_is_not_used(monkeypatch, caplog, for_means):
-    monkeypatch.setattr(quantizer, "_without_compiler", set())
+    monkeypatch.setattr(compiling, "_without_compiler", set())
     monkeypatch.setattr(torch, "compile", lambda function, **_: lambda *args: 2 * function(*args))
     codec = Quantizer(4, 40, 24)
     eager = round_trip(codec)

@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 
 from hf_decentral.sync.allreduce import reduction
-from hf_decentral.sync.codecs.gradients import quantizer
+from hf_decentral.sync.codecs.gradients import compiling
 from hf_decentral.sync.transport.link.channel import Channel
 from hf_decentral.sync.transport.link.core import Link
 from hf_decentral.tools.bench.models import WorkerContext
@@ -78,7 +78,7 @@ def verify_faults(rank):
         results["compiled"] = run_accuracy_checks(world, COMPILED)
     reduction._compile_quantizer.cache_clear()
     if rank:
-        quantizer._without_compiler.add(torch.device("cpu"))
+        compiling._without_compiler.add(torch.device("cpu"))
     else:
         reduction._compile_quantizer = lambda *_: True
     return results | {"no compiler": run_accuracy_checks(world, COMPILED)}

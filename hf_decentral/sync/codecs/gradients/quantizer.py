@@ -7,13 +7,13 @@ compiled or not, and replicas stay equal.
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import torch
 from torch import Tensor
 
+from hf_decentral.sync.codecs.gradients.compiling import CompilableQuantizer
 from hf_decentral.sync.codecs.gradients.tiles import (
     SCALE_BITS,
     GradientChunk,
@@ -22,8 +22,6 @@ from hf_decentral.sync.codecs.gradients.tiles import (
     TileQuantizer,
     find_best_tiling,
 )
-
-logger = logging.getLogger(__name__)
 
 # The largest integer by the bits; not 127, which scales that were rounded down could turn into 128.
 _LEVELS = {8: 126, 4: 7}
@@ -93,11 +91,7 @@ def _dequantize_halves(integers: Tensor, scales: Tensor, packed: bool) -> list[T
     return [low.mul_(columns).mul_(rows[:, :half]), high.mul_(columns).mul_(rows[:, half:])]
 
 
-_EAGER: tuple[Callable[..., Tensor], ...] = _find_absmax, _compute_scales, _quantize, _dequantize
-_without_compiler: set[torch.device] = set()
-
-
-class Quantizer:
+class Quantizer(CompilableQuantizer):
     """Quantizes a batch of equally shaped gradient sub-matrices (tiles) to 8 or 4 bits, with row and column
     scales and error feedback. Each tile becomes one row of bytes.
 
@@ -106,38 +100,34 @@ class Quantizer:
     """
 
     def __init__(self, bits: int, height: int, width: int) -> None:
+        super().__init__(height, width)
         self._bits = bits
-        self._height = height
-        self._width = width
-        self._set_kernels(_EAGER)
 
     def encode(self, tiles: Tensor, residual: Tensor) -> Tensor:
         """Quantize ``N`` gradient tiles with error feedback: return the message ``[N, bytes]`` for
         ``tiles + residual``, and store the new quantization error in ``residual``.
         """
         levels = _LEVELS[self._bits]
-        # Detached, or compiled code would be specific to the tensors that these are views of.
-        largest = self._find_absmax(tiles.detach())
-        residual = residual.detach()
+        largest = self._run(_find_absmax, tiles)
         # An unused parameter sends zeros and keeps its residual, which DDP would otherwise discard.
         unused = largest == 0
-        keep = unused | (self._find_absmax(residual) <= largest * (_STALE_STEPS / levels))
+        keep = unused | (self._run(_find_absmax, residual) <= largest * (_STALE_STEPS / levels))
         total = torch.addcmul(tiles, residual, keep[:, :, None], out=residual)
         # Casts stay outside compiled code, which may drop a rounding, and converts bytes slowly on CPUs.
-        scales = self._compute_scales(total, levels).masked_fill_(unused, _SILENT).bfloat16()
-        words = self._quantize(total, scales.float(), self._bits == 4).to(torch.int8)
+        scales = self._run(_compute_scales, total, levels).masked_fill_(unused, _SILENT).bfloat16()
+        words = self._run(_quantize, total, scales.float(), self._bits == 4).to(torch.int8)
         return torch.cat([scales.view(torch.int8), words.flatten(1)], 1)
 
     def decode(self, message: Tensor, weight: float = 1.0) -> Tensor:
         """Dequantize a message into float32 gradient tiles ``[N, height, width]``, multiplied by
         ``weight``.
         """
-        return self._dequantize([self._unpack_integers_and_scales(message, weight)], self._bits == 4)
+        return self._run(_dequantize, [self._unpack_integers_and_scales(message, weight)], self._bits == 4)
 
     def decode_mean(self, first: Tensor, second: Tensor) -> Tensor:
         """Return the mean of the tiles in two messages, rounded once, so that every device agrees."""
         messages = [self._unpack_integers_and_scales(message, 0.5) for message in (first, second)]
-        return self._dequantize(messages, self._bits == 4)
+        return self._run(_dequantize, messages, self._bits == 4)
 
     def _unpack_integers_and_scales(self, message: Tensor, weight: float) -> tuple[Tensor, Tensor]:
         scales = self.view_scales(message).float()
@@ -151,53 +141,6 @@ class Quantizer:
         ``[tiles, height + width]``.
         """
         return message.view(torch.bfloat16)[:, : self._height + self._width]
-
-    def compile_kernels(self, counts: Iterable[int], device: torch.device, for_means: bool = False) -> bool:
-        """Compile the quantization kernels with ``torch.compile`` for batches of each size in ``counts``.
-        Return False, and stay eager, if compiling fails or the results differ from eager torch.
-
-        With ``for_means``, :meth:`decode_mean` is compiled instead of :meth:`decode`.
-
-        Encoding and decoding never trigger a recompilation, since they may run concurrently with the backward
-        pass. Inputs that no compiled kernel matches run eagerly.
-        """
-        if device in _without_compiler:
-            return False
-        try:
-            self._set_kernels(torch.compile(function, dynamic=True) for function in _EAGER)
-            with torch.no_grad(), torch.autocast(device.type, enabled=False):
-                for count in dict.fromkeys(counts):
-                    self._check_kernels_match_eager(count, device, for_means)
-        except Exception as error:  # a missing or broken compiler fails in many ways
-            reason = str(error).strip().partition("\n")[0]
-            logger.warning("Gradients are quantized without torch.compile, which is slower: %s", reason)
-            _without_compiler.add(device)
-            self._set_kernels(_EAGER)
-            return False
-        self._set_kernels(map(torch._dynamo.run, _EAGER))
-        return True
-
-    def _set_kernels(self, functions: Iterable[Callable[..., Tensor]]) -> None:
-        self._find_absmax, self._compute_scales, self._quantize, self._dequantize = functions
-
-    def _check_kernels_match_eager(self, num_tiles: int, device: torch.device, for_means: bool) -> None:
-        """Check the compiled kernels on ``num_tiles`` random tiles: decoding must equal eager torch bit for
-        bit, and decoded values plus residual must give the input.
-        """
-        draw = torch.Generator(device).manual_seed(0)
-        tiles = (
-            torch.rand(num_tiles, self._height, self._width, generator=draw, device=device).float().sub_(0.5)
-        )
-        residual = torch.zeros_like(tiles)
-        message = self.encode(tiles, residual)
-        eager = Quantizer(self._bits, self._height, self._width)
-        if for_means:
-            pair = message, message.flip(0)
-            same = torch.equal(self.decode_mean(*pair), eager.decode_mean(*pair))
-        else:
-            same = torch.equal(self.decode(message, 1 / 3), eager.decode(message, 1 / 3))
-        if not (same and residual.add_(eager.decode(message)).sub_(tiles).abs_().max() < 1e-5):
-            raise ArithmeticError("the compiled kernels disagree with eager torch")
 
 
 @dataclass(frozen=True)

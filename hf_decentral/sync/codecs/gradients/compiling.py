@@ -1,0 +1,99 @@
+"""Compile a quantizer's kernels before training, and keep them only if they agree with eager torch.
+
+A *kernel* is a plain function of tensors that a quantizer calls through ``_run``. Compiled and eager workers
+share a run, so a kernel that decodes must give the same bits either way. One that encodes may round
+otherwise. Casts that round, such as to bf16, stay outside kernels, since the compiler may drop a rounding.
+"""
+
+from __future__ import annotations
+
+import copy
+import logging
+from collections.abc import Callable, Iterable
+from functools import cache
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor
+
+logger = logging.getLogger(__name__)
+
+_Result = TypeVar("_Result")
+_Kernel = Callable[..., Any]
+_without_compiler: set[torch.device] = set()
+
+
+class CompilableQuantizer:
+    """A quantizer of tiles ``[N, height, width]`` whose kernels can be compiled before training."""
+
+    def __init__(self, height: int, width: int) -> None:
+        self._height = height
+        self._width = width
+        self._wrap_kernel: Callable[[_Kernel], _Kernel] | None = None
+
+    def compile_kernels(self, counts: Iterable[int], device: torch.device, for_means: bool = False) -> bool:
+        """Compile the kernels with ``torch.compile`` for batches of each size in ``counts``. Return False,
+        and stay eager, if compiling fails or the results differ from eager torch.
+
+        With ``for_means``, ``decode_mean`` is compiled instead of ``decode``.
+
+        Encoding and decoding never trigger a recompilation, since they may run concurrently with the backward
+        pass. Inputs that no compiled kernel matches run eagerly.
+        """
+        if device in _without_compiler:
+            return False
+        eager = copy.copy(self)
+        eager._wrap_kernel = None
+        draw = torch.Generator(device).manual_seed(0)
+        self._wrap_kernel = _compile
+        try:
+            with torch.no_grad(), torch.autocast(device.type, enabled=False):
+                for count in dict.fromkeys(counts):
+                    tiles = torch.rand(count, self._height, self._width, generator=draw, device=device)
+                    if not self._matches_eager(eager, tiles.float().sub_(0.5), for_means):
+                        raise ArithmeticError("the compiled kernels disagree with eager torch")
+        except Exception as error:  # a missing or broken compiler fails in many ways
+            reason = str(error).strip().partition("\n")[0]
+            logger.warning("Gradients are quantized without torch.compile, which is slower: %s", reason)
+            _without_compiler.add(device)
+            self._wrap_kernel = None
+            return False
+        self._wrap_kernel = _reuse_compiled
+        return True
+
+    def _run(self, kernel: Callable[..., _Result], *args: Any) -> _Result:
+        """Call a kernel, in its compiled form if there is one for these arguments."""
+        if self._wrap_kernel is None:
+            return kernel(*args)
+        # Detached, or compiled code would be specific to the tensors that these are views of.
+        args = tuple(x.detach() if isinstance(x, Tensor) else x for x in args)
+        result: _Result = self._wrap_kernel(kernel)(*args)
+        return result
+
+    def _matches_eager(self, eager: Any, tiles: Tensor, for_means: bool) -> bool:
+        """Call every kernel as a step does. Return whether decoding equals that of ``eager`` bit for bit, and
+        decoded values plus residual give the tiles.
+        """
+        compiled: Any = self
+        residual = torch.zeros_like(tiles)
+        message = compiled.encode(tiles.clone(), residual, *self._make_trial_state(tiles))
+        if for_means:
+            pair = message, message.flip(0)
+            is_equal = torch.equal(compiled.decode_mean(*pair), eager.decode_mean(*pair))
+        else:
+            is_equal = torch.equal(compiled.decode(message, 1 / 3), eager.decode(message, 1 / 3))
+        error = residual.add_(eager.decode(message)).sub_(tiles).abs_().max()
+        return is_equal and bool(error < 1e-5)
+
+    def _make_trial_state(self, tiles: Tensor) -> tuple[Any, ...]:
+        """Return what ``encode`` takes after the residual, for a first step with these tiles."""
+        return ()
+
+
+def _compile(kernel: _Kernel) -> _Kernel:
+    return torch.compile(kernel, dynamic=True)
+
+
+@cache
+def _reuse_compiled(kernel: _Kernel) -> _Kernel:
+    return torch._dynamo.run(kernel)  # type: ignore[no-any-return]
