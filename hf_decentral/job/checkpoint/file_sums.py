@@ -3,37 +3,33 @@
 from __future__ import annotations
 
 import os
+import re
+import struct
+import zipfile
 import zlib
 from collections.abc import Iterable
 from contextlib import suppress
-from io import BufferedWriter, FileIO
+from functools import cache
 from pathlib import Path
-from typing import Any
+from threading import Thread
+from typing import BinaryIO
 
-# The checksums computed during writing are kept here until the files are flushed.
-_pending_checksums: dict[Path, int] = {}
-
-
-class ChecksummedFile(BufferedWriter):
-    """A new file that computes its CRC-32 while it is written, so that nobody reads it back."""
-
-    def __init__(self, path: Path) -> None:
-        super().__init__(FileIO(path, "w"))
-        self._path = path
-        _pending_checksums[path] = 0
-
-    def write(self, data: Any, /) -> int:
-        """Append some bytes."""
-        _pending_checksums[self._path] = zlib.crc32(data, _pending_checksums[self._path])
-        return super().write(data)
+# The large files that a save writes with ``torch.save``. A script's own files may hold anything.
+_ARCHIVES = re.compile(r"(optimizer|decentral_\w+)\.(pt|bin)")
+_LOCAL_HEADER = struct.Struct("<26xHH")  # of a zip record; it ends with the lengths of two fields that follow
+_READ_BYTES = 1 << 20
+# CRC-32 writes a polynomial with its constant term in the highest bit.
+_POLYNOMIAL = 0xEDB88320
+_ONE = 1 << 31
 
 
 def flush_and_checksum_files(folder: Path, names: Iterable[str]) -> dict[str, int]:
-    """Flush files to the disk, and return the CRC-32 of each."""
+    """Flush newly written files to the disk, and return the CRC-32 of each."""
     sums = {}
     for name in names:
-        sums[name] = _pending_checksums.pop(folder / name, 0) or compute_checksum(folder / name)
-        sync_to_disk(folder / name)
+        path = folder / name
+        sums[name] = derive_archive_checksum(path) if _ARCHIVES.fullmatch(name) else compute_checksum(path)
+        sync_to_disk(path)
     return sums
 
 
@@ -53,10 +49,74 @@ def sync_to_disk(path: Path) -> None:
         os.close(handle)
 
 
+def start_flush(paths: Iterable[Path]) -> None:
+    """Let the disk store some files meanwhile, so that a later :func:`sync_to_disk` has less to wait for."""
+
+    def flush() -> None:
+        for path in paths:
+            with suppress(OSError):  # a failed save deletes its files
+                sync_to_disk(path)
+
+    Thread(target=flush, name="hf_decentral flush", daemon=True).start()
+
+
 def compute_checksum(path: Path) -> int:
     """Return the CRC-32 of a file, reading it in chunks."""
-    value = 0
     with path.open("rb") as file:
-        while chunk := file.read(1 << 20):
-            value = zlib.crc32(chunk, value)
+        return _extend_checksum(0, file, 0, path.stat().st_size)
+
+
+def derive_archive_checksum(path: Path) -> int:
+    """Return the CRC-32 that a file of ``torch.save`` had when it was written, without reading its tensors.
+
+    Such a file is a zip archive, which lists each record's CRC-32. So only the headers between the records
+    are read. Unlike :func:`compute_checksum`, it does not see later damage.
+    """
+    try:
+        with zipfile.ZipFile(path) as archive:
+            records = sorted(archive.infolist(), key=lambda record: record.header_offset)
+    except zipfile.BadZipFile:  # a script may write the optimizer in another format
+        return compute_checksum(path)
+
+    value = 0
+    position = 0
+    with path.open("rb") as file:
+        for record in records:
+            # torch's option compute_crc32=False leaves zeros.
+            if not record.CRC or record.compress_type != zipfile.ZIP_STORED:
+                continue
+            file.seek(record.header_offset)
+            field_lengths = _LOCAL_HEADER.unpack(file.read(_LOCAL_HEADER.size))
+            start = file.tell() + sum(field_lengths)
+            value = _extend_checksum(value, file, position, start)
+            value = _multiply(value, _compute_shift(record.file_size)) ^ record.CRC
+            position = start + record.file_size
+        return _extend_checksum(value, file, position, path.stat().st_size)
+
+
+def _extend_checksum(value: int, file: BinaryIO, start: int, stop: int) -> int:
+    """Return a CRC-32 that covers a range of a file's bytes too."""
+    file.seek(start)
+    for position in range(start, stop, _READ_BYTES):
+        value = zlib.crc32(file.read(min(_READ_BYTES, stop - position)), value)
     return value
+
+
+@cache
+def _compute_shift(length: int) -> int:
+    """Return x^(8 length), the factor by which ``length`` further bytes multiply the CRC-32 before them."""
+    if not length:
+        return _ONE
+    half = _compute_shift(length // 2)
+    square = _multiply(half, half)
+    return _multiply(square, _ONE >> 8) if length % 2 else square
+
+
+def _multiply(first: int, second: int) -> int:
+    """Return the product of two polynomials over GF(2), modulo that of CRC-32."""
+    product = 0
+    for degree in range(32):
+        if first & (_ONE >> degree):
+            product ^= second
+        second = (second >> 1) ^ _POLYNOMIAL if second & 1 else second >> 1
+    return product

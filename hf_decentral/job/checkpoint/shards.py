@@ -18,7 +18,6 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_any, tree_map, tree_map_only
 
 from hf_decentral.job.checkpoint import flat_shards
-from hf_decentral.job.checkpoint.file_sums import ChecksummedFile
 from hf_decentral.migrations import replace_pickled_dtensors
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
 from hf_decentral.sync.replicas.parameters import is_dtensor, to_local
@@ -58,7 +57,8 @@ def write_state(state: Any, path: Path) -> None:
     # tree_map drops the modules' versions from a state dict, so an unsharded state is left alone.
     if tree_any(is_dtensor, state):
         state = tree_map_only(is_dtensor, encode, state)
-    with ChecksummedFile(path) as file:
+    # Given a path instead, torch would report a full disk as "unexpected pos".
+    with path.open("wb") as file:
         torch.save(state, file)
 
 

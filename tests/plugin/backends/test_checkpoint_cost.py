@@ -1,11 +1,11 @@
 """What a node's checkpoints take of the disk, and what a slow or a full disk does to them."""
 
-import errno
 import os
 import shutil
 import time
 from contextlib import nullcontext
 from itertools import islice
+from pathlib import Path
 from unittest.mock import patch
 
 import pytest
@@ -16,9 +16,9 @@ from transformers import HfArgumentParser, LlamaConfig, MixtralConfig
 
 from hf_decentral import DecentralizedTrainingArguments
 from hf_decentral.errors import CheckpointError
-from hf_decentral.job.checkpoint import file_sums
+from hf_decentral.job.checkpoint import file_sums, workers
 from hf_decentral.job.checkpoint.folder import WORKER, read_manifest
-from hf_decentral.job.checkpoint.shards import read_state
+from hf_decentral.job.checkpoint.shards import read_state, write_state
 from hf_decentral.sync.replicas.node_copy import copy_to_host
 from hf_decentral.trainer.checkpoints.write.disk_space import estimate_checkpoint_bytes
 from hf_decentral.trainer.checkpoints.write.worker_files import saves_workers
@@ -71,9 +71,7 @@ def save_to_slow_disk(folder):
 def fill_disk(folder):
     options = SAVES | STREAM | {"save_total_limit": 1}
     jobs.train(folder, "ZeRO-3", max_steps=2, **options)
-    fail = patch.object(
-        file_sums.ChecksummedFile, "write", side_effect=OSError(errno.ENOSPC, "No space left")
-    )
+    fail = patch.object(workers, "write_state", lambda state, _: write_state(state, Path("/dev/full")))
     with (
         patch("shutil.disk_usage", return_value=shutil.disk_usage(folder)._replace(free=1000)),
         pytest.raises(CheckpointError, match="will not fit the disk: 1 of about"),
