@@ -26,7 +26,7 @@ from hf_decentral.job.checkpoint.snapshot import State
 from hf_decentral.sync.gossip.registry import STATE_KEY
 from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
-from hf_decentral.sync.replicas.parameters import is_dtensor, to_local
+from hf_decentral.sync.replicas.parameters import find_nonzero_rows, is_dtensor, to_local
 from hf_decentral.sync.transport.layout import ShardLayout
 from hf_decentral.utils.shard_reads import read_local_state
 
@@ -147,8 +147,10 @@ def pack_residual(flat: Tensor) -> Any:
     """Return a residual without its blocks of zeros, unless it has few."""
     if flat.dtype != torch.float32 or flat.dim() != 1 or len(flat) < _BLOCK**2:
         return flat
-    blocks = nn.functional.pad(flat, (0, -len(flat) % _BLOCK)).view(-1, _BLOCK)
-    is_used = blocks.any(1)
+    missing = -len(flat) % _BLOCK
+    padded = nn.functional.pad(flat, (0, missing)) if missing else flat.contiguous()
+    blocks = padded.view(-1, _BLOCK)
+    is_used = find_nonzero_rows(blocks)
     return flat if is_used.float().mean() > 0.9 else (len(flat), is_used, blocks[is_used])
 
 

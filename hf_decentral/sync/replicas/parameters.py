@@ -212,6 +212,12 @@ def all_finite(tensors: list[Tensor]) -> bool:
     return True
 
 
+def find_nonzero_rows(matrix: Tensor) -> Tensor:
+    """Return a mask of the rows of a contiguous matrix in which any bit is set."""
+    # On a CPU, this is several times as fast as any(1).
+    return matrix.view(torch.uint8).amax(1) != 0
+
+
 def _concatenate_small_tensors(tensors: list[Tensor]) -> list[Tensor]:
     """Return the same elements in fewer tensors, by concatenating the small ones on the CPU."""
     is_small = [type(t) is Tensor and t.is_cpu and t.numel() <= _MAX_ELEMENTS_TO_CONCATENATE for t in tensors]
