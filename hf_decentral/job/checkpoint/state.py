@@ -31,6 +31,7 @@ from hf_decentral.job.checkpoint import clipping, replicas, snapshot
 from hf_decentral.job.checkpoint.commit import CheckpointWriter
 from hf_decentral.job.checkpoint.directory import ACCELERATE_PREFIX, CheckpointDir
 from hf_decentral.job.checkpoint.disks import warn_if_disks_not_shared
+from hf_decentral.job.checkpoint.file_sums import start_flush
 from hf_decentral.job.checkpoint.folder import (
     RECEIVED,
     WORKER,
@@ -165,6 +166,7 @@ def _write_averaged_weights(
                 save_weights(state, path)
             else:
                 torch.save(state, path)
+            start_flush([path])
 
 
 def _write_worker_state(plugin: CheckpointablePlugin, writer: CheckpointWriter, extra_state: State) -> None:

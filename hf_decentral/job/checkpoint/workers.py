@@ -12,7 +12,7 @@ from accelerate import Accelerator
 from torch import nn
 
 from hf_decentral.errors import CheckpointError
-from hf_decentral.job.checkpoint import choices, deduplication, edits, snapshot
+from hf_decentral.job.checkpoint import choices, deduplication, edits
 from hf_decentral.job.checkpoint.commit import CheckpointWriter
 from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.job.checkpoint.folder import (
@@ -259,7 +259,7 @@ def build_manifest(plugin: CheckpointablePlugin, folder: Path, gather: Gather) -
 
 def has_finite_weights(plugin: CheckpointablePlugin) -> bool:
     """Return whether this process's trained weights are all finite."""
-    models = snapshot.get_models(plugin.accelerator)
+    models = plugin.accelerator._models
     # Each process checks its own shards; a DTensor would take a collective for every parameter.
     trained = (p for model in models for p in model.parameters() if p.requires_grad)
     return all_finite([to_local(getattr(p, "ds_tensor", p)) for p in trained])

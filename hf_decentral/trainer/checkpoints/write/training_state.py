@@ -127,8 +127,11 @@ class TrainingStateFiles:
     The stock files are written while the model holds the averaged weights.
 
     Attributes:
+        has_custom_saving: whether the script overrides a method that saves or loads.
         defers_optimizer_file: whether a DDP node gathers its moments only afterwards, when the host no
             longer holds a backup of the weights. A script's own saving code may need them earlier.
+        writes_worker_files_early: whether a worker writes its file while another still writes the stock
+            files. That takes no collective, and no code of the script may skip the save or move its folder.
     """
 
     def __init__(self, trainer: PluginTrainer, writer: CheckpointWriter | None = None) -> None:
@@ -139,11 +142,16 @@ class TrainingStateFiles:
         self._may_move_folder = not writer or not is_method_defined_in(
             trainer, "_save_checkpoint", _HARMLESS_OVERRIDE_MODULES
         )
-        self._has_custom_saving = self._may_move_folder or any(
+        self.has_custom_saving = self._may_move_folder or any(
             is_overridden(trainer, name, _HARMLESS_OVERRIDE_MODULES) for name in _SAVE_AND_LOAD_METHODS
         )
-        self.defers_optimizer_file = trainer.plugin.handler.node is not None and not self._has_custom_saving
+        self.defers_optimizer_file = trainer.plugin.handler.node is not None and not self.has_custom_saving
         self._is_optimizer_file_pending = False
+        handler = trainer.plugin.handler
+        is_one_process = handler.node is None and not trainer.plugin.backend.sharding
+        self.writes_worker_files_early = (
+            handler.replicas_differ and is_one_process and not self.has_custom_saving
+        )
 
     def write_stock_files(self, original: Method, folder: Path) -> None:
         """Stand in for the Trainer's ``_save_optimizer_and_scheduler``."""
@@ -173,7 +181,7 @@ class TrainingStateFiles:
         if self._is_optimizer_file_pending and self._may_move_folder:
             self._write_unsharded_optimizer(writer)
         # Stock FSDP1 loads the best model at the end from its own model file.
-        needs_library_model = self._has_custom_saving or (
+        needs_library_model = self.has_custom_saving or (
             args.load_best_model_at_end and files.layout.get("version") == 1
         )
         files.write_library_model(self._trainer.model, folder, needs_library_model)

@@ -21,6 +21,7 @@ from hf_decentral.job.checkpoint import disks, missing, replicas, workers
 from hf_decentral.job.checkpoint.commit import CheckpointWriter
 from hf_decentral.job.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
 from hf_decentral.job.checkpoint.edits import OPTIMIZER_FILES
+from hf_decentral.job.checkpoint.file_sums import start_flush
 from hf_decentral.job.checkpoint.folder import TRAINER_STATE
 from hf_decentral.job.checkpoint.model_saves import (
     allow_save_pretrained_on_any_rank,
@@ -264,10 +265,14 @@ class TrainerCheckpoints:
                         writer.roll_back()
                 raise errors[0]
 
+            writes_early = save.state_files.writes_worker_files_early
+            if writes_early:
+                with self.defer_errors():
+                    self._write_worker_state(save, local_tensors, has_averaged_model)
             outcome = self._gather_outcome(save, earlier_folders)
             if outcome.is_folder_moved:
                 writer.omit_manifest_from_commit()
-            elif outcome.has_files and not self.has_only_stock_files:
+            elif outcome.has_files and not (self.has_only_stock_files or writes_early):
                 with self.defer_errors():
                     self._write_worker_state(save, local_tensors, has_averaged_model)
 
@@ -354,10 +359,6 @@ class TrainerCheckpoints:
             save_checkpoint()
         if writer.is_writer:
             writer.set_unfinished_marker(True)
-        # A rank that failed before save_model() must not wait here: the others may be waiting for it in a
-        # collective of save_model(), so all would hang. It raises in write_checkpoint_files() instead.
-        if not save.errors or save.has_called_save_model:
-            writer.wait_for_disks()
         return earlier_folders
 
     def _run_stock_save_if_override_skipped(self, save: SaveInProgress) -> None:
@@ -366,6 +367,7 @@ class TrainerCheckpoints:
         request = save.request
         if request.reason.is_scheduled or not request.has_custom_save:
             return
+        save.writer.wait_for_disks()
         is_saved_on_rank_0 = save.gather((save.writer.path / TRAINER_STATE).is_file())[0]
         if not is_saved_on_rank_0:
             stock_save = partial(trainer._save_stock_checkpoint, trainer.model_wrapped, request.trial)
@@ -381,6 +383,7 @@ class TrainerCheckpoints:
         The same gather copies rank 0's random state to each disk, if that file has to stop a stock resume.
         """
         writer = save.writer
+        writer.wait_for_disks()
         random_state_path = writer.path / NUMBERED.format(0)
         guarded_file = b""
         if (
@@ -530,13 +533,18 @@ class TrainerCheckpoints:
 
     @contextmanager
     def _record_written_file_names(self, folder: str | None) -> Iterator[None]:
-        """Add the files that are written to a checkpoint inside this context to ``stock_files``."""
-        if not (folder and self.is_saving):
+        """Add the checkpoint files that this context writes to ``stock_files``, and start their flush."""
+        save = self._current_save
+        if not (folder and save):
             yield
             return
         before = missing.list_shared_files(Path(folder))
         yield
-        self.stock_files |= missing.list_shared_files(Path(folder)) - before
+        names = missing.list_shared_files(Path(folder)) - before
+        self.stock_files |= names
+        # A script's own saving code may delete a file next, which NFS only renames while it is open.
+        if save.writer.is_writer and not (self.has_only_stock_files or save.state_files.has_custom_saving):
+            start_flush([Path(folder, name) for name in names])
 
     def write_model(self, original: Method, folder: str | None, state_dict: dict[str, Any] | None) -> None:
         """Write the model on this worker's disk.
@@ -565,7 +573,6 @@ class TrainerCheckpoints:
         user_arguments = self._current_save.user_arguments if self._current_save else {}
         with temporarily_set_attributes(args, **user_arguments), ExitStack() as stack:
             if args.should_save and not self._get_library_that_writes_shards():
-                unwrapped_model = trainer.accelerator.unwrap_model(trainer.model, keep_torch_compile=False)
                 stack.enter_context(self._allow_save_pretrained_on_writers())
                 if args.process_index > 0 and not self.is_saving:
                     # The files are written atomically: other hosts may write to this folder at the same time,
@@ -573,7 +580,8 @@ class TrainerCheckpoints:
                     target = Path(folder or str(args.output_dir))
                     folder = str(stack.enter_context(disks.write_files_atomically(target)))
                 if state_dict is None and not trainer.plugin.handler.uses_stock_all_reduce:
-                    state_dict = unwrapped_model.state_dict()
+                    unwrapped = trainer.accelerator.unwrap_model(trainer.model, keep_torch_compile=False)
+                    state_dict = unwrapped.state_dict()
             with self._record_written_file_names(folder):
                 original(folder, state_dict)
 
