@@ -282,11 +282,11 @@ class HostMean:
         for name, gradient in gradients.items():
             self._accumulated[name] = gradient.float() + self._accumulated.get(name, 0.0)
 
-    def flush_into(self, buffer: Tensor, get_sizes: Callable[[], Mapping[str, int]]) -> None:
-        """Add what remains of residuals to a buffer of these gradients, which the caller averages itself."""
+    def flush_into(self, get_gradients: Callable[[], Mapping[str, Tensor]]) -> None:
+        """Add what remains of residuals to these flat gradients, which the caller averages itself."""
         self._has_averaged = True
         if self._timer is not None or self._stored or self._carried:
-            gradients = split_by_parameter(buffer, get_sizes())
+            gradients = get_gradients()
             self._add_backlog(gradients)
             if self._timer is not None:
                 self._timer.record_gradients(gradients)

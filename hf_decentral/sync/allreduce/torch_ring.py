@@ -11,9 +11,10 @@ import torch
 from torch import Tensor
 
 from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
+from hf_decentral.sync.allreduce.mean import split_by_parameter
+from hf_decentral.sync.allreduce.reducer.buckets import start_plain_mean
 from hf_decentral.sync.codecs.gradients.formats import PLAIN
 from hf_decentral.sync.replicas.ddp import average_bucket
-from hf_decentral.sync.transport.background import start_all_reduce
 
 
 class AutoFormatHook:
@@ -39,23 +40,22 @@ class AutoFormatHook:
     def __call__(self, bucket: Any) -> torch.futures.Future[Tensor]:
         """Start averaging a bucket, and return a future for the result."""
         mean = self._reducer._mean
-        buffer = bucket.buffer()
         if bucket.index() == 0:
-            mean.choose_first_format(buffer)
             self._means = []
+            if mean.needs_first_format:
+                mean.choose_first_format(bucket.buffer())
         if mean.sent_format not in self._ring_formats:
             return self._reducer.reduce(bucket)
 
-        mean.flush_into(buffer, partial(self._reducer.get_gradient_sizes, bucket))
+        mean.flush_into(partial(self._split, bucket))
         if mean.sent_format == PLAIN:
-            itemsize = buffer.itemsize
-            share = buffer.mul_(1 / self._group.size())  # which rounds as torch's reducer does
-            future = start_all_reduce(share, self._group).then(lambda summed: summed.value()[0])
+            future = start_plain_mean(bucket, self._group).then(lambda summed: summed.value()[0])
+            itemsize = bucket.buffer().itemsize
         else:
-            itemsize = torch.bfloat16.itemsize
             future = average_bucket(self._group, bucket, torch.bfloat16)
+            itemsize = torch.bfloat16.itemsize
         if count_bytes := self._count_bytes():
-            count_bytes(buffer.numel() * itemsize)
+            count_bytes(bucket.buffer().numel() * itemsize)
 
         self._means.append(future)
         if bucket.is_last():
@@ -63,3 +63,6 @@ class AutoFormatHook:
             self._means = []
             mean.finish_flushed_step(means)
         return future
+
+    def _split(self, bucket: Any) -> dict[str, Tensor]:
+        return split_by_parameter(bucket.buffer(), self._reducer.get_gradient_sizes(bucket))

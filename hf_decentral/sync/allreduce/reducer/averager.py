@@ -22,12 +22,16 @@ from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral.errors import MismatchError, ParameterError
 from hf_decentral.sync.allreduce.reducer.arrivals import ArrivalHooks, Arrivals
-from hf_decentral.sync.allreduce.reducer.buckets import Bucket, BucketLayout, move_gradients_into
+from hf_decentral.sync.allreduce.reducer.buckets import (
+    Bucket,
+    BucketLayout,
+    move_gradients_into,
+    start_plain_mean,
+)
 from hf_decentral.sync.allreduce.reducer.interface import Run
 from hf_decentral.sync.allreduce.reducer.parameters import AveragedParameters
 from hf_decentral.sync.allreduce.reducer.usage import UsageExchange
-from hf_decentral.sync.replicas.ddp import average_bucket
-from hf_decentral.sync.transport.background import start_all_reduce
+from hf_decentral.sync.replicas.ddp import average_bucket, comm_hook
 from hf_decentral.sync.transport.interception import leave_collectives_to_torch
 
 # Hooks that a script or Accelerate may register, and that average_bucket() replaces with equal results.
@@ -130,7 +134,9 @@ class BucketAverager:
             self._exchange_remaining_buckets(late=set())
         if self._needs_order and not usage.has_new:  # the arrivals of new parameters were not watched
             self._order_buckets(list(arrivals.reached))
-        self.has_averaged = True
+        if not self.has_averaged:
+            self.has_averaged = True
+            self._renew_hooks()
         self.passes += 1
         self.is_applied = False
 
@@ -172,7 +178,7 @@ class BucketAverager:
         return usage
 
     def _send(self, bucket: Bucket) -> None:
-        bucket.fill()
+        bucket.begin_exchange()
         with torch.no_grad():
             self._in_flight.append(self._start_mean(bucket))
 
@@ -181,10 +187,11 @@ class BucketAverager:
             hook, state = self._hooks[0]
             if hook in _DTYPES_OF_TORCH_HOOKS:
                 return average_bucket(state, bucket, _DTYPES_OF_TORCH_HOOKS[hook])
+            if hook is not comm_hook:
+                bucket.buffer()  # filled now, since a script's hook may read it on another thread
             return hook(state, bucket)
         with leave_collectives_to_torch():
-            share = bucket.buffer().mul_(1 / self.group.size())  # which rounds as torch's reducer does
-            return start_all_reduce(share, self.group)
+            return start_plain_mean(bucket, self.group)
 
     def _start_usage_exchange(self, late: set[int]) -> Callable[[], _Usage]:
         params = list(self.parameters.agreed.values())
@@ -209,11 +216,16 @@ class BucketAverager:
     def _set_buckets(self, buckets: list[Bucket]) -> None:
         self._buckets = buckets
         self._is_reordered = False
-        self._arrival_hooks = ArrivalHooks(buckets)
+        self._renew_hooks()
+
+    def _renew_hooks(self) -> None:
+        # The first pass shows the gradients' order, and whether an optimizer drops them as they arrive.
+        hooks_all = self._needs_order or not self.has_averaged
+        self._arrival_hooks = ArrivalHooks(self._buckets, self._layout.follows_arrivals, hooks_all)
 
     def _build_buckets(self) -> None:
-        self._set_buckets(self._layout.build_first_buckets(list(self.parameters.agreed.values())))
         self._needs_order = self._layout.follows_arrivals
+        self._set_buckets(self._layout.build_first_buckets(list(self.parameters.agreed.values())))
 
     def _order_buckets(self, reached: list[int]) -> None:
         """Rebuild the buckets in the order in which the first worker's gradients have arrived. Collective."""
@@ -221,8 +233,8 @@ class BucketAverager:
         places = {id(param): place for place, param in enumerate(params)}
         first = self._run.gather([places[key] for key in reached])[0]
         order = dict.fromkeys([*first, *reversed(range(len(params)))])
-        self._set_buckets(self._layout.build_ordered_buckets([params[place] for place in order]))
         self._needs_order = False
+        self._set_buckets(self._layout.build_ordered_buckets([params[place] for place in order]))
         self._is_reordered = True
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Container, Sequence
 from functools import cached_property
-from typing import NamedTuple
+from typing import Any, NamedTuple, cast
 
 import torch
 from torch import Tensor
@@ -13,6 +13,9 @@ from torch._C import _distributed_c10d as c10d
 from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral.sync.replicas.parameters import is_non_overlapping_and_dense
+from hf_decentral.sync.transport.background import start_all_reduce
+
+_LARGE_GRADIENT = 1 << 15  # elements, from which a second pass over them costs a CPU more than another call
 
 
 class Bucket:
@@ -31,6 +34,7 @@ class Bucket:
         self.shares_memory = shares_memory and params[0].device == device
         self._device = device
         self._replaced: Tensor | None = None
+        self._is_filled = True
 
     @cached_property
     def _storage(self) -> Tensor:
@@ -62,6 +66,8 @@ class Bucket:
 
     def buffer(self) -> Tensor:
         """Return the flat gradients."""
+        if not self._is_filled:
+            self._fill()
         return self._flat if self._replaced is None else self._replaced
 
     def set_buffer(self, buffer: Tensor) -> None:
@@ -74,31 +80,58 @@ class Bucket:
 
     def gradients(self) -> list[Tensor]:
         """Return each parameter's part of the buffer."""
+        buffer = self.buffer()
         if self._params[0].is_complex():
             return list(self._view_of.values())
-        parts = torch.split(self.buffer(), [p.numel() for p in self._params])
+        parts = torch.split(buffer, [p.numel() for p in self._params])
         return [part.view(p.shape) for part, p in zip(parts, self._params, strict=True)]
 
-    def free_gradient(self, param: Tensor) -> None:
-        """Replace a parameter's gradient by a view of its copy in the buffer, which frees the original."""
-        view = self._view_of[id(param)]
-        if param.grad is not None and param.grad is not view:
-            param.grad = view.copy_(param.grad.detach())
-
     @torch.no_grad()
-    def fill(self) -> None:
-        """Copy the gradients into the buffer; a parameter without one counts as zeros."""
+    def free_gradients(self, params: Sequence[Tensor]) -> None:
+        """Replace these gradients by views of their copies in the buffer, which frees the originals."""
+        view_of = self._view_of
+        moved = [p for p in params if (gradient := p.grad) is not None and gradient is not view_of[id(p)]]
+        if moved:
+            views = [view_of[id(p)] for p in moved]
+            torch._foreach_copy_(views, [cast(Tensor, p.grad) for p in moved])
+            for param, view in zip(moved, views, strict=True):
+                param.grad = view
+
+    def begin_exchange(self) -> None:
+        """Make the next :meth:`buffer` or :meth:`scale` read the parameters' gradients."""
         self._replaced = None
-        views = []
-        gradients = []
+        self._is_filled = False
+
+    def scale(self, factor: float) -> Tensor:
+        """Multiply the flat gradients by ``factor``, and return them."""
+        flat = self._flat
+        is_large = flat.is_cpu and flat.numel() >= _LARGE_GRADIENT * len(self._params)
+        if self._is_filled or not is_large or self._storage.is_complex():
+            return self.buffer().mul_(factor)
+        self._is_filled = True
         for param, view in zip(self._params, self._view_of.values(), strict=True):
             if (gradient := param.grad) is None:
                 view.zero_()
+            else:
+                torch.mul(gradient, factor, out=view)
+        return flat
+
+    def _fill(self) -> None:
+        """Copy the gradients into the buffer; a parameter without one counts as zeros."""
+        self._is_filled = True
+        views = []
+        gradients = []
+        unused = []
+        for param, view in zip(self._params, self._view_of.values(), strict=True):
+            if (gradient := param.grad) is None:
+                unused.append(view)
             elif gradient is not view:
                 views.append(view)
                 gradients.append(gradient)
         if views:
             torch._foreach_copy_(views, gradients)
+        if unused:
+            torch._foreach_zero_(unused)
 
     @torch.no_grad()
     def write_means(self, mean: Tensor, unused: Container[int], late: Container[int]) -> None:
@@ -114,19 +147,29 @@ class Bucket:
         views = []
         gradients = []
         for param, view in zip(self._params, self._view_of.values(), strict=True):
-            if id(param) in unused:
+            key = id(param)
+            if key in unused:
                 continue
-            if id(param) in late and param.grad is not None:
-                view.add_(param.grad.to(view.device))
+            gradient = param.grad
+            if key in late and gradient is not None:
+                view.add_(gradient.to(view.device))
             if self.shares_memory:
-                param.grad = view
+                if gradient is not view:
+                    param.grad = view
                 continue
-            if param.grad is None:
-                param.grad = torch.empty_like(param)
+            if gradient is None:
+                gradient = param.grad = torch.empty_like(param)
             views.append(view)
-            gradients.append(param.grad)
+            gradients.append(gradient)
         if views:
             torch._foreach_copy_(gradients, views)
+
+
+def start_plain_mean(bucket: Any, group: Any) -> torch.futures.Future[list[Tensor]]:
+    """Start averaging a bucket, this package's or torch's, with the rounding of torch's reducer."""
+    factor = 1 / group.size()
+    share = bucket.scale(factor) if isinstance(bucket, Bucket) else bucket.buffer().mul_(factor)
+    return start_all_reduce(share, group)
 
 
 @torch.no_grad()

@@ -51,6 +51,8 @@ class LookAheadOffsets:
         self._optimizers_with_offsets: list[Optimizer] = []
         self._watched_models: WeakSet[nn.Module] = WeakSet()
         self._hook_handles: list[RemovableHandle] = []
+        self._pass_hooks: list[RemovableHandle] = []
+        self._is_idle = False  # whether the last step's formats leave no offsets
         self._is_evaluating = False
         self._step_begins_without_gradients: bool | None = None  # None until the step's first pass
         self._steps_begun_without_gradients = 0  # in a row
@@ -72,9 +74,14 @@ class LookAheadOffsets:
     def release_optimizers(self) -> None:
         """Drop the references to the optimizers, and remove the hooks."""
         self._optimizers_with_offsets = []
-        self._watched_models.clear()
+        self._unwatch_passes()
         while self._hook_handles:
             self._hook_handles.pop().remove()
+
+    def _unwatch_passes(self) -> None:
+        self._watched_models.clear()
+        while self._pass_hooks:
+            self._pass_hooks.pop().remove()
 
     def stop(self, models: Sequence[nn.Module]) -> None:
         """Give the models their real weights, and make the optimizers stop looking ahead."""
@@ -86,6 +93,7 @@ class LookAheadOffsets:
 
     def watch_passes(self) -> None:
         """Hook into the trained models, unless the run will never look ahead."""
+        self._is_idle = False
         if not self.is_used:
             return
         # The import is local, since only runs that look ahead need this module.
@@ -99,7 +107,7 @@ class LookAheadOffsets:
             if looks_ahead or (config.averaging == AUTO_FORMAT and trains_language_model(model)):
                 self._watched_models.add(model)
                 for module in _iterate_outer_modules(model):
-                    self._hook_handles.append(module.register_forward_pre_hook(hook))
+                    self._pass_hooks.append(module.register_forward_pre_hook(hook))
 
     @contextmanager
     def mark_evaluation(self) -> Iterator[None]:
@@ -123,7 +131,20 @@ class LookAheadOffsets:
 
     @_disable_dynamo
     def _count_step(self, *_: Any) -> None:
-        """Tell ``auto`` whether the script's steps regularly begin with a pass without gradients."""
+        """Tell ``auto`` whether the script's steps regularly begin with a pass without gradients.
+
+        Once the run has formats that do not look ahead, its passes are left alone.
+        """
+        config = self.handler.config
+        formats = [chosen or config.averaging for chosen in self.handler.state.chosen_formats or [""]]
+        looks_ahead = any(resolve_look_ahead_setting(name, config.look_ahead) for name in formats)
+        if not looks_ahead and AUTO_FORMAT not in formats:
+            self._is_idle = True
+            self._unwatch_passes()
+            return
+        if self._is_idle:  # auto chooses again
+            self.watch_passes()
+
         if self._step_begins_without_gradients:
             self._steps_begun_without_gradients += 1
         else:
@@ -155,6 +176,8 @@ class LookAheadOffsets:
         return look_ahead.zero_look_ahead_offsets(self.handler.optimizers, params)
 
     def _shift_weights(self, model: nn.Module, ahead: bool) -> None:
+        if self._is_idle:
+            return
         for optimizer in self._optimizers_with_offsets:
             look_ahead.shift_model_weights(
                 optimizer, model, ahead, self.keeps_offsets_between_steps, self.weight_edit_context

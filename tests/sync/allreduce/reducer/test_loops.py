@@ -4,6 +4,7 @@ import copy
 import gc
 import weakref
 from contextlib import nullcontext
+from functools import partial
 
 import pytest
 import torch
@@ -14,9 +15,11 @@ from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.nn.parallel import DistributedDataParallel
 from torch.testing import assert_close
+from torch.utils.checkpoint import checkpoint
 
 from hf_decentral import DecentralizedPlugin
 from hf_decentral.errors import MismatchError, ParameterError
+from hf_decentral.sync.allreduce.reducer.owners import find_synchronizer
 from tests import processes
 from tests.sync.allreduce.reducer.habits import WIDTH, Net
 from tests.trainer.runs import settings, weights
@@ -148,6 +151,41 @@ def check_each_bucket_is_sent_once_and_early(rank):
     assert events == [0, 1, 2, "first layer", 3, 4]
 
 
+def check_a_usual_pass_hooks_one_gradient_of_each_bucket(rank):
+    def compute_loss(model, rank, order=range(6), is_reentrant=False):
+        x = BATCHES[0, rank]
+        for place in order:
+            x = model[place](x)
+        return (checkpoint(model[0], x, use_reentrant=True) if is_reentrant else x).square().mean()
+
+    def send(state, bucket):
+        events.append(bucket.index())
+        return allreduce_hook(None, bucket)
+
+    def take_step(**options):
+        events.clear()
+        net.zero_grad()
+        accelerator.backward(compute_loss(net, rank, **options))
+        sent = list(events)
+        assert_mean_gradients(net, partial(compute_loss, **options))
+        return sent
+
+    events = []
+    for has_views in (False, True):
+        torch.manual_seed(0)
+        net = nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(6)))
+        accelerator, model, _ = prepare(net, bucket_cap_mb=0.02, gradient_as_bucket_view=has_views)
+        model.register_comm_hook(None, send)
+        net[0].bias.register_hook(lambda _: events.append("first layer"))
+        take_step()
+        assert take_step() == [0, 1, "first layer", 2]
+        assert len(find_synchronizer(model).averager._arrival_hooks._hooked) == 3
+        # No bucket leaves too early if the order changes, nor too late if its usual last gradient is missing.
+        assert take_step(order=[0, 1, 3, 2, 5, 4]) == [0, 1, "first layer", 2]
+        assert take_step(order=[0, 1, 3, 5]) == [0, 1, "first layer", 2]
+        take_step(is_reentrant=True)
+
+
 def train_as_for_ddp(rank, is_ours, **ddp):
     accelerator, model, optimizer = prepare(net := Net(), is_ours, **ddp)
     for step, batches in enumerate(BATCHES):
@@ -182,6 +220,20 @@ def check_ddp_scripts_keep_every_bit(rank):
     assert_close(
         *(train_as_for_ddp(rank, is_ours, gradient_as_bucket_view=True) for is_ours in (True, False))
     )
+
+
+def check_large_gradients_keep_every_bit(rank):
+    def train(is_ours):
+        torch.manual_seed(0)
+        net = nn.Sequential(nn.Linear(WIDTH, 1024, bias=False), nn.Linear(1024, WIDTH, bias=False))
+        accelerator, model, optimizer = prepare(net, is_ours)
+        for batches in BATCHES:
+            optimizer.zero_grad()
+            accelerator.backward(model(batches[rank]).square().mean())
+            optimizer.step()
+        return weights(net)
+
+    assert torch.equal(train(is_ours=True), train(is_ours=False))
 
 
 def check_torchs_reducer_is_not_bypassed(rank):
