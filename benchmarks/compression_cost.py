@@ -44,6 +44,7 @@ from compression_job import (
     start_afresh,
 )
 from rich.table import Table
+from save_cost import WAYS, measure_saves
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
@@ -215,7 +216,30 @@ def compare_counts(args: Arguments) -> Table:
     return table
 
 
-PARTS = {"fast_link": compare_fast_link, "formats": compare_formats, "counts": compare_counts}
+def compare_saves(args: Arguments) -> Table:
+    table = Table("over the stock save", "bytes", "stop", "its control", "CPU time", "its control")
+    with start_afresh({}):
+        costs = measure_saves([way for way in WAYS if way != STOCK], args.rounds)
+    stock = costs[STOCK]
+    for way, cost in costs.items():
+        ratios = (
+            cost.bytes_written / stock.bytes_written,
+            cost.wall_seconds / stock.wall_seconds,
+            cost.control_wall_seconds / stock.wall_seconds,
+            cost.cpu_seconds / stock.cpu_seconds,
+            cost.control_cpu_seconds / stock.cpu_seconds,
+        )
+        table.add_row(way, *(f"{ratio:.2f}" for ratio in ratios))
+    table.caption = f"The stock save writes {stock.bytes_written / 1e6:.0f} MB in {stock.wall_seconds:.2f} s."
+    return table
+
+
+PARTS = {
+    "fast_link": compare_fast_link,
+    "formats": compare_formats,
+    "counts": compare_counts,
+    "saves": compare_saves,
+}
 
 
 def main() -> None:
