@@ -14,6 +14,7 @@ from torch import Tensor
 # Elements. A GPU's foreach kernel takes about as many in one launch; a CPU's copy should stay in its cache.
 _PACK = 2**24
 _CPU_PACK = 2**14
+_LARGEST_JOINED = 2**20  # elements; to copy more takes a GPU longer than a kernel's launch
 
 
 def subtract_offsets(params: list[Tensor], buffers: list[Tensor], is_step_taken: Tensor | None) -> None:
@@ -39,8 +40,7 @@ def extrapolate(
     if is_step_taken is None:
         torch._foreach_lerp_(buffers, params, 1 + share)
         torch._foreach_sub_(buffers, params)
-        for (buffer,) in _concatenate_and_write_back(buffers):
-            buffer.nan_to_num_(0, 0, 0)
+        _zero_non_finite(buffers)
         torch._foreach_add_(params, buffers)
         return
     gate = is_step_taken.to(params[0])
@@ -48,6 +48,18 @@ def extrapolate(
     for weights, buffer in _concatenate_and_write_back(params, buffers):
         buffer.lerp_(weights, reach).addcmul_(weights, gate, value=-1).nan_to_num_(0, 0, 0)
         weights.addcmul_(buffer, gate)
+
+
+def _zero_non_finite(tensors: list[Tensor]) -> None:
+    small = []
+    for tensor in tensors:
+        if tensor.is_cpu or tensor.numel() > _LARGEST_JOINED:
+            tensor.nan_to_num_(0, 0, 0)
+        else:
+            small.append(tensor)
+    if small:
+        for (joined,) in _concatenate_and_write_back(small):
+            joined.nan_to_num_(0, 0, 0)
 
 
 def _concatenate_and_write_back(*lists: list[Tensor]) -> Iterator[list[Tensor]]:

@@ -37,7 +37,8 @@ _SILENT = 2.0**60  # a scale with which everything rounds to zero
 
 def _find_absmax(tiles: Tensor) -> Tensor:
     """Return the largest absolute value ``[N, 1]`` of each tile."""
-    return tiles.abs().amax((1, 2))[:, None]
+    # Without abs(), whose result would be as large as the tiles.
+    return torch.maximum(tiles.amax((1, 2)), -tiles.amin((1, 2)))[:, None]
 
 
 def _compute_scales(tiles: Tensor, levels: int) -> Tensor:
@@ -71,24 +72,28 @@ def _dequantize(messages: Sequence[tuple[Tensor, Tensor]], packed: bool) -> Tens
     """Return the sum ``[N, height, width]`` of gradient tiles, each given as quantized integers and their row
     and column scales; ``packed`` means two 4-bit integers per value.
     """
-    total, *others = (_dequantize_halves(*message, packed) for message in messages)
-    while others:  # each is freed before the halves are joined
-        total = [x.add_(y) for x, y in zip(total, others.pop(0), strict=True)]
+    first, *others = messages
+    total = [half.mul_(rows) for half, rows in _scale_columns(*first, packed)]
+    for message in others:
+        # A product is exact, so a fused multiply-add gives the same bits.
+        total = [x.addcmul_(*y) for x, y in zip(total, _scale_columns(*message, packed), strict=True)]
     return torch.cat(total, 1) if packed else total[0]
 
 
-def _dequantize_halves(integers: Tensor, scales: Tensor, packed: bool) -> list[Tensor]:
-    """Return the upper and lower halves of dequantized tiles, or the whole tiles if not ``packed``."""
+def _scale_columns(integers: Tensor, scales: Tensor, packed: bool) -> list[tuple[Tensor, Tensor]]:
+    """Return the integers times their columns' scales, and their rows' scales: for the upper and the lower
+    halves of the tiles, or for the whole tiles if not ``packed``.
+    """
     _, half, width = integers.shape
     rows = scales[:, :-width, None]
     columns = scales[:, None, -width:]
     if not packed:
         # The integers are a copy. Compiled code needs no temporary, and would have to write them back.
         scaled = integers.mul(columns) if torch.compiler.is_compiling() else integers.mul_(columns)
-        return [scaled.mul_(rows)]
+        return [(scaled, rows)]
     high = integers.mul(1 / 16).round_()
     low = integers.sub(high, alpha=16)
-    return [low.mul_(columns).mul_(rows[:, :half]), high.mul_(columns).mul_(rows[:, half:])]
+    return [(low.mul_(columns), rows[:, :half]), (high.mul_(columns), rows[:, half:])]
 
 
 class Quantizer(CompilableQuantizer):
