@@ -25,5 +25,6 @@ as a ``stall``, which ``--report`` lists. VIRTUAL_GPU_NCCL=2.14 gives the future
 It cannot see: time; CUDA's rounding; dtypes that only one CUDA kernel lacks; Triton, so torch.compile fails;
 the memory of NCCL, cuBLAS and the allocator's cache; NCCL's watchdog; host reads of pinned memory before a
 copy ends. Events are complete at once, and one thread's wait counts for all threads. A 0-dim CPU input passes
-in every operation. A fused or foreach operation counts as one kernel, and attention is not fused.
+in every operation. Attention is not fused. A fused operation or a ``cat`` counts as one kernel, and so does a
+foreach operation on dense tensors with matching strides, though CUDA needs one for every few dozen tensors.
 """

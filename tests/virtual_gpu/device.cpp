@@ -260,6 +260,12 @@ static IValue each(const IValue& v, const std::function<Tensor(const Tensor&)>& 
 static bool among(const string& name, std::string_view names) {
   return names.find(" " + name + " ") != string::npos;
 }
+static bool same_layout(const Tensor& a, const Tensor& b) {
+  if (a.sizes() != b.sizes()) return false;
+  for (int64_t k = 0; k < a.dim(); k++)
+    if (a.size(k) != 1 && a.stride(k) != b.stride(k)) return false;
+  return true;
+}
 static void direct(const OperatorHandle& op, Stack* stack) {
   op.redispatchBoxed(DispatchKeySet(DispatchKey::CPU), stack);
 }
@@ -292,7 +298,7 @@ static void kernel(const OperatorHandle& op, Stack* stack) {
       if (args[k].isTensorList()) {
         auto a = args[0].isTensorList() ? args[0].toTensorVector() : Tensors(), b = args[k].toTensorVector();
         for (size_t j = 0; j < std::min(a.size(), b.size()); j++)
-          if (a[j].sizes() != b[j].sizes() || !b[j].is_non_overlapping_and_dense() ||
+          if (!same_layout(a[j], b[j]) || !b[j].is_non_overlapping_and_dense() ||
               b[j].dtype() != (copies ? b : a)[0].dtype())
             kernels = a.size();
       }
