@@ -390,8 +390,8 @@ def attach_look_ahead(optimizer: Optimizer, step_fraction: float, handler: SyncH
             )
             return is_adam(type(optimizer)) and not set(checked).isdisjoint(_list_formats(handler))
         return (
-            handler.quantizes_gradients_of(optimizer)
-            and _format_looks_ahead_by_default(optimizer, handler)
+            _format_looks_ahead_by_default(optimizer, handler)
+            and handler.quantizes_gradients_of(optimizer)
             and _optimizer_looks_ahead_by_default(optimizer, handler.models)
             and not _is_stepping_in_no_sync(optimizer, handler.models)
         )
