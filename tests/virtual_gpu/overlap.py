@@ -15,6 +15,7 @@ from transformers import TrainerCallback
 from hf_decentral.errors import LaunchError
 from hf_decentral.plugin.deepspeed.partition import Shard
 from hf_decentral.plugin.running_job import read_job
+from hf_decentral.sync.allreduce.residuals import OffloadedResidual, Residual
 from hf_decentral.sync.transport import ProcessTransport, groups
 from hf_decentral.sync.transport.collectives import CollectivePipeline
 from hf_decentral.sync.transport.pinned import PinnedTensor
@@ -58,7 +59,24 @@ def watch_residuals():
 
         return patch.object(PinnedTensor, name, copy)
 
-    with spy_on(CollectivePipeline, "submit") as submits, record_stream("read_into"), record_stream("write"):
+    def leave_out(name):
+        original = getattr(OffloadedResidual, name)
+
+        def move(*args, **kwargs):
+            count = len(streams)
+            moved = original(*args, **kwargs)
+            del streams[count:]
+            return moved
+
+        return patch.object(OffloadedResidual, name, move)
+
+    with (
+        spy_on(CollectivePipeline, "submit") as submits,
+        record_stream("read_into"),
+        record_stream("write"),
+        leave_out("to"),  # the cache moves them between two steps
+        leave_out("copy_"),
+    ):
         yield lambda: len(submits.call_args.args[0]._pending) if submits.called else 0
     steady = streams[len(streams) // 2 :]  # planning reads them on the default stream
     assert steady and all(steady), streams
@@ -97,7 +115,10 @@ def check_overlap(library, method):
     assert len(in_flight) == 8 and min(in_flight[2:]) > 0, (library, method, in_flight)
     device_waits = [key for step in log.events[1:] for key in step if key.startswith(DEVICE_WAIT)]
     assert not device_waits, (library, method, device_waits)
-    if method != "plain":  # the shared model or the residuals move to the GPU in step 3, and stay there
+    # The residuals or the shared model move to the GPU in step 3, and stay there.
+    if method == "split":
+        assert [any("pinned" in key for key in step) for step in log.events] == [True, True, True, False]
+    elif method == "stream":
         assert [any("gpu_cache" in key for key in step) for step in log.events] == [False, False, True, False]
 
 
@@ -107,7 +128,8 @@ def check_residuals_leave_for_evaluation():
 
     def record(*_):
         (reducer,) = trainer.plugin.handler.quantized_all_reduces
-        on_gpu.append(any(parts[k].is_cuda for parts, k in reducer._mean.reducers[""].list_offloaded_slots()))
+        slots = reducer._mean.reducers[""].list_offloaded_slots()
+        on_gpu.append(any(type(residuals[chunk]) is Residual for residuals, chunk in slots))
 
     class Evaluate(TrainerCallback):
         def on_step_end(self, args, state, control, **kwargs):

@@ -29,7 +29,6 @@ import torch
 from torch import Tensor
 
 from hf_decentral.errors import CheckpointError, SettingsError
-from hf_decentral.sync.allreduce.last_chunks import split_last_chunks
 from hf_decentral.sync.allreduce.residual_signs import ResidualSigns
 from hf_decentral.sync.allreduce.residuals import (
     OTHER_SHARDS,
@@ -42,16 +41,12 @@ from hf_decentral.sync.allreduce.residuals import (
     remove_own_shard,
     unpack_nonzero_rows,
 )
+from hf_decentral.sync.allreduce.small_models import join_small_chunks, split_last_chunks
 from hf_decentral.sync.codecs.gradients import tiles as tiling
+from hf_decentral.sync.codecs.gradients.compiling import CompilableQuantizer
 from hf_decentral.sync.codecs.gradients.formats import count_hops_between_hosts
 from hf_decentral.sync.codecs.gradients.split import SplitQuantizer
-from hf_decentral.sync.codecs.gradients.tiles import (
-    CompilableQuantizer,
-    GradientChunk,
-    Shapes,
-    TileFormat,
-    TileQuantizer,
-)
+from hf_decentral.sync.codecs.gradients.tiles import GradientChunk, Shapes, TileFormat, TileQuantizer
 from hf_decentral.sync.transport.collectives import (
     CollectiveKind,
     CollectiveRequest,
@@ -125,17 +120,14 @@ class QuantizedReducer:
         self._dtype = dtype
         self._chunk_size = tiling.choose_chunk_size(numel or sum(self.sizes.values()), device.type == "cpu")
         self._splits = splits_last_chunks and position.hosts > 1 and self._chunk_size <= tiling.SMALLEST_CHUNK
+        self._joins = self._one_hop and device.type != "cpu"
         self.chunks = self.plan_chunks(fmt if position.hosts > 1 else None)
         self.checksum = torch.zeros(1, dtype=torch.float32, device=device)
         self._quantizers = {
             p: _get_quantizer(p.format, *p.shape[1:], device) for p in self.chunks if p.format
         }
         self._state_device = torch.device("cpu") if self.offloads else device
-        store = OffloadedResidual if self.offloads else Residual
-        self._residuals = {
-            p: store((position.hosts, p.shape[0] // self._workers, *p.shape[1:]), self.checksum)
-            for p in self._quantizers
-        }
+        self._residuals = {p: self._make_residual(p) for p in self._quantizers}
         self._states = {p: self._make_state(p) for p in self._quantizers}  # each [hosts, tiles, ...]
         self._early: dict[GradientChunk, Tensor] = {}  # the gathered messages of this step's residuals
         self._signs: dict[GradientChunk, ResidualSigns] = {}  # the same for `split`
@@ -145,7 +137,15 @@ class QuantizedReducer:
         """Return the chunks in which a format would send these gradients."""
         size = self._chunk_size if fmt else min(self._chunk_size, _LARGEST_UNQUANTIZED)
         chunks = tiling.split_gradients_into_chunks(self._shapes, size, self._workers, fmt)
+        if fmt and self._joins:
+            return join_small_chunks(chunks, self._workers)
         return split_last_chunks(chunks, self._workers, fmt is not None) if self._splits else chunks
+
+    def _make_residual(self, chunk: GradientChunk) -> Residual:
+        shape = (self._position.hosts, chunk.shape[0] // self._workers, *chunk.shape[1:])
+        if self.offloads:
+            return OffloadedResidual(shape, self.checksum)
+        return Residual(self.checksum.new_zeros(shape))
 
     def _make_state(self, chunk: GradientChunk) -> dict[str, Tensor]:
         residual = self._residuals[chunk].read()
@@ -307,15 +307,14 @@ class QuantizedReducer:
         self.checksum.zero_()
 
     def list_offloaded_slots(self) -> list[Slot]:
-        """Return the residuals' tensors that a ``GpuCache`` may move.
+        """Return the residuals that a ``GpuCache`` may move.
 
         An adapter's stay where they are, since another thread may change them during a forward pass.
         """
         return [
-            slot
-            for chunk, residual in self._residuals.items()
-            if not chunk.residual_bits or isinstance(self._quantizers[chunk], SplitQuantizer)
-            for slot in residual.list_offloaded_slots()
+            (self._residuals, chunk)
+            for chunk, quantizer in self._quantizers.items()
+            if self.offloads and (not chunk.residual_bits or isinstance(quantizer, SplitQuantizer))
         ]
 
     def copy_residuals(self) -> dict[str, Tensor]:
@@ -416,13 +415,16 @@ def _split_state_by_parameter(chunk: GradientChunk, kind: str, state: Tensor) ->
     """Return one kind of state of a chunk's tiles, as flat views by checkpoint key.
 
     Each slice of a parameter gets one key. It includes the slice's position in the chunk, since that can
-    change between steps under FSDP2.
+    change between steps under FSDP2. That is the position before joining, which is the same on every device.
     """
+    keys = [
+        f"{part.name}:{part.first},{span.start}-{span.stop} of {member.shape}:{kind}"
+        for member in chunk.members or [chunk]
+        for part, span in member.iter_row_ranges_with_tiles()
+    ]
     by_tile = state.view(chunk.shape[0], -1)
-    return {
-        f"{part.name}:{part.first},{span.start}-{span.stop} of {chunk.shape}:{kind}": by_tile[span].view(-1)
-        for part, span in chunk.iter_row_ranges_with_tiles()
-    }
+    views = [by_tile[span].view(-1) for _, span in chunk.iter_row_ranges_with_tiles()]
+    return dict(zip(keys, views, strict=True))
 
 
 def get_param_name_from_state_key(key: str) -> str | None:

@@ -7,6 +7,7 @@ for the way back. A GPU with room spares all of that (residual_cache.py). The ar
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import cycle
@@ -18,7 +19,6 @@ from torch import Tensor
 from hf_decentral.sync.codecs.gradients.tiles import GradientChunk
 from hf_decentral.sync.transport.background import get_side_stream
 from hf_decentral.sync.transport.collectives import WorkerPosition
-from hf_decentral.sync.transport.gpu_cache import Slot
 from hf_decentral.sync.transport.pinned import PinnedTensor, has_free_host_memory
 
 SPIKE = 16
@@ -33,14 +33,16 @@ _lane_pairs = cycle(_COPY_LANES)
 
 
 class Residual:
-    """A tensor ``[hosts, tiles, height, width]`` of the dtype and device of ``like``, zero at first."""
+    """A tensor ``[hosts, tiles, height, width]`` on the gradients' device."""
 
-    def __init__(self, shape: tuple[int, ...], like: Tensor) -> None:
-        self.shape = shape
-        self._values = like.new_zeros(shape)
+    def __init__(self, values: Tensor) -> None:
+        self.shape = tuple(values.shape)
+        self._values = values
 
     def read(self, shards: slice = slice(None)) -> Tensor:
         """Return some hosts' shards on the device, not to be changed."""
+        if self._values.is_cuda:  # the cache may free them before this stream has read them
+            self._values.record_stream(torch.cuda.current_stream(self._values.device))
         return self._values[shards]
 
     @contextmanager
@@ -52,20 +54,20 @@ class Residual:
         """Replace all shards by values from any device."""
         self._values.copy_(values)
 
-    def list_offloaded_slots(self) -> list[Slot]:
-        """Return the tensors that a ``GpuCache`` may move."""
-        return []
-
     def zero_if(self, condition: Tensor) -> None:
         """Zero the residual if a scalar on the device is true, without waiting for it."""
         self._values.masked_fill_(condition, 0.0)
 
 
 class OffloadedResidual(Residual):
-    """A residual in pinned memory. Only the GPU's streams touch it, so the host never waits for a copy."""
+    """A residual in pinned memory. Only the GPU's streams touch it, so the host never waits for a copy.
+
+    It is zero at first, and has the dtype and GPU of ``like``. A ``GpuCache`` moves it as it does a tensor.
+    """
 
     def __init__(self, shape: tuple[int, ...], like: Tensor) -> None:
         self.shape = shape
+        self.nbytes = math.prod(shape) * like.itemsize
         self._like = like
         self._shards = [PinnedTensor(shape[1:], like) for _ in range(shape[0])]
         self._is_zero = like.new_ones(shape[0], 1, 1, 1, dtype=torch.bool)  # whatever a shard holds
@@ -109,9 +111,15 @@ class OffloadedResidual(Residual):
         for shard, pinned in zip(values, self._shards[shards], strict=True):
             pinned.write(shard)
 
-    def list_offloaded_slots(self) -> list[Slot]:
-        """Return the parts of all shards."""
-        return [(pinned.parts, k) for pinned in self._shards for k in range(len(pinned.parts))]
+    def to(self, device: torch.device, non_blocking: bool) -> Residual:
+        """Return a copy on the GPU, which steps then change in place."""
+        return Residual(self.read())
+
+    def copy_(self, cached: Residual) -> OffloadedResidual:
+        """Take the values of such a copy, and return this residual."""
+        self.write(cached.read())
+        torch.cuda.current_stream(self._like.device).synchronize()  # any stream may read them next
+        return self
 
     def zero_if(self, condition: Tensor) -> None:
         """Have the residual read as zero if a scalar on the GPU is true."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from typing import Any
 
 import torch
@@ -10,8 +10,8 @@ from torch import Tensor
 
 from hf_decentral.sync.transport.pinned import read_spare_gpu_bytes
 
-Slot = tuple[Any, int | str]
-"""A list or dict, and the key of a tensor in it."""
+Slot = tuple[Any, Hashable]
+"""A list or dict, and the key of a tensor in it, or of an object with ``nbytes``, ``to`` and ``copy_``."""
 
 PLACEMENT_STEPS = 3  # between two looks at the GPU's peak memory, which the first step does not reach
 _MARGIN = 0.25  # of the GPU's memory. It is wide, since the cache only saves time and a batch may be longer.

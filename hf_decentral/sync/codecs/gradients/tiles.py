@@ -10,11 +10,11 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import product
-from typing import Any, ClassVar, Protocol, runtime_checkable
+from typing import Any, ClassVar, Protocol
 
 import torch
 from torch import Tensor
@@ -53,14 +53,6 @@ class TileQuantizer(Protocol):
         """Return the quantization scales in a message. A NaN or infinite scale shows that the gradient held
         such a value.
         """
-
-
-@runtime_checkable
-class CompilableQuantizer(Protocol):
-    """A quantizer whose kernels can be compiled before training."""
-
-    def compile_kernels(self, counts: Iterable[int], device: torch.device, for_means: bool = False) -> bool:
-        """Compile for batches of each size in ``counts``, and return whether that worked."""
 
 
 class TileFormat(ABC):
@@ -122,11 +114,13 @@ class GradientChunk:
         shape: ``(tiles, height, width)``, padded with zeros; the tiles divide evenly among the workers.
         format: how its tiles are quantized; None for a chunk of vectors and small tensors, which is sent
             unquantized in tiles of one element.
+        members: the chunks that were joined into this one, if any.
     """
 
     parts: tuple[GradientRowRange, ...]
     shape: tuple[int, int, int]
     format: TileFormat | None
+    members: tuple[GradientChunk, ...] = field(default=(), repr=False, compare=False)
     _packers: dict[bool, TilePacker] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     @property

@@ -1,12 +1,47 @@
-"""Split the last chunks of a small model, so that little is left to send when the backward pass ends."""
+"""Split or join the chunks of a small model. The tiles stay the same, and so do the means.
+
+Smaller last chunks leave little to send when the backward pass ends. On a GPU, fewer chunks save kernels.
+"""
 
 from __future__ import annotations
 
 import math
 from dataclasses import replace
 
+from hf_decentral.sync.codecs.gradients import tiles as tiling
+from hf_decentral.sync.codecs.gradients.low_bit_format import LowBitFormat
 from hf_decentral.sync.codecs.gradients.quantizer import IntegerFormat
+from hf_decentral.sync.codecs.gradients.split import SplitFormat
+from hf_decentral.sync.codecs.gradients.subbit import SubBitFormat
 from hf_decentral.sync.codecs.gradients.tiles import GradientChunk
+
+# A GPU joins chunks below so many times the smallest size, since launching their kernels takes longer than
+# running them. A chunk has about 70 kernels in 4 bits, and two or three times as many below.
+_JOINED_SIZES: dict[type, int] = {IntegerFormat: 4, LowBitFormat: 8, SubBitFormat: 8, SplitFormat: 16}
+
+
+def join_small_chunks(chunks: list[GradientChunk], workers: int) -> list[GradientChunk]:
+    """Return the chunks, with small neighbours joined if their tiles have one shape and format.
+
+    It is for two hosts. Among more, a tile's place in its chunk decides which host does not quantize it.
+    """
+    joined = chunks[:1]
+    for chunk in chunks[1:]:
+        last = joined[-1]
+        limit = _JOINED_SIZES.get(type(chunk.format), 0) * tiling.SMALLEST_CHUNK
+        is_small = max(math.prod(last.shape), math.prod(chunk.shape)) < limit
+        if is_small and chunk.format == last.format and chunk.shape[1:] == last.shape[1:]:
+            tiles = _count_used_tiles(last) + _count_used_tiles(chunk)
+            shape = (tiles + -tiles % workers, *chunk.shape[1:])
+            members = (*(last.members or [last]), chunk)
+            joined[-1] = GradientChunk(last.parts + chunk.parts, shape, chunk.format, members)
+        else:
+            joined.append(chunk)
+    return joined
+
+
+def _count_used_tiles(chunk: GradientChunk) -> int:
+    return max(span.stop for _, span in chunk.iter_row_ranges_with_tiles())
 
 
 def split_last_chunks(chunks: list[GradientChunk], workers: int, is_quantized: bool) -> list[GradientChunk]:
