@@ -14,7 +14,7 @@ import math
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cache, cached_property, partial
 from typing import NamedTuple
 
 import torch
@@ -158,6 +158,7 @@ class FormatChooser:
         self._numel = sum(sum(reducer.sizes.values()) for reducer in self.reducers)
         self._itemsize = max(dtype.itemsize for dtype in self.timer.dtypes)
         self._work: dict[str, float] = {}
+        self._plan_chunks = cache(partial(step_model.plan_chunks, self.reducers))
 
     def choose(self, averaging: str) -> tuple[str, Choice]:
         """Return the best format, and the choice, which is that format or streamed gossip. Collective.
@@ -166,10 +167,7 @@ class FormatChooser:
         """
         conditions = self.conditions
         self._is_auto = averaging == formats.AUTO_FORMAT
-        unmeasured = conditions.find_unmeasured(is_adapter=self.rank > 0)
-        bandwidth, is_unmeasured, steps = self._find_largest(
-            [conditions.link_rate, bool(unmeasured), conditions.planned_steps]
-        )
+        bandwidth, steps = self._find_largest([conditions.link_rate, conditions.planned_steps])
         self._bandwidth = bandwidth or self._measure_bandwidth()
         self._training = Training(
             self.position.hosts, steps=int(steps), is_fine_tuning=conditions.is_fine_tuning, rank=self.rank
@@ -181,10 +179,10 @@ class FormatChooser:
 
         obstacle = ""
         if self._is_auto:
-            costs = self._predict_auto_formats(computing, goes_below_4_bits=not is_unmeasured)
+            costs, unmeasured = self._predict_auto_formats(computing)
             best = choose_method(costs)
-            if is_unmeasured and costs[best].step_seconds > WORTH_MORE_STEPS * computing:
-                obstacle = unmeasured or "the script of another worker"
+            if costs[best].step_seconds > WORTH_MORE_STEPS * computing:
+                obstacle = unmeasured
         else:
             costs = self._predict(formats.list_choices(averaging))
             best = rank_methods(costs, 1 + formats.get_allowed_slowdown(averaging))[0]
@@ -205,16 +203,20 @@ class FormatChooser:
         cost = costs[chosen]
         return best, Choice(chosen, cost.step_seconds, cost.step_ratio, stock, computing, obstacle)
 
-    def _predict_auto_formats(self, computing: float, goes_below_4_bits: bool) -> dict[str, Cost]:
-        """Return the costs of ``auto``'s formats. Only the most exact is timed if the link hides it."""
+    def _predict_auto_formats(self, computing: float) -> tuple[dict[str, Cost], str]:
+        """Return the costs of ``auto``'s formats, and what has kept it from going below 4 bits, if anything.
+
+        If the link hides the most exact format, no other is timed, and no weight is searched for masks.
+        """
         names: tuple[str, ...] = formats.AUTO_CHOICES
         exact = self._predict(names[:1]) or self._predict(names[1:2])
         hidden = (1 + formats.get_allowed_slowdown(formats.AUTO_FORMAT)) * computing
         if self.conditions.is_link_fast or min(exact.values()).step_seconds <= hidden:
-            return exact
-        if goes_below_4_bits:
-            names += formats.list_choices_below_4_bits(self.rank)
-        return self._predict(names)
+            return exact, ""
+        unmeasured = self.conditions.find_unmeasured(is_adapter=self.rank > 0)
+        if any(self._find_largest([bool(unmeasured)])):
+            return self._predict(names), unmeasured or "the script of another worker"
+        return self._predict(names + formats.list_choices_below_4_bits(self.rank)), ""
 
     def _predict(self, names: Sequence[str]) -> dict[str, Cost]:
         """Return the slowest worker's cost in each format that all workers can use."""
@@ -228,9 +230,9 @@ class FormatChooser:
     def _predict_format(self, name: str) -> float:
         if name == formats.PLAIN and self.conditions.ring_latency is not None:
             return self._predict_unquantized(self._numel * self._itemsize)
-        transfer = self._compute_transfer_seconds(step_model.count_message_bytes(self.reducers, name))
-        early = self._compute_transfer_seconds(step_model.count_residual_bytes(self.reducers, name))
-        chunks = step_model.plan_chunks(self.reducers, name)
+        chunks = self._plan_chunks(name)
+        transfer = self._compute_transfer_seconds(step_model.count_message_bytes(chunks, name))
+        early = self._compute_transfer_seconds(step_model.count_residual_bytes(chunks, name))
         transfer += self._compute_header_seconds(len(chunks))
         if early:
             early += self._compute_header_seconds(sum(chunk.residual_bits > 0 for chunk in chunks))
@@ -268,7 +270,7 @@ class FormatChooser:
             return max(step.seconds, early) + work + transfer
         # FSDP2 waits for each module's mean. Only under NCCL does backward go on meanwhile.
         if len(self.reducers) == 1 or (self._like.is_cuda and not get_staged_backend()):
-            chunks = step_model.plan_chunks(self.reducers, name)
+            chunks = self._plan_chunks(name)
             return step_model.predict_step_seconds(step, chunks, timed_work, work, transfer, early)
         stall = max(0.0, early - min(step.ready.values(), default=step.seconds))
         return step.seconds + work + stall + transfer
@@ -278,11 +280,12 @@ class FormatChooser:
         if name == formats.PLAIN and self.conditions.ring_latency is not None:
             return self._estimate_socket_work(self._numel * self._itemsize)
         if name not in self._work:
-            seconds = step_model.measure_work_seconds(self.reducers, name, self.position, bool(self.rank))
+            shapes = step_model.sample_shapes(self._plan_chunks(_FOUR_BITS), is_adapter=self.rank > 0)
+            seconds = step_model.measure_work_seconds(self.reducers, shapes, name, self.position)
             if self.compiles and formats.is_quantized(name) and name in formats.AUTO_CHOICES:
                 seconds *= _COMPILED_WORK
-            nbytes = step_model.count_message_bytes(self.reducers, name)
-            nbytes += step_model.count_residual_bytes(self.reducers, name)
+            nbytes = step_model.count_message_bytes(self._plan_chunks(name), name)
+            nbytes += step_model.count_residual_bytes(self._plan_chunks(name), name)
             self._work[name] = seconds + self._estimate_socket_work(nbytes)
         return self._work[name]
 
@@ -298,7 +301,7 @@ class FormatChooser:
             return True
         if formats.count_messages(name) > 1 and not self.conditions.can_use_idle_link:
             return False
-        if name == formats.SPLIT and not step_model.count_residual_bytes(self.reducers, name):
+        if name == formats.SPLIT and not step_model.count_residual_bytes(self._plan_chunks(name), name):
             return False  # all matrices are too thin for it
         if self._is_auto and name in formats.DENSE_CHOICES and not self._has_memory_to_look_ahead():
             return False
@@ -327,7 +330,9 @@ class FormatChooser:
             self.run(reducer.iter_all_reduce_collectives(chunk, {"": shard}) for chunk in reducer.chunks)
             values[:1] = self.gather_shards(values[:1]).mean()
 
-        (size,) = self._find_largest([step_model.count_message_bytes(self.reducers, formats.PLAIN)])
+        (size,) = self._find_largest(
+            [step_model.count_message_bytes(self._plan_chunks(formats.PLAIN), formats.PLAIN)]
+        )
         link = measure_link_bandwidth(average_, self.position.hosts, int(size), self._like.device)
         return link.bits_per_second
 
@@ -363,13 +368,13 @@ def choose_timed_format(
         like: has the gradients' device and dtype.
         step_seconds: for how long this process has computed in a step.
     """
-    is_adapter = find_adapter_rank(shapes) > 0
-    smallest = formats.list_choices_below_4_bits(is_adapter)[-1]
-    is_ruled_out = bool(conditions.find_unmeasured(is_adapter))
-    is_ruled_out |= not formats.build_format(smallest).runs_on(like.device)
-    local = [conditions.link_rate, step_seconds, is_ruled_out, conditions.began_without_gradients]
-    rows = gather(like.new_tensor([local], dtype=torch.float32))
-    bandwidth, step_seconds, stays_at_4_bits, needs_more_steps = rows.amax(0).tolist()
+
+    def find_largest(*values: float) -> list[float]:
+        return gather(like.new_tensor([values], dtype=torch.float32)).amax(0).tolist()
+
+    bandwidth, step_seconds, needs_more_steps = find_largest(
+        conditions.link_rate, step_seconds, conditions.began_without_gradients
+    )
     if not bandwidth:
         return TimedFormat(_FOUR_BITS)
     numel = sum(map(math.prod, shapes.values()))
@@ -377,6 +382,12 @@ def choose_timed_format(
     plain_bits = 8 * (torch.float32 if conditions.ring_latency is None else like.dtype).itemsize
     if conditions.is_link_fast or carried_bits >= plain_bits:
         return TimedFormat(formats.PLAIN)
+
+    is_adapter = find_adapter_rank(shapes) > 0
+    smallest = formats.list_choices_below_4_bits(is_adapter)[-1]
+    is_ruled_out = bool(conditions.find_unmeasured(is_adapter))
+    is_ruled_out |= not formats.build_format(smallest).runs_on(like.device)
+    (stays_at_4_bits,) = find_largest(is_ruled_out)
     workers = position.hosts * position.workers_per_host
 
     def count_bits(name: str) -> float:

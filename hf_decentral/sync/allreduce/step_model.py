@@ -159,29 +159,27 @@ def plan_chunks(reducers: Sequence[QuantizedReducer], averaging: str) -> list[Gr
     return [chunk for reducer in reducers for chunk in reducer.plan_chunks(build_wire_format(averaging)[0])]
 
 
-def count_message_bytes(reducers: Sequence[QuantizedReducer], averaging: str) -> float:
-    """Return the size of these reducers' gradients in a format."""
+def count_message_bytes(chunks: Sequence[GradientChunk], averaging: str) -> float:
+    """Return the size of a format's chunks."""
     _, dtype = build_wire_format(averaging)
-    bits = sum(chunk.message_bits for chunk in plan_chunks(reducers, averaging))
+    bits = sum(chunk.message_bits for chunk in chunks)
     return bits / 8 * dtype.itemsize / torch.float32.itemsize
 
 
-def count_residual_bytes(reducers: Sequence[QuantizedReducer], averaging: str) -> float:
+def count_residual_bytes(chunks: Sequence[GradientChunk], averaging: str) -> float:
     """Return the size of the message that a format sends from the start of a step, or 0."""
-    chunks = plan_chunks(reducers, averaging) if formats.count_messages(averaging) > 1 else []
-    return sum(chunk.residual_bits for chunk in chunks) / 8
+    return sum(chunk.residual_bits for chunk in chunks) / 8 if formats.count_messages(averaging) > 1 else 0.0
 
 
 @torch.no_grad()
 def measure_work_seconds(
-    reducers: Sequence[QuantizedReducer], averaging: str, position: WorkerPosition, is_adapter: bool = False
+    reducers: Sequence[QuantizedReducer], shapes: Shapes, averaging: str, position: WorkerPosition
 ) -> float:
     """Return the device's time to average these reducers' gradients in a format, with eager kernels and no
-    wire. Only random gradients of the largest chunk's shapes are timed.
+    wire. Only random gradients of these shapes are timed.
     """
     device = reducers[0].checksum.device
     numel = sum(sum(own.sizes.values()) for own in reducers)
-    shapes = _sample_shapes(plan_chunks(reducers, formats.AUTO_CHOICES[-1]), is_adapter)
     (fmt, dtype) = build_wire_format(averaging)
     draw = torch.Generator(device).manual_seed(0)
     sample = type(reducers[0])(shapes, fmt, position, device, numel, dtype)
@@ -202,7 +200,7 @@ def measure_work_seconds(
     return min(times) * numel / sum(sample.sizes.values())
 
 
-def _sample_shapes(chunks: Sequence[GradientChunk], is_adapter: bool) -> Shapes:
+def sample_shapes(chunks: Sequence[GradientChunk], is_adapter: bool) -> Shapes:
     """Return the shapes in the largest chunk. An adapter is known by its wide and its tall matrices, so it
     takes the largest chunk of each.
     """
