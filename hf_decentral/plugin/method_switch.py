@@ -30,7 +30,7 @@ from hf_decentral.sync.allreduce.look_ahead import is_adam
 from hf_decentral.sync.allreduce.low_bit_rule import SEVERAL_MEANS, SEVERAL_OPTIMIZERS, find_gradient_edits
 from hf_decentral.sync.allreduce.reducer.owners import find_synchronizer
 from hf_decentral.sync.allreduce.reducer.wrapper import name_feature_of_torch_reducer
-from hf_decentral.sync.chooser.ranking import Choice, Cost
+from hf_decentral.sync.chooser.ranking import Cost
 from hf_decentral.sync.codecs.gradients.formats import PLAIN
 from hf_decentral.sync.gossip.averaging import is_stream
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
@@ -204,7 +204,7 @@ def stay_stock(lifecycle: RunLifecycle, settings: Settings, obstacle: str) -> Se
     """Make a run of gradient compression continue as the stock job, and return its settings. Collective."""
     handler = cast(AllReduceHandler, lifecycle.handler)
     handler.stop_compressing()
-    handler.state.choice = Choice(PLAIN, obstacle=obstacle)
+    handler.state.record_stock_job(obstacle)
     settings = make_stock_settings(settings)
     lifecycle.report.follow_method(settings)
     return settings

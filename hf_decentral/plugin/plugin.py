@@ -45,7 +45,6 @@ from hf_decentral.plugin.membership import count_gossiping_workers
 from hf_decentral.plugin.objects import gather_objects
 from hf_decentral.plugin.sync_config import build_sync_config, check_workers_agree
 from hf_decentral.plugin.wrapping import BackwardAndReportPatches, PrepareAndSavePatches
-from hf_decentral.sync.chooser.ranking import Choice
 from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT, PLAIN
 from hf_decentral.sync.gossip.registry import STATE_KEY
 from hf_decentral.sync.handlers.base import SyncHandler
@@ -169,7 +168,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         self.report = self.lifecycle.report
         self._handler.state.link = self.backend.link
         if self.backend.obstacle:
-            self._handler.state.choice = Choice(PLAIN, obstacle=self.backend.obstacle)
+            self._handler.state.record_stock_job(self.backend.obstacle)
         if not self._handler.uses_stock_all_reduce:
             launch.check_device_type_supported(accelerator)
 

@@ -23,8 +23,6 @@ from hf_decentral.plugin.lifecycle import RunLifecycle
 from hf_decentral.plugin.sync_config import build_sync_config
 from hf_decentral.plugin.wrapping import BackwardAndReportPatches
 from hf_decentral.script_patches.rendezvous import AllRanksCallDetector
-from hf_decentral.sync.chooser.ranking import Choice
-from hf_decentral.sync.codecs.gradients.formats import PLAIN
 from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
 from hf_decentral.sync.handlers.skipped_steps import GRACE_SECONDS
 from hf_decentral.sync.replicas.handshake import check_same_on_all_workers
@@ -52,7 +50,7 @@ class PlainDDPLoopPatches:
         self._handler = AllReduceHandler(build_sync_config(settings, processes))
         self._lifecycle = RunLifecycle(self._handler, settings, accelerator)
         if obstacle:
-            self._handler.state.choice = Choice(PLAIN, obstacle=obstacle)
+            self._handler.state.record_stock_job(obstacle)
         self._backend = choose_backend(accelerator, replace(settings, look_ahead=None), lambda: None)
         self._unsharded = not self._backend.sharding
         if settings.look_ahead and not self._unsharded:

@@ -15,7 +15,8 @@ import torch.distributed as dist
 from torch import nn
 from torch._C._distributed_c10d import PrefixStore, Store
 
-from hf_decentral.sync.codecs.gradients.formats import are_betas_tested_below_4_bits
+from hf_decentral.sync.chooser.ranking import Choice
+from hf_decentral.sync.codecs.gradients.formats import PLAIN, are_betas_tested_below_4_bits
 from hf_decentral.sync.replicas.machines import get_machine_names
 from hf_decentral.sync.transport.link_test import LinkBandwidth
 from hf_decentral.sync.transport.places import Place
@@ -23,7 +24,6 @@ from hf_decentral.utils.launched import read_launch_info
 
 if TYPE_CHECKING:
     from hf_decentral.sync.allreduce.choice import RunConditions
-    from hf_decentral.sync.chooser.ranking import Choice
 
 logger = logging.getLogger(__name__)
 _RECENT_STEPS = 8
@@ -241,6 +241,10 @@ class RunState:
             began_without_gradients=self.began_without_gradients,
             announces=not self.began_under_auto,
         )
+
+    def record_stock_job(self, obstacle: str) -> None:
+        """Record that ``method=auto`` runs the stock job because of ``obstacle``, a noun phrase."""
+        self.choice = Choice(PLAIN, obstacle=obstacle)
 
     def warn_of_equal_shares(self, reason: str) -> None:
         """Record why the workers keep equal shares despite ``balance``, and say it once."""
