@@ -14,7 +14,6 @@ from hf_decentral.job.config.values import EQUAL
 from hf_decentral.plugin.membership import Membership
 from hf_decentral.sync.handlers.state import RunState
 from hf_decentral.utils.combinations import BALANCE, FALLS_BACK, SAME_BATCH, make_refusal
-from hf_decentral.utils.launched import is_under_our_launcher
 from hf_decentral.utils.log import join_lines
 
 
@@ -53,7 +52,7 @@ def describe_global_batch(
 
     Args:
         workers: the number of workers in this launch.
-        accepts_same_batch: whether ``same_batch`` would be accepted, which needs a Trainer.
+        accepts_same_batch: whether ``same_batch`` is given or worth advising, which needs a Trainer.
     """
     workers *= Membership.from_settings(settings).launches
     factors = f"batch size {batch.batch_size:,} x gradient accumulation {batch.accumulation:,}"
@@ -70,8 +69,7 @@ def describe_global_batch(
         )
     if batch.readers == 1:
         return shared
-    # Under another launcher, the global batch is already that of the user's DDP job.
-    if not accepts_same_batch or not is_under_our_launcher():
+    if not accepts_same_batch:
         return text
     samples_of_one_worker = batch.samples // min(batch.readers, workers)
     return join_lines(

@@ -30,6 +30,7 @@ from hf_decentral.trainer.compared_arguments import LIBRARIES, describe_argument
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.upstream import is_overridden
 from hf_decentral.utils.combinations import SAME_BATCH
+from hf_decentral.utils.launched import is_under_our_launcher
 
 logger = logging.getLogger(__name__)
 TRAINING_DATA = "the training data"
@@ -145,7 +146,12 @@ def report_global_batch(trainer: PluginTrainer, loader: object) -> None:
 
     plugin = trainer.plugin
     accepts_same_batch = plugin.settings.same_batch
-    if not accepts_same_batch and not plugin.settings.has_one_worker(plugin.processes):
+    # Under another launcher, the global batch is already that of the user's DDP job.
+    if (
+        not accepts_same_batch
+        and is_under_our_launcher()
+        and not plugin.settings.has_one_worker(plugin.processes)
+    ):
         # The import is local, since it loads job/balance/, which the other runs do not need.
         from hf_decentral.trainer.same_batch import would_accept_same_batch
 

@@ -8,7 +8,6 @@ from dataclasses import dataclass, replace
 from hf_decentral.job.config.methods import label_method
 from hf_decentral.job.config.settings import Settings
 from hf_decentral.job.config.sources import list_gossip_choices
-from hf_decentral.job.config.strategy import AUTO, OFF
 from hf_decentral.job.planner.job import Job
 from hf_decentral.job.planner.planning import choose_automatic
 from hf_decentral.job.planner.prices import GOSSIP
@@ -66,9 +65,9 @@ class AutoOffer:
 
 
 def find_auto_offer(handler: SyncHandler, settings: Settings, can_gossip: bool) -> AutoOffer | None:
-    """Return the offer for a run; None under ``auto`` and ``off``, fault tolerance or a named algorithm."""
+    """Return the offer for a run whose method is not ``auto`` or ``off``; None if it cannot take it."""
     state = handler.state
-    if settings.method in (AUTO, OFF) or settings.lighthouse or settings.algorithm or state.link is None:
+    if settings.lighthouse or settings.algorithm or state.link is None:
         return None
     job = read_job(state, handler.optimizers, range(state.machines.num_hosts))
     job = replace(job, has_accumadam=False)  # as choose_automatic takes it

@@ -26,7 +26,7 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 
 from hf_decentral.job.config.settings import Settings
-from hf_decentral.job.config.strategy import AUTO
+from hf_decentral.job.config.strategy import AUTO, OFF
 from hf_decentral.plugin.global_batch import describe_loop_batch, explain_unused_balance
 from hf_decentral.plugin.report.fastest import compute_pass_share
 from hf_decentral.plugin.report.rank_totals import (
@@ -493,11 +493,15 @@ class RunReport:
             self._stream_late_seconds = handler.streams.late_seconds
 
     def _record_gossip_method_and_advice(self, handler: SyncHandler) -> None:
-        from hf_decentral.plugin.report.auto_advice import find_auto_offer
-        from hf_decentral.plugin.running_job import read_gossiping_job
+        # The imports are local, since they load the planner, which a run on a fast link does not need.
+        self._offer = None
+        if self._settings.method not in (AUTO, OFF):
+            from hf_decentral.plugin.report.auto_advice import find_auto_offer
 
-        self._offer = find_auto_offer(handler, self._settings, self.can_gossip)
+            self._offer = find_auto_offer(handler, self._settings, self.can_gossip)
         if handler.handles and self._settings.strategy.switch_step is None:
+            from hf_decentral.plugin.running_job import read_gossiping_job
+
             handle = handler.handles[0]
             job = read_gossiping_job(self._state, handler.optimizers)
             self._gossip_method = (job, handle.topology.name, handle.plan.averaging)
