@@ -94,7 +94,7 @@ class AllReduceHandler(SyncHandler):
         self.predict_stream: PredictStream | None = None
         self._all_reduce_counts: weakref.WeakKeyDictionary[nn.Module, int] = weakref.WeakKeyDictionary()
         self._passes_at_last_step: weakref.WeakKeyDictionary[Optimizer, int] = weakref.WeakKeyDictionary()
-        self._quantized_bucket_bytes = weakref.WeakKeyDictionary[nn.Module, int]()
+        self._quantized_buckets = weakref.WeakKeyDictionary[object, tuple[weakref.ref[nn.Module], int]]()
         self._models_to_check: weakref.WeakSet[nn.Module] = weakref.WeakSet()
         self._reducer_guards: weakref.WeakKeyDictionary[nn.Module, ReducerGuard] = weakref.WeakKeyDictionary()
 
@@ -118,7 +118,7 @@ class AllReduceHandler(SyncHandler):
                 from hf_decentral.sync.allreduce.buckets import suggest_bucket_mb
 
                 megabytes = min(self.config.bucket_mb, suggest_bucket_mb(model))
-                self._quantized_bucket_bytes[model] = round(megabytes * 2**20)
+                self._quantized_buckets[reducer] = weakref.ref(model), round(megabytes * 2**20)
             if self._may_use_torch_ring(model):
                 from hf_decentral.sync.allreduce.torch_ring import AutoFormatHook
 
@@ -134,9 +134,9 @@ class AllReduceHandler(SyncHandler):
 
     def _may_use_torch_ring(self, model: nn.Module) -> bool:
         """Return whether ``auto`` leaves plain gradients to torch, which has one connection to each peer."""
-        is_distant = read_launch_info().link > 0  # our launcher then opens several
+        needs_several = read_launch_info().connections > 1  # to fill a distant link
         is_auto = self.config.averaging == AUTO_FORMAT
-        return is_auto and isinstance(model, DistributedDataParallel) and not is_distant
+        return is_auto and isinstance(model, DistributedDataParallel) and not needs_several
 
     def has_script_comm_hook(self) -> bool:
         """Return whether a script's own communication hook has taken the place of this handler's."""
@@ -410,9 +410,13 @@ class AllReduceHandler(SyncHandler):
         self._warn_if_step_in_no_sync(optimizer)
         if self.quantized_all_reduces:
             return  # a quantized All-Reduce counts its own bytes
-        for p in get_trainable_shards(optimizer):
-            width = min(p.itemsize, (self._wire_dtype or p.dtype).itemsize)
-            self.traffic.ring_bytes += self.tally.passes * p.numel() * width
+        shards = get_trainable_shards(optimizer)
+        if self._wire_dtype is None:
+            nbytes = sum([shard.nbytes for shard in shards])
+        else:
+            width = self._wire_dtype.itemsize
+            nbytes = sum([min(shard.nbytes, width * shard.numel()) for shard in shards])
+        self.traffic.ring_bytes += self.tally.passes * nbytes
 
     def release_models_and_optimizers(self) -> None:
         """Drop the references to the prepared models and optimizers, and stop counting their gradient
@@ -436,11 +440,7 @@ class AllReduceHandler(SyncHandler):
     @property
     def quantized_all_reduces(self) -> list[QuantizedAllReduce]:
         """The quantized All-Reduce of each model that has one."""
-        return [
-            self.quantized_reducers[model]
-            for model in map(unwrap_compiled, self.models)
-            if model in self.quantized_reducers
-        ]
+        return list(filter(None, map(self.quantized_reducers.get, map(unwrap_compiled, self.models))))
 
     def state_dict(self) -> list[dict[str, Tensor]]:
         """Return each model's quantization residuals (rounding errors carried into the next step) for a
@@ -468,16 +468,15 @@ class AllReduceHandler(SyncHandler):
         self.look_ahead.record_optimizer_step()
         for reducer in self.quantized_all_reduces:
             reducer._mean.record_optimizer_step()
+            if reducer in self._quantized_buckets and is_quantized(reducer._mean.sent_format):
+                self._shrink_buckets(*self._quantized_buckets.pop(reducer))
         self._record_chosen_formats()
-        self._shrink_quantized_buckets()
 
-    def _shrink_quantized_buckets(self) -> None:
+    def _shrink_buckets(self, model_ref: weakref.ref[nn.Module], nbytes: int) -> None:
         """Give up stock DDP's buckets once ``auto`` quantizes, since smaller ones overlap more."""
-        for model, nbytes in self._quantized_bucket_bytes.items():
-            synchronizer = find_synchronizer(model)
-            reducer = self.quantized_reducers.get(model)
-            if synchronizer and reducer and is_quantized(reducer._mean.sent_format):
-                synchronizer.averager.limit_buckets(nbytes)
+        model = model_ref()
+        if model is not None and (synchronizer := find_synchronizer(model)):
+            synchronizer.averager.limit_buckets(nbytes)
 
     def _count_passes_for(self, optimizer: Optimizer) -> int:
         models = self.models if len(self.models) == 1 else find_trained_models(optimizer, self.models)

@@ -169,11 +169,12 @@ class ArrivalHooks:
             self._hook(index, expected[self._last_place])
 
         hooked = self._hooked
-        missing = {key: 1 for key in map(id, expected) if key in hooked}
+        missing = dict.fromkeys(hooked.intersection(map(id, expected)), 1)
         if unhooked := [p for p in expected if id(p) not in hooked]:
             self._tracker.unhooked[index] = _Unhooked(unhooked, read_gradient_versions(unhooked))
-        for key in nested.keys() & map(id, trained):
-            missing[key] = missing.get(key, 0) + nested[key]
+        if nested:
+            for key in nested.keys() & map(id, trained):
+                missing[key] = missing.get(key, 0) + nested[key]
         self._tracker.missing[index] = missing
 
 

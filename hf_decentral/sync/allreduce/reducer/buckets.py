@@ -146,8 +146,7 @@ class Bucket:
         self._replaced = None
         views = []
         gradients = []
-        for param, view in zip(self._params, self._view_of.values(), strict=True):
-            key = id(param)
+        for param, (key, view) in zip(self._params, self._view_of.items(), strict=True):
             if key in unused:
                 continue
             gradient = param.grad

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from operator import is_
+
 from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
 
 from hf_decentral.sync.allreduce.reducer.interface import Run
 from hf_decentral.sync.replicas.handshake import check_same_on_all_workers
+from hf_decentral.sync.replicas.parameters import get_params
 
 
 class AveragedParameters:
@@ -25,21 +30,30 @@ class AveragedParameters:
         self._run = run
         self.candidates = self._list_model_parameters()
         self.agreed = {name: p for name, p in self.candidates.items() if p.requires_grad}
-        self._optimized: list[Tensor] = []
+        self._optimized: Sequence[Tensor] = ()
         self._outside: dict[str, Tensor] = {}
 
     def list_trainable(self) -> list[Tensor]:
         """Return the parameters that require gradients on this worker, also those not yet in ``agreed``."""
-        # Walking a large model takes milliseconds, and a new parameter matters only once it is optimized.
-        optimized = list(self._run.list_params_of_optimizers())
-        if list(map(id, optimized)) != list(map(id, self._optimized)):
-            self._optimized = optimized
-            self._find_candidates()
+        self._follow_optimizers()
         return [p for p in self.candidates.values() if p.requires_grad]
 
     def has_new(self) -> bool:
         """Return whether this worker trains a parameter that is not averaged yet."""
-        return not set(map(id, self.list_trainable())) <= set(map(id, self.agreed.values()))
+        return not set(map(id, self.agreed.values())).issuperset(map(id, self.list_trainable()))
+
+    def is_trained_by(self, optimizer: Optimizer) -> bool:
+        """Return whether an optimizer has any of the parameters that require gradients."""
+        self._follow_optimizers()
+        optimized = set(map(id, get_params(optimizer)))
+        return any(p.requires_grad and id(p) in optimized for p in self.candidates.values())
+
+    def _follow_optimizers(self) -> None:
+        # Walking a large model takes milliseconds, and a new parameter matters only once it is optimized.
+        optimized = self._run.list_params_of_optimizers()
+        if len(optimized) != len(self._optimized) or not all(map(is_, optimized, self._optimized)):
+            self._optimized = optimized
+            self._find_candidates()
 
     def agree_on_new(self) -> None:
         """Add to ``agreed`` every parameter that any worker now trains. Collective.

@@ -311,8 +311,7 @@ class GradientSynchronizer:
             )
 
     def _is_trained_by(self, optimizer: Optimizer) -> bool:
-        trainable = set() if self.is_retired else set(map(id, self.averager.parameters.list_trainable()))
-        return not trainable.isdisjoint(map(id, get_params(optimizer)))
+        return not self.is_retired and self.averager.parameters.is_trained_by(optimizer)
 
     def _is_on_all_workers(self, optimizer: Optimizer) -> bool:
         # Beside the prepared optimizers, one worker may have another, as for test-time training.

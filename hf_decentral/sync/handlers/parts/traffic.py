@@ -126,10 +126,10 @@ class _RunningTotal:
 
     def get_total(self, senders: Sequence[object]) -> float:
         """Return the total of these senders and of all removed ones."""
-        new_counts = (
-            getattr(sender, self._attribute) - self._stored_by_sender.get(sender, 0) for sender in senders
-        )
-        return self._stored_total + float(sum(new_counts))
+        total = self._stored_total
+        for sender in senders:
+            total += getattr(sender, self._attribute) - self._stored_by_sender.get(sender, 0)
+        return total
 
     def add_counts_to_stored_total(self, senders: Sequence[object]) -> None:
         """Store what these senders have counted, before any of them is dropped."""
