@@ -29,11 +29,11 @@ import torch
 from torch import Tensor
 
 from hf_decentral.errors import CheckpointError, SettingsError
+from hf_decentral.sync.allreduce import adapter_residuals
 from hf_decentral.sync.allreduce.residual_signs import ResidualSigns
 from hf_decentral.sync.allreduce.residuals import (
     OTHER_SHARDS,
     OWN_SHARD,
-    SPIKE,
     OffloadedResidual,
     Residual,
     make_zeros,
@@ -45,6 +45,7 @@ from hf_decentral.sync.allreduce.small_models import join_small_chunks, split_la
 from hf_decentral.sync.codecs.gradients import tiles as tiling
 from hf_decentral.sync.codecs.gradients.compiling import CompilableQuantizer
 from hf_decentral.sync.codecs.gradients.formats import count_hops_between_hosts
+from hf_decentral.sync.codecs.gradients.narrow import NarrowQuantizer
 from hf_decentral.sync.codecs.gradients.split import SplitQuantizer
 from hf_decentral.sync.codecs.gradients.tiles import GradientChunk, Shapes, TileFormat, TileQuantizer
 from hf_decentral.sync.transport.collectives import (
@@ -129,6 +130,7 @@ class QuantizedReducer:
         self._state_device = torch.device("cpu") if self.offloads else device
         self._residuals = {p: self._make_residual(p) for p in self._quantizers}
         self._states = {p: self._make_state(p) for p in self._quantizers}  # each [hosts, tiles, ...]
+        self._residual_chunks = adapter_residuals.join_residual_chunks(self.chunks, device.type == "cpu")
         self._early: dict[GradientChunk, Tensor] = {}  # the gathered messages of this step's residuals
         self._signs: dict[GradientChunk, ResidualSigns] = {}  # the same for `split`
         self.turn = 0
@@ -180,34 +182,35 @@ class QuantizedReducer:
         run and is sent its result.
         """
         quantizer = self._quantizers.get(chunk)
-        message = yield from self._gather_messages(chunk, gradients, is_gradient=True)
-        signs = self._signs.pop(chunk, None)
-        mean = signs.decode_mean(message) if signs else self._decode_mean_over_workers(quantizer, message)
-        if quantizer and (early := self._early.pop(chunk, None)) is not None:
-            _drop_residuals_of_spikes(quantizer.view_scales(early), quantizer.view_scales(message))
-            mean.add_(self._decode_mean_over_workers(quantizer, early))
+        message = yield from self._gather_messages(chunk, gradients)
+        if signs := self._signs.pop(chunk, None):
+            mean = signs.decode_mean(message)
+        elif isinstance(quantizer, NarrowQuantizer) and chunk in self._early:
+            early = self._early.pop(chunk)
+            mean = adapter_residuals.decode_mean_with_residuals(quantizer, message, early, self._position)
+        else:
+            mean = self._decode_mean_over_workers(quantizer, message)
         chunk.unpack_from_tiles(mean, gradients)
 
     def iter_residual_collectives(self, chunk: GradientChunk) -> Steps:
-        """Send a chunk's residuals alone. Their mean is added to that of its next gradients."""
-        if isinstance(quantizer := self._quantizers[chunk], SplitQuantizer):
+        """Send the residuals of one of :meth:`list_residual_chunks`. The next gradients' mean adds them."""
+        members = (chunk,) if chunk in self._quantizers else chunk.members
+        quantizer = self._quantizers[members[0]]
+        if isinstance(quantizer, SplitQuantizer):
             signs = self._signs[chunk] = ResidualSigns(quantizer, self._position, self._one_hop)
             yield from signs.iter_collectives(self._residuals[chunk], self.checksum)
-            return
-        # The parts have one size. Not expanded, since a GPU stacks only contiguous tensors in one kernel.
-        zero = self.checksum.new_zeros(self.sizes[chunk.parts[0].name])
-        zeros = {part.name: zero for part in chunk.parts}
-        self._early[chunk] = yield from self._gather_messages(chunk, zeros, is_gradient=False)
+        elif isinstance(quantizer, NarrowQuantizer):
+            residuals = [self._residuals[member] for member in members]
+            hops = adapter_residuals.exchange_residuals(quantizer, residuals, self._position, self.checksum)
+            self._early.update(zip(members, (yield from hops), strict=True))
 
     def list_residual_chunks(self) -> list[GradientChunk]:
-        """Return the chunks whose residuals can be sent alone: in ``split``, or an adapter's below 4 bits."""
-        return [chunk for chunk in self.chunks if chunk.residual_bits]
+        """Return the chunks in which residuals are sent alone: in ``split``, or an adapter's below 4 bits."""
+        return self._residual_chunks
 
-    def _gather_messages(
-        self, chunk: GradientChunk, gradients: Mapping[str, Tensor], is_gradient: bool
-    ) -> _Hops:
+    def _gather_messages(self, chunk: GradientChunk, gradients: Mapping[str, Tensor]) -> _Hops:
         if quantizer := self._quantizers.get(chunk):
-            message = yield from self._exchange_quantized(chunk, gradients, is_gradient)
+            message = yield from self._exchange_quantized(chunk, gradients)
         else:
             message = yield from self._exchange_unquantized(chunk, gradients)
         if self._position.workers_per_host > 1:
@@ -235,11 +238,9 @@ class QuantizedReducer:
         message = _sum_over_senders(message, self._position.hosts)
         return (yield CollectiveRequest(CollectiveKind.GATHER, message))
 
-    def _exchange_quantized(
-        self, chunk: GradientChunk, gradients: Mapping[str, Tensor], is_gradient: bool
-    ) -> _Hops:
+    def _exchange_quantized(self, chunk: GradientChunk, gradients: Mapping[str, Tensor]) -> _Hops:
         tiles = yield from self._sum_inside_host(chunk, gradients)
-        quantize = partial(self._quantize_with_residuals, chunk, is_gradient)
+        quantize = partial(self._quantize_with_residuals, chunk)
         if self._one_hop:
             message = quantize(tiles, slice(None))
             del tiles  # a chunk in flight holds only its messages
@@ -284,10 +285,8 @@ class QuantizedReducer:
         others = _sum_over_senders(self._quantizers[chunk].decode(shards.flatten(0, 1)), len(shards))
         return others.add_(own_shard)
 
-    def _quantize_with_residuals(
-        self, chunk: GradientChunk, is_gradient: bool, tiles: Tensor, shards: slice
-    ) -> Tensor:
-        state = {kind: x[shards].flatten(0, 1) for kind, x in self._states[chunk].items() if is_gradient}
+    def _quantize_with_residuals(self, chunk: GradientChunk, tiles: Tensor, shards: slice) -> Tensor:
+        state = {kind: x[shards].flatten(0, 1) for kind, x in self._states[chunk].items()}
         turn = {"turn": self.turn} if chunk.format and chunk.format.takes_turn else {}
         with self._residuals[chunk].edit(shards) as residual:
             if signs := self._signs.get(chunk):
@@ -431,13 +430,6 @@ def get_param_name_from_state_key(key: str) -> str | None:
     """Return the parameter's name in a checkpoint key of a format's state; None for any other key."""
     match = re.fullmatch(r"(.*):\d[^:]*:\w+", key)
     return match[1] if match else None
-
-
-def _drop_residuals_of_spikes(early: Tensor, late: Tensor) -> None:
-    """Zero the scales of the tiles whose residual was far larger than their gradient, since it would undo the
-    clipping of a spike. All workers decide by the same bytes.
-    """
-    early.masked_fill_(early.amax(1, keepdim=True) > SPIKE * late.amax(1, keepdim=True), 0)
 
 
 def _sum_over_senders(received: Tensor, senders: int) -> Tensor:

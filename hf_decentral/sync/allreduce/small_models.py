@@ -30,11 +30,9 @@ def join_small_chunks(chunks: list[GradientChunk], workers: int) -> list[Gradien
         last = joined[-1]
         limit = _JOINED_SIZES.get(type(chunk.format), 0) * tiling.SMALLEST_CHUNK
         is_small = max(math.prod(last.shape), math.prod(chunk.shape)) < limit
-        if is_small and chunk.format == last.format and chunk.shape[1:] == last.shape[1:]:
+        if is_small and last.can_join(chunk):
             tiles = _count_used_tiles(last) + _count_used_tiles(chunk)
-            shape = (tiles + -tiles % workers, *chunk.shape[1:])
-            members = (*(last.members or [last]), chunk)
-            joined[-1] = GradientChunk(last.parts + chunk.parts, shape, chunk.format, members)
+            joined[-1] = last.join(chunk, tiles + -tiles % workers)
         else:
             joined.append(chunk)
     return joined

@@ -119,7 +119,7 @@ def test_the_idle_link_sends_the_residual_and_the_same_step_gets_it():
     network = SimulatedAllReduce(
         "subbit-idle", [(name, torch.zeros(shape)) for name, shape in shapes.items()]
     )
-    (chunk,) = [own for own in network.workers[0].chunks if not own.format.is_tall]
+    (chunk,) = network.workers[0].chunks
     name, residuals = "0.lora_A.weight", torch.zeros(2, RANK, COLUMNS, dtype=torch.float64)
     for step in range(4):
         gradients = {own: noise(step, *shape) for own, shape in shapes.items()}
@@ -282,10 +282,10 @@ def test_full_models_keep_their_format_also_for_routers_and_heads(name):
 
 def test_a_gpu_has_as_little_left_to_send_after_backward_as_a_cpu():
     shapes = dict(reversed(adapter_shapes(16).items()))
-    for device, count in ("cpu", 43), ("meta", 27):
+    for device, count in ("cpu", 15), ("meta", 11):
         size = choose_chunk_size(41_943_040, device == "cpu")
         chunks = split_gradients_into_chunks(shapes, size, 2, build_format("subbit"))
-        last = sum(chunk.message_bits for chunk in chunks if chunk.parts[-1].name.startswith("0."))
+        last = sum(chunk.message_bits for chunk in chunks if any(p.name[:2] == "0." for p in chunk.parts))
         assert len(chunks) == count and last < 0.125 * sum(chunk.message_bits for chunk in chunks)
         assert sorted(part.name for chunk in chunks for part in chunk.parts) == sorted(shapes)
 
@@ -298,7 +298,7 @@ def test_the_residuals_of_a_gpus_equal_chunks_load_into_shrinking_ones(position,
     for chunk in released.chunks:
         _echo_collectives(released.iter_all_reduce_collectives(chunk, gradients), position)
     monkeypatch.setattr("hf_decentral.sync.codecs.gradients.tiles.choose_chunk_size", lambda *_: 1 << 18)
-    monkeypatch.setattr("hf_decentral.sync.codecs.gradients.tiles.LARGEST_ON_CPU", 1 << 15)
+    monkeypatch.setattr("hf_decentral.sync.codecs.gradients.tiles._ADAPTER_CHUNK", 1 << 15)
     resumed = QuantizedReducer(shapes, build_format("subbit"), position, CPU)
     rest, held = resumed.load_residuals(saved := released.copy_residuals()), resumed.copy_residuals()
     assert len(resumed.chunks) > len(released.chunks) and rest.keys() <= shapes.keys()
@@ -310,20 +310,38 @@ def test_a_bucket_holds_as_many_gradients_in_bf16():
     assert (suggest_bucket_mb(layer), suggest_bucket_mb(layer.bfloat16())) == (0.25, 0.125)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("messages", [1, 2])
-def test_a_gpu_launches_no_kernel_for_each_matrix_and_never_waits(messages):
+@pytest.mark.parametrize(("rank", "dtype"), [(16, torch.float32), (64, torch.bfloat16)])
+def test_a_gpu_launches_no_more_kernels_for_more_matrices_and_never_waits(rank, dtype, monkeypatch):
     def count_kernels(layers):  # on meta tensors, which raise if the host reads one
-        shapes, position = adapter_shapes(16, layers=layers), WorkerPosition(0, 2)
+        shapes, position = adapter_shapes(rank, [(9216, 9216)], layers), WorkerPosition(0, 2)
         reducer = QuantizedReducer(shapes, build_format("subbit"), position, torch.device("meta"))
-        gradients = {name: torch.empty(size, device="meta") for name, size in reducer.sizes.items()}
+        gradients = {name: torch.empty(n, dtype=dtype, device="meta") for name, n in reducer.sizes.items()}
         with Kernels() as seen:
+            for chunk in reducer.list_residual_chunks():
+                _echo_collectives(reducer.iter_residual_collectives(chunk), position)
             for chunk in reducer.chunks:
-                if messages == 2:
-                    _echo_collectives(reducer.iter_residual_collectives(chunk), position)
                 _echo_collectives(reducer.iter_all_reduce_collectives(chunk, gradients), position)
-        return seen.total, len(reducer.chunks)
+        return seen.total
 
-    (few, chunks), (many, more_chunks) = count_kernels(32), count_kernels(128)
-    print(few, "kernels in", chunks, "chunks")
-    assert few / chunks == many / more_chunks < 200 * messages and more_chunks < 48
+    monkeypatch.setattr("hf_decentral.sync.allreduce.adapter_residuals._LARGEST_JOINED", 1 << 30)
+    assert count_kernels(40) == count_kernels(80) < 1000
+
+
+@pytest.mark.parametrize("position", [WorkerPosition(0, 2), WorkerPosition(1, 3), WorkerPosition(0, 2, 1, 2)])
+def test_chunks_that_send_their_residuals_together_get_the_same_means(position, monkeypatch):
+    def reduce(messages):
+        reducer = QuantizedReducer(shapes, build_format("subbit"), position, CPU)
+        assert (len(reducer.chunks), len(reducer.list_residual_chunks())) == (3, messages)
+        for step in range(2):
+            gradients = {name: noise(k + step, size) for k, (name, size) in enumerate(reducer.sizes.items())}
+            for chunk in reducer.list_residual_chunks():
+                _echo_collectives(reducer.iter_residual_collectives(chunk), position)
+            for chunk in reducer.chunks:
+                _echo_collectives(reducer.iter_all_reduce_collectives(chunk, gradients), position)
+        return gradients, reducer.copy_residuals()
+
+    shapes = adapter_shapes(16, [(128, 128)], layers=24)
+    monkeypatch.setattr("hf_decentral.sync.codecs.gradients.tiles._ADAPTER_CHUNK", 1 << 15)
+    together = reduce(messages=1)
+    monkeypatch.setattr("hf_decentral.sync.allreduce.adapter_residuals._LARGEST_JOINED_ON_CPU", 0)
+    torch.testing.assert_close(reduce(messages=3), together)

@@ -21,18 +21,20 @@ def cut_into_tiles(matrix):
 
 @pytest.mark.parametrize("stacks", [False, True])
 @pytest.mark.parametrize("shapes", [MATRICES * 3, sorted(MATRICES * 3)], ids=["alternating", "adjacent"])
-@pytest.mark.parametrize("first", [0, 2])
-def test_tiles_are_the_matrices_cut_row_by_row(stacks, shapes, first):
+@pytest.mark.parametrize(("first", "transposes_tall"), [(0, False), (2, False), (0, True)])
+def test_tiles_are_the_matrices_cut_row_by_row(stacks, shapes, first, transposes_tall):
     torch.manual_seed(0)
     parts = tuple(GradientRowRange(str(k), first, *shape) for k, shape in enumerate(shapes))
     sizes = {name: (first + height) * width for name, _, height, width in parts}
     bucket = torch.randn(sum(sizes.values())).bfloat16()
     flat = dict(zip(sizes, bucket.split(list(sizes.values())), strict=True))
     matrices = [flat[part.name].view(-1, part.width)[first:] for part in parts]
+    if transposes_tall:
+        matrices = [matrix.T if len(matrix) > len(matrix.T) else matrix for matrix in matrices]
     expected = [tile for matrix in matrices for tile in cut_into_tiles(matrix.float())]
     expected = torch.stack([*expected, torch.zeros(4, 6)])
-    chunk = GradientChunk(parts, tuple(expected.shape), build_format("int4"))
-    packer = TilePacker(chunk.iter_row_ranges_with_tiles(), chunk.shape, stacks)
+    chunk = GradientChunk(parts, tuple(expected.shape), build_format("int4"), transposes_tall)
+    packer = TilePacker(chunk.iter_row_ranges_with_tiles(), chunk.shape, stacks, transposes_tall)
 
     assert torch.equal(packer.pack(flat, torch.float32, bucket.device), expected)
 

@@ -14,6 +14,7 @@ order of summation, and every device decodes the same bits.
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from functools import partial
 
 import torch
@@ -36,8 +37,10 @@ _RIDGE = 1e-4  # added to the Gram matrix's diagonal, it keeps weak directions i
 _LARGEST_FACTOR = 127
 # Lower bounds of scales, whose products are then never subnormal: some devices would flush those to zero.
 _SMALLEST_GAIN = 2.0**-70
+_SMALLEST_SQUARE = 2.0**-126
 _SMALLEST_ROW = 2.0**-20
 _SMALLEST_UNIT = 2.0**-40
+_CPU_BLOCK = 1 << 18  # elements that a CPU takes through several passes at a time, within its cache
 _LOW_BITS = 0x0101010101010101  # the lowest bit of each byte of an int64
 _GATHER_BITS = 0x0102040810204080  # a product with this has those eight bits in its highest byte
 
@@ -65,12 +68,16 @@ class NarrowQuantizer:
     ) -> None:
         self._rank = rank
         self._is_tall = is_tall
+        self._tiles_per_block = max(1, _CPU_BLOCK // (rank * columns)) if device.type == "cpu" else 1 << 30
         self._fields = count_field_bytes(widths, rank, columns)
         gain_bits, *directions = widths
         floats = partial(torch.tensor, dtype=torch.float32, device=device)
         spacings = [_SPACING[bits] * (1 if k else _FIRST_SPACING) for k, bits in enumerate(directions)]
         self._spacings = floats(spacings)[:, None]
         self._tops = floats([2**bits - 1 for bits in directions])[:, None]  # of the digits
+        self._middles = self._tops / 2
+        self._lowest_levels = -self._tops
+        self._first_positive = self._middles.ceil()
         self._deviations, self._up = floats(_SIZES[gain_bits]).T
         planes = [(row, bit) for row, bits in enumerate(widths) for bit in range(bits)]
         self._plane_rows, self._plane_bits = torch.tensor(planes, device=device).T.contiguous()
@@ -78,51 +85,78 @@ class NarrowQuantizer:
         self._spread = torch.tensor(spread, device=device)
         draw = torch.Generator().manual_seed(0)
         start = torch.randn(len(directions), rank, generator=draw, dtype=torch.float32, device="cpu")
-        self._start = start.to(device)
+        self._start = start.double().to(device)
+        self._ridge = torch.eye(rank, dtype=torch.float64, device=device).mul_(_RIDGE * rank)
+        self._zero = floats(0)
+        self._padding = torch.zeros(1, self._fields[-1], dtype=torch.uint8, device=device)
         self._ones = floats([[[1] * rank]])  # a product with it sums a short axis faster than sum() does
 
-    def encode(self, tiles: Tensor, residual: Tensor, norms: Tensor | None = None) -> Tensor:
+    def encode(self, tiles: Tensor, residual: Tensor, norms: Tensor) -> Tensor:
         """Return the message ``[N, bytes]`` for ``tiles + residual``, and leave the rest in ``residual``.
 
         Args:
             tiles: ``[N, height, width]``; overwritten.
-            norms: the norm ``[N, 1, 1]`` of each tile's last nonzero gradient; updated in place. Without it
-                the tiles are no gradient, and the residual is sent even where they are zero.
+            norms: the norm ``[N, 1, 1]`` of each tile's last nonzero gradient; updated in place.
         """
-        with low_bit.without_autocast(tiles):
-            used: Tensor | bool = True
-            if norms is None:
-                norms = low_bit.compute_tile_norms(residual.add_(tiles))
-            else:
-                used = low_bit.add_gradients_to_residual(tiles, residual, norms)
-            analysis, synthesis = self._find_directions(self._orient(residual), self._orient(tiles))
-            values = analysis.mul_(used) @ self._orient(residual)
-            lengths = values.square().sum(1, keepdim=True).sqrt_()
-            sizes, indices = self._choose_gains(lengths)
-            gains = sizes.gather(2, indices.long())
-            digits, levels, steps = self._round_values(values.div_(gains.where(gains > 0, math.inf)), gains)
-            integers, units = _round_basis(synthesis.mul_(steps))
-            residual.baddbmm_(*self._order(integers * units, levels.mul_(gains)), alpha=-1)
-        sizes = sizes.addcmul_(norms, norms.new_zeros(1)).bfloat16()  # zero times an infinite norm is NaN
-        planes = self._pack(torch.cat([indices, digits], 1).to(torch.int8))  # far faster than uint8
-        fields = sizes, low_bit.to_exponents(units), integers.to(torch.int8), planes
-        words = [field.flatten(1).view(torch.uint8) for field in fields]
-        return torch.cat([*words, planes.new_zeros(len(tiles), self._fields[-1])], 1)
+        used = low_bit.add_gradients_to_residual(tiles, residual, norms)
+        return self._take_message(residual, norms, used, scratch=tiles)
+
+    def encode_residual(self, residual: Tensor) -> Tensor:
+        """Return the message for a residual alone, and leave the rest in it."""
+        norms = low_bit.compute_tile_norms(residual)
+        scratch = torch.empty_like(residual[: self._tiles_per_block])
+        return self._take_message(residual, norms, None, scratch)
 
     def decode(self, message: Tensor, weight: float = 1.0) -> Tensor:
         """Dequantize a message into float32 tiles ``[N, height, width]``, multiplied by ``weight``."""
-        tiles = low_bit.multiply_factors(*self._unpack(message, 1.0))
-        return tiles if weight == 1 else tiles.mul_(weight)
+        return self.decode_sum([message], weight)
 
     def decode_mean(self, first: Tensor, second: Tensor) -> Tensor:
         """Return the mean of the tiles in two messages, bitwise equal on every device."""
-        lefts, rights = (x.chunk(2) for x in self._unpack(torch.cat([first, second]), 0.5))
-        mean, other = map(low_bit.multiply_factors, lefts, rights)
-        return mean.add_(other)
+        return self.decode_sum([first, second], 0.5)
+
+    def decode_sum(self, messages: Sequence[Tensor], weight: float) -> Tensor:
+        """Return ``weight`` times the sum of the tiles in some messages, bitwise equal on every device."""
+        is_power_of_two = math.frexp(weight)[0] == 0.5  # then it scales a factor exactly, and saves a pass
+        lefts, rights = self._unpack(torch.cat(list(messages)), weight if is_power_of_two else 1.0)
+        count = len(messages[0])
+        total = lefts.new_empty(count, lefts.shape[1], rights.shape[2])
+        scratch = torch.empty_like(total[: self._tiles_per_block]) if len(messages) > 1 else total
+        lefts, rights = (torch.unflatten(x, 0, (-1, count)) for x in (lefts, rights))
+        for start in range(0, count, self._tiles_per_block):
+            block = slice(start, start + self._tiles_per_block)
+            first, *others = zip(lefts[:, block], rights[:, block], strict=True)
+            tiles = torch.bmm(*first, out=total[block])
+            # Only each message's own product is exact, so one product for all would differ between devices.
+            for left, right in others:
+                tiles.add_(torch.bmm(left, right, out=scratch[: len(tiles)]))
+        return total if is_power_of_two else total.mul_(weight)
 
     def view_scales(self, message: Tensor) -> Tensor:
         """Return a view of the sizes among which each tile's gains select."""
         return message.view(torch.bfloat16)[:, : 1 + len(self._up)]
+
+    def _take_message(self, residual: Tensor, norms: Tensor, used: Tensor | None, scratch: Tensor) -> Tensor:
+        """Return a message, and subtract it from ``residual``. Tiles that are not ``used`` send zeros."""
+        with low_bit.without_autocast(residual):
+            tiles = self._orient(residual)
+            analysis, synthesis = self._find_directions(tiles, self._orient(scratch))
+            if used is not None:
+                analysis.mul_(used)
+            values = torch.bmm(analysis, tiles)
+            lengths = values.square().sum(1, keepdim=True).sqrt_()
+            sizes, indices = self._choose_gains(lengths)
+            gains = sizes.gather(2, indices.long())
+            digits, levels, steps = self._round_values(
+                values.div_(torch.threshold(gains, 0, math.inf)), gains
+            )
+            integers, units = _round_basis(synthesis.mul_(steps))
+            residual.baddbmm_(*self._order(integers * units, levels.mul_(gains)), alpha=-1)
+        sizes = sizes.addcmul_(norms, self._zero).bfloat16()  # zero times an infinite norm is NaN
+        planes = self._pack(torch.cat([indices, digits], 1).to(torch.int8))  # far faster than uint8
+        fields = sizes, low_bit.to_exponents(units), integers.to(torch.int8), planes
+        words = [field.flatten(1).view(torch.uint8) for field in fields]
+        return torch.cat([*words, self._padding.expand(len(residual), -1)], 1)
 
     def _orient(self, tiles: Tensor) -> Tensor:
         """Return a view ``[N, rank, columns]``."""
@@ -137,22 +171,32 @@ class NarrowQuantizer:
 
         An orthogonal iteration replaces ``eigh``, which would make the host wait for a GPU.
         """
-        # A column weighs by its length, not its square, or a few large ones would set all directions.
-        lengths = (self._ones.expand(len(tiles), -1, -1) @ torch.mul(tiles, tiles, out=scratch)).sqrt_()
-        weighted = torch.mul(tiles, lengths.clamp_(min=_SMALLEST_GAIN).rsqrt_(), out=scratch)
-        gram = weighted @ weighted.mT
+        gram = self._compute_gram(tiles, scratch)
         gram.div_(gram.amax((1, 2), keepdim=True).clamp_(min=_SMALLEST_GAIN))
         exact_rows = gram.diagonal(dim1=1, dim2=2).sqrt()[:, None]
         rows = exact_rows.clamp(min=_SMALLEST_ROW)  # Adam weighs them equally too
-        gram.div_(rows).div_(rows.mT)
-        gram.diagonal(dim1=1, dim2=2).add_(_RIDGE * self._rank)
-        basis = self._start.double()
-        squared = gram.double() @ gram.double()
+        gram = torch.addcdiv(self._ridge, gram, rows * rows.mT)  # in float64 from here on
+        squared = torch.bmm(gram, gram)
+        basis = self._start.expand(len(tiles), -1, -1)
         for _ in range(_ITERATIONS):
-            basis = low_bit.orthonormalize(basis.double() @ squared).float()
+            basis = low_bit.orthonormalize(torch.bmm(basis, squared))
         # Halfway to equal strengths, so that a column's gain suits its weaker directions too.
-        strengths = (basis @ gram).mul_(basis).sum(2, keepdim=True).clamp_(min=_RIDGE).pow_(1 / 4)
-        return basis / (rows * strengths), basis.mul_(exact_rows).mul_(strengths)
+        strengths = torch.bmm(basis, gram).mul_(basis).sum(2, keepdim=True).clamp_(min=_RIDGE).pow_(1 / 4)
+        basis = basis.float()
+        return basis.div(rows).div_(strengths), basis.mul_(exact_rows).mul_(strengths)
+
+    def _compute_gram(self, tiles: Tensor, scratch: Tensor) -> Tensor:
+        """Return each tile's Gram matrix along its rank.
+
+        A column weighs by its length, not its square, or a few large ones would set all directions.
+        """
+        gram = tiles.new_empty(len(tiles), self._rank, self._rank)
+        for block, out in zip(*(torch.split(x, self._tiles_per_block) for x in (tiles, gram)), strict=True):
+            squares = torch.mul(block, block, out=scratch[: len(block)])
+            sums = torch.bmm(self._ones.expand(len(block), -1, -1), squares)
+            weighted = torch.mul(block, sums.clamp_(min=_SMALLEST_SQUARE).rsqrt_(), out=squares)
+            torch.bmm(weighted, block.mT, out=out)
+        return gram
 
     def _choose_gains(self, lengths: Tensor) -> tuple[Tensor, Tensor]:
         """Return each tile's sizes ``[N, 1, sizes]``, and the index of each column's nearest one."""
@@ -166,7 +210,7 @@ class NarrowQuantizer:
         words = spaced.exp2_().clamp_(min=_SMALLEST_GAIN).view(torch.int32)
         rounded = words.add_(1 << _GAIN_MANTISSA - 1).bitwise_and_(-1 << _GAIN_MANTISSA).view(torch.float32)
         sizes = torch.nn.functional.pad(rounded, (1, 0))
-        limits = sizes[:, :, 1:].add(sizes[:, :, :-1]).div_(2)
+        limits = rounded.lerp(sizes[:, :, :-1], 0.5)
         is_above = lengths.new_empty(len(lengths), limits.shape[2], lengths.shape[2])  # bool is slow on CPUs
         return sizes, torch.gt(lengths, limits.mT, out=is_above).sum(1, keepdim=True)
 
@@ -179,8 +223,9 @@ class NarrowQuantizer:
         spacings = (
             torch.linalg.vector_norm(values, dim=2, keepdim=True).mul_(self._spacings).div_(count.sqrt_())
         )
-        digits = values.div(spacings.clamp_(min=_SMALLEST_UNIT)).add_((self._tops + 1) / 2)
-        levels = torch.add(-self._tops, digits.floor_().clamp_(min=0).clamp_(max=self._tops), alpha=2)
+        digits = torch.addcdiv(self._first_positive, values, spacings.clamp_(min=_SMALLEST_UNIT))
+        digits.floor_().clamp_(min=0).clamp_(max=self._tops)
+        levels = torch.add(self._lowest_levels, digits, alpha=2)
         energies = torch.linalg.vector_norm(levels.mul_(is_sent), dim=2, keepdim=True).square_()
         return digits, levels, values.mul_(levels).sum(2, keepdim=True).div_(energies.clamp_(min=1))
 
@@ -199,7 +244,7 @@ class NarrowQuantizer:
         words = bits.new_zeros(count, rows, bits.shape[2])
         digits = words.index_add_(1, self._plane_rows, bits << self._plane_bits[:, None]).view(torch.uint8)
         gains = self.view_scales(message).float().gather(1, digits[:, 0].long())
-        values = digits[:, 1:].float().sub_(self._tops / 2).mul_(gains[:, None])
+        values = digits[:, 1:].float().sub_(self._middles).mul_(gains[:, None])
         units = low_bit.from_exponents(exponents).mul_(2 * power_of_two)[:, None]
         return self._order(integers.view(torch.int8).view(count, -1, self._rank) * units, values)
 

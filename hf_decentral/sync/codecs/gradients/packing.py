@@ -28,6 +28,12 @@ class GradientRowRange(NamedTuple):
     height: int
     width: int
 
+    def orient(self, transposes_tall: bool) -> GradientRowRange:
+        """Return this range with the height and width that it has in its tiles."""
+        if transposes_tall and self.height > self.width:
+            return self._replace(height=self.width, width=self.height)
+        return self
+
 
 class _Window(NamedTuple):
     """The arguments of ``as_strided``, with the offset counted from a contiguous tensor's first element."""
@@ -60,10 +66,15 @@ class TilePacker:
         parts: the chunk's row ranges, each with the slice of the tiles that holds it.
         shape: the chunk's ``(tiles, height, width)``.
         stacks: whether to stack small matrices. That saves kernels, and costs passes over their memory.
+        transposes_tall: whether the tiles hold tall matrices transposed.
     """
 
     def __init__(
-        self, parts: Iterable[tuple[GradientRowRange, slice]], shape: tuple[int, int, int], stacks: bool
+        self,
+        parts: Iterable[tuple[GradientRowRange, slice]],
+        shape: tuple[int, int, int],
+        stacks: bool,
+        transposes_tall: bool,
     ) -> None:
         _, height, width = shape
         self._shape = shape
@@ -81,20 +92,24 @@ class TilePacker:
             numel = math.prod(matrix)
             rows = [(part.name, _Window((numel,), (1,), part.first * part.width)) for part, _ in equal]
             starts = [span.start * height * width for _, span in equal]
-            if matrix[1] == width:
+            oriented = equal[0][0].orient(transposes_tall)
+            is_transposed = oriented.width != matrix[1]
+            tiling = (oriented.height, oriented.width), is_transposed, (height, width)
+            is_small = numel <= _LARGEST_STACKED or transposes_tall  # an adapter has hundreds of matrices
+            if matrix[1] == width and not is_transposed:
                 self._dense_rows += rows
                 self._dense_spans += [_Window((numel,), (1,), start) for start in starts]
-            elif stacks and numel <= _LARGEST_STACKED and len(equal) >= _FEWEST_STACKED:
+            elif stacks and is_small and len(equal) >= _FEWEST_STACKED:
                 length = equal[0][1].stop * height * width - starts[0]
                 spans = [_Window((length,), (1,), start) for start in starts]
                 total = length * len(equal)
                 is_adjacent = starts[-1] + length - starts[0] == total
                 joined_span = _Window((total,), (1,), starts[0]) if is_adjacent else None
-                blocks = list(_iter_blocks(len(equal), matrix, (height, width)))
+                blocks = list(_iter_blocks(len(equal), *tiling))
                 self._stacks.append(_Stack(rows, spans, joined_span, blocks))
             else:
                 for (name, window), start in zip(rows, starts, strict=True):
-                    blocks_of_one = _iter_blocks(1, matrix, (height, width), start, window.offset)
+                    blocks_of_one = _iter_blocks(1, *tiling, start, window.offset)
                     self._blocks += [(name, tiled, plain) for tiled, plain in blocks_of_one]
 
     def pack(self, flat: Mapping[str, Tensor], dtype: torch.dtype, device: torch.device) -> Tensor:
@@ -150,23 +165,32 @@ def _view_rows(flat: Mapping[str, Tensor], rows: Sequence[tuple[str, _Window]]) 
 
 
 def _iter_blocks(
-    count: int, matrix: tuple[int, int], tile: tuple[int, int], tiled_start: int = 0, plain_start: int = 0
+    count: int,
+    matrix: tuple[int, int],
+    is_transposed: bool,
+    tile: tuple[int, int],
+    tiled_start: int = 0,
+    plain_start: int = 0,
 ) -> Iterator[tuple[_Window, _Window]]:
     """Yield matching windows of the tiles of ``count`` adjacent matrices, and of those matrices.
 
     A block is a rectangle of tiles that are equally full: the inner ones, two edges and the corner. Its axes
     are the matrix, the row of tiles, the row in a tile, the column of tiles and the column in a tile.
+    If ``is_transposed``, the gradients hold the transposes of matrices of the shape ``matrix``.
     """
     rows, columns = matrix
     height, width = tile
     area = height * width
     tile_row = math.ceil(columns / width) * area
     tiled_stride = (math.ceil(rows / height) * tile_row, tile_row, width, area, 1)
-    plain_stride = (rows * columns, height * columns, columns, width, 1)
+    row_step, column_step = (1, rows) if is_transposed else (columns, 1)
+    plain_stride = (rows * columns, height * row_step, row_step, width * column_step, column_step)
     for (top, *down), (left, *across) in product(_split_axis(rows, height), _split_axis(columns, width)):
         size = (count, *down, *across)
         tiled = _Window(size, tiled_stride, tiled_start + top * tile_row + left * area)
-        plain = _Window(size, plain_stride, plain_start + top * height * columns + left * width)
+        plain = _Window(
+            size, plain_stride, plain_start + top * height * row_step + left * width * column_step
+        )
         yield tiled, plain
 
 

@@ -11,7 +11,7 @@ import math
 from abc import ABC, abstractmethod
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from itertools import product
 from typing import Any, ClassVar, Protocol
@@ -29,7 +29,10 @@ _CHUNKS_PER_MODEL = 11  # chunks per model: more would overlap better with backw
 SMALLEST_CHUNK = 1 << 18  # elements
 _LARGEST_CHUNK = 1 << 25  # elements; this bound limits temporary memory
 LARGEST_ON_CPU = 1 << 20  # no launches to save there, and large temporaries cause page faults
-_SHARE_OF_REST = 1 / 3  # of an adapter's unsent matrices; a larger chunk would hold up the last ones
+# An adapter's chunk takes over 150 kernels, so there are few. Each has this share of the unsent matrices of
+# its shape. They shrink, since the last ones are ready only when backward ends.
+_SHARES_OF_REST = 0.3, 0.37, 0.47, 0.6, 1.0
+_ADAPTER_CHUNK = 1 << 20  # elements, on average; a small adapter gets only the last shares
 _SMALLEST_VECTOR_CHUNK = 1 << 13  # elements
 _HIDDEN_COST = 0.5  # of a bit that is sent during compute, relative to one that a step waits for
 _FOLDED = 16  # columns; so few that every format sends such a matrix in 4 bits
@@ -63,7 +66,7 @@ class TileFormat(ABC):
         takes_turn: whether ``encode`` takes ``turn``, the number of means that the hosts have finished.
         vector_chunks: into about how many chunks the vectors are split. A single one is ready only when
             backward ends.
-        can_send_residual: whether ``encode`` sends the residual of zero tiles if it gets no state.
+        can_send_residual: whether the quantizer has ``encode_residual``, which sends a residual alone.
         adapter: the format of an adapter's matrices, if it is another.
     """
 
@@ -114,12 +117,14 @@ class GradientChunk:
         shape: ``(tiles, height, width)``, padded with zeros; the tiles divide evenly among the workers.
         format: how its tiles are quantized; None for a chunk of vectors and small tensors, which is sent
             unquantized in tiles of one element.
+        transposes_tall: whether tall matrices are transposed, so that they share the tiles of wide ones.
         members: the chunks that were joined into this one, if any.
     """
 
     parts: tuple[GradientRowRange, ...]
     shape: tuple[int, int, int]
     format: TileFormat | None
+    transposes_tall: bool = False
     members: tuple[GradientChunk, ...] = field(default=(), repr=False, compare=False)
     _packers: dict[bool, TilePacker] = field(default_factory=dict, init=False, repr=False, compare=False)
 
@@ -143,8 +148,19 @@ class GradientChunk:
         end = 0
         for part in self.parts:
             begin = end
-            end = end + _ceil_div(part.height, height) * _ceil_div(part.width, width)
+            oriented = part.orient(self.transposes_tall)
+            end = end + _ceil_div(oriented.height, height) * _ceil_div(oriented.width, width)
             yield part, slice(begin, end)
+
+    def can_join(self, other: GradientChunk) -> bool:
+        """Return whether another chunk's tiles have this one's shape, orientation and format."""
+        is_alike = self.format == other.format and self.transposes_tall == other.transposes_tall
+        return is_alike and self.shape[1:] == other.shape[1:]
+
+    def join(self, other: GradientChunk, tiles: int) -> GradientChunk:
+        """Return a chunk of so many ``tiles`` with this one's parts, and then those of ``other``."""
+        members = (*(self.members or [self]), other)
+        return replace(self, parts=self.parts + other.parts, shape=(tiles, *self.shape[1:]), members=members)
 
     def pack_into_tiles(self, flat: Mapping[str, Tensor], dtype: torch.dtype) -> Tensor:
         """Copy this chunk's gradients from ``flat`` (flattened, by parameter name) into a new zero-padded
@@ -162,7 +178,8 @@ class GradientChunk:
     def _get_packer(self, device: torch.device) -> TilePacker:
         stacks = device.type != "cpu"
         if stacks not in self._packers:
-            self._packers[stacks] = TilePacker(self.iter_row_ranges_with_tiles(), self.shape, stacks)
+            parts = self.iter_row_ranges_with_tiles()
+            self._packers[stacks] = TilePacker(parts, self.shape, stacks, self.transposes_tall)
         return self._packers[stacks]
 
 
@@ -187,13 +204,14 @@ def split_gradients_into_chunks(
     """
     if fmt is None or fmt.adapter is None or not (narrow := find_adapter_matrices(shapes)):
         return _split_by_kind(shapes, size, workers, fmt)
-    by_shape: dict[tuple[int, int], list[GradientRowRange]] = defaultdict(list)
+    by_sides: dict[tuple[int, int], list[GradientRowRange]] = defaultdict(list)
     for name, matrix in narrow.items():
-        by_shape[matrix].append(GradientRowRange(name, 0, *matrix))
+        by_sides[min(matrix), max(matrix)].append(GradientRowRange(name, 0, *matrix))
+    largest = min(4 * size, _LARGEST_CHUNK)
     chunks = [
-        _build_chunk(parts, workers, fmt.adapter)
-        for matrices in by_shape.values()
-        for parts in _group_equal_matrices(matrices, size, workers)
+        _build_adapter_chunk(parts, workers, fmt.adapter)
+        for matrices in by_sides.values()
+        for parts in _group_equal_matrices(matrices, largest, workers)
     ]
     rest = {name: _fold_long_vector(shape) for name, shape in shapes.items() if name not in narrow}
     return chunks + _split_by_kind(rest, size, workers, fmt)
@@ -206,19 +224,33 @@ def _fold_long_vector(shape: Sequence[int]) -> Sequence[int]:
 
 
 def _group_equal_matrices(
-    matrices: Sequence[GradientRowRange], group_numel: int, workers: int
-) -> Iterator[tuple[GradientRowRange, ...]]:
-    """Yield groups of whole matrices with about ``group_numel`` elements, which the workers divide evenly.
-
-    Each shape's last group is ready only when backward ends, so a GPU's groups shrink to a CPU's size.
+    matrices: Sequence[GradientRowRange], largest: int, workers: int
+) -> Iterator[Sequence[GradientRowRange]]:
+    """Yield shrinking groups of whole matrices, with about ``largest`` elements at most. The workers divide
+    all but the last evenly.
     """
     numel = matrices[0].height * matrices[0].width
+    shares = _SHARES_OF_REST[-_ceil_div(len(matrices) * numel, _ADAPTER_CHUNK) :]
     while matrices:
-        size = min(group_numel, max(LARGEST_ON_CPU, _SHARE_OF_REST * len(matrices) * numel))
-        count = max(1, round(size / numel))
-        count -= count % workers if count > workers else 0
-        yield tuple(matrices[:count])
+        count = round(shares[0] * len(matrices))
+        if count * numel > largest:
+            count = largest // numel
+        else:
+            shares = shares[1:]
+        if workers < count < len(matrices):
+            count -= count % workers
+        count = max(1, count)
+        yield matrices[:count]
         matrices = matrices[count:]
+
+
+def _build_adapter_chunk(parts: Sequence[GradientRowRange], workers: int, fmt: TileFormat) -> GradientChunk:
+    """Return one chunk for matrices of one shape and of its transpose, such as LoRA's A and B."""
+    if len({part.height for part in parts}) == 1:
+        return _build_chunk(tuple(parts), workers, fmt)
+    parts = tuple(sorted(parts, key=lambda part: part.height))  # adjacent tiles are copied together
+    chunk = _build_chunk(tuple(part.orient(transposes_tall=True) for part in parts), workers, fmt)
+    return replace(chunk, parts=parts, transposes_tall=True)
 
 
 def _split_by_kind(shapes: Shapes, size: int, workers: int, fmt: TileFormat | None) -> list[GradientChunk]:

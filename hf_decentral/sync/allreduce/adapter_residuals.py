@@ -1,0 +1,106 @@
+"""Send an adapter's residuals while the link is idle: the first of the two messages of ``subbit-idle``.
+
+They take the same hops as a gradient (reduction.py). All are ready when a step begins, so the chunks with
+equal tiles share one message and its kernels.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Generator, Iterable, Sequence
+from contextlib import ExitStack
+
+import torch
+from torch import Tensor
+
+from hf_decentral.sync.allreduce.residuals import (
+    OTHER_SHARDS,
+    OWN_SHARD,
+    SPIKE,
+    Residual,
+    order_by_receiver,
+    remove_own_shard,
+)
+from hf_decentral.sync.codecs.gradients.formats import count_hops_between_hosts
+from hf_decentral.sync.codecs.gradients.narrow import NarrowQuantizer
+from hf_decentral.sync.codecs.gradients.narrow_format import NarrowFormat
+from hf_decentral.sync.codecs.gradients.tiles import GradientChunk
+from hf_decentral.sync.transport.collectives import CollectiveKind, CollectiveRequest, WorkerPosition
+
+# Elements of one message. These bounds limit temporary memory.
+_LARGEST_JOINED = 1 << 24
+_LARGEST_JOINED_ON_CPU = 1 << 22
+
+
+def join_residual_chunks(chunks: Iterable[GradientChunk], on_cpu: bool) -> list[GradientChunk]:
+    """Return a chunk for each message of residuals. Only those of an adapter are joined."""
+    largest = _LARGEST_JOINED_ON_CPU if on_cpu else _LARGEST_JOINED
+    joined: list[GradientChunk] = []
+    for chunk in chunks:
+        is_alike = bool(joined) and isinstance(chunk.format, NarrowFormat) and joined[-1].can_join(chunk)
+        if is_alike and math.prod(joined[-1].shape) + math.prod(chunk.shape) <= largest:
+            joined[-1] = joined[-1].join(chunk, joined[-1].shape[0] + chunk.shape[0])
+        elif chunk.residual_bits:
+            joined.append(chunk)
+    return joined
+
+
+def exchange_residuals(
+    quantizer: NarrowQuantizer, residuals: Sequence[Residual], position: WorkerPosition, checksum: Tensor
+) -> Generator[CollectiveRequest, Tensor, list[Tensor]]:
+    """Yield the collectives that send some chunks' residuals, and return each chunk's gathered message.
+
+    The residuals keep what was not sent, and an overflow shows in ``checksum``.
+    """
+    inside = position.workers_per_host
+    if inside > 1:  # nothing to sum, but all chunks in flight must take the same hops
+        yield CollectiveRequest(CollectiveKind.SCATTER_INSIDE, checksum.new_zeros(inside))
+    if count_hops_between_hosts(position.hosts) == 1:
+        message = _encode(quantizer, residuals, slice(None))
+    else:
+        message = order_by_receiver(_encode(quantizer, residuals, OTHER_SHARDS), position)
+        message = yield CollectiveRequest(CollectiveKind.SCATTER, message)
+        received = remove_own_shard(message, position)
+        message = _encode(quantizer, residuals, OWN_SHARD, received)
+    message = yield CollectiveRequest(CollectiveKind.GATHER, message)
+    if inside > 1:
+        message = yield CollectiveRequest(CollectiveKind.GATHER_INSIDE, message)
+    checksum.add_(quantizer.view_scales(message).sum(dtype=torch.float32))
+    counts = [residual.shape[1] for residual in residuals]
+    by_shard = torch.unflatten(message, 0, (-1, sum(counts)))
+    return [own.flatten(0, 1) for own in torch.split(by_shard, counts, 1)]
+
+
+def _encode(
+    quantizer: NarrowQuantizer, residuals: Sequence[Residual], shards: slice, received: Tensor | None = None
+) -> Tensor:
+    """Return the message for some shards of the residuals, plus the other hosts' ``received`` messages."""
+    with ExitStack() as stack:
+        values = [stack.enter_context(residual.edit(shards)) for residual in residuals]
+        joined = torch.cat(values, 1) if len(values) > 1 else values[0]
+        if received is not None:
+            others = quantizer.decode(received.flatten(0, 1))
+            joined.add_(torch.unflatten(others, 0, received.shape[:2]).sum(0))
+        message = quantizer.encode_residual(joined.flatten(0, 1))
+        if len(values) > 1:
+            torch.split_with_sizes_copy(joined, [own.shape[1] for own in values], 1, out=values)
+    return message
+
+
+def decode_mean_with_residuals(
+    quantizer: NarrowQuantizer, gradients: Tensor, residuals: Tensor, position: WorkerPosition
+) -> Tensor:
+    """Return the workers' mean of a chunk's gathered messages: those of its gradients and its residuals."""
+    # A residual far larger than its gradient would undo the clipping of a spike. All workers decide by the
+    # same bytes.
+    early = quantizer.view_scales(residuals)
+    late = quantizer.view_scales(gradients)
+    early.masked_fill_(early.amax(1, keepdim=True) > SPIKE * late.amax(1, keepdim=True), 0)
+
+    senders = position.hosts if count_hops_between_hosts(position.hosts) == 1 else 1
+    messages = [
+        message.flatten(0, 1)
+        for gathered in (gradients, residuals)
+        for message in torch.unflatten(gathered, 0, (position.workers_per_host, senders, -1)).unbind(1)
+    ]
+    return quantizer.decode_sum(messages, 1 / (position.hosts * position.workers_per_host))
