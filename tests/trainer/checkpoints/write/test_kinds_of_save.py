@@ -2,6 +2,7 @@
 
 import os
 import signal
+import time
 from contextlib import suppress
 from pathlib import Path
 from unittest.mock import patch
@@ -10,7 +11,7 @@ import pytest
 import torch
 from transformers import TrainerCallback
 
-from hf_decentral.job.checkpoint.folder import read_manifest
+from hf_decentral.job.checkpoint.folder import is_checkpoint_complete, read_manifest
 from hf_decentral.job.checkpoint.preemption import Preempted
 from tests.processes import run_cases
 from tests.trainer.runs import shallow_trainer, weights
@@ -74,3 +75,35 @@ def results(tmp_path_factory):
 @pytest.mark.parametrize("name", KINDS)
 def test_files_manifest_and_gathers(results, name):
     assert results[name] == [KINDS[name][2:]] * 2
+
+
+def save_with_slow_optimizer_file(rank, folder):
+    """Return whether the other worker's file is there, and the checkpoint complete, at each moment."""
+    saved = Path(folder, "checkpoint-1")
+    other = saved / "decentral_worker_1.pt"
+    save = torch.save
+    moments = []
+
+    def save_late(state, file):
+        if file == str(saved / "optimizer.pt"):
+            deadline = time.monotonic() + 60
+            while not other.exists() and time.monotonic() < deadline:
+                time.sleep(0.01)
+            moments.append((other.exists(), is_checkpoint_complete(saved)))
+        save(state, file)
+
+    class Look(TrainerCallback):
+        def on_save(self, *args, **kwargs):
+            moments.append((other.exists(), is_checkpoint_complete(saved)))
+
+    trainer = shallow_trainer(folder, max_steps=1, save_strategy="steps", save_steps=1, **GOSSIP)
+    trainer.add_callback(Look())
+    with patch("torch.save", save_late):
+        trainer.train()
+    return moments
+
+
+def test_a_gossiping_worker_writes_its_file_without_waiting_for_the_stock_files(tmp_path):
+    first, second = run_cases(2, save_with_slow_optimizer_file, {"gossip": (str(tmp_path),)})["gossip"]
+    assert first == [(True, False), (True, True)]
+    assert second == [(True, True)]
