@@ -320,9 +320,11 @@ class QuantizedReducer:
         """Return a flat copy of each gradient's error-feedback residual by name, and the format's state."""
         flat = {name: make_zeros(size, self._state_device) for name, size in self.sizes.items()}
         for chunk, residual in self._residuals.items():
-            unpack_nonzero_rows(
-                chunk, self._zero_pad_to_full_chunk(residual.read().to(self._state_device)), flat
-            )
+            shards = residual.read().to(self._state_device)
+            if self._position.workers_per_host == 1:  # all rows are this worker's
+                chunk.unpack_from_tiles(self._swap_own_and_last_shard(shards), flat)
+            else:
+                unpack_nonzero_rows(chunk, self._zero_pad_to_full_chunk(shards), flat)
             for kind, local in self._states[chunk].items():
                 parts = _split_state_by_parameter(chunk, kind, self._zero_pad_to_full_chunk(local))
                 flat |= {key: x.to(self._state_device, copy=True) for key, x in parts.items()}

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from hf_decentral.sync.codecs.gradients.tiles import GradientChunk
+from hf_decentral.sync.replicas.parameters import find_nonzero_rows
 from hf_decentral.sync.transport.background import get_side_stream
 from hf_decentral.sync.transport.collectives import WorkerPosition
 from hf_decentral.sync.transport.pinned import PinnedTensor, has_free_host_memory
@@ -171,5 +172,5 @@ def unpack_nonzero_rows(chunk: GradientChunk, tiles: Tensor, flat: dict[str, Ten
     chunk.unpack_from_tiles(tiles, scratch)
     for name, first, height, width in chunk.parts:
         source, target = (x[name].view(-1, width)[first : first + height] for x in (scratch, flat))
-        is_used = source.any(1)
+        is_used = find_nonzero_rows(source)
         target[is_used] = source[is_used]
