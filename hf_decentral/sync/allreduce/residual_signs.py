@@ -36,7 +36,6 @@ class ResidualSigns:
 
     def __init__(self, quantizer: SplitQuantizer, position: WorkerPosition, has_one_hop: bool) -> None:
         self._quantizer = quantizer
-        self._codec = quantizer.signs
         self._position = position
         self._has_one_hop = has_one_hop
         self._received: tuple[Tensor, ...] = ()  # from each other host, for the shard that this one sums
@@ -47,21 +46,23 @@ class ResidualSigns:
         if inside > 1:  # nothing to sum, but all chunks in flight must take the same hops
             yield CollectiveRequest(CollectiveKind.SCATTER_INSIDE, like.new_zeros(inside))
         if self._has_one_hop:
-            self._payload = self._codec.encode(residual.read().flatten(0, 1))
+            self._payload = self._quantizer.encode_signs(residual.read().flatten(0, 1))
         else:
-            self._scattered = self._codec.encode(residual.read(OTHER_SHARDS).flatten(0, 1))
+            self._scattered = self._quantizer.encode_signs(residual.read(OTHER_SHARDS).flatten(0, 1))
             received = yield CollectiveRequest(
                 CollectiveKind.SCATTER, order_by_receiver(self._scattered, self._position)
             )
             self._received = remove_own_shard(received, self._position).unbind()
-            self._payload = self._codec.encode(self._add_received_(residual.read(OWN_SHARD)[0].clone()))
+            self._payload = self._quantizer.encode_signs(
+                self._add_received_(residual.read(OWN_SHARD)[0].clone())
+            )
         self._gathered = yield CollectiveRequest(CollectiveKind.GATHER, self._payload)
         if inside > 1:
             self._gathered = yield CollectiveRequest(CollectiveKind.GATHER_INSIDE, self._gathered)
 
     def _add_received_(self, tiles: Tensor) -> Tensor:
         for message in self._received:
-            self._codec.add_decoded_(tiles, message)
+            self._quantizer.add_signs_(tiles, message)
         return tiles
 
     def encode_gradient(
@@ -69,25 +70,30 @@ class ResidualSigns:
     ) -> Tensor:
         """Subtract the signs from some shards of the residual, and return the gradient's message for them."""
         if shards == OTHER_SHARDS:
-            self._codec.add_decoded_(residual, self._scattered, -1.0)
+            self._quantizer.add_signs_(residual, self._scattered, -1.0)
             return self._quantizer.encode(tiles, residual, norms, basis, turn)
         # DDP discards the mean of an unused parameter, and the rest of a spike would undo its clipping.
-        is_applied = (SPIKE * compute_tile_norms(tiles) > norms).flatten(1)
-        self._codec.add_decoded_(self._add_received_(residual), self._payload, -is_applied.float())
-        message = self._quantizer.encode(tiles, residual, norms, basis, turn)
+        tile_norms = compute_tile_norms(tiles)
+        is_applied = (SPIKE * tile_norms > norms).flatten(1)
+        self._quantizer.add_signs_(self._add_received_(residual), self._payload, -is_applied.float())
+        message = self._quantizer.encode(tiles, residual, norms, basis, turn, tile_norms)
         view_flags(message).copy_(is_applied)
         return message
 
     def decode_mean(self, gathered: Tensor) -> Tensor:
         """Return the workers' mean of the gradient's gathered messages and of the signs."""
         _, hosts, _, inside = self._position
-        shape = inside, hosts if self._has_one_hop else 1, -1
-        gradients, signs = (
-            torch.unflatten(x, 0, shape).transpose(0, 1).flatten(1, 2) for x in (gathered, self._gathered)
-        )
-        total = self._quantizer.decode(gradients[0])
-        if self._has_one_hop:
-            total.add_(self._quantizer.decode(gradients[1]))
-        for gradient, message in zip(gradients, signs, strict=True):
-            self._codec.add_decoded_(total, message, view_flags(gradient))
-        return total.mul_(1 / (hosts * inside))
+        if not self._has_one_hop:
+            total = self._quantizer.decode(gathered)
+            self._quantizer.add_signs_(total, self._gathered, view_flags(gathered))
+            return total.mul_(1 / (hosts * inside))
+        messages = _order_by_host(gathered, inside)
+        weights = view_flags(messages).float().mul_(0.5)
+        mean = self._quantizer.decode_mean(*messages.chunk(2))
+        self._quantizer.add_signs_(mean, _order_by_host(self._gathered, inside), weights)
+        return mean if inside == 1 else mean.mul_(1 / inside)
+
+
+def _order_by_host(gathered: Tensor, workers_per_host: int) -> Tensor:
+    """Return two hosts' messages, which were gathered by local rank, with the first host's first."""
+    return torch.unflatten(gathered, 0, (workers_per_host, 2, -1)).transpose(0, 1).flatten(0, 2)

@@ -5,7 +5,6 @@ import torch
 
 from benchmarks.simulated_all_reduce import SimulatedAllReduce, simulate_collectives
 from hf_decentral.sync.codecs.gradients.formats import build_format
-from hf_decentral.sync.codecs.gradients.split import SignCodec
 from hf_decentral.sync.codecs.gradients.tiles import split_gradients_into_chunks
 
 SHAPES = {"wide": (128, 384), "odd": (131, 190), "thin": (2, 1024), "bias": (128,)}
@@ -45,12 +44,13 @@ def compute_signs(tiles):
 
 
 def test_signs_are_those_of_the_oracle_and_keep_lines_of_zeros():
-    codec, tiles = SignCodec(128, 384, torch.device("cpu")), draw(3, 0)["wide"]
-    message = codec.encode(tiles)
+    codec = build_format("split").make_quantizer(128, 384, torch.device("cpu"))
+    tiles = draw(3, 0)["wide"]
+    message = codec.encode_signs(tiles)
     assert 8 * message.shape[1] == build_format("split").count_residual_bits(128, 384)
-    assert torch.equal(codec.add_decoded_(torch.zeros_like(tiles), message).double(), compute_signs(tiles))
+    assert torch.equal(codec.add_signs_(torch.zeros_like(tiles), message).double(), compute_signs(tiles))
     tiles[:, 5] = tiles[:, :, 7] = 0
-    assert torch.equal(codec.add_decoded_(torch.zeros_like(tiles), codec.encode(tiles)) == 0, tiles == 0)
+    assert torch.equal(codec.add_signs_(torch.zeros_like(tiles), codec.encode_signs(tiles)) == 0, tiles == 0)
 
 
 @HOSTS

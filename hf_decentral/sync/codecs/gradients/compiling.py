@@ -14,6 +14,7 @@ from functools import cache
 from typing import Any, TypeVar
 
 import torch
+import torch.fx.experimental._config
 from torch import Tensor
 
 logger = logging.getLogger(__name__)
@@ -47,7 +48,9 @@ class CompilableQuantizer:
         draw = torch.Generator(device).manual_seed(0)
         self._wrap_kernel = _compile
         try:
-            with torch.no_grad(), torch.autocast(device.type, enabled=False):
+            # Otherwise sides that happen to be equal in one chunk would be compiled again for the next.
+            any_shape = torch.fx.experimental._config.patch(use_duck_shape=False)  # type: ignore[attr-defined]
+            with any_shape, torch.no_grad(), torch.autocast(device.type, enabled=False):
                 for count in dict.fromkeys(counts):
                     tiles = torch.rand(count, self._height, self._width, generator=draw, device=device)
                     if not self._matches_eager(eager, tiles.float().sub_(0.5), for_means):
@@ -88,6 +91,11 @@ class CompilableQuantizer:
     def _make_trial_state(self, tiles: Tensor) -> tuple[Any, ...]:
         """Return what ``encode`` takes after the residual, for a first step with these tiles."""
         return ()
+
+
+def reuse_if_eager(scratch: Tensor) -> Tensor | None:
+    """Return the ``out`` argument for a temporary. Compiled code needs none, and would have to fill it."""
+    return None if torch.compiler.is_compiling() else scratch
 
 
 def _compile(kernel: _Kernel) -> _Kernel:

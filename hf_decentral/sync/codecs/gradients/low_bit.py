@@ -15,6 +15,8 @@ from contextlib import AbstractContextManager, nullcontext
 import torch
 from torch import Tensor
 
+from hf_decentral.sync.codecs.gradients.compiling import CompilableQuantizer, reuse_if_eager
+
 _STEP = {1: 2.0, 2: 1.25}  # between levels, over the mean magnitude: least squares for a normal distribution
 _LARGEST_FACTOR = 127
 _MANTISSA = 23  # the number of mantissa bits in a float32
@@ -27,7 +29,7 @@ _SPIKE = 5.0  # a gradient this many times as large as the next one
 _HARMLESS = 0.25  # a residual up to this share of the gradient's norm
 
 
-class LowBitQuantizer:
+class LowBitQuantizer(CompilableQuantizer):
     """Compresses a batch of equally shaped gradient sub-matrices (tiles) into low-rank factors plus a
     remainder in 1 or 2 bits per element. Each tile becomes one row of bytes.
 
@@ -36,13 +38,14 @@ class LowBitQuantizer:
     """
 
     def __init__(self, bits: int, rank: int, height: int, width: int, device: torch.device) -> None:
+        super().__init__(height, width)
         self._bits = bits
         self._rank = rank
         self._sides = [height, width]
         places = 2 ** torch.arange(0, 8, bits, device=device)
         self._places = (2 ** torch.arange(0, 16, bits, device=device)).float()  # packs two bytes at once
-        self._top = (2**bits - 1) / 2  # the levels are -top, -top + 1, ..., top
-        self._levels = (torch.arange(256, device=device)[:, None] // places % 2**bits).float() - self._top
+        top = (2**bits - 1) / 2  # the levels are -top, -top + 1, ..., top
+        self._levels = (torch.arange(256, device=device)[:, None] // places % 2**bits).float() - top
         draw = torch.Generator().manual_seed(0)
         self._sketch = torch.randn(rank, height, generator=draw, dtype=torch.float32, device="cpu").to(device)
 
@@ -80,6 +83,9 @@ class LowBitQuantizer:
             half.add_(self._decode(*others))
         return mean
 
+    def _make_trial_state(self, tiles: Tensor) -> tuple[Tensor]:
+        return (compute_tile_norms(tiles),)
+
     def _unpack(self, message: Tensor, power_of_two: float) -> tuple[Tensor, ...]:
         """Return the arguments of :meth:`_decode` for a multiple of a message."""
         lines = sum(self._sides)
@@ -106,7 +112,7 @@ class LowBitQuantizer:
         its rows and columns, ``[N, 1, height + width]``, and both factors, ``[N, rank, height + width]``.
         """
         # Rows and columns are brought to one size first, or the error of large ones would drown small ones.
-        rows, columns = map(floor_power_of_two, fit_row_column_scales(tiles, scratch))
+        rows, columns = map(floor_power_of_two, self._run(fit_row_column_scales, tiles, scratch))
         even = torch.mul(tiles, nonzero_mask / rows, out=scratch).div_(columns)
         start = torch.bmm(self._sketch.expand(len(even), -1, -1), even)
         right = orthonormalize(orthonormalize(start @ even.mT) @ even)
@@ -123,21 +129,17 @@ class LowBitQuantizer:
         """Quantize ``tiles`` to 1 or 2 bits per element, and overwrite them with the rounding error. Return
         the row and column scales and the packed bits.
         """
-        rows, columns = fit_row_column_scales(tiles, scratch)
+        rows, columns = self._run(fit_row_column_scales, tiles, scratch)
         columns.mul_(step := _STEP[self._bits])
         # No level is zero, so rows and columns of zeros get a scale of zero.
         sent_rows = torch.threshold(rows.mT, SMALLEST_ROW, 0.0).mul_(nonzero_mask)
         sent_columns = torch.threshold(columns, step * SMALLEST_COLUMN, 0.0)
         scales = torch.cat([sent_rows, sent_columns], 2).bfloat16()
-        if self._bits == 1:
-            digits = torch.ge(tiles, 0, out=scratch)
-        else:
-            digits = torch.div(tiles, rows, out=scratch).div_(columns).floor_().add_(2).clamp_(0, 3)
-        words = (digits.view(-1, len(self._places)) @ self._places).to(torch.uint16)
-        rows, columns = self._split_row_and_column_parts(scales.float())
-        scaled_levels = torch.addcmul(columns * -self._top, digits, columns, out=scratch)
-        tiles.addcmul_(scaled_levels, rows, value=-1)
-        return scales, words
+        sent = self._split_row_and_column_parts(scales.float())
+        words = self._run(
+            _round_to_levels, tiles, rows, columns, *sent, self._places, self._bits == 1, scratch
+        )
+        return scales, words.to(torch.uint16)
 
     def _dequantize_factors(self, exponents: Tensor, factors: Tensor) -> tuple[Tensor, Tensor]:
         """Convert the int8 low-rank factors of ``N`` tiles to float32 with their power-of-two exponents, and
@@ -150,13 +152,38 @@ class LowBitQuantizer:
         return rows.mT, columns
 
 
+def _round_to_levels(
+    tiles: Tensor,
+    rows: Tensor,
+    columns: Tensor,
+    sent_rows: Tensor,
+    sent_columns: Tensor,
+    places: Tensor,
+    has_one_bit: bool,
+    scratch: Tensor,
+) -> Tensor:
+    """Round tiles by the fitted scales, subtract their levels times the sent ones, and return the words."""
+    out = reuse_if_eager(scratch)
+    if has_one_bit:
+        digits = torch.ge(tiles, 0, out=out).float()
+    else:
+        digits = torch.div(tiles, rows, out=out).div_(columns).floor_().add_(2).clamp_(0, 3)
+    words = digits.view(-1, len(places)) @ places
+    lowest_level = -0.5 if has_one_bit else -1.5
+    scaled_levels = torch.addcmul(sent_columns * lowest_level, digits, sent_columns, out=out)
+    tiles.addcmul_(scaled_levels, sent_rows, value=-1)
+    return words
+
+
 def compute_tile_norms(tiles: Tensor) -> Tensor:
     """Return the norm ``[N, 1, 1]`` of each tile."""
     norms: Tensor = torch.linalg.vector_norm(tiles, dim=(1, 2), keepdim=True)
     return norms
 
 
-def add_gradients_to_residual(tiles: Tensor, residual: Tensor, previous_norms: Tensor) -> Tensor:
+def add_gradients_to_residual(
+    tiles: Tensor, residual: Tensor, previous_norms: Tensor, tile_norms: Tensor | None = None
+) -> Tensor:
     """Add the gradient tiles to their error-feedback ``residual`` in place, and return a mask of the tiles
     whose gradient is not zero.
 
@@ -164,7 +191,7 @@ def add_gradients_to_residual(tiles: Tensor, residual: Tensor, previous_norms: T
     is dropped if both it and the previous gradient are far larger than the new gradient. A large residual
     alone is normal: with 1 or 2 bits, sparse gradients accumulate for several steps before being sent.
     """
-    norm = compute_tile_norms(tiles)
+    norm = compute_tile_norms(tiles) if tile_norms is None else tile_norms
     left_over = compute_tile_norms(residual)
     # An unused parameter sends zeros and keeps its residual, which DDP would otherwise discard.
     used: Tensor = norm != 0
@@ -178,11 +205,18 @@ def fit_row_column_scales(tiles: Tensor, scratch: Tensor) -> tuple[Tensor, Tenso
     """Return row scales ``[N, height, 1]`` and column scales ``[N, 1, width]`` whose product approximates the
     absolute values of ``N`` tiles.
     """
-    magnitudes = torch.abs(tiles, out=scratch)
+    magnitudes = torch.abs(tiles, out=reuse_if_eager(scratch))
     rows = magnitudes.mean(2, keepdim=True).clamp_(min=SMALLEST_ROW)
-    columns = rows.reciprocal().mT @ magnitudes
+    columns = sum_weighted_rows(magnitudes, rows.reciprocal())
     # The divisor counts the rows that are not zero, such as the few of an embedding that a batch uses.
     return rows, columns.div_(columns.mean(2, keepdim=True).clamp_(min=1)).clamp_(min=SMALLEST_COLUMN)
+
+
+def sum_weighted_rows(matrices: Tensor, weights: Tensor) -> Tensor:
+    """Return the sums ``[N, 1, width]`` of the matrices' rows, each times its weight ``[N, height, 1]``."""
+    if torch.compiler.is_compiling():  # a matrix product would not be fused with what computes the matrices
+        return (matrices * weights).sum(1, keepdim=True)
+    return weights.mT @ matrices
 
 
 def orthonormalize(rows: Tensor) -> Tensor:

@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, replace
+from functools import reduce
 
 import torch
 from torch import Tensor
 
 from hf_decentral.sync.codecs.gradients import low_bit
+from hf_decentral.sync.codecs.gradients.compiling import CompilableQuantizer
 from hf_decentral.sync.codecs.gradients.low_bit_format import LowBitFormat
 from hf_decentral.sync.codecs.gradients.tiles import (
     GradientChunk,
@@ -101,17 +103,16 @@ def _count_field_bytes(period: int, rank: int, height: int, width: int) -> list[
     return [*sizes, -sum(sizes) % 4]
 
 
-class SubBitQuantizer:
+class SubBitQuantizer(CompilableQuantizer):
     """Compresses a batch of equally shaped gradient tiles into low-rank factors and the signs of some rows.
 
     A NaN or infinite element makes its tile's scales non-finite, so every worker sees the overflow.
     """
 
     def __init__(self, period: int, rank: int, height: int, width: int, device: torch.device) -> None:
+        super().__init__(height, width)
         self._period = min(period, height)
         self._rank = rank
-        self._height = height
-        self._width = width
         self._fields = _count_field_bytes(period, rank, height, width)
         self._first_stride = min(max(height // (_ROWS_PER_RANK * rank), 1), _LARGEST_STRIDE)
         self._rows = torch.arange(0, height, self._period, device=device)
@@ -124,7 +125,15 @@ class SubBitQuantizer:
         noise = torch.randn(rank, width, generator=draw, dtype=torch.float32, device="cpu")
         self._noise = noise.mul_(0.1 / math.sqrt(width)).to(device)  # revives directions that became zero
 
-    def encode(self, tiles: Tensor, residual: Tensor, norms: Tensor, basis: Tensor, turn: int) -> Tensor:
+    def encode(
+        self,
+        tiles: Tensor,
+        residual: Tensor,
+        norms: Tensor,
+        basis: Tensor,
+        turn: int,
+        tile_norms: Tensor | None = None,
+    ) -> Tensor:
         """Return the message ``[N, bytes]`` for ``tiles + residual``, and leave the rest in ``residual``.
 
         Args:
@@ -132,12 +141,13 @@ class SubBitQuantizer:
             norms: the norm ``[N, 1, 1]`` of each tile's last nonzero gradient; updated in place.
             basis: the last step's leading directions ``[N, rank, width]``, or zeros; updated in place.
             turn: the number of earlier steps.
+            tile_norms: the norms of ``tiles``, if the caller has them.
         """
         # Each round starts one row later, or a parameter used in every second step would miss half its rows.
         row = (turn + turn // self._period) % self._period
         first = tiles.new_full((len(tiles), 1), row, dtype=torch.int32)
         with low_bit.without_autocast(tiles):
-            used = low_bit.add_gradients_to_residual(tiles, residual, norms)
+            used = low_bit.add_gradients_to_residual(tiles, residual, norms, tile_norms)
             factors = self._take_factors(residual, used, basis, scratch=tiles)
             # An overflow must show whichever row it is in: zero times a norm that is not finite is NaN.
             signs = self._take_signs(residual, norms.mul(0).add_(used), first)
@@ -146,33 +156,49 @@ class SubBitQuantizer:
 
     def decode(self, message: Tensor, weight: float = 1.0) -> Tensor:
         """Dequantize a message into float32 tiles ``[N, height, width]``, multiplied by ``weight``."""
-        tiles = self._decode(message, 1.0)
+        tiles = self._decode(message, senders=1)
         return tiles if weight == 1 else tiles.mul_(weight)
 
     def decode_mean(self, first: Tensor, second: Tensor) -> Tensor:
         """Return the mean of the tiles in two messages, bitwise equal on every device."""
-        return self._decode(first, 0.5).add_(self._decode(second, 0.5))
+        return self._decode(torch.cat([first, second]), senders=2)
 
     def view_scales(self, message: Tensor) -> Tensor:
         """Return a view of the scales of the rows whose signs a message holds."""
         return message.view(torch.bfloat16)[:, 2 : 2 + len(self._rows)]
 
-    def _decode(self, message: Tensor, power_of_two: float) -> Tensor:
-        _, _, columns, signs, units, words, _ = torch.split(message, self._fields, 1)
-        factors = self._integers.index_select(0, words.int().flatten()).view(len(message), self._rank, -1)
-        left, right = factors.mul_(low_bit.from_exponents(units)[:, None]).tensor_split([self._height], 2)
-        tiles = low_bit.multiply_factors(left.mT, right * power_of_two)
-        sent = self._signs.index_select(0, signs.int().flatten()).view(len(message), -1, self._width)
-        sent.mul_(self.view_scales(message).float()[:, :, None])
+    def _make_trial_state(self, tiles: Tensor) -> tuple[Tensor, Tensor, int]:
+        return low_bit.compute_tile_norms(tiles), tiles.new_zeros(len(tiles), self._rank, self._width), 0
+
+    def _decode(self, messages: Tensor, senders: int) -> Tensor:
+        """Return the mean of one or two senders' tiles, whose messages are unpacked together."""
+        tiles = self._run(_sum_products, *self._unpack_factors(messages, senders))
+        return self._add_sent_rows_(tiles, messages, senders)
+
+    def _unpack_factors(self, messages: Tensor, senders: int) -> tuple[Tensor, Tensor]:
+        """Return the arguments of :func:`_sum_products` for the senders' mean."""
+        *_, units, words, _ = torch.split(messages, self._fields, 1)
+        factors = self._integers.index_select(0, words.int().flatten()).view(len(messages), self._rank, -1)
+        factors.mul_(low_bit.from_exponents(units)[:, None])
+        left, right = torch.unflatten(factors, 0, (senders, -1)).tensor_split([self._height], 3)
+        return left, right / senders
+
+    def _add_sent_rows_(self, tiles: Tensor, messages: Tensor, senders: int) -> Tensor:
+        """Add the senders' mean of the rows that have the turn, and return the tiles."""
+        _, _, columns, signs, *_ = torch.split(messages, self._fields, 1)
+        sent = self._signs.index_select(0, signs.int().flatten()).view(len(messages), -1, self._width)
+        sent.mul_(self.view_scales(messages).float()[:, :, None])
         sent.mul_(low_bit.from_exponents(columns)[:, None])
-        index = self._index_rows(message.view(torch.int32)[:, :1])
-        tiles.view(-1, self._width).index_add_(0, index, sent.flatten(0, 1), alpha=power_of_two)
+        indices = self._index_rows(messages.view(torch.int32)[:, :1].view(senders, -1, 1))
+        # One sender at a time, since a GPU would add to the same row in any order.
+        for index, rows in zip(indices, sent.view(senders, -1, self._width), strict=True):
+            tiles.view(-1, self._width).index_add_(0, index, rows, alpha=1 / senders)
         return tiles
 
     def _take_factors(self, rest: Tensor, used: Tensor, basis: Tensor, scratch: Tensor) -> tuple[Tensor, ...]:
         """Subtract the leading directions from ``rest``; return their exponents and packed integers."""
         # Rows and columns count as if they had one size. Scaling the factors saves passes over the tiles.
-        rows, columns = low_bit.fit_row_column_scales(rest, scratch)
+        rows, columns = self._run(low_bit.fit_row_column_scales, rest, scratch)
         weights = used / rows.mT
         right = basis
         for stride in self._first_stride, 1:
@@ -211,8 +237,22 @@ class SubBitQuantizer:
 
     def _index_rows(self, first: Tensor) -> Tensor:
         """Return the distinct rows that send signs, counted through all tiles, given each tile's first."""
-        starts = torch.arange(0, len(first) * self._height, self._height, device=first.device)
-        return (first + self._rows).remainder_(self._height).add_(starts[:, None]).flatten()
+        starts = torch.arange(0, first.shape[-2] * self._height, self._height, device=first.device)
+        return (first + self._rows).remainder_(self._height).add_(starts[:, None]).flatten(-2)
+
+
+def _sum_products(left: Tensor, right: Tensor) -> Tensor:
+    """Return the sum ``[N, height, width]`` over senders of the products of their factors, which are
+    ``[senders, N, rank, height]`` and ``[senders, N, rank, width]``. Each product is exact.
+    """
+    products = []
+    for sender in range(len(left)):
+        if torch.compiler.is_compiling():  # written out, a product never reaches the memory
+            terms = left[sender, :, :, :, None] * right[sender, :, :, None]
+            products.append(reduce(torch.add, terms.unbind(1)))
+        else:
+            products.append(low_bit.multiply_factors(left[sender].mT, right[sender]))
+    return reduce(Tensor.add_, products)
 
 
 def _round_factor(factor: Tensor, smallest_unit: float) -> tuple[Tensor, Tensor]:
