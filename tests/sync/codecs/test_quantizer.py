@@ -1,10 +1,12 @@
 """The quantizer of gradient tiles, eager and compiled."""
 
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
 import torch
 
+from benchmarks.simulated_all_reduce import SimulatedAllReduce
 from hf_decentral.sync.codecs.gradients import compiling
 from hf_decentral.sync.codecs.gradients.quantizer import Quantizer
 
@@ -60,6 +62,34 @@ def test_compiled_kernels_run_on_another_thread_and_return_the_eager_bits(monkey
         compiled, operations = thread.submit(profiled).result()
     assert "aten::cat" in operations and not {"aten::round_", "aten::amax"} & operations
     torch.testing.assert_close(compiled, eager, rtol=0, atol=0)
+
+
+@pytest.mark.slow
+@pytest.mark.ci_cells("split-2-eager")  # that backend traces the kernels, and takes seconds
+@pytest.mark.needs("g++")
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("backend", ["eager", "inductor"])
+@pytest.mark.parametrize("hosts", [2, 3])
+@pytest.mark.parametrize("name", ["split", "subbit(8)", "int1", "int2"])
+@torch.no_grad()
+def test_below_4_bits_a_compiled_worker_decodes_the_bits_of_eager_ones(monkeypatch, name, hosts, backend):
+    monkeypatch.setattr(torch, "compile", partial(torch.compile, backend=backend))
+    torch.compiler.reset()
+    gradients = torch.randn(3, hosts, 384, 512, generator=torch.Generator().manual_seed(0))
+    simulator = SimulatedAllReduce(name, [("weight", gradients[0])])
+    worker = simulator.workers[0]
+    (chunk,) = worker.chunks
+    worker._quantizers[chunk] = chunk.format.make_quantizer(*chunk.shape[1:], CPU)  # not the shared one
+    assert worker.compile_quantizers()
+
+    sent = gradients.clone()
+    with torch.autograd.profiler.profile() as profile:
+        for step in sent:
+            simulator.reduce_({"weight": step})
+    assert any("Compiled Region" in event.name for event in profile.function_events)
+    assert torch.equal(sent, sent[:, :1].expand_as(sent))
+    residual = sum(worker.copy_residuals()["weight"] for worker in simulator.workers).view(384, 512)
+    torch.testing.assert_close(sent.sum((0, 1)) + residual, gradients.sum((0, 1)), rtol=0, atol=1e-4)
 
 
 @pytest.mark.parametrize("for_means", [False, True])

@@ -74,19 +74,22 @@ class CompilableQuantizer:
         return result
 
     def _matches_eager(self, eager: Any, tiles: Tensor, for_means: bool) -> bool:
-        """Call every kernel as a step does. Return whether decoding equals that of ``eager`` bit for bit, and
-        decoded values plus residual give the tiles.
+        """Call every kernel as a step does. Return whether decoding equals that of ``eager`` bit for bit,
+        decoded values plus residual give the tiles, and the residual is about as small as in ``eager``.
         """
         compiled: Any = self
         residual = torch.zeros_like(tiles)
-        message = compiled.encode(tiles.clone(), residual, *self._make_trial_state(tiles))
+        eager.encode(tiles.clone(), residual, *self._make_trial_state(tiles))
+        largest_norm = 1.05 * residual.norm()
+        message = compiled.encode(tiles.clone(), residual.zero_(), *self._make_trial_state(tiles))
+        is_small = bool(residual.norm() <= largest_norm)
         if for_means:
             pair = message, message.flip(0)
             is_equal = torch.equal(compiled.decode_mean(*pair), eager.decode_mean(*pair))
         else:
             is_equal = torch.equal(compiled.decode(message, 1 / 3), eager.decode(message, 1 / 3))
         error = residual.add_(eager.decode(message)).sub_(tiles).abs_().max()
-        return is_equal and bool(error < 1e-5)
+        return is_equal and is_small and bool(error < 1e-5)
 
     def _make_trial_state(self, tiles: Tensor) -> tuple[Any, ...]:
         """Return what ``encode`` takes after the residual, for a first step with these tiles."""

@@ -44,8 +44,8 @@ class LowBitQuantizer(CompilableQuantizer):
         self._sides = [height, width]
         places = 2 ** torch.arange(0, 8, bits, device=device)
         self._places = (2 ** torch.arange(0, 16, bits, device=device)).float()  # packs two bytes at once
-        top = (2**bits - 1) / 2  # the levels are -top, -top + 1, ..., top
-        self._levels = (torch.arange(256, device=device)[:, None] // places % 2**bits).float() - top
+        self._top = (2**bits - 1) / 2  # the levels are -top, -top + 1, ..., top
+        self._levels = (torch.arange(256, device=device)[:, None] // places % 2**bits).float() - self._top
         draw = torch.Generator().manual_seed(0)
         self._sketch = torch.randn(rank, height, generator=draw, dtype=torch.float32, device="cpu").to(device)
 
@@ -96,8 +96,10 @@ class LowBitQuantizer(CompilableQuantizer):
         return left, right.mul_(power_of_two), rows.mul_(power_of_two), columns, words
 
     def _decode(self, left: Tensor, right: Tensor, rows: Tensor, columns: Tensor, words: Tensor) -> Tensor:
-        levels = self._levels.index_select(0, words.int().flatten()).view(-1, *self._sides).mul_(rows)
-        return multiply_factors(left, right).addcmul_(levels, columns)
+        levels = self._levels.index_select(0, words.int().flatten()).view(-1, *self._sides)
+        tiles = multiply_factors(left, right)
+        self._run(_add_levels_, tiles, levels, rows, columns)
+        return tiles
 
     def view_scales(self, message: Tensor) -> Tensor:
         """Return a view of the row and column quantization scales in a message,
@@ -135,11 +137,15 @@ class LowBitQuantizer(CompilableQuantizer):
         sent_rows = torch.threshold(rows.mT, SMALLEST_ROW, 0.0).mul_(nonzero_mask)
         sent_columns = torch.threshold(columns, step * SMALLEST_COLUMN, 0.0)
         scales = torch.cat([sent_rows, sent_columns], 2).bfloat16()
-        sent = self._split_row_and_column_parts(scales.float())
-        words = self._run(
-            _round_to_levels, tiles, rows, columns, *sent, self._places, self._bits == 1, scratch
-        )
-        return scales, words.to(torch.uint16)
+        digits = scratch
+        if self._bits == 1:
+            torch.ge(tiles, 0, out=digits)
+        else:
+            self._run(_round_to_four_digits, tiles, rows, columns, digits)
+        words = (digits.view(-1, len(self._places)) @ self._places).to(torch.uint16)
+        rows, columns = self._split_row_and_column_parts(scales.float())
+        self._run(_subtract_digits_, tiles, digits, rows, columns, columns * -self._top)
+        return scales, words
 
     def _dequantize_factors(self, exponents: Tensor, factors: Tensor) -> tuple[Tensor, Tensor]:
         """Convert the int8 low-rank factors of ``N`` tiles to float32 with their power-of-two exponents, and
@@ -152,27 +158,19 @@ class LowBitQuantizer(CompilableQuantizer):
         return rows.mT, columns
 
 
-def _round_to_levels(
-    tiles: Tensor,
-    rows: Tensor,
-    columns: Tensor,
-    sent_rows: Tensor,
-    sent_columns: Tensor,
-    places: Tensor,
-    has_one_bit: bool,
-    scratch: Tensor,
-) -> Tensor:
-    """Round tiles by the fitted scales, subtract their levels times the sent ones, and return the words."""
-    out = reuse_if_eager(scratch)
-    if has_one_bit:
-        digits = torch.ge(tiles, 0, out=out).float()
-    else:
-        digits = torch.div(tiles, rows, out=out).div_(columns).floor_().add_(2).clamp_(0, 3)
-    words = digits.view(-1, len(places)) @ places
-    lowest_level = -0.5 if has_one_bit else -1.5
-    scaled_levels = torch.addcmul(sent_columns * lowest_level, digits, sent_columns, out=out)
-    tiles.addcmul_(scaled_levels, sent_rows, value=-1)
-    return words
+def _round_to_four_digits(tiles: Tensor, rows: Tensor, columns: Tensor, digits: Tensor) -> None:
+    """Fill ``digits`` with those of the tiles' nearest levels."""
+    torch.div(tiles, rows, out=digits).div_(columns).floor_().add_(2).clamp_(0, 3)
+
+
+def _subtract_digits_(tiles: Tensor, digits: Tensor, rows: Tensor, columns: Tensor, lowest: Tensor) -> None:
+    """Subtract what digits decode to, given each column's ``lowest`` level. The digits may be overwritten."""
+    tiles.addcmul_(torch.addcmul(lowest, digits, columns, out=reuse_if_eager(digits)), rows, value=-1)
+
+
+def _add_levels_(tiles: Tensor, levels: Tensor, rows: Tensor, columns: Tensor) -> None:
+    """Add levels times their scales to tiles. The levels may be overwritten."""
+    tiles.addcmul_(torch.mul(levels, rows, out=reuse_if_eager(levels)), columns)
 
 
 def compute_tile_norms(tiles: Tensor) -> Tensor:
@@ -229,7 +227,8 @@ def orthonormalize(rows: Tensor) -> Tensor:
     dtype = rows.dtype
     rows = rows.double()
     gram = rows @ rows.mT
-    gram.diagonal(dim1=1, dim2=2).mul_(1 + 1e-10).add_(1e-30)
+    diagonal = gram.diagonal(dim1=1, dim2=2)
+    torch.add(1e-30, diagonal, alpha=1 + 1e-10, out=diagonal)
     # Transposed, since LAPACK stores columns: neither the rows nor the result are rearranged then.
     rows = torch.linalg.solve_triangular(torch.linalg.cholesky_ex(gram).L.mT, rows.mT, upper=True, left=False)
     return rows.mT.to(dtype)

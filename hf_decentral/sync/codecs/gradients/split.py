@@ -87,8 +87,13 @@ class SplitQuantizer(SubBitQuantizer):
 
     def _signs_match(self, eager: SplitQuantizer, tiles: Tensor, for_means: bool) -> bool:
         signs = self.encode_signs(tiles)
-        first_word = 2 * (self._height + self._width)  # the scales before it may round the other way
-        if not torch.equal(signs[:, first_word:], eager.encode_signs(tiles)[:, first_word:]):
+        expected = eager.encode_signs(tiles)
+        first_word = 2 * (self._height + self._width)
+        # Another order of summation may round a scale the other way.
+        scales = [message[:, :first_word].view(torch.bfloat16) for message in (signs, expected)]
+        if not torch.allclose(scales[0], scales[1], rtol=0.02):
+            return False
+        if not torch.equal(signs[:, first_word:], expected[:, first_word:]):
             return False
         batches = [signs, torch.cat([signs, signs.flip(0)])] if for_means else [signs]
         return all(
