@@ -15,9 +15,10 @@ from unittest.mock import patch
 import torch
 import torch.distributed as dist
 import transformers as hf
-from accelerate import Accelerator
+from accelerate import Accelerator, PartialState
 from accelerate.state import AcceleratorState, GradientState
-from accelerate.utils import DistributedDataParallelKwargs
+from accelerate.utils import DistributedDataParallelKwargs, DistributedType
+from node_job import start_deepspeed_on_cpus
 from peft import LoraConfig, get_peft_model
 from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
@@ -203,9 +204,11 @@ def run_trainer(
     samples = [{"input_ids": ids, "labels": ids} for ids in sentences]
     if settings:
         arguments = DecentralizedTrainingArguments(**flags, **settings, hosts=describe_hosts())
-        trainer = DecentralizedTrainer(model, arguments, train_dataset=samples)
     else:
-        trainer = hf.Trainer(model, hf.TrainingArguments(**flags), train_dataset=samples)
+        arguments = hf.TrainingArguments(**flags)
+    if "FSDP_VERSION" in os.environ:  # Accelerate offers FSDP only on accelerators
+        PartialState._shared_state["distributed_type"] = DistributedType.MULTI_GPU
+    trainer = (DecentralizedTrainer if settings else hf.Trainer)(model, arguments, train_dataset=samples)
     trainer.remove_callback(hf.PrinterCallback)
     trainer.add_callback(StepListener(on_step))
     trainer.train()
@@ -235,5 +238,10 @@ def measure_steps(job: Job, steps: int, read_counter: Callable[[], float]) -> li
         else:
             settings = {} if job.way == STOCK else {"topology": "allreduce", "averaging": job.way}
             deepspeed = ZERO2 if job.interface == "zero2" else None
-            run_trainer(FixedGradients(job.model), settings, steps, on_step, deepspeed=deepspeed)
+            if deepspeed:
+                start_deepspeed_on_cpus()
+            trainer = run_trainer(FixedGradients(job.model), settings, steps, on_step, deepspeed=deepspeed)
+            is_sharded = trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled
+            if is_sharded != (job.interface != "trainer"):
+                raise RuntimeError(f"the Trainer did not use the interface of {job}")
     return [end - start for start, end in pairwise(readings)]
