@@ -8,6 +8,7 @@ The main modules::
     reduction.py    the arithmetic and the collectives of one chunk
     residuals.py    where the rounding errors wait for the next step
     residual_signs.py  sends those errors during the next step, for ``split``
+    adapter_residuals.py  sends an adapter's as a step starts, for ``subbit-idle``
     look_ahead.py   offsets the lag of one-bit gradients
     choice.py       chooses the format under ``auto`` and ``subbit`` (step_model.py)
     low_bit_rule.py  says in which jobs ``auto`` may go below 4 bits

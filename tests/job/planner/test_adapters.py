@@ -88,9 +88,10 @@ def test_a_chunk_waits_for_its_last_matrix():
     # Backward produces the two tall matrices, and then the wide ones.
     shapes = ((16, 1024),) * 2 + ((1024, 16),) * 2
     grouped, alternating = (
-        schedule_chunks(cluster(hosts=2, shapes=own), "subbit") for own in (shapes, shapes[1:3] * 2)
+        schedule_chunks(cluster(hosts=2, shapes=own), "int4") for own in (shapes, shapes[1:3] * 2)
     )
     assert grouped == ((0.5, 0.5), (1.0, 0.5)) and alternating == ((0.75, 0.5), (1.0, 0.5))
+    assert schedule_chunks(cluster(hosts=2, shapes=shapes), "subbit") == ((1.0, 1.0),)  # they share a chunk
 
 
 @pytest.mark.parametrize(

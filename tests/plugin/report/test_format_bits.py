@@ -23,7 +23,7 @@ FULL = FormatBits({"a": (1024, 4096), "b": (4096, 1024)}, 2)
     ("model", "averaging", "words"),
     [
         (adapter(16), "int4", "this model takes 5.01 bits a parameter."),
-        (adapter(16), "subbit", "this model takes 0.65 bits a parameter."),
+        (adapter(16), "subbit", "this model takes 0.64 bits a parameter."),
         (FULL, "subbit", "bits a parameter until it has chosen."),
     ],
 )

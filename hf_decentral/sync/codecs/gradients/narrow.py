@@ -68,6 +68,7 @@ class NarrowQuantizer:
     ) -> None:
         self._rank = rank
         self._is_tall = is_tall
+        self._tile_shape = (columns, rank) if is_tall else (rank, columns)
         self._tiles_per_block = max(1, _CPU_BLOCK // (rank * columns)) if device.type == "cpu" else 1 << 30
         self._fields = count_field_bytes(widths, rank, columns)
         gain_bits, *directions = widths
@@ -118,14 +119,15 @@ class NarrowQuantizer:
     def decode_sum(self, messages: Sequence[Tensor], weight: float) -> Tensor:
         """Return ``weight`` times the sum of the tiles in some messages, bitwise equal on every device."""
         is_power_of_two = math.frexp(weight)[0] == 0.5  # then it scales a factor exactly, and saves a pass
-        lefts, rights = self._unpack(torch.cat(list(messages)), weight if is_power_of_two else 1.0)
+        fields = self._unpack(torch.cat(list(messages)), weight if is_power_of_two else 1.0)
         count = len(messages[0])
-        total = lefts.new_empty(count, lefts.shape[1], rights.shape[2])
+        bases, digits, gains = (torch.unflatten(field, 0, (-1, count)) for field in fields)
+        total = bases.new_empty(count, *self._tile_shape)
         scratch = torch.empty_like(total[: self._tiles_per_block]) if len(messages) > 1 else total
-        lefts, rights = (torch.unflatten(x, 0, (-1, count)) for x in (lefts, rights))
         for start in range(0, count, self._tiles_per_block):
             block = slice(start, start + self._tiles_per_block)
-            first, *others = zip(lefts[:, block], rights[:, block], strict=True)
+            values = digits[:, block].float().sub_(self._middles).mul_(gains[:, block])
+            first, *others = zip(*self._order(bases[:, block], values), strict=True)
             tiles = torch.bmm(*first, out=total[block])
             # Only each message's own product is exact, so one product for all would differ between devices.
             for left, right in others:
@@ -235,8 +237,8 @@ class NarrowQuantizer:
         gathered: Tensor = words.bitwise_and_(_LOW_BITS).mul_(_GATHER_BITS) >> 56
         return gathered.to(torch.uint8)
 
-    def _unpack(self, message: Tensor, power_of_two: float) -> tuple[Tensor, Tensor]:
-        """Return the two factors of a multiple of a message."""
+    def _unpack(self, message: Tensor, power_of_two: float) -> tuple[Tensor, Tensor, Tensor]:
+        """Return a multiple of a message's basis, its levels' digits from zero, and its gains."""
         _, exponents, integers, planes, _ = torch.split(message, self._fields, 1)
         count = len(message)
         rows = 1 + len(self._tops)
@@ -244,9 +246,9 @@ class NarrowQuantizer:
         words = bits.new_zeros(count, rows, bits.shape[2])
         digits = words.index_add_(1, self._plane_rows, bits << self._plane_bits[:, None]).view(torch.uint8)
         gains = self.view_scales(message).float().gather(1, digits[:, 0].long())
-        values = digits[:, 1:].float().sub_(self._middles).mul_(gains[:, None])
         units = low_bit.from_exponents(exponents).mul_(2 * power_of_two)[:, None]
-        return self._order(integers.view(torch.int8).view(count, -1, self._rank) * units, values)
+        basis = integers.view(torch.int8).view(count, -1, self._rank) * units
+        return basis, digits[:, 1:], gains[:, None]
 
 
 def _round_basis(basis: Tensor) -> tuple[Tensor, Tensor]:
