@@ -227,7 +227,7 @@ class QuantizedAllReduce:
 
     def get_gradient_sizes(self, bucket: Any) -> dict[str, int]:
         """Return the number of elements of each gradient in a DDP bucket, by name."""
-        names = (self._names[id(p)] for p in bucket.parameters())
+        names = [self._names[id(p)] for p in bucket.parameters()]
         return {name: math.prod(self._shapes[name]) for name in names}
 
     def compile(self) -> bool:
@@ -350,10 +350,14 @@ class QuantizedAllReduce:
         for unit, members in units.items():
             if unit not in self._mean.reducers:
                 self._mean.plan({name: x.shape for name, x in members.items()}, device, self._numel, unit)
-            staged = {name: x.to(device, non_blocking=True) for name, x in members.items()}
-            self._average_unit(unit, {name: x.view(-1) for name, x in staged.items()})
-            for name, gradient in members.items():
-                gradient.copy_(staged[name], non_blocking=True)
+            staged = {
+                name: x.to(device, non_blocking=True)
+                for name, x in members.items()
+                if x.device.type != device.type
+            }
+            self._average_unit(unit, {name: x.view(-1) for name, x in (members | staged).items()})
+            for name, mean in staged.items():
+                members[name].copy_(mean, non_blocking=True)
         if offloaded:
             torch.accelerator.current_stream().synchronize()  # the host reads the means next
         self._mean.finish_step(self._pipeline.gather_in_shard_group)

@@ -477,7 +477,7 @@ def shift_model_weights(
     inner = _unwrap_optimizer(optimizer)
     look_ahead = vars(inner)[_LOOK_AHEAD_ATTRIBUTE]
     params = _list_params_with_state_key(inner, PENDING if ahead else OFFSET)
-    if params:
+    if any(map(is_dtensor, params)):
         # An evaluation leaves some FSDP modules gathered, and those would keep their old weights.
         reshard_fsdp_modules(find_fsdp_modules(model))
     if not (params or ahead) or not find_trained_models(optimizer, [model]):
@@ -509,8 +509,10 @@ def _group_by_device_and_dtype(by_param: dict[Tensor, Tensor]) -> list[tuple[lis
     groups: dict[object, tuple[list[Tensor], list[Tensor]]] = {}
     for p, buffer in by_param.items():
         params, buffers = groups.setdefault((p.device, p.dtype), ([], []))
-        params.append(to_local(p.detach()))
-        buffers.append(to_local(buffer))
+        # This runs several times in a step, so ordinary tensors skip the calls of to_local().
+        is_plain = type(p) is nn.Parameter
+        params.append(p.detach() if is_plain else to_local(p.detach()))
+        buffers.append(buffer if is_plain else to_local(buffer))
     return list(groups.values())
 
 

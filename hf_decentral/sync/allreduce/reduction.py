@@ -297,7 +297,7 @@ class QuantizedReducer:
         """Finish a step's reduction: zero the error-feedback residuals if any of ``checksums`` (sums over the
         averaged gradients) is not finite, since the optimizer skips such a step.
         """
-        overflow = ~checksums.sum().isfinite()
+        overflow = checksums.sum().mul_(0).isnan()  # isfinite() has more kernels, in each module of FSDP2
         if not overflow.is_cpu or overflow:  # asking an accelerator would stall the host
             for chunk, residual in self._residuals.items():
                 residual.zero_if(overflow)
