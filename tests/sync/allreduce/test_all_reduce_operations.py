@@ -56,5 +56,6 @@ def test_eager_operations_stay_in_their_budget_for_any_number_of_hosts(code, bud
     (results,) = run_among(["int4", "int2", "int1"], 1, counted, code)
     print(code, "operations and bits per parameter, by hosts:", results)
     operations, bits = zip(*results.values(), strict=True)
-    assert 500 < min(operations) == max(operations) <= budget
+    # More hosts may have another tile shape, which takes fewer copies.
+    assert 500 < min(operations) <= max(operations) == operations[0] <= budget
     assert min(bits) > QUANTIZED[code] and max(bits) < most

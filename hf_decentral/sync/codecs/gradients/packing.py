@@ -80,7 +80,9 @@ class TilePacker:
         self._shape = shape
         self._dense_rows: list[tuple[str, _Window]] = []
         self._dense_spans: list[_Window] = []
-        self._blocks: list[tuple[str, _Window, _Window]] = []
+        # Separate from the dense ones, since one strided pair makes a loop of a whole foreach copy.
+        self._block_rows: list[tuple[str, _Window]] = []
+        self._block_spans: list[_Window] = []
         self._stacks: list[_Stack] = []
 
         by_shape = defaultdict(list)
@@ -109,8 +111,9 @@ class TilePacker:
                 self._stacks.append(_Stack(rows, spans, joined_span, blocks))
             else:
                 for (name, window), start in zip(rows, starts, strict=True):
-                    blocks_of_one = _iter_blocks(1, *tiling, start, window.offset)
-                    self._blocks += [(name, tiled, plain) for tiled, plain in blocks_of_one]
+                    for tiled, plain in _iter_blocks(1, *tiling, start, window.offset):
+                        self._block_rows.append((name, plain))
+                        self._block_spans.append(tiled)
 
     def pack(self, flat: Mapping[str, Tensor], dtype: torch.dtype, device: torch.device) -> Tensor:
         """Return the gradients as new tiles, padded with zeros."""
@@ -118,8 +121,8 @@ class TilePacker:
         tiles = allocate(self._shape, dtype=dtype, device=device)
         if self._dense_rows:
             torch._foreach_copy_(_view_spans(tiles, self._dense_spans), _view_rows(flat, self._dense_rows))
-        for name, tiled, plain in self._blocks:
-            _view(tiles, tiled).copy_(_view(flat[name], plain))
+        if self._block_rows:
+            torch._foreach_copy_(_view_spans(tiles, self._block_spans), _view_rows(flat, self._block_rows))
         for rows, spans, joined_span, blocks in self._stacks:
             matrices = torch.cat(_view_rows(flat, rows))
             if joined_span:
@@ -137,8 +140,8 @@ class TilePacker:
         tiles = tiles.view(self._shape).contiguous()
         if self._dense_rows:
             torch._foreach_copy_(_view_rows(flat, self._dense_rows), _view_spans(tiles, self._dense_spans))
-        for name, tiled, plain in self._blocks:
-            _view(flat[name], plain).copy_(_view(tiles, tiled))
+        if self._block_rows:
+            torch._foreach_copy_(_view_rows(flat, self._block_rows), _view_spans(tiles, self._block_spans))
         for rows, spans, joined_span, blocks in self._stacks:
             stacked = _view(tiles, joined_span) if joined_span else torch.cat(_view_spans(tiles, spans))
             targets = _view_rows(flat, rows)

@@ -37,8 +37,10 @@ _SILENT = 2.0**60  # a scale with which everything rounds to zero
 
 def _find_absmax(tiles: Tensor) -> Tensor:
     """Return the largest absolute value ``[N, 1]`` of each tile."""
-    # Without abs(), whose result would be as large as the tiles.
-    return torch.maximum(tiles.amax((1, 2)), -tiles.amin((1, 2)))[:, None]
+    if tiles.is_cpu:  # its kernel for this norm takes twenty times as long
+        return torch.maximum(tiles.amax((1, 2)), -tiles.amin((1, 2)))[:, None]
+    largest: Tensor = torch.linalg.vector_norm(tiles, torch.inf, (1, 2))
+    return largest[:, None]
 
 
 def _compute_scales(tiles: Tensor, levels: int) -> Tensor:
