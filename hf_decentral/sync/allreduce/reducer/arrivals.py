@@ -167,6 +167,8 @@ class ArrivalHooks:
         ]
         if expected:
             self._hook(index, expected[self._last_place])
+        for param in self._buckets[index].list_with_shared_versions(expected):
+            self._hook(index, param)
 
         hooked = self._hooked
         missing = dict.fromkeys(hooked.intersection(map(id, expected)), 1)

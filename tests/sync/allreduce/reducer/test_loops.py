@@ -162,16 +162,20 @@ def check_a_usual_pass_hooks_one_gradient_of_each_bucket(rank):
         events.append(bucket.index())
         return allreduce_hook(None, bucket)
 
-    def take_step(**options):
+    def take_step(is_flat=False, **options):
         events.clear()
         net.zero_grad()
+        if is_flat:  # all gradients then have one version counter
+            parts = torch.split(torch.zeros(len(weights(net))), [p.numel() for p in net.parameters()])
+            for p, part in zip(net.parameters(), parts, strict=True):
+                p.grad = part.view_as(p)
         accelerator.backward(compute_loss(net, rank, **options))
         sent = list(events)
         assert_mean_gradients(net, partial(compute_loss, **options))
         return sent
 
     events = []
-    for has_views in (False, True):
+    for has_views, is_flat in ((False, False), (True, False), (False, True)):
         torch.manual_seed(0)
         net = nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(6)))
         accelerator, model, _ = prepare(net, bucket_cap_mb=0.02, gradient_as_bucket_view=has_views)
@@ -181,7 +185,7 @@ def check_a_usual_pass_hooks_one_gradient_of_each_bucket(rank):
         assert take_step() == [0, 1, "first layer", 2]
         assert len(find_synchronizer(model).averager._arrival_hooks._hooked) == 3
         # No bucket leaves too early if the order changes, nor too late if its usual last gradient is missing.
-        assert take_step(order=[0, 1, 3, 2, 5, 4]) == [0, 1, "first layer", 2]
+        assert take_step(is_flat, order=[0, 1, 3, 2, 5, 4]) == [0, 1, "first layer", 2]
         assert take_step(order=[0, 1, 3, 5]) == [0, 1, "first layer", 2]
         take_step(is_reentrant=True)
 
