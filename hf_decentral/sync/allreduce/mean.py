@@ -16,6 +16,7 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 
 from hf_decentral.errors import SettingsError
@@ -35,6 +36,7 @@ from hf_decentral.sync.allreduce.reduction import (
 )
 from hf_decentral.sync.allreduce.residual_cache import ResidualCache
 from hf_decentral.sync.allreduce.residuals import fits_host_memory
+from hf_decentral.sync.allreduce.small_models import ChunkOptions
 from hf_decentral.sync.allreduce.solver_handles import reserve_solver_handles
 from hf_decentral.sync.allreduce.step_model import StepTimer, build_wire_format
 from hf_decentral.sync.chooser.ranking import Choice
@@ -82,6 +84,8 @@ class HostMean:
         self._runner = runner
         self._in_order = in_order
         self._compiles = compiles
+        # Only a default group with NCCL shows that all workers have GPUs, and elastic hosts share none.
+        self._may_have_cpu_peers = in_order or "nccl" not in dist.get_backend_config()
         self._configured = averaging
         # The format of the steps that are timed for a choice. Under auto it follows the link.
         self._initial = formats.PLAIN if averaging == formats.AUTO_FORMAT else averaging
@@ -191,12 +195,13 @@ class HostMean:
         (shapes, device, numel) = self._plans[unit]
         position = self._runner.position
         splits = not self._in_order and not unit  # FSDP2 hands over all of a unit at once
+        options = ChunkOptions(splits, self._may_have_cpu_peers)
         self.cache.reset()
         self.reducers.pop(unit, None)  # frees its residuals first
         self._sent_residuals.discard(unit)
         self._reserve_solver_handles(device)
         kind = OffloadingReducer if self._offloads and device.type == "cuda" else QuantizedReducer
-        reducer = kind(shapes, self._format, position, device, numel, self._dtype, splits)
+        reducer = kind(shapes, self._format, position, device, numel, self._dtype, options)
         self.reducers[unit] = reducer
         if self._should_compile(unit) and self.averaging != formats.AUTO_FORMAT:  # it may choose no quantizer
             reducer.compile_quantizers()

@@ -41,7 +41,7 @@ from hf_decentral.sync.allreduce.residuals import (
     remove_own_shard,
     unpack_nonzero_rows,
 )
-from hf_decentral.sync.allreduce.small_models import join_small_chunks, split_last_chunks
+from hf_decentral.sync.allreduce.small_models import ChunkOptions, join_small_chunks, split_last_chunks
 from hf_decentral.sync.codecs.gradients import tiles as tiling
 from hf_decentral.sync.codecs.gradients.compiling import CompilableQuantizer
 from hf_decentral.sync.codecs.gradients.formats import count_hops_between_hosts
@@ -58,6 +58,7 @@ from hf_decentral.sync.transport.gpu_cache import Slot
 from hf_decentral.utils.log import print_notice_once
 
 _Hops = Generator[CollectiveRequest, Tensor, Tensor]
+_DEFAULT_OPTIONS = ChunkOptions()
 _LARGEST_UNQUANTIZED = 1 << 22  # elements of a chunk; as many bytes as the largest has in int4
 
 
@@ -85,7 +86,7 @@ class QuantizedReducer:
         numel: the full model's number of gradient elements, which sets the chunk size; by default the
             total of ``shapes``.
         dtype: what unquantized chunks are sent in between hosts.
-        splits_last_chunks: send a small model's last gradients in smaller chunks.
+        options: whether chunks may be split or joined.
 
     Attributes:
         chunks: what the gradients are split into; each chunk is sent as one message.
@@ -105,7 +106,7 @@ class QuantizedReducer:
         device: torch.device,
         numel: int | None = None,
         dtype: torch.dtype = torch.float32,
-        splits_last_chunks: bool = False,
+        options: ChunkOptions = _DEFAULT_OPTIONS,
     ) -> None:
         self.sizes = {name: math.prod(shape) for name, shape in shapes.items()}
         if fmt and position.hosts > 1 and not fmt.runs_on(device):
@@ -120,8 +121,11 @@ class QuantizedReducer:
         self._shapes = shapes
         self._dtype = dtype
         self._chunk_size = tiling.choose_chunk_size(numel or sum(self.sizes.values()), device.type == "cpu")
-        self._splits = splits_last_chunks and position.hosts > 1 and self._chunk_size <= tiling.SMALLEST_CHUNK
-        self._joins = self._one_hop and device.type != "cpu"
+        self.options = options
+        is_small = self._chunk_size <= tiling.SMALLEST_CHUNK
+        self._splits = options.splits_last_chunks and position.hosts > 1 and is_small
+        joins_as_cpu = options.may_have_cpu_peers or device.type == "cpu"
+        self._joins = self._one_hop and position.workers_per_host == 1 and not joins_as_cpu
         self.chunks = self.plan_chunks(fmt if position.hosts > 1 else None)
         self.checksum = torch.zeros(1, dtype=torch.float32, device=device)
         self._quantizers = {
@@ -130,7 +134,7 @@ class QuantizedReducer:
         self._state_device = torch.device("cpu") if self.offloads else device
         self._residuals = {p: self._make_residual(p) for p in self._quantizers}
         self._states = {p: self._make_state(p) for p in self._quantizers}  # each [hosts, tiles, ...]
-        self._residual_chunks = adapter_residuals.join_residual_chunks(self.chunks, device.type == "cpu")
+        self._residual_chunks = adapter_residuals.join_residual_chunks(self.chunks, joins_as_cpu)
         self._early: dict[GradientChunk, Tensor] = {}  # the gathered messages of this step's residuals
         self._signs: dict[GradientChunk, ResidualSigns] = {}  # the same for `split`
         self.turn = 0

@@ -61,9 +61,10 @@ class Residual:
 
 
 class OffloadedResidual(Residual):
-    """A residual in pinned memory. Only the GPU's streams touch it, so the host never waits for a copy.
+    """A residual in pinned memory. Only the GPU's streams touch it, so no message makes the host wait.
 
-    It is zero at first, and has the dtype and GPU of ``like``. A ``GpuCache`` moves it as it does a tensor.
+    It is zero at first, and has the dtype and GPU of ``like``. A ``GpuCache`` moves it as it does a tensor,
+    and the host waits for the way back.
     """
 
     def __init__(self, shape: tuple[int, ...], like: Tensor) -> None:
@@ -114,10 +115,10 @@ class OffloadedResidual(Residual):
 
     def to(self, device: torch.device, non_blocking: bool) -> Residual:
         """Return a copy on the GPU, which steps then change in place."""
-        return Residual(self.read())
+        return Residual(self.read().to(device, non_blocking=non_blocking))
 
     def copy_(self, cached: Residual) -> OffloadedResidual:
-        """Take the values of such a copy, and return this residual."""
+        """Take the values of such a copy, wait for them, and return this residual."""
         self.write(cached.read())
         torch.cuda.current_stream(self._like.device).synchronize()  # any stream may read them next
         return self

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
+from typing import NamedTuple
 
 from hf_decentral.sync.codecs.gradients import tiles as tiling
 from hf_decentral.sync.codecs.gradients.low_bit_format import LowBitFormat
@@ -20,10 +21,23 @@ from hf_decentral.sync.codecs.gradients.tiles import GradientChunk
 _JOINED_SIZES: dict[type, int] = {IntegerFormat: 4, LowBitFormat: 8, SubBitFormat: 8, SplitFormat: 16}
 
 
+class ChunkOptions(NamedTuple):
+    """What a run allows a reducer to do with its chunks.
+
+    Attributes:
+        splits_last_chunks: send a small model's last gradients in smaller chunks.
+        may_have_cpu_peers: whether another worker may train on a CPU. Chunks are then joined only as a CPU
+            joins them, since all workers must send the same messages.
+    """
+
+    splits_last_chunks: bool = False
+    may_have_cpu_peers: bool = False
+
+
 def join_small_chunks(chunks: list[GradientChunk], workers: int) -> list[GradientChunk]:
     """Return the chunks, with small neighbours joined if their tiles have one shape and format.
 
-    It is for two hosts. Among more, a tile's place in its chunk decides which host does not quantize it.
+    It is for two workers. Among more, a tile's place in its chunk decides who quantizes it and has its state.
     """
     joined = chunks[:1]
     for chunk in chunks[1:]:

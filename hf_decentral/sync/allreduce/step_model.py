@@ -182,7 +182,8 @@ def measure_work_seconds(
     numel = sum(sum(own.sizes.values()) for own in reducers)
     (fmt, dtype) = build_wire_format(averaging)
     draw = torch.Generator(device).manual_seed(0)
-    sample = type(reducers[0])(shapes, fmt, position, device, numel, dtype)
+    options = reducers[0].options._replace(splits_last_chunks=False)
+    sample = type(reducers[0])(shapes, fmt, position, device, numel, dtype, options)
     gradients = {
         name: torch.randn(size, generator=draw, dtype=torch.float32, device=device)
         for name, size in sample.sizes.items()

@@ -45,6 +45,19 @@ def test_tiles_are_the_matrices_cut_row_by_row(stacks, shapes, first, transposes
     assert torch.equal(bucket, before)
 
 
+@pytest.mark.parametrize("shape", [(2, 4), (4, 2)])
+def test_a_gradient_may_have_gaps_in_its_memory(shape):
+    memory = torch.arange(24.0)
+    flat = {"w": memory[::2]}
+    chunk = GradientChunk((GradientRowRange("w", 1, *shape),), (2, 2, 2), build_format("int4"))
+    tiles = chunk.pack_into_tiles(flat, torch.float32)
+    assert torch.equal(tiles, chunk.pack_into_tiles({"w": flat["w"].contiguous()}, torch.float32))
+
+    chunk.unpack_from_tiles(-tiles, flat)
+    assert torch.equal(flat["w"][shape[1] :][:8], -torch.arange(0.0, 24, 2)[shape[1] :][:8])
+    assert torch.equal(memory[1::2], torch.arange(1.0, 24, 2))
+
+
 @pytest.mark.parametrize("averaging", ["int4", "split"])
 def test_further_tensors_of_equal_shape_take_a_gpu_no_further_kernel(averaging):
     def count_kernels(layers):

@@ -5,7 +5,7 @@ import torch
 
 from benchmarks.simulated_all_reduce import simulate_collectives
 from hf_decentral.sync.allreduce.reduction import QuantizedReducer
-from hf_decentral.sync.allreduce.small_models import join_small_chunks
+from hf_decentral.sync.allreduce.small_models import ChunkOptions, join_small_chunks
 from hf_decentral.sync.allreduce.step_model import _echo_collectives
 from hf_decentral.sync.codecs.gradients.formats import build_format
 from hf_decentral.sync.transport.collectives import WorkerPosition
@@ -20,7 +20,9 @@ GPT2 |= {"positions": (64, 128), "tokens": (2048, 128)}
 def make_reducers(name, splits, hosts=2):
     fmt, cpu = build_format(name), torch.device("cpu")
     positions = [WorkerPosition(k, hosts) for k in range(hosts)]
-    return [QuantizedReducer(GPT2, fmt, position, cpu, splits_last_chunks=splits) for position in positions]
+    return [
+        QuantizedReducer(GPT2, fmt, position, cpu, options=ChunkOptions(splits)) for position in positions
+    ]
 
 
 def average(reducers, seed):
@@ -51,6 +53,24 @@ def test_two_workers_send_the_same_bytes_sooner_and_resume_from_whole_chunks(nam
 @pytest.mark.parametrize(("name", "hosts"), [("int4", 3), ("int1", 2), ("subbit", 2)])
 def test_chunks_stay_whole_where_a_tiles_place_matters(name, hosts):
     assert make_reducers(name, True, hosts)[0].chunks == make_reducers(name, False, hosts)[0].chunks
+
+
+@pytest.mark.parametrize("name", ["int4", "split"])
+@pytest.mark.parametrize(("workers_per_host", "may_have_cpu_peers"), [(1, True), (2, False)])
+def test_a_gpu_keeps_a_cpus_chunks_beside_cpus_and_where_tiles_would_change_their_owner(
+    name, workers_per_host, may_have_cpu_peers
+):
+    def plan(device, workers_per_host, **options):
+        shapes = {str(k): (256, 256) for k in range(64)}
+        position = WorkerPosition(0, 2, 0, workers_per_host)
+        fmt = build_format(name)
+        return QuantizedReducer(
+            shapes, fmt, position, torch.device(device), options=ChunkOptions(**options)
+        ).chunks
+
+    assert len(plan("meta", 1)) < len(plan("cpu", 1))
+    on_gpu = plan("meta", workers_per_host, may_have_cpu_peers=may_have_cpu_peers)
+    assert on_gpu == plan("cpu", workers_per_host)
 
 
 class JoiningReducer(QuantizedReducer):
@@ -95,7 +115,7 @@ def test_288_small_tensors_take_a_gpu_under_300_kernels(name):
 def test_an_adapters_last_unquantized_chunks_are_small_and_exact():
     shapes = {str(k): (8, 1537) for k in range(48)}
     reducers = [
-        QuantizedReducer(shapes, None, WorkerPosition(k, 3), torch.device("cpu"), splits_last_chunks=True)
+        QuantizedReducer(shapes, None, WorkerPosition(k, 3), torch.device("cpu"), options=ChunkOptions(True))
         for k in range(3)
     ]
     gradients = [{name: torch.full((8 * 1537,), float(k)) for name in shapes} for k in range(3)]

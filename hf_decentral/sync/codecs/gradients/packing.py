@@ -60,7 +60,7 @@ class _Stack(NamedTuple):
 
 
 class TilePacker:
-    """The copies between contiguous gradients and one chunk's tiles, which are planned once.
+    """The copies between flat gradients and one chunk's tiles, which are planned once.
 
     Args:
         parts: the chunk's row ranges, each with the slice of the tiles that holds it.
@@ -152,7 +152,12 @@ class TilePacker:
 
 
 def _view(tensor: Tensor, window: _Window) -> Tensor:
-    return tensor.as_strided(window.size, window.stride, tensor.storage_offset() + window.offset)
+    size, stride, offset = window
+    if not tensor.is_contiguous():
+        (step,) = tensor.view(-1).stride()
+        stride = tuple(step * length for length in stride)
+        offset *= step
+    return tensor.as_strided(size, stride, tensor.storage_offset() + offset)
 
 
 def _view_spans(tiles: Tensor, spans: Sequence[_Window]) -> list[Tensor]:
