@@ -45,7 +45,7 @@ def check_no_bucket_overtakes_another():
 
     on_cpu.register_hook(lambda _: wait_for(is_sending))
     loss = on_gpu * on_cpu
-    with ArrivalHooks(buckets, follows_arrivals=True, hooks_all=False).watch([loss], send, {}):
+    with ArrivalHooks(buckets).watch([loss], send, {}):
         loss.backward()
     assert order == [0, 1], order
 
@@ -61,9 +61,7 @@ def check_an_unexpected_part_is_not_lost_while_it_is_added():
     on_gpu.register_hook(lambda _: wait_for(is_adding))
     factor = torch.tensor(3.0, requires_grad=True)
     loss = on_gpu * checkpoint(on_cpu.mul, factor, use_reentrant=True)
-    with ArrivalHooks(buckets, follows_arrivals=True, hooks_all=False).watch(
-        [loss], partial(record_gradient, sent), {}
-    ):
+    with ArrivalHooks(buckets).watch([loss], partial(record_gradient, sent), {}):
         get_gradient_edge(on_cpu).node.register_prehook(pause_before_adding)
         get_gradient_edge(on_gpu).node.register_hook(lambda *_: gpu_is_done.set())
         loss.backward()
@@ -83,9 +81,7 @@ def check_two_threads_add_to_one_gradient():
 
     factor = torch.full_like(on_gpu, 3.0, requires_grad=True)
     loss = checkpoint(on_cpu.mul, factor, use_reentrant=True) + 5 * on_cpu
-    with ArrivalHooks(buckets, follows_arrivals=True, hooks_all=False).watch(
-        [loss], partial(record_gradient, sent), {}
-    ):
+    with ArrivalHooks(buckets).watch([loss], partial(record_gradient, sent), {}):
         get_gradient_edge(on_cpu).node.register_prehook(let_the_outer_part_overtake)
         get_gradient_edge(on_cpu).node.register_hook(lambda *_: outer_part_is_added.set())
         loss.backward()

@@ -28,7 +28,6 @@ class BackwardListener(Protocol):
 # A dict, since all workers must call the listeners in the same order.
 _listeners: weakref.WeakKeyDictionary[BackwardListener, None] = weakref.WeakKeyDictionary()
 _callback_lists: list[list[Callable[[], None]]] = []
-_nested_pass_callbacks: list[Callable[[], None]] = []
 
 
 def add_backward_listener(listener: BackwardListener) -> None:
@@ -57,16 +56,6 @@ def run_callbacks_at_end() -> Iterator[None]:
     for callback in callbacks:
         with torch.no_grad():
             callback()
-
-
-@contextmanager
-def call_before_nested_passes(callback: Callable[[], None]) -> Iterator[None]:
-    """Return a context in which ``callback`` runs whenever a backward pass starts another."""
-    _nested_pass_callbacks.append(callback)
-    try:
-        yield
-    finally:
-        _nested_pass_callbacks.remove(callback)
 
 
 def find_parameters_in_graph(losses: Sequence[Tensor]) -> set[Tensor]:
@@ -99,8 +88,6 @@ def _wrap_backward() -> None:
     @_disable_dynamo
     def run_watched(tensors: Any, *args: Any, **kwargs: Any) -> None:
         if torch._C._current_graph_task_id() != -1:  # nested in another pass
-            for callback in _nested_pass_callbacks:
-                callback()
             original(tensors, *args, **kwargs)
             return
         roots = tensors if isinstance(tensors, Sequence) else [tensors]

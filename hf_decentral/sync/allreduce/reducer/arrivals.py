@@ -4,15 +4,11 @@ Autograd knows which parameters a pass will reach, except inside reentrant check
 passes. Each nested pass may add a *part* to a gradient, and a bucket waits for the most parts seen in any
 earlier pass. A part that arrives after its bucket was sent is *late*, and is kept separately.
 
-A hook is a call into Python, so a usual pass hooks only one gradient of each bucket: the one that should come
-last. When it arrives, the others' version counters show whether they have too, and any that has not gets a
-hook of its own. A counter cannot tell parts apart, so all gradients are hooked before a nested pass begins.
-
 Autograd has a thread for each device, so the hooks of a parameter on the CPU or on a second GPU run beside
-the others. Such a model has a hook on every gradient. They all hold one lock, also while they send, so that
-no bucket overtakes another.
+the others. They all hold one lock, also while they send, so that no bucket overtakes another.
 
-Hashing a tensor is a call into Python too, which is why parameters are known by their ``id``.
+The hooks run for every parameter in every pass, so they avoid calls of Python functions. Hashing a tensor is
+one, which is why parameters are known by their ``id``.
 """
 
 from __future__ import annotations
@@ -24,7 +20,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -32,9 +28,8 @@ from torch.autograd.graph import Node
 from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.sync.allreduce.reducer.buckets import Bucket
-from hf_decentral.sync.replicas.backward import call_before_nested_passes
 
-GradientVersion = tuple[int, int] | None
+_WAITING_BYTES = 1 << 22  # of gradients that wait to be copied into their bucket by one kernel
 
 
 @dataclass
@@ -46,7 +41,7 @@ class Arrivals:
     Attributes:
         has_begun: whether the pass has come to any parameter.
         nested: how many parts have arrived from nested passes.
-        reached: the hooked parameters that have got a gradient, in the order of their last parts.
+        reached: the parameters that have got a gradient, in the order of their last parts.
         late: the parameters with a late part, which is all that their ``grad`` now holds.
     """
 
@@ -56,29 +51,13 @@ class Arrivals:
     late: set[int] = field(default_factory=set)
 
 
-class _Unhooked(NamedTuple):
-    """The parameters of a bucket that a pass will reach without a hook, and their gradients' versions."""
-
-    params: list[Tensor]
-    versions: list[GradientVersion]
-
-
 class ArrivalHooks:
-    """Hooks on the autograd nodes that accumulate the buckets' gradients, kept from pass to pass.
+    """Hooks on the autograd nodes that accumulate the buckets' gradients, kept from pass to pass."""
 
-    Args:
-        follows_arrivals: whether a bucket lists its parameters in the order of their gradients, and not in
-            that of the model.
-        hooks_all: whether every gradient's arrival must be recorded.
-    """
-
-    def __init__(self, buckets: Sequence[Bucket], follows_arrivals: bool, hooks_all: bool) -> None:
+    def __init__(self, buckets: Sequence[Bucket]) -> None:
         self._buckets = buckets
-        self._last_place = -1 if follows_arrivals else 0
         self._params = [(bucket.index(), param) for bucket in buckets for param in bucket.parameters()]
-        self._hooks_all = hooks_all or len({param.device for _, param in self._params}) > 1
         self._accumulators: dict[int, Node] = {}  # a parameter holds its node only weakly
-        self._hooked: set[int] = set()
         # The garbage collector cannot see through a node, so its hooks must not lead back to this object.
         self._tracker = _BucketTracker()
         self._handles: list[RemovableHandle] = []
@@ -94,18 +73,13 @@ class ArrivalHooks:
             send: starts to average a bucket; None if none may be sent during the pass.
             nested: how many parts of each gradient to expect from nested passes.
         """
-        self._hooks_all |= bool(nested)
-        if len(self._accumulators) < len(self._params):
-            for index, param in self._params:
-                if param.requires_grad and id(param) not in self._accumulators:
-                    self._find_accumulator(index, param)
-        if self._hooks_all:
-            self._hook_remaining()
+        for index, param in self._params:
+            if param.requires_grad and id(param) not in self._accumulators:
+                self._hook_accumulator(index, param)
         expect = partial(self._expect_gradients, nested)
         hooks = [loss.register_hook(expect) for loss in losses]  # type: ignore[no-untyped-call]
         try:
-            with call_before_nested_passes(self._begin_nested_pass):
-                yield self._tracker.begin_pass(self._buckets, send, self._hook)
+            yield self._tracker.begin_pass(self._buckets, send)
         finally:
             self._tracker.end_pass()
             _remove_hooks(hooks)
@@ -117,67 +91,30 @@ class ArrivalHooks:
             self._tracker.end_pass()
         return arrivals
 
-    def _find_accumulator(self, index: int, param: Tensor) -> Node:
+    def _hook_accumulator(self, index: int, param: Tensor) -> None:
         with torch.enable_grad():
             view: Any = param.view_as(param)
-        node: Node = view.grad_fn.next_functions[0][0]
+        node = view.grad_fn.next_functions[0][0]
         if node is not self._accumulators.get(id(param)):
             self._accumulators[id(param)] = node
-            self._hooked.discard(id(param))
-            if self._hooks_all:
-                self._hook(index, param)
-        return node
-
-    def _hook(self, index: int, param: Tensor) -> None:
-        if id(param) in self._hooked:
-            return
-        self._hooked.add(id(param))
-        node = self._accumulators[id(param)]
-        # An accumulator's hook runs after all hooks that the script has on the parameter.
-        self._handles.append(node.register_prehook(partial(self._tracker.begin_arrival, index, param)))
-        self._handles.append(node.register_hook(partial(self._tracker.record_arrival, index, param)))
-
-    def _hook_remaining(self) -> None:
-        if len(self._hooked) < len(self._accumulators):
-            for index, param in self._params:
-                if id(param) in self._accumulators:
-                    self._hook(index, param)
-
-    def _begin_nested_pass(self) -> None:
-        with self._tracker.lock:
-            self._hooks_all = True
-            for index in list(self._tracker.unhooked):
-                self._tracker.check_unhooked(index)
-            self._hook_remaining()
+            # An accumulator's hook runs after all hooks that the script has on the parameter.
+            self._handles.append(node.register_prehook(partial(self._tracker.begin_arrival, index, param)))
+            self._handles.append(node.register_hook(partial(self._tracker.record_arrival, index, param)))
 
     def _expect_gradients(self, nested: Mapping[int, int], _: Tensor) -> None:
+        will_run = torch._C._will_engine_execute_node
         with self._tracker.lock:
             if self._tracker.outer_pass is not None:
                 return
             self._tracker.outer_pass = torch._C._current_graph_task_id()
-            for index, bucket in enumerate(self._buckets):
-                self._expect_bucket(index, [p for p in bucket.parameters() if p.requires_grad], nested)
-
-    def _expect_bucket(self, index: int, trained: list[Tensor], nested: Mapping[int, int]) -> None:
-        will_run = torch._C._will_engine_execute_node
-        nodes = self._accumulators
-        # Moving a parameter gives it a new node.
-        expected = [
-            p for p in trained if will_run(nodes[id(p)]) or will_run(self._find_accumulator(index, p))
-        ]
-        if expected:
-            self._hook(index, expected[self._last_place])
-        for param in self._buckets[index].list_with_shared_versions(expected):
-            self._hook(index, param)
-
-        hooked = self._hooked
-        missing = dict.fromkeys(hooked.intersection(map(id, expected)), 1)
-        if unhooked := [p for p in expected if id(p) not in hooked]:
-            self._tracker.unhooked[index] = _Unhooked(unhooked, read_gradient_versions(unhooked))
-        if nested:
-            for key in nested.keys() & map(id, trained):
-                missing[key] = missing.get(key, 0) + nested[key]
-        self._tracker.missing[index] = missing
+            for index, param in self._params:
+                if not param.requires_grad:
+                    continue
+                key = id(param)
+                if not will_run(self._accumulators[key]):  # moving a parameter gives it a new node
+                    self._hook_accumulator(index, param)
+                if parts := will_run(self._accumulators[key]) + nested.get(key, 0):
+                    self._tracker.missing[index][key] = parts
 
 
 class _BucketTracker:
@@ -187,25 +124,20 @@ class _BucketTracker:
 
     Attributes:
         outer_pass: autograd's number for the pass, once that has begun at a loss.
-        missing: by bucket, how many parts of each hooked gradient are still expected.
-        unhooked: by bucket, the gradients to check once the hooked ones have arrived.
+        missing: by bucket, how many parts of each gradient are still expected.
     """
 
     def __init__(self) -> None:
         self.lock = threading.RLock()
         self.end_pass()
 
-    def begin_pass(
-        self,
-        buckets: Sequence[Bucket],
-        send: Callable[[Bucket], None] | None,
-        hook: Callable[[int, Tensor], None],
-    ) -> Arrivals:
+    def begin_pass(self, buckets: Sequence[Bucket], send: Callable[[Bucket], None] | None) -> Arrivals:
         self._buckets = buckets
         self._send = send
-        self._hook = hook
         self.missing: list[dict[int, int]] = [{} for _ in buckets]
         self._adding = [0] * len(buckets)  # the parts that autograd is adding now, outside the lock
+        self._waiting: list[dict[int, Tensor]] = [{} for _ in buckets]  # to become views of their bucket
+        self._waiting_bytes = [0] * len(buckets)
         self._sent = 0
         self._arrivals: Arrivals | None = Arrivals()
         return self._arrivals
@@ -214,9 +146,8 @@ class _BucketTracker:
         self.outer_pass: int | None = None
         self._arrivals = None
         self._buckets = ()
+        self._waiting = []
         self._send = None
-        self._hook = lambda index, param: None
-        self.unhooked: dict[int, _Unhooked] = {}
 
     def begin_arrival(self, index: int, param: Tensor, _: object) -> None:
         """Keep bucket ``index`` from being sent while autograd adds to a parameter's gradient.
@@ -248,29 +179,25 @@ class _BucketTracker:
                 arrivals.nested[key] = arrivals.nested.get(key, 0) + 1
             if index < self._sent:
                 return
-            # While a part is being added, another thread may be writing this very gradient.
-            if self._buckets[index].shares_memory and not self._adding[index]:
-                self._buckets[index].free_gradients([param])
             missing = self.missing[index]
             if (count := missing.pop(key, 0)) > 1:
                 missing[key] = count - 1
-            if not missing and index in self.unhooked:
-                self.check_unhooked(index)
+            if self._buckets[index].shares_memory:
+                self._free_gradient(index, param)
             if not self.missing[self._sent]:
                 self._send_complete_buckets()
 
-    def check_unhooked(self, index: int) -> None:
-        """Find out which of a bucket's unhooked gradients have arrived, and hook the others."""
-        params, versions = self.unhooked.pop(index)
-        arrived = []
-        for param, before, now in zip(params, versions, read_gradient_versions(params), strict=True):
-            if before != now:
-                arrived.append(param)
-            else:
-                self._hook(index, param)
-                self.missing[index][id(param)] = 1
-        if self._buckets[index].shares_memory:
-            self._buckets[index].free_gradients(arrived)
+    def _free_gradient(self, index: int, param: Tensor) -> None:
+        """Move a gradient into its bucket. Small ones wait for each other, until the bucket is complete."""
+        waiting = self._waiting[index]
+        waiting[id(param)] = param
+        self._waiting_bytes[index] += param.nbytes
+        is_due = self._waiting_bytes[index] >= _WAITING_BYTES or not self.missing[index]
+        # While a part is being added, another thread may be writing this very gradient.
+        if is_due and not self._adding[index]:
+            self._buckets[index].free_gradients(list(waiting.values()))
+            waiting.clear()
+            self._waiting_bytes[index] = 0
 
     def _send_complete_buckets(self) -> None:
         # The last bucket is sent after the pass, since its communication hook may wait for all buckets.
@@ -279,11 +206,6 @@ class _BucketTracker:
                 return
             self._sent += 1
             self._send(self._buckets[self._sent - 1])
-
-
-def read_gradient_versions(params: Sequence[Tensor]) -> list[GradientVersion]:
-    """Return for each parameter a value that changes if its gradient is written, and keeps none alive."""
-    return [None if (grad := p.grad) is None else (id(grad), grad._version) for p in params]
 
 
 def _remove_hooks(handles: Sequence[RemovableHandle]) -> None:

@@ -134,9 +134,7 @@ class BucketAverager:
             self._exchange_remaining_buckets(late=set())
         if self._needs_order and not usage.has_new:  # the arrivals of new parameters were not watched
             self._order_buckets(list(arrivals.reached))
-        if not self.has_averaged:
-            self.has_averaged = True
-            self._renew_hooks()
+        self.has_averaged = True
         self.passes += 1
         self.is_applied = False
 
@@ -216,12 +214,7 @@ class BucketAverager:
     def _set_buckets(self, buckets: list[Bucket]) -> None:
         self._buckets = buckets
         self._is_reordered = False
-        self._renew_hooks()
-
-    def _renew_hooks(self) -> None:
-        # The first pass shows the gradients' order, and whether an optimizer drops them as they arrive.
-        hooks_all = self._needs_order or not self.has_averaged
-        self._arrival_hooks = ArrivalHooks(self._buckets, self._layout.follows_arrivals, hooks_all)
+        self._arrival_hooks = ArrivalHooks(buckets)
 
     def _build_buckets(self) -> None:
         self._needs_order = self._layout.follows_arrivals

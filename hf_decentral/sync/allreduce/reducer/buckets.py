@@ -97,20 +97,6 @@ class Bucket:
             for param, view in zip(moved, views, strict=True):
                 param.grad = view
 
-    def list_with_shared_versions(self, params: Sequence[Tensor]) -> list[Tensor]:
-        """Return those whose gradients are parts of a larger tensor, and so share its version counter.
-
-        An LSTM's gradients are such parts. The views of this bucket have counters of their own.
-        """
-        views = self._view_of if self.shares_memory else {}
-        return [
-            p
-            for p in params
-            if (gradient := p.grad) is not None
-            and gradient is not views.get(id(p))
-            and gradient.untyped_storage().nbytes() > gradient.nbytes
-        ]
-
     def begin_exchange(self) -> None:
         """Make the next :meth:`buffer` or :meth:`scale` read the parameters' gradients."""
         self._replaced = None

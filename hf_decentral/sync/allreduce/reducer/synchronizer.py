@@ -29,7 +29,7 @@ from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from hf_decentral.sync.allreduce.reducer.arrivals import Arrivals, read_gradient_versions
+from hf_decentral.sync.allreduce.reducer.arrivals import Arrivals
 from hf_decentral.sync.allreduce.reducer.averager import BucketAverager, make_update_in_backward_error
 from hf_decentral.sync.allreduce.reducer.interface import Run
 from hf_decentral.sync.allreduce.reducer.roll_call import RollCall
@@ -352,8 +352,11 @@ class _GradientSnapshot:
 
     def __init__(self, params: list[Tensor]) -> None:
         self._params = params
-        self._versions = read_gradient_versions(params)
+        self._versions = self._read_versions()
 
     def has_changed(self, ignored: Container[int] = ()) -> bool:
-        states = zip(self._params, self._versions, read_gradient_versions(self._params), strict=True)
+        states = zip(self._params, self._versions, self._read_versions(), strict=True)
         return any([before != now and id(p) not in ignored for p, before, now in states])  # noqa: C419
+
+    def _read_versions(self) -> list[tuple[int, int] | None]:
+        return [None if (grad := p.grad) is None else (id(grad), grad._version) for p in self._params]

@@ -19,7 +19,6 @@ from torch.utils.checkpoint import checkpoint
 
 from hf_decentral import DecentralizedPlugin
 from hf_decentral.errors import MismatchError, ParameterError
-from hf_decentral.sync.allreduce.reducer.owners import find_synchronizer
 from tests import processes
 from tests.sync.allreduce.reducer.habits import WIDTH, Net
 from tests.trainer.runs import settings, weights
@@ -151,7 +150,7 @@ def check_each_bucket_is_sent_once_and_early(rank):
     assert events == [0, 1, 2, "first layer", 3, 4]
 
 
-def check_a_usual_pass_hooks_one_gradient_of_each_bucket(rank):
+def check_a_bucket_leaves_once_its_gradients_are_final(rank):
     def compute_loss(model, rank, order=range(6), is_reentrant=False):
         x = BATCHES[0, rank]
         for place in order:
@@ -165,7 +164,7 @@ def check_a_usual_pass_hooks_one_gradient_of_each_bucket(rank):
     def take_step(is_flat=False, **options):
         events.clear()
         net.zero_grad()
-        if is_flat:  # all gradients then have one version counter
+        if is_flat:
             parts = torch.split(torch.zeros(len(weights(net))), [p.numel() for p in net.parameters()])
             for p, part in zip(net.parameters(), parts, strict=True):
                 p.grad = part.view_as(p)
@@ -183,7 +182,6 @@ def check_a_usual_pass_hooks_one_gradient_of_each_bucket(rank):
         net[0].bias.register_hook(lambda _: events.append("first layer"))
         take_step()
         assert take_step() == [0, 1, "first layer", 2]
-        assert len(find_synchronizer(model).averager._arrival_hooks._hooked) == 3
         # No bucket leaves too early if the order changes, nor too late if its usual last gradient is missing.
         assert take_step(is_flat, order=[0, 1, 3, 2, 5, 4]) == [0, 1, "first layer", 2]
         assert take_step(order=[0, 1, 3, 5]) == [0, 1, "first layer", 2]
