@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from itertools import product
 from statistics import median
 
 import torch
@@ -27,7 +28,7 @@ from hf_decentral.sync.codecs.gradients.formats import build_format, count_messa
 from hf_decentral.sync.transport.collectives import Steps, WorkerPosition
 
 TURNS = 9
-CASES = [("int4", "eager"), ("int4", "compiled"), ("int1", "eager"), ("subbit(32)", "eager")]
+CASES = list(product(("int4", "split", "int1", "subbit(32)"), ("eager", "compiled")))
 
 
 def seconds(work: Callable[[], object]) -> float:

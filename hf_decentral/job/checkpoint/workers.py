@@ -115,7 +115,7 @@ def write_worker_file(plugin: CheckpointablePlugin, writer: CheckpointWriter, st
         from hf_decentral.job.checkpoint.nodes import drop_common_state
 
         state = drop_common_state(state, plugin.accelerator, plugin.handler.node)
-    # A Trainer has written its stock files by now, so the worker's file can refer to them.
+    # A Trainer's writer has written its stock files by now, so its own file can refer to them.
     if can_deduplicate_against_stock_files(plugin, writer.disks) and (writer.path / TRAINER_STATE).is_file():
         if writer.is_writer:
             deduplication.drop_stock_moments(state, writer.path)

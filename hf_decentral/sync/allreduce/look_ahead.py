@@ -388,7 +388,7 @@ def attach_look_ahead(optimizer: Optimizer, step_fraction: float, handler: SyncH
             checked = (
                 formats.DENSE_CHOICES if handler.config.averaging == formats.AUTO_FORMAT else [formats.SPLIT]
             )
-            return is_adam(type(optimizer)) and not set(checked).isdisjoint(_list_formats(handler))
+            return is_adam(type(optimizer)) and not set(checked).isdisjoint(list_formats(handler))
         return (
             _format_looks_ahead_by_default(optimizer, handler)
             and handler.quantizes_gradients_of(optimizer)
@@ -404,7 +404,7 @@ def attach_look_ahead(optimizer: Optimizer, step_fraction: float, handler: SyncH
             active = has_equal_replicas and (is_share_given or is_active_by_default(optimizer, live_handler))
             if not is_share_given:  # auto may have chosen a format that lags less than split
                 default = max(
-                    formats.resolve_look_ahead_setting(name, None) for name in _list_formats(live_handler)
+                    formats.resolve_look_ahead_setting(name, None) for name in list_formats(live_handler)
                 )
                 vars(_unwrap_optimizer(optimizer))[_LOOK_AHEAD_ATTRIBUTE]._share = min(
                     step_fraction, default or 1
@@ -525,14 +525,14 @@ def _trains_adapter(optimizer: Optimizer, models: Iterable[nn.Module]) -> bool:
     return find_adapter_rank({names.get(id(p), str(id(p))): get_full_shape(p) for p in trained}) > 0
 
 
-def _list_formats(handler: SyncHandlerProtocol) -> list[str]:
+def list_formats(handler: SyncHandlerProtocol) -> list[str]:
     """Return the format of each model: the chosen one, or else the configured one."""
     return [chosen or handler.config.averaging for chosen in handler.state.chosen_formats or [""]]
 
 
 def _format_looks_ahead_by_default(optimizer: Optimizer, handler: SyncHandlerProtocol) -> bool:
     """Return whether the current format looks ahead by default, or a checkpoint may be about to bring one."""
-    has_default = any(formats.resolve_look_ahead_setting(name, None) for name in _list_formats(handler))
+    has_default = any(formats.resolve_look_ahead_setting(name, None) for name in list_formats(handler))
     return has_default or (not optimizer.state and is_dummy_step())
 
 

@@ -8,7 +8,6 @@ otherwise. Casts that round, such as to bf16, stay outside kernels, since the co
 from __future__ import annotations
 
 import copy
-import logging
 from collections.abc import Callable, Iterable
 from functools import cache
 from typing import Any, TypeVar
@@ -17,7 +16,7 @@ import torch
 import torch.fx.experimental._config
 from torch import Tensor
 
-logger = logging.getLogger(__name__)
+from hf_decentral.utils.log import warn_once
 
 _Result = TypeVar("_Result")
 _Kernel = Callable[..., Any]
@@ -54,15 +53,18 @@ class CompilableQuantizer:
                 for count in dict.fromkeys(counts):
                     tiles = torch.rand(count, self._height, self._width, generator=draw, device=device)
                     if not self._matches_eager(eager, tiles.float().sub_(0.5), for_means):
-                        raise ArithmeticError("the compiled kernels disagree with eager torch")
+                        self._stay_eager("the compiled kernels disagree with eager torch")
+                        return False
         except Exception as error:  # a missing or broken compiler fails in many ways
-            reason = str(error).strip().partition("\n")[0]
-            logger.warning("Gradients are quantized without torch.compile, which is slower: %s", reason)
             _without_compiler.add(device)
-            self._wrap_kernel = None
+            self._stay_eager(str(error).strip().partition("\n")[0])
             return False
         self._wrap_kernel = _reuse_compiled
         return True
+
+    def _stay_eager(self, reason: str) -> None:
+        warn_once(f"Gradients are quantized without torch.compile, which is slower: {reason}")
+        self._wrap_kernel = None
 
     def _run(self, kernel: Callable[..., _Result], *args: Any) -> _Result:
         """Call a kernel, in its compiled form if there is one for these arguments."""

@@ -136,7 +136,7 @@ class LookAheadOffsets:
         Once the run has formats that do not look ahead, its passes are left alone.
         """
         config = self.handler.config
-        formats = [chosen or config.averaging for chosen in self.handler.state.chosen_formats or [""]]
+        formats = look_ahead.list_formats(self.handler)
         looks_ahead = any(resolve_look_ahead_setting(name, config.look_ahead) for name in formats)
         if not looks_ahead and AUTO_FORMAT not in formats:
             self._is_idle = True
