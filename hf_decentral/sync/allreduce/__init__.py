@@ -5,7 +5,7 @@ The main modules::
     reducer/        decides which gradients are averaged, and when
     hooks.py        the communication hooks of DDP and FSDP2 (fsdp_buffer.py)
     mean.py         cuts the gradients into chunks, and submits each when it is complete
-    reduction.py    the arithmetic and the collectives of one chunk
+    reduction.py    the arithmetic of one chunk, and its collectives (hops.py)
     residuals.py    where the rounding errors wait for the next step
     residual_signs.py  sends those errors during the next step, for ``split``
     adapter_residuals.py  sends an adapter's as a step starts, for ``subbit-idle``

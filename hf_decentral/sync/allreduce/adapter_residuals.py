@@ -1,6 +1,6 @@
 """Send an adapter's residuals while the link is idle: the first of the two messages of ``subbit-idle``.
 
-They take the same hops as a gradient (reduction.py). All are ready when a step begins, so the chunks with
+They take the same hops as a gradient (hops.py). All are ready when a step begins, so the chunks with
 equal tiles share one message and its kernels.
 """
 
@@ -9,36 +9,26 @@ from __future__ import annotations
 import math
 from collections.abc import Generator, Iterable, Sequence
 from contextlib import ExitStack
+from functools import partial
 
 import torch
 from torch import Tensor
 
-from hf_decentral.sync.allreduce.residuals import (
-    OTHER_SHARDS,
-    OWN_SHARD,
-    SPIKE,
-    Residual,
-    order_by_receiver,
-    remove_own_shard,
-)
+from hf_decentral.sync.allreduce import hops
+from hf_decentral.sync.allreduce.residuals import SPIKE, Residual
 from hf_decentral.sync.codecs.gradients.formats import count_hops_between_hosts
 from hf_decentral.sync.codecs.gradients.narrow import NarrowQuantizer
 from hf_decentral.sync.codecs.gradients.narrow_format import NarrowFormat
-from hf_decentral.sync.codecs.gradients.tiles import GradientChunk
-from hf_decentral.sync.transport.collectives import CollectiveKind, CollectiveRequest, WorkerPosition
-
-# Elements of one message. These bounds limit temporary memory.
-_LARGEST_JOINED = 1 << 24
-_LARGEST_JOINED_ON_CPU = 1 << 22
+from hf_decentral.sync.codecs.gradients.tiles import LARGEST_ENLARGED, GradientChunk
+from hf_decentral.sync.transport.collectives import CollectiveRequest, WorkerPosition
 
 
-def join_residual_chunks(chunks: Iterable[GradientChunk], on_cpu: bool) -> list[GradientChunk]:
+def join_residual_chunks(chunks: Iterable[GradientChunk]) -> list[GradientChunk]:
     """Return a chunk for each message of residuals. Only those of an adapter are joined."""
-    largest = _LARGEST_JOINED_ON_CPU if on_cpu else _LARGEST_JOINED
     joined: list[GradientChunk] = []
     for chunk in chunks:
         is_alike = bool(joined) and isinstance(chunk.format, NarrowFormat) and joined[-1].can_join(chunk)
-        if is_alike and math.prod(joined[-1].shape) + math.prod(chunk.shape) <= largest:
+        if is_alike and math.prod(joined[-1].shape) + math.prod(chunk.shape) <= LARGEST_ENLARGED:
             joined[-1] = joined[-1].join(chunk, joined[-1].shape[0] + chunk.shape[0])
         elif chunk.residual_bits:
             joined.append(chunk)
@@ -52,19 +42,7 @@ def exchange_residuals(
 
     The residuals keep what was not sent, and an overflow shows in ``checksum``.
     """
-    inside = position.workers_per_host
-    if inside > 1:  # nothing to sum, but all chunks in flight must take the same hops
-        yield CollectiveRequest(CollectiveKind.SCATTER_INSIDE, checksum.new_zeros(inside))
-    if count_hops_between_hosts(position.hosts) == 1:
-        message = _encode(quantizer, residuals, slice(None))
-    else:
-        message = order_by_receiver(_encode(quantizer, residuals, OTHER_SHARDS), position)
-        message = yield CollectiveRequest(CollectiveKind.SCATTER, message)
-        received = remove_own_shard(message, position)
-        message = _encode(quantizer, residuals, OWN_SHARD, received)
-    message = yield CollectiveRequest(CollectiveKind.GATHER, message)
-    if inside > 1:
-        message = yield CollectiveRequest(CollectiveKind.GATHER_INSIDE, message)
+    message = yield from hops.exchange_residual(partial(_encode, quantizer, residuals), position, checksum)
     checksum.add_(quantizer.view_scales(message).sum(dtype=torch.float32))
     counts = [residual.shape[1] for residual in residuals]
     by_shard = torch.unflatten(message, 0, (-1, sum(counts)))

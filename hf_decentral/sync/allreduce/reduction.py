@@ -1,20 +1,9 @@
 """The arithmetic of the quantized All-Reduce, shared by real processes and simulated workers.
 
 Gradients are split into chunks, and every host owns one shard of each chunk. For one chunk,
-:meth:`QuantizedReducer.iter_all_reduce_collectives` yields these collectives::
-
-    hop             between          sends                          the receiver then
-    SCATTER_INSIDE  a host's workers float32, a slice to each       sums its slice exactly
-    SCATTER         hosts            quantized shard k to host k    adds them to its own shard, quantizes
-    GATHER          hosts            the quantized sum, to all      has its slice of the chunk
-    GATHER_INSIDE   a host's workers that slice, still quantized    decodes the mean into the gradients
-
-The two inner hops are skipped if each host has one worker. Both quantizations keep their rounding error as a
-residual, and add it to the next step's gradient (error feedback). All workers decode the same bytes, so their
-gradients are bitwise equal.
-
-Two hosts skip SCATTER: each sends its whole quantized chunk in GATHER, and both decode the mean of the two
-messages. That takes the same bytes, but one latency instead of two, and a gradient is quantized only once.
+:meth:`QuantizedReducer.iter_all_reduce_collectives` yields the collectives of hops.py. Each quantization on the
+way keeps its rounding error as a residual, and adds it to the next step's gradient (error feedback). All
+workers decode the same bytes, so their gradients are bitwise equal.
 """
 
 from __future__ import annotations
@@ -22,14 +11,14 @@ from __future__ import annotations
 import math
 import os
 import re
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Mapping
 from functools import cache, partial
 
 import torch
 from torch import Tensor
 
 from hf_decentral.errors import CheckpointError, SettingsError
-from hf_decentral.sync.allreduce import adapter_residuals
+from hf_decentral.sync.allreduce import adapter_residuals, hops
 from hf_decentral.sync.allreduce.residual_signs import ResidualSigns
 from hf_decentral.sync.allreduce.residuals import (
     OTHER_SHARDS,
@@ -48,16 +37,10 @@ from hf_decentral.sync.codecs.gradients.formats import count_hops_between_hosts
 from hf_decentral.sync.codecs.gradients.narrow import NarrowQuantizer
 from hf_decentral.sync.codecs.gradients.split import SplitQuantizer
 from hf_decentral.sync.codecs.gradients.tiles import GradientChunk, Shapes, TileFormat, TileQuantizer
-from hf_decentral.sync.transport.collectives import (
-    CollectiveKind,
-    CollectiveRequest,
-    Steps,
-    WorkerPosition,
-)
+from hf_decentral.sync.transport.collectives import Steps, WorkerPosition
 from hf_decentral.sync.transport.gpu_cache import Slot
 from hf_decentral.utils.log import print_notice_once
 
-_Hops = Generator[CollectiveRequest, Tensor, Tensor]
 _DEFAULT_OPTIONS = ChunkOptions()
 _LARGEST_UNQUANTIZED = 1 << 22  # elements of a chunk; as many bytes as the largest has in int4
 
@@ -134,7 +117,7 @@ class QuantizedReducer:
         self._state_device = torch.device("cpu") if self.offloads else device
         self._residuals = {p: self._make_residual(p) for p in self._quantizers}
         self._states = {p: self._make_state(p) for p in self._quantizers}  # each [hosts, tiles, ...]
-        self._residual_chunks = adapter_residuals.join_residual_chunks(self.chunks, joins_as_cpu)
+        self._residual_chunks = adapter_residuals.join_residual_chunks(self.chunks)
         self._early: dict[GradientChunk, Tensor] = {}  # the gathered messages of this step's residuals
         self._signs: dict[GradientChunk, ResidualSigns] = {}  # the same for `split`
         self.turn = 0
@@ -205,56 +188,25 @@ class QuantizedReducer:
             yield from signs.iter_collectives(self._residuals[chunk], self.checksum)
         elif isinstance(quantizer, NarrowQuantizer):
             residuals = [self._residuals[member] for member in members]
-            hops = adapter_residuals.exchange_residuals(quantizer, residuals, self._position, self.checksum)
-            self._early.update(zip(members, (yield from hops), strict=True))
+            sent = adapter_residuals.exchange_residuals(quantizer, residuals, self._position, self.checksum)
+            self._early.update(zip(members, (yield from sent), strict=True))
 
     def list_residual_chunks(self) -> list[GradientChunk]:
         """Return the chunks in which residuals are sent alone: in ``split``, or an adapter's below 4 bits."""
         return self._residual_chunks
 
-    def _gather_messages(self, chunk: GradientChunk, gradients: Mapping[str, Tensor]) -> _Hops:
-        if quantizer := self._quantizers.get(chunk):
-            message = yield from self._exchange_quantized(chunk, gradients)
-        else:
-            message = yield from self._exchange_unquantized(chunk, gradients)
-        if self._position.workers_per_host > 1:
-            message = yield CollectiveRequest(CollectiveKind.GATHER_INSIDE, message)
+    def _gather_messages(self, chunk: GradientChunk, gradients: Mapping[str, Tensor]) -> hops.Hops:
+        tiles = yield from hops.sum_inside_host(
+            chunk.pack_into_tiles(gradients, torch.float32), self._position
+        )
+        held = self._encode_outgoing(chunk, tiles)
+        del tiles  # a chunk in flight holds only its messages and its own shard
+        message = yield from hops.exchange(held, partial(self._encode_sum, chunk), self._position)
+        quantizer = self._quantizers.get(chunk)
         self.checksum.add_(
             (quantizer.view_scales(message) if quantizer else message).sum(dtype=torch.float32)
         )
         return message
-
-    def _sum_inside_host(self, chunk: GradientChunk, gradients: Mapping[str, Tensor]) -> _Hops:
-        tiles = chunk.pack_into_tiles(gradients, torch.float32)
-        inside = self._position.workers_per_host
-        if inside == 1:
-            return tiles
-        return _sum_over_senders((yield CollectiveRequest(CollectiveKind.SCATTER_INSIDE, tiles)), inside)
-
-    def _exchange_unquantized(self, chunk: GradientChunk, gradients: Mapping[str, Tensor]) -> _Hops:
-        hop = CollectiveKind.GATHER if self._one_hop else CollectiveKind.SCATTER
-        # The tiles get no name, so that a GPU frees them once a runner has copied them to the CPU.
-        message = yield CollectiveRequest(
-            hop, (yield from self._sum_inside_host(chunk, gradients)).to(self._dtype)
-        )
-        if self._one_hop:
-            return message
-        message = _sum_over_senders(message, self._position.hosts)
-        return (yield CollectiveRequest(CollectiveKind.GATHER, message))
-
-    def _exchange_quantized(self, chunk: GradientChunk, gradients: Mapping[str, Tensor]) -> _Hops:
-        tiles = yield from self._sum_inside_host(chunk, gradients)
-        quantize = partial(self._quantize_with_residuals, chunk)
-        if self._one_hop:
-            message = quantize(tiles, slice(None))
-            del tiles  # a chunk in flight holds only its messages
-        else:
-            own, message = self._quantize_outgoing_shards(chunk, tiles, quantize)
-            del tiles  # a chunk in flight holds only its messages and its own shard
-            message = yield CollectiveRequest(CollectiveKind.SCATTER, message, (own,))
-            message = quantize(self._sum_own_shard(chunk, own, message), OWN_SHARD)
-            del own
-        return (yield CollectiveRequest(CollectiveKind.GATHER, message))
 
     def _decode_mean_over_workers(self, quantizer: TileQuantizer | None, gathered: Tensor) -> Tensor:
         """Return a chunk's mean tiles from the gathered messages: the shards' sums, or both hosts' chunks."""
@@ -269,25 +221,28 @@ class QuantizedReducer:
             mean = first.to(torch.float32, copy=True).add_(second).mul_(0.5)
         return mean if inside == 1 else mean.mul_(1 / inside)
 
-    def _quantize_outgoing_shards(
-        self, chunk: GradientChunk, tiles: Tensor, quantize: Callable[[Tensor, slice], Tensor]
-    ) -> tuple[Tensor, Tensor]:
-        """Prepare a gradient chunk for the reduce-scatter between hosts: return the shard that this host
-        sums, unquantized, and the message with a quantized shard for each other host.
+    def _encode_outgoing(self, chunk: GradientChunk, tiles: Tensor) -> list[Tensor]:
+        """Return a chunk's first message between hosts. If that scatters quantized shards, return also the
+        shard that this host sums, unquantized.
         """
+        if chunk.format is None:
+            return [tiles.to(self._dtype)]
+        if self._one_hop:
+            return [self._quantize_with_residuals(chunk, tiles, slice(None))]
         host = self._position.host
-        residual = self._residuals[chunk]
-        shards = tiles.view(residual.shape)
+        shards = tiles.view(self._residuals[chunk].shape)
         own = shards[host].clone()
         shards[host] = shards[-1]
-        message = quantize(shards[OTHER_SHARDS].flatten(0, 1), OTHER_SHARDS)
-        return own, order_by_receiver(message, self._position)
+        message = self._quantize_with_residuals(chunk, shards[OTHER_SHARDS].flatten(0, 1), OTHER_SHARDS)
+        return [order_by_receiver(message, self._position), own]
 
-    def _sum_own_shard(self, chunk: GradientChunk, own_shard: Tensor, received: Tensor) -> Tensor:
-        """Return this host's own shard of a chunk plus the quantized ones that the other hosts have sent."""
+    def _encode_sum(self, chunk: GradientChunk, received: Tensor, own_shard: Tensor | None = None) -> Tensor:
+        """Return the message with the sum of this host's shard of a chunk and those that it has received."""
+        if own_shard is None:  # an unquantized message includes it
+            return hops.sum_over_senders(received, self._position.hosts)
         shards = remove_own_shard(received, self._position)
-        others = _sum_over_senders(self._quantizers[chunk].decode(shards.flatten(0, 1)), len(shards))
-        return others.add_(own_shard)
+        others = hops.sum_over_senders(self._quantizers[chunk].decode(shards.flatten(0, 1)), len(shards))
+        return self._quantize_with_residuals(chunk, others.add_(own_shard), OWN_SHARD)
 
     def _quantize_with_residuals(self, chunk: GradientChunk, tiles: Tensor, shards: slice) -> Tensor:
         state = {kind: x[shards].flatten(0, 1) for kind, x in self._states[chunk].items()}
@@ -436,7 +391,3 @@ def get_param_name_from_state_key(key: str) -> str | None:
     """Return the parameter's name in a checkpoint key of a format's state; None for any other key."""
     match = re.fullmatch(r"(.*):\d[^:]*:\w+", key)
     return match[1] if match else None
-
-
-def _sum_over_senders(received: Tensor, senders: int) -> Tensor:
-    return torch.unflatten(received, 0, (senders, -1)).sum(0)

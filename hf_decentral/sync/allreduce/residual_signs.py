@@ -1,26 +1,22 @@
 """Send the signs of a chunk's residual while a step computes: the second message of the format ``split``.
 
-The signs take the same hops as a gradient (reduction.py). Sending only reads the residual, and they are
+The signs take the same hops as a gradient (hops.py). Sending only reads the residual, and they are
 subtracted when the step's gradient is encoded. So a checkpoint or a new plan need not wait for them, and
 loses nothing.
 """
 
 from __future__ import annotations
 
+from functools import partial
+
 import torch
 from torch import Tensor
 
-from hf_decentral.sync.allreduce.residuals import (
-    OTHER_SHARDS,
-    OWN_SHARD,
-    SPIKE,
-    Residual,
-    order_by_receiver,
-    remove_own_shard,
-)
+from hf_decentral.sync.allreduce import hops
+from hf_decentral.sync.allreduce.residuals import OTHER_SHARDS, SPIKE, Residual
 from hf_decentral.sync.codecs.gradients.low_bit import compute_tile_norms
 from hf_decentral.sync.codecs.gradients.split import SplitQuantizer, view_flags
-from hf_decentral.sync.transport.collectives import CollectiveKind, CollectiveRequest, Steps, WorkerPosition
+from hf_decentral.sync.transport.collectives import Steps, WorkerPosition
 
 
 class ResidualSigns:
@@ -42,23 +38,21 @@ class ResidualSigns:
 
     def iter_collectives(self, residual: Residual, like: Tensor) -> Steps:
         """Yield the collectives that give all workers the signs."""
-        inside = self._position.workers_per_host
-        if inside > 1:  # nothing to sum, but all chunks in flight must take the same hops
-            yield CollectiveRequest(CollectiveKind.SCATTER_INSIDE, like.new_zeros(inside))
-        if self._has_one_hop:
-            self._payload = self._quantizer.encode_signs(residual.read().flatten(0, 1))
+        encode = partial(self._encode, residual)
+        self._gathered = yield from hops.exchange_residual(encode, self._position, like)
+
+    def _encode(self, residual: Residual, shards: slice, received: Tensor | None = None) -> Tensor:
+        """Return the signs of some shards plus the ``received`` messages, and keep them for the gradient."""
+        tiles = residual.read(shards).flatten(0, 1)
+        if received is not None:
+            self._received = received.unbind()
+            tiles = self._add_received_(tiles.clone())
+        message = self._quantizer.encode_signs(tiles)
+        if shards == OTHER_SHARDS:
+            self._scattered = message
         else:
-            self._scattered = self._quantizer.encode_signs(residual.read(OTHER_SHARDS).flatten(0, 1))
-            received = yield CollectiveRequest(
-                CollectiveKind.SCATTER, order_by_receiver(self._scattered, self._position)
-            )
-            self._received = remove_own_shard(received, self._position).unbind()
-            self._payload = self._quantizer.encode_signs(
-                self._add_received_(residual.read(OWN_SHARD)[0].clone())
-            )
-        self._gathered = yield CollectiveRequest(CollectiveKind.GATHER, self._payload)
-        if inside > 1:
-            self._gathered = yield CollectiveRequest(CollectiveKind.GATHER_INSIDE, self._gathered)
+            self._payload = message
+        return message
 
     def _add_received_(self, tiles: Tensor) -> Tensor:
         for message in self._received:

@@ -282,11 +282,11 @@ def test_full_models_keep_their_format_also_for_routers_and_heads(name):
 
 def test_a_gpu_has_as_little_left_to_send_after_backward_as_a_cpu():
     shapes = dict(reversed(adapter_shapes(16).items()))
-    for device, count in ("cpu", 15), ("meta", 11):
+    for device in "cpu", "meta":
         size = choose_chunk_size(41_943_040, device == "cpu")
         chunks = split_gradients_into_chunks(shapes, size, 2, build_format("subbit"))
         last = sum(chunk.message_bits for chunk in chunks if any(p.name[:2] == "0." for p in chunk.parts))
-        assert len(chunks) == count and last < 0.125 * sum(chunk.message_bits for chunk in chunks)
+        assert len(chunks) == 15 and last < 0.125 * sum(chunk.message_bits for chunk in chunks)
         assert sorted(part.name for chunk in chunks for part in chunk.parts) == sorted(shapes)
 
 
@@ -303,6 +303,13 @@ def test_the_residuals_of_a_gpus_equal_chunks_load_into_shrinking_ones(position,
     rest, held = resumed.load_residuals(saved := released.copy_residuals()), resumed.copy_residuals()
     assert len(resumed.chunks) > len(released.chunks) and rest.keys() <= shapes.keys()
     assert all(torch.equal(held[name] + rest.get(name, 0), saved[name]) for name in shapes)
+
+
+@pytest.mark.parametrize(("rank", "largest"), [(16, 1 << 22), (64, 224 * 64 * 4096 // 11), (512, 1 << 24)])
+def test_fewer_kernels_do_not_cost_a_gpu_large_messages(rank, largest):
+    shapes = adapter_shapes(rank, [(4096, 4096)], layers=112)
+    reducer = QuantizedReducer(shapes, build_format("subbit"), WorkerPosition(0, 2), torch.device("meta"))
+    assert max(np.prod(chunk.shape) for chunk in reducer.chunks + reducer.list_residual_chunks()) <= largest
 
 
 def test_a_bucket_holds_as_many_gradients_in_bf16():
@@ -323,8 +330,9 @@ def test_a_gpu_launches_no_more_kernels_for_more_matrices_and_never_waits(rank, 
                 _echo_collectives(reducer.iter_all_reduce_collectives(chunk, gradients), position)
         return seen.total
 
-    monkeypatch.setattr("hf_decentral.sync.allreduce.adapter_residuals._LARGEST_JOINED", 1 << 30)
-    assert count_kernels(40) == count_kernels(80) < 1000
+    for module in "allreduce.adapter_residuals", "codecs.gradients.tiles":
+        monkeypatch.setattr(f"hf_decentral.sync.{module}.LARGEST_ENLARGED", 1 << 30)
+    assert count_kernels(20) == count_kernels(40) < 1000
 
 
 @pytest.mark.parametrize("position", [WorkerPosition(0, 2), WorkerPosition(1, 3), WorkerPosition(0, 2, 1, 2)])
@@ -343,5 +351,5 @@ def test_chunks_that_send_their_residuals_together_get_the_same_means(position, 
     shapes = adapter_shapes(16, [(128, 128)], layers=24)
     monkeypatch.setattr("hf_decentral.sync.codecs.gradients.tiles._ADAPTER_CHUNK", 1 << 15)
     together = reduce(messages=1)
-    monkeypatch.setattr("hf_decentral.sync.allreduce.adapter_residuals._LARGEST_JOINED_ON_CPU", 0)
+    monkeypatch.setattr("hf_decentral.sync.allreduce.adapter_residuals.LARGEST_ENLARGED", 0)
     torch.testing.assert_close(reduce(messages=3), together)

@@ -154,7 +154,8 @@ class NarrowQuantizer:
             )
             integers, units = _round_basis(synthesis.mul_(steps))
             residual.baddbmm_(*self._order(integers * units, levels.mul_(gains)), alpha=-1)
-        sizes = sizes.addcmul_(norms, self._zero).bfloat16()  # zero times an infinite norm is NaN
+        # Zero times an infinite norm is NaN.
+        sizes = torch.addcmul(sizes, norms, self._zero, out=torch.empty_like(sizes, dtype=torch.bfloat16))
         planes = self._pack(torch.cat([indices, digits], 1).to(torch.int8))  # far faster than uint8
         fields = sizes, low_bit.to_exponents(units), integers.to(torch.int8), planes
         words = [field.flatten(1).view(torch.uint8) for field in fields]
@@ -211,7 +212,7 @@ class NarrowQuantizer:
         spaced = torch.addcmul(mean, deviation, self._deviations).clamp_(max=largest).lerp_(largest, self._up)
         words = spaced.exp2_().clamp_(min=_SMALLEST_GAIN).view(torch.int32)
         rounded = words.add_(1 << _GAIN_MANTISSA - 1).bitwise_and_(-1 << _GAIN_MANTISSA).view(torch.float32)
-        sizes = torch.nn.functional.pad(rounded, (1, 0))
+        sizes = torch.cat([self._zero.expand(len(rounded), 1, 1), rounded], 2)
         limits = rounded.lerp(sizes[:, :, :-1], 0.5)
         is_above = lengths.new_empty(len(lengths), limits.shape[2], lengths.shape[2])  # bool is slow on CPUs
         return sizes, torch.gt(lengths, limits.mT, out=is_above).sum(1, keepdim=True)
@@ -234,8 +235,8 @@ class NarrowQuantizer:
     def _pack(self, digits: Tensor) -> Tensor:
         """Return the bit planes of digits ``[N, 1 + directions, columns]``, eight columns to a byte."""
         words = digits.view(torch.int64).index_select(1, self._plane_rows) >> self._plane_bits[:, None]
-        gathered: Tensor = words.bitwise_and_(_LOW_BITS).mul_(_GATHER_BITS) >> 56
-        return gathered.to(torch.uint8)
+        gathered: Tensor = words.bitwise_and_(_LOW_BITS).mul_(_GATHER_BITS).view(torch.uint8)
+        return gathered[:, :, 7::8]
 
     def _unpack(self, message: Tensor, power_of_two: float) -> tuple[Tensor, Tensor, Tensor]:
         """Return a multiple of a message's basis, its levels' digits from zero, and its gains."""

@@ -33,6 +33,7 @@ LARGEST_ON_CPU = 1 << 20  # no launches to save there, and large temporaries cau
 # its shape. They shrink, since the last ones are ready only when backward ends.
 _SHARES_OF_REST = 0.3, 0.37, 0.47, 0.6, 1.0
 _ADAPTER_CHUNK = 1 << 20  # elements, on average; a small adapter gets only the last shares
+LARGEST_ENLARGED = 1 << 22  # elements up to which an adapter's messages grow to save kernels
 _SMALLEST_VECTOR_CHUNK = 1 << 13  # elements
 _HIDDEN_COST = 0.5  # of a bit that is sent during compute, relative to one that a step waits for
 _FOLDED = 16  # columns; so few that every format sends such a matrix in 4 bits
@@ -207,7 +208,8 @@ def split_gradients_into_chunks(
     by_sides: dict[tuple[int, int], list[GradientRowRange]] = defaultdict(list)
     for name, matrix in narrow.items():
         by_sides[min(matrix), max(matrix)].append(GradientRowRange(name, 0, *matrix))
-    largest = min(4 * size, _LARGEST_CHUNK)
+    # An adapter's element takes up to twice the temporary memory of a dense one.
+    largest = min(4 * size, max(size, LARGEST_ENLARGED), _LARGEST_CHUNK // 2)
     chunks = [
         _build_adapter_chunk(parts, workers, fmt.adapter)
         for matrices in by_sides.values()
