@@ -1,8 +1,8 @@
 """The arithmetic of the quantized All-Reduce, shared by real processes and simulated workers.
 
 Gradients are split into chunks, and every host owns one shard of each chunk. For one chunk,
-:meth:`QuantizedReducer.iter_all_reduce_collectives` yields the collectives of hops.py. Each quantization on the
-way keeps its rounding error as a residual, and adds it to the next step's gradient (error feedback). All
+:meth:`QuantizedReducer.iter_all_reduce_collectives` yields the collectives of hops.py. Each quantization on
+the way keeps its rounding error as a residual, and adds it to the next step's gradient (error feedback). All
 workers decode the same bytes, so their gradients are bitwise equal.
 """
 
@@ -338,14 +338,16 @@ class QuantizedReducer:
                 del rest[name]  # or the copies would add up to a full model
 
     def _load_states(self, saved: Mapping[str, Tensor], estimates: bool) -> None:
-        """Restore the format's state of each tile that the checkpoint has at the same position."""
+        """Restore the format's state of each part that the checkpoint has in as many tiles, in any chunk."""
+        anywhere = {_remove_position(key): x for key, x in saved.items()}
         for chunk, state in self._states.items():
             initial_state = self._make_state(chunk) if estimates else state
             for kind, initial in initial_state.items():
                 full = self._zero_pad_to_full_chunk(initial)
                 for key, part in _split_state_by_parameter(chunk, kind, full).items():
-                    if key in saved and saved[key].shape == part.shape:
-                        part.copy_(saved[key])
+                    stored = saved.get(key, anywhere.get(_remove_position(key)))
+                    if stored is not None and stored.shape == part.shape:
+                        part.copy_(stored)
                 state[kind].copy_(self._swap_own_and_last_shard(full[self._position.local]))
 
     def _zero_pad_to_full_chunk(self, local_state: Tensor) -> Tensor:
@@ -385,6 +387,11 @@ def _split_state_by_parameter(chunk: GradientChunk, kind: str, state: Tensor) ->
     by_tile = state.view(chunk.shape[0], -1)
     views = [by_tile[span].view(-1) for _, span in chunk.iter_row_ranges_with_tiles()]
     return dict(zip(keys, views, strict=True))
+
+
+def _remove_position(key: str) -> str:
+    """Return a state's key with the number of its tiles in place of their position in a chunk."""
+    return re.sub(r",(\d+)-(\d+) of \([\d, ]+\)", lambda span: f",{int(span[2]) - int(span[1])}", key)
 
 
 def get_param_name_from_state_key(key: str) -> str | None:

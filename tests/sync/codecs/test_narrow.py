@@ -1,5 +1,9 @@
 """An adapter's gradients below 4 bits."""
 
+from io import BytesIO
+from pathlib import Path
+from zipfile import ZipFile
+
 import numpy as np
 import pytest
 import torch
@@ -303,6 +307,18 @@ def test_the_residuals_of_a_gpus_equal_chunks_load_into_shrinking_ones(position,
     rest, held = resumed.load_residuals(saved := released.copy_residuals()), resumed.copy_residuals()
     assert len(resumed.chunks) > len(released.chunks) and rest.keys() <= shapes.keys()
     assert all(torch.equal(held[name] + rest.get(name, 0), saved[name]) for name in shapes)
+
+
+def test_stored_norms_load_into_chunks_that_are_grouped_otherwise():
+    with ZipFile(Path(__file__).parents[2] / "fixtures/released_7e5d9ba/trainer_idle_adapter.zip") as archive:
+        (saved,) = torch.load(BytesIO(archive.read("checkpoint-3/decentral_owed_0.pt")))
+    shapes = {"up.weight": (200, 8), "down.weight": (8, 200), "out.weight": (8, 200)}
+    reducer = QuantizedReducer(shapes, build_format("subbit"), WorkerPosition(0, 2), CPU)
+    reducer.load_residuals(saved)
+    held = reducer.copy_residuals()
+    before, after = (next(key for key in state if key.startswith("out.weight:")) for state in (saved, held))
+    assert before != after and torch.equal(held[after], saved[before])
+    assert torch.equal(held["out.weight"], saved["out.weight"])
 
 
 @pytest.mark.parametrize(("rank", "largest"), [(16, 1 << 22), (64, 224 * 64 * 4096 // 11), (512, 1 << 24)])
