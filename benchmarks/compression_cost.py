@@ -194,6 +194,9 @@ class MovedBytes(TorchDispatchMode):
             inputs = inputs[1:]  # the first is only written, or only lends its shape
         elif name == "index_select":
             inputs[0] = min(inputs[0], result, key=count_bytes)
+        elif name == "index_add_":  # which touches only the rows that it adds to
+            inputs[0] = inputs[3]
+            written = count_bytes(inputs[3])
         self.total += count_bytes(inputs) + written
         return result
 

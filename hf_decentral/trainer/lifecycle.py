@@ -80,11 +80,11 @@ class TrainerLifecycle:
 
             use_bucket_views_if_safe(trainer)
 
+        trainer.plugin.handler.state.planned_steps = max_steps
         with configure_and_announce_optimizer(trainer, checkpoint):
             prepared = original(max_steps, loader, checkpoint)
 
         plugin = trainer.plugin
-        plugin.handler.state.planned_steps = max_steps
         tell_accumadam_total_steps(trainer.optimizer, max_steps)
         # accelerator.prepare() would start the run too, but a second train() does not call it.
         plugin.lifecycle.start(trainer.model, trainer.accelerator.device)

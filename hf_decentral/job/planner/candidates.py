@@ -24,6 +24,7 @@ from hf_decentral.job.planner.units import DTYPES
 from hf_decentral.sync.codecs import signs
 from hf_decentral.sync.codecs.gradients.formats import (
     ADAPTER_CHOICES,
+    ADAPTER_PASSES,
     AUTO_CHOICES,
     AUTO_FORMAT,
     FORMATS,
@@ -197,13 +198,14 @@ def estimate_quantizer_cost(profile: ClusterProfile, fmt: str) -> CompressionCos
     share = _count_payload_share(profile, fmt)
     if known := work.gradient_codings.get(strip_arguments(fmt)) or work.codings.get(fmt):
         return replace(known, payload=share)
-    if uses_adapter_format(fmt, find_rank(profile)):  # not measured here; on a CPU, up to twice int4's
-        return replace(estimate_quantizer_cost(profile, AUTO_CHOICES[-1]), payload=share)
+    one_pass = work.local_seconds / STEP_PASSES
+    if uses_adapter_format(fmt, find_rank(profile)):
+        four_bits = work.gradient_codings.get(AUTO_CHOICES[-1])  # on a CPU, a message takes about as long
+        message = four_bits or CompressionCost(share, *ADAPTER_PASSES).scaled(one_pass)
+        return replace(message.scaled(count_messages(fmt)), payload=share)
     if known := work.codings.get(get_gossip_compatible_averaging(fmt)):
         return CompressionCost(share, _LOW_BIT_ENCODE_RATIO * known.before_seconds, known.after_seconds)
-    return CompressionCost(share, *FORMATS[strip_arguments(fmt)].passes).scaled(
-        work.local_seconds / STEP_PASSES
-    )
+    return CompressionCost(share, *FORMATS[strip_arguments(fmt)].passes).scaled(one_pass)
 
 
 def _count_payload_share(profile: ClusterProfile, fmt: str) -> float:

@@ -14,7 +14,7 @@ import torch
 from hf_decentral.job.config.strategy import AUTO, SyncStrategy
 from hf_decentral.job.config.values import EQUAL
 from hf_decentral.job.planner.adapters import find_rank, schedule_chunks
-from hf_decentral.job.planner.assumed import count_workers_per_host, limit_to_one_connection
+from hf_decentral.job.planner.assumed import COMBINE_PASSES, count_workers_per_host, limit_to_one_connection
 from hf_decentral.job.planner.candidates import (
     CandidateStrategy,
     count_early_messages,
@@ -37,9 +37,11 @@ from hf_decentral.job.planner.measured import ClusterProfile, CompressionCost
 from hf_decentral.job.planner.stream import find_schedule
 from hf_decentral.job.planner.stream_costs import add_stream_waits, build_stream_method
 from hf_decentral.sync.codecs.gradients.formats import (
+    LOOK_AHEAD_PASSES,
     PLAIN,
     count_hops_between_hosts,
     is_quantized,
+    resolve_look_ahead_setting,
 )
 from hf_decentral.sync.codecs.gradients.tiles import choose_chunk_size
 from hf_decentral.sync.gossip.bucket import MAX_BUCKETS
@@ -297,7 +299,17 @@ def _adapt_profile(profile: ClusterProfile, candidate: CandidateStrategy) -> Clu
         profile = limit_to_one_connection(profile)
     if candidate.rounds is None and not is_quantized(candidate.averaging) and _takes_nccl_tree(job):
         profile = profile.stretched(link=1 / compute_ring_traffic_factor(job.workers))
+    compresses_gradients = candidate.rounds is None and job.machines > 1
+    if compresses_gradients and resolve_look_ahead_setting(candidate.averaging, None):
+        profile = _add_look_ahead(profile)
     return _replace_model_size_with_sent_bytes(profile, candidate)
+
+
+def _add_look_ahead(profile: ClusterProfile) -> ClusterProfile:
+    """Return the cluster with a look-ahead's passes in its optimizer's step."""
+    work = profile.work
+    seconds = work.combine_seconds * LOOK_AHEAD_PASSES / COMBINE_PASSES
+    return replace(profile, work=replace(work, local_seconds=work.local_seconds + seconds))
 
 
 def _takes_nccl_tree(job: Job) -> bool:

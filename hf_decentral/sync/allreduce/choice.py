@@ -49,7 +49,6 @@ _LINK_BOUND = 2  # steps of sending, beyond which exact times of the computing h
 _FOUR_BITS = formats.AUTO_CHOICES[-1]
 _DDP_BUCKET_BYTES = 25 * 2**20
 _ADAM_OF_BITSANDBYTES = "bitsandbytes.optim.adam", "bitsandbytes.optim.adamw"  # modules
-_COMPILED_WORK = 0.6  # of the eager quantizer's time, by benchmarks/quantizer_cost.py
 _HEADER_BYTES = 350  # of gloo and TCP around one message to one peer, as measured on loopback
 _SOCKET_SECONDS_PER_BYTE = 1e-9  # of a processor, to send one byte and receive one
 
@@ -138,7 +137,7 @@ class FormatChooser:
         gather_shards: joins a tensor of all processes that share this worker's model.
         conditions: those of the run.
         timed: the format of those steps.
-        compiles: whether a chosen quantizer will be compiled.
+        compiles: tells whether a format will be compiled, if it is chosen.
         rank: that of the adapter, if nothing else is trained; otherwise 0.
     """
 
@@ -149,7 +148,7 @@ class FormatChooser:
     gather_shards: Callable[[Tensor], Tensor]
     conditions: RunConditions
     timed: str
-    compiles: bool
+    compiles: Callable[[str], bool]
     rank: int = 0
 
     def __post_init__(self) -> None:
@@ -282,12 +281,18 @@ class FormatChooser:
         if name not in self._work:
             shapes = step_model.sample_shapes(self._plan_chunks(_FOUR_BITS), is_adapter=self.rank > 0)
             seconds = step_model.measure_work_seconds(self.reducers, shapes, name, self.position)
-            if self.compiles and formats.is_quantized(name) and name in formats.AUTO_CHOICES:
-                seconds *= _COMPILED_WORK
+            if self.compiles(name):
+                seconds *= formats.parse_format(name).row.compiled_time
+            if formats.resolve_look_ahead_setting(name, None):
+                seconds += self._look_ahead_seconds
             nbytes = step_model.count_message_bytes(self._plan_chunks(name), name)
             nbytes += step_model.count_residual_bytes(self._plan_chunks(name), name)
             self._work[name] = seconds + self._estimate_socket_work(nbytes)
         return self._work[name]
+
+    @cached_property
+    def _look_ahead_seconds(self) -> float:
+        return step_model.measure_look_ahead_seconds(self._numel, self._like.device)
 
     def _estimate_socket_work(self, nbytes: float) -> float:
         copies = compute_ring_traffic_factor(self.position.hosts) / self.position.workers_per_host

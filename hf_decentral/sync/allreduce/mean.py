@@ -48,6 +48,8 @@ from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
 from hf_decentral.utils.log import warn_once
 
 MIN_ELEMENTS_TO_COMPILE = 1 << 25  # gradient elements per process; with fewer, compiling does not pay off
+# Steps times elements, from which a compiled quantizer saves more time than compiling it takes.
+_BREAK_EVEN_ELEMENTS = {"cpu": 1e10, "cuda": 1e11}
 _WITHOUT_RESIDUALS = "bf16"
 _FALLBACK = formats.AUTO_CHOICES[-1]  # it keeps zeros, and sends next to nothing late
 _COPY_ELEMENTS = 1 << 20  # elements of a kept residual that are brought to the device at a time
@@ -72,7 +74,7 @@ class HostMean:
         averaging: the current format.
         chosen: the format that has replaced the configured one, or an empty string.
         choice: what ``auto`` or ``subbit`` has chosen in this run, and why; None until then.
-        get_conditions: is asked when a format is chosen.
+        get_conditions: is asked when a format is chosen or compiled.
         reducers: each unit's chunks and residuals.
         cache: has offloaded residuals on the GPU while it has room.
         passes: how often the gradients have been averaged.
@@ -203,18 +205,26 @@ class HostMean:
         kind = OffloadingReducer if self._offloads and device.type == "cuda" else QuantizedReducer
         reducer = kind(shapes, self._format, position, device, numel, self._dtype, options)
         self.reducers[unit] = reducer
-        if self._should_compile(unit) and self.averaging != formats.AUTO_FORMAT:  # it may choose no quantizer
+        if self._should_compile(unit, self.averaging):
             reducer.compile_quantizers()
         if self._in_order:
             order = {name: index for index, name in enumerate(shapes)}
             reducer.chunks.sort(key=lambda chunk: max(order[part.name] for part in chunk.parts))
         return reducer
 
-    def _should_compile(self, unit: str) -> bool:
+    def _should_compile(self, unit: str, averaging: str) -> bool:
+        """Return whether compiling a format's quantizers shortens the run. Without a length, it is long."""
         _, device, numel = self._plans[unit]
         if self._rank:  # it would stall the start, and saves little beside the frozen model's passes
             return False
-        return self._compiles and numel >= MIN_ELEMENTS_TO_COMPILE and device.type in ("cpu", "cuda")
+        if averaging == formats.AUTO_FORMAT:  # it may choose no quantizer
+            return False
+        if not self._compiles or numel < MIN_ELEMENTS_TO_COMPILE or device.type not in _BREAK_EVEN_ELEMENTS:
+            return False
+        if device.type == "cpu" and formats.parse_format(averaging).row.compiled_time == 1:
+            return False
+        steps = self.get_conditions().planned_steps
+        return not steps or steps * numel >= _BREAK_EVEN_ELEMENTS[device.type]
 
     # ---- a step ----
 
@@ -486,8 +496,9 @@ class HostMean:
     def _replan(self, before: TileFormat | None, averaging: str) -> None:
         """Move the residuals from the format ``before`` to the current one, whose name is ``averaging``."""
         if before is not None and self._format == before:
-            for unit in filter(self._should_compile, self._plans):
-                self.reducers[unit].compile_quantizers()
+            for unit in self._plans:
+                if self._should_compile(unit, self.averaging):
+                    self.reducers[unit].compile_quantizers()
             return
         rest = self._stored
         self._stored = {}
@@ -534,7 +545,7 @@ class HostMean:
             gather_shards,
             self._read_conditions(),
             self.sent_format,
-            self._should_compile(self._unit),
+            partial(self._should_compile, self._unit),
             self._rank,
         )
         return chooser.choose(self.averaging)

@@ -53,7 +53,7 @@ def join_small_chunks(chunks: list[GradientChunk], workers: int) -> list[Gradien
 
 
 def _count_used_tiles(chunk: GradientChunk) -> int:
-    return max(span.stop for _, span in chunk.iter_row_ranges_with_tiles())
+    return max(int(span.stop) for _, span in chunk.iter_row_ranges_with_tiles())
 
 
 def split_last_chunks(chunks: list[GradientChunk], workers: int, is_quantized: bool) -> list[GradientChunk]:

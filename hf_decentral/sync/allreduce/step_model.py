@@ -18,6 +18,8 @@ from hf_decentral.sync.transport.collectives import CollectiveKind, Steps, Worke
 from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
 
 _MARKS = 16  # clock readings in a backward pass, each of which waits for the device
+_LARGEST_SAMPLE = 1 << 22  # elements
+_PASSES_OF_SUM = 3  # two reads and a write
 
 
 class TimedStep(NamedTuple):
@@ -199,6 +201,17 @@ def measure_work_seconds(
                 _echo_collectives(sample.iter_all_reduce_collectives(chunk, gradients), position)
             times.append(read_clock_after_device_sync(device) - began)
     return min(times) * numel / sum(sample.sizes.values())
+
+
+def measure_look_ahead_seconds(numel: int, device: torch.device) -> float:
+    """Return the device's time to look ahead in a step of so many weights, from the time of one sum."""
+    weights, offsets = torch.zeros(2, min(numel, _LARGEST_SAMPLE), device=device).unbind()
+    times = []
+    for _ in range(3):
+        began = read_clock_after_device_sync(device)
+        weights.add_(offsets)
+        times.append(read_clock_after_device_sync(device) - began)
+    return min(times) * numel / len(weights) * formats.LOOK_AHEAD_PASSES / _PASSES_OF_SUM
 
 
 def sample_shapes(chunks: Sequence[GradientChunk], is_adapter: bool) -> Shapes:

@@ -91,7 +91,8 @@ def test_plan_run_and_report_agree(seed):
     for row in planned.rows:
         assert row.topology != "allreduce" or bits.get_step_ratio(row.codec) == row.steps_to_same_loss
     if flags.workers == flags.machines:  # a run describes a node of several GPUs as one worker
-        assert planned.recommendation.codec == choose_automatic(running).codec
+        work = replace(running.work, forward_share=flags.work.forward_share)  # a run assumes no overlap
+        assert planned.recommendation.codec == choose_automatic(replace(running, work=work)).codec
     slower = plan(flags.stretched(link=1 / 0.95), steps=running.steps or None)
     assert get_recommended_seconds(slower) < 1.15 * get_recommended_seconds(planned)
 

@@ -24,6 +24,10 @@ SPLIT = "split"
 """The format that sends most of a gradient during the next step. ``auto`` may choose it too."""
 SPLIT_BYTES_PER_ELEMENT = 6
 """The bytes that ``split`` needs per element: the look-ahead's offset, signs in flight, and a margin."""
+LOOK_AHEAD_PASSES = 22
+"""The memory passes over the weights that a look-ahead adds to a step."""
+ADAPTER_PASSES = 35, 11
+"""As ``GradientFormat.passes``, for each message in the format of an adapter, which is not compiled."""
 AUTO_CHOICES = PLAIN, "bf16", "int8", "int4"
 """The formats among which ``auto`` chooses, the most exact first."""
 DENSE_CHOICES = SPLIT, "subbit(32)"
@@ -51,6 +55,8 @@ class GradientFormat(NamedTuple):
             All-Reduce; None if gossip supports this format.
         passes: the number of memory passes over the gradients for encoding and for decoding, from which the
             planner estimates their time.
+        compiled_time: the share of its time that the quantizer takes on a CPU once it is compiled, by
+            benchmarks/quantizer_cost.py.
         tolerance: the largest relative error that the ``doctor`` command accepts.
         look_ahead: the default of the setting ``look_ahead`` where this format is sent between hosts.
         home: the dotted path of the function that returns a quantized format's ``TileFormat``.
@@ -66,6 +72,7 @@ class GradientFormat(NamedTuple):
     bits: float | None = None
     gossip_fallback: str | None = None
     passes: tuple[int, int] = (6, 3)
+    compiled_time: float = 1.0
     tolerance: float = 0.15
     look_ahead: float = 0.0
     home: str = ""
@@ -81,11 +88,13 @@ FORMATS = {
     "bf16": GradientFormat(),
     "int8": GradientFormat(
         8,
+        compiled_time=0.6,
         tolerance=0.01,
         home=".sync.codecs.gradients.quantizer.int8",
     ),
     "int4": GradientFormat(
         4,
+        compiled_time=0.6,
         home=".sync.codecs.gradients.quantizer.int4",
     ),
     "int2": GradientFormat(
@@ -99,7 +108,8 @@ FORMATS = {
     SPLIT: GradientFormat(
         1.2,
         "int4",
-        (24, 8),
+        (22, 5),
+        compiled_time=0.8,
         tolerance=0.3,
         look_ahead=1.0,  # most of a gradient is a whole step late
         home=".sync.codecs.gradients.split.SplitFormat",
