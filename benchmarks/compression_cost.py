@@ -60,6 +60,7 @@ from hf_decentral.utils.launched import LaunchInfo
 LLAMAS = {"15M weights": (512, 4, 2048), "219 tiny tensors": (48, 24, 1024)}  # width, layers and words
 FAST_LINK = LaunchInfo(link=1e12)
 DISTANCES = {"near": math.inf, "far": 0.0}  # the latency below which machines count as near
+CONTROL = "stock again"  # shows the noise
 FIRST_STEPS = 22  # in which auto chooses, and the report times the run
 WARMUP = 3
 ADAPTER_FORMATS = ("int4", "subbit-idle")
@@ -105,7 +106,7 @@ def time_fast_link(llama: str, way: str, steps: int) -> tuple[float, float]:
     readings: list[float] = []
     set_seed(0)
     model = build_llama(*LLAMAS[llama])
-    settings = {} if way == STOCK else {"method": "auto"}
+    settings = {"method": "auto"} if way in DISTANCES else {}
     with (
         start_afresh(FAST_LINK.to_environment()),
         patch.object(lifecycle, "_LOW_LATENCY_SECONDS", DISTANCES.get(way, 0.0)),
@@ -114,16 +115,18 @@ def time_fast_link(llama: str, way: str, steps: int) -> tuple[float, float]:
         trainer = run_trainer(
             model, settings, FIRST_STEPS + steps, lambda: readings.append(time.process_time())
         )
-    if way != STOCK and (choice := trainer.plugin.handler.state.choice).averaging != "plain":
+    if settings and (choice := trainer.plugin.handler.state.choice).averaging != "plain":
         raise RuntimeError(f"auto was given a fast link, and did not stay the stock job: {choice}")
     step = median(end - start for start, end in pairwise(readings[FIRST_STEPS:]))
     return average_over_processes(readings[FIRST_STEPS] - began), average_over_processes(step)
 
 
 def compare_fast_link(args: Arguments) -> Table:
-    table = Table("Llama", "auto's machines", "step, ms", "over stock", f"start and {FIRST_STEPS} steps, ms")
+    table = Table(
+        "Llama", "stock, or auto on machines", "step, ms", "over stock", f"start and {FIRST_STEPS} steps, ms"
+    )
     for llama in LLAMAS:
-        starts: dict[str, list[float]] = {way: [] for way in (STOCK, *DISTANCES)}
+        starts: dict[str, list[float]] = {way: [] for way in (STOCK, *DISTANCES, CONTROL)}
         steps: dict[str, list[float]] = {way: [] for way in starts}
         for _ in range(args.rounds):
             for way in starts:
@@ -220,7 +223,7 @@ def compare_counts(args: Arguments) -> Table:
 
 
 def compare_saves(args: Arguments) -> Table:
-    table = Table("over the stock save", "bytes", "stop", "its control", "CPU time", "its control")
+    table = Table("over the stock save", "bytes", "stop", "its control", "flushed", "CPU time", "its control")
     with start_afresh({}):
         costs = measure_saves([way for way in WAYS if way != STOCK], args.rounds)
     stock = costs[STOCK]
@@ -229,6 +232,7 @@ def compare_saves(args: Arguments) -> Table:
             cost.bytes_written / stock.bytes_written,
             cost.wall_seconds / stock.wall_seconds,
             cost.control_wall_seconds / stock.wall_seconds,
+            cost.flushed_wall_seconds / stock.wall_seconds,
             cost.cpu_seconds / stock.cpu_seconds,
             cost.control_cpu_seconds / stock.cpu_seconds,
         )

@@ -206,7 +206,7 @@ def run_trainer(
         arguments = DecentralizedTrainingArguments(**flags, **settings, hosts=describe_hosts())
     else:
         arguments = hf.TrainingArguments(**flags)
-    if "FSDP_VERSION" in os.environ:  # Accelerate offers FSDP only on accelerators
+    if "FSDP_VERSION" in os.environ and arguments.use_cpu:  # Accelerate offers FSDP only on accelerators
         PartialState._shared_state["distributed_type"] = DistributedType.MULTI_GPU
     trainer = (DecentralizedTrainer if settings else hf.Trainer)(model, arguments, train_dataset=samples)
     trainer.remove_callback(hf.PrinterCallback)
@@ -238,7 +238,7 @@ def measure_steps(job: Job, steps: int, read_counter: Callable[[], float]) -> li
         else:
             settings = {} if job.way == STOCK else {"topology": "allreduce", "averaging": job.way}
             deepspeed = ZERO2 if job.interface == "zero2" else None
-            if deepspeed:
+            if deepspeed and not torch.cuda.is_available():
                 start_deepspeed_on_cpus()
             trainer = run_trainer(FixedGradients(job.model), settings, steps, on_step, deepspeed=deepspeed)
             is_sharded = trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled

@@ -5,12 +5,14 @@ step to the beginning of the next. Its wall time is the slower process's, and it
 processes with all their threads. In each round, every way trains a new model and saves it several times.
 
 Most ways store more bytes than the stock Trainer. So a control writes the same files again from memory, with
-``torch.save`` and safetensors alone: it gathers nothing, computes no checksum and does not flush.
+``torch.save`` and safetensors alone: it gathers nothing, and computes no checksum. It is timed before and
+after it has flushed the files to the disk, which this package does and the stock Trainer does not.
 """
 
 from __future__ import annotations
 
 import gc
+import os
 import shutil
 import tempfile
 import time
@@ -64,6 +66,7 @@ class SaveCost(NamedTuple):
     bytes_written: float
     control_wall_seconds: float
     control_cpu_seconds: float
+    flushed_wall_seconds: float
 
 
 class Stopwatch:
@@ -101,8 +104,10 @@ class TimedSaves(TrainerCallback):
             shutil.rmtree(folder)
 
 
-def time_control(folder: Path) -> tuple[float, float]:
-    """Return the wall and CPU time of writing a checkpoint's tensors again, each file by its process."""
+def time_control(folder: Path) -> tuple[float, float, float]:
+    """Write a checkpoint's tensors again, each file by its process. Return the wall and CPU time of that,
+    and the wall time until the files are on the disk.
+    """
     paths = [path for path in folder.iterdir() if (parse_writing_rank(path.name) or 0) == dist.get_rank()]
     states = {path: torch.load(path, weights_only=False) for path in paths if path.suffix == ".pt"}
     weights = {path: load(path.read_bytes()) for path in paths if path.suffix == ".safetensors"}
@@ -115,7 +120,11 @@ def time_control(folder: Path) -> tuple[float, float]:
         torch.save(state, path)
     for path, tensors in weights.items():
         save_file(tensors, path)
-    return stopwatch.stop()
+    written = stopwatch.stop()
+    for path in (*states, *weights):
+        with path.open("rb") as file:
+            os.fsync(file.fileno())
+    return *written, stopwatch.stop()[0]
 
 
 def build_trainer(way: str, folder: str) -> Trainer:

@@ -29,7 +29,9 @@ from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.sync.allreduce.reducer.buckets import Bucket
 
-_WAITING_BYTES = 1 << 22  # of gradients that wait to be copied into their bucket by one kernel
+# Gradients wait to be copied into their bucket by one kernel, up to this size and this share of the bucket.
+_WAITING_BYTES = 1 << 22
+_WAITING_SHARE = 1 / 16
 
 
 @dataclass
@@ -192,7 +194,8 @@ class _BucketTracker:
         waiting = self._waiting[index]
         waiting[id(param)] = param
         self._waiting_bytes[index] += param.nbytes
-        is_due = self._waiting_bytes[index] >= _WAITING_BYTES or not self.missing[index]
+        limit = min(_WAITING_BYTES, _WAITING_SHARE * self._buckets[index].nbytes)
+        is_due = self._waiting_bytes[index] >= limit or not self.missing[index]
         # While a part is being added, another thread may be writing this very gradient.
         if is_due and not self._adding[index]:
             self._buckets[index].free_gradients(list(waiting.values()))

@@ -23,6 +23,7 @@ class Bucket:
 
     Attributes:
         shares_memory: whether the gradients become views of the buffer, as by ``gradient_as_bucket_view``.
+        nbytes: the size of the buffer.
     """
 
     def __init__(
@@ -32,6 +33,7 @@ class Bucket:
         self._index = index
         self._is_last = is_last
         self.shares_memory = shares_memory and params[0].device == device
+        self.nbytes = sum(p.nbytes for p in params)
         self._device = device
         self._replaced: Tensor | None = None
         self._is_filled = True
