@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 import struct
 import zipfile
 import zlib
 from collections.abc import Iterable
-from contextlib import suppress
+from concurrent.futures import Future, ThreadPoolExecutor
 from functools import cache
 from pathlib import Path
-from threading import Thread
 from typing import BinaryIO
 
 # The large files that a save writes with ``torch.save``. A script's own files may hold anything.
@@ -21,6 +21,8 @@ _READ_BYTES = 1 << 20
 # CRC-32 writes a polynomial with its constant term in the highest bit.
 _POLYNOMIAL = 0xEDB88320
 _ONE = 1 << 31
+_LOST_WRITES = errno.EIO, errno.ENOSPC, errno.EDQUOT
+_started_flushes: dict[Path, Future[None]] = {}
 
 
 def flush_and_checksum_files(folder: Path, names: Iterable[str]) -> dict[str, int]:
@@ -29,6 +31,8 @@ def flush_and_checksum_files(folder: Path, names: Iterable[str]) -> dict[str, in
     for name in names:
         path = folder / name
         sums[name] = derive_archive_checksum(path) if _ARCHIVES.fullmatch(name) else compute_checksum(path)
+        if started := _started_flushes.pop(path, None):
+            started.result()  # Linux reports a lost write only to the first flush
         sync_to_disk(path)
     return sums
 
@@ -42,22 +46,20 @@ def sync_to_disk(path: Path) -> None:
     """Flush a file or folder to the disk, so that a power cut after the rename leaves no empty file."""
     handle = os.open(path, os.O_RDONLY)
     try:
-        # Some network file systems do not support fsync.
-        with suppress(OSError):
-            os.fsync(handle)
+        os.fsync(handle)
+    except OSError as error:
+        if error.errno in _LOST_WRITES:  # other errors say that a network file system does not support fsync
+            raise
     finally:
         os.close(handle)
 
 
 def start_flush(paths: Iterable[Path]) -> None:
-    """Let the disk store some files meanwhile, so that a later :func:`sync_to_disk` has less to wait for."""
-
-    def flush() -> None:
-        for path in paths:
-            with suppress(OSError):  # a failed save deletes its files
-                sync_to_disk(path)
-
-    Thread(target=flush, name="hf_decentral flush", daemon=True).start()
+    """Let the disk store some files meanwhile, so that :func:`flush_and_checksum_files` waits less."""
+    executor = ThreadPoolExecutor(1, "hf_decentral flush")
+    for path in paths:
+        _started_flushes[path] = executor.submit(sync_to_disk, path)
+    executor.shutdown(wait=False)
 
 
 def compute_checksum(path: Path) -> int:

@@ -1,5 +1,6 @@
 """The checksums in a manifest are those of the files' bytes, however they are computed."""
 
+import errno
 import os
 import zipfile
 import zlib
@@ -9,7 +10,7 @@ import pytest
 import torch
 from torch.utils.serialization import config
 
-from hf_decentral.job.checkpoint.file_sums import compute_checksum, flush_and_checksum_files
+from hf_decentral.job.checkpoint.file_sums import compute_checksum, flush_and_checksum_files, start_flush
 
 STATE = {"moments": [torch.arange(float(size)) for size in (0, 1, 77, 300_001)], "naïve": torch.zeros(9)}
 
@@ -60,3 +61,19 @@ def test_a_save_reads_back_only_the_scripts_own_tensors(tmp_path, name, is_read)
     assert flush_and_checksum_files(tmp_path, [name])[name] == (
         compute_checksum(path) if is_read else written
     )
+
+
+@pytest.mark.parametrize("is_started_early", [False, True])
+def test_a_write_that_the_disk_has_lost_fails_the_save(tmp_path, is_started_early):
+    (tmp_path / "file").write_bytes(b"weights")
+    with patch("os.fsync", side_effect=[OSError(errno.EIO, "Input/output error"), None]):
+        if is_started_early:
+            start_flush([tmp_path / "file"])
+        with pytest.raises(OSError, match="Input/output error"):
+            flush_and_checksum_files(tmp_path, ["file"])
+
+
+def test_a_file_system_may_lack_fsync(tmp_path):
+    (tmp_path / "file").write_bytes(b"weights")
+    with patch("os.fsync", side_effect=OSError(errno.EINVAL, "Invalid argument")):
+        assert flush_and_checksum_files(tmp_path, ["file"]) == {"file": zlib.crc32(b"weights")}
