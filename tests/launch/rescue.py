@@ -24,6 +24,7 @@ class Pausing(Trainer):
         pause("save")
         super()._save_rng_state(folder)
 
+merges = os.path.exists("merge")
 for output in sys.argv[1:]:
     model = runs.shallow_model(0.1)
     model.register_forward_hook(lambda model, *_: pause("forward" if model.training else "eval"))
@@ -41,7 +42,7 @@ for output in sys.argv[1:]:
     trainer.train()
     evaluated = [entry["step"] for entry in trainer.state.log_history if "eval_loss" in entry]
     torch.save((runs.weights(model), evaluated), f"{{output}}.pt")
-if os.path.exists("merge"):
+if merges:
     if trainer.is_world_process_zero():
         trainer.save_model()
     model.from_pretrained(os.path.abspath("out"))

@@ -34,7 +34,7 @@ def early_frees():
             model(torch.randn(4, 64)).float().square().mean().backward()
     coded.close()
     return {
-        place for place in gpu.early_frees if place.startswith("hf_decentral.sync.codecs.gradients.tiles")
+        place for place in gpu.early_frees if place.startswith("hf_decentral.sync.codecs.gradients.packing")
     }
 
 

@@ -51,7 +51,7 @@ def test_damaged_messages_fail_every_case():
 
 def verify_fsdp_on_streams(world):
     delayed = []
-    with stand_in_gpu() as gpu, reusing_freed_memory(gpu, "hf_decentral.sync.codecs.gradients.tiles"):
+    with stand_in_gpu() as gpu, reusing_freed_memory(gpu, "hf_decentral.sync.codecs.gradients.packing"):
         streams = {"Stream": lambda *_, **__: Stream(gpu), "current_stream": lambda *_: gpu.current}
         with (
             patch.multiple(torch.cpu, stream=gpu.on, Event=partial(Event, gpu), **streams),

@@ -265,14 +265,15 @@ class TrainerCheckpoints:
                         writer.roll_back()
                 raise errors[0]
 
-            writes_early = save.state_files.writes_worker_files_early
+            has_worker_files = not self.has_only_stock_files
+            writes_early = has_worker_files and save.state_files.writes_worker_files_early
             if writes_early:
                 with self.defer_errors():
                     self._write_worker_state(save, local_tensors, has_averaged_model)
             outcome = self._gather_outcome(save, earlier_folders)
             if outcome.is_folder_moved:
                 writer.omit_manifest_from_commit()
-            elif outcome.has_files and not (self.has_only_stock_files or writes_early):
+            elif outcome.has_files and has_worker_files and not writes_early:
                 with self.defer_errors():
                     self._write_worker_state(save, local_tensors, has_averaged_model)
 
