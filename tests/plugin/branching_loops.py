@@ -221,7 +221,7 @@ def evaluate(script):
     return script.read_weights()
 
 
-def train_unmodified(folder, clears_first=False, **options):
+def train_unmodified(folder, clears_first=False, is_main_late=False, **options):
     """Run two epochs of a script for DDP, which evaluates and saves right after skipped steps."""
     script = Script(is_unmodified=True, **options)
     loader = script.accelerator.prepare(DataLoader(range(STEPS // 2 * dist.get_world_size())))
@@ -239,6 +239,8 @@ def train_unmodified(folder, clears_first=False, **options):
                 evaluated = evaluate(script)
             if step == 10:
                 script.accelerator.save_state(folder / "state")
+    if is_main_late and script.accelerator.is_main_process:
+        time.sleep(1)  # its node's other process then reads before the last skipped step has had its turn
     return script.finish(folder / "model") | {"evaluated": evaluated}
 
 

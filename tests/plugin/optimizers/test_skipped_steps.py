@@ -59,7 +59,7 @@ EXTRA_PASSES = {
 }
 # On two nodes of two processes.
 NODE_LOOPS = {
-    "unmodified nodes": (UNMODIFIED, STREAM),
+    "unmodified nodes": (UNMODIFIED, {"is_main_late": True, **STREAM}),
     "ZeRO": (train, {"library": "ZeRO", "body": loops.step_engine, **STREAM}),
 }
 

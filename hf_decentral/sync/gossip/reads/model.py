@@ -285,7 +285,7 @@ class OneModel:
             return
         with self.use_local_weights(), ExitStack() as stack:
             stack.callback(setattr, self, "is_inside_averaged", False)
-            if self._rounds is not None and all(self._handler.gather(is_whole and weights.has_mean)):
+            if self._rounds is not None and self._do_all_have_one_mean(is_whole):
                 weights.swap_in()
                 stack.callback(weights.swap_out)
                 for handle in self._handler.handles:
@@ -294,6 +294,15 @@ class OneModel:
                 stack.enter_context(self._swap_in_new_mean(model, keeps_it=is_whole and self._expects_reads))
             self.is_inside_averaged = True
             yield
+
+    def _do_all_have_one_mean(self, is_whole: bool) -> bool:
+        """Return whether all processes have kept the same mean. Collective.
+
+        One may have read before another worker took its turn for a skipped step, and one afterwards.
+        """
+        has_mean = is_whole and self.weights.has_mean
+        steps = self._handler.gather(self.weights.mean_steps if has_mean else None)
+        return steps[0] is not None and steps.count(steps[0]) == len(steps)
 
     @contextmanager
     def _swap_in_new_mean(self, model: nn.Module, keeps_it: bool) -> Iterator[None]:
@@ -314,7 +323,7 @@ class OneModel:
         finally:
             weights.detector.record()
         if keeps_it and map_checksums(local) == local:
-            weights.keep_mean(edition, mean)
+            weights.keep_mean(edition, mean, steps=[])
 
     # ---- training ----
 
@@ -392,5 +401,5 @@ class OneModel:
             for name, tensor in offer.tensors.items()
             if name in means
         ]
-        self.weights.keep_mean(offer.edition, mean)
+        self.weights.keep_mean(offer.edition, mean, [[note.steps, *note.stream_steps] for note in notes])
         return True

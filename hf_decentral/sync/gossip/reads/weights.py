@@ -148,6 +148,7 @@ class Weights:
         edition: a number that grows with each step and each write, but not with a swap.
         written: the tensors that the script has written since the last step.
         backups: the local weights, while the mean is swapped in.
+        mean_steps: the steps that each process had taken when a read made the mean; empty if all made it.
     """
 
     def __init__(self) -> None:
@@ -155,6 +156,7 @@ class Weights:
         self.edition = 0
         self.written: set[Tensor] = set()
         self.backups: list[Replacement] = []
+        self.mean_steps: list[list[float]] = []
         self.detector = _WriteDetector(())
         self._of_last_step = self.detector.samples
         self._mean: tuple[int, list[Replacement]] | None = None
@@ -208,11 +210,12 @@ class Weights:
             self._mean = None
             self._swapped_edition = None
 
-    def keep_mean(self, edition: int, mean: list[Replacement]) -> None:
+    def keep_mean(self, edition: int, mean: list[Replacement], steps: list[list[float]]) -> None:
         """Keep the mean of an edition, unless that is outdated."""
         with activity.lock:
             if edition == self.edition and edition != self._swapped_edition:
                 self._mean = edition, mean
+                self.mean_steps = steps
 
     @property
     def has_mean(self) -> bool:
