@@ -12,7 +12,6 @@ from hf_decentral.errors import CheckpointError
 from hf_decentral.job.checkpoint import edits, workers
 from hf_decentral.job.checkpoint.folder import (
     MANIFEST,
-    RECEIVED,
     SURVIVOR,
     WORKER,
     has_rescued_shards,
@@ -94,8 +93,7 @@ def choose_source(
 def _list_changed_files(plugin: CheckpointablePlugin, folder: Path) -> list[str]:
     """Return the stock files that no longer fit the workers' files."""
     changed = edits.list_changed_state_files(folder)
-    manifest = read_manifest(folder)
-    if changed or not (edits.has_unsharded_optimizer(manifest) and manifest.get(RECEIVED)):
+    if changed or not edits.has_unsharded_optimizer(read_manifest(folder)):
         return changed
     # The manifest of a disk that has received an edited file does not show the edit.
     path = folder / WORKER.format(workers.choose_rank_to_load_from(plugin, folder))
