@@ -7,7 +7,8 @@
 --parts:
     fast_link   a Trainer's step on a Llama, after method=auto has chosen plain, against the stock Trainer's
     formats     what a format adds to the stock step, against what torch's PowerSGD hook adds to a DDP loop
-    counts      the same in kernels, and in bytes that they read and write; needs the virtual GPUs
+    profile     which kinds of torch's operations take that time, with one core for each process
+    counts      what it adds in kernels, and in bytes that they read and write; needs the virtual GPUs
     saves       the time for which a save stops training, against the stock Trainer's
 
 The processes form two machines. A time is a process's CPU time with all its threads, as the mean of the
@@ -16,10 +17,13 @@ processes. The rivals take turns in rounds, and a ratio compares the median step
 
 from __future__ import annotations
 
+import gc
 import io
 import math
+import os
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import redirect_stderr
 from dataclasses import dataclass, field
@@ -46,12 +50,15 @@ from compression_job import (
 from rich.table import Table
 from save_cost import WAYS, measure_saves
 from torch import Tensor
+from torch.nn.parallel import DistributedDataParallel
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 from transformers import HfArgumentParser, set_seed
 
 from hf_decentral.errors import LaunchError, exit_without_traceback
 from hf_decentral.plugin import lifecycle
+from hf_decentral.sync.allreduce.reducer.wrapper import restore_torch_reducer
+from hf_decentral.sync.codecs.gradients import formats
 from hf_decentral.sync.transport import messages
 from hf_decentral.tools.experiments.recipe import check_minimums
 from hf_decentral.utils.files import make_console
@@ -61,10 +68,12 @@ LLAMAS = {"15M weights": (512, 4, 2048), "219 tiny tensors": (48, 24, 1024)}  # 
 FAST_LINK = LaunchInfo(link=1e12)
 DISTANCES = {"near": math.inf, "far": 0.0}  # the latency below which machines count as near
 CONTROL = "stock again"  # shows the noise
+TORCH_REDUCER = "near, with torch's reducer"  # shows what the package's own reducer costs
 FIRST_STEPS = 22  # in which auto chooses, and the report times the run
 WARMUP = 3
 ADAPTER_FORMATS = ("int4", "subbit-idle")
 DENSE_FORMATS = ("int4", "split", "subbit")
+MATRIX_PRODUCTS = ("mm", "bmm", "baddbmm_", "mv")
 VIRTUAL_GPU_EVENTS: Any = sys.modules.get("tests.virtual_gpu.events")
 
 
@@ -72,7 +81,7 @@ VIRTUAL_GPU_EVENTS: Any = sys.modules.get("tests.virtual_gpu.events")
 class Arguments:
     parts: list[str] = field(
         default_factory=lambda: ["fast_link", "formats", "saves"],
-        metadata={"choices": ["fast_link", "formats", "counts", "saves"]},
+        metadata={"choices": ["fast_link", "formats", "profile", "counts", "saves"]},
     )
     models: list[str] = field(default_factory=lambda: list(MODELS), metadata={"choices": list(MODELS)})
     interfaces: list[str] = field(default_factory=lambda: ["loop"], metadata={"choices": INTERFACES})
@@ -106,15 +115,23 @@ def time_fast_link(llama: str, way: str, steps: int) -> tuple[float, float]:
     readings: list[float] = []
     set_seed(0)
     model = build_llama(*LLAMAS[llama])
-    settings = {"method": "auto"} if way in DISTANCES else {}
+    settings = {} if way in (STOCK, CONTROL) else {"method": "auto"}
+
+    def on_step() -> None:
+        readings.append(time.process_time())
+        if way == TORCH_REDUCER and len(readings) == FIRST_STEPS - WARMUP:
+            for wrapper in gc.get_objects():
+                if type(wrapper) is DistributedDataParallel and wrapper.module is model:
+                    restore_torch_reducer(wrapper)
+
     with (
         start_afresh(FAST_LINK.to_environment()),
-        patch.object(lifecycle, "_LOW_LATENCY_SECONDS", DISTANCES.get(way, 0.0)),
+        patch.object(lifecycle, "_LOW_LATENCY_SECONDS", DISTANCES.get(way, math.inf)),
+        # Loopback's All-Reduce takes CPU time, so auto might otherwise find bf16 faster.
+        patch.object(formats, "get_allowed_slowdown", return_value=100),
     ):
         began = time.process_time()
-        trainer = run_trainer(
-            model, settings, FIRST_STEPS + steps, lambda: readings.append(time.process_time())
-        )
+        trainer = run_trainer(model, settings, FIRST_STEPS + steps, on_step)
     if settings and (choice := trainer.plugin.handler.state.choice).averaging != "plain":
         raise RuntimeError(f"auto was given a fast link, and did not stay the stock job: {choice}")
     step = median(end - start for start, end in pairwise(readings[FIRST_STEPS:]))
@@ -126,7 +143,7 @@ def compare_fast_link(args: Arguments) -> Table:
         "Llama", "stock, or auto on machines", "step, ms", "over stock", f"start and {FIRST_STEPS} steps, ms"
     )
     for llama in LLAMAS:
-        starts: dict[str, list[float]] = {way: [] for way in (STOCK, *DISTANCES, CONTROL)}
+        starts: dict[str, list[float]] = {way: [] for way in (STOCK, *DISTANCES, TORCH_REDUCER, CONTROL)}
         steps: dict[str, list[float]] = {way: [] for way in starts}
         for _ in range(args.rounds):
             for way in starts:
@@ -167,6 +184,40 @@ def compare_formats(args: Arguments) -> Table:
             milliseconds = describe_milliseconds(steps[job]), describe_milliseconds(added[job])
             ratio = describe_ratios(added[job], added[Job(model, POWER_SGD)])
             table.add_row(model, job.interface, job.way, *milliseconds, ratio)
+    return table
+
+
+class OperationTimes(TorchDispatchMode):
+    """Adds up the CPU time inside torch's operations, by their kind."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.seconds: Counter[str] = Counter()
+
+    def __torch_dispatch__(self, operation: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        began = time.thread_time()
+        result = operation(*args, **kwargs or {})
+        seconds = time.thread_time() - began
+        if operation.namespace == "aten" and not operation.is_view:
+            is_product = operation.overloadpacket.__name__ in MATRIX_PRODUCTS
+            self.seconds["products" if is_product else "others"] += seconds
+        return result
+
+
+def profile_formats(args: Arguments) -> Table:
+    """Split what a format adds to a step. No compiler could fuse its matrix products away."""
+    table = Table("gradients", "format", "added, ms", "in matrix products", "in other operations")
+    cores = os.sched_getaffinity(0)
+    os.sched_setaffinity(0, [sorted(cores)[dist.get_rank() % len(cores)]])  # it then encodes in this thread
+    for model in args.models:
+        _, added = measure_jobs(model, args, args.rounds, time.process_time)
+        with OperationTimes() as times:
+            _, products = measure_jobs(model, args, 1, lambda: times.seconds["products"])
+            _, others = measure_jobs(model, args, 1, lambda: times.seconds["others"])
+        for job in added:
+            parts = added[job], products[job], others[job]
+            table.add_row(model, job.way, *map(describe_milliseconds, parts))
+    os.sched_setaffinity(0, cores)
     return table
 
 
@@ -244,6 +295,7 @@ def compare_saves(args: Arguments) -> Table:
 PARTS = {
     "fast_link": compare_fast_link,
     "formats": compare_formats,
+    "profile": profile_formats,
     "counts": compare_counts,
     "saves": compare_saves,
 }

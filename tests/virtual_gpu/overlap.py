@@ -115,6 +115,8 @@ def check_overlap(library, method):
     assert len(in_flight) == 8 and min(in_flight[2:]) > 0, (library, method, in_flight)
     device_waits = [key for step in log.events[1:] for key in step if key.startswith(DEVICE_WAIT)]
     assert not device_waits, (library, method, device_waits)
+    # A checksum copies the weights to the host.
+    assert not [key for step in log.events[1:] for key in step if "checksums.py" in key], (library, method)
     # The residuals or the shared model move to the GPU in step 3, and stay there.
     if method == "split":
         assert [any("pinned" in key for key in step) for step in log.events] == [True, True, True, False]

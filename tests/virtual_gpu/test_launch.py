@@ -245,7 +245,7 @@ def test_no_library_waits_for_the_device_while_messages_are_in_flight(in_ci, pyt
     cases = [
         case
         for case in table
-        if (case in ("ddp:stream", "fsdp:split", "zero2:plain", "zero3:stream")) == in_ci
+        if (case in ("ddp:stream", "fsdp:split", "zero2:plain", "zero2:split", "zero3:stream")) == in_ci
     ]
     ended = run_on_gpus(4, python, "overlap.py", tmp_path, *cases)
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr

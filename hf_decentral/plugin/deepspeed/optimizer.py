@@ -87,8 +87,7 @@ class ZeroOptimizer(Optimizer):
 
     def edit_master_weights(self) -> AbstractContextManager[None]:
         """Return a context whose changes to the master weights reach the model. Collective in the node."""
-        self._slices.refresh_from_model()
-        return self._slices.copy_to_model_on_exit()
+        return self._slices.edit_between_steps()
 
     def view_flat_state(self) -> State:
         """Return the flat optimizer's state and groups. Between two steps, ZeRO-3 leaves those empty."""

@@ -39,7 +39,7 @@ class MasterSlices(WeightSlices):
         }
         self._addresses = self._list_addresses()
         self._is_in_step = False
-        self._model_checksums: list[int] | None = None  # None after a step, when the model has the masters
+        self._model_checksums: list[int] | None = None  # None once the model has got the masters
         if not all(messages.gather(any(self._rows.values()), node)):
             count = sum(get_full_shape(p).numel() for p in self._rows)
             raise make_zero_refusal(
@@ -83,14 +83,17 @@ class MasterSlices(WeightSlices):
 
         Outside a step, also copy the script's edits of the model into the master weights.
         """
+        self._follow_buffers()
+        if not self._is_in_step:
+            self._take_up_edits()
+
+    def _follow_buffers(self) -> None:
         if self._addresses != self._list_addresses():  # as after engine.offload_states()
             self._addresses = self._list_addresses()
             for shard, master in self._partition.list_masters():
                 views = shard.split_into_rows(master).values()
                 for rows, view in zip(self._rows[shard.param], views, strict=True):
                     rows.data = view
-        if not self._is_in_step:
-            self._take_up_edits()
 
     def _take_up_edits(self) -> None:
         """Copy the script's edits of the model to the master weights, so :meth:`copy_to_model` keeps them."""
@@ -98,8 +101,24 @@ class MasterSlices(WeightSlices):
         self._model_checksums = self._compute_model_checksums()
         for k, (shard, master) in enumerate(self._partition.list_masters()):
             if before is None or before[k] != self._model_checksums[k]:
-                in_model = shard.view_in_model().to(master.device)
-                master.copy_(torch.where(in_model == master.to(in_model.dtype), master, in_model))
+                _copy_edited_elements(shard, master)
+
+    @contextmanager
+    def edit_between_steps(self) -> Iterator[None]:
+        """Return a context whose changes to the master weights reach the model. Collective inside the node.
+
+        It may run in every step, so it avoids checksums, which copy the weights from the GPU.
+        """
+        self._follow_buffers()
+        if self._model_checksums is not None:
+            self._take_up_edits()
+        elif not self._is_in_step:
+            for shard, master in self._partition.list_masters():
+                _copy_edited_elements(shard, master)
+        yield
+        with torch.inference_mode(False), torch.no_grad():
+            self._partition.copy_masters_to_model()
+        self._model_checksums = None
 
     def copy_to_model(self) -> None:
         """Give the model the master weights. Collective inside the node."""
@@ -132,6 +151,15 @@ class MasterSlices(WeightSlices):
 
     def _compute_model_checksums(self) -> list[int]:
         return [compute_tensor_checksum(shard.view_in_model()) for shard, _ in self._partition.list_masters()]
+
+
+def _copy_edited_elements(shard: Shard, master: Tensor) -> None:
+    """Copy the elements in which the model differs from the rounded master weights."""
+    in_model = shard.view_in_model().to(master.device)
+    if in_model.dtype == master.dtype:
+        master.copy_(in_model)
+    else:
+        torch.where(in_model == master.to(in_model.dtype), master, in_model, out=master)
 
 
 def encode_shard(shard: Shard, values: Tensor) -> State:
