@@ -101,23 +101,24 @@ class MasterSlices(WeightSlices):
         self._model_checksums = self._compute_model_checksums()
         for k, (shard, master) in enumerate(self._partition.list_masters()):
             if before is None or before[k] != self._model_checksums[k]:
-                _copy_edited_elements(shard, master)
+                in_model = shard.view_in_model().to(master.device)
+                master.copy_(torch.where(in_model == master.to(in_model.dtype), master, in_model))
 
     @contextmanager
     def edit_between_steps(self) -> Iterator[None]:
         """Return a context whose changes to the master weights reach the model. Collective inside the node.
 
-        It may run in every step, so it avoids checksums, which copy the weights from the GPU.
+        Where the script has edited the model or the masters, the two stay apart until ZeRO's next step, as
+        in the stock job. This may run in every step, so it avoids checksums, which make the host wait.
         """
         self._follow_buffers()
-        if self._model_checksums is not None:
-            self._take_up_edits()
-        elif not self._is_in_step:
-            for shard, master in self._partition.list_masters():
-                _copy_edited_elements(shard, master)
+        pairs = [(shard.view_in_model(), master) for shard, master in self._partition.list_masters()]
+        unedited = [in_model == master.to(in_model) for in_model, master in pairs]
         yield
         with torch.inference_mode(False), torch.no_grad():
-            self._partition.copy_masters_to_model()
+            for (in_model, master), is_unedited in zip(pairs, unedited, strict=True):
+                torch.where(is_unedited, master.to(in_model), in_model, out=in_model)
+            self._partition.copy_masters_to_model(unchanged=self._rows)
         self._model_checksums = None
 
     def copy_to_model(self) -> None:
@@ -151,15 +152,6 @@ class MasterSlices(WeightSlices):
 
     def _compute_model_checksums(self) -> list[int]:
         return [compute_tensor_checksum(shard.view_in_model()) for shard, _ in self._partition.list_masters()]
-
-
-def _copy_edited_elements(shard: Shard, master: Tensor) -> None:
-    """Copy the elements in which the model differs from the rounded master weights."""
-    in_model = shard.view_in_model().to(master.device)
-    if in_model.dtype == master.dtype:
-        master.copy_(in_model)
-    else:
-        torch.where(in_model == master.to(in_model.dtype), master, in_model, out=master)
 
 
 def encode_shard(shard: Shard, values: Tensor) -> State:

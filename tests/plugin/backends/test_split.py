@@ -111,6 +111,19 @@ def evaluate_and_save(folder, library, **options):
         return loss, load_file(folder / "checkpoint-1/model.safetensors"), jobs.read_weights(trainer.model)
 
 
+def edit_master_weights(folder, library):
+    """Return a weight that the script has set to 0.5 after step 2, by DeepSpeed's function for that."""
+    from deepspeed.utils import safe_set_full_fp32_param
+
+    class Edit(TrainerCallback):
+        def on_step_end(self, args, state, control, model, **kwargs):
+            if state.global_step == 2:
+                weight = model.model.norm.weight
+                safe_set_full_fp32_param(weight, torch.full(getattr(weight, "ds_shape", weight.shape), 0.5))
+
+    return jobs.train(folder, library, callbacks=[Edit], bf16=True, **WIDE)["model.norm.weight"]
+
+
 def fail_inside_step_and_resume(folder):
     variables = {FOLDER_VARIABLE: folder / f"launcher{runs.get_node()}"}
     (rescue := RescueFolder(str(variables[FOLDER_VARIABLE]))).path.mkdir(parents=True, exist_ok=True)
@@ -219,6 +232,7 @@ CASES = {
     **{f"evaluated {name}": (evaluate_and_save, how | {"library": name}) for name, how in EVALUATED.items()},
     **{f"loop {library}": (evaluate_and_resume_loop, {"library": library}) for library in LOOPS},
     **{f"passes {library}": (compare_passes, {"library": library}) for library in LIBRARIES[1:]},
+    **{f"edited {library}": (edit_master_weights, {"library": library}) for library in LIBRARIES[2:]},
     "first step": (evaluate_and_save, {"library": jobs.UNSHARDED, "look_ahead": 0.0, "max_steps": 1}),
     "machine failure": (fail_inside_step_and_resume, {}),
     "first step of a loop": (take_first_step_of_loop, {}),
@@ -254,6 +268,12 @@ def results(request, tmp_path_factory):
         root / "model-wide", LlamaConfig(**runs.SIZES | {"hidden_size": 128, "intermediate_size": 129})
     )
     return runs.run_on_nodes(2, root, select_cases(request, CASES, EXHAUSTIVE))
+
+
+@pytest.mark.parametrize("library", LIBRARIES[2:])
+def test_looking_ahead_keeps_an_edit_of_the_master_weights(results, library):
+    for weight in results[f"edited {library}"]:
+        assert (weight - 0.5).abs().max() < 0.02
 
 
 @pytest.mark.ci_cells("unsharded", "FSDP2", "ZeRO-2")
