@@ -63,12 +63,9 @@ def format_table(head, rows):
 
 
 def update_tables(page):
-    """Return the page with its three generated tables as the code has them."""
+    """Return the page with its two generated tables as the code has them."""
     tables = {
         ("Run", *COLUMNS): [(", ".join(row), *(describe_cell(*row, c) for c in COLUMNS)) for row in ROWS],
-        ("Feature", "Falls back with", "Because"): [
-            (feature, *row) for feature, rows in FALLS_BACK.items() for row in rows.items()
-        ],
         ("Feature", "Refuses", "Because"): [
             (feature, other, row.reason) for feature, rows in REFUSED.items() for other, row in rows.items()
         ],
