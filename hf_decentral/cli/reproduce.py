@@ -17,9 +17,11 @@ from hf_decentral.tools.experiments.catalog import TASKS
 from hf_decentral.tools.experiments.experiment import Experiment, get_replacement_for_script_flag
 from hf_decentral.tools.experiments.former_defaults import list_begun_runs
 from hf_decentral.tools.experiments.link_fit import fit_link
+from hf_decentral.tools.experiments.preflight import RunCheck, find_flag_problem
 from hf_decentral.tools.experiments.reproduce_settings import ReproduceSettings
 from hf_decentral.tools.experiments.runner import ExperimentRunner
 from hf_decentral.tools.experiments.slurm import SlurmTrainer, Submission
+from hf_decentral.tools.experiments.user_script import make_script_error
 from hf_decentral.utils.files import make_console
 
 
@@ -49,6 +51,9 @@ class ReproduceCommand(ReproduceSettings):
         slurm_job = SlurmJob.from_environment() if self.slurm else None
         settings = self if slurm_job is None else self._adapt_to_slurm_job(slurm_job)
         experiment = settings.build_experiment()
+
+        if experiment.script is not None:
+            _check_user_script(experiment, experiment.script, self.dry_run)
 
         console = make_console()
         if experiment.task == "translation":
@@ -151,6 +156,22 @@ class ReproduceCommand(ReproduceSettings):
         gpu_flags = _split_shell_words("--sbatch", self.sbatch)
         cpu_flags = _split_shell_words("--cpu-sbatch", self.cpu_sbatch)
         return Submission(experiment, [task, *flags], gpu_flags, cpu_flags)
+
+
+def _check_user_script(experiment: Experiment, script: Path, is_dry_run: bool) -> None:
+    """Raise if the user's script cannot be loaded or refuses a run's flags; a dry run notes the latter."""
+    original = TASKS[experiment.task].script
+    checks = []
+    for job in experiment.list_jobs():
+        _, *arguments = experiment.build_script_command(job)
+        checks.append(RunCheck(job.folder.name, arguments, experiment.count_workers(job), prepares=False))
+    try:
+        problem = find_flag_problem(experiment.script_file, checks)
+    except (Exception, SystemExit) as error:  # the user's code may raise anything
+        cause = f"fails as it is loaded, with {type(error).__name__}: {error}"
+        raise make_script_error(script, cause, original) from error
+    if problem and not is_dry_run:
+        raise make_script_error(script, f"refuses its flags. {problem.rstrip('.')}", original)
 
 
 def _split_shell_words(flag: str, text: str | None) -> list[str]:

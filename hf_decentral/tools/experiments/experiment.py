@@ -16,6 +16,7 @@ from hf_decentral.tools.experiments.catalog import Flags
 from hf_decentral.tools.experiments.former_defaults import choose_size_preset
 from hf_decentral.tools.experiments.records import choose_run_folder
 from hf_decentral.tools.experiments.revisions import read_pinned_commits
+from hf_decentral.tools.experiments.user_script import check_script_file, describe_script
 from hf_decentral.tools.text.hub import get_hub_id
 
 EVALUATIONS = 10  # a run with --steps validates this many times
@@ -60,6 +61,7 @@ class Experiment:
         flags: script flags for all runs.
         variant_flags: script flags for the runs of one variant, by its name.
         seconds: the training time of every run; None gives all the same steps instead.
+        script: a user's edited copy of the task's script, to run instead of the bundled one.
         file_hashes: the hashes of input files that have been computed so far, since all runs share them.
     """
 
@@ -75,11 +77,14 @@ class Experiment:
     flags: Flags = field(default_factory=dict)
     variant_flags: Mapping[str, Flags] = field(default_factory=dict)
     seconds: float | None = None
+    script: Path | None = None
     file_hashes: dict[tuple[Path, bool], str] = field(
         default_factory=dict, init=False, repr=False, compare=False
     )
 
     def __post_init__(self) -> None:
+        if self.script is not None:
+            check_script_file(self.script, catalog.TASKS[self.task].script)
         self._check_time_limit()
         self._check_hosts()
         self._check_script_flags()
@@ -161,8 +166,28 @@ class Experiment:
 
     @property
     def script_file(self) -> Path:
-        """The task's training script."""
+        """The training script that all runs use."""
+        if self.script is not None:
+            return self.script.absolute()
+        return self._bundled_script_file
+
+    @property
+    def _bundled_script_file(self) -> Path:
         return catalog.find_bundled_file("scripts", catalog.TASKS[self.task].script)
+
+    @cached_property
+    def script_identity(self) -> str | None:
+        """The name and hash of the user's script, as the runs record them; None for the bundled script."""
+        return None if self.script is None else describe_script(self.script)
+
+    def check_script_is_unchanged(self) -> None:
+        """Raise if the user's script has been edited since the first run was planned."""
+        if self.script is not None and describe_script(self.script) != self.script_identity:
+            raise SettingsError(
+                f"--script {str(self.script)!r} has been edited since this command began",
+                "all runs of a comparison must use the same script",
+                "undo the edit and repeat the command, or repeat it with --overwrite to train all runs again",
+            )
 
     @property
     def recipe_file(self) -> Path:
@@ -176,7 +201,7 @@ class Experiment:
     @property
     def has_bundled_recipe(self) -> bool:
         """Whether the recipe comes with the package, even if ``--recipe`` names it."""
-        return self.recipe_file.resolve().is_relative_to(self.script_file.parent / "recipes")
+        return self.recipe_file.resolve().is_relative_to(self._bundled_script_file.parent / "recipes")
 
     @cached_property
     def recipe_values(self) -> dict[str, Any]:

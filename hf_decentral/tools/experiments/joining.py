@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from hf_decentral.errors import DataError
+from hf_decentral.tools.experiments.records import SCRIPT, read_script_identity
 from hf_decentral.tools.experiments.results import FinishedRun, read_run
 
 Group = tuple[str, Sequence[Path]]
@@ -29,7 +30,7 @@ def join_seeds(groups: Iterable[Group]) -> list[Group]:
     for label, folders in groups:
         for folder in folders:
             run = read_run(folder)
-            description = _describe_method(run)
+            description = _describe_method(run) | {SCRIPT: read_script_identity(folder)}
             by_seed = next((seeds for _, known, seeds in methods if _agree(known, description)), None)
             if by_seed is None:
                 by_seed = {}

@@ -13,7 +13,6 @@ import os
 import sys
 from collections.abc import Sequence
 from contextlib import redirect_stderr
-from importlib import import_module
 from pathlib import Path
 from types import ModuleType
 from typing import Any, NamedTuple
@@ -22,6 +21,7 @@ from hf_decentral.errors import DecentralizedError
 
 # These flags turn off the precisions that TrainingArguments refuses on a machine without a GPU.
 _FLAGS_WITHOUT_GPU = ("--tf32=false", "--bf16=false", "--fp16=false")
+_SCRIPT_MODULE = "_training_script"
 
 
 class RunCheck(NamedTuple):
@@ -38,11 +38,15 @@ class RunCheck(NamedTuple):
 
 
 def _import_script(path: Path) -> ModuleType:
-    sys.path.insert(0, str(path.parent))
-    try:
-        return import_module(path.stem)
-    finally:
-        sys.path.remove(str(path.parent))
+    """Run a script's definitions. It is not imported by name, since a user's copy may have any name."""
+    folder = str(path.resolve().parent)
+    if folder not in sys.path:
+        sys.path.insert(0, folder)  # as under `python SCRIPT`, it may import the modules beside it
+    script = ModuleType(_SCRIPT_MODULE)
+    script.__file__ = str(path)
+    sys.modules[_SCRIPT_MODULE] = script  # dataclasses look their module up there
+    exec(compile(path.read_bytes(), path, "exec", dont_inherit=True), vars(script))
+    return script
 
 
 def _check_run_flags(script: ModuleType, run: RunCheck, is_dry_run: bool = False) -> list[str] | None:
@@ -106,12 +110,15 @@ def _download_from_hub(script: ModuleType, arguments: list[str]) -> None:
 
 def find_flag_problem(path: Path, runs: Sequence[RunCheck]) -> str | None:
     """Return why the script refuses the flags of a run, or None. It starts no process, and writes nothing."""
-    script = _import_script(path)
     # The runs are launched without DECENTRAL_* variables, so the check must not see them either.
     removed_variables = {
         name: os.environ.pop(name) for name in list(os.environ) if name.startswith("DECENTRAL_")
     }
+    search_path = list(sys.path)
+    command_line = sys.argv
+    sys.argv = [str(path)]  # so that the script's .args file is read
     try:
+        script = _import_script(path)
         for run in runs:
             problem = _find_flag_error(script, run)
             if problem:
@@ -119,6 +126,8 @@ def find_flag_problem(path: Path, runs: Sequence[RunCheck]) -> str | None:
         return None
     finally:
         os.environ.update(removed_variables)
+        sys.path[:] = search_path
+        sys.argv = command_line
 
 
 def _find_flag_error(script: ModuleType, run: RunCheck) -> str:

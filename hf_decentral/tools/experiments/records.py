@@ -12,6 +12,7 @@ from hf_decentral.migrations import RUN_VERSION, RUN_VERSION_KEY, upgrade_job
 from hf_decentral.utils.files import to_jsonable, write_json
 
 RECORD = "job.json"  # in a run's folder: its settings
+SCRIPT = "script"  # the setting that identifies a user's script; runs of the bundled one lack it
 FORMER_RECIPE = "former_recipe"
 """The setting by which a changed recipe names its predecessor. A run that began earlier lacks it."""
 
@@ -27,6 +28,11 @@ def read_record(folder: Path, recipe: Mapping[str, str] | None = None) -> dict[s
     except (OSError, ValueError, TypeError):
         return None
     return upgrade_job(record, folder / RECORD, recipe or {})
+
+
+def read_script_identity(folder: Path) -> str | None:
+    """Return the name and hash of the ``--script`` that made a run; None if there was none."""
+    return (read_record(folder) or {}).get(SCRIPT)
 
 
 def write_record(path: Path, content: Mapping[str, Any]) -> None:

@@ -25,7 +25,7 @@ from hf_decentral.tools.experiments.compare import (
 )
 from hf_decentral.tools.experiments.conditions import Conditions
 from hf_decentral.tools.experiments.joining import Group, join_seeds
-from hf_decentral.tools.experiments.records import write_record
+from hf_decentral.tools.experiments.records import read_script_identity, write_record
 from hf_decentral.tools.experiments.results import MethodRuns, pair_by_seed, read_run
 from hf_decentral.tools.experiments.step_times import StepTimes, are_timings
 from hf_decentral.tools.experiments.verdict import Verdict, reach_verdict
@@ -65,6 +65,8 @@ class MethodComparison:
 
     def print_tables(self, console: Console, brief: bool = False) -> None:
         """Print the tables, or with ``brief`` a short one, and then the verdict."""
+        for line in self._describe_scripts():
+            console.out(line, highlight=False)
         if self._step_times:
             self._step_times.print_tables(console)
             return
@@ -85,6 +87,15 @@ class MethodComparison:
         if verdict.sentences:
             lines = "".join(f"\n{sentence}." for sentence in verdict.sentences)
             console.print(Text(f"{lines}\n"), soft_wrap=not console.is_terminal)
+
+    def _describe_scripts(self) -> list[str]:
+        """Return a line for each ``--script`` that made runs, with the methods of those runs."""
+        labels: dict[str, list[str]] = {}
+        for method in self.methods:
+            for script in dict.fromkeys(map(read_script_identity, method.folders)):
+                if script is not None:
+                    labels.setdefault(script, []).append(method.label)
+        return [f"Trained by your script {script}: {'; '.join(names)}." for script, names in labels.items()]
 
     def _describe_translations(self) -> list[str]:
         """Return what the runs translate and on which pairs they are scored; one line, unless they differ."""

@@ -58,6 +58,9 @@ class ReproduceSettings:
     data: str | None = option("A file, a folder, or a dataset of the hub (NAME or NAME:CONFIG).")
     model: str | None = option("The translation model to fine-tune, by name or folder.")
     recipe: Path | None = option("A custom recipe, instead of the size's.")
+    script: Path | None = option(
+        "Your edited copy of the task's script, to run instead; `init --all` writes the original."
+    )
     steps: int | None = option("Optimizer steps of each run; default: the size's.")
     seconds: float | None = option("Instead of equal steps, train each run this long (gpt2 only).")
     set: list[str] | None = option("A script flag for one variant, as aer:lr=1e-3.")
@@ -106,6 +109,7 @@ class ReproduceSettings:
             flags=flags,
             variant_flags=self._parse_variant_flags(),
             seconds=self.seconds,
+            script=self.script,
         )
 
     def list_arguments(self) -> list[str]:

@@ -16,7 +16,7 @@ from hf_decentral.job.checkpoint.directory import (
 from hf_decentral.migrations import format_setting
 from hf_decentral.tools.experiments.catalog import TASKS
 from hf_decentral.tools.experiments.experiment import DATA_FLAGS, Experiment, TrainingJob
-from hf_decentral.tools.experiments.records import RECORD, read_record, write_record
+from hf_decentral.tools.experiments.records import RECORD, SCRIPT, read_record, write_record
 from hf_decentral.tools.experiments.results import DIVERGED, read_divergence, read_run
 from hf_decentral.utils.log import print_notice_once
 
@@ -57,6 +57,8 @@ class RunFolderState:
             platform=platform or record.get("platform", ""),
             version=__version__,
         )
+        if experiment.script_identity is not None:
+            self.settings[SCRIPT] = experiment.script_identity
 
     @property
     def finished(self) -> bool:

@@ -6,6 +6,7 @@ import shlex
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
+from itertools import product
 from pathlib import Path
 
 from rich.console import Console
@@ -226,20 +227,26 @@ class ExperimentRunner:
         self.console.out(text, highlight=False)
 
     def _warn_about_edited_scripts(self, more_advice: dict[str, str] | None = None) -> None:
-        """Tell the user if ``./scripts`` holds an edited copy of the training script or recipe, because the
-        installed one is used instead.
+        """Tell the user of edited copies of bundled files that the runs do not use.
+
+        It looks in ``./scripts``, and for a recipe also beside the ``--script``.
         """
         experiment = self.experiment
-        advice = {catalog.TASKS[experiment.task].script: "launch it yourself and use `hf-decentral report`"}
+        folders = [Path("scripts")]
+        advice = {}
+        if experiment.script is None:
+            advice[catalog.TASKS[experiment.task].script] = "pass it to `reproduce` as --script"
+        elif experiment.script.parent.resolve() != folders[0].resolve():
+            folders.append(experiment.script.parent)
         if experiment.recipe is None:
             advice[f"recipes/{experiment.size_preset.recipe}"] = "pass it to `reproduce` as --recipe"
         advice.update(more_advice or {})
-        for name, remedy in advice.items():
-            copy = Path("scripts", name)
+        for folder, name in product(folders, advice):
+            copy = folder / name
             if not copy.is_file():
                 continue
             if copy.read_bytes() != catalog.find_bundled_file("scripts", name).read_bytes():
-                self._print(f"# Your {copy} differs from the installed one and is not used; {remedy}.")
+                self._print(f"# Your {copy} differs from the installed one and is not used; {advice[name]}.")
 
     def _warn_if_wordnet_missing(self, pending_runs: Sequence[RunFolderState]) -> None:
         if pending_runs and self.experiment.task == "translation" and not self._runs_only_measure_speed:
@@ -262,7 +269,9 @@ class ExperimentRunner:
         return self._cluster_description if self.experiment.hosts > 1 else launcher.hardware_description
 
     def _describe_setup(self, platform: str) -> str:
-        return f"{self.experiment.recipe_file.stem}, {self.experiment.workers} workers on {platform}"
+        setup = f"{self.experiment.recipe_file.stem}, {self.experiment.workers} workers on {platform}"
+        script = self.experiment.script_identity
+        return setup if script is None else f"{script}, {setup}"
 
     def _build_script_command(self, run_state: RunFolderState) -> list[str]:
         return [*self.experiment.build_script_command(run_state.job), *run_state.get_resume_flags()]
@@ -349,12 +358,13 @@ class ExperimentRunner:
 
     def _check_before_training(self, pending_runs: Sequence[RunFolderState], is_offline: bool) -> None:
         """Check flags and prepare data ahead, if a run could otherwise fail late or be unable to download."""
+        has_user_script = self.experiment.script is not None  # its flags do not show what it downloads
         prepared = [
             state
             for state in pending_runs
             if self.slurm is not None
             or state.job.variant in self.experiment.variant_flags
-            or (is_offline and _may_download_from_hub(state))
+            or (is_offline and (has_user_script or _may_download_from_hub(state)))
         ]
         if prepared:
             self._run_preflight(pending_runs, prepared)
@@ -394,6 +404,7 @@ class ExperimentRunner:
     def _launch_training_run(
         self, run_state: RunFolderState, launcher: LocalLauncher, progress: ExperimentProgress
     ) -> None:
+        self.experiment.check_script_is_unchanged()
         self._prepare_run_folder(run_state)
         launcher = launcher.adapt_to_variant(run_state.job.variant)
         script = self._build_script_command(run_state)
