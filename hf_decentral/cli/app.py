@@ -30,24 +30,24 @@ errors = make_console(width=0, stderr=True)
 
 RUN_VERBS = ("status", "logs", "attach", "stop", "fetch", "clean")
 HELP_PANELS = {
-    "Start here": ("init", "demo", "reproduce", "doctor"),
-    "Plan a job, or return to the stock job": ("plan", "calibrate", "bench", "export"),
-    "Compare methods": ("report", "simulate", "algorithms", "topology"),
+    "Everyday commands": ("init", "demo", "doctor", "plan", "export"),
     "Train on rented machines, through ssh": ("launch", *RUN_VERBS),
     "Survive machine failures without `launch --elastic`": ("lighthouse",),
+    "Research tools": ("reproduce", "report", "bench", "calibrate", "simulate", "algorithms", "topology"),
 }
 VERBS = tuple(verb for verbs in HELP_PANELS.values() for verb in verbs)
 _HELP = """Speed up Accelerate and Transformers jobs that wait for their network.
 
-You train with `accelerate launch`. After `hf-decentral init` has copied our
-config files, this runs your script by gossip with AccumAdam:
+Add one setting to your Accelerate config file, on every node:
 
-  accelerate launch --config_file accelerate_configs/decentralized_aer.yaml \\
-      train.py --optim accumadam
+  mpirun_config:
+    decentral_method: auto
 
-Get the lines for your nodes:  hf-decentral plan --help
-See the gain on this machine:  hf-decentral demo
-Repeat the paper's result:     hf-decentral reproduce gpt2 --size quick
+Then start your unchanged script with `accelerate launch`, as before. The job
+measures its network, chooses a method, and prints what it gains.
+
+Training needs none of the commands below. To see the gain on this machine
+first, run `hf-decentral demo`.
 """
 _METAVARS = {Path: "FOLDER", Path | None: "FILE", bool: ""}
 

@@ -23,7 +23,9 @@ _FLAGS = ("--dataset=bundled-prose", "--lr=6e-4", "--embedding_scale=20", "--bet
 
 @dataclass(frozen=True)
 class DemoCommand:
-    """Train a small GPT-2 on one machine, and on two machines with a slow network between them: with DDP,
+    """Compare the methods with DDP on an emulated slow network.
+
+    It trains a small GPT-2 on one machine, and on two machines with a slow network between them: with DDP,
     DDP's bf16 hook, 4-bit gradient compression, and gossip with AccumAdam. Which reaches the loss of the best
     stock choice first?
 

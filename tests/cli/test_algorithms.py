@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 
 from typer.testing import CliRunner
@@ -19,8 +20,12 @@ def test_every_algorithm_is_reported_with_its_parts(tmp_path: Path) -> None:
     assert output["slowmo"]["topology"] == "every({period}, complete)"
 
 
-def test_the_table_has_the_delay_that_makes_an_algorithm(monkeypatch) -> None:
-    monkeypatch.setattr(console, "_width", 400)
-    lines = CliRunner().invoke(build_app(), ["algorithms"]).output.splitlines()
+def test_the_table_fits_80_columns_with_whole_names_and_delays(monkeypatch) -> None:
+    monkeypatch.setattr(console, "_width", 80)
+    output = CliRunner().invoke(build_app(), ["algorithms"]).output
+    assert max(map(len, output.splitlines())) <= 80 and "…" not in output
+    entries = {entry.split()[0]: entry for entry in re.split(r"\n(?=\w)", output.strip())}
+    for name, row in TABLE.items():
+        assert f"averaging: {row.averaging} " in entries[name]
     for name, order in (("lasgd", "awc, delay=4"), ("dasgd", "atc, delay=1"), ("layup", "async")):
-        assert any(f" {name} " in line and f" {order} " in line for line in lines), name
+        assert f"order: {order} " in entries[name], name

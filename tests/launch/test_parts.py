@@ -98,8 +98,9 @@ def test_bad_input_is_refused_before_anything_starts(typed, line, words):
 
 def test_help_says_where_to_start_and_version_names_what_is_compared(typed):
     code, output = typed("--help")
-    assert code == 0 and output.index("Start here") < output.index("│ plan") < output.index("│ launch")
-    assert output.index("accelerate launch") < output.index("--optim accumadam") < output.index("Start here")
+    assert code == 0 and output.index("Everyday") < output.index("│ plan") < output.index("│ launch")
+    assert output.index("│ launch") < output.index("Research tools") < output.index("│ simulate")
+    assert output.index("method: auto") < output.index("accelerate launch") < output.index("Everyday")
     assert "<bool>" not in output + typed("launch --help")[1]
     assert "--attached" not in typed("launch --machine 2 train.py")[1]
     code, output = typed("--version")
