@@ -1,6 +1,6 @@
-# A ZeRO-3 job on 2 nodes with 4 GPUs each. Each node is one worker, and the run chooses its gossip for the link.
-# Copy this file to both nodes, set machine_rank to 0 and 1, and main_process_ip to the address of node 0.
-# Start it with `accelerate launch`, and give the script `--optim accumadam`; see docs/start/cluster.md.
+# The job measures its link and its first steps, and chooses its method. The script keeps its optimizer.
+# This file is for a DeepSpeed ZeRO-3 job on 2 nodes with 4 GPUs each; see docs/start/cluster.md.
+# Copy it to both nodes, set machine_rank to 0 and 1, and main_process_ip to the address of node 0.
 compute_environment: LOCAL_MACHINE
 distributed_type: DEEPSPEED
 num_machines: 2
@@ -22,4 +22,4 @@ deepspeed_config:
 # Where hf-decentral is installed, these settings apply to any script that is launched with this file. They are
 # under mpirun_config because Accelerate has no section for other packages.
 mpirun_config:
-  decentral_topology: auto
+  decentral_method: auto      # or compression, gossip or off

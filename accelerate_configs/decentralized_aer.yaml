@@ -1,5 +1,5 @@
-# 4 workers on this machine, GPUs or CPUs, and AER: one host averages over its workers, several hosts pair up
-# in turn (several_hosts_gossip.yaml). To train here as 4 hosts would, add `decentral_hosts: '1,1,1,1'` at the end.
+# 4 workers on this machine's GPUs or CPUs, which gossip on the paper's topology, AER. On one host it averages
+# over all workers. To train here as 4 hosts would, add `decentral_hosts: '1,1,1,1'` at the end.
 compute_environment: LOCAL_MACHINE
 distributed_type: MULTI_GPU   # the launcher's name for "one process per worker"; CPUs and gloo work too
 num_machines: 1

@@ -36,8 +36,8 @@ def unpacked(tmp_path_factory: pytest.TempPathFactory) -> Path:
         "_scripts/pretrain_gpt2.py",
         "_scripts/recipes/gpt2_tiny.yaml",
         "_accelerate_configs/decentralized_aer.yaml",
-        "_accelerate_configs/gossip.yaml",
-        "_accelerate_configs/gradient_compression.yaml",
+        "_accelerate_configs/auto.yaml",
+        "_accelerate_configs/auto_fsdp.yaml",
         "tools/text/tiny/text.txt",
         "tools/text/tiny/NOTICE.md",
         "py.typed",
@@ -54,7 +54,7 @@ def test_it_holds_every_page_of_the_manual(unpacked: Path):
 
 
 def test_its_scripts_are_those_that_init_copies_from_a_clone(unpacked: Path, tmp_path: Path):
-    copied = bundled.copy_bundled_files(tmp_path, include_research=True, force=False)["copied"]
+    copied = bundled.copy_bundled_files(tmp_path, include_all=True, force=False)["copied"]
     shipped = {
         f"scripts/{path.relative_to(folder)}": path
         for folder in (unpacked / "hf_decentral" / "_scripts", unpacked / "hf_decentral" / "_benchmarks")

@@ -15,12 +15,13 @@ _ONE_MACHINE = (
     "accelerate launch --config_file accelerate_configs/decentralized_aer.yaml scripts/examples/train.py "
     "--optim accumadam --output_dir runs/accumadam"
 )
+_THE_REST = "`hf-decentral init --all` adds the other configs, scripts and Slurm files."
 _SEVERAL_NODES = "For several nodes, take accelerate_configs/auto.yaml, which lets the job choose its method."
 
 
 @dataclass(frozen=True)
 class InitCommand:
-    """Copy the training scripts, recipes and launch files into a folder.
+    """Copy an example script and two config files into a folder.
 
     Existing files that differ from the bundled ones are kept, unless --force is given.
     """
@@ -30,13 +31,15 @@ class InitCommand:
     )
     force: bool = option("Overwrite files that differ.", False)
     json: Path | None = option("Write the result to this JSON file.")
-    all: bool = option("Also copy the research scripts, their plans and the other examples.", False)
+    all: bool = option("Also copy the other config files, scripts, recipes and Slurm files.", False)
 
     def run(self) -> None:
         """Copy the bundled scripts, recipes and launch files, and print what was done."""
         result = copy_bundled_files(self.folder, self.all, self.force)
         lines = [_describe_copies(self.folder, len(result["copied"]), len(result["unchanged"]))]
         lines += [f"Kept your version of {name} (--force overwrites it)." for name in result["kept"]]
+        if not self.all:
+            lines.append(_THE_REST)
         lines += ["Try:", f"  cd {shlex.quote(str(self.folder.absolute()))}", f"  {_ONE_MACHINE}"]
         lines += [_SEVERAL_NODES, f"To launch it, read {get_docs_page_path('start/cluster.md')}"]
         console.out("\n".join(lines), highlight=False)

@@ -40,7 +40,7 @@ def read_accelerate_variables(path: str) -> dict[str, str]:
     types = ("FSDP",) if content.get("fsdp_config") else _TYPES  # or that section would be ignored
     if kind not in types:
         advice = (
-            "to share a model among GPUs, start from sharded_workers.yaml, which `hf-decentral init` copies"
+            "to share a model among GPUs, start from auto_fsdp.yaml, which `hf-decentral init --all` copies"
         )
         if kind == "DEEPSPEED":
             advice += "; or start this file with `accelerate launch`"

@@ -3,7 +3,8 @@
 # They ran 4 hosts of 4 GPUs; on 2 hosts every second round of aer is a global mean, which is an easier case.
 #
 #   python scripts/pretrain_gpt2.py --recipe scripts/recipes/gpt2_small_paper.yaml --prepare_only   # on each host
-#   accelerate launch --config_file accelerate_configs/several_hosts.yaml scripts/pretrain_gpt2.py \
+#   accelerate launch --config_file accelerate_configs/decentralized_aer.yaml --num_machines 4 --num_processes 16 \
+#       --machine_rank RANK --main_process_ip ADDRESS --main_process_port 29500 scripts/pretrain_gpt2.py \
 #       --recipe scripts/recipes/gpt2_small_paper.yaml --topology aer --averaging plain --output_dir runs/gpt2_small
 #
 # The topology is left to the command line, since named here it would win over a launch file; aer is the paper's.

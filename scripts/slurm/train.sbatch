@@ -1,9 +1,9 @@
 #!/bin/bash
 # Your own script on a Slurm cluster, with one gossiping worker for each GPU; see docs/start/slurm.md. Submit from the
-# shared folder that has accelerate_configs/ (`hf-decentral init` writes it), with the Python environment active:
+# shared folder with this file and accelerate_configs/ (`hf-decentral init --all` writes both), with the environment active:
 #
 #   sbatch scripts/slurm/train.sbatch train.py --optim accumadam --output_dir runs/mine
-#   sbatch --nodes 4 scripts/slurm/train.sbatch --config_file accelerate_configs/several_hosts.yaml train.py
+#   sbatch --nodes 4 scripts/slurm/train.sbatch --config_file accelerate_configs/auto.yaml train.py
 #
 # Flags before the script go to `accelerate launch`. At its time limit the job saves, requeues itself and resumes.
 #SBATCH --job-name=hf-decentral
@@ -20,4 +20,4 @@ set -euo pipefail
 export TORCH_ELASTIC_SHUTDOWN_TIMEOUT=${TORCH_ELASTIC_SHUTDOWN_TIMEOUT:-360}
 
 : "${1:?give your script and its flags}"
-exec python -m hf_decentral.launch.slurm --config_file accelerate_configs/several_hosts_gossip.yaml "$@"
+exec python -m hf_decentral.launch.slurm --config_file accelerate_configs/decentralized_aer.yaml "$@"

@@ -17,6 +17,7 @@ from hf_decentral.errors import SettingsError
 from hf_decentral.optimizers import accum_kernel
 from hf_decentral.tools.bench import doctor, update_check
 from hf_decentral.tools.bench.doctor import CheckResult
+from tests.scripts.launches import write_cpu_config
 from tests.warm import PYTHON
 
 CONFIGS = sorted((Path(__file__).resolve().parents[2] / "accelerate_configs").glob("*.yaml"))
@@ -90,7 +91,7 @@ def test_the_settings_are_shown_with_their_source():
 
 
 def launched_doctor(program: list[str], path: Path, **environment: str) -> dict[str, dict[str, str]]:
-    [config] = [path for path in CONFIGS if path.stem == "cpu_one_host"]
+    config = write_cpu_config(path.parent)
     launcher = [PYTHON, "-m", "accelerate.commands.launch", "--config_file", str(config)]
     subprocess.run(
         [*launcher, *program, "doctor", "--json", str(path)],
@@ -122,7 +123,7 @@ def test_a_healthy_launch(tmp_path: Path):
     assert rows["world"]["found"] == "the launcher started 2 processes, Accelerate sees 2"
     assert rows["world"]["status"] == rows["exchange"]["status"] == "ok"
     assert all(case in rows["exchange"]["found"] for case in ("4 processes", "shared hosts", "FSDP2"))
-    assert "cpu_one_host.yaml" in rows["settings"]["found"]
+    assert "two_cpus.yaml" in rows["settings"]["found"]
 
 
 def test_a_result_that_cannot_be_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

@@ -31,21 +31,16 @@ def test_it_copies_what_the_suggested_command_needs(tmp_path, monkeypatch, insta
     assert not [*folder.rglob("*.pyc"), *folder.rglob("check_planner.py")]
 
 
-def test_research_scripts_are_copied_on_request(tmp_path):
+def test_the_other_files_are_copied_on_request(tmp_path, capsys):
     init.InitCommand(tmp_path).run()
-    copied = {path.name for path in (tmp_path / "scripts").iterdir()}
-    assert copied == {
-        "pretrain_gpt2.py",
-        "finetune_translation.py",
-        "benchmark.py",
-        "recipes",
-        "slurm",
-        "examples",
-    }
-    examples = {path.name for path in (tmp_path / "scripts/examples").iterdir()}
-    assert examples == {"lora.py", "paper_method.py", "train.py"}
+    copied = {path.relative_to(tmp_path).as_posix() for path in tmp_path.rglob("*") if path.is_file()}
+    assert copied == {CONFIG, "accelerate_configs/auto.yaml", "scripts/examples/train.py"}
+    assert "init --all" in capsys.readouterr().out
     init.InitCommand(tmp_path, all=True).run()
-    for name in ("fault_drill.py", "examples/gan.py", "plans/codecs.yaml"):
+    assert "init --all" not in capsys.readouterr().out
+    assert len(list((tmp_path / "accelerate_configs").iterdir())) == 5
+    scripts = ("pretrain_gpt2.py", "fault_drill.py", "examples/gan.py", "plans/codecs.yaml")
+    for name in (*scripts, "slurm/train.sbatch", "recipes/gpt2_tiny.yaml"):
         assert (tmp_path / "scripts" / name).is_file()
     assert not [*tmp_path.rglob("check_planner.py")]
     (tmp_path / "scripts/fault_drill.py").write_text("old")

@@ -269,7 +269,7 @@ def test_equal_seconds_give_more_steps_to_the_method_that_sends_less(monkeypatch
 
 
 def test_an_edited_recipe_from_init_is_not_ignored_silently():
-    CliRunner().invoke(build_app("init"), ["init"], catch_exceptions=False)
+    CliRunner().invoke(build_app("init"), ["init", "--all"], catch_exceptions=False)
     assert "is not used" not in reproduce("gpt2 --dry-run")
     recipe = Path("scripts/recipes/gpt2_tiny_tuned.yaml")
     recipe.write_text("lr: 1")

@@ -8,9 +8,9 @@ import pytest
 
 from hf_decentral.errors import SettingsError
 from hf_decentral.launch import config_file, settings
+from tests.scripts.launches import write_sharded_config
 
 CONFIGS = Path(__file__).parents[2] / "accelerate_configs"
-SHARDED = CONFIGS / "sharded_workers.yaml"
 
 
 def test_every_launch_file_gives_its_variables_and_settings(tmp_path):
@@ -19,13 +19,14 @@ def test_every_launch_file_gives_its_variables_and_settings(tmp_path):
         config_file.read_accelerate_variables(str(zero))
     for path in set(CONFIGS.glob("*.yaml")) - {zero}:
         assert "ACCELERATE_MIXED_PRECISION" in config_file.read_accelerate_variables(str(path))
-    found = config_file.read_accelerate_variables(str(SHARDED))
+    sharded = write_sharded_config(tmp_path)
+    found = config_file.read_accelerate_variables(str(sharded))
     assert (found["FSDP_VERSION"], found["FSDP_STATE_DICT_TYPE"]) == ("2", "FULL_STATE_DICT")
-    named = settings.merge_settings_sources({"averaging": "int8"}, str(SHARDED))
+    named = settings.merge_settings_sources({"averaging": "int8"}, str(sharded))
     assert (named["topology"], named["averaging"]) == ("allreduce", "int8")
 
     other = tmp_path / "other.yaml"
-    text = SHARDED.read_text().replace("machine_rank: 0", "machine_rank: 1").replace("ids: all", "ids: 2,3")
+    text = sharded.read_text().replace("machine_rank: 0", "machine_rank: 1").replace("ids: all", "ids: 2,3")
     other.write_text(text, encoding="utf-16", newline="\r\n")
     assert config_file.read_accelerate_variables(str(other)) == found
     assert config_file.read_device_variables(str(other)) == {"CUDA_VISIBLE_DEVICES": "2,3"}

@@ -22,7 +22,7 @@ def read_sharding_block(library):
 
 
 AUTO_BLOCK, DDP_FILE, COMPRESSION_BLOCK, GOSSIP_BLOCK = read_blocks(PAGE, "yaml")
-TWO_LINES = "mpirun_config:\n  decentral_topology: auto\n"  # as in the files auto_*.yaml
+TWO_LINES = "mpirun_config:\n  decentral_topology: auto\n"
 FSDP_BLOCK = read_sharding_block("fsdp")
 DEEPSPEED_BLOCK = read_sharding_block("deepspeed")
 COMMANDS = read_shell_commands(PAGE)

@@ -57,8 +57,9 @@ p._PATIENCE_SECONDS = 1; p._GRACE_SECONDS = 0.5; p._WATCH_SECONDS = 0.2
 
 
 def read_shipped_file(library):
-    """Return a shipped config file, with the guide's number of processes."""
+    """Return a shipped config file, set to gossip, with the guide's number of processes."""
     file = (ROOT / f"accelerate_configs/auto_{library}.yaml").read_text()
+    file = file.replace("decentral_method: auto", "decentral_topology: auto")
     return file.replace("num_processes: 8", "num_processes: 4")
 
 
@@ -206,11 +207,11 @@ def test_a_node_that_attaches_the_plugin_late_trains_with_the_others(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("library", "block"), [("ddp", ""), ("fsdp", FSDP_BLOCK), ("deepspeed", DEEPSPEED_BLOCK)]
+    ("stem", "block"), [("auto", ""), ("auto_fsdp", FSDP_BLOCK), ("auto_deepspeed", DEEPSPEED_BLOCK)]
 )
-def test_the_shipped_files_have_the_guides_settings(library, block):
-    shipped = yaml.safe_load((ROOT / f"accelerate_configs/auto_{library}.yaml").read_text())
-    shown = yaml.safe_load(DDP_FILE + block + TWO_LINES)
+def test_the_shipped_files_have_the_guides_settings(stem, block):
+    shipped = yaml.safe_load((ROOT / f"accelerate_configs/{stem}.yaml").read_text())
+    shown = yaml.safe_load(DDP_FILE + block + AUTO_BLOCK)
     assert {name for name in shown if shown[name] != shipped[name]} == {"num_processes"}
 
 

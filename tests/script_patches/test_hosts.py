@@ -8,7 +8,7 @@ from safetensors.torch import load_file
 
 from hf_decentral.utils import network
 from tests.launch.rig import Machines, needs_namespaces
-from tests.scripts.launches import ROOT, accelerate
+from tests.scripts.launches import ROOT, accelerate, write_int4_config
 
 SCRIPT = ROOT / "scripts" / "examples" / "train.py"
 
@@ -16,12 +16,13 @@ SCRIPT = ROOT / "scripts" / "examples" / "train.py"
 @needs_namespaces
 @pytest.mark.processes
 def test_two_hosts_with_their_own_addresses_and_disks(tmp_path):
+    config = write_int4_config(tmp_path, "auto.yaml")
     with Machines(tmp_path) as machines:
         hosts = [
             machines.start(
                 host,
                 [
-                    *accelerate("several_hosts.yaml", 2),
+                    *accelerate(config, 2),
                     *("--machine_rank", str(host), "--main_process_ip", first),
                     *(str(SCRIPT), "--max_steps=4", "--save_steps=4", "--output_dir=out"),
                 ],

@@ -12,13 +12,12 @@ CONFIGS = ROOT / "accelerate_configs"
 EXAMPLE = ROOT / "scripts/examples/train.py"
 
 
-@pytest.mark.parametrize("method", ["auto", "gossip", "gradient_compression"])
-def test_a_file_is_the_ddp_job_with_a_block_of_the_guide(method):
-    file = yaml.safe_load((CONFIGS / f"{method}.yaml").read_text())
-    ddp_job = yaml.safe_load((CONFIGS / "auto_ddp.yaml").read_text())
+@pytest.mark.parametrize("name", ["auto", "auto_fsdp", "auto_deepspeed"])
+def test_a_file_for_several_nodes_has_only_the_guides_setting(name):
+    file = yaml.safe_load((CONFIGS / f"{name}.yaml").read_text())
     blocks = [yaml.safe_load(block) for block in read_blocks("start/cluster.md", "yaml")]
-    assert file in [ddp_job | block for block in blocks if block.keys() == {"mpirun_config"}]
-    assert file["mpirun_config"] == {"decentral_method": method.removeprefix("gradient_")}
+    assert {"mpirun_config": file["mpirun_config"]} in blocks
+    assert file["mpirun_config"] == {"decentral_method": "auto"}
 
 
 @needs_namespaces
@@ -31,7 +30,9 @@ def test_a_file_is_the_ddp_job_with_a_block_of_the_guide(method):
     ],
 )
 def test_a_file_trains_an_unmodified_script_on_two_nodes(tmp_path, method, phrases):
-    file = (CONFIGS / f"{method}.yaml").read_text()
+    file = (
+        (CONFIGS / "auto.yaml").read_text().replace("decentral_method: auto", f"decentral_method: {method}")
+    )
     launch = [warm.PYTHON, "-m", "accelerate.commands.launch", "--config_file=job.yaml", "--num_processes=2"]
     script = [str(EXAMPLE), "--output_dir=out", "--max_steps=13"]
     # No processor is so slow that it would hide this link, and so keep the job the stock job.

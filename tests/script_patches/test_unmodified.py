@@ -10,7 +10,7 @@ from safetensors.torch import load_file
 
 from hf_decentral.errors import SettingsError
 from hf_decentral.script_patches.flags import DecentralFlagExtractor
-from tests.scripts.launches import accelerate, environment, torchrun
+from tests.scripts.launches import accelerate, environment, torchrun, write_cpu_config
 from tests.warm import PYTHON
 
 pytestmark = pytest.mark.processes
@@ -142,7 +142,7 @@ def test_the_baseline_stays_ddp(tmp_path, launcher):
 def test_a_script_keeps_its_own_plugin(tmp_path):
     attach = "from hf_decentral import DecentralizedPlugin; DecentralizedPlugin('ring').attach(accelerator)"
     source = LOOP.format(attach=attach, body="train('last'); record('end')")
-    seen, log = launched(tmp_path, accelerate("cpu_one_host.yaml"), source)
+    seen, log = launched(tmp_path, accelerate(write_cpu_config(tmp_path)), source)
     assert log.count("workers on 1 machine") == log.count("  waiting ") == 1 and "gossip on ring" in log
     assert not torch.equal(seen[0]["end"], seen[1]["end"])
 

@@ -15,6 +15,7 @@ from unittest.mock import patch
 
 import psutil
 import pytest
+import yaml
 
 from hf_decentral.errors import DecentralizedError
 from tests.warm import PYTHON
@@ -28,8 +29,36 @@ SMALL = [
 ]
 
 
-def accelerate(config: str, processes: int | None = None) -> list[str]:
-    """The stock ``accelerate launch`` with one of the project's files."""
+def write_config(path: Path, shipped: str, settings: dict[str, Any] | None = None, **lines: Any) -> Path:
+    """Write a shipped config file with other ``lines``, and with ``settings`` instead of its own."""
+    content = yaml.safe_load((CONFIGS / shipped).read_text()) | lines
+    if settings is not None:
+        content["mpirun_config"] = {f"decentral_{name}": value for name, value in settings.items()}
+    path.write_text(yaml.safe_dump(content, sort_keys=False))
+    return path
+
+
+def write_cpu_config(folder: Path) -> Path:
+    """Write a config file for two gossiping workers that see no GPU. The launcher insists on two ids."""
+    path = folder / "two_cpus.yaml"
+    return write_config(path, "decentralized_aer.yaml", num_processes=2, use_cpu=True, gpu_ids="-1,-1")
+
+
+def write_int4_config(folder: Path, shipped: str, **lines: Any) -> Path:
+    """Write a shipped config file, set to All-Reduce in 4 bits."""
+    settings = {"topology": "allreduce", "averaging": "int4"}
+    return write_config(folder / "int4.yaml", shipped, settings, **lines)
+
+
+def write_sharded_config(folder: Path) -> Path:
+    """Write a config file for All-Reduce in 4 bits between two nodes that FSDP2 shards, in bf16."""
+    fsdp = yaml.safe_load((CONFIGS / "auto_fsdp.yaml").read_text())["fsdp_config"]
+    fsdp["fsdp_cpu_ram_efficient_loading"] = True
+    return write_int4_config(folder, "auto_fsdp.yaml", mixed_precision="bf16", fsdp_config=fsdp)
+
+
+def accelerate(config: str | Path, processes: int | None = None) -> list[str]:
+    """The stock ``accelerate launch`` with one of the project's files, or one at an absolute path."""
     words = [PYTHON, "-m", "accelerate.commands.launch", "--config_file", str(CONFIGS / config)]
     return words if processes is None else [*words, "--num_processes", str(processes)]
 

@@ -16,7 +16,18 @@ from transformers import AutoTokenizer, GPT2LMHeadModel
 from hf_decentral.job.config.settings import SettingsKwargs
 from hf_decentral.tools.experiments.recipe import parse_flags_and_recipe
 from hf_decentral.tools.text import load_text
-from tests.scripts.launches import CONFIGS, ROOT, accelerate, lines, run, script, torchrun
+from tests.scripts.launches import (
+    CONFIGS,
+    ROOT,
+    accelerate,
+    lines,
+    run,
+    script,
+    torchrun,
+    write_config,
+    write_cpu_config,
+    write_sharded_config,
+)
 from tests.warm import PYTHON
 
 pytestmark = pytest.mark.timeout(180)
@@ -56,12 +67,15 @@ def check(output: Path, summary: dict[str, Any], workers: int, steps: int) -> No
     ("config", "topology", "workers"),
     [
         ("decentralized_aer.yaml", "aer", 4),
-        ("decentralized_complete.yaml", "complete", 4),
+        ("decentralized_aer.yaml", "complete", 4),
         ("allreduce.yaml", "allreduce", 4),
     ],
 )
 def test_each_launch_file_that_can_run_here(tmp_path: Path, config: str, topology: str, workers: int) -> None:
-    summary = run(accelerate(config), tmp_path / "out", "--max_steps=4")
+    file = CONFIGS / config
+    if topology == "complete":  # no shipped file has it
+        file = write_config(tmp_path / "complete.yaml", config, {"topology": topology})
+    summary = run(accelerate(file), tmp_path / "out", "--max_steps=4")
     check(tmp_path / "out", summary, workers, 4)
     assert summary["topology"] == topology
     assert summary["optim"] == ("adamw" if topology == "allreduce" else "accumadamw")
@@ -76,9 +90,9 @@ def test_launch_files_are_ones_that_accelerate_accepts(path: Path) -> None:
     config = load_config_from_file(str(path))
     assert config.num_processes % config.num_machines == 0
     # Anything but MULTI_GPU starts a single process on a machine without GPU, and says nothing.
-    sharded = {"sharded_workers": "FSDP", "auto_fsdp": "FSDP", "auto_deepspeed": "DEEPSPEED"}
+    sharded = {"auto_fsdp": "FSDP", "auto_deepspeed": "DEEPSPEED"}
     kind = sharded.get(path.stem, "MULTI_GPU")
-    assert config.distributed_type == kind and config.use_cpu == (path.stem == "cpu_one_host")
+    assert config.distributed_type == kind and not config.use_cpu
 
 
 @pytest.mark.parametrize(
@@ -111,7 +125,7 @@ def test_the_paper_s_form_of_the_model_and_the_same_weights_under_either_launche
     form = ("--bias=false", "--vocab_size=320", "--gradient_accumulation_steps=2", "--mixed_precision=bf16")
     how = (*form, "--max_steps=3", "--seed=3", "--dropout=0.1", "--horizon=steps", "--topology=complete")
     how = (*how, "--average_every=2")
-    launched = run(accelerate("cpu_one_host.yaml"), tmp_path / "a", *how, "--report_to=tensorboard")
+    launched = run(accelerate(write_cpu_config(tmp_path)), tmp_path / "a", *how, "--report_to=tensorboard")
     assert (launched["workers"], launched["topology"]) == (2, "complete")
     assert launched["tokens"] == 2 * 3 * 2 * 2 * 16
     assert list((tmp_path / "a").glob("**/events*"))
@@ -157,7 +171,7 @@ def test_workers_that_share_their_model_among_processes(tmp_path: Path):
     here = [
         "--num_machines=1", "--num_processes=4", "--main_process_ip=127.0.0.1", "--main_process_port=0",
     ]  # fmt: skip
-    launcher = [*accelerate("sharded_workers.yaml"), *here, str(ROOT / "tests" / "sharding.py")]
+    launcher = [*accelerate(write_sharded_config(tmp_path)), *here, str(ROOT / "tests" / "sharding.py")]
     summary = run(launcher, output, "--max_steps=4", "--save_every=4", "--topology=ring", "--hosts=2")
     assert (summary["workers"], summary["averaging"], summary["steps"]) == (2, "int4", 4)
     assert summary["tokens"] == 4 * 4 * 2 * 16 and summary["consensus_distance"] > 0

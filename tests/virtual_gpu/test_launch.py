@@ -17,6 +17,7 @@ from tests.cells import both_parts
 from tests.launch.base_model import save_base_model
 from tests.launch.images import TOOLS
 from tests.launch.rig import VARIABLES, Machines, needs_namespaces, needs_sshd
+from tests.scripts.launches import write_sharded_config
 from tests.sync.allreduce.reducer.habits import run_alone
 from tests.virtual_gpu.build import build_extension
 from tests.virtual_gpu.events import MARK
@@ -110,9 +111,9 @@ def test_all_collectives_and_methods_work_through_ssh_until_a_machine_is_lost(ma
 @pytest.mark.exhaustive
 @needs_namespaces
 @needs_sshd
-def test_a_launch_file_starts_sharded_workers_through_ssh(machines):
+def test_a_launch_file_starts_sharded_workers_through_ssh(machines, tmp_path):
     root = HERE.parents[1]
-    sharded = (root / "accelerate_configs/sharded_workers.yaml").read_text()
+    sharded = write_sharded_config(tmp_path).read_text()
     machines.write("sharded.yaml", sharded)
     line = f"--tunnel --config_file sharded.yaml {root}/scripts/examples/train.py --max_steps 2"
     output = launch(machines, f"{line} --per_device_eval_batch_size 64", gpus="0,1")

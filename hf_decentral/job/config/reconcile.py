@@ -109,7 +109,7 @@ def _apply_algorithm_settings(
             f"algorithm={name!r} was given to a run of real processes",
             f"expected one with a step that all workers take: {algorithm.alone}",
             f"compare it with `hf-decentral simulate --algorithms {name}`, or write the loop of each "
-            "process as scripts/examples/ad_psgd.py does",
+            "process as scripts/examples/ad_psgd.py does, which `hf-decentral init --all` copies",
         )
 
     overrides = {

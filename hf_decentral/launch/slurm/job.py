@@ -96,7 +96,7 @@ class SlurmJob:
         if not {"SLURM_JOB_ID", "SLURM_JOB_NUM_NODES"} <= os.environ.keys():
             raise LaunchError(
                 "this is no Slurm job (SLURM_JOB_ID is not set)",
-                "expected to be started by a file in scripts/slurm",
+                "expected to be started by a file in scripts/slurm, which `hf-decentral init --all` copies",
                 "submit that file with sbatch",
             )
         nodes = int(os.environ["SLURM_JOB_NUM_NODES"])

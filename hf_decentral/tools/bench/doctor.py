@@ -238,7 +238,7 @@ def check_launch_file(environment: Mapping[str, str], path: Path | None = None) 
         state += ", of which accelerate starts one"
         fix = (
             "distributed_type: MULTI_GPU starts all of them, on CPUs too "
-            "(see accelerate_configs/cpu_one_host.yaml)"
+            "(see accelerate_configs/decentralized_aer.yaml)"
         )
     elif kind in ("FSDP", "DEEPSPEED", "MEGATRON_LM", "TP", "XLA") and not _config_has_sharded_workers(
         content
@@ -246,7 +246,7 @@ def check_launch_file(environment: Mapping[str, str], path: Path | None = None) 
         state += ": shards one model over all processes"
         fix = (
             "distributed_type: MULTI_GPU, or FSDP with several workers as in "
-            "accelerate_configs/sharded_workers.yaml"
+            "accelerate_configs/auto_fsdp.yaml, which `hf-decentral init --all` copies"
         )
     yield _make_check_result("launch file", state, fix)
 

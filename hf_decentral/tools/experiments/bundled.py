@@ -25,32 +25,26 @@ _BENCHMARKS = (
     "sshd.py",
 )
 _ESSENTIAL = (
-    "accelerate_configs/",
-    "scripts/pretrain_gpt2.py",
-    "scripts/finetune_translation.py",
-    "scripts/benchmark.py",
+    "accelerate_configs/auto.yaml",
+    "accelerate_configs/decentralized_aer.yaml",
     "scripts/examples/train.py",
-    "scripts/examples/lora.py",
-    "scripts/examples/paper_method.py",
-    "scripts/recipes/",
-    "scripts/slurm/",
 )
 
 
-def copy_bundled_files(folder: Path, include_research: bool, force: bool) -> dict[str, list[str]]:
+def copy_bundled_files(folder: Path, include_all: bool, force: bool) -> dict[str, list[str]]:
     """Copy the scripts, recipes and launch files that ship with the package into ``folder``, and return their
     names under the keys ``copied``, ``unchanged`` and ``kept``.
 
     Args:
-        include_research: also copy the research scripts and the other examples.
+        include_all: copy every file, and not only the example and its two launch files.
         force: overwrite files that differ, instead of keeping them.
     """
     if folder.exists() and not folder.is_dir():
         raise SettingsError(f"{str(folder)!r} is a file", "expected a folder", "name another path")
     result: dict[str, list[str]] = {"copied": [], "unchanged": [], "kept": []}
     for name, source in _find_bundled_files().items():
-        # A research script from an earlier init is still compared, and updated by --force.
-        if include_research or name.startswith(_ESSENTIAL) or (folder / name).exists():
+        # Any other file from an earlier init is still compared, and updated by --force.
+        if include_all or name in _ESSENTIAL or (folder / name).exists():
             result[_copy_file(source, folder / name, force)].append(name)
     return result
 

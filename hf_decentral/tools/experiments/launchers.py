@@ -22,6 +22,7 @@ from hf_decentral.tools.experiments.preflight import RunCheck
 from hf_decentral.tools.experiments.results import DIVERGED
 
 _STOCK_LAUNCHER = ("accelerate.commands.launch",)
+_CONFIG = "decentralized_aer.yaml"  # flags replace its machines, and each run names its own topology
 _FIRST_PORT = 29500
 _LOG_LINES = 12
 # A shell runs no trap while a command is in the foreground, and `wait` returns at a trapped signal.
@@ -58,12 +59,12 @@ claim() {{
 }}"""
 
 
-def _build_accelerate_command(config: str, workers: int, module: Sequence[str]) -> list[str]:
+def _build_accelerate_command(workers: int, module: Sequence[str]) -> list[str]:
     return [
         *(sys.executable, "-m", *module),
         *(
             "--config_file",
-            str(find_bundled_file("accelerate_configs", config)),
+            str(find_bundled_file("accelerate_configs", _CONFIG)),
             "--num_processes",
             str(workers),
         ),
@@ -74,7 +75,7 @@ def build_cluster_launcher(workers: int) -> list[str]:
     """Return the command that starts one host's workers, without the flags that describe the hosts."""
     return [
         *_build_env_unset_command(),
-        *_build_accelerate_command("several_hosts.yaml", workers, NODE_LAUNCHER),
+        *_build_accelerate_command(workers, NODE_LAUNCHER),
     ]
 
 
@@ -167,7 +168,7 @@ class LocalLauncher:
             return [*prefix, "HF_HUB_OFFLINE=1", sys.executable, *script]
         if self.workers == 1:
             return [*prefix, sys.executable, *script]
-        return [*prefix, *_build_accelerate_command("decentralized_aer.yaml", self.workers, module), *script]
+        return [*prefix, *_build_accelerate_command(self.workers, module), *script]
 
     def run(self, script: Sequence[str], log: Path) -> None:
         """Run a script to its end, and append its output to a log.

@@ -15,7 +15,7 @@ from hf_decentral.plugin import devices
 from hf_decentral.plugin.devices import should_use_cpu
 from hf_decentral.script_patches.flags import DecentralFlagExtractor
 from hf_decentral.utils.log import warn_once
-from tests.scripts.launches import CONFIGS
+from tests.scripts.launches import CONFIGS, write_cpu_config
 
 HEAD = "distributed_type: MULTI_GPU\nmpirun_config:\n  "
 
@@ -126,14 +126,15 @@ def test_windows_files(path, caplog, text, encoding):
         ("allreduce", 4, {}, False, False),
         ("allreduce", 1, {"WORLD_SIZE": "1", "LOCAL_WORLD_SIZE": "1"}, False, False),
         ("allreduce", 1, {"ACCELERATE_USE_CPU": "false"}, False, False),
-        ("several_hosts", 1, {"WORLD_SIZE": "8"}, False, False),
-        ("cpu_one_host", 8, {}, True, False),
+        ("auto", 1, {"WORLD_SIZE": "8"}, False, False),
+        ("two_cpus", 8, {}, True, False),
     ],
 )
 def test_the_device_for_a_simulated_gpu_count(
     path, monkeypatch, caplog, config, gpus, environment, cpu, warns
 ):
-    path.write_bytes((CONFIGS / f"{config}.yaml").read_bytes())
+    source = write_cpu_config(path.parent) if config == "two_cpus" else CONFIGS / f"{config}.yaml"
+    path.write_bytes(source.read_bytes())
     os.environ.update({"WORLD_SIZE": "4", "LOCAL_WORLD_SIZE": "4"} | environment)
     monkeypatch.setattr(torch.accelerator, "is_available", lambda: gpus > 0)
     monkeypatch.setattr(torch.accelerator, "device_count", lambda: gpus)
@@ -141,8 +142,8 @@ def test_the_device_for_a_simulated_gpu_count(
     assert (f"--num_processes {gpus}" in caplog.text) == warns
 
 
-def test_the_cpu_file_hides_gpus_from_any_script(monkeypatch):
-    args = launch_command_parser().parse_args(["--config_file", str(CONFIGS / "cpu_one_host.yaml"), "x.py"])
+def test_a_cpu_file_hides_gpus_from_any_script(tmp_path, monkeypatch):
+    args = launch_command_parser().parse_args(["--config_file", str(write_cpu_config(tmp_path)), "x.py"])
     args = _validate_launch_command(args)[0]
     # From 1.16, Accelerate sets the variable only for a CUDA build of torch.
     monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda *_, **__: torch.device("cuda"))

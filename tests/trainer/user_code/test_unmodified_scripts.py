@@ -14,7 +14,7 @@ from transformers import GPT2LMHeadModel
 
 from hf_decentral.errors import LaunchError
 from hf_decentral.script_patches import run_module
-from tests.scripts.launches import accelerate, environment
+from tests.scripts.launches import accelerate, environment, write_cpu_config
 from tests.warm import PYTHON
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
@@ -104,7 +104,7 @@ print(f"\\n{' '.join(names)} {optimizer.defaults['accum']}\\n", end="")
 def test_optim_reaches_a_script_that_parses_no_flags(tmp_path, monkeypatch, words):
     monkeypatch.chdir(tmp_path)
     Path("train.py").write_text(HARD_CODED)
-    lines = told(accelerate("cpu_one_host.yaml"), *words.split())
+    lines = told(accelerate(write_cpu_config(tmp_path)), *words.split())
     assert lines == ["DecentralizedTrainer TrainerAccumAdam aer 3"] * 2
 
 
