@@ -65,6 +65,8 @@ def test_a_dry_run_notes_problems_of_the_data_and_still_prints_its_commands(flag
 def test_documented_commands_are_accepted(page):
     text = (DOCS / page).read_text().replace("\\\n", "")
     examples = re.findall(r"^hf-decentral reproduce (.*)", text, flags=re.M)
+    if "--script" in text:  # the page has the user copy the scripts first
+        CliRunner().invoke(build_app("init"), ["init", "--all"], catch_exceptions=False)
     assert examples and all(map(commands, examples))
     assert not [example for example in examples if "# The run '" in reproduce(f"--dry-run {example}")]
 

@@ -62,7 +62,7 @@ def test_an_unusable_script_is_refused_before_any_work(text, problem):
         write_copy(text)
     with pytest.raises(SettingsError, match=problem) as caught:
         reproduce(f"gpt2 {FLAG} --size quick")
-    assert str(COPY) in str(caught.value) and "init --all" in str(caught.value)
+    assert str(COPY) in str(caught.value) and str(caught.value).count("init --all") == 1
     assert not Path("runs").exists()
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import hashlib
+import os
 from pathlib import Path
 
 from hf_decentral.errors import SettingsError
@@ -22,11 +23,11 @@ def make_script_error(path: Path, problem: str, original: str) -> SettingsError:
 
 def check_script_file(path: Path, original: str) -> None:
     """Raise unless ``path`` has the parts of a training script. None of its code is run."""
+    if os.path.isdir(path):
+        raise make_script_error(path, "is a folder", original)
+    if not os.path.isfile(path):
+        raise make_script_error(path, "does not exist", original)
     try:
-        if path.is_dir():
-            raise make_script_error(path, "is a folder", original)
-        if not path.is_file():
-            raise make_script_error(path, "does not exist", original)
         tree = ast.parse(path.read_bytes(), str(path))
     except (OSError, SyntaxError, ValueError) as error:
         raise make_script_error(path, f"cannot be read as Python: {error}", original) from error
