@@ -14,7 +14,7 @@ from hf_decentral.job.checkpoint.deduplication import restore_shared_model
 from hf_decentral.job.checkpoint.position import read_position
 from hf_decentral.job.checkpoint.shards import read_state
 from hf_decentral.job.checkpoint.user_files import list_received_files
-from tests.compat.floor import end_streams_as_released, use_floor_of
+from tests.compat.floor import end_streams_as, use_floor_of
 from tests.fixtures import write_packed
 from tests.fixtures.write_moved_stream import train_on_stream
 from tests.fixtures.write_runs import count_workers, run_script
@@ -35,6 +35,7 @@ STEPS_AFTER_RESUME = {
     "stream_2x2": [[8, 9, 10]],
     "stream_bf16": [[8, 9, 10]],
     "auto_stream": [[14, 15, 16, 17]],
+    "auto_method": [[14, 15, 16, 17]],
     "nodes_plain": [[8, 9, 10]],
     "nodes_stream": [[8, 9, 10]],
     "nodes_owners": [[12, 13, 14]],
@@ -52,7 +53,7 @@ ARCHIVES = sorted(
 def resume(rank, release, name, folder):
     if name == "stream_2x2":  # tests/trainer/workers/test_ddp_nodes.py migrates it to a worker on each node
         os.environ["DECENTRAL_GOSSIP_BETWEEN"] = "gpus"
-    with use_floor_of(release), end_streams_as_released():
+    with use_floor_of(release), end_streams_as(release):
         return run_script(rank, name, folder, True)
 
 

@@ -16,7 +16,7 @@ ARCHIVES = sorted(
 
 
 @pytest.mark.processes
-@pytest.mark.ci_cells("released_0.7.0-gpt2_gossip", "released_0.8.0-*")
+@pytest.mark.ci_cells("released_0.7.0-gpt2_gossip", "released_0.8.0-*", "released_0.9.0-gpt2_accumadam")
 @pytest.mark.parametrize("archive", ARCHIVES, ids=lambda path: f"{path.parent.name}-{path.stem}")
 def test_a_resumed_run_ends_with_the_released_results(archive, tmp_path, monkeypatch):
     shutil.unpack_archive(archive, tmp_path)

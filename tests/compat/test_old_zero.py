@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from tests.compat.floor import end_streams_as_released, use_floor_of
+from tests.compat.floor import end_streams_as, use_floor_of
 from tests.fixtures import write_nodes, write_zero
 from tests.plugin.deepspeed.runs import assert_close, run_on_nodes
 
@@ -18,12 +18,12 @@ ARCHIVES = sorted(
 
 
 def resume_zero_job(folder, release, name):
-    with use_floor_of(release), end_streams_as_released():
+    with use_floor_of(release), end_streams_as(release):
         return write_zero.run_job(folder, name, resumes=True)
 
 
 def resume_node_job(folder, release, name):
-    with end_streams_as_released():
+    with end_streams_as(release):
         return write_nodes.run_job(folder, name, resumes=True)
 
 
