@@ -310,6 +310,13 @@ def find_method(definition: Definition, name: str) -> ast.FunctionDef | None:
     return next((method for method in methods if method.name == name), None)
 
 
+def get_method(definition: Definition, name: str) -> ast.FunctionDef:
+    method = find_method(definition, name)
+    if method is None:
+        raise SystemExit(f"{definition.node.name} has no method or property {name}: correct MEMBERS.")
+    return method
+
+
 def format_parameter(name: str, annotation: ast.expr | None, default: ast.expr | None) -> str:
     text = name if annotation is None else f"{name}: {ast.unparse(annotation)}"
     if default is None:
@@ -395,11 +402,18 @@ def describe_definition(title: str, definition: Definition) -> Iterator[str]:
         yield fence("text", f"{get_assigned_name(node)} = {ast.unparse(node.value)}")
     yield from describe_docstring(definition.docstring)
     for name in MEMBERS.get(getattr(node, "name", ""), "").split():
-        method = find_method(definition, name)
-        if method is None:
-            raise SystemExit(f"{node.name} has no method or property {name}: correct MEMBERS.")
+        method = get_method(definition, name)
         yield from (f"#### `{name}`", format_function(method))
         yield from describe_docstring(ast.get_docstring(method) or "")
+
+
+def summarize_definition(title: str, definition: Definition) -> Iterator[str]:
+    """Yield only the first paragraph of a docstring, and the names of a class's members."""
+    yield f"### {title}"
+    yield wrap(to_markdown(definition.docstring.partition("\n\n")[0]))
+    if members := MEMBERS.get(getattr(definition.node, "name", "")):
+        names = ", ".join(f"`{get_method(definition, name).name}`" for name in members.split())
+        yield wrap(f"Its public members: {names}.")
 
 
 def list_public_names() -> dict[str, list[tuple[str, str]]]:
@@ -419,6 +433,12 @@ def build_python_page() -> str:
     blocks = []
     for heading, names in list_public_names().items():
         blocks.append(f"## {heading}")
+        describe = describe_definition
+        if heading.startswith("Building blocks"):
+            blocks.append(
+                "The two scripts show these names in use, and Python's `help()` has their arguments."
+            )
+            describe = summarize_definition
         for module, name in names:
             if name in ("__version__", "topology", "averaging"):
                 continue  # the two modules are described by their names
@@ -426,7 +446,7 @@ def build_python_page() -> str:
             if definition is None:
                 raise SystemExit(f"api.md lists {name}, which {module} neither defines nor imports.")
             title = f"{module}.{name}".removeprefix("hf_decentral.")
-            blocks += describe_definition(f"`{title}`", definition)
+            blocks += describe(f"`{title}`", definition)
         if heading == "Training":
             # A script gets objects of these two classes without importing them.
             handler = find_definition("hf_decentral.sync.handlers.base", "SyncHandler")

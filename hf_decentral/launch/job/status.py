@@ -35,7 +35,7 @@ _ENDINGS = {0: "finished", None: "lost", 128 + signal.SIGINT: "stopped", 128 + s
 
 @dataclass(frozen=True)
 class RunSummary:
-    """One line of the table. docs/reference/runs.md explains the fields, the keys of ``--json``."""
+    """One line of the table. docs/rented/runs.md explains the fields, the keys of ``--json``."""
 
     id: str
     state: str
