@@ -230,7 +230,9 @@ def build_settings_page() -> str:
         guide = f" See: {SETTING_GUIDES[name]}." if name in SETTING_GUIDES else ""
         rows.append(f"| `{name}` | {cells} | {to_markdown(field.metadata['help'])}{guide} |")
     page = (ROOT / "docs" / "reference/settings.md").read_text(encoding="utf-8")
-    return re.sub(r"^\| Setting \|.*\n(?:\|.*\n)+", lambda _: "\n".join(rows) + "\n", page, flags=re.M)
+    return re.sub(
+        r"^\| Setting \| Default \|.*\n(?:\|.*\n)+", lambda _: "\n".join(rows) + "\n", page, flags=re.M
+    )
 
 
 def build_variables_page() -> str:
