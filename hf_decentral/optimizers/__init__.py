@@ -58,6 +58,7 @@ def choose_warmup(accum: int, steps: int, global_batch: int) -> int:
 
     A fine-tune's first gradients are its largest. Windows reduce their share of the second moment, which
     lengthens a short run's steps until its end. That helps small batches, and harms large ones.
+    In pre-training a warm-up cost steps.
     """
     warmup = (
         min(_MAX_WARMUP_STEPS, int(_MAX_WARMUP_FRACTION * steps))

@@ -33,8 +33,10 @@ from hf_decentral.sync.transport.combine import HALF_DTYPES
 from hf_decentral.utils.log import print_notice_once
 
 # Exact in bfloat16. Where machines converge within a period, the shared model overshoots by OUTER_LR - 1.
+# A larger factor raised the loss, and so did an outer momentum, or this factor on two machines.
 OUTER_LR = 1.5
-_MAX_CHANGE = 0.1  # of the matrices' norm in a period; docs/methods/gossip.md has the reason
+# This lies between our fine-tuning and our pre-training; no run near it was measured.
+_MAX_CHANGE = 0.1  # of the matrices' norm in a period
 _CHECK_EVERY = 16  # steps; a check makes the host wait for the GPU
 _WARM_UP_PERIODS = 2  # of unscaled steps, at the start of a run
 _PAUSE_PERIODS = 6  # of unscaled steps, in which the shared model catches up with loaded weights
