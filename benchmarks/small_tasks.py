@@ -124,7 +124,15 @@ def load_classification_task(name: str, path: Path, needed: int) -> Task:
     shuffled = texts.gather(1, torch.rand(texts.shape).argsort(1))
     rows = {"input_ids": torch.where(labels[:, None] == 1, shuffled, texts), "labels": labels}
     test = select(rows, slice(TEST_TEXTS))
-    return Task(model, select(rows, slice(TEST_TEXTS, None)), lambda own: {"loss": compute_loss(own, test)})
+    return Task(model, select(rows, slice(TEST_TEXTS, None)), lambda own: score_classifier(own, test))
+
+
+@torch.no_grad()
+def score_classifier(model: Any, rows: Rows) -> dict[str, float]:
+    """Return the loss and the accuracy. An overconfident model is often right, and yet has a high loss."""
+    output = model(**rows)
+    is_right = output.logits.argmax(1) == rows["labels"]
+    return {"loss": float(output.loss), "accuracy": float(is_right.float().mean())}
 
 
 class Recommender(torch.nn.Module):

@@ -16,9 +16,10 @@ batch. The best of --rates is that of one machine with AdamW, on the first seed.
     bf16               a tenth, with weights, gradients and moments in bfloat16, and passes in float32
     large              150 steps of 4,096 tokens, at the best of --large_rates; only for `tune`
 
---methods (all but the first five get the period at which a machine sends --bits per parameter and step):
+--methods (all but the first six get the period at which a machine sends --bits per parameter and step):
     half_batch         one machine with half of each batch
     nesterov           one machine with the horizon `short` and no window: Adam with that rule's momentum
+    clip_each          one AdamW on the mean of gradients that each machine has clipped, as under gossip
     split              one AdamW with `averaging=split`; its bits are those that a step waits for
     subbit             one AdamW with `averaging=subbit(32)`
     gossip             AccumAdam on `aer`, with one worker on each machine
@@ -82,7 +83,8 @@ from hf_decentral.sync.transport import InMemoryTransport
 
 ONE_MACHINE = ("half_batch", "nesterov")
 COMPRESSED = ("split", "subbit")
-UNPACED = (*ONE_MACHINE, *COMPRESSED, "gossip")  # they have no period
+ONE_OPTIMIZER = ("clip_each", *COMPRESSED)
+UNPACED = (*ONE_MACHINE, *ONE_OPTIMIZER, "gossip")  # they have no period
 METHODS = (*UNPACED, "stream", "stream_adamw", "streaming_diloco", "sparseloco")
 WITH_ACCUMADAM = ("gossip", "stream")
 # The factor on the best learning rate, and the weights' dtype.
@@ -112,10 +114,11 @@ class Run(NamedTuple):
     betas: tuple[float, float] = (0.9, 0.999)
     dtype: torch.dtype = torch.float32
     is_fine_tuning: bool = True
+    max_grad_norm: float = 1.0
 
     @property
     def optimizers(self) -> int:
-        return 1 if self.method in COMPRESSED else self.machines
+        return 1 if self.method in ONE_OPTIMIZER else self.machines
 
 
 def choose_gossip(run: Run, replicas: nn.ParameterList) -> dict[str, Any]:
@@ -164,18 +167,20 @@ def select_replica(params: list[nn.Parameter], replicas: nn.ParameterList, machi
 
 
 def compute_gradients(
-    model: Any, params: list[nn.Parameter], replicas: nn.ParameterList, parts: list[Rows]
+    model: Any, params: list[nn.Parameter], replicas: nn.ParameterList, parts: list[Rows], max_norm: float
 ) -> None:
-    """Give each machine the clipped gradient at its weights, on its part of the batch."""
+    """Give each machine the clipped gradient on its part of the batch. A single optimizer gets their mean."""
+    is_shared = len(replicas[0]) == 1
     gradients = []
     for machine, part in enumerate(parts):
-        select_replica(params, replicas, machine)
+        select_replica(params, replicas, 0 if is_shared else machine)
         model.zero_grad()
         model(**part, use_cache=False).loss.backward()
-        nn.utils.clip_grad_norm_(params, 1.0)
+        nn.utils.clip_grad_norm_(params, max_norm)
         gradients.append([p.grad for p in params])
     for stacked, *by_machine in zip(replicas, *gradients, strict=True):
-        stacked.grad = torch.stack(by_machine).to(stacked.dtype)
+        gradient = torch.stack(by_machine)
+        stacked.grad = (gradient.mean(0, keepdim=True) if is_shared else gradient).to(stacked.dtype)
 
 
 def compute_mean_gradient(
@@ -184,6 +189,7 @@ def compute_mean_gradient(
     replicas: nn.ParameterList,
     parts: list[Rows],
     mean: SimulatedAllReduce,
+    max_norm: float,
 ) -> None:
     """Give the one optimizer the clipped mean of the machines' compressed gradients."""
     weights = list(params.values())
@@ -193,7 +199,7 @@ def compute_mean_gradient(
     mean.reduce_(dict(zip(params, stacked, strict=True)))
     for replica, gradients in zip(replicas, stacked, strict=True):
         replica.grad = gradients[:1]
-    nn.utils.clip_grad_norm_(replicas, 1.0)
+    nn.utils.clip_grad_norm_(replicas, max_norm)
 
 
 def train(task: Task, run: Run, seed: int) -> dict[str, float]:
@@ -209,12 +215,13 @@ def train(task: Task, run: Run, seed: int) -> dict[str, float]:
     optimizer = build_optimizer(run, replicas)
     schedule = transformers.get_linear_schedule_with_warmup(optimizer, max(10, run.steps // 20), run.steps)
     share = run.batch // (2 if run.method == "half_batch" else run.machines)
+    max_norm = run.max_grad_norm or math.inf
     for batch in split(select(task.rows, order), run.batch):
         parts = split(batch, share)[: run.machines]
         if all_reduce:
-            compute_mean_gradient(model, named, replicas, parts, all_reduce)
+            compute_mean_gradient(model, named, replicas, parts, all_reduce, max_norm)
         else:
-            compute_gradients(model, params, replicas, parts)
+            compute_gradients(model, params, replicas, parts, max_norm)
         optimizer.step()
         schedule.step()
     bits = 0.0
@@ -222,7 +229,7 @@ def train(task: Task, run: Run, seed: int) -> dict[str, float]:
         bits = sum(chunk.message_bits for chunk in all_reduce.workers[0].chunks) / sum(
             map(torch.numel, params)
         )
-    elif run.machines > 1:
+    elif run.optimizers > 1:
         gossip(optimizer).catch_up()
         bits = 8 * gossip(optimizer).sent_bytes / run.steps / sum(p.numel() for p in params)
     with averaged(replicas):
@@ -276,6 +283,7 @@ def compare_methods(
             machine_size=args.machine_size,
             horizon=horizon if method in WITH_ACCUMADAM else SHORT,
             step_scale=args.step_scale,
+            max_grad_norm=args.max_grad_norm,
         )
         scores = measure_means(run)
         ratio = f"{2 ** ((scores['loss'] - target['loss']) / gap):.2f}" if gap > 0 else "unknown"
@@ -325,6 +333,9 @@ def main() -> None:
     parser.add_argument("--machine_size", type=int, default=1, help="gossip's --machines that share a host")
     parser.add_argument("--lora", type=int, default=0, help="for tune, an adapter's rank; 0 trains all")
     parser.add_argument("--step_scale", type=float, default=1.0, help="multiplies AccumAdam's steps")
+    parser.add_argument(
+        "--max_grad_norm", type=float, default=1.0, help="of the methods, 0 for none; one machine keeps 1"
+    )
     parser.add_argument("--conditions", nargs="+", choices=[*CONDITIONS, LARGE], help="default: all")
     parser.add_argument("--large_rates", nargs="+", type=float, help="to try in the condition `large`")
     parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1, 2], help="of the samples' order")
