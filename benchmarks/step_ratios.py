@@ -16,10 +16,9 @@ batch. The best of --rates is that of one machine with AdamW, on the first seed.
     bf16               a tenth, with weights, gradients and moments in bfloat16, and passes in float32
     large              150 steps of 4,096 tokens, at the best of --large_rates; only for `tune`
 
---methods (all but the first six get the period at which a machine sends --bits per parameter and step):
+--methods (all but the first five get the period at which a machine sends --bits per parameter and step):
     half_batch         one machine with half of each batch
     nesterov           one machine with the horizon `short` and no window: Adam with that rule's momentum
-    clip_each          one AdamW on the mean of gradients that each machine has clipped, as under gossip
     split              one AdamW with `averaging=split`; its bits are those that a step waits for
     subbit             one AdamW with `averaging=subbit(32)`
     gossip             AccumAdam on `aer`, with one worker on each machine
@@ -79,12 +78,12 @@ from hf_decentral.sync.allreduce.look_ahead import LookAhead
 from hf_decentral.sync.codecs.gradients.formats import resolve_look_ahead_setting
 from hf_decentral.sync.gossip import averaged, decentralize, gossip
 from hf_decentral.sync.gossip.averaging.base import StreamSchedule
+from hf_decentral.sync.gossip.norms import RecentNorms
 from hf_decentral.sync.transport import InMemoryTransport
 
 ONE_MACHINE = ("half_batch", "nesterov")
 COMPRESSED = ("split", "subbit")
-ONE_OPTIMIZER = ("clip_each", *COMPRESSED)
-UNPACED = (*ONE_MACHINE, *ONE_OPTIMIZER, "gossip")  # they have no period
+UNPACED = (*ONE_MACHINE, *COMPRESSED, "gossip")  # they have no period
 METHODS = (*UNPACED, "stream", "stream_adamw", "streaming_diloco", "sparseloco")
 WITH_ACCUMADAM = ("gossip", "stream")
 # The factor on the best learning rate, and the weights' dtype.
@@ -115,10 +114,11 @@ class Run(NamedTuple):
     dtype: torch.dtype = torch.float32
     is_fine_tuning: bool = True
     max_grad_norm: float = 1.0
+    shares_norms: bool = False
 
     @property
     def optimizers(self) -> int:
-        return 1 if self.method in ONE_OPTIMIZER else self.machines
+        return 1 if self.method in COMPRESSED else self.machines
 
 
 def choose_gossip(run: Run, replicas: nn.ParameterList) -> dict[str, Any]:
@@ -167,20 +167,26 @@ def select_replica(params: list[nn.Parameter], replicas: nn.ParameterList, machi
 
 
 def compute_gradients(
-    model: Any, params: list[nn.Parameter], replicas: nn.ParameterList, parts: list[Rows], max_norm: float
+    model: Any,
+    params: list[nn.Parameter],
+    replicas: nn.ParameterList,
+    parts: list[Rows],
+    max_norm: float,
+    recent_norms: list[RecentNorms] | None,
 ) -> None:
-    """Give each machine the clipped gradient on its part of the batch. A single optimizer gets their mean."""
-    is_shared = len(replicas[0]) == 1
+    """Give each machine the clipped gradient at its weights, on its part of the batch."""
     gradients = []
     for machine, part in enumerate(parts):
-        select_replica(params, replicas, 0 if is_shared else machine)
+        select_replica(params, replicas, machine)
         model.zero_grad()
         model(**part, use_cache=False).loss.backward()
-        nn.utils.clip_grad_norm_(params, max_norm)
+        norm = nn.utils.get_total_norm([p.grad for p in params if p.grad is not None])
+        if recent_norms:
+            norm = recent_norms[machine].estimate_shared_norm(norm, len(parts))
+        nn.utils.clip_grads_with_norm_(params, max_norm, norm)
         gradients.append([p.grad for p in params])
     for stacked, *by_machine in zip(replicas, *gradients, strict=True):
-        gradient = torch.stack(by_machine)
-        stacked.grad = (gradient.mean(0, keepdim=True) if is_shared else gradient).to(stacked.dtype)
+        stacked.grad = torch.stack(by_machine).to(stacked.dtype)
 
 
 def compute_mean_gradient(
@@ -216,12 +222,13 @@ def train(task: Task, run: Run, seed: int) -> dict[str, float]:
     schedule = transformers.get_linear_schedule_with_warmup(optimizer, max(10, run.steps // 20), run.steps)
     share = run.batch // (2 if run.method == "half_batch" else run.machines)
     max_norm = run.max_grad_norm or math.inf
+    recent_norms = [RecentNorms() for _ in range(run.machines)] if run.shares_norms else None
     for batch in split(select(task.rows, order), run.batch):
         parts = split(batch, share)[: run.machines]
         if all_reduce:
             compute_mean_gradient(model, named, replicas, parts, all_reduce, max_norm)
         else:
-            compute_gradients(model, params, replicas, parts, max_norm)
+            compute_gradients(model, params, replicas, parts, max_norm, recent_norms)
         optimizer.step()
         schedule.step()
     bits = 0.0
@@ -284,6 +291,7 @@ def compare_methods(
             horizon=horizon if method in WITH_ACCUMADAM else SHORT,
             step_scale=args.step_scale,
             max_grad_norm=args.max_grad_norm,
+            shares_norms=args.task == "classify" and not args.own_norms,
         )
         scores = measure_means(run)
         ratio = f"{2 ** ((scores['loss'] - target['loss']) / gap):.2f}" if gap > 0 else "unknown"
@@ -336,6 +344,7 @@ def main() -> None:
     parser.add_argument(
         "--max_grad_norm", type=float, default=1.0, help="of the methods, 0 for none; one machine keeps 1"
     )
+    parser.add_argument("--own_norms", action="store_true", help="clip a classifier as other models are")
     parser.add_argument("--conditions", nargs="+", choices=[*CONDITIONS, LARGE], help="default: all")
     parser.add_argument("--large_rates", nargs="+", type=float, help="to try in the condition `large`")
     parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1, 2], help="of the samples' order")

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from torch.utils.data import DataLoader
 
 from hf_decentral.job.checkpoint.clipping import record_gradient_clipping
+from hf_decentral.plugin.clipping import clip_gradients
 from hf_decentral.plugin.membership import Membership
 from hf_decentral.plugin.wrapping import call_with_replaced_method, refuse_patched_checkpoint_methods
 from hf_decentral.sync.gossip.reads.patches import use_local_weights
@@ -119,7 +120,9 @@ class TrainingLoopHelpersMixin:
     def _clip_and_record_norm(
         self: Plugin, original: Method, parameters: Any, max_norm: Any, *args: Any, **kwargs: Any
     ) -> Any:
-        norm = original(parameters, max_norm, *args, **kwargs)
+        norm = clip_gradients(
+            self.accelerator, self.handler.handles, original, parameters, max_norm, *args, **kwargs
+        )
         record_gradient_clipping(self.accelerator, max_norm, norm)
         return norm
 

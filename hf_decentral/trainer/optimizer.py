@@ -26,10 +26,6 @@ from hf_decentral.utils.patching import temporarily_set_attributes
 if TYPE_CHECKING:
     from hf_decentral.trainer.interface import PluginTrainer
 
-# Parts of the names of models that predict one class for each sample.
-_CLASSIFIERS = ("SequenceClassification", "ImageClassification", "AudioClassification", "MultipleChoice")
-_MIN_CLIPPED_SAMPLES = 4  # 2 ruined a classifier's loss, and 4 did not; see benchmarks/RESULTS.md
-
 
 @contextmanager
 def configure_and_announce_optimizer(trainer: PluginTrainer, checkpoint: str | None) -> Iterator[None]:
@@ -56,8 +52,6 @@ def configure_and_announce_optimizer(trainer: PluginTrainer, checkpoint: str | N
                 report.announce_optimizer(get_optimizer_class_name(trainer.optimizer))
             return optimizer
 
-        workers = count_gossiping_workers(plugin.handler, plugin.settings)
-        _warn_if_classifier_clips_few_samples(trainer, workers)
         fine_tuning_batch = 0
         if has_pretrained_weights(trainer.model):
             fine_tuning_batch = trainer.get_total_train_batch_size(trainer.args)
@@ -65,7 +59,7 @@ def configure_and_announce_optimizer(trainer: PluginTrainer, checkpoint: str | N
             trainer.args,
             _declared_steps=trainer.state.max_steps,
             _fine_tuning_batch=fine_tuning_batch,
-            _gossiping_workers=workers,
+            _gossiping_workers=count_gossiping_workers(plugin.handler, plugin.settings),
         ):
             optimizer = create_optimizer(*args, **kwargs)
             if accumadam:
@@ -84,23 +78,6 @@ def configure_and_announce_optimizer(trainer: PluginTrainer, checkpoint: str | N
     for built, loaded in zip(built_windows, _list_accumadam_window_settings(trainer.optimizer), strict=False):
         warn_if_checkpoint_overrides_settings(built, loaded)
     report.warn_if_slower_to_converge_than_ddp(trainer.state.max_steps)
-
-
-def _warn_if_classifier_clips_few_samples(trainer: PluginTrainer, workers: int) -> None:
-    """Warn if each gossiping worker clips the gradient of so few samples that the model gets overconfident.
-
-    Clipping gives a confident mistake no more weight than a correct answer, unless they share a gradient.
-    """
-    is_classifier = any(kind in type(trainer.model).__name__ for kind in _CLASSIFIERS)
-    if workers == 1 or not is_classifier or not trainer.args.max_grad_norm:
-        return
-
-    if trainer.get_total_train_batch_size(trainer.args) < _MIN_CLIPPED_SAMPLES * workers:
-        warn_once(
-            f"Each worker clips the gradient of fewer than {_MIN_CLIPPED_SAMPLES} samples, which can make "
-            "a classifier overconfident and its loss far higher than under DDP. Give each worker more "
-            "samples in a step, or pass --max_grad_norm 0."
-        )
 
 
 def _has_state_of_accumadam(trainer: PluginTrainer, checkpoint: Path) -> bool:

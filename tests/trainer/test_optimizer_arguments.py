@@ -10,7 +10,7 @@ import pytest
 import torch
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict, set_optimizer_state_dict
-from transformers import GPT2Config, GPT2ForSequenceClassification, GPT2LMHeadModel, TrainerCallback
+from transformers import TrainerCallback
 
 from hf_decentral import AccumAdamW, DecentralizedPlugin
 from hf_decentral.job.checkpoint.commit import CheckpointWriter
@@ -67,32 +67,6 @@ def test_another_meaning_is_named(tmp_path, name, more, note):
     trainer = runs.trainer(tmp_path, optim=name, optim_args=more, **CHANGED)
     trainer.create_optimizer()
     assert note in describe_optimizer(trainer)
-
-
-@pytest.mark.parametrize(
-    ("model_class", "workers", "max_grad_norm", "is_warned"),
-    [
-        (GPT2ForSequenceClassification, 16, 1.0, True),
-        (GPT2ForSequenceClassification, 16, 0.0, False),
-        (GPT2ForSequenceClassification, 8, 1.0, False),
-        (GPT2LMHeadModel, 16, 1.0, False),
-    ],
-)
-def test_a_classifier_that_clips_few_samples_is_warned(
-    tmp_path, monkeypatch, model_class, workers, max_grad_norm, is_warned
-):
-    warnings = []
-    monkeypatch.setattr("hf_decentral.trainer.optimizer.warn_once", warnings.append)
-    monkeypatch.setattr("hf_decentral.trainer.optimizer.count_gossiping_workers", lambda *_: workers)
-    changed = {"per_device_train_batch_size": 32, "gradient_accumulation_steps": 1}
-    args = runs.settings(tmp_path, optim="accumadam", max_grad_norm=max_grad_norm, **changed)
-    model = model_class(GPT2Config(n_embd=4, n_layer=1, n_head=1))
-    trainer = DecentralizedTrainer(model, DecentralizedTrainingArguments(**args))
-
-    with configure_and_announce_optimizer(trainer, None):
-        trainer.create_optimizer()
-
-    assert any("overconfident" in warning for warning in warnings) == is_warned
 
 
 OUR_VARIANT = "horizon=short (our variant; horizon=windows is the paper's rule)"

@@ -1,0 +1,64 @@
+"""Clip a gossiping classifier's gradient by the workers' estimated norm; sync/gossip/norms.py says why.
+
+Other models keep the paper's rule, in which each worker clips by its own norm. Their gradients average many
+tokens, and so vary far less between batches.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from accelerate import Accelerator
+from accelerate.utils import DistributedType
+from torch import Tensor, nn
+
+from hf_decentral.sync.gossip.handle import Gossip
+from hf_decentral.utils.method_wrappers import Method
+
+# How transformers names the models that have one label for each sample.
+_CLASSIFIERS = (
+    "ForSequenceClassification",
+    "ForImageClassification",
+    "ForAudioClassification",
+    "ForVideoClassification",
+    "ForMultipleChoice",
+)
+_is_classifier: WeakKeyDictionary[nn.Module, bool] = WeakKeyDictionary()  # walking a model takes long
+
+
+def clip_gradients(
+    accelerator: Accelerator,
+    handles: list[Gossip],
+    original: Method,
+    parameters: Any,
+    max_norm: Any,
+    *args: Any,
+    **kwargs: Any,
+) -> Any:
+    """Clip in place of ``original``, which is ``accelerator.clip_grad_norm_``; return this worker's norm."""
+    if len(handles) != 1 or max_norm == math.inf or not _ends_step_of_classifier(accelerator):
+        return original(parameters, max_norm, *args, **kwargs)
+
+    [handle] = handles
+    params = [parameters] if isinstance(parameters, Tensor) else list(parameters)
+    given = set(map(id, params))
+    if any(p.grad is not None and id(p) not in given for p in accelerator._models[0].parameters()):
+        return original(params, max_norm, *args, **kwargs)  # the norms of different parts must not be mixed
+
+    norm = original(params, math.inf, *args, **kwargs)
+    shared_norm = handle.recent_norms.estimate_shared_norm(norm, handle.workers)
+    nn.utils.clip_grads_with_norm_(params, max_norm, shared_norm)
+    return norm
+
+
+def _ends_step_of_classifier(accelerator: Accelerator) -> bool:
+    clips_in_engine = accelerator.distributed_type == DistributedType.DEEPSPEED
+    if clips_in_engine or len(accelerator._models) != 1 or not accelerator.sync_gradients:
+        return False
+    [model] = accelerator._models
+    if model not in _is_classifier:
+        names = [kind.__name__ for module in model.modules() for kind in type(module).__mro__]
+        _is_classifier[model] = any(name.endswith(_CLASSIFIERS) for name in names)
+    return _is_classifier[model]
