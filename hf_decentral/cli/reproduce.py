@@ -44,6 +44,7 @@ class ReproduceCommand(ReproduceSettings):
     sbatch: str | None = option("With --submit: flags for the GPU jobs, as '-p gpu -A me'.", metavar="FLAGS")
     cpu_sbatch: str | None = option("With --submit: flags for the data's job, on CPUs.", metavar="FLAGS")
     slurm: bool = option("Train on the nodes of this Slurm job; reproduce.sbatch passes this.", False)
+    submitted_script: str | None = option("The name and hash that --script had at --submit.", hidden=True)
 
     def run(self) -> None:
         """Train the unfinished runs, and print the comparison."""
@@ -52,6 +53,12 @@ class ReproduceCommand(ReproduceSettings):
         settings = self if slurm_job is None else self._adapt_to_slurm_job(slurm_job)
         experiment = settings.build_experiment()
 
+        if self.submitted_script not in (None, experiment.script_identity):
+            raise SettingsError(
+                f"--script {str(self.script)!r} has been edited since this job was submitted",
+                "all runs of a comparison must use the same script",
+                "undo the edit and submit again, or submit the edited script with a new --output-dir",
+            )
         if experiment.script is not None:
             _check_user_script(experiment, experiment.script, self.dry_run)
 
@@ -153,6 +160,8 @@ class ReproduceCommand(ReproduceSettings):
         task, *flags = explicit_settings.list_arguments()
         if self.drop_checkpoints:
             flags.insert(0, "--drop-checkpoints")
+        if experiment.script_identity is not None:
+            flags.insert(0, f"--submitted-script={experiment.script_identity}")
         gpu_flags = _split_shell_words("--sbatch", self.sbatch)
         cpu_flags = _split_shell_words("--cpu-sbatch", self.cpu_sbatch)
         return Submission(experiment, [task, *flags], gpu_flags, cpu_flags)

@@ -7,6 +7,7 @@ tokens, and so vary far less between batches.
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -25,6 +26,7 @@ _CLASSIFIERS = (
     "ForVideoClassification",
     "ForMultipleChoice",
 )
+_NO_LIMIT = 1e30  # infinity would turn the gradients into NaN if their norm overflows
 _is_classifier: WeakKeyDictionary[nn.Module, bool] = WeakKeyDictionary()  # walking a model takes long
 
 
@@ -38,7 +40,8 @@ def clip_gradients(
     **kwargs: Any,
 ) -> Any:
     """Clip in place of ``original``, which is ``accelerator.clip_grad_norm_``; return this worker's norm."""
-    if len(handles) != 1 or max_norm == math.inf or not _ends_step_of_classifier(accelerator):
+    has_peers = len(handles) == 1 and handles[0].workers > 1
+    if not has_peers or max_norm == math.inf or not _ends_step_of_classifier(accelerator):
         return original(parameters, max_norm, *args, **kwargs)
 
     [handle] = handles
@@ -47,9 +50,13 @@ def clip_gradients(
     if any(p.grad is not None and id(p) not in given for p in accelerator._models[0].parameters()):
         return original(params, max_norm, *args, **kwargs)  # the norms of different parts must not be mixed
 
-    norm = original(params, math.inf, *args, **kwargs)
+    norm = original(params, _NO_LIMIT, *args, **kwargs)
     shared_norm = handle.recent_norms.estimate_shared_norm(norm, handle.workers)
-    nn.utils.clip_grads_with_norm_(params, max_norm, shared_norm)
+    by_mesh = defaultdict(list)  # one kernel cannot take sharded and plain gradients together
+    for p in params:
+        by_mesh[getattr(p.grad, "device_mesh", None)].append(p)
+    for group in by_mesh.values():
+        nn.utils.clip_grads_with_norm_(group, max_norm, shared_norm)
     return norm
 
 

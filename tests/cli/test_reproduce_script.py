@@ -41,6 +41,16 @@ def test_submitted_jobs_get_the_copy():
     assert len(jobs) > 1 and all(f"--script={COPY}" in job for job in jobs)
 
 
+def test_a_queued_job_refuses_a_copy_that_was_edited_meanwhile():
+    write_copy(GPT2)
+    job = shlex.split(reproduce(f"gpt2 {FLAG} --submit --dry-run").rpartition("\nsbatch")[2].splitlines()[0])
+    [pin] = [shlex.quote(word) for word in job if word.startswith("--submitted-script=")]
+    assert commands(f"gpt2 {FLAG} {pin}")
+    write_copy(f"{GPT2}# edited")
+    with pytest.raises(SettingsError, match="edited since this job was submitted"):
+        reproduce(f"gpt2 {FLAG} {pin}")
+
+
 @pytest.mark.parametrize(
     ("text", "problem"),
     [

@@ -29,4 +29,4 @@ class RecentNorms:
         # Without the cap, one spike would shrink this worker's gradients for many steps.
         after = others.lerp(torch.minimum(square, workers * others), 1 / workers)
         self.mean_square = torch.where(square.isfinite(), after, before)
-        return others.lerp(square, 1 / workers).sqrt()
+        return ((square + (workers - 1) * others) / workers).sqrt()

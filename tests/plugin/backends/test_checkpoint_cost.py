@@ -38,7 +38,7 @@ KINDS = {
     "compressed": INT4,
 }
 # Bytes a parameter of each kind. The model file has 2 under ZeRO, and all other tensors 4.
-BYTES = {"ZeRO-3": (38, 10, 2, 22), "FSDP2": (36, 12, 4, 24), "DDP": (44, 12, 4, 20)}
+BYTES = {"ZeRO-3": (38, 10, 2, 22), "FSDP2": (40, 12, 4, 24), "DDP": (44, 12, 4, 20)}
 TIMEOUT = 12
 
 
