@@ -12,6 +12,7 @@ from weakref import WeakKeyDictionary, ref
 import numpy as np
 import torch
 from accelerate import Accelerator
+from safetensors import safe_open
 from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -146,6 +147,17 @@ def read_weights_for(model: Any, folder: Path) -> State:
         # Depending on its version, transformers returns one dict or several.
         parts = [converted] if isinstance(converted, dict) else converted
         return ModelWeights.find(model).select_local_state(item for part in parts for item in part.items())
+
+
+def read_renamed_weights(model: Any, folder: Path) -> State:
+    """Return the weights that transformers has saved under other names than those of ``model``."""
+    saved: set[str] = set()
+    for file in folder.glob("model*.safetensors"):
+        with safe_open(file, "pt") as tensors:
+            saved.update(tensors.keys())
+    if saved <= read_local_state(model, keep_vars=True).keys():
+        return {}
+    return {name: tensor for name, tensor in read_weights_for(model, folder).items() if name not in saved}
 
 
 def get_full_state_dict(model: nn.Module, is_receiver: bool, names: Collection[str] | None = None) -> State:

@@ -9,6 +9,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from transformers import PreTrainedModel
+
 from hf_decentral.errors import CheckpointError, SettingsError
 from hf_decentral.job.checkpoint import copies, snapshot
 from hf_decentral.job.checkpoint.choices import keeps_choice
@@ -39,7 +41,7 @@ from hf_decentral.trainer.checkpoints.rescue import unsaved_parameters
 from hf_decentral.trainer.checkpoints.write.training_state import restore_horizon
 from hf_decentral.trainer.checkpoints.write.writer import TrainerCheckpoints
 from hf_decentral.trainer.interface import PluginTrainer
-from hf_decentral.utils.log import warn_once
+from hf_decentral.utils.log import print_status, warn_once
 from hf_decentral.utils.method_wrappers import Method, TrainerLayer, wraps_method
 from hf_decentral.utils.patching import temporarily_set_attributes
 from hf_decentral.utils.shard_reads import keep_state_dict_sharded
@@ -171,6 +173,7 @@ class CheckpointLoader:
         """Load a checkpoint's weights. A subclass's ``original`` runs only if there is a model file."""
         if not self._load_without_model_file(Path(resume_from_checkpoint), is_resume=True):
             original(resume_from_checkpoint, *args, **kwargs)
+            self._load_renamed_weights(Path(resume_from_checkpoint))
 
     @wraps_method(TrainerLayer.CHECKPOINTS, "_load_best_model")
     def load_best_weights(self, original: Method) -> None:
@@ -179,6 +182,22 @@ class CheckpointLoader:
         if not self._load_without_model_file(best, is_resume=False):
             with keep_state_dict_sharded():
                 original()
+            self._load_renamed_weights(best)
+
+    def _load_renamed_weights(self, folder: Path) -> None:
+        """Load what the stock Trainer skips, because it was saved under the Hub's names, as experts are."""
+        trainer = self._trainer
+        model = trainer.accelerator.unwrap_model(trainer.model, keep_torch_compile=False)
+        has_library_files = trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled
+        if has_library_files or not isinstance(model, PreTrainedModel):
+            return
+        if weights := snapshot.read_renamed_weights(model, folder):
+            snapshot.load_weights_non_strict(model, weights)
+            if trainer.args.process_index == 0:
+                print_status(
+                    f"hf-decentral: Also loaded the weights that the checkpoint has under other names, such "
+                    f"as {min(weights)}. They are not missing."
+                )
 
     def _load_without_model_file(self, folder: Path, is_resume: bool) -> bool:
         """Load weights that the stock loader would not find, and return whether that was the case."""
