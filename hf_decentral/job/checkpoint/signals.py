@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Collection
 from contextlib import suppress
+from multiprocessing import forkserver
 from typing import Any
 
 import psutil
@@ -22,6 +23,7 @@ from hf_decentral.utils.launched import FOLDER_VARIABLE
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1)
 # Signals within this time count as one, since a terminal and a wrapper may both deliver one Ctrl-C.
 _DUPLICATE_SECONDS = 0.25
+_FORK_SERVER_MODULE = "hf_decentral.job.checkpoint.fork_server"
 _worker_loop = loader_worker._worker_loop
 
 
@@ -138,6 +140,9 @@ def shield_loader_workers_from_signals() -> None:
     """
     if is_save_on_signal_enabled():
         loader_worker._worker_loop = _run_loader_worker_ignoring_signals
+        preloaded = forkserver._forkserver._preload_modules  # type: ignore[attr-defined]
+        if _FORK_SERVER_MODULE not in preloaded:
+            preloaded.append(_FORK_SERVER_MODULE)
 
 
 def _run_loader_worker_ignoring_signals(*args: Any, **kwargs: Any) -> None:
