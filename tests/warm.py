@@ -103,6 +103,7 @@ NO_MATTER = (
     "PYTHONHASHSEED",  # all forks hash alike
 )  # fmt: skip
 ALWAYS = "--always-fork"  # a first word that skips the comparison with a new process
+PIDFD_OPEN = 434  # the number of Linux's system call
 FEW_GROUPS = 6
 RECENT_GROUPS = 12
 FORWARDED = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2")
@@ -467,11 +468,19 @@ def _received(line: socket.socket) -> tuple[Any, list[int]]:
         return None, files
 
 
+def _open_pidfd(process: int) -> int:
+    """Return a file that is readable once the process has ended. Portable Pythons lack ``os.pidfd_open``."""
+    file = ctypes.CDLL(None, use_errno=True).syscall(PIDFD_OPEN, process, 0)
+    if file < 0:
+        raise OSError(ctypes.get_errno(), f"cannot watch process {process}")
+    return file
+
+
 class _Server:
     """Forks for each that asks, and tells it how its fork ended."""
 
     def __init__(self, parent: int) -> None:
-        self.parent = os.pidfd_open(parent)
+        self.parent = _open_pidfd(parent)
         self.poll = select.poll()
         for file in (0, self.parent):
             self.poll.register(file, select.POLLIN)
@@ -519,7 +528,7 @@ class _Server:
         with suppress(OSError):
             line.sendall(process.to_bytes(8, "little"))
         if process:
-            fork, number = os.pidfd_open(process), line.detach()
+            fork, number = _open_pidfd(process), line.detach()
             self.lines[number], self.forks[fork] = process, number
             self.tests[process] = _find_test(environment)
             self.poll.register(fork, select.POLLIN)

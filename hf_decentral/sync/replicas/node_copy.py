@@ -11,6 +11,7 @@ from torch import Tensor
 
 from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
 from hf_decentral.sync.transport import messages
+from hf_decentral.utils.memory_file import HAS_MEMORY_FILES, create_memory_file
 
 _ALIGNMENT = 64
 _Key = tuple[int, torch.Size, torch.dtype]  # a tensor's checksum, shape and dtype
@@ -27,8 +28,8 @@ def copy_to_host(tensors: list[Tensor], group: Any) -> list[Tensor]:
     shared = dict[_Key, Tensor]()
     with ExitStack() as stack:
         offer: tuple[str, int, list[_Key]] = "", 0, []
-        if group.rank() == 0 and hasattr(os, "memfd_create") and os.path.isdir(f"/proc/{os.getpid()}"):
-            file = os.memfd_create("hf_decentral weights")
+        if group.rank() == 0 and HAS_MEMORY_FILES and os.path.isdir(f"/proc/{os.getpid()}"):
+            file = create_memory_file("hf_decentral weights")
             stack.callback(os.close, file)
             offer = f"/proc/{os.getpid()}/fd/{file}", os.fstat(file).st_ino, keys
         path, inode, offered = messages.gather(offer, group)[0]

@@ -20,6 +20,7 @@ from typing import Any
 import torch
 
 from hf_decentral.sync.transport.nodes import Node
+from hf_decentral.utils.memory_file import HAS_MEMORY_FILES, create_memory_file
 
 _EXIT_SECONDS = 60.0  # a failed GPU may never deliver its tensors
 
@@ -32,7 +33,7 @@ class _Writer(threading.Thread):
         self.value: object = None
         self.computed: Any = None  # a CUDA event and its device
         self.pid = os.getpid()
-        self.content = FileIO(os.memfd_create("hf_decentral moments"), "w")
+        self.content = FileIO(create_memory_file("hf_decentral moments"), "w")
         self._requested, self.requests = map(FileIO, os.pipe(), "rw")
         self.replies, self._reply = map(FileIO, os.pipe(), "rw")
 
@@ -117,5 +118,5 @@ class PeerMemory:
 
 def open_peer_memory(node: Node) -> PeerMemory | None:
     """Return a node's connected memory, or None where the system has none. Collective in the node."""
-    memory = PeerMemory(node) if hasattr(os, "memfd_create") else None
+    memory = PeerMemory(node) if HAS_MEMORY_FILES else None
     return memory if memory and memory.is_connected else None
