@@ -1,9 +1,12 @@
-// A `cuda` device and an NCCL backend for the CPU build of torch. See __init__.py.
+// A `cuda` device and an NCCL backend that take the place of torch's own. See __init__.py.
 #include <ATen/CPUGeneratorImpl.h>
+#include <ATen/core/CachingHostAllocator.h>
 #include <ATen/core/dispatch/Dispatcher.h>
+#include <ATen/native/transformers/attention.h>
 #include <c10/core/CPUAllocator.h>
 #include <pybind11/chrono.h>
 #include <torch/csrc/distributed/c10d/Backend.hpp>
+#include <torch/csrc/distributed/c10d/reducer_timer.hpp>
 #include <torch/csrc/utils/pybind.h>
 #include <torch/library.h>
 using namespace c10;
@@ -215,8 +218,8 @@ struct Random : GeneratorImpl {  // a seed and an offset, as CUDA's
   }
 };
 namespace at {
-struct CUDAHooks : CUDAHooksInterface {
-  CUDAHooks(CUDAHooksArgs) {}
+struct VirtualHooks : CUDAHooksInterface {
+  VirtualHooks(CUDAHooksArgs) {}
   void init() const override {}
   bool isBuilt() const override { return true; }
   bool isAvailable() const override { return count_gpus(); }
@@ -236,8 +239,11 @@ struct CUDAHooks : CUDAHooksInterface {
     return all.try_emplace(i < 0 ? device_now : i, getNewGenerator(i)).first->second;
   }
 };
-REGISTER_CUDA_HOOKS(CUDAHooks);
+C10_REGISTER_CLASS_WITH_PRIORITY(CUDAHooksRegistry, CUDAHooks, REGISTRY_PREFERRED, VirtualHooks)
 }  // namespace at
+struct HostTimer : c10d::Timer {  // DDP's own timer records CUDA events
+  std::optional<int64_t> measureDifference(Event, Event) override { return {}; }
+};
 
 // ---- kernels: the CPU's, on CPU tensors that share the memory ----
 static Tensor like(const Tensor& t, Storage s) {
@@ -485,14 +491,14 @@ struct Nccl : c10d::Backend {
       RUN(gather, a, b.empty() ? Tensors() : b[0], os, i) W
       scatter(Ts b, std::vector<Tensors>& a, const ScatterOptions& x) override
       RUN(scatter, a.empty() ? Tensors() : a[0], b, o, is) W
-      _allgather_base(Tensor& b, Tensor& a, const AllgatherOptions& x) override
-      RUN(_allgather_base, {a}, {b}, o[0] = o[0].view(-1), i[0] = i[0].view(-1)) W
-      allgather_into_tensor_coalesced(Ts b, Ts a, const AllgatherOptions& x) override
-      RUN(allgather_into_tensor_coalesced, a, b, o, i) W
-      _reduce_scatter_base(Tensor& b, Tensor& a, const ReduceScatterOptions& x) override
-      RUN(_reduce_scatter_base, {a}, {b}, o[0], i[0]) W
-      alltoall_base(Tensor& b, Tensor& a, Sizes m, Sizes n, const AllToAllOptions& x) override
-      RUN(alltoall_base, {a}, {b}, o[0], i[0], m, n) W
+      all_gather_single(Tensor& b, Tensor& a, const AllgatherOptions& x) override
+      RUN(all_gather_single, {a}, {b}, o[0] = o[0].view(-1), i[0] = i[0].view(-1)) W
+      all_gather_single_coalesced(Ts b, Ts a, const AllgatherOptions& x) override
+      RUN(all_gather_single_coalesced, a, b, o, i) W
+      reduce_scatter_single(Tensor& b, Tensor& a, const ReduceScatterOptions& x) override
+      RUN(reduce_scatter_single, {a}, {b}, o[0], i[0]) W
+      all_to_all_single(Tensor& b, Tensor& a, Sizes m, Sizes n, const AllToAllOptions& x) override
+      RUN(all_to_all_single, {a}, {b}, o[0], i[0], m, n) W
       barrier(const BarrierOptions& x) override {  // the choice of the GPU is ProcessGroupNCCL's
     int index = !x.device_ids.empty()               ? x.device_ids[0]
                 : x.device && x.device->has_index() ? x.device->index()
@@ -522,7 +528,7 @@ struct Nccl : c10d::Backend {
 
 PYBIND11_MODULE(virtual_cuda, m) {
   py::class_<Nccl, c10d::Backend, intrusive_ptr<Nccl>>(m, "Nccl").def(
-      py::init([](intrusive_ptr<Store> s, int rank, int size, py::object options) {
+      py::init([](intrusive_ptr<Store> s, int rank, int size, py::object options, py::object device) {
         return make_intrusive<Nccl>(s, rank, size,
                                     options.attr("_timeout").cast<std::chrono::milliseconds>());
       }));
@@ -544,7 +550,15 @@ PYBIND11_MODULE(virtual_cuda, m) {
     started = true;
     impl::registerDeviceGuard(kCUDA, &guard);
     SetAllocator(kCUDA, &memory);
+    at::setHostAllocator(kCUDA, nullptr, 1);
+    at::native::_fused_sdp_choice_stub.set_cuda_dispatch_ptr(nullptr);
+    TimerRegistry()->Register(kCUDA, [](Device) { return std::make_unique<HostTimer>(); }, REGISTRY_PREFERRED);
+    struct : WarningHandler {
+      void process(const Warning&) override {}
+    } silence;
+    WarningUtils::WarningHandlerGuard quiet(&silence);  // torch warns when a kernel is replaced
     auto* library = new torch::Library(torch::Library::IMPL, "aten", DispatchKey::CUDA, __FILE__, __LINE__);
+    auto* fsdp = new torch::Library(torch::Library::IMPL, "fsdp", DispatchKey::CUDA, __FILE__, __LINE__);
     library->impl("record_stream",
                   [](Tensor& t, Stream s) { guard.recordDataPtrOnStream(t.storage().data_ptr(), s); });
     library->impl("native_dropout",
@@ -554,15 +568,18 @@ PYBIND11_MODULE(virtual_cuda, m) {
                   });
     for (auto& id : Dispatcher::singleton().getAllOpNames()) {
       auto op = Dispatcher::singleton().findSchema(id);
+      if (!op || !(id.name.starts_with("aten::") || id.name.starts_with("fsdp::"))) continue;
       string name = id.name.substr(6), full = toString(id);
-      if (!op || !id.name.starts_with("aten::") || op->hasKernelForDispatchKey(DispatchKey::CUDA)) continue;
-      if (!op->hasKernelForDispatchKey(DispatchKey::CPU) && name != "copy_" && !name.starts_with("_foreach_"))
+      if (among(name, " record_stream native_dropout ")) continue;
+      if (!op->hasKernelForDispatchKey(DispatchKey::CPU) && !op->hasKernelForDispatchKey(DispatchKey::CUDA) &&
+          name != "copy_" && !name.starts_with("_foreach_"))
         continue;
       auto& returns = op->schema().returns();
       bool view = among(name, " resize_ set_ is_set_to ") ||
                   (returns.size() && returns[0].alias_info() && !returns[0].alias_info()->isWrite());
-      library->impl(full.c_str(), view ? torch::CppFunction::makeFromBoxedFunction<direct>()
-                                       : torch::CppFunction::makeFromBoxedFunction<kernel>());
+      auto* owner = id.name.starts_with("aten::") ? library : fsdp;
+      owner->impl(full.c_str(), view ? torch::CppFunction::makeFromBoxedFunction<direct>()
+                                     : torch::CppFunction::makeFromBoxedFunction<kernel>());
     }
   });
 }

@@ -35,6 +35,7 @@ class TorchFinder:
 
         def execute_with_gpus(module: ModuleType) -> None:
             sys.modules["bitsandbytes"] = None  # type: ignore[assignment]  # peft would load its CUDA library
+            sys.modules["triton"] = None  # type: ignore[assignment]  # it would look for a driver
             library = str(build_extension())
             ctypes.CDLL(str(TORCH / "lib" / "libtorch_python.so"))
             ctypes.CDLL(library)
@@ -142,19 +143,26 @@ def _patch_nccl(torch: Any, native: Any) -> None:
     dist, c10d = torch.distributed, torch.distributed.distributed_c10d
     c10d.default_pg_nccl_timeout = timedelta(minutes=10)
     dist.Logger.set_runtime_stats_and_log = lambda self: None  # it needs CUDA's timer
-    c10d._NCCL_AVAILABLE, c10d.ProcessGroupNCCL, dist.ProcessGroupNCCL = True, native.Nccl, native.Nccl
+    c10d.ProcessGroupNCCL = c10d.ProcessGroupNCCL2 = dist.ProcessGroupNCCL = native.Nccl
 
-    # After init_process_group(device_id=...), new groups split the default one, and every rank takes part.
+    # New groups split the default one, and every rank takes part.
+    def split(parent: object, store: object, ranks: list[int], options: object) -> object:
+        c10d.barrier()
+        ranks = ranks or list(range(c10d.get_world_size()))
+        return native.Nccl(store, ranks.index(c10d.get_rank()), len(ranks), options, None)
+
     def split_group(parent_pg: object, split_ranks: object, timeout: object = None, **_: object) -> object:
         return c10d.new_subgroups_by_enumeration(split_ranks, timeout)[0]
 
-    split = SimpleNamespace(perform_nocolor_split=lambda device: c10d.barrier())
-    native.Nccl.Options = type("Options", (), {"split_color": property(fset=lambda *_: c10d.barrier())})
-    c10d._get_split_source, dist.device_mesh.split_group = lambda group: split, split_group
+    native.Nccl.Options = type("Options", (), {})
+    native.Nccl.supports_splitting = True
+    native.Nccl.split = split
+    native.Nccl.perform_nocolor_split = lambda parent, device: c10d.barrier()
+    dist.device_mesh.split_group = split_group
 
 
 def _patch_storage(torch: Any, native: Any) -> None:
-    """Let the CPU build create and resize a CUDA storage."""
+    """Create and resize a CUDA storage without CUDA's allocator."""
 
     def create(cls: type, *size: int, **options: object) -> object:
         if torch.device(options.get("device") or "cpu").type != "cuda":

@@ -4,6 +4,6 @@ import pytest
 import torch
 
 needs_virtual_gpus = pytest.mark.skipif(
-    not torch.__version__.startswith("2.13.") or torch.backends.cuda.is_built(),
-    reason="virtual GPUs need the CPU build of torch 2.13",
+    not torch.__version__.startswith("2.16.") or not torch.backends.cuda.is_built(),
+    reason="virtual GPUs need torch 2.16 as PyPI has it",
 )
